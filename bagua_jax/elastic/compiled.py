@@ -34,24 +34,24 @@ __all__ = ["IS_SUPPORTED", "ahead", "enter", "is_busy", "keeps_order", "share"]
 IS_SUPPORTED = True
 """Whether compiled programs are shared; true for every supported jaxlib."""
 _MARK = "bagua_jax_world_%08d"  # of fixed length, to be replaced in stored programs
-_ANY_MARK = re.compile(rb"bagua_jax_world_\d{8}")
+_MARK_PATTERN = re.compile(rb"bagua_jax_world_\d{8}")
 _COLLECTIVE = re.compile(
     r" ((ragged-)?all-[a-z-]+|reduce-scatter[a-z-]*|collective-[a-z-]+|send|recv)\("
 )
 _COMPUTATION = re.compile(
     r"^(?:ENTRY )?%?([\w.-]+) [^\n]*{\n(.*?)^}", re.MULTILINE | re.DOTALL
 )
-_THREAD = "bagua_jax compiles ahead"
-_this_thread = threading.local()
-_world = 0
+_THREAD_NAME = "bagua_jax compiles ahead"
+_thread_local = threading.local()
+_current_world = 0
 
 
-class _Deferred(BaseException):
+class _CompilationDeferred(BaseException):
     """Another thread compiles this program."""
 
 
 def keeps_order(text: str) -> bool:
-    """Return whether a loaded program of this optimized HLO orders its collectives.
+    """Return whether this optimized HLO keeps its collectives' order when loaded.
 
     It does, unless a communicating branch or loop is next to other communication.
     """
@@ -73,23 +73,23 @@ def ahead(lowered: Any) -> None:
 
     Only XLA runs in that thread, so JAX's backend may be replaced meanwhile.
     """
-    _this_thread.defers = True
+    _thread_local.defers = True
     try:
-        with contextlib.suppress(_Deferred):
+        with contextlib.suppress(_CompilationDeferred):
             lowered.compile()
     finally:
-        _this_thread.defers = False
+        _thread_local.defers = False
 
 
 def is_busy() -> bool:
     """Return whether a program is being compiled in the background."""
-    return any(thread.name == _THREAD for thread in threading.enumerate())
+    return any(thread.name == _THREAD_NAME for thread in threading.enumerate())
 
 
 def enter(world: int) -> None:
     """Mark all later programs with this world; see the module's docstring."""
-    global _world
-    _world = world
+    global _current_world
+    _current_world = world
 
 
 def share(folder: Path) -> None:
@@ -106,53 +106,53 @@ def share(folder: Path) -> None:
         arguments = backend, module, executable_devices, options, host_callbacks
         if backend.platform != "cpu":
             return original(*arguments)
-        mark = _MARK % _world
+        mark = _MARK % _current_world
 
-        def compile_here():
-            with _marked(module, mark):
+        def compile_locally():
+            with _with_world_mark(module, mark):
                 return original(*arguments)
 
         if host_callbacks:
-            return compile_here()
-        if getattr(_this_thread, "defers", False):
-            threading.Thread(None, compile_or_load, _THREAD, arguments).start()
-            raise _Deferred
-        path = folder / _key(module, options)
+            return compile_locally()
+        if getattr(_thread_local, "defers", False):
+            threading.Thread(None, compile_or_load, _THREAD_NAME, arguments).start()
+            raise _CompilationDeferred
+        path = folder / _cache_key(module, options)
         with contextlib.ExitStack() as stack:
             with contextlib.suppress(OSError):
                 lock = stack.enter_context(open(path.with_suffix(".lock"), "w"))
                 fcntl.flock(lock, fcntl.LOCK_EX)  # released if its holder dies
             if not path.exists():
-                executable = compile_here()
-                _store(backend, executable, path)
+                executable = compile_locally()
+                _store_executable(backend, executable, path)
                 return executable
-        if stored := _ANY_MARK.sub(mark.encode(), path.read_bytes()):
+        if stored := _MARK_PATTERN.sub(mark.encode(), path.read_bytes()):
             return backend.deserialize_executable(stored, executable_devices, options)
-        return compile_here()
+        return compile_locally()
 
     compiler.backend_compile_and_load = compile_or_load
 
 
 @contextlib.contextmanager
-def _marked(module: Any, mark: str) -> Iterator[None]:
+def _with_world_mark(module: Any, mark: str) -> Iterator[None]:
     """Add an attribute that changes the program's fingerprint, and nothing else."""
     attributes, name = module.operation.attributes, "mhlo.frontend_attributes"
     with module.context:
-        before = ir.DictAttr(
+        original = ir.DictAttr(
             attributes[name] if name in attributes else ir.DictAttr.get()
         )
-        entries = {before[k].name: before[k].attr for k in range(len(before))}
+        entries = {original[k].name: original[k].attr for k in range(len(original))}
         attributes[name] = ir.DictAttr.get(entries | {mark: ir.StringAttr.get("")})
     try:
         yield
     finally:
         if entries:
-            attributes[name] = before
+            attributes[name] = original
         else:
             del attributes[name]
 
 
-def _key(module: Any, options: Any) -> str:
+def _cache_key(module: Any, options: Any) -> str:
     options = copy.deepcopy(options)
     if (devices := options.device_assignment) is not None:
         shape = devices.replica_count(), devices.computation_count()
@@ -161,7 +161,7 @@ def _key(module: Any, options: Any) -> str:
     return hashlib.sha256(text + options.SerializeAsString()).hexdigest()
 
 
-def _store(backend: Any, executable: Any, path: Path) -> None:
+def _store_executable(backend: Any, executable: Any, path: Path) -> None:
     """Write a program, or an empty file if each process has to compile it."""
     stored = b""
     with contextlib.suppress(RuntimeError):  # XLA cannot serialize every program

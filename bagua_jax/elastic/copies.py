@@ -29,7 +29,7 @@ from bagua_jax.training.workers import Workers
 __all__ = ["Copies", "Copy", "distribute"]
 
 _ALIGNMENT = 64  # bytes
-_CHUNK = 2**20  # bytes that are sent to other hosts at a time
+_CHUNK_BYTES = 2**20  # bytes that are sent to other hosts at a time
 
 
 class Copies:
@@ -40,7 +40,7 @@ class Copies:
 
     Args:
         folder: holds the copies of all processes on this host.
-        world: the number of this start, greater than all earlier ones.
+        world: the number of this world, greater than all earlier ones.
         workers: the workers that hold the state.
         peers: the processes on this host, which share the folder; by default all.
 
@@ -63,7 +63,7 @@ class Copies:
         workers: Workers,
         peers: Collection[int] | None = None,
     ):
-        self._folder, self._world, self._shape = folder, world, workers.shape
+        self._folder, self._world, self._workers_shape = folder, world, workers.shape
         self._rank, self._count = jax.process_index(), jax.process_count()
         self._peers = frozenset(range(self._count) if peers is None else peers)
 
@@ -94,7 +94,7 @@ class Copies:
         parts = [
             (path, x, part)
             for number, (path, x) in enumerate(state.items())
-            for part in _own_parts(x, number, self._peers)
+            for part in _shards_to_save(x, number, self._peers)
         ]
         for _, _, part in parts:
             part.data.copy_to_host_async()
@@ -108,16 +108,16 @@ class Copies:
             }
             for path, x, part in parts
         ]
-        facts = {"workers": self._shape, "about": about or {}, "parts": rows}
-        header = json.dumps(facts).encode()
+        metadata = {"workers": self._workers_shape, "about": about or {}, "parts": rows}
+        header = json.dumps(metadata).encode()
         header += b" " * (-(len(header) + 8) % _ALIGNMENT)
         name = name_of(Mark(self._world, step), self._rank, self._count)
-        writing = self._folder / f"{self._rank}.writing"
-        free = self._superseded(whole or newest(self._folder))
+        temporary = self._folder / f"{self._rank}.writing"
+        free = self._prune_old_files(whole or newest(self._folder))
         if free:
-            free.path.rename(writing)
+            free.path.rename(temporary)
         try:
-            with open(writing, "r+b") if free else open(writing, "wb") as file:
+            with open(temporary, "r+b") if free else open(temporary, "wb") as file:
                 file.write(len(header).to_bytes(8, "little") + header)
                 for _, _, part in parts:
                     data = np.ascontiguousarray(part.data).reshape(-1).view(np.uint8)
@@ -125,7 +125,7 @@ class Copies:
                     file.write(bytes(-data.size % _ALIGNMENT))
                 file.truncate()
         except OSError as error:
-            writing.unlink(missing_ok=True)
+            temporary.unlink(missing_ok=True)
             if error.errno != errno.ENOSPC:
                 raise
             free = shutil.disk_usage(self._folder).total
@@ -134,11 +134,11 @@ class Copies:
                 "is too little for copies of the training state. Give a container more "
                 f"shared memory with --shm-size, or name another folder in {FOLDER}."
             ) from error
-        writing.rename(self._folder / name)
+        temporary.rename(self._folder / name)
         return time.perf_counter() - began
 
-    def _superseded(self, whole: Mark | None) -> File | None:
-        """Find this process's obsolete files, and remove all but one.
+    def _prune_old_files(self, whole: Mark | None) -> File | None:
+        """Remove this process's obsolete files, except one that is returned for reuse.
 
         The first process of a host inherits the files of ranks not on this host.
         """
@@ -154,7 +154,7 @@ class Copies:
         return old[0] if old else None
 
 
-def _own_parts(x: jax.Array, number: int, peers: Collection[int]) -> Iterator[Any]:
+def _shards_to_save(x: jax.Array, leaf: int, peers: Collection[int]) -> Iterator[Any]:
     """Yield the shards that this process writes.
 
     If several devices of a host hold the same values, only one of them writes. The
@@ -163,14 +163,14 @@ def _own_parts(x: jax.Array, number: int, peers: Collection[int]) -> Iterator[An
     holders: dict[Any, list[Any]] = {}
     for device, index in x.sharding.devices_indices_map(x.shape).items():
         if device.process_index in peers:
-            holders.setdefault(_key(index), []).append(device)
+            holders.setdefault(_hashable_index(index), []).append(device)
     for shard in x.addressable_shards:
-        devices = holders[_key(shard.index)]
-        if devices[number % len(devices)] == shard.device:
+        devices = holders[_hashable_index(shard.index)]
+        if devices[leaf % len(devices)] == shard.device:
             yield shard
 
 
-def _key(index: tuple[slice, ...]) -> tuple[Any, ...]:
+def _hashable_index(index: tuple[slice, ...]) -> tuple[Any, ...]:
     return tuple((s.start, s.stop) for s in index)
 
 
@@ -178,7 +178,7 @@ def _key(index: tuple[slice, ...]) -> tuple[Any, ...]:
 
 
 def distribute(folder: Path, mark: Mark, *, writes: bool) -> None:
-    """Bring the files of a copy to the hosts of all processes.
+    """Send the files of a copy to the hosts of all processes.
 
     Args:
         folder: holds this host's copies.
@@ -193,9 +193,9 @@ def distribute(folder: Path, mark: Mark, *, writes: bool) -> None:
         rows = multihost_utils.process_allgather(np.asarray(x, np.uint32))
         return np.reshape(rows, (jax.process_count(), -1))
 
-    here = [file for file in files(folder) if file.mark == mark]
-    count = int(gather([here[0].count if here else 0]).max())
-    blocks = {file.rank: file.path.stat().st_size // _ALIGNMENT for file in here}
+    local_files = [file for file in files(folder) if file.mark == mark]
+    count = int(gather([local_files[0].count if local_files else 0]).max())
+    blocks = {file.rank: file.path.stat().st_size // _ALIGNMENT for file in local_files}
     table = gather([blocks.get(rank, 0) for rank in range(max(count, 1))])
     for rank, sizes in enumerate(table.T):
         if sizes.all() or not sizes.any():
@@ -207,17 +207,17 @@ def distribute(folder: Path, mark: Mark, *, writes: bool) -> None:
         with contextlib.ExitStack() as stack:
             source = stack.enter_context(open(path, "rb")) if sends else None
             target = stack.enter_context(open(part, "wb")) if receives else None
-            for at in range(0, size, _CHUNK):
-                chunk = np.zeros(_CHUNK // 4, np.uint32)
+            for offset in range(0, size, _CHUNK_BYTES):
+                chunk = np.zeros(_CHUNK_BYTES // 4, np.uint32)
                 if source:
                     source.readinto(chunk.data)
                 chunk = multihost_utils.broadcast_one_to_all(chunk, sends)
                 if target:
-                    target.write(np.asarray(chunk).tobytes()[: size - at])
+                    target.write(np.asarray(chunk).tobytes()[: size - offset])
         gather([0])  # no process has died meanwhile, so the bytes are correct
         if receives:
             part.rename(path)
-    gather([0])  # all files are there
+    gather([0])  # barrier: every host has all files
 
 
 class Copy:
@@ -239,13 +239,13 @@ class Copy:
     def __init__(self, folder: Path, mark: Mark, *, in_place: bool = False):
         self.about: dict[int, Any] = {}
         self._shards: dict[str, list[Shard]] = {}
-        self._types: dict[str, tuple[tuple[int, ...], np.dtype]] = {}
-        self._shape: Any = ()
+        self._leaf_types: dict[str, tuple[tuple[int, ...], np.dtype]] = {}
+        self._workers_shape: Any = ()
         count = 1
         for file in files(folder):
             if file.mark == mark:
-                self._shape, count = self._open(file), file.count
-        each = math.prod(self._shape) // count
+                self._workers_shape, count = self._map_file(file), file.count
+        each = math.prod(self._workers_shape) // count
         self.lost = tuple(
             rank * each + row
             for rank in range(count)
@@ -254,23 +254,23 @@ class Copy:
         )
         self.is_whole = in_place or all(
             sum({tuple(x.start): math.prod(x.size) for x in shards}.values())
-            == math.prod(self._types[path][0])
+            == math.prod(self._leaf_types[path][0])
             for path, shards in self._shards.items()
         )
 
-    def _open(self, file: File) -> tuple[int, ...]:
+    def _map_file(self, file: File) -> tuple[int, ...]:
         data = np.memmap(file.path, np.uint8, "r")
-        at = 8 + int.from_bytes(data[:8].tobytes(), "little")
-        header = json.loads(data[8:at].tobytes())
+        offset = 8 + int.from_bytes(data[:8].tobytes(), "little")
+        header = json.loads(data[8:offset].tobytes())
         self.about[file.rank] = header["about"]
         for part in header["parts"]:
             dtype = jax.numpy.dtype(part["dtype"])
             length = math.prod(part["size"]) * dtype.itemsize
-            block = data[at : at + length].view(dtype).reshape(part["size"])
+            block = data[offset : offset + length].view(dtype).reshape(part["size"])
             shard = Shard(part["start"], part["size"], lambda block=block: block)
             self._shards.setdefault(part["name"], []).append(shard)
-            self._types[part["name"]] = tuple(part["shape"]), dtype
-            at += length + -length % _ALIGNMENT
+            self._leaf_types[part["name"]] = tuple(part["shape"]), dtype
+            offset += length + -length % _ALIGNMENT
         return tuple(header["workers"])
 
     def arrays(self, like: Mapping[str, Any]) -> dict[str, Any]:
@@ -280,7 +280,7 @@ class Copy:
             like: arrays by path, as :func:`bagua_jax.saving.to_arrays` returns them.
         """
         return {
-            path: place_like(join(*self._types[path], shards), like.get(path))
+            path: place_like(join(*self._leaf_types[path], shards), like.get(path))
             for path, shards in self._shards.items()
         }
 
@@ -306,7 +306,7 @@ class Copy:
             )
         return saving.assemble(
             "elastic",
-            self._shape,
+            self._workers_shape,
             self.arrays,
             loop,
             *init_args,

@@ -23,9 +23,9 @@ __all__ = ["LINE", "Host", "Message"]
 LINE = "BAGUA_JAX_ELASTIC"
 """Environment variable of a worker: socket to the launcher, and folder of copies."""
 Message = dict[str, Any]
-_NOISE = re.compile(r"\[Gloo\]|connected peer ranks|coordination_service\w*\.cc")
-_MAX_OUTPUT = 2**16  # bytes of a log in one event
-_TAIL = 40  # lines of a log that explain a failure
+_LOG_NOISE = re.compile(r"\[Gloo\]|connected peer ranks|coordination_service\w*\.cc")
+_MAX_OUTPUT_BYTES = 2**16  # bytes of a log in one event
+_TAIL_LINES = 40  # lines of a log that explain a failure
 
 
 @dataclass
@@ -38,30 +38,30 @@ class _Process:
     unsent: bytes = field(default=b"", repr=False)
 
     def exchange(self) -> list[Message]:
-        """Send and receive without waiting; return its new messages."""
+        """Send and receive without blocking; return the new messages."""
         with contextlib.suppress(OSError):
             if self.unsent:
                 self.unsent = self.unsent[self.line.send(self.unsent) :]
         with contextlib.suppress(OSError):
-            while heard := self.line.recv(65536):
-                self.received += heard
+            while chunk := self.line.recv(65536):
+                self.received += chunk
         *lines, self.received = self.received.split(b"\n")
         return [json.loads(line) for line in lines]
 
     def output(self) -> str:
-        """Return new, complete lines of its log."""
+        """Return the new, complete lines of the process's log."""
         if self.shown is None:
             return ""
         with open(self.log, "rb") as file:
             file.seek(self.shown)
-            text = file.read(_MAX_OUTPUT)
-        if len(text) < _MAX_OUTPUT and self.popen.returncode is None:
+            text = file.read(_MAX_OUTPUT_BYTES)
+        if len(text) < _MAX_OUTPUT_BYTES and self.popen.returncode is None:
             text = text[: text.rfind(b"\n") + 1]
         self.shown += len(text)
         return text.decode(errors="replace")
 
     def kill(self) -> None:
-        """Kill it, with its child processes."""
+        """Kill the process and its children."""
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self.popen.pid, signal.SIGKILL)
 
@@ -76,17 +76,17 @@ class Host:
     """
 
     def __init__(self, words: Sequence[str], logs: Path, env: Mapping[str, str]):
-        self._words, self._logs, self._env = words, logs, env
+        self._command, self._log_folder, self._env = words, logs, env
         self._folder = memory.make_folder()
         self._processes: dict[int, _Process] = {}
-        self._files: list[str] = []
-        self._events: list[Message] = []
+        self._reported_files: list[str] = []
+        self._pending_events: list[Message] = []
 
     def obey(self, order: Message) -> None:
         """Carry out ``start``, ``kill`` or ``tell`` for the order's ``worker``."""
         process = self._processes.get(order["worker"])
         if "start" in order:
-            self._start(order["worker"])
+            self._start_worker(order["worker"])
         elif process and "kill" in order:
             process.kill()
         elif process:
@@ -99,23 +99,23 @@ class Host:
 
     def events(self) -> list[Message]:
         """Return new events: ``pid``, ``said``, ``output``, ``status``, ``files``."""
-        events, self._events = self._events, []
+        events, self._pending_events = self._pending_events, []
         for name, process in [*self._processes.items()]:
             status = process.popen.poll()
             events += [{"worker": name, "said": said} for said in process.exchange()]
             while text := process.output():
-                events.append({"output": "".join(_without_noise(text))})
+                events.append({"output": "".join(_filter_log(text))})
             if status is not None:
                 del self._processes[name]
                 process.kill()
                 process.line.close()
                 end = {"worker": name, "status": status, "log": str(process.log)}
                 unseen = status > 0 and process.shown is None
-                events.append(end | {"tail": _tail(process.log) if unseen else ""})
+                events.append(end | {"tail": _log_tail(process.log) if unseen else ""})
         # Report files last, so that all copies of a worker that has left are included.
         files = sorted(file.path.name for file in memory.files(self._folder))
-        if files != self._files:
-            self._files = files
+        if files != self._reported_files:
+            self._reported_files = files
             events.append({"files": files})
         return events
 
@@ -128,13 +128,13 @@ class Host:
             process.line.close()
         shutil.rmtree(self._folder, ignore_errors=True)
 
-    def _start(self, name: int) -> None:
+    def _start_worker(self, name: int) -> None:
         ours, theirs = socket.socketpair()
         ours.setblocking(False)
-        log = self._logs / f"{name}.log"
+        log = self._log_folder / f"{name}.log"
         with theirs, open(log, "wb") as file:
             popen = subprocess.Popen(
-                self._words,
+                self._command,
                 env={**self._env, LINE: f"{theirs.fileno()} {self._folder}"},
                 stdin=subprocess.DEVNULL,
                 stdout=file,
@@ -143,14 +143,14 @@ class Host:
                 process_group=0,  # Ctrl-C reaches only the launcher
             )
         self._processes[name] = _Process(popen, ours, log)
-        self._events.append({"worker": name, "pid": popen.pid})
+        self._pending_events.append({"worker": name, "pid": popen.pid})
 
 
-def _without_noise(text: str) -> list[str]:
-    return [line for line in text.splitlines(True) if not _NOISE.search(line)]
+def _filter_log(text: str) -> list[str]:
+    return [line for line in text.splitlines(True) if not _LOG_NOISE.search(line)]
 
 
-def _tail(log: Path) -> str:
+def _log_tail(log: Path) -> str:
     with open(log, "rb") as file:
-        file.seek(max(0, log.stat().st_size - _MAX_OUTPUT))
-        return "".join(_without_noise(file.read().decode(errors="replace"))[-_TAIL:])
+        file.seek(max(0, log.stat().st_size - _MAX_OUTPUT_BYTES))
+        return "".join(_filter_log(file.read().decode(errors="replace"))[-_TAIL_LINES:])

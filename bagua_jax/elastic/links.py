@@ -18,7 +18,7 @@ from bagua_jax.elastic.hosts import Message
 __all__ = ["Link", "Listener"]
 
 _CALLER = "launch"
-_LARGEST = 2**26  # bytes of a message
+_MAX_SIZE = 2**26  # bytes of a message
 _MAX_HOSTS = 512
 _REPEAT = 1.0  # seconds after which a request is sent again
 
@@ -44,7 +44,7 @@ class Listener:
     """
 
     def __init__(self, address: str, secret: bytes):
-        self._server = transport.Server(address, secret, _LARGEST, _MAX_HOSTS, _CALLER)
+        self._server = transport.Server(address, secret, _MAX_SIZE, _MAX_HOSTS, _CALLER)
         self._peers: dict[str, _Peer] = {}
 
     def send(self, host: str, order: Message) -> None:
@@ -98,39 +98,39 @@ class Link:
         transport.require_secret(secret, _CALLER)
         where = transport.endpoint(address, _CALLER)
         self._context = self._zmq.Context()
-        self._socket = transport.connect(self._context, where, secret, _LARGEST)
+        self._socket = transport.connect(self._context, where, secret, _MAX_SIZE)
         self._name, self.answered = secrets.token_hex(8), 0
-        self._events: list[Message] = []
-        self._request, self._due, self._heard = b"", 0.0, time.monotonic()
+        self._unsent_events: list[Message] = []
+        self._request, self._send_at, self._reply_at = b"", 0.0, time.monotonic()
 
     def exchange(self, events: list[Message]) -> list[Message]:
         """Send events as soon as possible, and return new orders, without waiting."""
-        self._events += events
+        self._unsent_events += events
         found, now = [], time.monotonic()
         while self._socket.poll(0):
             number, orders = json.loads(self._socket.recv())
             if number == self.answered + 1:
                 found += orders
-                self.answered, self._request, self._heard = number, b"", now
+                self.answered, self._request, self._reply_at = number, b"", now
         if not self._request:
-            request = [self._name, self.answered + 1, self._events]
-            self._request, self._events = json.dumps(request).encode(), []
-            self._due = now
-        if now >= self._due:
+            request = [self._name, self.answered + 1, self._unsent_events]
+            self._request, self._unsent_events = json.dumps(request).encode(), []
+            self._send_at = now
+        if now >= self._send_at:
             with contextlib.suppress(self._zmq.Again):  # not connected
                 self._socket.send(self._request, self._zmq.NOBLOCK)
-                self._due = now + _REPEAT
+                self._send_at = now + _REPEAT
         return found
 
     def silence(self) -> float:
         """Return the seconds since the last reply."""
-        return time.monotonic() - self._heard
+        return time.monotonic() - self._reply_at
 
     def close(self) -> None:
         """Tell the supervisor that this host leaves, if it answers within a second."""
-        last, until = self.answered + 2, time.monotonic() + _REPEAT
+        last_request, deadline = self.answered + 2, time.monotonic() + _REPEAT
         self.exchange([{"bye": True}])
-        while 0 < self.answered < last and time.monotonic() < until:
+        while 0 < self.answered < last_request and time.monotonic() < deadline:
             self._socket.poll(10)
             self.exchange([])
         self._context.destroy(linger=0)

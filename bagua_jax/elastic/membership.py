@@ -33,13 +33,13 @@ CRASHED = 3
 ROOM = 3
 """Copies that a worker may hold, counting the newest complete one, before it waits."""
 COST = 0.01
-"""Share of the time that copying may take."""
+"""Fraction of the training time that copying the state may take."""
 HERE = ""
 """Name of the supervisor's own host."""
-_FRUITLESS = 5
+_MAX_FAILURES = 5
 """Worlds in a row that may fail without progress, and without a death to explain it."""
-_TRANSPORT = ("gloo", "nccl", "connection", "socket", "unavailable", "deadline")
-"""Words in the error of a collective whose other end is gone."""
+_NETWORK_WORDS = ("gloo", "nccl", "connection", "socket", "unavailable", "deadline")
+"""Words in the error message of a collective that has lost a peer."""
 
 
 class Limits(NamedTuple):
@@ -67,7 +67,7 @@ class Start(NamedTuple):
 
 
 class Kill(NamedTuple):
-    """Kill a process. Its end is an event."""
+    """Kill a process. Its exit is reported later, as an event."""
 
     name: int
     why: str
@@ -128,17 +128,17 @@ class _Host:
 
 
 @dataclass
-class _Present:
+class _CurrentWorld:
     """The current world, and how it will end."""
 
     number: int = 0
     members: tuple[int, ...] = ()
     formed: float = 0.0
-    first: int = 0  # step that it began with
+    first: int = 0  # step at which it began
     copied: int = -1  # step of its newest copy that all members have made
     cost: dict[int, float] = field(default_factory=dict)  # time of a copy, in steps
     agreed: int = -1  # step at which all leave, or copy at another interval
-    broken: str = ""  # why it has to be left at once
+    broken: str = ""  # why its members must leave it at once
     has_death: bool = False  # a member died, which explains the errors of the others
     has_stepped: bool = False
     told: float | None = None  # when its members were told to leave
@@ -148,11 +148,11 @@ class Pace:
     """Decides for one worker when to copy its state, wait for others, and leave.
 
     Args:
-        first: step that the world begins with.
+        first: the step at which the world begins.
         every: steps between two copies.
 
     Attributes:
-        leaves: whether all workers leave the world now, because a new one joins.
+        leaves: whether all workers leave the world now, because a worker joins.
 
     Example:
         >>> pace = Pace(first=0, every=10)
@@ -161,22 +161,22 @@ class Pace:
     """
 
     def __init__(self, first: int, every: int):
-        self._next, self._every = first, every
-        self._made: list[int] = []
-        self._all = -1  # step of the newest copy that all have
+        self._next_copy_step, self._copy_interval = first, every
+        self._copied: list[int] = []
+        self._complete_step = -1  # newest copy that all members have made
         self._changes: dict[int, Mapping[str, Any]] = {}  # by the step agreed on
         self.leaves = False
 
     def heard(self, message: Mapping[str, Any]) -> None:
         """Process a supervisor's message: ``all``, or ``at`` with a change."""
-        self._all = message.get("all", self._all)
+        self._complete_step = message.get("all", self._complete_step)
         if "at" in message:
             self._changes[message["at"]] = message
 
     @property
     def whole(self) -> int:
         """Step of the newest copy that all members have made, or -1."""
-        return self._all
+        return self._complete_step
 
     @property
     def is_joined(self) -> bool:
@@ -185,21 +185,23 @@ class Pace:
 
     def is_due(self, step: int) -> bool:
         """Whether the state must be copied after this many steps."""
-        return step == self._next
+        return step == self._next_copy_step
 
     def may_go_on(self, step: int) -> bool:
         """Whether to continue after a copy of this step; not if others are far behind.
 
         If true, the worker has received every change that was agreed for this step.
         """
-        self._made = [made for made in self._made if self._all <= made < step]
-        self._made.append(step)
-        if len(self._made) > ROOM:
+        self._copied = [
+            made for made in self._copied if self._complete_step <= made < step
+        ]
+        self._copied.append(step)
+        if len(self._copied) > ROOM:
             return False
         change = self._changes.pop(step, {})
-        self._every = change.get("every", self._every)
+        self._copy_interval = change.get("every", self._copy_interval)
         self.leaves = "join" in change
-        self._next = step + self._every
+        self._next_copy_step = step + self._copy_interval
         return True
 
 
@@ -236,19 +238,19 @@ class Membership:
         self.least, self.most, self.spares = least, most, spares
         self.limits = limits
         self.workers: dict[int, _Worker] = {}
-        self.world = _Present()
-        self._before: dict[int, tuple[int, ...]] = {}  # members of worlds with copies
+        self.world = _CurrentWorld()
+        self._past_members: dict[int, tuple[int, ...]] = {}  # of worlds with copies
         self.host_of: dict[int, str] = {}
         self._hosts: dict[str, _Host] = {}
-        self._is_open = here is not None
+        self._accepts_hosts = here is not None
         self.add_host(HERE, (here or most) + spares, restarts)
-        self._fruitless = 0
-        self._every = 1  # steps between two copies
+        self._failed_worlds = 0
+        self._copy_interval = 1  # steps between two copies
         self._patience = math.inf  # seconds to wait for a worker that starts
-        self._alone_since: float | None = None  # since when no worker has been training
-        self._status = 1  # exit status if too many workers have died
-        self._ending = self.is_done = False
-        self._final = 0  # first exit status that is not 0, once all are done
+        self._idle_since: float | None = None  # since when no worker has been training
+        self._failure_status = 1  # exit status if too many workers have died
+        self._is_ending = self.is_done = False
+        self._final_status = 0  # first nonzero exit status after training is done
 
     # --- events ---
 
@@ -266,9 +268,9 @@ class Membership:
     def heard(self, name: int, message: Mapping[str, Any], now: float) -> None:
         """Process a worker's message.
 
-        ``{"ready": error}``: it is in no world, after an error or "".
-        ``{"step": n}``: it begins the step after n; with ``None``, something that may
-        take as long as compiling.
+        ``{"ready": error}``: it waits for a world; ``error`` is "" if it had none.
+        ``{"step": n}``: it begins the step after n; with ``None``, it begins work
+        that may take as long as compiling.
         ``{"cost": c}``: a copy takes as long as c steps.
         ``{"done": True}``: it has taken all steps.
         Anything else: it is alive.
@@ -292,22 +294,22 @@ class Membership:
             worker.phase, worker.moved = "done", now
 
     def ended(self, name: int, status: int) -> list[Order]:
-        """Record that a process has ended, with an exit status or minus a signal."""
+        """Record that a process has ended, with an exit status, or -N for signal N."""
         worker, world = self.workers.pop(name), self.world
         code = status if status >= 0 else 128 - status
         if self.is_done:  # each process runs to its end independently
             if name in world.members:
-                self._final = self._final or code
-            return [] if self.workers else [End(self._final)]
-        if self._ending:
+                self._final_status = self._final_status or code
+            return [] if self.workers else [End(self._final_status)]
+        if self._is_ending:
             return []
         if worker.phase == "starting" and self.host_of[name] != HERE:
-            return []  # a host that cannot start the program must not end it
+            return []  # a host that cannot start the program must not end the run
         if worker.phase == "starting" and not status:
-            return self._end(1, "the program ended without calling elastic.run")
+            return self._abort(1, "the program ended without calling elastic.run")
         if status > 0 and status != CRASHED:
-            return self._end(status, f"worker {name} ended with exit status {status}")
-        self._status = code or 1
+            return self._abort(status, f"worker {name} ended with exit status {status}")
+        self._failure_status = code or 1
         if name in world.members:
             world.broken = world.broken or f"worker {name} is gone"
             if worker.is_stuck or status == -signal.SIGABRT:
@@ -322,93 +324,93 @@ class Membership:
         """Return the orders to carry out now.
 
         Args:
-            now: seconds of a clock that is never set back.
+            now: the time of a monotonic clock, in seconds.
             newest: world and step of the newest copy that all its members have made.
         """
-        if self._ending:
+        if self._is_ending:
             return []
         world = self.world
-        inside = {n: w for n, w in self.workers.items() if n in world.members}
-        busy = {n: w for n, w in inside.items() if w.phase in ("training", "done")}
-        is_over = all(w.phase == "done" for w in inside.values())
-        if busy and is_over and not world.broken:
-            self._ending = self.is_done = True
+        members = {n: w for n, w in self.workers.items() if n in world.members}
+        busy = {n: w for n, w in members.items() if w.phase in ("training", "done")}
+        all_done = all(w.phase == "done" for w in members.values())
+        if busy and all_done and not world.broken:
+            self._is_ending = self.is_done = True
             return [
                 Tell(name, {"end": True})
-                if name in inside
+                if name in members
                 else Kill(name, "was a spare")
                 for name in self.workers
             ]
-        orders = [*self._start(now), *self._kill(busy, now)]
-        failed = {n: w for n, w in inside.items() if w.error and not world.has_death}
+        orders = [*self._start_workers(now), *self._kill_stalled(busy, now)]
+        failed = {n: w for n, w in members.items() if w.error and not world.has_death}
         if failed:
-            orders += self._explain(failed, now)
+            orders += self._triage_errors(failed, now)
         if world.broken and world.told is None:
             world.told = now
             orders += [Tell(name, {"leave": world.broken}) for name in busy]
         if busy or failed:
-            self._alone_since = None
-            return orders + self._agree(busy, newest)
-        if self._alone_since is None:
-            self._alone_since = now
-        return orders + self._form(newest, now)
+            self._idle_since = None
+            return orders + self._coordinate_copies(busy, newest)
+        if self._idle_since is None:
+            self._idle_since = now
+        return orders + self._form_world(newest, now)
 
-    def _end(self, status: int, why: str) -> list[Order]:
-        self._ending = True
+    def _abort(self, status: int, why: str) -> list[Order]:
+        self._is_ending = True
         return [End(status, why)]
 
-    def _start(self, now: float) -> list[Order]:
+    def _start_workers(self, now: float) -> list[Order]:
         """Start processes: all at first, and later replacements for dead ones."""
         orders: list[Order] = []
         running = Counter(self.host_of[name] for name in self.workers)
-        for where, host in self._hosts.items():
-            for _ in range(min(host.size - running[where], host.starts)):
+        for host_name, host in self._hosts.items():
+            for _ in range(min(host.size - running[host_name], host.starts)):
                 name = len(self.host_of)
                 self.workers[name] = _Worker("starting", now, now)
-                self.host_of[name] = where
+                self.host_of[name] = host_name
                 host.starts -= 1
                 orders.append(Start(name))
         return orders
 
-    def _kill(self, busy: Mapping[int, _Worker], now: float) -> list[Order]:
+    def _kill_stalled(self, busy: Mapping[int, _Worker], now: float) -> list[Order]:
         """Kill workers that do not start, answer or leave.
 
         If no worker makes progress, all are told to leave. Workers that wait in a
         collective can leave, but the one that hangs cannot.
         """
         limits, world = self.limits, self.world
-        late: dict[int, str] = {}
+        reasons: dict[int, str] = {}
         for name, worker in self.workers.items():
             if worker.phase == "starting":
                 if now - worker.moved > limits.start:
-                    late[name] = f"has not started within {limits.start:g} s"
+                    reasons[name] = f"has not started within {limits.start:g} s"
             elif now - worker.heard > limits.silence:
-                late[name] = f"has not answered for {limits.silence:g} s"
+                reasons[name] = f"has not answered for {limits.silence:g} s"
         if world.told is not None and now - world.told > limits.leave:
-            for name in [name for name in busy if name not in late]:
-                late[name] = f"has not left its world within {limits.leave:g} s"
+            for name in [name for name in busy if name not in reasons]:
+                reasons[name] = f"has not left its world within {limits.leave:g} s"
                 busy[name].is_stuck = True
         is_warm = all(w.steps > 1 for w in busy.values() if w.phase == "training")
         limit = limits.step if is_warm else limits.start
         if busy and now - max(w.moved for w in busy.values()) > limit:
             world.broken = world.broken or f"nobody has moved for {limit:g} s"
         orders: list[Order] = []
-        for name, why in late.items():
+        for name, why in reasons.items():
             if not self.workers[name].killed:
                 self.workers[name].killed = True
                 orders.append(Kill(name, why))
         return orders
 
-    def _explain(self, failed: Mapping[int, _Worker], now: float) -> list[Order]:
+    def _triage_errors(self, failed: Mapping[int, _Worker], now: float) -> list[Order]:
         """Classify errors: a lost connection, or a program error that ends the run."""
         if now - min(w.moved for w in failed.values()) < self.limits.explain:
             return []  # the death of another worker may still explain them
-        own = {
+        at_fault = {
             name: worker
             for name, worker in failed.items()
-            if not any(word in worker.error.lower() for word in _TRANSPORT)
+            if not any(word in worker.error.lower() for word in _NETWORK_WORDS)
         }
-        if not own:
+        if not at_fault:
             error = next(iter(failed.values())).error.splitlines()[0]
             self.world.broken = (
                 self.world.broken or f"a connection broke ({error:.200})"
@@ -416,11 +418,11 @@ class Membership:
             for worker in failed.values():
                 worker.error = ""
             return []
-        for worker in own.values():
+        for worker in at_fault.values():
             worker.phase, worker.error = "training", ""  # until it has ended
-        return [Tell(name, {"raise": True}) for name in own]
+        return [Tell(name, {"raise": True}) for name in at_fault]
 
-    def _agree(
+    def _coordinate_copies(
         self, busy: Mapping[int, _Worker], newest: tuple[int, int] | None
     ) -> list[Order]:
         """Announce the newest complete copy; agree when to leave or change interval.
@@ -441,48 +443,48 @@ class Membership:
         if len(world.members) < self.most and waiting:
             change = {"join": True}
         elif len(world.cost) == len(world.members):
-            least = max(1, math.ceil(max(world.cost.values()) / COST))
-            if not least <= self._every <= 2 * least:
-                change = {"every": least * 4 // 3}
+            min_interval = max(1, math.ceil(max(world.cost.values()) / COST))
+            if not min_interval <= self._copy_interval <= 2 * min_interval:
+                change = {"every": min_interval * 4 // 3}
         if change:
-            world.agreed = world.copied + ROOM * self._every
-            self._every = change.get("every", self._every)
+            world.agreed = world.copied + ROOM * self._copy_interval
+            self._copy_interval = change.get("every", self._copy_interval)
             orders += [Tell(name, {"at": world.agreed, **change}) for name in busy]
         return orders
 
-    def _form(self, newest: tuple[int, int] | None, now: float) -> list[Order]:
+    def _form_world(self, newest: tuple[int, int] | None, now: float) -> list[Order]:
         """Form a world of the ready workers, unless it is worth waiting for more."""
         living = {n: w for n, w in self.workers.items() if not w.killed}
         ready = [name for name, worker in living.items() if worker.phase == "ready"]
         starting = any(w.phase == "starting" for w in self.workers.values())
-        assert self._alone_since is not None
+        assert self._idle_since is not None
         if len(ready) < self.most and starting:
-            if len(ready) < self.least or now - self._alone_since < self._patience:
+            if len(ready) < self.least or now - self._idle_since < self._patience:
                 return []
         if len(ready) < self.least:
             if len(self.workers) > len(ready):  # killed ones will be replaced
                 return []
-            if self._is_open and now - self._alone_since < self.limits.start:
+            if self._accepts_hosts and now - self._idle_since < self.limits.start:
                 return []  # another host may come
-            left = f"{len(ready)} workers are left, and {self.least} are needed"
-            return self._end(self._status, left)
+            reason = f"{len(ready)} workers are left, and {self.least} are needed"
+            return self._abort(self._failure_status, reason)
         last, first = self.world, newest[1] if newest else 0
-        is_fruitless = last.broken and not last.has_death and first <= last.first
-        self._fruitless = self._fruitless + 1 if is_fruitless else 0
-        if self._fruitless >= _FRUITLESS:
-            why = f"{_FRUITLESS} worlds in a row made no progress: {last.broken}"
-            return self._end(CRASHED, why)
-        before = self._before.get(newest[0], ()) if newest else ()
+        made_no_progress = last.broken and not last.has_death and first <= last.first
+        self._failed_worlds = self._failed_worlds + 1 if made_no_progress else 0
+        if self._failed_worlds >= _MAX_FAILURES:
+            why = f"{_MAX_FAILURES} worlds in a row made no progress: {last.broken}"
+            return self._abort(CRASHED, why)
+        before = self._past_members.get(newest[0], ()) if newest else ()
         members, number = self._seat(before, ready), last.number + 1
-        self._before = {number: members} | ({newest[0]: before} if newest else {})
-        self.world = _Present(number, members, formed=now, first=first)
-        self._alone_since = None
+        self._past_members = {number: members} | ({newest[0]: before} if newest else {})
+        self.world = _CurrentWorld(number, members, formed=now, first=first)
+        self._idle_since = None
         for name in members:
             self.workers[name] = _Worker("training", now, now)
         old, new = ([self.host_of[name] for name in x] for x in (before, members))
         moved = bool(old) and old != new and len({*old, *new}) > 1
         why = last.broken or ("a worker joins" if last.number else "")
-        return [World(number, members, newest, self._every, moved, why)]
+        return [World(number, members, newest, self._copy_interval, moved, why)]
 
     def _seat(self, before: tuple[int, ...], ready: list[int]) -> tuple[int, ...]:
         """Order the members: survivors keep their order, and their ranks if possible.

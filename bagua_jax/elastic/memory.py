@@ -21,14 +21,14 @@ __all__ = [
 
 FOLDER = "BAGUA_JAX_COPIES"
 """Environment variable: where copies are kept, if not in ``/dev/shm``."""
-_NAME = re.compile(r"(\d+)\.(\d+)\.(\d+)-of-(\d+)")
+_FILE_NAME = re.compile(r"(\d+)\.(\d+)\.(\d+)-of-(\d+)")
 
 
 class Mark(NamedTuple):
     """When a copy was made; a later one is greater.
 
     Attributes:
-        world: the number of the start, or of the membership, that made the copy.
+        world: the number of the world (one set of members) that made the copy.
         step: steps taken.
     """
 
@@ -46,19 +46,19 @@ class File(NamedTuple):
 
 
 def name_of(mark: Mark, rank: int, count: int) -> str:
-    """Name the file of a process, by its rank and the number of processes."""
+    """Return the name of the file that one rank writes for a copy."""
     return f"{mark.world}.{mark.step}.{rank}-of-{count}"
 
 
 def files(folder: Path) -> list[File]:
     """List the files of all copies."""
-    return _parse(folder, os.listdir(folder))
+    return _parse_file_names(folder, os.listdir(folder))
 
 
-def _parse(folder: Path, names: Iterable[str]) -> list[File]:
+def _parse_file_names(folder: Path, names: Iterable[str]) -> list[File]:
     found = []
     for name in names:
-        if match := _NAME.fullmatch(name):
+        if match := _FILE_NAME.fullmatch(name):
             world, step, rank, count = map(int, match.groups())
             found.append(File(folder / name, Mark(world, step), rank, count))
     return found
@@ -76,35 +76,35 @@ def newest(folder: Path) -> Mark | None:
 def newest_of(names: Iterable[str]) -> Mark | None:
     """Do the same as :func:`newest` with the names of the files of all hosts."""
     ranks: dict[tuple[Mark, int], set[int]] = {}
-    for file in _parse(Path(), names):
+    for file in _parse_file_names(Path(), names):
         ranks.setdefault((file.mark, file.count), set()).add(file.rank)
-    whole = (mark for (mark, count), found in ranks.items() if len(found) == count)
-    return max(whole, default=None)
+    complete = (mark for (mark, count), found in ranks.items() if len(found) == count)
+    return max(complete, default=None)
 
 
 def make_folder() -> Path:
     """Make a folder for copies in this host's memory, or for temporary files.
 
-    Folders that dead processes have left are removed.
+    Folders left behind by dead processes are removed.
     """
     memory = Path("/dev/shm")
-    usual = memory if os.access(memory, os.W_OK) else tempfile.gettempdir()
-    top = Path(os.environ.get(FOLDER, usual))
+    default = memory if os.access(memory, os.W_OK) else tempfile.gettempdir()
+    root = Path(os.environ.get(FOLDER, default))
     # Containers may share this memory without seeing each other's processes.
     namespace = Path("/proc/self/ns/pid")
     suffix = f"-{namespace.stat().st_ino if namespace.exists() else 0}"
-    for folder in top.glob(f"bagua_jax-*-*{suffix}"):
+    for folder in root.glob(f"bagua_jax-*-*{suffix}"):
         pid = folder.name.split("-")[1]
-        if pid.isdecimal() and not _lives(int(pid)):
+        if pid.isdecimal() and not _is_process_alive(int(pid)):
             shutil.rmtree(folder, ignore_errors=True)
-    return Path(tempfile.mkdtemp(suffix, f"bagua_jax-{os.getpid()}-", top.absolute()))
+    return Path(tempfile.mkdtemp(suffix, f"bagua_jax-{os.getpid()}-", root.absolute()))
 
 
-def _lives(pid: int) -> bool:
+def _is_process_alive(pid: int) -> bool:
     try:
         os.kill(pid, 0)
     except ProcessLookupError:
         return False
-    except PermissionError:  # another user's
+    except PermissionError:  # the process belongs to another user
         return True
     return True

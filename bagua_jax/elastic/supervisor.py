@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "2")  # its service logs every connection
+os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "2")  # hide a log line per connection
 from jaxlib import _jax  # pyright: ignore[reportAttributeAccessIssue]
 
 from bagua_jax.elastic import memory
@@ -41,11 +41,11 @@ __all__ = ["EVENTS", "follow", "supervise"]
 
 EVENTS = "events.jsonl"
 """File next to the logs with a line for each start, end, host and world."""
-_TICK = 0.02
-_USAGE = 2  # exit status
+_POLL_INTERVAL_S = 0.02
+_USAGE_ERROR = 2  # exit status
 
 
-def _say(text: str) -> None:
+def _print_to_stderr(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
@@ -63,47 +63,47 @@ class _Supervisor:
         self.listener, self.address = listener, address
         self.launch = secrets.token_hex(8)
         self.events = logs / EVENTS
-        self.titles = {HERE: socket.gethostname()}  # names of the hosts that take part
+        self.host_names = {HERE: socket.gethostname()}  # by launcher
         self.files: dict[str, list[str]] = {}  # file names of copies, by host
-        self.newest: memory.Mark | None = None  # it stays if a host is lost
+        self.newest: memory.Mark | None = None  # kept even if a host is lost
         self.pids: dict[int, int] = {}
         self.causes: dict[int, str] = {}  # why each worker ended
         self.facts: dict[str, Any] = {}  # the facts of this host's first worker
         self.service: Any = None
-        self._seated: tuple[int, ...] = ()  # members of the last world
+        self._last_members: tuple[int, ...] = ()  # members of the last world
         self.status: int | None = None
 
     def tick(self) -> None:
         """Process all events, and carry out the resulting orders."""
         now = time.monotonic()
         for event in self.host.events():
-            self.take(HERE, event, now)
-        if self.facts:  # the workers of other hosts are compared with them
-            self.listen(now)
+            self.handle_event(HERE, event, now)
+        if self.facts:  # needed to check the workers of other hosts
+            self.poll_hosts(now)
         if self.status is None:
-            self.carry_out(self.membership.decide(now, self.newest))
+            self.execute(self.membership.decide(now, self.newest))
 
-    def listen(self, now: float) -> None:
+    def poll_hosts(self, now: float) -> None:
         if self.listener is None:
             return
         for host, event in self.listener.events():
             if "hello" in event and self.status is None:
-                self.titles[host] = event["hello"]
+                self.host_names[host] = event["hello"]
                 self.membership.add_host(host, event["processes"], event["restarts"])
                 self.say(f"host {event['hello']} joins")
                 self.record("host joined", host=event["hello"])
-            elif host in self.titles:
-                self.take(host, event, now)
+            elif host in self.host_names:
+                self.handle_event(host, event, now)
         limit = self.membership.limits.silence
-        for host in self.titles.keys() - {HERE}:
+        for host in self.host_names.keys() - {HERE}:
             if self.listener.silence(host) > limit:
-                self.dismiss(host, f"has not answered for {limit:g} s", CRASHED)
+                self.remove_host(host, f"has not answered for {limit:g} s", CRASHED)
 
-    def take(self, host: str, event: Message, now: float) -> None:
+    def handle_event(self, host: str, event: Message, now: float) -> None:
         name = event.get("worker", -1)
         if "said" in event:
             if "facts" in event["said"]:
-                self.compare(host, name, event["said"]["facts"])
+                self.check_facts(host, name, event["said"]["facts"])
             self.membership.heard(name, event["said"], now)
         elif "output" in event:
             print(event["output"], end="", flush=True)
@@ -115,12 +115,12 @@ class _Supervisor:
             self.pids[name] = event["pid"]
             self.record("started", **self.describe(name))
         elif "status" in event:
-            self.note_end(name, event)
-            self.carry_out(self.membership.ended(name, event["status"]))
+            self.report_exit(name, event)
+            self.execute(self.membership.ended(name, event["status"]))
         elif "bye" in event:
-            self.dismiss(host, "has left", CRASHED)
+            self.remove_host(host, "has left", CRASHED)
 
-    def carry_out(self, orders: Sequence[Order]) -> None:
+    def execute(self, orders: Sequence[Order]) -> None:
         for order in orders:
             if isinstance(order, Start):
                 self.send(order.name, start=True)
@@ -130,7 +130,7 @@ class _Supervisor:
                 self.causes[order.name] = f"{order.why}, and was killed"
                 self.send(order.name, kill=True)
             elif isinstance(order, World):
-                self.form(order)
+                self.start_world(order)
             elif isinstance(order, End):
                 self.status = order.status
                 if order.why:
@@ -144,7 +144,7 @@ class _Supervisor:
             self.host.obey({"worker": name, **order})
 
     def describe(self, name: int) -> Message:
-        host = self.titles[self.membership.host_of[name]]
+        host = self.host_names[self.membership.host_of[name]]
         return {"worker": name, "host": host, "pid": self.pids[name]}
 
     def record(self, event: str, **facts: Any) -> None:
@@ -152,7 +152,7 @@ class _Supervisor:
         with contextlib.suppress(OSError), open(self.events, "a") as file:
             file.write(json.dumps(line | facts) + "\n")
 
-    def compare(self, host: str, name: int, facts: Mapping[str, Any]) -> None:
+    def check_facts(self, host: str, name: int, facts: Mapping[str, Any]) -> None:
         """Refuse a worker with other code or settings than the first."""
         first = self.facts = self.facts or dict(facts)
         different = [
@@ -165,27 +165,27 @@ class _Supervisor:
             "with the same code, versions and settings."
         )
         if different and host == HERE:
-            self.carry_out([End(_USAGE, f"worker {name} {why}")])
+            self.execute([End(_USAGE_ERROR, f"worker {name} {why}")])
         elif different:
-            self.dismiss(host, why, _USAGE)
+            self.remove_host(host, why, _USAGE_ERROR)
 
-    def dismiss(self, host: str, why: str, status: int) -> None:
+    def remove_host(self, host: str, why: str, status: int) -> None:
         """Continue without a host, and notify it if it still listens."""
         assert self.listener
-        title = self.titles.pop(host)
+        host_name = self.host_names.pop(host)
         self.files.pop(host, None)
         self.listener.send(host, {"end": status, "why": f"this host {why}"})
         if self.status is not None:
             return
-        self.say(f"host {title} {why}")
-        self.record("host lost", host=title, why=why)
+        self.say(f"host {host_name} {why}")
+        self.record("host lost", host=host_name, why=why)
         for name in self.membership.workers:
             if self.membership.host_of[name] == host:
-                self.causes[name] = f"was on host {title}, which {why}"
-        self.carry_out(self.membership.lose_host(host))
+                self.causes[name] = f"was on host {host_name}, which {why}"
+        self.execute(self.membership.lose_host(host))
 
-    def form(self, world: World) -> None:
-        """Start a coordination service, and send the members there."""
+    def start_world(self, world: World) -> None:
+        """Start a coordination service, and tell the members to join it."""
         if self.service:
             self.service.shutdown()
         address, count = _free_address(self.address), len(world.members)
@@ -204,15 +204,15 @@ class _Supervisor:
         self.record(
             "world", world=world.number, step=step, members=members, why=world.why
         )
-        who = "1 process" if count == 1 else f"{count} processes"
+        size = "1 process" if count == 1 else f"{count} processes"
         pids = ", ".join(str(each["pid"]) for each in members[:8])
         pids += ", ..." * (count > 8)
         because = f", because {world.why}" if world.why else ""
-        new = [name for name in world.members if name not in self._seated]
-        if new and self._seated:
+        new = [name for name in world.members if name not in self._last_members]
+        if new and self._last_members:
             because += f"; new: worker {', '.join(map(str, new))}"
-        self._seated = world.members
-        self.say(f"world {world.number}: {who} (PID {pids}){because}")
+        self._last_members = world.members
+        self.say(f"world {world.number}: {size} (PID {pids}){because}")
         hosts = [self.membership.host_of[name] for name in world.members]
         for rank, name in enumerate(world.members):
             entry = {
@@ -232,30 +232,30 @@ class _Supervisor:
             }
             self.send(name, tell=entry)
 
-    def note_end(self, name: int, event: Message) -> None:
+    def report_exit(self, name: int, event: Message) -> None:
         status, membership = event["status"], self.membership
-        how = f"ended with exit status {status}"
+        cause = f"ended with exit status {status}"
         if status < 0:
             names = {each.value: each.name for each in signal.Signals}
-            how = f"was killed by {names.get(-status, f'signal {-status}')}"
-        how = self.causes.setdefault(name, how)
-        self.record("ended", **self.describe(name), why=how)
+            cause = f"was killed by {names.get(-status, f'signal {-status}')}"
+        cause = self.causes.setdefault(name, cause)
+        self.record("ended", **self.describe(name), why=cause)
         is_expected = not status or name not in membership.world.members
         if self.status is None and not (membership.is_done and is_expected):
             print(event["tail"], end="", file=sys.stderr, flush=True)
-            self.say(f"worker {name} {how}. Its log is {event['log']}")
+            self.say(f"worker {name} {cause}. Its log is {event['log']}")
 
     def close(self) -> None:
         """Stop the workers of all hosts."""
         self.host.close()
         self.status = CRASHED if self.status is None else self.status
         why = f"the first launcher has ended with exit status {self.status}"
-        for host in self.titles.keys() - {HERE}:
+        for host in self.host_names.keys() - {HERE}:
             assert self.listener
             self.listener.send(host, {"end": self.status, "why": why})
-        while len(self.titles) > 1:  # until each has left, or is silent
-            self.listen(time.monotonic())
-            time.sleep(_TICK)
+        while len(self.host_names) > 1:  # until each has left, or is silent
+            self.poll_hosts(time.monotonic())
+            time.sleep(_POLL_INTERVAL_S)
         if self.service:
             self.service.shutdown()
 
@@ -266,7 +266,7 @@ def supervise(
     logs: Path,
     *,
     env: Mapping[str, str] | None = None,
-    say: Callable[[str], None] = _say,
+    say: Callable[[str], None] = _print_to_stderr,
     look: Callable[[], None] = lambda: None,
     listener: "Listener | None" = None,
     address: str = "127.0.0.1",
@@ -281,7 +281,7 @@ def supervise(
         logs: existing folder for a log of each process, and for :data:`EVENTS`.
         env: defaults for the environment of the workers.
         say: prints a line about each event.
-        look: called many times per second.
+        look: a callback that runs many times per second.
         listener: admits the launchers of other hosts.
         address: IP address of this host that all workers can reach.
 
@@ -291,13 +291,13 @@ def supervise(
     Raises:
         KeyboardInterrupt: on Ctrl-C. As in every other case, all workers are stopped.
     """
-    host = Host(words, logs, _environment(logs, env))
+    host = Host(words, logs, _worker_environment(logs, env))
     supervisor = _Supervisor(host, membership, logs, say, listener, address)
     with contextlib.closing(supervisor):
         while supervisor.status is None:
             supervisor.tick()
             look()
-            time.sleep(_TICK)
+            time.sleep(_POLL_INTERVAL_S)
         return supervisor.status
 
 
@@ -310,7 +310,7 @@ def follow(
     restarts: int,
     limits: Limits,
     env: Mapping[str, str] | None = None,
-    say: Callable[[str], None] = _say,
+    say: Callable[[str], None] = _print_to_stderr,
 ) -> int:
     """Run workers on this host for the supervisor of another host.
 
@@ -325,11 +325,11 @@ def follow(
         say: prints a line about each event.
 
     Returns:
-        The exit status that the supervisor names, or 3 if it does not answer.
+        The exit status that the supervisor sends, or 3 if it does not answer.
     """
     size = {"processes": processes, "restarts": restarts}
     link.exchange([{"hello": socket.gethostname(), **size}])
-    with contextlib.closing(Host(words, logs, _environment(logs, env))) as host:
+    with contextlib.closing(Host(words, logs, _worker_environment(logs, env))) as host:
         while True:
             for order in link.exchange(host.events()):
                 if "end" in order:
@@ -345,10 +345,10 @@ def follow(
                     "that it runs, with this address and the same BAGUA_JAX_SECRET."
                 )
                 return CRASHED
-            time.sleep(_TICK)
+            time.sleep(_POLL_INTERVAL_S)
 
 
-def _environment(logs: Path, env: Mapping[str, str] | None) -> dict[str, str]:
+def _worker_environment(logs: Path, env: Mapping[str, str] | None) -> dict[str, str]:
     return {
         "OMP_NUM_THREADS": "1",
         "PYTHONUNBUFFERED": "1",

@@ -44,11 +44,11 @@ from bagua_jax.training.workers import Workers
 
 __all__ = ["LINE", "Entry", "Line", "World", "run", "serve"]
 
-_BEAT = 1.0  # seconds between two heartbeats
+_HEARTBEAT_S = 1.0  # seconds between two heartbeats
 T = TypeVar("T")
 
 
-class _Left(BaseException):
+class _WorldEnded(BaseException):
     """The world is over. Not an ``Exception``, which the user's program may catch."""
 
 
@@ -72,9 +72,9 @@ class World:
         self.lost: tuple[int, ...] = ()
         self._line = line
         self._copies: Copies | None = None
-        self._ahead: tuple[Loop, Callable[[int], tuple[Any, ...]]] | None = None
-        self._clock = _Clock()
-        self._costs: deque[float] = deque(maxlen=4)  # seconds of the last copies
+        self._ahead_args: tuple[Loop, Callable[[int], tuple[Any, ...]]] | None = None
+        self._step_timer = _StepTimer()
+        self._copy_durations: deque[float] = deque(maxlen=4)  # in seconds
 
     def begin(
         self,
@@ -112,13 +112,13 @@ class World:
             entry = line.entry
             line.pace = Pace(self.step, entry.every)
             self._copies = Copies(line.folder, entry.world, loop.workers, entry.peers)
-            self._copy(state)
+            self._copy_state(state)
             if ahead and self.rank == entry.peers[0] and self.count > entry.least:
-                self._ahead = loop, ahead
+                self._ahead_args = loop, ahead
         return state
 
     def steps(self, total: int) -> Iterator[int]:
-        """Count the steps that are still to be taken, from the state of :meth:`begin`.
+        """Yield the numbers of the remaining steps, after :meth:`begin`.
 
         Args:
             total: steps of the whole run.
@@ -146,23 +146,24 @@ class World:
         """
         self.step += 1
         if self._line:
-            if self._ahead and self.count not in self._line.prepared:
+            if self._ahead_args and self.count not in self._line.prepared:
                 self._line.prepared.add(self.count)
                 self._line.report(None)
-                _compile_for_fewer(*self._ahead)
-            self._clock.step()
+                _compile_for_fewer(*self._ahead_args)
+            self._step_timer.step()
             if self._line.pace.is_due(self.step):
                 jax.block_until_ready(state)
-                self._clock.pause()
-                self._copy(state)
-                self._clock.go_on()
+                self._step_timer.pause()
+                self._copy_state(state)
+                self._step_timer.resume()
 
-    def _copy(self, state: Any) -> None:
+    def _copy_state(self, state: Any) -> None:
         assert self._line and self._copies
-        self._costs.append(self._copies.write(self.step, state, whole=self._line.whole))
-        if self._clock.seconds:
-            seconds = statistics.median_low(self._costs)
-            self._line.tell(cost=seconds / self._clock.seconds)
+        took_s = self._copies.write(self.step, state, whole=self._line.whole)
+        self._copy_durations.append(took_s)
+        if self._step_timer.seconds:
+            seconds = statistics.median_low(self._copy_durations)
+            self._line.tell(cost=seconds / self._step_timer.seconds)
         self._line.wait_for_others(self.step)
 
 
@@ -176,7 +177,7 @@ def _compile_for_fewer(loop: Loop, inputs: Callable[[int], tuple[Any, ...]]) -> 
 
 
 def _require_resizable(loop: Loop) -> None:
-    """Fail at the start, and not at the first death."""
+    """Raise if the state cannot be resized: now, not when the first worker dies."""
     is_shared = all(spec == P() for spec in spec_leaves(loop.specs))
     if not is_shared and not (isinstance(loop.types, tuple) and len(loop.types) > 1):
         raise ValueError(
@@ -186,25 +187,26 @@ def _require_resizable(loop: Loop) -> None:
         )
 
 
-class _Clock:
-    """Mean seconds of a step, without those that compile, copy or wait."""
+class _StepTimer:
+    """Measures the mean step time, excluding compilation, copying and waiting."""
 
     def __init__(self):
         self.seconds = 0.0
-        self._steps, self._total, self._since = -1, 0.0, time.perf_counter()
+        self._timed_steps, self._total_s = -1, 0.0
+        self._resumed_at = time.perf_counter()
 
     def step(self) -> None:
-        if self._steps < 0:  # it compiled
-            self._since = time.perf_counter()
-        self._steps += 1
+        if self._timed_steps < 0:  # the first step compiles, so it is not timed
+            self._resumed_at = time.perf_counter()
+        self._timed_steps += 1
 
     def pause(self) -> None:
-        self._total += time.perf_counter() - self._since
-        if self._steps > 0:
-            self.seconds = self._total / self._steps
+        self._total_s += time.perf_counter() - self._resumed_at
+        if self._timed_steps > 0:
+            self.seconds = self._total_s / self._timed_steps
 
-    def go_on(self) -> None:
-        self._since = time.perf_counter()
+    def resume(self) -> None:
+        self._resumed_at = time.perf_counter()
 
 
 def run(train: Callable[[World], T]) -> T:
@@ -217,7 +219,7 @@ def run(train: Callable[[World], T]) -> T:
         The result of ``train`` in the last world, once all workers are done.
 
     Raises:
-        Exception: the exception of ``train``, unless another worker's end explains it.
+        Exception: the exception of ``train``, unless another worker's death caused it.
 
     Communication:
         Each world is one program of ``jax.distributed``. Copies of the state are in the
@@ -270,14 +272,14 @@ def serve(
         error, text, result, backend = "", "", None, None
         compiled.enter(line.entry.world)
         try:
-            line.peers = _enter(line.entry, workers)
+            line.peers = _join_world(line.entry, workers)
             backend = weakref.ref(jax.extend.backend.get_backend())
             line.report(None)
             result = work(line)
             if line.is_over():
                 jax.distributed.shutdown()
                 return result
-        except _Left:
+        except _WorldEnded:
             pass
         except Exception as caught:
             # Keep only text, because a traceback refers to frames, which hold arrays.
@@ -285,7 +287,7 @@ def serve(
             text = traceback.format_exc()
         result = None
         is_in_use = compiled.is_busy()
-        _tear_down()
+        _tear_down_backend()
         if backend and backend() and not is_in_use:
             print(
                 "bagua-jax: warning: the last world's threads and memory cannot be "
@@ -333,7 +335,7 @@ class Entry(NamedTuple):
 
 
 class Line(threading.Thread):
-    """The connection to the supervisor. It answers while the program is busy."""
+    """The connection to the supervisor. It responds while the program is busy."""
 
     entry: Entry
 
@@ -342,19 +344,19 @@ class Line(threading.Thread):
         number, folder = os.environ[LINE].split(maxsplit=1)
         self.folder = Path(folder)
         self.peers: set[tuple[int, Any]] = set()
-        self.prepared: set[int] = set()  # sizes of worlds that have compiled ahead
+        self.prepared: set[int] = set()  # world sizes that have compiled ahead
         self.pace = Pace(0, 1)
         self._socket = socket.socket(fileno=int(number))
-        self._sending = threading.Lock()
-        self._news = threading.Condition()
-        self._leave = False
-        self._answers: queue.SimpleQueue[Mapping[str, Any]] = queue.SimpleQueue()
+        self._send_lock = threading.Lock()
+        self._message_arrived = threading.Condition()
+        self._must_leave = False
+        self._orders: queue.SimpleQueue[Mapping[str, Any]] = queue.SimpleQueue()
         self.start()
-        threading.Thread(target=self._beat, daemon=True).start()
+        threading.Thread(target=self._send_heartbeats, daemon=True).start()
 
     def tell(self, **message: Any) -> None:
         """Send a message to the supervisor."""
-        with self._sending, contextlib.suppress(OSError):  # then run() ends the process
+        with self._send_lock, contextlib.suppress(OSError):  # run() will exit
             self._socket.sendall(json.dumps(message).encode() + b"\n")
 
     def run(self) -> None:
@@ -368,31 +370,31 @@ class Line(threading.Thread):
     def _listen(self) -> None:
         for text in self._socket.makefile("r"):
             message = json.loads(text)
-            with self._news:
+            with self._message_arrived:
                 if "leave" in message:
-                    self._leave = True
+                    self._must_leave = True
                     _hang_up(self.peers)
                 if "world" in message:
-                    self._leave = False
+                    self._must_leave = False
                     first = message["origin"][1] if message["origin"] else 0
                     self.pace = Pace(first, message["every"])
                 if {"leave", "world", "raise", "end"} & message.keys():
-                    self._answers.put(message)
+                    self._orders.put(message)
                 else:
                     self.pace.heard(message)
-                self._news.notify_all()
+                self._message_arrived.notify_all()
 
-    def _beat(self) -> None:
+    def _send_heartbeats(self) -> None:
         while True:
-            time.sleep(_BEAT)
+            time.sleep(_HEARTBEAT_S)
             self.tell(alive=True)
 
     def next_world(self) -> None:
         """Wait until this worker is told to enter a world."""
         self.peers = set()
-        while "world" not in (told := self._answers.get()):
+        while "world" not in (order := self._orders.get()):
             pass
-        entry = Entry(**told)
+        entry = Entry(**order)
         self.entry = entry._replace(origin=entry.origin and Mark(*entry.origin))
 
     def origin(self) -> Copy:
@@ -412,68 +414,68 @@ class Line(threading.Thread):
 
     def report(self, step: int | None) -> None:
         """Report that a step or slow work begins; leave a world that has ended."""
-        if self._leave:
+        if self._must_leave:
             self.leave()
         self.tell(step=step)
 
     def leave(self) -> NoReturn:
         """Leave this world."""
-        raise _Left
+        raise _WorldEnded
 
     def wait_for_others(self, step: int) -> None:
         """After a copy, wait while others are far behind; leave if all leave."""
-        with self._news:
-            while not (self.pace.may_go_on(step) or self._leave):
-                self._news.wait()
-        if self._leave or self.pace.leaves:
-            raise _Left
+        with self._message_arrived:
+            while not (self.pace.may_go_on(step) or self._must_leave):
+                self._message_arrived.wait()
+        if self._must_leave or self.pace.leaves:
+            raise _WorldEnded
 
     def is_over(self) -> bool:
         """Report that all steps are taken; wait, and return whether all finished."""
         self.tell(done=True)
-        return "end" in self._answers.get()
+        return "end" in self._orders.get()
 
     def is_at_fault(self) -> bool:
         """Wait for the supervisor to decide whether this worker caused its error."""
-        told = self._answers.get()
-        while "leave" in told:
-            told = self._answers.get()
-        if "raise" in told:
+        order = self._orders.get()
+        while "leave" in order:
+            order = self._orders.get()
+        if "raise" in order:
             return True
-        self._answers.put(told)
+        self._orders.put(order)
         return False
 
 
-# --- JAX's backend, made and torn down ---
+# --- setting up and tearing down JAX's backend ---
 
 
-def _enter(entry: Entry, workers: int | None) -> set[tuple[int, Any]]:
+def _join_world(entry: Entry, workers: int | None) -> set[tuple[int, Any]]:
     """Join the other members; return the connections of the collectives."""
     count = len(entry.members)
-    own = math.ceil((workers or count) / count)
+    local_workers = math.ceil((workers or count) / count)
     options: dict[str, Any] = {}
     if entry.rank == 0:  # JAX starts its own service, which is not used
         with socket.create_server(("127.0.0.1", 0)) as probe:
             port = probe.getsockname()[1]
         options["coordinator_bind_address"] = f"127.0.0.1:{port}"
     if devices.are_cpus():
-        jax.config.update("jax_num_cpu_devices", own)
+        jax.config.update("jax_num_cpu_devices", local_workers)
         coordinator.gloo_listens_on(addresses.towards(entry.address))
     joining.bypass_proxy(entry.address)
     jax.distributed.initialize(
         entry.address,
         count,
         entry.rank,
-        local_device_ids=devices.own_gpus(own, entry.peers.index(entry.rank)),
+        local_device_ids=devices.own_gpus(local_workers, entry.peers.index(entry.rank)),
         cluster_detection_method="deactivate",
         heartbeat_timeout_seconds=entry.silence,
         shutdown_timeout_seconds=5,
         **options,
     )
     groups = jax.devices(), devices.evenly(workers or count)
-    before = _connections()
-    # Connect now and not after compiling, because a process that waits for a connection
-    # to a dead one waits for a long time.
+    before = _tcp_connections()
+    # Connect now and not after compiling, because connecting to a dead process takes
+    # a long time to fail.
     with _without_stdout():  # gloo announces every connection
         for group in groups:
             mesh, ones = (
@@ -484,28 +486,27 @@ def _enter(entry: Entry, workers: int | None) -> set[tuple[int, Any]]:
             x = jax.make_array_from_callback(ones.shape, rows, ones.__getitem__)
             total = jax.jit(jax.numpy.sum, out_shardings=NamedSharding(mesh, P()))
             jax.block_until_ready(total(x))
-    return _connections() - before
+    return _tcp_connections() - before
 
 
 @contextlib.contextmanager
 def _without_stdout() -> Iterator[None]:
-    with open(os.dup(1), "wb") as saved, open(os.devnull, "wb") as nowhere:
-        os.dup2(nowhere.fileno(), 1)
+    with open(os.dup(1), "wb") as saved, open(os.devnull, "wb") as devnull:
+        os.dup2(devnull.fileno(), 1)
         try:
             yield
         finally:
             os.dup2(saved.fileno(), 1)
 
 
-def _tear_down() -> None:
+def _tear_down_backend() -> None:
     """Remove the backend, with its threads, connections and compiled programs."""
     gc.collect()
     with contextlib.suppress(Exception):  # others may be gone
         jax.distributed.shutdown()
     jax.clear_caches()
-    for function in vars(
-        multihost_utils
-    ).values():  # JAX does not clear these caches, which hold meshes
+    # JAX does not clear these caches, which hold meshes.
+    for function in vars(multihost_utils).values():
         if hasattr(function, "cache_clear"):
             function.cache_clear()
     jax.extend.backend.clear_backends()
@@ -513,22 +514,22 @@ def _tear_down() -> None:
     heap.trim()
 
 
-def _connections() -> set[tuple[int, Any]]:
+def _tcp_connections() -> set[tuple[int, Any]]:
     """Find this process's TCP connections, by descriptor and peer (Linux only)."""
     found = set()
     folder = Path("/proc/self/fd")
     for name in os.listdir(folder) if folder.exists() else []:
         with contextlib.suppress(OSError):
             if os.readlink(folder / name).startswith("socket:"):
-                with socket.socket(fileno=os.dup(int(name))) as end:
-                    is_ip = end.family in (socket.AF_INET, socket.AF_INET6)
-                    if is_ip and end.type == socket.SOCK_STREAM:
-                        found.add((int(name), end.getpeername()))
+                with socket.socket(fileno=os.dup(int(name))) as connection:
+                    is_ip = connection.family in (socket.AF_INET, socket.AF_INET6)
+                    if is_ip and connection.type == socket.SOCK_STREAM:
+                        found.add((int(name), connection.getpeername()))
     return found
 
 
 def _hang_up(peers: set[tuple[int, Any]]) -> None:
     """Close connections, so that a collective that waits on one fails at once."""
-    for number, _ in _connections() & peers:
-        with contextlib.suppress(OSError), socket.socket(fileno=os.dup(number)) as end:
+    for fd, _ in _tcp_connections() & peers:
+        with contextlib.suppress(OSError), socket.socket(fileno=os.dup(fd)) as end:
             end.shutdown(socket.SHUT_RDWR)

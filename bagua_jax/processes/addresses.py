@@ -142,7 +142,7 @@ def listening(hosts: int = 1, coordinator: str = "") -> str:
     """
     name, own = socket.gethostname(), interfaces()
     usable = [f"{k} ({v})" for k, v in own.items() if k != "lo" and is_private(v)]
-    cure = (
+    hint = (
         f"Set {INTERFACE} to the interface of the cluster's "
         f"network{', such as ' + ' or '.join(usable) if usable else ''}, or map "
         f"{name!r} to this host's own private address in /etc/hosts."
@@ -163,7 +163,7 @@ def listening(hosts: int = 1, coordinator: str = "") -> str:
         except OSError as error:
             raise ValueError(
                 f"processes.start: {subject} no address, so processes cannot listen "
-                f"there: {error}. {cure}"
+                f"there: {error}. {hint}"
             ) from None
     try:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
@@ -172,18 +172,18 @@ def listening(hosts: int = 1, coordinator: str = "") -> str:
     except OSError:
         raise ValueError(
             f"processes.start: {subject} {address}, which is not an address of this "
-            f"host: collectives would hang. {cure}"
+            f"host: collectives would hang. {hint}"
         ) from None
     if not is_private(address):
         raise ValueError(
             f"processes.start: {subject} {address}, a public address, where anyone "
-            f"could join the collectives. {cure} If a firewall closes this network to "
+            f"could join the collectives. {hint} If a firewall closes this network to "
             f"others, set {CLOSED}=closed."
         )
     if is_loopback(address) and hosts > 1:
         raise ValueError(
             f"processes.start: {subject} {address}, and there are {hosts} hosts: the "
-            f"others cannot reach it. {cure}"
+            f"others cannot reach it. {hint}"
         )
     return address
 

@@ -1,4 +1,4 @@
-"""Parts of ``jax.distributed`` that have no public name."""
+"""Access to private parts of ``jax.distributed``."""
 
 import functools
 from typing import Any

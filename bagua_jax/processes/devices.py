@@ -9,17 +9,17 @@ import jax
 
 __all__ = ["are_cpus", "evenly", "own_gpus", "visible_gpus"]
 
-_VISIBLE = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
+_GPU_ENV = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 
 
 def are_cpus() -> bool:
     """Return whether JAX will use CPUs: by its settings, or without a GPU or TPU."""
     if platforms := jax.config.values["jax_platforms"]:  # jax sets it on TPUs
         return platforms.split(",")[0] == "cpu"
-    return not (_has_plugin() and visible_gpus() != 0)
+    return not (_has_gpu_plugin() and visible_gpus() != 0)
 
 
-def _has_plugin() -> bool:
+def _has_gpu_plugin() -> bool:
     """Return whether JAX's plugin for NVIDIA or AMD GPUs is installed."""
     found = metadata.entry_points(group="jax_plugins")
     return any("cuda" in each.name or "rocm" in each.name for each in found)
@@ -38,7 +38,7 @@ def visible_gpus() -> int | None:
         return 0
     except OSError:  # no NVIDIA driver
         pass
-    for name in _VISIBLE:
+    for name in _GPU_ENV:
         if name in os.environ:
             listed = os.environ[name].split(",")
             ends = [k for k, each in enumerate(listed) if each.strip() in ("", "-1")]
@@ -71,7 +71,7 @@ def own_gpus(count: int, local: int) -> list[int] | None:
 
 
 def evenly(count: int) -> list[Any]:
-    """Choose a number of devices that is about equal in all processes; starts JAX."""
+    """Choose ``count`` devices, spread evenly over the processes; starts JAX."""
     each, rest = divmod(count, jax.process_count())
     return [
         device

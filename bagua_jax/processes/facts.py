@@ -15,7 +15,7 @@ from bagua_jax.processes import coordinator
 __all__ = ["code_identity", "compare", "differences", "environment"]
 
 _TIMEOUT_MS = 60_000  # for the slowest process
-_SHOWN = 5  # maximum number of differences in a message
+_MAX_DIFFERENCES = 5  # shown in one message
 
 
 @functools.cache
@@ -66,9 +66,9 @@ def differences(
     fields = [
         f"{k} is {own.get(k, absent):.200} in {here} and {theirs.get(k, absent):.200} "
         f"in {there}"
-        for k in names[:_SHOWN]
+        for k in names[:_MAX_DIFFERENCES]
     ]
-    more = len(names) - _SHOWN
+    more = len(names) - _MAX_DIFFERENCES
     return "; ".join(fields + [f"and {more} more"] * (more > 0))
 
 

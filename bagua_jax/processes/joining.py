@@ -30,7 +30,7 @@ __all__ = [
 
 _TIMEOUT_SECONDS = 300  # until all processes have joined; the same as in JAX
 
-_joining = False
+_has_started_joining = False
 """Whether this process has started to join others."""
 
 
@@ -117,8 +117,8 @@ def start(
             "MASTER_PORT by hand."
         )
     count = place.process.count
-    own, rest = divmod(num_workers, count)
-    if rest or not own:
+    local_workers, rest = divmod(num_workers, count)
+    if rest or not local_workers:
         raise ValueError(
             f"processes.start: {num_workers} workers cannot be divided equally among "
             f"{count} processes. Choose a number of workers that is a multiple of the "
@@ -126,14 +126,13 @@ def start(
         )
     own_facts: dict[str, Any] = {"workers": num_workers}
     if devices.are_cpus():
-        addresses.listening(
-            place.process.hosts, place.coordinator
-        )  # raises if unusable
+        # Raises if this host has no usable address.
+        addresses.listening(place.process.hosts, place.coordinator)
         # The number of XLA's threads. With fewer than two per device, collectives can
         # deadlock (jax 0.10). It decides how matrix products are split, and so their
         # last bits. So it must not depend on the number of processes.
         own_facts["NPROC"] = os.environ.setdefault("NPROC", str(2 * num_workers))
-    jax.config.update("jax_num_cpu_devices", own)
+    jax.config.update("jax_num_cpu_devices", local_workers)
     jax.config.update("jax_cpu_collectives_implementation", "gloo")
     initialize(
         facts={**(facts or {}), **own_facts},
@@ -142,7 +141,7 @@ def start(
         coordinator_bind_address=_bind_address(place),
         num_processes=count,
         process_id=place.process.index,
-        local_device_ids=devices.own_gpus(own, place.local),
+        local_device_ids=devices.own_gpus(local_workers, place.local),
         cluster_detection_method="deactivate",  # JAX reads SLURM differently
     )
     return place.process
@@ -157,12 +156,12 @@ def _bind_address(place: launchers.Place) -> str | None:
         return None
     if given := os.environ.get("JAX_COORDINATOR_BIND_ADDRESS"):
         return given
-    host, port = _split(place.coordinator)
+    host, port = _split_coordinator_address(place.coordinator)
     try:
         address = addresses.resolve(host)
     except OSError:
         return place.coordinator  # listening there raises a clear error
-    cure = (
+    hint = (
         "Set JAX_COORDINATOR_ADDRESS to host:port, the same in all processes, with an "
         "address of the first host in the cluster's own network: "
         + ", ".join(f"{v} ({k})" for k, v in addresses.interfaces().items())
@@ -170,13 +169,13 @@ def _bind_address(place: launchers.Place) -> str | None:
     if not addresses.is_private(address) and not coordinator.is_encrypted():
         raise ValueError(
             f"processes.start: the coordinator would listen on {address}, a public "
-            f"address, where anyone could join. {cure}. If a firewall closes this "
+            f"address, where anyone could join. {hint}. If a firewall closes this "
             f"network to others, set {addresses.CLOSED}=closed."
         )
     if addresses.is_loopback(address) and place.process.hosts > 1:
         raise ValueError(
             f"processes.start: the coordinator's host {host!r} resolves to {address} "
-            f"here, which the other hosts cannot reach. {cure}."
+            f"here, which the other hosts cannot reach. {hint}."
         )
     return addresses.join(address, port)
 
@@ -216,27 +215,27 @@ def initialize(*, facts: Mapping[str, Any] | None = None, **options: Any) -> Non
             coordinator_address="10.0.0.1:9000", num_processes=2, process_id=index
         )
     """
-    global _joining
+    global _has_started_joining
     if "cluster_detection_method" not in options:
         options = _detected(options)
     address = options.get("coordinator_address")
     bind = options.get("coordinator_bind_address")
     for given in (address, bind):
         if given is not None:
-            _split(given)
+            _split_coordinator_address(given)
     count, index = options.get("num_processes"), options.get("process_id")
     if address and isinstance(count, int) and isinstance(index, int):
         seconds = options.get("initialization_timeout", _TIMEOUT_SECONDS)
         bypass_proxy(address)
         if index == 0:
-            server = roll_call.listen(bind, _split(address)[1])
+            server = roll_call.listen(bind, _split_coordinator_address(address)[1])
             roll_call.call(server, count, seconds, address)
         else:
             roll_call.meet(address, index, count, seconds)
         is_chosen = os.environ.get(addresses.INTERFACE) or addresses.loopback(address)
         if is_chosen and devices.are_cpus():
             coordinator.gloo_listens_on(addresses.listening(1, address))
-    _joining = True
+    _has_started_joining = True
     try:
         jax.distributed.initialize(**options)
         found = process_facts.compare(process_facts.environment() | dict(facts or {}))
@@ -276,12 +275,12 @@ def bypass_proxy(address: str) -> None:
         return
     jax.config.update("jax_check_proxy_envs", False)  # no warning about the proxy
     excluded = os.environ.get("no_grpc_proxy") or os.environ.get("no_proxy") or ""
-    host = _split(address)[0]
+    host = _split_coordinator_address(address)[0]
     if host not in excluded.split(","):
         os.environ["no_grpc_proxy"] = ",".join(filter(None, (excluded, host)))
 
 
-def _split(address: str) -> tuple[str, int]:
+def _split_coordinator_address(address: str) -> tuple[str, int]:
     try:
         return addresses.split(address)
     except ValueError as error:
@@ -327,7 +326,7 @@ def leave(status: int) -> None:
     Args:
         status: exit status. With 0, or with a single process, the function returns.
     """
-    if status and _joining:
+    if status and _has_started_joining:
         for stream in (sys.stdout, sys.stderr):
             with contextlib.suppress(OSError):  # it may be a log on a full disk
                 stream.flush()

@@ -14,7 +14,7 @@ PROCESS = "BAGUA_JAX_PROCESS"
 """`bagua-jax launch` sets it to the process's number and their count, such as "1/4"."""
 ADDRESS = "JAX_COORDINATOR_ADDRESS"
 PORT = "JAX_COORDINATOR_PORT"
-_FIRST_PORT, _PORTS = 61440, 4096  # the same ports as in JAX
+_FIRST_PORT, _PORT_COUNT = 61440, 4096  # the same ports as in JAX
 
 
 class Process(NamedTuple):
@@ -65,8 +65,8 @@ def find(*, ask: bool = True) -> Place | None:
         ValueError: if variables contradict each other, or if ``mpiexec`` started the
             process and mpi4py is missing.
     """
-    for look in _LAUNCHERS:
-        if (ask or look is not _jax) and (place := look()):
+    for detect in _DETECTORS:
+        if (ask or detect is not _detect_jax_cluster) and (place := detect()):
             return place
     return None
 
@@ -80,10 +80,10 @@ def local_number(*, known_to_jax: bool = False) -> int | None:
     names = ["SLURM_LOCALID", "OMPI_COMM_WORLD_LOCAL_RANK"]
     if not known_to_jax:
         names = ["LOCAL_RANK", "PALS_LOCAL_RANKID", "MPI_LOCALRANKID", *names]
-    return next((_number(name) for name in names if name in os.environ), None)
+    return next((_env_int(name) for name in names if name in os.environ), None)
 
 
-def _launch() -> Place | None:
+def _detect_launch() -> Place | None:
     if PROCESS not in os.environ:
         return None
     found = re.fullmatch(r"(\d{1,9})/(\d{1,9})", os.environ[PROCESS], re.ASCII)
@@ -98,20 +98,20 @@ def _launch() -> Place | None:
     return Place(Process(index, count, "launch", 1), index, os.environ[ADDRESS])
 
 
-def _torchrun() -> Place | None:
+def _detect_torchrun() -> Place | None:
     """Read PyTorch's variables, which many launchers set."""
     names = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
     if not all(os.environ.get(name) for name in names):
         return None
-    index, count = _number("RANK"), _number("WORLD_SIZE")
+    index, count = _env_int("RANK"), _env_int("WORLD_SIZE")
     if index >= count:
         raise ValueError(
             f"processes.find: RANK must be below WORLD_SIZE; got {index} and {count}."
         )
-    host, port = os.environ["MASTER_ADDR"], _number("MASTER_PORT")
+    host, port = os.environ["MASTER_ADDR"], _env_int("MASTER_PORT")
     if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True":
         port += 1 if port < 2**16 - 1 else -1  # torchrun itself uses this port
-    per_host = _number("LOCAL_WORLD_SIZE", 1)
+    per_host = _env_int("LOCAL_WORLD_SIZE", 1)
     hosts = (
         1
         if addresses.loopback(addresses.join(host, port))
@@ -119,11 +119,11 @@ def _torchrun() -> Place | None:
     )
     address = _coordinator_address(host, port)
     return Place(
-        Process(index, count, "torchrun", hosts), _number("LOCAL_RANK", 0), address
+        Process(index, count, "torchrun", hosts), _env_int("LOCAL_RANK", 0), address
     )
 
 
-def _mpi() -> Place | None:
+def _detect_mpi() -> Place | None:
     # MPICH and Intel MPI, Open MPI, HPE Cray's PALS.
     if not {"MPI_LOCALNRANKS", "OMPI_COMM_WORLD_SIZE", "PALS_RANKID"} & set(os.environ):
         return None
@@ -138,37 +138,37 @@ def _mpi() -> Place | None:
     world = MPI.COMM_WORLD
     names = world.allgather(socket.gethostname())
     index, hosts = world.Get_rank(), len(set(names))
-    address, wrong = "", ""
+    address, problem = "", ""
     if index == 0:
         try:
             host = "" if ADDRESS in os.environ else addresses.listening(hosts)
             address = _coordinator_address(host, _free_port())
         except ValueError as error:
-            wrong = str(error)
-    address, wrong = world.bcast((address, wrong))
-    if wrong:
-        raise ValueError(wrong)
+            problem = str(error)
+    address, problem = world.bcast((address, problem))
+    if problem:
+        raise ValueError(problem)
     local = names[:index].count(names[index])
     return Place(Process(index, len(names), "mpi4py", hosts), local, address)
 
 
-def _slurm() -> Place | None:
+def _detect_slurm() -> Place | None:
     """Read the variables of the job step that ``srun`` started, not of the job."""
     step = ("SLURM_JOB_ID", "SLURM_STEP_NODELIST", "SLURM_NTASKS", "SLURM_PROCID")
     if not all(name in os.environ for name in (*step, "SLURM_LOCALID")):
         return None
-    count = _number("SLURM_STEP_NUM_TASKS", _number("SLURM_NTASKS"))
-    hosts = _number("SLURM_STEP_NUM_NODES", 1)
-    # node1 of node1, node1,node2, node[1-4] and node[1,3-4]
+    count = _env_int("SLURM_STEP_NUM_TASKS", _env_int("SLURM_NTASKS"))
+    hosts = _env_int("SLURM_STEP_NUM_NODES", 1)
+    # The first host is node1 in "node1", "node1,node2", "node[1-4]" and "node[1,3-4]".
     found = re.match(r"([^,[]+)(?:\[([^],-]+))?", os.environ["SLURM_STEP_NODELIST"])
     first = "".join(filter(None, found.groups())) if found else socket.gethostname()
-    chosen = _number("SLURM_JOB_ID") + 97 * _number("SLURM_STEP_ID", 0)
-    address = _coordinator_address(first, _FIRST_PORT + chosen % _PORTS)
-    process = Process(_number("SLURM_PROCID"), count, "slurm", hosts)
-    return Place(process, _number("SLURM_LOCALID"), address)
+    port_offset = _env_int("SLURM_JOB_ID") + 97 * _env_int("SLURM_STEP_ID", 0)
+    address = _coordinator_address(first, _FIRST_PORT + port_offset % _PORT_COUNT)
+    process = Process(_env_int("SLURM_PROCID"), count, "slurm", hosts)
+    return Place(process, _env_int("SLURM_LOCALID"), address)
 
 
-def _jax() -> Place | None:
+def _detect_jax_cluster() -> Place | None:
     """Use JAX's detection of Kubernetes and TPU pods."""
     try:
         found = coordinator.detect()
@@ -182,13 +182,13 @@ def _jax() -> Place | None:
     )
 
 
-_LAUNCHERS: tuple[Callable[[], Place | None], ...] = (
+_DETECTORS: tuple[Callable[[], Place | None], ...] = (
     # The innermost launcher first: torchrun and mpiexec may run inside of a job.
-    _launch,
-    _torchrun,
-    _mpi,
-    _slurm,
-    _jax,
+    _detect_launch,
+    _detect_torchrun,
+    _detect_mpi,
+    _detect_slurm,
+    _detect_jax_cluster,
 )
 
 
@@ -205,7 +205,7 @@ def _free_port() -> int:
         return probe.getsockname()[1]
 
 
-def _number(name: str, default: int | None = None) -> int:
+def _env_int(name: str, default: int | None = None) -> int:
     text = os.environ.get(name)
     if text is None and default is not None:
         return default

@@ -21,7 +21,7 @@ __all__ = ["Missing", "call", "listen", "meet"]
 
 _PATIENCE = 5.0
 """Seconds until the first warning about missing processes; the time then doubles."""
-_LONGEST = 1024
+_MAX_MESSAGE_BYTES = 1024
 """Maximum bytes of a message; longer ones come from other programs."""
 
 
@@ -47,10 +47,10 @@ def listen(address: str | None, port: int = 0) -> socket.socket:
     server = None
     try:
         if address is None:
-            both = socket.has_dualstack_ipv6()
-            family = socket.AF_INET6 if both else socket.AF_INET
+            is_dual_stack = socket.has_dualstack_ipv6()
+            family = socket.AF_INET6 if is_dual_stack else socket.AF_INET
             return socket.create_server(
-                ("", port), family=family, dualstack_ipv6=both, backlog=1024
+                ("", port), family=family, dualstack_ipv6=is_dual_stack, backlog=1024
             )
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
         server = socket.socket(found[0], socket.SOCK_STREAM)
@@ -87,7 +87,7 @@ def call(server: socket.socket, count: int, seconds: float, where: str) -> None:
         where: the address to which the others connect, for messages.
 
     Raises:
-        Missing: if some processes are missing; also in all that have connected.
+        Missing: if some processes are missing; the connected ones raise it too.
     """
     start, next_warning = time.monotonic(), _PATIENCE
     present: dict[int, tuple[socket.socket, str]] = {}  # connection and host, by number
@@ -120,7 +120,7 @@ def call(server: socket.socket, count: int, seconds: float, where: str) -> None:
                 if message and not problem:
                     present[message["process"]] = peer, str(message.get("host"))[:64]
                     continue
-                # It has exited and may connect again, or it is another program.
+                # The peer has exited and may connect again, or is another program.
                 present = {k: v for k, v in present.items() if v[0] is not peer}
                 if problem:
                     warn(problem)
@@ -129,9 +129,9 @@ def call(server: socket.socket, count: int, seconds: float, where: str) -> None:
                 peer.close()
         server.close()  # JAX's coordinator needs this port next
         _send(present.values(), {"all": count})
-        until = time.monotonic() + 1.0
+        deadline = time.monotonic() + 1.0
         for peer, _ in present.values():  # the side that closes first blocks the port
-            peer.settimeout(max(until - time.monotonic(), 0.001))
+            peer.settimeout(max(deadline - time.monotonic(), 0.001))
             with contextlib.suppress(OSError):
                 peer.recv(1)
 
@@ -153,16 +153,16 @@ def meet(address: str, index: int, count: int, seconds: float) -> None:
     start, next_warning = time.monotonic(), _PATIENCE
     hello = {"process": index, "count": count, "host": socket.gethostname()}
     while True:
-        left = start + seconds - time.monotonic()
+        remaining = start + seconds - time.monotonic()
         try:
             with socket.create_connection(
-                (host, port), min(max(left, 0.1), 5.0)
+                (host, port), min(max(remaining, 0.1), 5.0)
             ) as server:
                 server.sendall(json.dumps(hello).encode() + b"\n")
-                server.settimeout(max(left, 0) + 5.0)  # process 0 times out first
+                server.settimeout(max(remaining, 0) + 5.0)  # process 0 times out first
                 answer = _receive(server)
             if "all" in answer:
-                time.sleep(0.1)  # if it was refused, gRPC would wait for a second
+                time.sleep(0.1)  # gRPC waits a second after a refused connection
                 return
             if "missing" in answer:
                 raise Missing(f"processes.initialize: {answer['missing']}")
@@ -197,7 +197,7 @@ def _receive(peer: socket.socket) -> dict[str, Any]:
     """Read one message; empty if the peer has exited, or is another program."""
     try:
         with peer.makefile("rb") as file:
-            message = json.loads(file.readline(_LONGEST))
+            message = json.loads(file.readline(_MAX_MESSAGE_BYTES))
     except (OSError, ValueError, RecursionError):
         return {}
     return message if isinstance(message, dict) else {}

@@ -66,8 +66,8 @@ def write(folder: Path, arrays: Mapping[str, Any]) -> None:
     processes.from_first(prepare, OSError)
     failure = None
     try:
-        place = folder / f"{jax.process_index()}-of-{jax.process_count()}.npz"
-        with open(place, "wb") as file:
+        path = folder / f"{jax.process_index()}-of-{jax.process_count()}.npz"
+        with open(path, "wb") as file:
             _write_shards(file, arrays)
             file.flush()
             os.fsync(file.fileno())
@@ -85,14 +85,14 @@ def write(folder: Path, arrays: Mapping[str, Any]) -> None:
 def _write_shards(file: Any, arrays: Mapping[str, Any]) -> None:
     index, shards = [], {}
     for name, array in arrays.items():
-        for start, data in _own_shards(array):
+        for start, data in _shards_to_save(array):
             entry = {"name": name, "shape": array.shape, "dtype": array.dtype.name}
             index.append(entry | {"start": start, "size": data.shape})
             shards[str(len(shards))] = data
     np.savez(file, index=json.dumps(index), **shards)
 
 
-def _own_shards(array: Any) -> Iterator[tuple[list[int], Any]]:
+def _shards_to_save(array: Any) -> Iterator[tuple[list[int], Any]]:
     """Yield the shards that this process writes, and where each begins."""
     if not isinstance(array, jax.Array) or array.is_fully_addressable:
         if processes.is_first():
@@ -107,9 +107,9 @@ def read(folder: Path, like: Mapping[str, Any] | None = None) -> dict[str, Any]:
     """Read arrays.
 
     Args:
-        folder: given to :func:`write`, or written by an earlier version.
-        like: arrays by name; those of JAX are read with their sharding, each process
-            its own shards. Everything is read into memory if ``None``.
+        folder: written by :func:`write`, or by an earlier version.
+        like: arrays by name. For a JAX array, each process reads its own shards, with
+            that sharding. If ``None``, everything is read into host memory.
 
     Raises:
         ValueError: if a file is missing or damaged.
@@ -123,12 +123,12 @@ def place_like(stored: Stored, like: Any) -> Any:
     """Read an array with the sharding of another, or into memory if that has none."""
     if getattr(like, "sharding", None) is None:
         return stored.part((slice(None),) * len(stored.shape))
-    known: dict[str, np.ndarray] = {}  # devices with equal copies ask for one slice
+    cache: dict[str, np.ndarray] = {}  # replicas request the same slice
 
     def part(index: Any) -> np.ndarray:
-        if str(index) not in known:
-            known[str(index)] = stored.part(index)
-        return known[str(index)]
+        if str(index) not in cache:
+            cache[str(index)] = stored.part(index)
+        return cache[str(index)]
 
     return jax.make_array_from_callback(stored.shape, like.sharding, part)
 
@@ -140,16 +140,16 @@ def find(folder: Path) -> dict[str, Stored]:
         ValueError, ImportError: as :func:`read`.
     """
     if (folder / "manifest.ocdbt").exists():
-        return _of_orbax(folder)
+        return _list_orbax_arrays(folder)
     files = sorted(folder.glob("*-of-*.npz"))
     found: dict[str, dict[str, Any]] = {}
     count = int(files[0].stem.rpartition("-")[2]) if files else 1
     if len(files) != count:
         raise ValueError(f"{folder} has {len(files)} of {count} files of arrays.")
-    load = functools.lru_cache(maxsize=1)(_load)  # several slices may need one shard
+    load = functools.lru_cache(maxsize=1)(_load_array)  # slices may share a shard
     shards: dict[str, list[Shard]] = {}
     for file in files:
-        for number, entry in enumerate(json.loads(str(_load(file, "index")))):
+        for number, entry in enumerate(json.loads(str(_load_array(file, "index")))):
             data = functools.partial(load, file, str(number))
             own = shards.setdefault(entry["name"], [])
             own.append(Shard(entry["start"], entry["size"], data))
@@ -160,8 +160,8 @@ def find(folder: Path) -> dict[str, Stored]:
     }
 
 
-def _load(file: Path, entry: str) -> np.ndarray:
-    """Read one array of a file, whose checksum NumPy compares."""
+def _load_array(file: Path, entry: str) -> np.ndarray:
+    """Read one array of a file; NumPy verifies its checksum."""
     try:
         with np.load(file) as arrays:
             return arrays[entry]
@@ -189,22 +189,22 @@ def join(shape: tuple[int, ...], dtype: np.dtype, shards: list[Shard]) -> Stored
                 for (low, high), at, length in zip(bounds, start, size, strict=True)
             ]
             if all(low < high for low, high in overlap):
-                into = _slices(overlap, [low for low, _ in bounds])
+                into = _relative_slices(overlap, [low for low, _ in bounds])
                 data = load().view(dtype)  # NumPy's files have no name for bfloat16
-                found[into] = data[_slices(overlap, start)]
+                found[into] = data[_relative_slices(overlap, start)]
         return found
 
     return Stored(shape, dtype, part)
 
 
-def _slices(bounds: Sequence[tuple[int, int]], origin: Sequence[int]) -> Index:
+def _relative_slices(bounds: Sequence[tuple[int, int]], origin: Sequence[int]) -> Index:
     return tuple(
         slice(low - at, high - at)
         for (low, high), at in zip(bounds, origin, strict=True)
     )
 
 
-def _of_orbax(folder: Path) -> dict[str, Stored]:
+def _list_orbax_arrays(folder: Path) -> dict[str, Stored]:
     """List the arrays of a checkpoint that orbax wrote."""
     try:
         import tensorstore

@@ -32,7 +32,7 @@ class Event(NamedTuple):
 def between(
     worker: int, exchange: int, workers: tuple[int, ...], taken: Moment, added: Moment
 ) -> Event:
-    """Make the event of a snapshot and its correction."""
+    """Return the event of an exchange, from the moments of snapshot and correction."""
     return Event(
         worker,
         exchange,
@@ -82,8 +82,8 @@ def read(path: Path) -> list[Event]:
 
 def event(fields: Mapping[str, Any]) -> Event:
     """Parse an event that :func:`write` wrote; other keys are ignored."""
-    least = set(Event._fields) - set(Event._field_defaults)
-    names = [name for name in Event._fields if name in fields or name in least]
+    required = set(Event._fields) - set(Event._field_defaults)
+    names = [name for name in Event._fields if name in fields or name in required]
     found = Event(**{name: fields[name] for name in names})
     return found._replace(workers=tuple(found.workers))
 
@@ -134,44 +134,44 @@ def replay(
         ValueError: if an exchange is missing from the log of a participant, for example
             after a fault. Only exchanges that all participants logged can be replayed.
     """
-    under_way: dict[int, Any] = {}  # the parameters at the start of each worker's step
+    running_steps: dict[int, Any] = {}  # by worker: parameters at the step's start
 
-    def go_to(worker: int, count: int, in_step: bool) -> None:
+    def advance_to(worker: int, count: int, in_step: bool) -> None:
         replica = replicas[worker]
-        while replica.steps < count or (in_step and worker not in under_way):
-            start = under_way.pop(worker, None)
+        while replica.steps < count or (in_step and worker not in running_steps):
+            start = running_steps.pop(worker, None)
             start = replica.begin() if start is None else start
             if replica.steps < count:
                 replica.end(start, local_step(worker, start))
             else:
-                under_way[worker] = start
+                running_steps[worker] = start
 
     queues = {worker: collections.deque(own) for worker, own in events.items()}
     snapshots: dict[int, dict[int, Any]] = collections.defaultdict(dict)
     corrections: dict[int, dict[int, Any]] = {}
     while any(queues.values()):
-        moved = False
+        made_progress = False
         for worker, queue in queues.items():
             while queue:
                 event = queue[0]
                 offered = snapshots[event.exchange]
                 if worker not in offered:
-                    go_to(worker, event.snapshot, in_step=False)
+                    advance_to(worker, event.snapshot, in_step=False)
                     offered[worker] = replicas[worker].snapshot()[0]
-                    moved = True
+                    made_progress = True
                 if len(offered) < len(event.workers):
                     break
                 if event.exchange not in corrections:
                     models = [offered[w] for w in event.workers]
-                    given = exchange(event.exchange, event.workers, models)
+                    results = exchange(event.exchange, event.workers, models)
                     corrections[event.exchange] = dict(
-                        zip(event.workers, given, strict=True)
+                        zip(event.workers, results, strict=True)
                     )
-                go_to(worker, event.apply, event.in_step)
+                advance_to(worker, event.apply, event.in_step)
                 replicas[worker].apply(corrections[event.exchange].pop(worker))
                 queue.popleft()
-                moved = True
-        if not moved:
+                made_progress = True
+        if not made_progress:
             stuck = next(queue[0] for queue in queues.values() if queue)
             raise ValueError(
                 f"replay: worker {stuck.worker} was in exchange {stuck.exchange} with "
@@ -179,4 +179,4 @@ def replay(
                 "run in which a worker died cannot be replayed."
             )
     for worker, count in steps.items():
-        go_to(worker, count, in_step=False)
+        advance_to(worker, count, in_step=False)

@@ -18,8 +18,8 @@ from bagua_jax.asynchrony.stores import Store, Unreachable, patiently
 __all__ = ["Members", "describe_unsent", "read_members"]
 
 _log = logging.getLogger(__name__)
-_PLACE = "learners"
-_BEATS = 8  # heartbeats per lease
+_PREFIX = "learners"
+_BEATS_PER_LEASE = 8  # heartbeats per lease
 
 
 class Members:
@@ -34,10 +34,10 @@ class Members:
     step for a lease counts as gone, even if its process is alive.
 
     Args:
-        store: where learners meet.
+        store: the store that the learners share.
         number: the number to take; ``None`` for the first free one.
         lease_s: the length of a lease, in seconds.
-        report: returns numbers for people who watch the run, such as steps taken.
+        report: returns statistics for the heartbeat, such as the steps taken.
 
     Raises:
         ValueError: if another learner trains with that number.
@@ -56,124 +56,124 @@ class Members:
     ):
         self._store, self._lease_s, self._report = store, lease_s, report
         self.token, self.gone = secrets.token_hex(4), frozenset[str]()
-        self._silent: dict[str, tuple[Any, int]] = {}  # token -> beat, polls since then
-        self._writing = threading.Lock()
-        self._identity = {"token": self.token, "process": _process()}
-        self._beats, self._counts = 0, False
-        self._seen: dict[int, tuple[Any, float]] = {}  # progress, and since when
+        self._silent_polls: dict[str, tuple[Any, int]] = {}  # token -> (beat, polls)
+        self._write_lock = threading.Lock()
+        self._identity = {"token": self.token, "process": _process_identity()}
+        self._beats, self._is_counted = 0, False
+        self._progress: dict[int, tuple[Any, float]] = {}  # (progress, time)
         self.failure: BaseException | None = None
-        self._end = threading.Event()
-        self.number, self._term = patiently(lambda: self._take(number), self._end)
-        patiently(self._look, self._end)
+        self._stop = threading.Event()
+        self.number, self._term = patiently(lambda: self._claim(number), self._stop)
+        patiently(self._poll, self._stop)
         self._thread = threading.Thread(target=self._run, name="members", daemon=True)
         self._thread.start()
 
     def count_me(self) -> None:
         """Make the others wait for this learner from now on, in every round."""
-        if not self._counts:
-            self._counts = True
+        if not self._is_counted:
+            self._is_counted = True
             with contextlib.suppress(Unreachable):  # the next heartbeat retries
                 self._write()  # a round may end before the next heartbeat
 
     def stable_s(self) -> float:
         """Return the seconds after which :meth:`training` may have lost a learner."""
-        since = time.monotonic() - self._lease_s * (1 - 1 / _BEATS)
-        left = [at - since for _, at in self._seen.copy().values() if at > since]
-        return min([self._lease_s / _BEATS, *left])
+        since = time.monotonic() - self._lease_s * (1 - 1 / _BEATS_PER_LEASE)
+        left = [at - since for _, at in self._progress.copy().values() if at > since]
+        return min([self._lease_s / _BEATS_PER_LEASE, *left])
 
     def training(self) -> set[int]:
         """Return the numbers of the learners that made progress within a lease."""
-        since = time.monotonic() - self._lease_s * (1 - 1 / _BEATS)
-        return {who for who, (_, at) in self._seen.copy().items() if at > since}
+        since = time.monotonic() - self._lease_s * (1 - 1 / _BEATS_PER_LEASE)
+        return {who for who, (_, at) in self._progress.copy().items() if at > since}
 
     def heard(self, who: int) -> None:
         """Note that a learner's move was merged: it begins its next steps now."""
-        self._seen[who] = self._seen.get(who, (None,))[0], time.monotonic()
+        self._progress[who] = self._progress.get(who, (None,))[0], time.monotonic()
 
     def leave(self) -> None:
         """Release the number, so that the others no longer wait for this learner."""
-        self._end.set()
+        self._stop.set()
         self._thread.join()
         with contextlib.suppress(Unreachable):
-            self._store.drop(f"{_PLACE}/{self.number}.{self._term}")
+            self._store.drop(f"{_PREFIX}/{self.number}.{self._term}")
 
     # --- the thread ---
 
     def _run(self) -> None:
-        while not self._end.wait(self._lease_s / _BEATS):
+        while not self._stop.wait(self._lease_s / _BEATS_PER_LEASE):
             try:
-                self._look()
+                self._poll()
             except Unreachable as error:
                 _log.debug("learner %d: %s", self.number, error)
             except BaseException as error:
                 self.failure = error
                 return
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """Write this learner's heartbeat, and read the progress of the others."""
-        begun, found = time.monotonic(), _terms(self._store)
-        if found.get(self.number, self._term) > self._term:
+        begun, terms = time.monotonic(), _list_terms(self._store)
+        if terms.get(self.number, self._term) > self._term:
             raise RuntimeError(
                 f"Island: learner {self.number} was silent for so long that another "
                 "program took its number. Start it again with an unused number."
             )
         self._write()
-        found.pop(self.number, None)
-        read = {who: _read(self._store, who, term) for who, term in found.items()}
-        others = {who: said for who, said in read.items() if said is not None}
-        counted = {who: said for who, said in others.items() if said.get("counts")}
+        terms.pop(self.number, None)
+        read = {who: _read_beat(self._store, who, term) for who, term in terms.items()}
+        others = {who: beat for who, beat in read.items() if beat is not None}
+        counted = {who: beat for who, beat in others.items() if beat.get("counts")}
         now = time.monotonic()
-        for who, said in counted.items():
-            progress = said["token"], said.get("steps")
-            if self._seen.get(who, (None,))[0] != progress:
-                self._seen[who] = progress, now
-        if self._counts:
-            self._seen[self.number] = self._beats, now
-        for who, (_, at) in self._seen.copy().items():
+        for who, beat in counted.items():
+            progress = beat["token"], beat.get("steps")
+            if self._progress.get(who, (None,))[0] != progress:
+                self._progress[who] = progress, now
+        if self._is_counted:
+            self._progress[self.number] = self._beats, now
+        for who, (_, at) in self._progress.copy().items():
             if who not in counted and at < begun:  # unless it was heard meanwhile
-                del self._seen[who]
-        self._note_silence(others)
+                del self._progress[who]
+        self._update_gone(others)
 
     def _write(self) -> None:
-        with self._writing:
+        with self._write_lock:
             self._beats += 1
-            said = self._identity | {"beats": self._beats, "counts": self._counts}
-            text = json.dumps(said | self._report()).encode()
-            self._store.put(f"{_PLACE}/{self.number}.{self._term}", text)
+            beat = self._identity | {"beats": self._beats, "counts": self._is_counted}
+            text = json.dumps(beat | self._report()).encode()
+            self._store.put(f"{_PREFIX}/{self.number}.{self._term}", text)
 
-    def _note_silence(self, others: dict[int, dict[str, Any]]) -> None:
-        """Count polls, not seconds, because heartbeats stop while the store is down."""
+    def _update_gone(self, others: dict[int, dict[str, Any]]) -> None:
+        """Find silent learners. Counts polls, not seconds: the store may be down."""
         living = set()
         for who, said in others.items():
-            beat, looks = self._silent.get(said["token"], (-1, 0))
-            looks = looks + 1 if beat == said.get("beats") else 0
-            self._silent[said["token"]] = said.get("beats"), looks
-            if looks < _BEATS:
+            beat, polls = self._silent_polls.get(said["token"], (-1, 0))
+            polls = polls + 1 if beat == said.get("beats") else 0
+            self._silent_polls[said["token"]] = said.get("beats"), polls
+            if polls < _BEATS_PER_LEASE:
                 living.add(said["token"])
-            elif looks == _BEATS:
+            elif polls == _BEATS_PER_LEASE:
                 _log.warning("learner %d is silent. %s", who, describe_unsent(said))
-        self.gone = frozenset(self._silent.keys() - living)
+        self.gone = frozenset(self._silent_polls.keys() - living)
 
     # --- numbers ---
 
-    def _take(self, wanted: int | None) -> tuple[int, int]:
-        """Take a number; return it with its term."""
+    def _claim(self, wanted: int | None) -> tuple[int, int]:
+        """Claim a learner number; return it with its term."""
         numbers = itertools.count() if wanted is None else itertools.repeat(wanted)
         for number in numbers:
-            term = _terms(self._store).get(number, -1)
-            holder = _read(self._store, number, term) if term >= 0 else None
+            term = _list_terms(self._store).get(number, -1)
+            holder = _read_beat(self._store, number, term) if term >= 0 else None
             if holder and holder["token"] == self._identity["token"]:
                 return number, term  # the reply to an earlier request was lost
             if term >= 0 and not self._is_free(number, term, wait=wanted is not None):
                 if wanted is None:
                     continue
                 break
-            name, text = f"{_PLACE}/{number}.{term + 1}", json.dumps(self._identity)
+            name, text = f"{_PREFIX}/{number}.{term + 1}", json.dumps(self._identity)
             if not self._store.put(name, text.encode(), once=True):
                 continue  # another program was quicker
-            if _terms(self._store).get(number) == term + 1:
+            if _list_terms(self._store).get(number) == term + 1:
                 if term >= 0:
-                    self._store.drop(f"{_PLACE}/{number}.{term}")
+                    self._store.drop(f"{_PREFIX}/{number}.{term}")
                 if holder:
                     lost = describe_unsent(holder)
                     _log.warning("the previous learner %d died. %s", number, lost)
@@ -185,17 +185,17 @@ class Members:
 
     def _is_free(self, number: int, term: int, wait: bool) -> bool:
         """Find out whether the learner that has a number is gone."""
-        before = _read(self._store, number, term)
+        before = _read_beat(self._store, number, term)
         if before is None or _has_died(before.get("process", "")):
             return True
         if not wait:
             return False
-        until = time.monotonic() + self._lease_s / 2
-        while time.monotonic() < until:
+        deadline = time.monotonic() + self._lease_s / 2
+        while time.monotonic() < deadline:
             time.sleep(self._lease_s / 50)
-            now = _read(self._store, number, term)
-            if now != before:
-                return now is None
+            current = _read_beat(self._store, number, term)
+            if current != before:
+                return current is None
         return True
 
 
@@ -207,41 +207,43 @@ def describe_unsent(said: dict[str, Any]) -> str:
     )
 
 
-def _terms(store: Store) -> dict[int, int]:
+def _list_terms(store: Store) -> dict[int, int]:
     """Return the newest term of every number that a learner has."""
-    pairs = [name.split(".") for name in store.names(_PLACE)]
+    pairs = [name.split(".") for name in store.names(_PREFIX)]
     return dict(sorted((int(number), int(term)) for number, term in pairs))
 
 
-def _read(store: Store, number: int, term: int) -> dict[str, Any] | None:
-    found = store.get(f"{_PLACE}/{number}.{term}")
+def _read_beat(store: Store, number: int, term: int) -> dict[str, Any] | None:
+    found = store.get(f"{_PREFIX}/{number}.{term}")
     return None if found is None else json.loads(found)
 
 
 def read_members(store: Store) -> dict[int, dict[str, Any]]:
     """Return the last heartbeat of every learner, by its number."""
-    found = {who: _read(store, who, term) for who, term in _terms(store).items()}
-    return {who: said for who, said in found.items() if said is not None}
+    found = {
+        who: _read_beat(store, who, term) for who, term in _list_terms(store).items()
+    }
+    return {who: beat for who, beat in found.items() if beat is not None}
 
 
-def _process() -> str:
-    """Name this process on its host; empty if another one cannot look it up."""
+def _process_identity() -> str:
+    """Identify this process on its host; empty if others cannot look it up."""
     if not sys.platform.startswith("linux"):
         return ""
     if os.readlink("/proc/self") != str(os.getpid()):  # /proc of another namespace
         return ""
     boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    begun = Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19]
-    return f"{boot} {os.readlink('/proc/self/ns/pid')} {os.getpid()} {begun}"
+    start_time = Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19]
+    return f"{boot} {os.readlink('/proc/self/ns/pid')} {os.getpid()} {start_time}"
 
 
 def _has_died(process: str) -> bool:
     """Whether a process ran on this host and has ended."""
-    if not process or process.split()[:2] != _process().split()[:2]:
+    if not process or process.split()[:2] != _process_identity().split()[:2]:
         return False
-    *_, number, begun = process.split()
+    *_, pid, start_time = process.split()
     try:
-        stat = Path(f"/proc/{number}/stat").read_text().rpartition(")")[2].split()
+        stat = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except OSError:
         return True
-    return stat[19] != begun or stat[0] == "Z"
+    return stat[19] != start_time or stat[0] == "Z"

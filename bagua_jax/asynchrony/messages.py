@@ -32,7 +32,7 @@ __all__ = [
 _HEADER = struct.Struct("<4s16sBBHQQQ")
 _MAGIC = b"BJX3"
 _FACTS = jax.ShapeDtypeStruct((8192,), np.uint8)
-_LONGEST = 120  # maximum characters of a fact's value
+_MAX_FACT_LENGTH = 120  # maximum characters of a fact's value
 
 
 class Refused(ValueError):
@@ -124,7 +124,7 @@ class Layout(NamedTuple):
         return (_FACTS,) if kind is Kind.FACTS else ()
 
 
-@functools.lru_cache(maxsize=256)  # every message has it
+@functools.lru_cache(maxsize=256)  # needed for every message
 def _fingerprint(arrays: tuple, workers: int, facts: bytes) -> bytes:
     parts = [[(shape, np.dtype(dtype).name) for shape, dtype in x] for x in arrays]
     text = repr((parts, workers, facts))
@@ -136,7 +136,7 @@ def _nbytes(arrays: Sequence[jax.ShapeDtypeStruct]) -> int:
 
 
 def encode(message: Message, layout: Layout) -> bytes:
-    """Write a message.
+    """Serialize a message.
 
     Raises:
         ValueError: if its arrays are not those of the layout.
@@ -157,16 +157,16 @@ def encode(message: Message, layout: Layout) -> bytes:
         message.reference,
         message.steps,
     )
-    return b"".join([header, *(_plain(x).data for x in message.arrays)])
+    return b"".join([header, *(_as_bytes(x).data for x in message.arrays)])
 
 
-def _plain(x: np.ndarray) -> np.ndarray:
+def _as_bytes(x: np.ndarray) -> np.ndarray:
     """View as bytes: the buffer protocol does not know bfloat16."""
     return np.ascontiguousarray(x).reshape(-1).view(np.uint8)
 
 
 def decode(data: Any, layout: Layout) -> Message:
-    """Read a message; the arrays are views of its bytes.
+    """Parse a message; the arrays are views of its bytes.
 
     Args:
         data: the received message, a bytes-like object.
@@ -227,14 +227,14 @@ def write_facts(facts: Mapping[str, str]) -> np.ndarray:
 
 
 def _shortened(value: str) -> str:
-    if len(value) <= _LONGEST:
+    if len(value) <= _MAX_FACT_LENGTH:
         return value
     digest = hashlib.blake2b(value.encode(), digest_size=4).hexdigest()
-    return f"{value[:_LONGEST]}... (digest {digest})"
+    return f"{value[:_MAX_FACT_LENGTH]}... (digest {digest})"
 
 
 def read_facts(array: np.ndarray) -> dict[str, str]:
-    """Read facts.
+    """Parse the facts that :func:`write_facts` wrote.
 
     Raises:
         Refused: if there are none in the array.

@@ -84,51 +84,51 @@ class PairArithmetic:
         else:
             _require_contraction(compressor, vectors)
 
-        def code(y, reference, exchange, worker):
+        def compress(y, reference, exchange, worker):
             own = jax.random.fold_in(jax.random.fold_in(key, exchange), worker)
             return [
                 compressor.compress(jax.random.fold_in(own, b), y - r, ())[0]
                 for b, (y, r) in enumerate(zip(y, reference, strict=True))
             ]
 
-        def read(payload):
+        def decompress(payload):
             pairs = zip(payload, vectors, strict=True)
             return tuple(compressor.decompress(p, like) for p, like in pairs)
 
-        def meet(mine, theirs, reference):
+        def average_pair(mine, theirs, reference):
             half = [0.5 * (b - a) for a, b in zip(mine, theirs, strict=True)]
-            middle = tuple(
+            new_reference = tuple(
                 r + 0.5 * (a + b)
                 for a, b, r in zip(mine, theirs, reference, strict=True)
             )
             finite = jnp.all(jnp.stack([all_finite(h) for h in half]))
-            return plan.unpack(half), middle, finite
+            return plan.unpack(half), new_reference, finite
 
         number = jax.ShapeDtypeStruct((), jnp.uint32)
-        self.pack = _compiled(
+        self.pack = _compile(
             lambda x: plan.pack(optax.tree.cast(x, jnp.float32)), params
         )
-        self.unpack = _compiled(plan.unpack, vectors)
-        self.meet = _compiled(meet, vectors, vectors, vectors)
+        self.unpack = _compile(plan.unpack, vectors)
+        self.meet = _compile(average_pair, vectors, vectors, vectors)
         self.nothing: Vectors = tuple(jnp.zeros(v.shape, v.dtype) for v in vectors)
-        payload = jax.eval_shape(code, vectors, vectors, number, number)
+        payload = jax.eval_shape(compress, vectors, vectors, number, number)
         if self.keeps_references:
-            self._code = _compiled(code, vectors, vectors, number, number)
-            self._read = _compiled(read, payload)
-        self._payload = jax.tree.structure(payload)
+            self._compress = _compile(compress, vectors, vectors, number, number)
+            self._decompress = _compile(decompress, payload)
+        self._payload_treedef = jax.tree.structure(payload)
         self.full = tuple(vectors)
         self.compressed = tuple(jax.tree.leaves(payload))
 
     def code(self, y: Vectors, reference: Vectors, exchange: int, worker: int) -> tuple:
         """Compress :math:`y - r`: return the arrays to send."""
         low = np.uint32(exchange & 0xFFFFFFFF)
-        payload = self._code(y, reference, low, np.uint32(worker))
+        payload = self._compress(y, reference, low, np.uint32(worker))
         return tuple(map(np.asarray, jax.tree.leaves(payload)))
 
     def read(self, arrays: Sequence[Any]) -> Vectors:
         """Decompress the result of :meth:`code`."""
         leaves = [jnp.asarray(array) for array in arrays]
-        return self._read(jax.tree.unflatten(self._payload, leaves))
+        return self._decompress(jax.tree.unflatten(self._payload_treedef, leaves))
 
     def replayed(self) -> Any:
         """Return the function that :func:`bagua_jax.asynchrony.replay` needs.
@@ -148,16 +148,16 @@ class PairArithmetic:
                     self.read(self.code(y, reference, number, worker))
                     for worker, y in zip(workers, ys, strict=True)
                 ]
-            first, middle, _ = self.meet(ys[0], ys[1], reference)
+            first, new_reference, _ = self.meet(ys[0], ys[1], reference)
             second, _, _ = self.meet(ys[1], ys[0], reference)
             if self.keeps_references:
-                references[pair] = middle
+                references[pair] = new_reference
             return [first, second]
 
         return exchange
 
 
-def _compiled(function: Any, *like: Any) -> Any:
+def _compile(function: Any, *like: Any) -> Any:
     return jax.jit(function).lower(*like).compile()
 
 
@@ -179,32 +179,32 @@ def _require_contraction(compressor: Compressor, vectors: Vectors) -> None:
         )
 
 
-class _Asked(NamedTuple):
+class _Request(NamedTuple):
     """An exchange that this worker asked for."""
 
     peer: int
     exchange: int
     late: float  # time of the next retry or timeout
     until: float = 0.0  # time to give up, once it is committed
-    give: Message | None = None
-    give_again: bool = False  # set once there is a connection
+    give: Message | None = None  # the GIVE message with this worker's payload
+    give_again: bool = False  # resend the payload once there is a connection
     taken: Moment = Moment(0, False)
     mine: Vectors = ()
     theirs: Vectors | None = None  # the peer's offer; set when committed
     reference: Vectors = ()
 
 
-class _Granted(NamedTuple):
+class _Grant(NamedTuple):
     """An exchange that a peer asked for, between grant and commitment."""
 
     peer: int
     exchange: int
     until: float
-    reference_of: int
+    reference_of: int  # the exchange that produced the reference, or 0
     taken: Moment
     mine: Vectors
     reference: Vectors
-    theirs: Vectors | None = None  # the payload that the peer gave
+    theirs: Vectors | None = None  # the peer's decoded payload
 
 
 class PairGossip:
@@ -306,8 +306,8 @@ class PairGossip:
         require_zmq()
         require_secret(secret)
         n = len(addresses)
-        places = [endpoint(address) for address in addresses]
-        if n < 2 or not 0 <= worker < n or len(set(places)) < n:
+        endpoints = [endpoint(address) for address in addresses]
+        if n < 2 or not 0 <= worker < n or len(set(endpoints)) < n:
             raise ValueError(
                 "PairGossip: addresses must be two or more different addresses, and "
                 f"worker an index into them; got worker={worker} and {list(addresses)}."
@@ -328,7 +328,7 @@ class PairGossip:
         self.strangers = collections.Counter[str]()
         self.exchanges = 0
         self._replica, self._addresses, self._secret = replica, addresses, secret
-        self._neighbours, self._others, self._log = asked, others, log
+        self._neighbours, self._peers, self._log = asked, others, log
         self._interval_s, self._timeout_s = interval_s, timeout_s
         self._patience_s = patience_s
         self._random = random.Random()
@@ -336,33 +336,33 @@ class PairGossip:
         params, _ = replica.snapshot()
         self._arithmetic = PairArithmetic(params, compressor, seed)
         leaves = [f"{x.dtype}{list(x.shape)}" for x in jax.tree.leaves(params)]
-        stated = {
+        all_facts = {
             "model": ", ".join(leaves),
             "workers": n,
             "compressor": compressor.facts.name if compressor else None,
             **processes.environment(),
             **(facts or {}),
         }
-        self._facts = write_facts({name: repr(v) for name, v in stated.items()})
+        self._facts = write_facts({name: repr(v) for name, v in all_facts.items()})
         self._layout = Layout(
             self._arithmetic.full,
             self._arithmetic.compressed,
             n,
             self._facts.tobytes(),
         )
-        self._different: set[int] = set()  # the peers whose facts differ
-        self._asked: _Asked | None = None
-        self._granted: _Granted | None = None
-        self._done: dict[int, int] = {}  # last exchange applied for each peer
+        self._mismatched_peers: set[int] = set()  # their facts differ
+        self._requested: _Request | None = None
+        self._granted: _Grant | None = None
+        self._last_applied: dict[int, int] = {}  # peer -> exchange number
         self._references: dict[int, tuple[int, Vectors]] = {}
         self._rest_until = 0.0
         self._avoid_until: dict[int, float] = {}  # peer -> time of the next attempt
         self._seen: dict[int, float] = {}  # time of each peer's last message
         self._unanswered_since: dict[int, float] = {}  # the peers that owe an answer
         self.unreachable: set[int] = set()
-        self._least: dict[int, int] = {}  # fewest steps that each peer reported
-        self._finished: set[int] = set()
-        self._pulled: int | None = None  # the request that a STATE must answer
+        self._min_steps: dict[int, int] = {}  # fewest steps that each peer reported
+        self._finished_peers: set[int] = set()
+        self._pending_pull: int | None = None  # the request that a STATE must answer
         self._finished_since = 0.0
         self._joined = threading.Event()
         self._leave_at_once = False
@@ -378,7 +378,7 @@ class PairGossip:
         )
         self.strangers = self._server.door.closed
         connect, addresses = self._server.connect, self._addresses
-        self._clients = {peer: connect(addresses[peer]) for peer in self._others}
+        self._clients = {peer: connect(addresses[peer]) for peer in self._peers}
         self._thread.start()
         while not self._joined.wait(0.1):
             if not self._thread.is_alive():
@@ -388,7 +388,7 @@ class PairGossip:
         return self
 
     def __exit__(self, kind: Any, error: Any, trace: Any) -> None:
-        """Finish: answer until the others have finished, or are gone; then leave."""
+        """Keep answering requests until all peers have finished or are gone."""
         self._leave_at_once = error is not None
         self._replica.finished = True
         self._thread.join()  # it ends, because all its waits have timeouts
@@ -399,16 +399,15 @@ class PairGossip:
 
     def _run(self) -> None:
         try:
-            self._join()
+            self._join_peers()
             self._joined.set()
             while not self._may_leave():
-                # Wake when the pause ends. Two workers that asked each other at the
-                # same time pause for different times, and would otherwise wake
-                # together.
+                # Wake exactly when the pause ends. Otherwise two workers whose requests
+                # collided would wake together, despite their random pauses.
                 rest_s = self._rest_until - time.monotonic()
                 self._handle_messages(min(rest_s, 0.02) if rest_s > 0 else 0.02)
                 self._handle_timers()
-                if self._asked is None and self._granted is None:
+                if self._requested is None and self._granted is None:
                     self._replica.give_up()  # an exchange may have been abandoned
         except BaseException as error:
             self._failure = error
@@ -416,7 +415,7 @@ class PairGossip:
         finally:
             self._server.close()
 
-    def _join(self) -> None:
+    def _join_peers(self) -> None:
         """Ask the others for their steps, and copy the model of one that is ahead.
 
         A peer that ever reported 0 steps started together with this worker, so it does
@@ -424,9 +423,9 @@ class PairGossip:
         """
         begun = time.monotonic()
         ahead_since = asked_at = 0.0
-        while len(self._least) < len(self._others):
+        while len(self._min_steps) < len(self._peers):
             now = time.monotonic()
-            if any(self._least.values()):
+            if any(self._min_steps.values()):
                 ahead_since = ahead_since or now
                 if now > ahead_since + 0.2:
                     break
@@ -434,18 +433,18 @@ class PairGossip:
                 break
             if now > asked_at + 0.05:
                 asked_at = now
-                for peer in self._others:
-                    if peer not in self._least:
-                        self._ask(peer, Kind.PING)
+                for peer in self._peers:
+                    if peer not in self._min_steps:
+                        self._send_request(peer, Kind.PING)
             self._handle_messages(0.02)
-        for peer in sorted(self._least, key=lambda peer: -self._least[peer]):
-            if not self._least[peer] or self._replica.steps:
+        for peer in sorted(self._min_steps, key=lambda peer: -self._min_steps[peer]):
+            if not self._min_steps[peer] or self._replica.steps:
                 break
-            self._pulled = self._ask(peer, Kind.PULL)
-            until = time.monotonic() + self._timeout_s
-            while self._pulled and time.monotonic() < until:
+            self._pending_pull = self._send_request(peer, Kind.PULL)
+            deadline = time.monotonic() + self._timeout_s
+            while self._pending_pull and time.monotonic() < deadline:
                 self._handle_messages(0.02)
-            self._pulled = None
+            self._pending_pull = None
 
     def _handle_messages(self, wait_s: float) -> None:
         """Read and answer the messages that have arrived."""
@@ -458,14 +457,14 @@ class PairGossip:
             while frames := _receive(self._server.socket):
                 if len(frames) != 2:
                     self.refused["not one frame"] += 1
-                elif message := self._understood(frames[1], frames[0]):
+                elif message := self._parse_and_record(frames[1], frames[0]):
                     for reply in self._replies_to(message):
-                        self._reply(frames[0], reply)
+                        self._send_reply(frames[0], reply)
         for peer, client in list(self._clients.items()):
             while client in ready and (frames := _receive(client)):
                 if len(frames) != 1:
                     self.refused["not one frame"] += 1
-                elif message := self._understood(frames[0]):
+                elif message := self._parse_and_record(frames[0]):
                     if message.worker == peer and message.kind is Kind.FACTS:
                         self._compare(message)
                     elif message.worker == peer:
@@ -473,10 +472,10 @@ class PairGossip:
                     else:
                         self.refused["a reply in another's name"] += 1
 
-    def _reply(self, sender: bytes, message: Message) -> None:
+    def _send_reply(self, sender: bytes, message: Message) -> None:
         _send(self._server.socket, [sender, encode(message, self._layout)])
 
-    def _understood(self, data: bytes, sender: bytes = b"") -> Message | None:
+    def _parse_and_record(self, data: bytes, sender: bytes = b"") -> Message | None:
         try:
             message = decode(data, self._layout)
             if message.worker == self.worker:
@@ -488,16 +487,16 @@ class PairGossip:
         except Refused as reason:
             self.refused[str(reason)] += 1
             if sender and isinstance(reason, Different):
-                told = self._message(Kind.FACTS, 0, arrays=(self._facts,))
-                self._reply(sender, told)
+                reply = self._make_message(Kind.FACTS, 0, arrays=(self._facts,))
+                self._send_reply(sender, reply)
             return None
         self._seen[message.worker] = time.monotonic()
-        least = self._least.get(message.worker, message.steps)
-        self._least[message.worker] = min(least, message.steps)
+        min_steps = self._min_steps.get(message.worker, message.steps)
+        self._min_steps[message.worker] = min(min_steps, message.steps)
         if message.finished:
-            self._finished.add(message.worker)
+            self._finished_peers.add(message.worker)
         else:
-            self._finished.discard(message.worker)
+            self._finished_peers.discard(message.worker)
         return message
 
     def _compare(self, message: Message) -> None:
@@ -521,84 +520,85 @@ class PairGossip:
         )
         if not self._joined.is_set():
             raise ValueError(text)
-        if peer not in self._different:
-            self._different.add(peer)
+        if peer not in self._mismatched_peers:
+            self._mismatched_peers.add(peer)
             _log.warning("%s Training continues without it.", text)
 
-    def _message(self, kind: Kind, exchange: int, **fields: Any) -> Message:
-        has_finished = self._replica.finished and self._asked is None
+    def _make_message(self, kind: Kind, exchange: int, **fields: Any) -> Message:
+        has_finished = self._replica.finished and self._requested is None
         steps = self._replica.steps
         return Message(
             kind, self.worker, exchange, steps=steps, finished=has_finished, **fields
         )
 
-    def _ask(self, peer: int, kind: Kind, **fields: Any) -> int | None:
+    def _send_request(self, peer: int, kind: Kind, **fields: Any) -> int | None:
         """Send a request; return its number, or ``None`` without a connection."""
         number = secrets.randbits(63) | 1
-        message = self._message(kind, number, **fields)
+        message = self._make_message(kind, number, **fields)
         self._unanswered_since.setdefault(peer, time.monotonic())
-        return number if self._tell(peer, message) else None
+        return number if self._send_to_peer(peer, message) else None
 
     # --- answering requests ---
 
     def _replies_to(self, message: Message) -> Iterator[Message]:
         number = message.exchange
         if message.kind is Kind.PING:
-            yield self._message(Kind.PONG, number)
+            yield self._make_message(Kind.PONG, number)
         elif message.kind is Kind.PULL:
             params, moment = self._replica.snapshot()
             arrays = tuple(map(np.asarray, self._arithmetic.pack(params)))
-            reply = self._message(Kind.STATE, number, arrays=arrays)
+            reply = self._make_message(Kind.STATE, number, arrays=arrays)
             yield reply._replace(steps=moment.steps)
         elif message.kind is Kind.ASK:
             yield from self._grant(message)
         elif message.kind is Kind.GIVE:
-            self._take(message)
+            self._store_payload(message)
         elif message.kind is Kind.COMMIT:
-            yield self._message(self._apply_commit(message), number)
+            yield self._make_message(self._apply_commit(message), number)
         else:
             self.refused["a reply where questions come"] += 1
 
     def _grant(self, message: Message) -> Iterator[Message]:
         peer, number = message.worker, message.exchange
-        others = self._granted is not None and self._granted.peer != peer
-        if not self._joined.is_set() or self._asked is not None or others:
-            yield self._message(Kind.BUSY, number)
+        granted_to_other = self._granted is not None and self._granted.peer != peer
+        if not self._joined.is_set() or self._requested is not None or granted_to_other:
+            yield self._make_message(Kind.BUSY, number)
             return
-        known, reference = self._reference_of(peer)
-        if known != message.reference:  # one side restarted, or missed an exchange
-            known, reference = 0, self._arithmetic.nothing
-        yield self._message(Kind.GRANT, number, reference=known)  # so that both send
-        arrays, mine, taken = self._offer(number, known, reference)
+        ref_id, reference = self._reference_of(peer)
+        if ref_id != message.reference:  # one side restarted or missed an exchange
+            ref_id, reference = 0, self._arithmetic.nothing
+        # Grant first, so that both payloads travel at the same time.
+        yield self._make_message(Kind.GRANT, number, reference=ref_id)
+        arrays, mine, taken = self._make_payload(number, ref_id, reference)
         until = time.monotonic() + 2 * self._timeout_s
-        self._granted = _Granted(peer, number, until, known, taken, mine, reference)
-        yield self._message(Kind.OFFER, number, reference=known, arrays=arrays)
+        self._granted = _Grant(peer, number, until, ref_id, taken, mine, reference)
+        yield self._make_message(Kind.OFFER, number, reference=ref_id, arrays=arrays)
 
-    def _granted_to(self, message: Message) -> _Granted | None:
+    def _matching_grant(self, message: Message) -> _Grant | None:
         """Return the exchange that a message is about, if it is still granted."""
-        of = (message.worker, message.exchange, message.reference)
+        key = (message.worker, message.exchange, message.reference)
         granted = self._granted
-        if granted and (granted.peer, granted.exchange, granted.reference_of) == of:
+        if granted and (granted.peer, granted.exchange, granted.reference_of) == key:
             return granted
         return None
 
-    def _take(self, message: Message) -> None:
-        granted = self._granted_to(message)
+    def _store_payload(self, message: Message) -> None:
+        granted = self._matching_grant(message)
         if granted is not None:  # otherwise it is a duplicate, or too late
-            self._granted = granted._replace(theirs=self._read(message))
+            self._granted = granted._replace(theirs=self._decode(message))
 
     def _apply_commit(self, message: Message) -> Kind:
-        """Apply the given payload, because the peer has received the offer."""
+        """Apply the peer's payload, because the peer has received the offer."""
         peer, number = message.worker, message.exchange
-        if self._done.get(peer) == number:  # the answer was lost
+        if self._last_applied.get(peer) == number:  # the answer was lost
             return Kind.DONE
-        granted = self._granted_to(message)
+        granted = self._matching_grant(message)
         if granted is None or granted.theirs is None:
             return Kind.EXPIRED
         self._granted = None
-        if not self._apply(number, peer, (peer, self.worker), granted):
+        if not self._apply_correction(number, peer, (peer, self.worker), granted):
             return Kind.EXPIRED
-        self._done[peer] = number
+        self._last_applied[peer] = number
         return Kind.DONE
 
     # --- making requests ---
@@ -613,45 +613,47 @@ class PairGossip:
                 "%.1f s.",
                 *(peer, self.worker, time.monotonic() - since),
             )
-        if message.kind is Kind.STATE and message.exchange == self._pulled:
+        if message.kind is Kind.STATE and message.exchange == self._pending_pull:
             arrays = tuple(map(jnp.asarray, message.arrays))
             if all(map(np.isfinite, map(np.sum, message.arrays))):
                 params = self._arithmetic.unpack(arrays)
                 self._replica.adopt(params, message.steps)
-            self._pulled = None
+            self._pending_pull = None
             return
-        asked = self._asked
+        asked = self._requested
         if asked is None or message.exchange != asked.exchange:
             return  # a pong, or the answer to an abandoned request
         if message.kind is Kind.GRANT and asked.give is None:
-            self._give(asked, message)
+            self._send_payload(asked, message)
         elif message.kind is Kind.OFFER and asked.give and asked.theirs is None:
-            self._commit(asked, message)
+            self._accept_offer(asked, message)
         elif message.kind is Kind.DONE and asked.theirs is not None:
             pair = (self.worker, asked.peer)
-            self._asked = None
-            self._apply(asked.exchange, asked.peer, pair, asked)
+            self._requested = None
+            self._apply_correction(asked.exchange, asked.peer, pair, asked)
             self._rest_until = time.monotonic() + self._interval_s
         elif message.kind is Kind.BUSY:
-            self._asked = None
+            self._requested = None
             self._rest_until = time.monotonic() + self._random.uniform(0.001, 0.02)
         elif message.kind is Kind.EXPIRED:
-            self._asked = None
+            self._requested = None
         else:
             self.refused["a reply to another question"] += 1
 
-    def _give(self, asked: _Asked, grant: Message) -> None:
-        known, reference = self._reference_of(asked.peer)
-        if grant.reference != known:
-            known, reference = 0, self._arithmetic.nothing
-        if grant.reference != known:
+    def _send_payload(self, asked: _Request, grant: Message) -> None:
+        ref_id, reference = self._reference_of(asked.peer)
+        if grant.reference != ref_id:
+            ref_id, reference = 0, self._arithmetic.nothing
+        if grant.reference != ref_id:
             self.refused["a reference that this worker does not have"] += 1
-            self._asked = None
+            self._requested = None
             return
-        arrays, mine, taken = self._offer(asked.exchange, known, reference)
-        give = self._message(Kind.GIVE, asked.exchange, reference=known, arrays=arrays)
-        self._tell(asked.peer, give)
-        self._asked = asked._replace(
+        arrays, mine, taken = self._make_payload(asked.exchange, ref_id, reference)
+        give = self._make_message(
+            Kind.GIVE, asked.exchange, reference=ref_id, arrays=arrays
+        )
+        self._send_to_peer(asked.peer, give)
+        self._requested = asked._replace(
             late=time.monotonic() + self._timeout_s,
             give=give,
             taken=taken,
@@ -659,31 +661,31 @@ class PairGossip:
             reference=reference,
         )
 
-    def _commit(self, asked: _Asked, offer: Message) -> None:
+    def _accept_offer(self, asked: _Request, offer: Message) -> None:
         assert asked.give is not None
         if offer.reference != asked.give.reference:
             self.refused["a reference that this worker does not have"] += 1
-            self._asked = None
+            self._requested = None
             return
         until = time.monotonic() + 3 * self._timeout_s
-        self._asked = asked._replace(theirs=self._read(offer), until=until)
+        self._requested = asked._replace(theirs=self._decode(offer), until=until)
         self._send_commit()
 
     def _send_commit(self) -> None:
-        asked = self._asked
+        asked = self._requested
         assert asked is not None and asked.give is not None
-        known = asked.give.reference
-        commit = self._message(Kind.COMMIT, asked.exchange, reference=known)
-        self._tell(asked.peer, commit)
+        ref_id = asked.give.reference
+        commit = self._make_message(Kind.COMMIT, asked.exchange, reference=ref_id)
+        self._send_to_peer(asked.peer, commit)
         late = time.monotonic() + self._timeout_s
-        self._asked = asked._replace(late=late, give_again=False)
+        self._requested = asked._replace(late=late, give_again=False)
 
-    def _tell(self, peer: int, message: Message) -> bool:
+    def _send_to_peer(self, peer: int, message: Message) -> bool:
         return _send(self._clients[peer], [encode(message, self._layout)])
 
     def _warn_unreachable(self, now: float) -> None:
         for peer, since in self._unanswered_since.items():
-            is_new = peer not in self.unreachable and peer not in self._finished
+            is_new = peer not in self.unreachable and peer not in self._finished_peers
             if is_new and now > since + self._timeout_s:
                 self.unreachable.add(peer)
                 _log.warning(
@@ -696,7 +698,7 @@ class PairGossip:
     def _handle_timers(self) -> None:
         now = time.monotonic()
         self._warn_unreachable(now)
-        asked, granted = self._asked, self._granted
+        asked, granted = self._requested, self._granted
         if granted is not None and now > granted.until:
             self._granted = None
         if asked is not None:
@@ -708,18 +710,18 @@ class PairGossip:
             elif now > asked.late:
                 self._reconnect(asked.peer)
                 late = now + self._timeout_s
-                self._asked = asked._replace(late=late, give_again=True)
+                self._requested = asked._replace(late=late, give_again=True)
             elif asked.give_again and not lost:
                 assert asked.give is not None
-                self._tell(asked.peer, asked.give)
+                self._send_to_peer(asked.peer, asked.give)
                 self._send_commit()
             return
         if granted is not None or now < self._rest_until:
             return
         if self._replica.finished:
             self._finished_since = self._finished_since or now
-            for peer in self._others:
-                self._ask(peer, Kind.PING)  # says that this worker has finished
+            for peer in self._peers:
+                self._send_request(peer, Kind.PING)  # announces that it has finished
             # Ping often enough that no peer considers this worker dead.
             self._rest_until = now + min(0.1, self._timeout_s / 4)
             return
@@ -727,16 +729,16 @@ class PairGossip:
         if not free:
             return
         peer = self._random.choice(free)
-        known, _ = self._reference_of(peer)
-        number = self._ask(peer, Kind.ASK, reference=known)
+        ref_id, _ = self._reference_of(peer)
+        number = self._send_request(peer, Kind.ASK, reference=ref_id)
         if number is None:
             self._rest_until = now + 0.01
         else:
-            self._asked = _Asked(peer, number, now + self._timeout_s)
+            self._requested = _Request(peer, number, now + self._timeout_s)
 
     def _avoid_peer(self, peer: int) -> None:
         """Treat a peer as dead for a while."""
-        self._asked = None
+        self._requested = None
         self._avoid_until[peer] = time.monotonic() + self._timeout_s
         self._reconnect(peer)
 
@@ -748,13 +750,13 @@ class PairGossip:
     def _may_leave(self) -> bool:
         if self._leave_at_once:
             return True
-        if not self._finished_since or self._asked or self._granted:
+        if not self._finished_since or self._requested or self._granted:
             return False
         silent_since = time.monotonic() - self._timeout_s
         return all(
-            peer in self._finished
+            peer in self._finished_peers
             or max(self._seen.get(peer, 0.0), self._finished_since) < silent_since
-            for peer in self._others
+            for peer in self._peers
         )
 
     # --- both sides ---
@@ -762,39 +764,39 @@ class PairGossip:
     def _reference_of(self, peer: int) -> tuple[int, Vectors]:
         return self._references.get(peer, (0, self._arithmetic.nothing))
 
-    def _offer(self, number: int, known: int, reference: Vectors):
-        """Take a snapshot; return the message, its decoded value, and its time."""
+    def _make_payload(self, number: int, ref_id: int, reference: Vectors):
+        """Take a snapshot; return the arrays to send, their decoding, and the time."""
         params, taken = self._replica.send()
         y = self._arithmetic.pack(params)
-        if not known:
+        if not ref_id:
             return tuple(map(np.asarray, y)), y, taken
         arrays = self._arithmetic.code(y, reference, number, self.worker)
         return arrays, self._arithmetic.read(arrays), taken
 
-    def _read(self, message: Message) -> Vectors:
+    def _decode(self, message: Message) -> Vectors:
         if message.reference:
             return self._arithmetic.read(message.arrays)
         return tuple(map(jnp.asarray, message.arrays))
 
-    def _apply(
+    def _apply_correction(
         self,
         number: int,
         peer: int,
         pair: tuple[int, int],
-        own: _Asked | _Granted,
+        exchange: _Request | _Grant,
     ) -> bool:
-        correction, middle, finite = self._arithmetic.meet(
-            own.mine, own.theirs, own.reference
+        correction, new_reference, finite = self._arithmetic.meet(
+            exchange.mine, exchange.theirs, exchange.reference
         )
         if not finite:
             self.refused["a model that is not finite"] += 1
             return False
         moment = self._replica.apply(correction)
         if self._arithmetic.keeps_references:
-            self._references[peer] = number, middle
+            self._references[peer] = number, new_reference
         self.exchanges += 1
         if self._log is not None:
-            event = events.between(self.worker, number, pair, own.taken, moment)
+            event = events.between(self.worker, number, pair, exchange.taken, moment)
             events.write(self._log, event)
         return True
 

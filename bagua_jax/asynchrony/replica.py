@@ -79,7 +79,7 @@ class Replica:
         self._sent: int | None = None  # steps that had ended at the pending snapshot
         self.waited_s = 0.0
         self._params = jax.tree.map(jnp.asarray, params)
-        self._now = Moment(steps, False)
+        self._moment = Moment(steps, False)
         self._failure: BaseException | None = None
         self.finished = False
         # Compiled here, so that no step waits for a compilation.
@@ -97,7 +97,7 @@ class Replica:
     def steps(self) -> int:
         """Number of finished local steps, including those of a copied peer's model."""
         with self._lock:
-            return self._now.steps
+            return self._moment.steps
 
     def step(self, local_step: Callable[[Any], tuple[Any, Result]]) -> Result:
         """Take one local step.
@@ -137,7 +137,7 @@ class Replica:
                 self.waited_s += time.monotonic() - begun
             if self._failure is not None:
                 raise self._failure
-            self._now = Moment(self._now.steps, True)
+            self._moment = Moment(self._moment.steps, True)
             return self._params
 
     def end(self, start: Any, new: Any) -> None:
@@ -145,18 +145,18 @@ class Replica:
         with self._lock:
             if self._params is not start:
                 new = jax.block_until_ready(self._rebase(self._params, new, start))
-            self._params, self._now = new, Moment(self._now.steps + 1, False)
+            self._params, self._moment = new, Moment(self._moment.steps + 1, False)
 
     def _must_wait(self) -> bool:
         """Return whether one more step would make a correction too stale."""
         if self._staleness is None or self._sent is None or self._failure is not None:
             return False
-        return self._now.steps - self._sent >= self._staleness
+        return self._moment.steps - self._sent >= self._staleness
 
     def send(self) -> tuple[Any, Moment]:
         """Take a snapshot for other workers, and start to expect its correction."""
         with self._lock:
-            self._sent = self._now.steps
+            self._sent = self._moment.steps
             return self.snapshot()
 
     def give_up(self) -> None:
@@ -166,16 +166,16 @@ class Replica:
             self._lock.notify_all()
 
     def snapshot(self) -> tuple[Any, Moment]:
-        """Return the parameters, and the moment."""
+        """Return the parameters and the current :class:`Moment`."""
         with self._lock:
-            return self._params, self._now._replace(seconds=time.time())
+            return self._params, self._moment._replace(seconds=time.time())
 
     def apply(self, correction: Any) -> Moment:
         """Add a correction, a float32 tree like the parameters; return the moment."""
         with self._lock:
             self._params = jax.block_until_ready(self.add(self._params, correction))
             self.give_up()
-            return self._now._replace(seconds=time.time())
+            return self._moment._replace(seconds=time.time())
 
     def adopt(self, params: Any, steps: int) -> None:
         """Take over a peer's parameters and count of steps, before the first step.
@@ -184,13 +184,13 @@ class Replica:
             RuntimeError: if a step was taken before.
         """
         with self._lock:
-            if self._now != Moment(0, False):
+            if self._moment != Moment(0, False):
                 raise RuntimeError(
-                    f"Replica.adopt: {self._now.steps} local steps would be lost. Pull "
-                    "before the first local step."
+                    f"Replica.adopt: {self._moment.steps} local steps would be lost. "
+                    "Pull before the first local step."
                 )
             cast = optax.tree.cast_like(params, self._params)
-            self._params, self._now = cast, Moment(steps, False)
+            self._params, self._moment = cast, Moment(steps, False)
 
     def fail(self, error: BaseException) -> None:
         """Store an error of the exchange thread: the next step raises it."""

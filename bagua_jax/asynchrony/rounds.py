@@ -30,7 +30,7 @@ class Exchange(NamedTuple):
 def make_exchange(
     tx: optax.GradientTransformation, workers: Workers, params: Any
 ) -> Exchange:
-    r"""Make rounds of a weight-side algorithm.
+    r"""Build the programs that run a weight-side algorithm in rounds.
 
     The algorithm treats a round as one step. Its update is the worker's local progress
     since the last round. With :math:`z_i` the model after the last round and
@@ -73,9 +73,9 @@ def make_exchange(
         correction = jax.tree.map(
             lambda z, y: z.astype(wide) - y.astype(wide), last, model
         )
-        everyone = primitives.c_fp_s(finished[None], axis_name=axis)[0] == 1
+        all_finished = primitives.c_fp_s(finished[None], axis_name=axis)[0] == 1
         correction = primitives.worker_local(correction, axis)
-        return (last, state), correction, everyone
+        return (last, state), correction, all_finished
 
     stacked = jax.tree.map(
         lambda x: jax.ShapeDtypeStruct((workers.num_workers, *jnp.shape(x)), x.dtype),
@@ -135,25 +135,25 @@ class Rounds:
         interval_s: float = 0.0,
         timeout_s: float = 60.0,
     ):
-        places = [] if workers.mesh is None else workers.own.tolist()
-        if len(places) != 1:
+        own = [] if workers.mesh is None else workers.own.tolist()
+        if len(own) != 1:
             raise ValueError(
                 "Rounds: every process must have one of the workers' devices, and this "
-                f"one has {len(places)}. Start as many processes as workers with one "
+                f"one has {len(own)}. Start as many processes as workers with one "
                 "device each, and use Workers.devices()."
             )
-        threads = _xla_threads()
+        threads = _xla_thread_count()
         if threads < 2 and jax.default_backend() == "cpu":
             raise ValueError(
                 "Rounds: an exchange holds one of XLA's threads while local steps need "
                 f"another, and on this CPU XLA has {threads}: both would wait forever. "
                 "Set the environment variable NPROC=2 before JAX starts."
             )
-        self.worker = places[0]
+        self.worker = own[0]
         self._replica, self._workers, self._log = replica, workers, log
         self._interval_s, self._timeout_s = interval_s, timeout_s
-        self._wake, self._over = threading.Event(), threading.Event()
-        self._ended = 0.0  # when the last round ended
+        self._wake, self._stopped = threading.Event(), threading.Event()
+        self._round_ended_at = 0.0
         self._failure: BaseException | None = None
         self._abandoned = False
         self.rounds = 0
@@ -169,13 +169,13 @@ class Rounds:
         self._thread = threading.Thread(target=self._run, name="rounds", daemon=True)
 
     def __enter__(self) -> "Rounds":
-        self._ended = time.monotonic()
+        self._round_ended_at = time.monotonic()
         self._thread.start()
         threading.Thread(target=self._watch, name="rounds watch", daemon=True).start()
         return self
 
     def __exit__(self, kind: Any, error: Any, trace: Any) -> None:
-        """Finish: mix until every worker has finished; at once if there is an error."""
+        """Keep mixing until every worker has finished; return at once on an error."""
         if error is not None:
             self._abandoned = True
             return  # this process fails; the runtime notifies those that wait for it
@@ -189,8 +189,8 @@ class Rounds:
     def _watch(self) -> None:
         """Fail if a round lasts too long; its thread is blocked in a collective."""
         limit = self._interval_s + self._timeout_s
-        while not self._over.wait(min(1.0, self._timeout_s / 10)):
-            waited = time.monotonic() - self._ended
+        while not self._stopped.wait(min(1.0, self._timeout_s / 10)):
+            waited = time.monotonic() - self._round_ended_at
             if waited > limit and not self._abandoned:
                 self._fail(
                     TimeoutError(
@@ -222,14 +222,14 @@ class Rounds:
                     )
                     events.write(self._log, event)
                 self.rounds += 1
-                self._ended = time.monotonic()
+                self._round_ended_at = time.monotonic()
                 if all_finished:
                     return
                 self._wake.wait(self._interval_s)
         except BaseException as error:
             self._fail(error)
         finally:
-            self._over.set()
+            self._stopped.set()
 
     def _round(self, snapshot: Any, finished: bool) -> tuple[Any, Any, bool]:
         flag = jnp.asarray(float(finished))
@@ -262,8 +262,8 @@ class Rounds:
         )
 
 
-def _xla_threads() -> int:
-    """Count the threads of XLA's pool on CPU."""
+def _xla_thread_count() -> int:
+    """Return the size of XLA's thread pool on CPU."""
     if "NPROC" in os.environ:
         return int(os.environ["NPROC"])
     if hasattr(os, "sched_getaffinity"):

@@ -9,9 +9,9 @@ from bagua_jax.asynchrony.stores import Unreachable, checked, until_changed
 
 __all__ = ["S3"]
 
-_PAUSES_S = 0.05, 1.0  # between two listings; providers charge for each
-_MAY_PASS = {408, 409, 429, 500, 502, 503, 504, 507}  # 409: concurrent writes
-_EXISTS = 412
+_POLL_INTERVALS_S = 0.05, 1.0  # providers charge for each listing
+_RETRYABLE = {408, 409, 429, 500, 502, 503, 504, 507}  # 409: concurrent writes
+_PRECONDITION_FAILED = 412
 _PROBE = "written_once"
 
 
@@ -45,23 +45,23 @@ class S3:
         except ModuleNotFoundError as error:
             raise ImportError(extras.missing(error, "S3")) from None
         config = Config(connect_timeout=5, read_timeout=30, retries={"max_attempts": 1})
-        with self._explained():
+        with self._translate_errors():
             self._client: Any = client or boto3.Session().client("s3", config=config)
 
     def put(self, name: str, data: bytes, once: bool = False) -> bool:
         """Write a blob; see :class:`~bagua_jax.asynchrony.stores.Store`."""
-        with self._explained():
+        with self._translate_errors():
             if not once:
-                self._client.put_object(**self._object(name), Body=data)
+                self._client.put_object(**self._location(name), Body=data)
                 return True
-            self._require_conditions()
-            return self._create(name, data) or self.get(name) == data
+            self._require_conditional_writes()
+            return self._put_new(name, data) or self.get(name) == data
 
     def get(self, name: str) -> bytes | None:
         """Read a blob; see :class:`~bagua_jax.asynchrony.stores.Store`."""
-        with self._explained():
+        with self._translate_errors():
             try:
-                return self._client.get_object(**self._object(name))["Body"].read()
+                return self._client.get_object(**self._location(name))["Body"].read()
             except self._client.exceptions.NoSuchKey:
                 return None
 
@@ -71,36 +71,36 @@ class S3:
         """List a place; see :class:`~bagua_jax.asynchrony.stores.Store`."""
         prefix = f"{self._prefix}{checked(place)}/" if place else self._prefix
 
-        def look() -> list[str]:
+        def list_names() -> list[str]:
             pages = self._client.get_paginator("list_objects_v2").paginate(
                 Bucket=self._bucket, Prefix=prefix, Delimiter="/"
             )
             keys = (x["Key"] for page in pages for x in page.get("Contents", ()))
             return sorted(key.removeprefix(prefix) for key in keys if key != prefix)
 
-        with self._explained():
-            return until_changed(look, known, wait_s, _PAUSES_S)
+        with self._translate_errors():
+            return until_changed(list_names, known, wait_s, _POLL_INTERVALS_S)
 
     def drop(self, name: str) -> None:
         """Delete a blob; see :class:`~bagua_jax.asynchrony.stores.Store`."""
-        with self._explained():
-            self._client.delete_object(**self._object(name))
+        with self._translate_errors():
+            self._client.delete_object(**self._location(name))
 
-    def _object(self, name: str) -> dict[str, str]:
+    def _location(self, name: str) -> dict[str, str]:
         return {"Bucket": self._bucket, "Key": self._prefix + checked(name)}
 
-    def _create(self, name: str, data: bytes) -> bool:
+    def _put_new(self, name: str, data: bytes) -> bool:
         try:
-            self._client.put_object(**self._object(name), Body=data, IfNoneMatch="*")
+            self._client.put_object(**self._location(name), Body=data, IfNoneMatch="*")
         except self._client.exceptions.ClientError as error:
-            if _status(error) != _EXISTS:
+            if _http_status(error) != _PRECONDITION_FAILED:
                 raise
             return False
         return True
 
-    def _require_conditions(self) -> None:
-        """Refuse a server that overwrites: learners would merge different moves."""
-        if not self._is_probed and all(self._create(_PROBE, b"yes") for _ in range(2)):
+    def _require_conditional_writes(self) -> None:
+        """Reject a server that ignores If-None-Match: learners would diverge."""
+        if not self._is_probed and all(self._put_new(_PROBE, b"yes") for _ in range(2)):
             raise ValueError(
                 f"S3: the server of {self._url} ignores If-None-Match, so it cannot "
                 "decide which learner wrote a record first. Use a server with "
@@ -109,15 +109,15 @@ class S3:
         self._is_probed = True
 
     @contextlib.contextmanager
-    def _explained(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         """Raise ``Unreachable`` for temporary errors, and ``ValueError`` for others."""
-        from botocore import exceptions as of
+        from botocore import exceptions as exc
 
-        cut = of.ConnectionError, of.HTTPClientError, of.IncompleteReadError
+        network = exc.ConnectionError, exc.HTTPClientError, exc.IncompleteReadError
         try:
             yield
-        except (of.ClientError, of.BotoCoreError) as error:
-            if isinstance(error, cut) or _status(error) in _MAY_PASS:
+        except (exc.ClientError, exc.BotoCoreError) as error:
+            if isinstance(error, network) or _http_status(error) in _RETRYABLE:
                 raise Unreachable(f"{self._url}: {error}") from error
             raise ValueError(
                 f"S3: cannot use {self._url}: {str(error).rstrip('.')}. Check the "
@@ -125,7 +125,7 @@ class S3:
             ) from error
 
 
-def _status(error: Exception) -> int | None:
+def _http_status(error: Exception) -> int | None:
     response = getattr(error, "response", {})
     if response.get("Error", {}).get("Code") == "RequestTimeout":  # S3 sends it as 400
         return 408

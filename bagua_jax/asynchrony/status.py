@@ -15,7 +15,7 @@ from bagua_jax.asynchrony.stores import Store
 
 __all__ = ["LearnerStatus", "RunStatus", "read_status"]
 
-_RECENT = 20  # versions
+_RECENT_VERSIONS = 20
 
 
 class LearnerStatus(NamedTuple):
@@ -52,7 +52,7 @@ class RunStatus(NamedTuple):
     Attributes:
         version: the version of the outer model.
         age_s: seconds since this version was decided.
-        every_s: seconds between versions, a mean of the last ones.
+        every_s: mean seconds between the most recent versions.
         recent: number of versions in this mean.
         learners: all learners that are present, or have moves in the last versions.
     """
@@ -84,31 +84,31 @@ def read_status(
     time.sleep(wait_s)
     now, passed_s = read_members(store), time.monotonic() - begun
     records: list[Record] = read_records(store)
-    last = records[-_RECENT:]
+    last = records[-_RECENT_VERSIONS:]
     moves, latest = collections.Counter[int](), collections.Counter[int]()
     for record in last:
         for move in record.moves:
             moves[move.learner] += 1
-            late = record.version - move.base
-            latest[move.learner] = max(latest[move.learner], late)
+            delay = record.version - move.base
+            latest[move.learner] = max(latest[move.learner], delay)
     learners = []
     for who in sorted(now.keys() | moves.keys()):
-        said = now.get(who, {})
+        heartbeat = now.get(who, {})
         earlier = before.get(who, {})
-        steps = said.get("steps", 0)
+        steps = heartbeat.get("steps", 0)
         taken = steps - earlier.get("steps", 0)
-        if not said:
+        if not heartbeat:
             state = "left"
-        elif said == earlier:
+        elif heartbeat == earlier:
             state = "silent"
         else:
             state = "trains" if taken else "waits"
         # A report is read some time after it was written: use the learner's clock.
-        took_s = said.get("age_s", passed_s) - earlier.get("age_s", 0.0)
+        took_s = heartbeat.get("age_s", passed_s) - earlier.get("age_s", 0.0)
         rate = taken / took_s if taken > 0 and took_s > 0 else 0.0
-        waited_s = said.get("waited_s", 0.0)
+        waited_s = heartbeat.get("waited_s", 0.0)
         facts = steps, rate, waited_s, moves[who], latest[who]
-        unsent = said.get("unsent_steps", 0), said.get("residual", 0.0)
+        unsent = heartbeat.get("unsent_steps", 0), heartbeat.get("residual", 0.0)
         learners.append(LearnerStatus(who, state, *facts, *unsent))
     if not last:
         return RunStatus(0, 0.0, 0.0, 0, learners)

@@ -33,9 +33,9 @@ from bagua_jax.experiments.runs.folders import (
 
 __all__ = ["AsyncCommand", "main"]
 
-_SECRET = "BAGUA_JAX_SECRET"
-_LOOK = 0.5  # seconds between two checks of a run's progress
-_THREADS = "2"  # XLA threads per process: the last bits of sums depend on their number
+_SECRET_VARIABLE = "BAGUA_JAX_SECRET"
+_PROGRESS_SECONDS = 0.5  # seconds between two checks of a run's progress
+_XLA_THREADS = "2"  # per process; the last bits of sums depend on this number
 
 
 @dataclass(frozen=True)
@@ -109,10 +109,10 @@ class AsyncCommand(base.OnConfig):
 
 def main(command: AsyncCommand) -> int:
     """Train the runs of a config one after the other, or run a single worker."""
-    os.environ.setdefault("NPROC", _THREADS)
+    os.environ.setdefault("NPROC", _XLA_THREADS)
     config = command.experiment
     if command.worker is not None:
-        return _work(command)
+        return _run_worker(command)
 
     from bagua_jax.experiments import tasks
     from bagua_jax.experiments.config import catalog
@@ -140,10 +140,10 @@ def main(command: AsyncCommand) -> int:
             "--resume: needs --worker; without it, an interrupted run resumes "
             "automatically."
         )
-    if command.exchange == "pairs":  # one run, because pairs use no algorithm
+    if command.exchange == "pairs":  # one run, because pairs ignore the algorithm
         chosen = chosen[:1]
     for run in chosen:
-        runs.require_suitable(run, _setting(command))
+        runs.require_suitable(run, _make_setting(command))
     task, data = tasks.with_data(config.task, config.seed, config.workers)
     shards = tasks.Shards.deal(
         data, config.workers, config.sharding, config.samples, config.seed
@@ -152,19 +152,19 @@ def main(command: AsyncCommand) -> int:
     console = base.console()
     failed = False
     for run in chosen:
-        folder = _folder(run, command)
+        folder = _run_folder(run, command)
         require_writable(folder)
         try:
             with locked(folder):
-                run, state = _open(command, run, folder, console)
+                run, state = _open_run(command, run, folder, console)
                 if state == "reported":
                     console.print(
                         f"finished before, in {folder} (--overwrite repeats it)"
                     )
                     continue
                 if state != "finished":
-                    _train(command, run, folder, console, state == "interrupted")
-                _report(command, run, task, data, folder, console)
+                    _run_workers(command, run, folder, console, state == "interrupted")
+                _save_report(command, run, task, data, folder, console)
         except (RunError, OSError) as error:
             failed = True
             base.complain(f"{folder.name}: {error}", base.FAILED)
@@ -175,22 +175,24 @@ _State = Literal["new", "interrupted", "finished", "reported"]
 """State of a run: "finished" once all workers are, "reported" once it has a report."""
 
 
-def _open(command: AsyncCommand, run: Run, folder: Path, console) -> tuple[Run, _State]:
+def _open_run(
+    command: AsyncCommand, run: Run, folder: Path, console
+) -> tuple[Run, _State]:
     """Create or open the folder of a run; return the run and its state."""
 
     def say(message: str) -> None:
         console.print(f"{folder.name}: {message}", soft_wrap=True)
 
     run = opened(run, overwrite=command.overwrite, folder=folder, say=say)
-    why_not = _unreported(run, folder)
-    if why_not is None:
+    fault = _report_fault(run, folder)
+    if fault is None:
         return run, "reported"
-    if why_not:
-        say(f"{why_not}; it is created again.")
-    return run, _state(run, folder, console)
+    if fault:
+        say(f"{fault}; it is created again.")
+    return run, _recover_state(run, folder, console)
 
 
-def _unreported(run: Run, folder: Path) -> str | None:
+def _report_fault(run: Run, folder: Path) -> str | None:
     """Return the fault of a run's report: "" if it is missing, None if it is intact."""
     from bagua_jax.experiments.runs import integrity
 
@@ -207,7 +209,7 @@ def _unreported(run: Run, folder: Path) -> str | None:
     return metrics.differ_from(mark) or metrics.fault or metrics.mended or None
 
 
-def _state(run: Run, folder: Path, console) -> _State:
+def _recover_state(run: Run, folder: Path, console) -> _State:
     """Find a run's state from its workers' files; clear them if it must start again."""
     import jax
 
@@ -225,8 +227,8 @@ def _state(run: Run, folder: Path, console) -> _State:
         left.append(runs.left(folder, worker, size, run.key))
         saved = checkpoint.load_worker(folder, worker, run.key)
         steps += [] if saved is None else [str(saved.steps)]
-        if told := runs.require_whole(left[-1], worker, saved):
-            say(f"{told}; it is repaired.")
+        if damage := runs.require_whole(left[-1], worker, saved):
+            say(f"{damage}; it is repaired.")
     if all(map(runs.has_finished, left)):
         say("every worker had finished.")
         return "finished"
@@ -242,7 +244,7 @@ def _state(run: Run, folder: Path, console) -> _State:
     return "new"
 
 
-def _setting(command: AsyncCommand, addresses: tuple[str, ...] = ()):
+def _make_setting(command: AsyncCommand, addresses: tuple[str, ...] = ()):
     from bagua_jax.experiments.runs.asynchronous import Setting
 
     return Setting(
@@ -260,7 +262,7 @@ def _setting(command: AsyncCommand, addresses: tuple[str, ...] = ()):
     )
 
 
-def _flags(command: AsyncCommand) -> dict[str, Any]:
+def _result_affecting_flags(command: AsyncCommand) -> dict[str, Any]:
     """Return the exchange, and the non-default flags that affect a run's results."""
     decisive = ("exchange", "compressor", "interval", "pace", "seconds")
     decisive += ("staleness_bound", "quorum", "grace")
@@ -269,7 +271,7 @@ def _flags(command: AsyncCommand) -> dict[str, Any]:
     return {k: v for k, v in chosen.items() if k == "exchange" or v != defaults[k]}
 
 
-def _folder(run: Run, command: AsyncCommand) -> Path:
+def _run_folder(run: Run, command: AsyncCommand) -> Path:
     label = run.label
     if command.exchange == "pairs":
         label = "pairs" + f"-{command.compressor}" * bool(command.compressor)
@@ -281,7 +283,7 @@ def _folder(run: Run, command: AsyncCommand) -> Path:
 # --- one worker ---
 
 
-def _work(command: AsyncCommand) -> int:
+def _run_worker(command: AsyncCommand) -> int:
     from bagua_jax.experiments.runs import devices
 
     n, worker = command.experiment.workers, command.worker
@@ -301,7 +303,7 @@ def _work(command: AsyncCommand) -> int:
             f"--addresses: --worker needs the addresses of all {n} workers."
         )
     try:
-        _join(command, worker)
+        _check_and_join_peers(command, worker)
     except (ValueError, ImportError) as error:  # bad address or secret, no pyzmq
         raise ConfigError(str(error)) from None
     except ConnectionError as error:
@@ -313,9 +315,9 @@ def _work(command: AsyncCommand) -> int:
     from bagua_jax.experiments.runs import older
 
     run, *_ = catalog.resolve(command.experiment)
-    setting = _setting(command, command.addresses)
+    setting = _make_setting(command, command.addresses)
     runs.require_suitable(run, setting)
-    folder = _folder(run, command)
+    folder = _run_folder(run, command)
     require_writable(folder)
     run = find(run, folder)
     older.seal_worker(run, folder, worker)
@@ -329,7 +331,7 @@ def _work(command: AsyncCommand) -> int:
             setting,
             worker,
             folder,
-            _secret(),
+            _read_secret(),
             resume=command.resume,
             returns=supervise.is_launched(),
         )
@@ -341,11 +343,11 @@ def _work(command: AsyncCommand) -> int:
     return 0
 
 
-def _secret() -> bytes:
-    return bytes.fromhex(os.environ.get(_SECRET, ""))
+def _read_secret() -> bytes:
+    return bytes.fromhex(os.environ.get(_SECRET_VARIABLE, ""))
 
 
-def _join(command: AsyncCommand, worker: int) -> None:
+def _check_and_join_peers(command: AsyncCommand, worker: int) -> None:
     """Reject invalid addresses and secrets; with rounds, join the other processes."""
     from bagua_jax import processes
     from bagua_jax.asynchrony.transport import endpoint, require_secret
@@ -355,7 +357,7 @@ def _join(command: AsyncCommand, worker: int) -> None:
     for address in command.addresses:
         endpoint(address)  # rejects a public address
     if command.exchange == "pairs":
-        require_secret(_secret())
+        require_secret(_read_secret())
     if command.exchange != "rounds":
         return
     import jax
@@ -376,7 +378,7 @@ def _join(command: AsyncCommand, worker: int) -> None:
 # --- all workers ---
 
 
-def _train(
+def _run_workers(
     command: AsyncCommand, run: Run, folder: Path, console, resume: bool
 ) -> None:
     """Start the workers and supervise them.
@@ -404,33 +406,33 @@ def _train(
     # Delete the compilation cache of earlier commands: damage in it would go unnoticed.
     shutil.rmtree(folder / "compiled", ignore_errors=True)
     # A hub has a secret already, which the workers inherit.
-    secret = {} if command.store else {_SECRET: secrets.token_hex(32)}
+    secret = {} if command.store else {_SECRET_VARIABLE: secrets.token_hex(32)}
 
     def program(worker: int, addresses: Sequence[str], resumes: bool):
         own = ["--worker", str(worker)]
         own += [] if command.exchange == "islands" else ["--addresses", *addresses]
         return supervise.Program([*words, *own, *["--resume"] * resumes], secret)
 
-    def all_together(attempt: int) -> list[supervise.Program]:
+    def all_programs(attempt: int) -> list[supervise.Program]:
         addresses = supervise.free_addresses(n)
-        resumes = _state(run, folder, console) != "new" if attempt else resume
+        resumes = _recover_state(run, folder, console) != "new" if attempt else resume
         return [program(worker, addresses, resumes) for worker in range(n)]
 
-    def alone(worker: int):
-        return lambda attempt: [program(worker, known, resume and not attempt)]
+    def programs_of(worker: int):
+        return lambda attempt: [program(worker, reserved, resume and not attempt)]
 
-    known = supervise.free_addresses(n)
+    reserved = supervise.free_addresses(n)
     with progress(console, folder.name, 0, run.steps) as show:
-        looked = 0.0
+        last_update = 0.0
 
-        def look() -> None:
-            nonlocal looked
-            if time.monotonic() > looked + _LOOK:
-                looked = time.monotonic()
-                _show_last(folder, run, show)
+        def update_progress() -> None:
+            nonlocal last_update
+            if time.monotonic() > last_update + _PROGRESS_SECONDS:
+                last_update = time.monotonic()
+                _show_latest_step(folder, run, show)
 
         statuses = supervise.supervise(
-            [all_together] if rounds else [alone(worker) for worker in range(n)],
+            [all_programs] if rounds else [programs_of(worker) for worker in range(n)],
             n,
             folder,
             name="async",
@@ -440,9 +442,9 @@ def _train(
             log="log-{}.txt",
             shown=False,
             fatal=() if run.on_nan == "drop" else (Diverged.status,),
-            look=look,
+            look=update_progress,
         )
-        _show_last(folder, run, show)
+        _show_latest_step(folder, run, show)
     dropped = Diverged.status if run.on_nan == "drop" else 0
     failed = [k for k, status in enumerate(statuses) if status not in (0, dropped)]
     if failed or all(statuses):
@@ -457,25 +459,25 @@ def _train(
         )
 
 
-def _show_last(folder: Path, run: Run, show) -> None:
+def _show_latest_step(folder: Path, run: Run, show) -> None:
     from bagua_jax.experiments.runs import integrity
 
     lines = integrity.peek(folder / "steps-0.jsonl")
-    begun = max((k for k, line in enumerate(lines) if "starts" in line), default=0)
-    made = [line for line in lines[begun:] if line.get("train/loss") is not None]
-    if made and made[-1]["step"] <= run.steps:
-        taken = made[-1]["step"] - lines[begun]["starts"]
-        rate = taken / max(made[-1]["seconds"] - lines[begun]["seconds"], 1e-9)
-        show(made[-1]["step"], made[-1]["train/loss"], rate, "worker 0")
+    start = max((k for k, line in enumerate(lines) if "starts" in line), default=0)
+    steps = [line for line in lines[start:] if line.get("train/loss") is not None]
+    if steps and steps[-1]["step"] <= run.steps:
+        taken = steps[-1]["step"] - lines[start]["starts"]
+        rate = taken / max(steps[-1]["seconds"] - lines[start]["seconds"], 1e-9)
+        show(steps[-1]["step"], steps[-1]["train/loss"], rate, "worker 0")
 
 
-def _report(command: AsyncCommand, run, task, data, folder: Path, console) -> None:
+def _save_report(command: AsyncCommand, run, task, data, folder: Path, console) -> None:
     from bagua_jax.experiments.runs import asynchronous as runs
     from bagua_jax.experiments.runs import integrity
     from bagua_jax.experiments.tables.table import Table
 
     metrics = list(runs.averaged(run, task, data, folder))
-    late = runs.staleness(run, folder)
+    staleness = runs.staleness(run, folder)
     last = metrics[-1]
     summary = {
         "label": folder.name.removesuffix(f"-s{run.seed}"),
@@ -485,13 +487,13 @@ def _report(command: AsyncCommand, run, task, data, folder: Path, console) -> No
         **{k: v for k, v in last.items() if k != "step"},
         "wire": None,  # traffic depends on which workers meet, and when
         "time/steps_per_s": last["step"] / last["seconds"],
-        "async": _flags(command),
+        "async": _result_affecting_flags(command),
     }
-    summary["staleness"] = [{str(k): v for k, v in own.items()} for own in late]
+    summary["staleness"] = [{str(k): v for k, v in own.items()} for own in staleness]
     summary["waited_s"] = runs.waited(run, folder)
     why_not = runs.why_not_replayed(run, folder)
     if command.replay and not why_not:
-        difference = runs.replay(run, task, data, _setting(command), folder)
+        difference = runs.replay(run, task, data, _make_setting(command), folder)
         summary["replay/largest_difference"] = difference
     timing = [
         {
@@ -509,7 +511,7 @@ def _report(command: AsyncCommand, run, task, data, folder: Path, console) -> No
 
     rows = []
     waited = summary["waited_s"]
-    for worker, own in enumerate(late):
+    for worker, own in enumerate(staleness):
         each = sorted(k for k, count in own.items() for _ in range(count))
         middle = str(each[len(each) // 2]) if each else "-"
         most = str(each[-1]) if each else "-"
@@ -518,8 +520,8 @@ def _report(command: AsyncCommand, run, task, data, folder: Path, console) -> No
     headers = ("worker", "exchanges", "median steps late", "most", "s waited for it")
     title = f"{folder.name}: exchanges and their staleness"
     console.print(Table(headers, rows, title=title))
-    judged = {k: v for k, v in metrics[-1].items() if k.startswith(("eval/", "cons"))}
-    words = [f"{name} {value:.4g}" for name, value in judged.items()]
+    final = {k: v for k, v in metrics[-1].items() if k.startswith(("eval/", "cons"))}
+    words = [f"{name} {value:.4g}" for name, value in final.items()]
     console.print(f"averaged model: {', '.join(words)}")
     if command.replay and why_not:
         console.print(f"not replayed: {why_not}", soft_wrap=True)

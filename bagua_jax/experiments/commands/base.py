@@ -77,7 +77,7 @@ def console(*, quiet: bool = False) -> "Console":
 
 
 def read_runs(folders: Sequence[Path]) -> "list[Finished]":
-    """Read all finished runs at or below some folders, and learning curves from files.
+    """Read all finished runs in or below the folders, and learning curves from files.
 
     Runs that cannot be read are left out, with a message.
 

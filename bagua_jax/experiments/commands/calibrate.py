@@ -49,7 +49,7 @@ class CalibrateCommand:
 def main(command: CalibrateCommand) -> int:
     """Measure the network, print the tables, and write the file."""
     require_writable(command.output.absolute().parent)
-    nodes = _join(command)
+    nodes = _join_and_count_nodes(command)
 
     from bagua_jax import Workers, network, processes
     from bagua_jax.experiments.runs.machine import processor
@@ -62,7 +62,7 @@ def main(command: CalibrateCommand) -> int:
     repeats = 3 if command.quick else 7
     codecs = [make() for make in calibrated.CODECS]
     console = base.console(quiet=not processes.is_first())
-    with _progress(console) as say:
+    with _show_progress(console) as say:
         seconds = measuring.time_codecs(
             workers,
             codecs,
@@ -105,7 +105,7 @@ def main(command: CalibrateCommand) -> int:
     return 0
 
 
-def _join(command: CalibrateCommand) -> int:
+def _join_and_count_nodes(command: CalibrateCommand) -> int:
     """Join the other processes, if there are any, and return the number of nodes.
 
     Nodes are hosts; on a single host each process counts as a node.
@@ -124,7 +124,7 @@ def _join(command: CalibrateCommand) -> int:
 
 
 @contextlib.contextmanager
-def _progress(console: "Console") -> Iterator[Callable[[str, float], None]]:
+def _show_progress(console: "Console") -> Iterator[Callable[[str, float], None]]:
     """Show progress: a live bar on a terminal, otherwise a line every 10 %."""
     from rich.progress import BarColumn, Progress, TextColumn
 

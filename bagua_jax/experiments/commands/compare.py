@@ -80,11 +80,11 @@ def main(command: CompareCommand) -> int:
         if number > 1:
             print()
         own = path.with_stem(f"{path.stem}-{number}") if number > 1 else path
-        _compare(command, task, runs, own)
+        _compare_task_runs(command, task, runs, own)
     return 0
 
 
-def _compare(
+def _compare_task_runs(
     command: CompareCommand, task: str, runs: "Sequence[Finished]", path: Path
 ) -> None:
     from bagua_jax.experiments.tables import aligned, ranking, replicas
@@ -106,10 +106,10 @@ def _compare(
     metric = f"eval/{command.metric or common[0]}"
     runs = sorted(runs, key=lambda run: run.label != "gradient_allreduce")  # in black
     shown = aligned.align(runs, command.network, command.compute)
-    there = [axis for axis in aligned.AXES if any(axis in own.axes[0] for own in shown)]
-    if not {*command.against} & {*there}:
+    known = [axis for axis in aligned.AXES if any(axis in own.axes[0] for own in shown)]
+    if not {*command.against} & {*known}:
         raise ConfigError(
-            f"--against: must be among {', '.join(there)} for these runs; got "
+            f"--against: must be among {', '.join(known)} for these runs; got "
             f"{', '.join(command.against) or 'nothing'}. `predicted` needs --network."
         )
     console = base.console()

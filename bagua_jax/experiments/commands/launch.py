@@ -22,8 +22,8 @@ from bagua_jax.experiments.runs.folders import require_writable
 
 __all__ = ["LaunchCommand", "main"]
 
-_COORDINATOR = "JAX_COORDINATOR_ADDRESS"
-_PROGRAM = (sys.executable, "-m", "bagua_jax.experiments")
+_COORDINATOR_VARIABLE = "JAX_COORDINATOR_ADDRESS"
+_CLI_COMMAND = (sys.executable, "-m", "bagua_jax.experiments")
 
 
 @dataclass(frozen=True)
@@ -76,7 +76,7 @@ class LaunchCommand:
 def main(command: LaunchCommand) -> int:
     """Supervise the processes; return 0 or the exit status of the first failure."""
     if command.elastic:
-        return _elastic(command)
+        return _launch_elastic(command)
     if command.spares or command.listen or command.join:
         raise ConfigError(
             "launch: --spares, --listen and --join need --elastic MIN:MAX."
@@ -105,8 +105,8 @@ def main(command: LaunchCommand) -> int:
         )
     interruptible()
     require_writable(folder)
-    words = [*_PROGRAM, *command.words]
-    given = os.environ.get(_COORDINATOR, "")
+    words = [*_CLI_COMMAND, *command.words]
+    given = os.environ.get(_COORDINATOR_VARIABLE, "")
     copies = memory.make_folder() if command.policy.restarts else ""
 
     def programs(attempt: int) -> list[supervise.Program]:
@@ -115,7 +115,7 @@ def main(command: LaunchCommand) -> int:
         if attempt or not given:
             host = given.rpartition(":")[0].strip("[]") or "127.0.0.1"
             (address,) = supervise.free_addresses(1, host)
-        env = {_COORDINATOR: address, supervise.ATTEMPT: f"{attempt} {copies}"}
+        env = {_COORDINATOR_VARIABLE: address, supervise.ATTEMPT: f"{attempt} {copies}"}
         return [supervise.Program(words, env)] * n
 
     try:
@@ -134,18 +134,18 @@ def main(command: LaunchCommand) -> int:
     return status
 
 
-def _elastic(command: LaunchCommand) -> int:
+def _launch_elastic(command: LaunchCommand) -> int:
     """Start this host's processes of an elastic run."""
-    least, most = _sizes(command)
+    least, most = _parse_elastic_range(command)
     if command.command is None:
         script = next((x for x in command.words if x.endswith(".py")), "program")
         words, workers, top = command.words, most, Path("runs") / Path(script).stem
     elif hosts.LINE in os.environ:
-        return _work(command.command, resizes=least < most)
+        return _run_elastic_process(command.command, resizes=least < most)
     else:
         config = command.command.experiment
         words = [
-            *_PROGRAM,
+            *_CLI_COMMAND,
             "launch",
             "--elastic",
             command.elastic,
@@ -168,10 +168,10 @@ def _elastic(command: LaunchCommand) -> int:
         command.leave_within,
     )
     # The last bits of sums depend on the number of threads.
-    options: dict[str, Any] = {"env": {"NPROC": str(2 * workers)}, "say": _say}
+    options: dict[str, Any] = {"env": {"NPROC": str(2 * workers)}, "say": _notify}
     with supervise.exit_on_sigterm(), contextlib.ExitStack() as stack:
         if command.listen or command.join:
-            options |= _connect(command, stack)
+            options |= _open_socket(command, stack)
         interruptible()
         require_writable(folder)
         if command.join:
@@ -194,11 +194,11 @@ def _elastic(command: LaunchCommand) -> int:
         return supervisor.supervise(words, membership, folder, **options)
 
 
-def _say(text: str) -> None:
+def _notify(text: str) -> None:
     base.complain(f"launch: {text}", 0)
 
 
-def _sizes(command: LaunchCommand) -> tuple[int, int]:
+def _parse_elastic_range(command: LaunchCommand) -> tuple[int, int]:
     """Check the flags of an elastic run; return its minimum and maximum size."""
     least, _, most = command.elastic.partition(":")
     is_pair = least.isdecimal() and most.isdecimal()
@@ -224,7 +224,7 @@ def _sizes(command: LaunchCommand) -> tuple[int, int]:
     return int(least), int(most)
 
 
-def _connect(command: LaunchCommand, stack: contextlib.ExitStack) -> dict[str, Any]:
+def _open_socket(command: LaunchCommand, stack: contextlib.ExitStack) -> dict[str, Any]:
     """Open the socket to other hosts; return the launcher's arguments for it."""
     from bagua_jax.asynchrony import hub
     from bagua_jax.elastic import links
@@ -238,14 +238,14 @@ def _connect(command: LaunchCommand, stack: contextlib.ExitStack) -> dict[str, A
         raise ConfigError(f"{error}{hint}") from None
     stack.callback(end.close)
     if command.join:
-        _say(f"joining {command.join}; the output appears on that host")
+        _notify(f"joining {command.join}; the output appears on that host")
         return {"link": end}
-    _say(f"other hosts can join with --join {command.listen}")
+    _notify(f"other hosts can join with --join {command.listen}")
     host, _ = addresses.split(command.listen)
     return {"listener": end, "address": addresses.resolve(host)}
 
 
-def _work(command: run.RunCommand, *, resizes: bool) -> int:
+def _run_elastic_process(command: run.RunCommand, *, resizes: bool) -> int:
     """Run a config as one process of an elastic run."""
     from bagua_jax.elastic import worker
     from bagua_jax.experiments.runs import devices, program, recovery

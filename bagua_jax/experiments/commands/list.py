@@ -36,7 +36,7 @@ def main(command: ListCommand) -> int:
 
         tables = lists.compute()
     if command.what != "all" and command.what not in tables:
-        return _explain(command.what)
+        return _explain_name(command.what)
     console = base.console()
     if command.what == "all":
         counts = (f"{kind} ({len(table['rows'])})" for kind, table in tables.items())
@@ -52,7 +52,7 @@ def main(command: ListCommand) -> int:
     return 0
 
 
-def _explain(name: str) -> int:
+def _explain_name(name: str) -> int:
     from rich.text import Text
 
     from bagua_jax.experiments.tables import manual

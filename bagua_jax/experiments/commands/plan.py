@@ -67,7 +67,7 @@ def main(command: PlanCommand) -> int:
         cluster = planning.Cluster.parse(command.cluster)
     except ValueError as error:
         raise ConfigError(f"cluster: {error}") from None
-    networks = _networks(command, cluster)
+    networks = _load_networks(command, cluster)
     if command.hierarchy and min(cluster.num_nodes, cluster.per_node) < 2:
         raise ConfigError(
             f"hierarchy: needs several nodes with several devices each; got {cluster}."
@@ -80,13 +80,13 @@ def main(command: PlanCommand) -> int:
     title = f"{config.experiment} on {cluster.text}, {form}"
     console.print(f"{title} ({cluster})")
     total = len(config.algorithms) * len(networks)
-    with _progress(console, total) as say:
+    with _show_progress(console, total) as say:
         place = Place.of(cluster, hierarchy=command.hierarchy)
         rows, failures = plan.make(config, place, networks, say)
     if rows:
         console.print(f"\nPREDICTION, not measured: {title}", style="bold")
         console.print(plan.table(rows, cluster))
-        console.print(_caption(cluster), style="dim")
+        console.print(_table_caption(cluster), style="dim")
         name = f"plan-{cluster.text}".replace(":", "-")
         name += "-hierarchy" * command.hierarchy
         path = folder / f"{name}.json"
@@ -101,7 +101,7 @@ def main(command: PlanCommand) -> int:
     return base.FAILED if failures else 0
 
 
-def _networks(command: PlanCommand, cluster: "Cluster") -> "list[Network]":
+def _load_networks(command: PlanCommand, cluster: "Cluster") -> "list[Network]":
     from bagua_jax import network
     from bagua_jax.experiments.config.networks import network_of
 
@@ -116,13 +116,13 @@ def _networks(command: PlanCommand, cluster: "Cluster") -> "list[Network]":
     if cluster.num_nodes == 1:
         inside = network.preset("100gbit", 1, cluster.per_node, gpu=cluster.chip)
         return [dataclasses.replace(inside, name="nvlink")]
-    own: Any = {"per_node": cluster.per_node, "ports": command.ports}
-    own |= {"places": command.experiment.places, "gpu": cluster.chip}
+    options: Any = {"per_node": cluster.per_node, "ports": command.ports}
+    options |= {"places": command.experiment.places, "gpu": cluster.chip}
     chosen = dict.fromkeys(names or ("10gbit", "25gbit", "100gbit"))
-    return [network_of(name, cluster.num_devices, **own) for name in chosen]
+    return [network_of(name, cluster.num_devices, **options) for name in chosen]
 
 
-def _caption(cluster: "Cluster") -> str:
+def _table_caption(cluster: "Cluster") -> str:
     """Explain the columns."""
     sent = (
         "inside, between: bytes that a worker sends per step inside its node and "
@@ -143,7 +143,9 @@ def _caption(cluster: "Cluster") -> str:
 
 
 @contextlib.contextmanager
-def _progress(console: "Console", total: int) -> Iterator[Callable[[str, bool], None]]:
+def _show_progress(
+    console: "Console", total: int
+) -> Iterator[Callable[[str, bool], None]]:
     """Show which program is being compiled: a live bar on a terminal, or lines."""
     if not console.is_terminal or console.is_dumb_terminal:
         done = 0

@@ -48,7 +48,7 @@ def main(command: RunCommand) -> int:
 
         timed = clock.parse(command.clock, config.workers)
     if command.check:
-        return _check(config)
+        return _check_and_list_runs(config)
 
     from bagua_jax import processes
     from bagua_jax.experiments.config import catalog
@@ -70,11 +70,11 @@ def main(command: RunCommand) -> int:
     shards = Shards.deal(
         data, config.workers, config.sharding, config.samples, config.seed
     )
-    judged = try_out(task, shards, data.test)
+    eval_metrics = try_out(task, shards, data.test)
 
     stated = [claims.parse(text) for text in config.claims]
     for run in runs if stated else ():
-        claims.check_metrics(stated, run, program.metric_names(run, judged))
+        claims.check_metrics(stated, run, program.metric_names(run, eval_metrics))
 
     folder = Path(config.output) / config.experiment
     processes.from_first(lambda: require_writable(folder), RunError)
@@ -101,7 +101,7 @@ def main(command: RunCommand) -> int:
             failures.append(f"{run.label}: {error}")
             base.complain(failures[-1], base.FAILED)
 
-    def conclude() -> bool:
+    def write_report() -> bool:
         compared = comparison.gather(config, runs, finished, command.listed, stated)
         report.write(
             config,
@@ -121,11 +121,11 @@ def main(command: RunCommand) -> int:
     # Figures can take long on a busy machine. Tell the supervisor, so that the other
     # processes do not count as hung.
     supervise.beat("reporting", runs[-1].label, runs[-1].steps)
-    holds = processes.from_first(conclude, RunError)
+    holds = processes.from_first(write_report, RunError)
     return 0 if holds and not failures else base.FAILED
 
 
-def _check(config: ExperimentConfig) -> int:
+def _check_and_list_runs(config: ExperimentConfig) -> int:
     """Check config and flags, and list the run folders. Custom tasks are not loaded."""
     from bagua_jax.experiments import tasks
     from bagua_jax.experiments.config import catalog, names

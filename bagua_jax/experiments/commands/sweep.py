@@ -68,14 +68,14 @@ class SweepCommand(base.OnConfig):
 
 def main(command: SweepCommand) -> int:
     """Train all runs, then compare them."""
-    config, grid = _read(command)
-    widest = _widest(config, grid, command.draws)
+    config, grid = _merge_grid(command)
+    widest = _largest_config(config, grid, command.draws)
     if widest.where == "processes":
         raise ConfigError(
             "where: each run of a sweep needs a single process; got processes. Use "
             "simulate or devices."
         )
-    part, parts = _part(command.part)
+    part, parts = _parse_part(command.part)
     if command.launcher == "here" or command.part:
         from bagua_jax.experiments.runs import devices
 
@@ -101,7 +101,7 @@ def main(command: SweepCommand) -> int:
             # In a sweep, divergence is a result and not an error.
             own = dataclasses.replace(run.algorithm, may_diverge=True)
             run = dataclasses.replace(run, algorithm=own)
-            found.setdefault(run.folder, run)  # equal if the field has no effect
+            found.setdefault(run.folder, run)  # a field may have no effect
     # Runs that differ only in their seed share a compiled program: keep them together.
     runs = sorted(
         map(folders.find, found.values()),
@@ -112,25 +112,25 @@ def main(command: SweepCommand) -> int:
     if command.check:
         if not names.is_own(config.task):
             tasks.load(config.task)
-        for place, name in _names(runs).items():
+        for place, name in _display_names(runs).items():
             state = "finished" if (place / SUMMARY).exists() else "to run"
             console.print(f"{name}: {state}", soft_wrap=True)
         return 0
     require_writable(folder)
     if command.part:
-        return base.FAILED if _execute(runs[part::parts], console) else 0
+        return base.FAILED if _train_runs(runs[part::parts], console) else 0
 
     settings = f"{len(runs)} runs, {', '.join(f'{k}={v}' for k, v in grid.items())}"
     console.print(f"{config.experiment}: {settings}", soft_wrap=True)
     if command.launcher == "here":
-        failures = _execute(runs, console)
+        failures = _train_runs(runs, console)
     else:
         written = folder / "sweep.yaml"
         written.write_text(configs.dump(config), "utf-8")
         words = ["sweep", str(written), "--draws", str(command.draws)]
         if command.launcher == "slurm":
-            return _submit(words, command.processes, folder, console)
-        _supervise(words, command.processes, runs, folder, console)
+            return _submit_slurm_job(words, command.processes, folder, console)
+        _train_in_processes(words, command.processes, runs, folder, console)
         failures = [
             f"{run.folder.name}: see its log.txt"
             for run in runs
@@ -143,7 +143,7 @@ def main(command: SweepCommand) -> int:
     return base.FAILED if failures else 0
 
 
-def _read(command: SweepCommand) -> tuple[ExperimentConfig, dict[str, Any]]:
+def _merge_grid(command: SweepCommand) -> tuple[ExperimentConfig, dict[str, Any]]:
     """Combine the sweep of the config with the flags, which take precedence."""
     config = command.experiment
     if not isinstance(config.sweep, dict):
@@ -173,7 +173,7 @@ def _read(command: SweepCommand) -> tuple[ExperimentConfig, dict[str, Any]]:
     return dataclasses.replace(config, sweep=grid), grid
 
 
-def _widest(
+def _largest_config(
     config: ExperimentConfig, grid: dict[str, Any], draws: int
 ) -> ExperimentConfig:
     """Return a config with enough workers and devices for every run of a sweep."""
@@ -181,15 +181,15 @@ def _widest(
     tried = [
         sweep.expand(config, point) for point in sweep.points(own, draws, config.seed)
     ]
-    where = max((each.where for each in tried), key=_PLACES.index)
+    where = max((each.where for each in tried), key=_WHERE_ORDER.index)
     widest = max(tried, key=lambda each: each.workers)
     return dataclasses.replace(widest, where=where)
 
 
-_PLACES = ("simulate", "devices", "processes")
+_WHERE_ORDER = ("simulate", "devices", "processes")
 
 
-def _part(text: str) -> tuple[int, int]:
+def _parse_part(text: str) -> tuple[int, int]:
     part, _, parts = (text or "0/1").partition("/")
     if not (part.isdecimal() and parts.isdecimal() and int(part) < int(parts)):
         raise ConfigError(
@@ -198,7 +198,7 @@ def _part(text: str) -> tuple[int, int]:
     return int(part), int(parts)
 
 
-def _names(runs: Sequence[Run]) -> dict[Path, str]:
+def _display_names(runs: Sequence[Run]) -> dict[Path, str]:
     """Name runs by their differences, such as ``bytegrad, rate 0.1, seed 2``."""
     from bagua_jax.experiments.runs.finished import flat
     from bagua_jax.experiments.tables.replicas import differences, said
@@ -213,7 +213,7 @@ def _names(runs: Sequence[Run]) -> dict[Path, str]:
     return found
 
 
-def _execute(runs: Sequence[Run], console) -> list[str]:
+def _train_runs(runs: Sequence[Run], console) -> list[str]:
     """Train runs, several at once if possible; return a line for each failure."""
     from bagua_jax.experiments import tasks
     from bagua_jax.experiments.runs import shared
@@ -225,13 +225,13 @@ def _execute(runs: Sequence[Run], console) -> list[str]:
     for run in runs:
         if (run.folder / SUMMARY).exists():
             finished += 1
-            end = _alone(run, load(run.task))  # repairs damaged files
+            end = _train_single(run, load(run.task))  # repairs damaged files
             failures += [end] if isinstance(end, str) else []
         else:
             kinds.setdefault(shared.kind(run), []).append(run)
-    begun, done, names = time.monotonic(), 0, _names(runs)
+    begun, done, names = time.monotonic(), 0, _display_names(runs)
     for own in kinds.values():
-        for ended in _ends(own, load(own[0].task), console):
+        for ended in _train_batched(own, load(own[0].task), console):
             for run, end in ended:
                 done += 1
                 if isinstance(end, str):
@@ -251,10 +251,10 @@ def _execute(runs: Sequence[Run], console) -> list[str]:
     return failures
 
 
-def _ends(
+def _train_batched(
     runs: Sequence[Run], task: "Task", console
 ) -> Iterator[list[tuple[Run, dict[str, Any] | str]]]:
-    """Train runs of one kind; yield each with its summary, or why it failed.
+    """Train runs of one ``shared.kind``; yield each with its summary, or why it failed.
 
     Each list holds the runs of one program. Runs that cannot share a program are split
     by setting, and then one by one.
@@ -271,26 +271,26 @@ def _ends(
     if reason:
         say(len(runs), reason)
     if reason or len(runs) == 1:
-        yield from ([(run, _alone(run, task))] for run in runs)
+        yield from ([(run, _train_single(run, task))] for run in runs)
         return
     bar = console if console.is_terminal else Console(quiet=True)
     for batch in shared.batches(runs):
         try:
             ends = train.execute_together(batch, task, bar)
-        except Exception as error:  # the faulty run will fail again when it is alone
+        except Exception as error:  # a faulty run fails again when trained separately
             parts = shared.splits(batch)
             is_ours = isinstance(error, ConfigError | RunError)
             say(len(parts), str(error) if is_ours else describe_exception(error))
             for part in parts:
-                yield from _ends(part, task, console)
+                yield from _train_batched(part, task, console)
             continue
         yield [
-            (run, _failure(run, end) if isinstance(end, Exception) else end)
+            (run, _failure_message(run, end) if isinstance(end, Exception) else end)
             for run, end in zip(batch, ends, strict=True)
         ]
 
 
-def _alone(run: Run, task: "Task") -> dict[str, Any] | str:
+def _train_single(run: Run, task: "Task") -> dict[str, Any] | str:
     """Train one run; return its summary, or why it failed."""
     from rich.console import Console
 
@@ -301,14 +301,14 @@ def _alone(run: Run, task: "Task") -> dict[str, Any] | str:
         data = tasks.data_of(task, run.seed, run.workers)
         return train.execute(run, task, data, Console(quiet=True))
     except (ConfigError, RunError) as error:
-        return _failure(run, error)
+        return _failure_message(run, error)
 
 
-def _failure(run: Run, error: Exception) -> str:
+def _failure_message(run: Run, error: Exception) -> str:
     return f"{run.folder.name}: {error}"
 
 
-def _supervise(
+def _train_in_processes(
     words: Sequence[str], count: int, runs: Sequence[Run], folder: Path, console
 ) -> None:
     """Divide the runs among processes of this host, and wait for them."""
@@ -316,11 +316,11 @@ def _supervise(
     logs, shown = folder / "processes", -1
     require_writable(logs)
 
-    def part(number: int):
+    def programs_of_part(number: int):
         own = supervise.Program([*program, "--part", f"{number}/{count}"])
         return lambda attempt: [own]
 
-    def look() -> None:
+    def print_progress() -> None:
         nonlocal shown
         done = sum((run.folder / SUMMARY).exists() for run in runs)
         if done != shown:
@@ -328,7 +328,7 @@ def _supervise(
             shown = done
 
     supervise.supervise(
-        [part(number) for number in range(count)],
+        [programs_of_part(number) for number in range(count)],
         count,
         logs,
         name="sweep",
@@ -336,11 +336,11 @@ def _supervise(
         workers=count,
         policy=supervise.Policy(),
         shown=False,
-        look=look,
+        look=print_progress,
     )
 
 
-_JOB = """\
+_SBATCH_TEMPLATE = """\
 #!/bin/bash
 #SBATCH --job-name={name}
 #SBATCH --array=0-{last}
@@ -350,11 +350,11 @@ cd {here}
 """
 
 
-def _submit(words: Sequence[str], count: int, folder: Path, console) -> int:
+def _submit_slurm_job(words: Sequence[str], count: int, folder: Path, console) -> int:
     """Write a SLURM job array, and submit it if this host has SLURM."""
     program = shlex.join([sys.executable, "-m", "bagua_jax.experiments", *words])
     job = folder / "sweep.sbatch"
-    text = _JOB.format(
+    text = _SBATCH_TEMPLATE.format(
         name=folder.name,
         last=count - 1,
         count=count,

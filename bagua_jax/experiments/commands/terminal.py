@@ -16,22 +16,22 @@ __all__ = ["degrade", "interruptible", "stop_at_once"]
 
 # --- characters ---
 
-_PLAIN = str.maketrans("ωδρτγ²·×–—−…•→←‘’“”", "wdrtg2*x---.*><''\"\"") | {
+_ASCII_SUBSTITUTES = str.maketrans("ωδρτγ²·×–—−…•→←‘’“”", "wdrtg2*x---.*><''\"\"") | {
     ord("≤"): "<=",
     ord("≥"): ">=",
     ord("±"): "+-",
 }
 
 
-def _plain(error: UnicodeError) -> tuple[str, int]:
+def _replace_with_ascii(error: UnicodeError) -> tuple[str, int]:
     """Replace a character that the encoding lacks with a similar one or an escape."""
     if not isinstance(error, UnicodeEncodeError):
         raise error
-    text = error.object[error.start : error.end].translate(_PLAIN)
+    text = error.object[error.start : error.end].translate(_ASCII_SUBSTITUTES)
     return text.encode("ascii", "backslashreplace").decode(), error.end
 
 
-codecs.register_error("bagua_jax.plain", _plain)
+codecs.register_error("bagua_jax.plain", _replace_with_ascii)
 
 
 def degrade(*streams: "TextIO") -> None:
@@ -57,18 +57,18 @@ def stop_at_once() -> None:
     to clean up. If the parent process ignores Ctrl-C, this process does, too.
     """
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-        signal.signal(signal.SIGINT, _leave)
+        signal.signal(signal.SIGINT, _exit_on_interrupt)
 
 
 def interruptible() -> None:
     """Make Ctrl-C raise KeyboardInterrupt, so that a command can clean up."""
-    if signal.getsignal(signal.SIGINT) is _leave:
+    if signal.getsignal(signal.SIGINT) is _exit_on_interrupt:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-def _leave(number: int, frame: object) -> None:
-    os.write(2, _FAREWELL)
+def _exit_on_interrupt(number: int, frame: object) -> None:
+    os.write(2, _INTERRUPTED_MESSAGE)
     os._exit(1)
 
 
-_FAREWELL = b"bagua-jax: interrupted.\n"
+_INTERRUPTED_MESSAGE = b"bagua-jax: interrupted.\n"

@@ -73,10 +73,10 @@ class TuneCommand(base.OnConfig):
 
 def main(command: TuneCommand) -> int:
     """Search, print the table, and write config, numbers and figure."""
-    config, numbers = command.experiment, _numbers(command)
+    config, numbers = command.experiment, _parse_worker_counts(command)
     per_node, chip = None, None
     if command.cluster:
-        nodes, per_node, chip = _cluster(command.cluster)
+        nodes, per_node, chip = _parse_cluster(command.cluster)
         config = dataclasses.replace(config, workers=nodes * per_node)
     most = max([config.workers, *numbers])
 
@@ -87,7 +87,7 @@ def main(command: TuneCommand) -> int:
     from bagua_jax.experiments.tables import tuning as tables
 
     devices.prepare_host_devices(dataclasses.replace(config, workers=most, per_node=1))
-    there = network_of(command.network, config.workers, per_node=per_node)
+    network = network_of(command.network, config.workers, per_node=per_node)
     task, data = tasks.with_data(config.task, config.seed, config.workers)
     folder = Path(config.output) / config.experiment
     require_writable(folder)
@@ -98,10 +98,10 @@ def main(command: TuneCommand) -> int:
         price = search.measured(task, data, count)
         form, title = "measured", f"{config.workers} workers on this machine"
     else:
-        compute, source = _compute(command, config, chip)
+        compute, source = _compute_time(command, config, chip)
         price = search.predicted(clock.Clock(command.network, compute, per_node), count)
-        stand = f" ({command.cluster})" if command.cluster else ""
-        title = f"{config.workers} workers{stand} on {command.network}"
+        cluster_note = f" ({command.cluster})" if command.cluster else ""
+        title = f"{config.workers} workers{cluster_note} on {command.network}"
         form, title = "predicted", f"{title}, {compute.asynchronous:.3g} s per gradient"
         console.print(f"compute time of a gradient: {source}")
     console.print(f"{config.experiment}: {title}")
@@ -112,21 +112,23 @@ def main(command: TuneCommand) -> int:
         own = dataclasses.replace(
             config, algorithms=(algorithm,), claims=(), sweep={}, track=""
         )
-        grid = _grid(command, algorithm, search.what(own) if command.target else {})
-        on_cpus = chip is None and not command.measure  # one process has no overlap
-        opened = search.how(own, task, per_node or 1, there, on_cpus=on_cpus)
+        grid = _build_grid(
+            command, algorithm, search.what(own) if command.target else {}
+        )
+        on_cpus = chip is None and not command.measure  # overlap needs processes
+        tunable = search.how(own, task, per_node or 1, network, on_cpus=on_cpus)
         with console.status(f"{algorithm.label}: {form} steps"):
-            candidates += _search(own, grid, opened, price, tried)
-        mine = [c.priced.step for c in tried if c.run.label == algorithm.label]
+            candidates += _search_grid(own, grid, tunable, price, tried)
+        times = [c.priced.step for c in tried if c.run.label == algorithm.label]
         console.print(
-            f"{algorithm.label}: {len(mine)} settings, {1e3 * min(mine):.4g} ms per "
-            f"step at best, {1e3 * mine[0]:.4g} ms with the config's arguments",
+            f"{algorithm.label}: {len(times)} settings, {1e3 * min(times):.4g} ms per "
+            f"step at best, {1e3 * times[0]:.4g} ms with the config's arguments",
         )
 
-    def do(run: Run) -> finished.Finished:
+    def trial(run: Run) -> finished.Finished:
         run = dataclasses.replace(run, experiment=f"{run.experiment}-trials")
         run = folders.find(run)
-        done = train.execute(run, task, data, _quiet())
+        done = train.execute(run, task, data, _quiet_console())
         metric = next(key for key in done if key.startswith("eval/"))
         console.print(
             f"  {run.folder.name}: {done['steps']} steps, "
@@ -139,15 +141,15 @@ def main(command: TuneCommand) -> int:
         rows = [tables.Row(own) for own in candidates]
     else:
         console.print(f"trials of {len(candidates)} settings")
-        scored = search.race(candidates, command.target, command.seeds, do)
+        scored = search.race(candidates, command.target, command.seeds, trial)
         rows = [tables.Row(own.candidate, own) for own in scored]
         if numbers and scored[0].mean < float("inf"):
-            found = search.workforce(scored[0], numbers, command.target, do, price)
+            found = search.workforce(scored[0], numbers, command.target, trial, price)
             rows[0] = rows[0]._replace(workforce=found)
 
     console.print(tables.table(rows, command.target))
     console.print(
-        f"Times are {form}; the first row is chosen. {_REMARK[bool(rows[0].scored)]}",
+        f"Times are {form}; the first row is chosen. {_FOOTNOTE[bool(rows[0].scored)]}",
         style="dim",
     )
     path = folder / "tuned.yaml"
@@ -172,22 +174,22 @@ def main(command: TuneCommand) -> int:
     return 0
 
 
-_REMARK = {
+_FOOTNOTE = {
     False: "A faster step may learn less: --target measures that, too.",
     True: "Numbers of steps are measured; ± is the standard error over seeds.",
 }
 
 
-def _quiet() -> "Console":
+def _quiet_console() -> "Console":
     from rich.console import Console
 
     return Console(quiet=True)
 
 
-def _search(
+def _search_grid(
     config: ExperimentConfig,
     grid: dict[str, Any],
-    opened: dict[str, Any],
+    tunable: dict[str, Any],
     price: "Price",
     tried: "list[Candidate]",
 ) -> "list[Candidate]":
@@ -198,7 +200,7 @@ def _search(
     """
     from bagua_jax.experiments.tables import search
 
-    opened = {path: values for path, values in opened.items() if path not in grid}
+    tunable = {path: values for path, values in tunable.items() if path not in grid}
     found, refused = [], None
     for point in sweep.points(grid, 10, config.seed):
         try:
@@ -210,13 +212,13 @@ def _search(
             refused = error
             continue
         tried.append(start)
-        found.append(search.descend(start, config, opened, price, tried.append))
+        found.append(search.descend(start, config, tunable, price, tried.append))
     if not found:
         raise ConfigError(str(refused))
     return found
 
 
-def _compute(
+def _compute_time(
     command: TuneCommand, config: ExperimentConfig, cluster: "Cluster | None"
 ) -> "tuple[ShiftedExponential, str]":
     """Return the seconds that a worker computes per step, and their source."""
@@ -237,8 +239,10 @@ def _compute(
         return ShiftedExponential(seconds, 0.0), "as measured on this machine"
     alone = dataclasses.replace(config, algorithms=(plain,))
     place = Place.of(cluster, hierarchy=False)
-    there = network_of(command.network, cluster.num_devices, per_node=cluster.per_node)
-    rows, failures = plan.make(alone, place, [there], lambda text, done: None)
+    network = network_of(
+        command.network, cluster.num_devices, per_node=cluster.per_node
+    )
+    rows, failures = plan.make(alone, place, [network], lambda text, done: None)
     if failures:
         raise RunError(failures[0])
     seconds = rows[0].plan.compute_seconds
@@ -250,7 +254,7 @@ def _compute(
     return ShiftedExponential(seconds, 0.0), f"as XLA predicts for {cluster.chip}"
 
 
-def _cluster(text: str) -> "tuple[int, int, Cluster | None]":
+def _parse_cluster(text: str) -> "tuple[int, int, Cluster | None]":
     """Read nodes, workers per node, and the cluster if a chip is named."""
     if found := re.fullmatch(r"([1-9]\d{0,3})x([1-9]\d{0,3})", text):
         return int(found[1]), int(found[2]), None
@@ -268,7 +272,7 @@ def _cluster(text: str) -> "tuple[int, int, Cluster | None]":
     return cluster.num_nodes, cluster.per_node, cluster
 
 
-def _numbers(command: TuneCommand) -> list[int]:
+def _parse_worker_counts(command: TuneCommand) -> list[int]:
     if not command.numbers:
         return []
     found = sweep.values(command.numbers, "--numbers")
@@ -284,8 +288,8 @@ def _numbers(command: TuneCommand) -> list[int]:
     return found
 
 
-def _grid(
-    command: TuneCommand, algorithm: AlgorithmConfig, opened: dict[str, Any]
+def _build_grid(
+    command: TuneCommand, algorithm: AlgorithmConfig, tunable: dict[str, Any]
 ) -> dict[str, Any]:
     """Combine an algorithm's unset arguments with the sweep of config and flags."""
     grid = dict(command.experiment.sweep) | sweep.parse_grid(command.grid)
@@ -296,4 +300,4 @@ def _grid(
         )
     listed = (*command.listed, *command.experiment.algorithms)
     labels = [own.label for own in listed]
-    return opened | sweep.fields_of(algorithm.label, grid, labels)
+    return tunable | sweep.fields_of(algorithm.label, grid, labels)

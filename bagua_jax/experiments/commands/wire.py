@@ -61,7 +61,7 @@ def main(command: WireCommand) -> int:
 
     from bagua_jax.experiments.tables import wire
 
-    place = _place(command)
+    place = _compile_target(command)
     on = f"{place.cluster}" if place.cluster else "host devices"
     form = "hierarchical exchange" if place.hierarchy else "flat exchange"
     title = f"{config.experiment}: {place.workers} workers, {form}, compiled for {on}"
@@ -101,7 +101,7 @@ def main(command: WireCommand) -> int:
     return base.FAILED if failures else 0
 
 
-def _place(command: WireCommand) -> "Place":
+def _compile_target(command: WireCommand) -> "Place":
     import numpy as np
 
     from bagua_jax import planning

@@ -70,19 +70,19 @@ __all__ = [
 
 _MAX_COUNT = 2**31 - 1  # optax counts steps in int32
 _MAX_FLOAT = 3.4e38  # float32
-_POSITIVE = math.ulp(0.0)
+_MIN_POSITIVE = math.ulp(0.0)
 _MAX_ALGORITHMS = 100
 _MAX_WORKERS = 4_096  # a complete graph of n workers has n^2 messages
 _MAX_NAME_BYTES = 100  # a folder's name adds hash and seed; its limit is 255 bytes
 
-_COUNTS = (
+_COUNT_FIELDS = (
     *("steps", "batch_size", "accumulate", "eval_every", "checkpoint_every"),
     *("check_replicas_every", "keep_checkpoints"),
 )
 _RANGES: dict[str, tuple[float, float]] = {
     **dict.fromkeys(("workers", "per_node"), (1, _MAX_WORKERS)),
-    **dict.fromkeys(_COUNTS, (1, _MAX_COUNT)),
-    **dict.fromkeys(("clip_before", "clip_after"), (_POSITIVE, _MAX_FLOAT)),
+    **dict.fromkeys(_COUNT_FIELDS, (1, _MAX_COUNT)),
+    **dict.fromkeys(("clip_before", "clip_after"), (_MIN_POSITIVE, _MAX_FLOAT)),
     "seed": (0, _MAX_COUNT),
 }
 _OPTIMIZER_RANGES: dict[str, tuple[float, float]] = {
@@ -114,7 +114,7 @@ def require_ranges(
             if number is None or low <= number <= high:
                 continue
             bounds = f"from {low:,} to {high:,}"
-            if low == _POSITIVE:
+            if low == _MIN_POSITIVE:
                 bounds = f"positive and at most {high:,}"
             raise ConfigError(f"{prefix}{name}: must be {bounds}, got {quote(number)}.")
 
@@ -130,7 +130,7 @@ def ranges(kind: type) -> dict[str, tuple[float, float]]:
         ((1, 4096), (0, 1))
     """
     if kind is OptimizerConfig:
-        return {"learning_rate": (_POSITIVE, _MAX_FLOAT), **_OPTIMIZER_RANGES}
+        return {"learning_rate": (_MIN_POSITIVE, _MAX_FLOAT), **_OPTIMIZER_RANGES}
     return dict(_RANGES) if issubclass(kind, Conditions) else {}
 
 
@@ -231,7 +231,7 @@ class OptimizerConfig:
         if isinstance(self.learning_rate, int | float):
             rate = check_value(self.learning_rate, float, "optimizer.learning_rate")
             object.__setattr__(self, "learning_rate", rate)
-            positive = {"learning_rate": (_POSITIVE, _MAX_FLOAT)}
+            positive = {"learning_rate": (_MIN_POSITIVE, _MAX_FLOAT)}
             require_ranges(self, positive, "optimizer.")
         require_ranges(self, _OPTIMIZER_RANGES, "optimizer.")
 
@@ -382,7 +382,7 @@ class Conditions:
                 object.__setattr__(self, "task", task)
                 object.__setattr__(self, name, "")
         for name in ("where", "compute", "on_nan"):
-            check_value(getattr(self, name), _hints(Conditions)[name], name)
+            check_value(getattr(self, name), _type_hints(Conditions)[name], name)
         dirichlet_alpha(self.sharding)
         require_ranges(self, _RANGES)
         if self.samples > _MAX_COUNT:
@@ -489,35 +489,35 @@ class ExperimentConfig(Conditions):
         return Run(**common, algorithm=algorithm, optimizer=optimizer)
 
 
-_FORMER_ORDER = (
+_OLD_ARGUMENT_ORDER = (
     "experiment task algorithms workers where sharding steps batch_size seed "
     "eval_every checkpoint_every check_replicas_every on_nan keep_checkpoints output "
     "optimizer claims"
 ).split()
 
 
-def _takes_former_order(init: Callable[..., None]) -> Callable[..., None]:
+def _accept_old_argument_order(init: Callable[..., None]) -> Callable[..., None]:
     """Accept positional arguments as in version 2ad59cb: ``algorithms`` is third."""
 
     @functools.wraps(init)
     def call(self, *args, **kwargs):
         if len(args) > 2 and isinstance(args[2], list | tuple):
-            kwargs |= dict(zip(_FORMER_ORDER, args, strict=False))
+            kwargs |= dict(zip(_OLD_ARGUMENT_ORDER, args, strict=False))
             args = ()
         init(self, *args, **kwargs)
 
     return call
 
 
-ExperimentConfig.__init__ = _takes_former_order(ExperimentConfig.__init__)
+ExperimentConfig.__init__ = _accept_old_argument_order(ExperimentConfig.__init__)
 
 
 # --- one run ---
 
-_DECISIVE = ("task", "workers", "where", "sharding", "steps", "batch_size", "seed")
-_DECISIVE += ("eval_every",)
-_DECISIVE_IF_SET = ("accumulate", "compute", "clip_before", "clip_after")
-_DECISIVE_IF_SET += ("resume_from", "per_node", "overlap", "start_from")
+_IDENTITY_FIELDS = ("task", "workers", "where", "sharding", "steps", "batch_size")
+_IDENTITY_FIELDS += ("seed", "eval_every")
+_IDENTITY_FIELDS_IF_SET = ("accumulate", "compute", "clip_before", "clip_after")
+_IDENTITY_FIELDS_IF_SET += ("resume_from", "per_node", "overlap", "start_from")
 """Fields added in later versions. They are part of a run's identity only if they are
 set, so that older folders stay valid."""
 
@@ -554,16 +554,16 @@ class Run(Conditions):
         checkpoints are left out. On one machine, two runs with equal identity have
         bit-identical metrics.
         """
-        algorithm = _as_yaml(self.algorithm)
+        algorithm = _algorithm_to_dict(self.algorithm)
         del algorithm["label"]
         defaults = {f.name: f.default for f in dataclasses.fields(Conditions)}
-        chosen = {name: getattr(self, name) for name in _DECISIVE_IF_SET}
+        chosen = {name: getattr(self, name) for name in _IDENTITY_FIELDS_IF_SET}
         chosen = {k: v for k, v in chosen.items() if v != defaults[k]}
         return (
             ({"on_nan": "skip"} if self.on_nan == "skip" else {})
             | chosen
-            | {name: getattr(self, name) for name in _DECISIVE}
-            | {"optimizer": _set_fields(self.optimizer), "algorithm": algorithm}
+            | {name: getattr(self, name) for name in _IDENTITY_FIELDS}
+            | {"optimizer": _optimizer_to_dict(self.optimizer), "algorithm": algorithm}
         )
 
     @functools.cached_property
@@ -587,7 +587,7 @@ class Run(Conditions):
         return Path(self.output) / self.experiment / name
 
     def stored_in(self, folder: Path, key: str) -> "Run":
-        """Return the same run with the folder and key that it has on disk."""
+        """Return a copy of the run with the folder and key that it has on disk."""
         run = copy.copy(self)
         vars(run).update(folder=folder, key=key)  # replaces the computed properties
         return run
@@ -678,7 +678,7 @@ def parse_experiment(raw: Any) -> ExperimentConfig:
         if not isinstance(claims, list) or not all(isinstance(c, str) for c in claims):
             raise ConfigError(f"claims: must be a list of lines, got {quote(claims)}.")
         raw = raw | {"claims": tuple(claims)}
-    return _parse(ExperimentConfig, raw, "")
+    return _parse_dataclass(ExperimentConfig, raw, "")
 
 
 def parse_algorithms(raw: Any) -> tuple[AlgorithmConfig, ...]:
@@ -736,7 +736,7 @@ def select(
 def _parse_algorithm(raw: Any, path: str) -> AlgorithmConfig:
     """Read a name, ``name(argument=value)``, or a mapping."""
     if isinstance(raw, dict):
-        return _parse(AlgorithmConfig, raw, path + ".")
+        return _parse_dataclass(AlgorithmConfig, raw, path + ".")
     if not isinstance(raw, str):
         raise ConfigError(
             f"{path}: must be a name or a mapping with a name, got {quote(raw)}."
@@ -755,10 +755,10 @@ def _parse_algorithm(raw: Any, path: str) -> AlgorithmConfig:
     return dataclasses.replace(algorithm, label=label, arguments=call)
 
 
-_hints = functools.cache(typing.get_type_hints)
+_type_hints = functools.cache(typing.get_type_hints)
 
 
-def _parse(cls: type, raw: Any, path: str) -> Any:
+def _parse_dataclass(cls: type, raw: Any, path: str) -> Any:
     """Read a mapping into a dataclass, and check names and types of its fields.
 
     A field ``arguments`` collects all keys that are not fields.
@@ -766,7 +766,7 @@ def _parse(cls: type, raw: Any, path: str) -> Any:
     where = path.rstrip(".") or "the config"
     if not isinstance(raw, dict):
         raise ConfigError(f"{where}: must be a mapping of fields, got {quote(raw)}.")
-    hints = dict(_hints(cls))
+    hints = dict(_type_hints(cls))
     if hints.pop("arguments", None):
         own = {key: value for key, value in raw.items() if key in hints}
         raw = own | {"arguments": {k: v for k, v in raw.items() if k not in own}}
@@ -787,7 +787,12 @@ def _parse(cls: type, raw: Any, path: str) -> Any:
         raise ConfigError(f"{where}: {error}") from None
 
 
-_KINDS = {int: "a whole number", float: "a number", str: "text", bool: "true or false"}
+_TYPE_NAMES = {
+    int: "a whole number",
+    float: "a number",
+    str: "text",
+    bool: "true or false",
+}
 
 
 def check_value(value: Any, hint: Any, name: str) -> Any:
@@ -807,7 +812,7 @@ def check_value(value: Any, hint: Any, name: str) -> Any:
     """
     kind, options = typing.get_origin(hint), typing.get_args(hint)
     if isinstance(hint, type) and dataclasses.is_dataclass(hint):
-        return _parse(hint, value, name + ".")
+        return _parse_dataclass(hint, value, name + ".")
     if kind is Literal:
         if value not in options:
             raise unknown(name, value, map(str, options), "choice")
@@ -818,26 +823,26 @@ def check_value(value: Any, hint: Any, name: str) -> Any:
         others = [option for option in options if option is not type(None)]
         if isinstance(value, list) and Sequence in [*map(typing.get_origin, others)]:
             return value
-        checked = [option for option in others if _is_checked(option)]
+        checked = [option for option in others if _is_checkable_type(option)]
         if len(checked) == 1 and (len(others) == 1 or checked != [str]):
             return check_value(value, checked[0], name)
         return value
-    if not (isinstance(hint, type) and hint in _KINDS):
+    if not (isinstance(hint, type) and hint in _TYPE_NAMES):
         return value
     value = decimal(value) if hint in (int, float) else value
     accepted = (int, float) if hint is float else hint
     if not isinstance(value, accepted) or (
         hint is not bool and isinstance(value, bool)
     ):
-        raise ConfigError(f"{name}: must be {_KINDS[hint]}, got {quote(value)}.")
+        raise ConfigError(f"{name}: must be {_TYPE_NAMES[hint]}, got {quote(value)}.")
     if hint is float:
-        return _finite(value, name)
+        return _to_finite_float(value, name)
     if hint is int and not -(2**63) <= value < 2**63:
         raise ConfigError(f"{name}: must fit in 64 bits, got {quote(value)}.")
     return value
 
 
-def _finite(value: int | float, name: str) -> float:
+def _to_finite_float(value: int | float, name: str) -> float:
     try:
         number = float(value)
     except OverflowError:  # a very large int
@@ -847,9 +852,9 @@ def _finite(value: int | float, name: str) -> float:
     return number
 
 
-def _is_checked(hint: Any) -> bool:
+def _is_checkable_type(hint: Any) -> bool:
     is_known = isinstance(hint, type) and (
-        hint in _KINDS or dataclasses.is_dataclass(hint)
+        hint in _TYPE_NAMES or dataclasses.is_dataclass(hint)
     )
     return is_known or typing.get_origin(hint) is Literal
 
@@ -857,16 +862,16 @@ def _is_checked(hint: Any) -> bool:
 # --- writing ---
 
 
-def _as_yaml(algorithm: AlgorithmConfig) -> dict[str, Any]:
+def _algorithm_to_dict(algorithm: AlgorithmConfig) -> dict[str, Any]:
     entry: dict[str, Any] = {"name": algorithm.name, "label": algorithm.label}
     if algorithm.optimizer is not None:
-        entry["optimizer"] = _set_fields(algorithm.optimizer)
+        entry["optimizer"] = _optimizer_to_dict(algorithm.optimizer)
     if algorithm.may_diverge:
         entry["may_diverge"] = True
     return entry | dict(algorithm.arguments)
 
 
-def _set_fields(optimizer: OptimizerConfig) -> dict[str, Any]:
+def _optimizer_to_dict(optimizer: OptimizerConfig) -> dict[str, Any]:
     own = {"name": optimizer.name, "learning_rate": optimizer.learning_rate}
     return own | optimizer.given()
 
@@ -886,8 +891,8 @@ def dump(config: ExperimentConfig | Run) -> str:
     raw = {f.name: getattr(config, f.name) for f in dataclasses.fields(config)}
     raw.pop("algorithm", None)
     is_default = config.optimizer == OptimizerConfig()
-    raw["optimizer"] = {} if is_default else _set_fields(config.optimizer)
-    raw["algorithms"] = [_as_yaml(a) for a in config.algorithms]
+    raw["optimizer"] = {} if is_default else _optimizer_to_dict(config.optimizer)
+    raw["algorithms"] = [_algorithm_to_dict(a) for a in config.algorithms]
     return write_yaml(
         {k: v for k, v in raw.items() if v or k not in _LEFT_OUT_IF_EMPTY}
     )

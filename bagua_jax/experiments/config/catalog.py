@@ -52,11 +52,12 @@ __all__ = [
     "written_out",
 ]
 
-_SUPPLIED = "axis_name"  # supplied by the runner, not by the config
-_OPTIMIZERS = ("outer_optimizer", "inner_optimizer", "others")
-_BUILT = ("compressor", "topology", "memory", "aggregator", "matrices", *_OPTIMIZERS)
-_CODECS = compressors.REGISTRY
-_MAX_TRACED = 16  # limit on traced steps of a time-varying topology
+_AXIS_ARG = "axis_name"  # supplied by the runner, not by the config
+_OPTIMIZER_ARGS = ("outer_optimizer", "inner_optimizer", "others")
+_OBJECT_ARGS = ("compressor", "topology", "memory", "aggregator", "matrices")
+_OBJECT_ARGS += _OPTIMIZER_ARGS
+_COMPRESSORS = compressors.REGISTRY
+_MAX_TRACED_STEPS = 16  # limit on traced steps of a time-varying topology
 _MAX_ROUNDS = 256  # limit on message rounds per step; each is one operation
 
 
@@ -97,7 +98,7 @@ def written_out(algorithm: AlgorithmConfig, config: ExperimentConfig) -> Run:
     )
 
 
-def _warn_of_short(run: Run) -> None:
+def _warn_if_too_short(run: Run) -> None:
     """Warn if a run ends before the warm-up or the first exchange of its algorithm."""
     warmup = run.algorithm.arguments.get("warmup_steps", 0)
     between = run.algorithm.arguments.get("local_steps", 1)
@@ -120,7 +121,7 @@ def try_out(run: Run) -> None:
     only a few are traced. This also warns if the run is too short for its algorithm.
     """
     transform(run, axis_name="workers")
-    tx = transform(run, axis_name="workers", turns=_MAX_TRACED)
+    tx = transform(run, axis_name="workers", turns=_MAX_TRACED_STEPS)
 
     def step(x):
         return tx.update(x, tx.init(x), x)
@@ -132,7 +133,7 @@ def try_out(run: Run) -> None:
         jax.eval_shape(jax.vmap(step, axis_name="workers"), vectors)
     except Exception as error:
         raise names.refusal(f"algorithms.{run.label}", error) from None
-    _warn_of_short(run)
+    _warn_if_too_short(run)
 
 
 def uses_optimizer(algorithm: AlgorithmConfig) -> bool:
@@ -172,7 +173,7 @@ def registered(thing: Any) -> Any:
 
 
 def late(run: Run) -> Late | None:
-    """Return how late the exchanges of a run may arrive.
+    """Return the delay that the algorithm of a run allows for its exchanges.
 
     The run may come from an earlier version.
 
@@ -235,8 +236,8 @@ def clipped(
         return optax.clip_by_global_norm(norm).update(updates, optax.EmptyState())[0]
 
     def update(updates, state, params=None, **extra):
-        if take := extra.get("gradient_fn"):
-            extra["gradient_fn"] = lambda params: clip(take(params))
+        if gradient_fn := extra.get("gradient_fn"):
+            extra["gradient_fn"] = lambda params: clip(gradient_fn(params))
         return tx.update(clip(updates), state, params, **extra)
 
     return optax.GradientTransformationExtraArgs(tx.init, update)
@@ -256,11 +257,11 @@ def relaxation(
     """
     algorithm, where = run.algorithm, f"algorithms.{run.label}"
     arguments = dict(algorithm.arguments)
-    for_links = None
+    by_speed = None
     if (written := arguments.get("compressor")) is not None:
         path = f"{where}.compressor"
-        if names.read_call(written, _CODECS, path)[0] == "by_speed":
-            for_links = _for_links(written, path, algorithm)
+        if names.read_call(written, _COMPRESSORS, path)[0] == "by_speed":
+            by_speed = _build_by_speed(written, path, algorithm)
         else:
             arguments["compressor"] = compressor(written, path)
     if (written := arguments.get("memory")) is not None:
@@ -273,7 +274,7 @@ def relaxation(
             f"{where}.aggregator",
             aggregators.Aggregator,
         )
-    for name in _OPTIMIZERS:
+    for name in _OPTIMIZER_ARGS:
         if (written := arguments.get(name)) is not None:
             path = f"{where}.{name}"
             chosen = check_value(written, OptimizerConfig, path)
@@ -289,13 +290,13 @@ def relaxation(
         graph = topology(arguments["topology"], run.peers, f"{where}.topology")
         is_mean = all(step.is_mean for step in graph.steps)
         if "compressor" in arguments or not is_mean:  # otherwise one all-reduce
-            _require_rounds(graph, f"{where}.topology")
+            _check_round_limit(graph, f"{where}.topology")
         arguments["topology"] = graph._replace(steps=graph.steps[:turns])
     try:
         factory = factory or entry(algorithm.name).factory
-        if for_links is not None:
+        if by_speed is not None:
             places = run.places if run.per_node == 1 else []
-            factory = links.gossips(factory, for_links, places)
+            factory = links.gossips(factory, by_speed, places)
         with warnings.catch_warnings():
             if algorithm.may_diverge:  # the user expects problems
                 warnings.simplefilter("ignore", UserWarning)
@@ -304,7 +305,9 @@ def relaxation(
         raise names.refusal(where, error) from None
 
 
-def _for_links(written: Any, where: str, algorithm: AlgorithmConfig) -> links.BySpeed:
+def _build_by_speed(
+    written: Any, where: str, algorithm: AlgorithmConfig
+) -> links.BySpeed:
     if "topology" not in algorithm.arguments:
         raise ConfigError(
             f"{where}: by_speed needs links between neighbours, and {algorithm.name} "
@@ -352,7 +355,7 @@ def _resolve_algorithm(
     for name, parameter in known.items():
         if name in given:
             value, hint = given[name], parameter.annotation
-            is_built = name in _BUILT or (
+            is_built = name in _OBJECT_ARGS or (
                 name == "learning_rate" and isinstance(value, str | dict)
             )
             checked = value if is_built else check_value(value, hint, f"{where}.{name}")
@@ -366,7 +369,7 @@ def _resolve_algorithm(
         elif not isinstance(parameter.default, Compressor):
             default = parameter.default
             resolved[name] = list(default) if isinstance(default, tuple) else default
-        elif (written := parameter.default.facts.name).split("(")[0] in _CODECS:
+        elif (written := parameter.default.facts.name).split("(")[0] in _COMPRESSORS:
             resolved[name] = written
     return dataclasses.replace(algorithm, arguments=resolved)
 
@@ -378,7 +381,7 @@ def parameters(name: str) -> dict[str, inspect.Parameter]:
         name: an algorithm's name in the registry, or ``module:name``.
     """
     return {
-        k: p for k, p in names.signature(entry(name).factory).items() if k != _SUPPLIED
+        k: p for k, p in names.signature(entry(name).factory).items() if k != _AXIS_ARG
     }
 
 
@@ -401,7 +404,7 @@ def compressor(value: Any, where: str = "compressor") -> Compressor:
         >>> compressor("cast(bfloat16)").facts.name
         'cast(bfloat16)'
     """
-    return names.build(value, _CODECS, "compressor", where, Compressor)
+    return names.build(value, _COMPRESSORS, "compressor", where, Compressor)
 
 
 def topology(value: Any, workers: int, where: str = "topology") -> Topology:
@@ -424,7 +427,7 @@ def topology(value: Any, workers: int, where: str = "topology") -> Topology:
     return names.build(value, topologies.REGISTRY, "topology", where, Topology, workers)
 
 
-def _require_rounds(graph: Topology, where: str) -> None:
+def _check_round_limit(graph: Topology, where: str) -> None:
     rounds = max(len(step.sends) for step in graph.steps)
     if rounds > _MAX_ROUNDS:
         raise ConfigError(

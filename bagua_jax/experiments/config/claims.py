@@ -30,7 +30,7 @@ from bagua_jax.experiments.config import (
 
 __all__ = ["Claim", "Name", "Verdict", "check", "check_metrics", "judge", "parse"]
 
-_NAME = re.compile(r"(\w[\w.+-]*)\.([a-z]\w*(?:/\w+)*)(?:@(\d+))?")
+_NAME_PATTERN = re.compile(r"(\w[\w.+-]*)\.([a-z]\w*(?:/\w+)*)(?:@(\d+))?")
 _ARITHMETIC = {
     ast.Add: operator.add,
     ast.Sub: operator.sub,
@@ -53,8 +53,8 @@ _FUNCTIONS = {  # each with its possible numbers of arguments
 _MAX_LENGTH = 1_000  # characters of a claim
 _MAX_NODES = 200  # nodes of a claim's syntax tree
 _MAX_NUMBER = 1e300
-_FLAGS = ("diverged",)  # metrics that are true or false
-_OF_DIVERGED = (*_FLAGS, "steps")  # metrics that a diverged run has
+_BOOLEAN_METRICS = ("diverged",)  # metrics that are true or false
+_DIVERGED_RUN_METRICS = (*_BOOLEAN_METRICS, "steps")  # metrics that a diverged run has
 
 
 class Name(NamedTuple):
@@ -65,7 +65,7 @@ class Name(NamedTuple):
     step: int | None
 
 
-_Read = Callable[[Name], Any]
+_Lookup = Callable[[Name], Any]
 
 
 class Claim(NamedTuple):
@@ -80,7 +80,7 @@ class Claim(NamedTuple):
 
     text: str
     names: tuple[Name, ...]
-    test: Callable[[_Read], tuple[str, bool]]
+    test: Callable[[_Lookup], tuple[str, bool]]
 
     @property
     def labels(self) -> set[str]:
@@ -96,7 +96,7 @@ class Verdict(NamedTuple):
     holds: bool
 
 
-class _Missing(Exception):
+class _MissingMetric(Exception):
     """A metric has no value in these runs; the message says why."""
 
 
@@ -120,23 +120,25 @@ def parse(text: str) -> Claim:
         ('20 > 8', True)
     """
     if len(text) > _MAX_LENGTH:
-        raise _refusal(text, f"it is longer than {_MAX_LENGTH} characters")
+        raise _claim_error(text, f"it is longer than {_MAX_LENGTH} characters")
     try:
-        tree = ast.parse(_quoted(text), mode="eval").body
+        tree = ast.parse(_quote_names(text), mode="eval").body
     except (SyntaxError, ValueError, RecursionError, MemoryError):
-        raise _refusal(text, "it is not an expression") from None
+        raise _claim_error(text, "it is not an expression") from None
     nodes = list(ast.walk(tree))
     if len(nodes) > _MAX_NODES:
-        raise _refusal(text, f"it has more than {_MAX_NODES} parts")
-    return Claim(text, tuple(filter(None, map(_name, nodes))), _test(tree, text))
+        raise _claim_error(text, f"it has more than {_MAX_NODES} parts")
+    return Claim(
+        text, tuple(filter(None, map(_parse_name, nodes))), _compile_test(tree, text)
+    )
 
 
-def _quoted(text: str) -> str:
+def _quote_names(text: str) -> str:
     """Put names in quotes, so that they are the only strings in the syntax tree."""
-    return _NAME.sub(r"'\g<0>'", text.strip())
+    return _NAME_PATTERN.sub(r"'\g<0>'", text.strip())
 
 
-def _refusal(text: str, why: str) -> ConfigError:
+def _claim_error(text: str, why: str) -> ConfigError:
     return ConfigError(
         f"claims: {quote(text)}: {why}. A claim compares numbers and LABEL.METRIC, "
         "combined by + - * / between spaces, min, max, abs and log; or it is "
@@ -144,42 +146,42 @@ def _refusal(text: str, why: str) -> ConfigError:
     )
 
 
-def _name(node: ast.AST) -> Name | None:
+def _parse_name(node: ast.AST) -> Name | None:
     if not isinstance(node, ast.Constant) or not isinstance(node.value, str):
         return None
-    found = _NAME.fullmatch(node.value)
+    found = _NAME_PATTERN.fullmatch(node.value)
     return found and Name(found[1], found[2], int(found[3]) if found[3] else None)
 
 
-def _test(tree: ast.expr, text: str) -> Callable[[_Read], tuple[str, bool]]:
+def _compile_test(tree: ast.expr, text: str) -> Callable[[_Lookup], tuple[str, bool]]:
     """Make the test of a claim from its syntax tree."""
     match tree:
         case ast.Compare(left=left, ops=ops, comparators=rest):
-            return _comparison([left, *rest], ops, text)
+            return _compile_comparison([left, *rest], ops, text)
         case ast.UnaryOp(op=ast.Not(), operand=operand):
-            flag, wanted = _name(operand), False
+            flag, wanted = _parse_name(operand), False
         case _:
-            flag, wanted = _name(tree), True
-    if flag is None or flag.metric not in _FLAGS:
-        raise _refusal(text, "it compares nothing")
+            flag, wanted = _parse_name(tree), True
+    if flag is None or flag.metric not in _BOOLEAN_METRICS:
+        raise _claim_error(text, "it compares nothing")
 
-    def truth(read: _Read) -> tuple[str, bool]:
+    def test_flag(read: _Lookup) -> tuple[str, bool]:
         value = bool(read(flag))
         return f"{flag.label} {'' if value else 'not '}{flag.metric}", value == wanted
 
-    return truth
+    return test_flag
 
 
-def _comparison(
+def _compile_comparison(
     sides: list[ast.expr], ops: list[ast.cmpop], text: str
-) -> Callable[[_Read], tuple[str, bool]]:
+) -> Callable[[_Lookup], tuple[str, bool]]:
     for op in ops:
         if type(op) not in _COMPARISONS:
-            raise _refusal(text, "the comparisons are < <= > >= ==")
+            raise _claim_error(text, "the comparisons are < <= > >= ==")
     signs, holds = zip(*(_COMPARISONS[type(op)] for op in ops), strict=True)
-    numbers = [_number(side, text) for side in sides]
+    numbers = [_compile_term(side, text) for side in sides]
 
-    def comparison(read: _Read) -> tuple[str, bool]:
+    def comparison(read: _Lookup) -> tuple[str, bool]:
         values = [number(read) for number in numbers]
         links = list(zip(signs, holds, values, values[1:], strict=False))
         words = "".join(f" {sign} {right:.4g}" for sign, _, _, right in links)
@@ -188,41 +190,44 @@ def _comparison(
     return comparison
 
 
-def _number(node: ast.expr, text: str) -> Callable[[_Read], float]:
+def _compile_term(node: ast.expr, text: str) -> Callable[[_Lookup], float]:
     """Make the function that computes one side of a comparison."""
-    name = _name(node)
+    name = _parse_name(node)
     if name is not None:
-        if name.metric in _FLAGS:
-            raise _refusal(text, f"{name.metric} is true or false, not a number")
+        if name.metric in _BOOLEAN_METRICS:
+            raise _claim_error(text, f"{name.metric} is true or false, not a number")
         return lambda read: float(read(name))
     match node:
         case ast.Constant(value=int() | float() as number) if not isinstance(
             number, bool
         ):
             if not abs(number) <= _MAX_NUMBER:
-                raise _refusal(text, f"{quote(number)} is too large a number")
+                raise _claim_error(text, f"{quote(number)} is too large a number")
             return lambda read: number
         case ast.UnaryOp(op=ast.USub(), operand=operand):
-            inner = _number(operand, text)
+            inner = _compile_term(operand, text)
             return lambda read: -inner(read)
         case ast.BinOp(left=left, op=op, right=right) if type(op) in _ARITHMETIC:
             compute = _ARITHMETIC[type(op)]
-            a, b = _number(left, text), _number(right, text)
+            a, b = _compile_term(left, text), _compile_term(right, text)
             return lambda read: compute(a(read), b(read))
         case ast.Call(func=ast.Name(id=known), args=args, keywords=[]) if (
             known in _FUNCTIONS and len(args) in _FUNCTIONS[known][1]
         ):
-            function, values = _FUNCTIONS[known][0], [_number(a, text) for a in args]
+            function, values = (
+                _FUNCTIONS[known][0],
+                [_compile_term(a, text) for a in args],
+            )
             return lambda read: function(*(value(read) for value in values))
-    part = ast.get_source_segment(_quoted(text), node)
-    raise _refusal(text, f"{quote(part)} is not allowed")
+    part = ast.get_source_segment(_quote_names(text), node)
+    raise _claim_error(text, f"{quote(part)} is not allowed")
 
 
 # --- before the runs ---
 
 
 def check(claims: Iterable[Claim], config: ExperimentConfig) -> None:
-    """Check that claims name only runs of the config, and no times.
+    """Check that claims name only runs of the config, and no timing metrics.
 
     Raises:
         ConfigError: if the check fails. The message suggests the most similar label.
@@ -235,13 +240,13 @@ def check(claims: Iterable[Claim], config: ExperimentConfig) -> None:
                     f"claims: {quote(claim.text)}", name.label, labels, "label"
                 )
             if name.metric.startswith("time"):
-                raise _refusal(claim.text, "times depend on the machine")
+                raise _claim_error(claim.text, "times depend on the machine")
 
 
 def check_metrics(
     claims: Iterable[Claim], run: Run, known: Mapping[bool, Sequence[str]]
 ) -> None:
-    """Check that a run measures all metrics that some claims need.
+    """Check that a run measures all metrics that the claims need.
 
     Args:
         claims: claims of the experiment.
@@ -265,8 +270,8 @@ def check_metrics(
             if metric.startswith("train/"):
                 is_measured = 0 < step <= run.steps
             else:
-                is_judged = step % run.eval_every == 0 or step == run.steps
-                is_measured = is_judged and step <= run.steps
+                is_evaluated = step % run.eval_every == 0 or step == run.steps
+                is_measured = is_evaluated and step <= run.steps
             if not is_measured:
                 raise ConfigError(
                     f"{where}: {metric} of {label} is not measured on step {step} of "
@@ -298,28 +303,28 @@ def judge(
     def read(name: Name) -> Any:
         label, metric, step = name
         if label not in summaries:
-            raise _Missing(f"{label} failed")
+            raise _MissingMetric(f"{label} failed")
         summary = summaries[label]
         if step is not None:
             lines = metrics[label]
             if step >= len(lines) or metric not in lines[step]:
-                raise _Missing(f"{label} diverged before step {step}")
+                raise _MissingMetric(f"{label} diverged before step {step}")
             return lines[step][metric]
         if metric.startswith("wire/"):
             if summary["wire"] is None:
-                raise _Missing(f"bytes of {label} were not counted")
+                raise _MissingMetric(f"bytes of {label} were not counted")
             summary, metric = summary["wire"], metric.removeprefix("wire/")
-        if summary.get("diverged") and metric not in _OF_DIVERGED:
-            raise _Missing(f"{label} diverged")
+        if summary.get("diverged") and metric not in _DIVERGED_RUN_METRICS:
+            raise _MissingMetric(f"{label} diverged")
         if metric not in summary:  # added to the task after this run
-            raise _Missing(f"{label} has no {metric}")
+            raise _MissingMetric(f"{label} has no {metric}")
         return summary[metric]
 
     verdicts = []
     for claim in claims:
         try:
             verdicts.append(Verdict(claim.text, *claim.test(read)))
-        except _Missing as missing:
+        except _MissingMetric as missing:
             verdicts.append(Verdict(claim.text, str(missing), False))
         except (ArithmeticError, ValueError) as error:  # 1/0, log(-1)
             verdicts.append(Verdict(claim.text, f"undefined: {error}", False))

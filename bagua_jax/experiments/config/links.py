@@ -58,11 +58,11 @@ def gossips(
     def chained(*, compressor: Any, topology: Topology, **arguments: Any):
         del compressor  # replaced by one compressor per kind of link
         name, n = written.network, topology.n
-        there = network_of(name, n, places=places, flag="by_speed")
+        loaded = network_of(name, n, places=places, flag="by_speed")
 
         @functools.cache
-        def of_size(elements: int) -> optax.GradientTransformationExtraArgs:
-            kinds = network.by_speed(there, topology, elements, written.ratio)
+        def chain_for_size(elements: int) -> optax.GradientTransformationExtraArgs:
+            kinds = network.by_speed(loaded, topology, elements, written.ratio)
             return optax.chain(*(gossip(kind, kinds[0].share) for kind in kinds))
 
         def gossip(kind: network.LinksAlike, least: float):
@@ -73,14 +73,14 @@ def gossips(
             sent = topk(kind.share) if kind.share < 1 else identity()
             return factory(compressor=sent, topology=kind.topology, **own)
 
-        def sized(tree: Any) -> optax.GradientTransformationExtraArgs:
-            return of_size(sum(x.size for x in jax.tree.leaves(tree)))
+        def chain_for_tree(tree: Any) -> optax.GradientTransformationExtraArgs:
+            return chain_for_size(sum(x.size for x in jax.tree.leaves(tree)))
 
         def update(updates, state, params=None, **extra):
-            return sized(updates).update(updates, state, params, **extra)
+            return chain_for_tree(updates).update(updates, state, params, **extra)
 
         def init(params):
-            return sized(params).init(params)
+            return chain_for_tree(params).init(params)
 
         return optax.GradientTransformationExtraArgs(init, update)
 

@@ -27,8 +27,8 @@ AGAIN = (
     "folder to `replaced` next to it."
 )
 """Advice on how to fix a damaged run folder."""
-_MAX_MESSAGE = 1_500  # bytes
-_MAX_VALUE = 200  # characters of a value in a message
+_MAX_MESSAGE_BYTES = 1_500  # bytes
+_MAX_VALUE_CHARS = 200  # characters of a value in a message
 
 
 class ConfigError(ValueError):
@@ -51,7 +51,7 @@ class Diverged(RunError):
     status = 4  # exit status of an asynchronous worker; it stops the others
 
 
-_OTHER_NAMES = {  # names in other libraries
+_ALIASES = {  # names in other libraries
     "lr": "learning_rate",
     "wd": "weight_decay",
     "beta1": "b1",
@@ -67,7 +67,7 @@ _OTHER_NAMES = {  # names in other libraries
 
 _repr = reprlib.Repr()
 _repr.maxlevel, _repr.maxdict, _repr.maxlist, _repr.maxtuple = 4, 10, 10, 10
-_repr.maxstring = _repr.maxother = _repr.maxlong = _MAX_VALUE
+_repr.maxstring = _repr.maxother = _repr.maxlong = _MAX_VALUE_CHARS
 
 
 def quote(value: Any) -> str:
@@ -77,9 +77,9 @@ def quote(value: Any) -> str:
     ("'steps'", 200)
     """
     text = _repr.repr(value)
-    if len(text) <= _MAX_VALUE:
+    if len(text) <= _MAX_VALUE_CHARS:
         return text
-    return text[: _MAX_VALUE - 23] + "..." + text[-20:]
+    return text[: _MAX_VALUE_CHARS - 23] + "..." + text[-20:]
 
 
 def shorten(message: str) -> str:
@@ -89,9 +89,9 @@ def shorten(message: str) -> str:
     True
     """
     text = message.encode(errors="backslashreplace")
-    if len(text) <= _MAX_MESSAGE:
+    if len(text) <= _MAX_MESSAGE_BYTES:
         return message
-    left, right = text[: _MAX_MESSAGE - 500], text[-400:]
+    left, right = text[: _MAX_MESSAGE_BYTES - 500], text[-400:]
     cut = f" ... ({len(text) - len(left) - len(right):,} bytes left out) ... "
     return left.decode(errors="ignore") + cut + right.decode(errors="ignore")
 
@@ -104,7 +104,7 @@ def unknown(field: str, value: Any, valid: Iterable[str], what: str) -> ConfigEr
     """
     valid = list(valid)
     name = str(value) if isinstance(value, str | int | float) else ""
-    other = _OTHER_NAMES.get(name.lower(), "")
+    other = _ALIASES.get(name.lower(), "")
     near = (
         [other]
         if other in valid

@@ -96,8 +96,8 @@ def signature(factory: Callable[..., Any]) -> dict[str, inspect.Parameter]:
         signature = inspect.signature(factory, eval_str=True)
     except NameError:  # a type that is imported only for type checkers
         signature = inspect.signature(factory)
-    several = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
-    return {k: p for k, p in signature.parameters.items() if p.kind not in several}
+    variadic = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
+    return {k: p for k, p in signature.parameters.items() if p.kind not in variadic}
 
 
 def read_call(

@@ -26,20 +26,20 @@ __all__ = [
 ]
 
 
-def _known() -> dict[str, Callable[..., Any]]:
+def _find_optax_optimizers() -> dict[str, Callable[..., Any]]:
     """Return all functions of optax whose first argument is a learning rate."""
     # These also need the loss of a step, per-sample gradients, or a key.
-    others = ("lbfgs", "momo", "momo_adam", "sophia", "dpsgd", "noisy_sgd")
+    unfit = ("lbfgs", "momo", "momo_adam", "sophia", "dpsgd", "noisy_sgd")
     found = {}
     for module in (optax.contrib, optax):
         for name, function in inspect.getmembers(module, inspect.isfunction):
             takes = [*inspect.signature(function).parameters][:1] == ["learning_rate"]
-            if takes and not name.startswith(("_", "scale_by_")) and name not in others:
+            if takes and not name.startswith(("_", "scale_by_")) and name not in unfit:
                 found[name] = function
     return dict(sorted(found.items()))
 
 
-OPTIMIZERS = _known()
+OPTIMIZERS = _find_optax_optimizers()
 """All optimizers of optax and optax.contrib that a config can name."""
 
 
@@ -67,7 +67,7 @@ def cosine(
         [0.5, 1.0, 0.85, 0.5, 0.15, 0.0]
     """
     falls = max(1, steps - warmup_steps)
-    return _warmed(
+    return _with_warmup(
         peak, warmup_steps, optax.cosine_decay_schedule(peak, falls, end / peak)
     )
 
@@ -82,7 +82,7 @@ def linear(
         [1.0, 0.75, 0.5, 0.25, 0.0]
     """
     falls = max(1, steps - warmup_steps)
-    return _warmed(peak, warmup_steps, optax.linear_schedule(peak, end, falls))
+    return _with_warmup(peak, warmup_steps, optax.linear_schedule(peak, end, falls))
 
 
 def wsd(
@@ -108,10 +108,14 @@ def wsd(
     """
     falls = decay_steps or max(1, steps // 5)
     stays = max(0, steps - warmup_steps - falls)
-    return _warmed(peak, warmup_steps, optax.linear_schedule(peak, end, falls, stays))
+    return _with_warmup(
+        peak, warmup_steps, optax.linear_schedule(peak, end, falls, stays)
+    )
 
 
-def _warmed(peak: float, warmup_steps: int, rest: optax.Schedule) -> optax.Schedule:
+def _with_warmup(
+    peak: float, warmup_steps: int, rest: optax.Schedule
+) -> optax.Schedule:
     """Add a linear warm-up to a schedule; its first rate is above 0."""
     if not warmup_steps:
         return rest
@@ -120,7 +124,7 @@ def _warmed(peak: float, warmup_steps: int, rest: optax.Schedule) -> optax.Sched
 
 
 SCHEDULES = {"cosine": cosine, "linear": linear, "wsd": wsd}
-"""Schedules by name; ``optax:NAME`` is one of optax."""
+"""Schedules by name; ``optax:NAME`` selects a schedule of optax."""
 
 
 def rate(value: Rate, steps: int, where: str) -> float | optax.Schedule:
@@ -184,7 +188,7 @@ def _galore_axes(params: optax.Params, layers: stacking.Names | None = None) -> 
     return jax.tree.map(lambda x, n: axes[x.ndim] if n == 2 else None, params, counts)
 
 
-_AXES = {
+_MATRIX_AXES_ARGUMENTS = {
     "muon": ("muon_weight_dimension_numbers", stacking.muon_axes),
     "galore": ("weight_dimension_numbers", _galore_axes),
 }
@@ -230,8 +234,8 @@ def build(
     for name, value in arguments.items():
         if name.endswith("mask") and isinstance(value, str):
             arguments[name] = mask(value, f"{where}.{name}", layers)
-    if chosen.name in _AXES:
-        argument, axes = _AXES[chosen.name]
+    if chosen.name in _MATRIX_AXES_ARGUMENTS:
+        argument, axes = _MATRIX_AXES_ARGUMENTS[chosen.name]
         arguments.setdefault(argument, functools.partial(axes, layers=layers))
     learning_rate = rate(chosen.learning_rate, steps, f"{where}.learning_rate")
     try:

@@ -27,11 +27,11 @@ __all__ = [
 MAX_BYTES = 65_536
 """Maximum size of a document; the largest config of the package has 2,000 bytes."""
 _MAX_VALUES = 5_000  # counted after aliases are expanded
-_MAX_TEXT = 4_096
+_MAX_STRING_CHARS = 4_096
 _MAX_DEPTH = 20
 
-_KNOWN = {"str", "int", "float", "bool", "null", "seq", "map", "merge"}
-_PREFIX = "tag:yaml.org,2002:"
+_ALLOWED_TAGS = {"str", "int", "float", "bool", "null", "seq", "map", "merge"}
+_TAG_PREFIX = "tag:yaml.org,2002:"
 
 
 class _Loader(yaml.SafeLoader):
@@ -39,16 +39,18 @@ class _Loader(yaml.SafeLoader):
 
 
 read_plainly(_Loader)
-_Loader.add_implicit_resolver(_PREFIX + "null", re.compile("None$"), ["N"])
+_Loader.add_implicit_resolver(_TAG_PREFIX + "null", re.compile("None$"), ["N"])
 
 
 class _Dumper(yaml.SafeDumper):
     """Quotes strings that :class:`_Loader` or PyYAML would read as something else."""
 
 
-_Dumper.add_implicit_resolver(_PREFIX + "null", re.compile("None$"), ["N"])
+_Dumper.add_implicit_resolver(_TAG_PREFIX + "null", re.compile("None$"), ["N"])
 _Dumper.add_implicit_resolver(
-    _PREFIX + "float", re.compile(r"[-+]?[\d.]+[eE][-+]?\d+$"), list("-+.0123456789")
+    _TAG_PREFIX + "float",
+    re.compile(r"[-+]?[\d.]+[eE][-+]?\d+$"),
+    list("-+.0123456789"),
 )
 
 
@@ -81,20 +83,20 @@ def read_yaml(text: str, source: str = "config") -> Any:
         root = loader.get_single_node()
         if root is None:
             return None
-        for count, node in enumerate(_walk(root)):
+        for count, node in enumerate(_walk_nodes(root)):
             if count >= _MAX_VALUES:
                 problem = f"more than {_MAX_VALUES:,} values, with aliases written out"
-                raise _error(node, problem)
-            _check(node, loader)
+                raise _error_at(node, problem)
+            _check_node(node, loader)
         return loader.construct_document(root)
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark
         if "expected ':'" in (error.problem or ""):  # PyYAML notices one line later
             mark = error.context_mark or mark
         at = f" in line {mark.line + 1}" if mark else ""
-        cure = _cure(f"{error.context} {error.problem}")
+        fix = _suggest_fix(f"{error.context} {error.problem}")
         raise ConfigError(
-            f"{source}: not valid YAML{at}: {error.problem}.{cure}"
+            f"{source}: not valid YAML{at}: {error.problem}.{fix}"
         ) from None
     except RecursionError:
         reason = f"values are nested more than {_MAX_DEPTH} deep"
@@ -105,54 +107,56 @@ def read_yaml(text: str, source: str = "config") -> Any:
         raise ConfigError(f"{source}: not valid YAML: {reason}.") from None
 
 
-def _walk(node: yaml.Node, *above: yaml.Node) -> Iterator[yaml.Node]:
+def _walk_nodes(node: yaml.Node, *ancestors: yaml.Node) -> Iterator[yaml.Node]:
     """Yield all nodes of a document, with aliases expanded."""
-    if node in above:
-        raise _error(node, "a value contains itself through an alias")
-    if len(above) >= _MAX_DEPTH:
-        raise _error(node, f"values are nested more than {_MAX_DEPTH} deep")
+    if node in ancestors:
+        raise _error_at(node, "a value contains itself through an alias")
+    if len(ancestors) >= _MAX_DEPTH:
+        raise _error_at(node, f"values are nested more than {_MAX_DEPTH} deep")
     yield node
     children = () if isinstance(node, yaml.ScalarNode) else node.value
     for child in children:
         for each in child if isinstance(child, tuple) else (child,):  # key and value
-            yield from _walk(each, node, *above)
+            yield from _walk_nodes(each, node, *ancestors)
 
 
-def _check(node: yaml.Node, loader: _Loader) -> None:
+def _check_node(node: yaml.Node, loader: _Loader) -> None:
     """Check the type of a node, its length if it is a string, and its keys."""
-    kind = node.tag.removeprefix(_PREFIX)
+    kind = node.tag.removeprefix(_TAG_PREFIX)
     if kind == "timestamp":
-        raise _error(node, f"the date {quote(node.value)} needs quotes")
-    if kind not in _KNOWN or kind == node.tag:
-        raise _error(node, f"the tag {quote(node.tag)} is not allowed in configs")
+        raise _error_at(node, f"the date {quote(node.value)} needs quotes")
+    if kind not in _ALLOWED_TAGS or kind == node.tag:
+        raise _error_at(node, f"the tag {quote(node.tag)} is not allowed in configs")
     if isinstance(node, yaml.MappingNode):
         seen = set()
         for key, _ in node.value:
             if not isinstance(key, yaml.ScalarNode):
-                raise _error(key, "a key must be a name")
+                raise _error_at(key, "a key must be a name")
             if key.value in seen:
-                raise _error(key, f"the key {quote(key.value)} occurs twice")
+                raise _error_at(key, f"the key {quote(key.value)} occurs twice")
             seen.add(key.value)
     elif isinstance(node, yaml.ScalarNode) and kind != "merge":
-        if len(node.value) > _MAX_TEXT:
-            problem = f"is longer than {_MAX_TEXT:,} characters"
-            raise _error(node, f"{quote(node.value)} {problem}")
+        if len(node.value) > _MAX_STRING_CHARS:
+            problem = f"is longer than {_MAX_STRING_CHARS:,} characters"
+            raise _error_at(node, f"{quote(node.value)} {problem}")
         if found := UNWRITABLE.search(node.value):
             problem = f"contains the character {found[0]!a}"
-            raise _error(node, f"{quote(node.value)} {problem}")
+            raise _error_at(node, f"{quote(node.value)} {problem}")
         try:
             loader.construct_object(node)
         except yaml.YAMLError:
             raise
-        except Exception:  # from int(), float() or a table of truth values
-            raise _error(node, f"{quote(node.value)} is not a valid {kind}") from None
+        except Exception:  # from int(), float() or the lookup of booleans
+            raise _error_at(
+                node, f"{quote(node.value)} is not a valid {kind}"
+            ) from None
 
 
-def _error(node: yaml.Node, problem: str) -> yaml.MarkedYAMLError:
+def _error_at(node: yaml.Node, problem: str) -> yaml.MarkedYAMLError:
     return yaml.MarkedYAMLError(None, None, problem, node.start_mark)
 
 
-def _cure(problem: str) -> str:
+def _suggest_fix(problem: str) -> str:
     if "expected ':'" in problem:
         return " Write `name: value`, with a colon and a space."
     if "scanning an alias" in problem or "undefined alias" in problem:

@@ -26,7 +26,7 @@ from bagua_jax.experiments.config.strict_yaml import split_at_commas
 __all__ = ["algorithm_of", "expand", "fields_of", "parse_grid", "points", "values"]
 
 _MAX_POINTS = 100_000
-_DRAW = re.compile(r"(uniform|log)\(([^,()]+),([^,()]+)\)")
+_DISTRIBUTION_PATTERN = re.compile(r"(uniform|log)\(([^,()]+),([^,()]+)\)")
 
 
 def parse_grid(words: Iterable[str]) -> dict[str, str]:
@@ -71,7 +71,7 @@ def values(written: Any, where: str) -> list[Any] | tuple[str, float, float]:
                 f"{where}: at most {_MAX_POINTS:,} values, got {quote(written)}."
             )
         found = [*range(first, last + 1)]
-    elif draw := _DRAW.fullmatch(written.strip()):
+    elif draw := _DISTRIBUTION_PATTERN.fullmatch(written.strip()):
         low, high = (
             configs.check_value(configs.read_yaml(end), float, where)
             for end in draw.groups()[1:]
@@ -149,12 +149,12 @@ def points(grid: Mapping[str, Any], draws: int, seed: int) -> Iterator[dict[str,
         raise ConfigError(f"sweep: at most {_MAX_POINTS:,} settings, got {count:,}.")
     rngs = {key: random.Random(f"{seed} {key}") for key in drawn}
     for _ in range(draws if drawn else 1):
-        own = {key: _draw(rngs[key], *found) for key, found in drawn.items()}
+        own = {key: _sample_value(rngs[key], *found) for key, found in drawn.items()}
         for chosen in itertools.product(*listed.values()):
             yield own | dict(zip(listed, chosen, strict=True))
 
 
-def _draw(rng: random.Random, kind: str, low: float, high: float) -> float:
+def _sample_value(rng: random.Random, kind: str, low: float, high: float) -> float:
     if kind == "log":
         value = math.exp(rng.uniform(math.log(low), math.log(high)))
     else:

@@ -28,7 +28,7 @@ from bagua_jax.saving import from_arrays
 
 __all__ = ["Ancestor", "find", "inherit", "read", "started", "steps_before"]
 
-_FILE = "ancestry.json"
+_ANCESTRY_FILE = "ancestry.json"
 
 
 class Ancestor(NamedTuple):
@@ -71,10 +71,10 @@ def inherit(run: Run, task: Task, like: TrainState) -> tuple[Ancestor, TrainStat
         if run.start_from:
             state = started(ancestor, run, task)
         else:
-            state = _resized(ancestor, run, task, like)
+            state = _resize_state(ancestor, run, task, like)
     except (ValueError, TypeError) as error:
         raise RunError(
-            f"{_field(run)}: the state of {ancestor.folder} does not fit: {error}"
+            f"{_field_name(run)}: the state of {ancestor.folder} does not fit: {error}"
         ) from None
     placed = jax.tree.map(
         lambda x, y: jax.device_put(x, y.sharding), tuple(state), tuple(like)
@@ -87,19 +87,19 @@ def inherit(run: Run, task: Task, like: TrainState) -> tuple[Ancestor, TrainStat
     }
     earlier = read(ancestor.folder, ancestor.run.key)
     integrity.write_document(
-        run.folder / _FILE, {"ancestors": [*earlier, own]}, run.key
+        run.folder / _ANCESTRY_FILE, {"ancestors": [*earlier, own]}, run.key
     )
     return ancestor, TrainState(*placed)
 
 
-def _resized(ancestor: Ancestor, run: Run, task: Task, like: TrainState) -> Any:
-    was = ancestor.run
-    before = Workers.simulate(was.shape)
-    init, _ = functions(was, task, before.axis_name)
+def _resize_state(ancestor: Ancestor, run: Run, task: Task, like: TrainState) -> Any:
+    source = ancestor.run
+    before = Workers.simulate(source.shape)
+    init, _ = functions(source, task, before.axis_name)
     initial = jax.device_get(jax.jit(task.init)(jax.random.key(run.seed)))
     state = from_arrays(ancestor.arrays, before.spmd(init)(initial))
     specs = before.specs(init, initial)
-    nodes = was.peers if was.per_node > 1 else None
+    nodes = source.peers if source.per_node > 1 else None
     return resize(tuple(state), specs, tuple(like), workers=run.workers, nodes=nodes)
 
 
@@ -108,7 +108,7 @@ def started(ancestor: Ancestor, run: Run, task: Task) -> TrainState:
 
     If both runs use an optimizer of the same name, its state is kept, except for the
     step of its schedule. Every worker gets the mean over the earlier workers. The state
-    of the algorithm, such as errors or an outer momentum, is reset.
+    of the algorithm, such as residuals or an outer momentum, is reset.
 
     Returns:
         The train state of simulated workers.
@@ -116,11 +116,14 @@ def started(ancestor: Ancestor, run: Run, task: Task) -> TrainState:
     Raises:
         ValueError: if the parameters are those of another model.
     """
-    was = ancestor.run
+    source = ancestor.run
 
     def mean(name: str, like: Any) -> np.ndarray:
         found = ancestor.arrays.get(name)
-        if found is None or found.shape not in (like.shape, (was.workers, *like.shape)):
+        if found is None or found.shape not in (
+            like.shape,
+            (source.workers, *like.shape),
+        ):
             raise ValueError(f"it has no {name} of shape {like.shape}.")
         if found.shape != like.shape:
             found = found.mean(0, dtype=np.float64)
@@ -129,25 +132,25 @@ def started(ancestor: Ancestor, run: Run, task: Task) -> TrainState:
     shapes = jax.eval_shape(task.init, jax.random.key(0))
     params = jax.tree.map_with_path(lambda p, x: mean(f".params{keystr(p)}", x), shapes)
     moments = {}
-    there, here = _optimizer_path(was), _optimizer_path(run)
-    if there and here and was.optimizer.name == run.optimizer.name:
+    old_path, new_path = _optimizer_state_path(source), _optimizer_state_path(run)
+    if old_path and new_path and source.optimizer.name == run.optimizer.name:
         own = jax.eval_shape(catalog.optimizer(run, task.stacks()).init, shapes)
         is_schedule = lambda x: isinstance(x, optax.ScaleByScheduleState)  # noqa: E731
         for path, x in jax.tree.leaves_with_path(own, is_leaf=is_schedule):
             is_number = not is_schedule(x) and jnp.issubdtype(x.dtype, jnp.number)
-            if is_number and there + keystr(path) in ancestor.arrays:
-                moments[here + keystr(path)] = mean(there + keystr(path), x)
+            if is_number and old_path + keystr(path) in ancestor.arrays:
+                moments[new_path + keystr(path)] = mean(old_path + keystr(path), x)
 
-    def keep(path, new):
+    def keep_moment(path, new):
         old = moments.get(keystr(path))
         return new if old is None else jax.device_put(np.broadcast_to(old, new.shape))
 
     workers = Workers.simulate(run.shape)
     init, _ = functions(run, task, workers.axis_name)
-    return jax.tree.map_with_path(keep, workers.spmd(init)(params))
+    return jax.tree.map_with_path(keep_moment, workers.spmd(init)(params))
 
 
-def _optimizer_path(run: Run) -> str:
+def _optimizer_state_path(run: Run) -> str:
     """Return the path of the optimizer's state; empty if the run has no optimizer."""
     entry = catalog.entry(run.algorithm.name)
     if entry.is_optimizer:
@@ -162,13 +165,13 @@ def steps_before(run: Run) -> int:
     return sum(ancestor["step"] for ancestor in ancestors)
 
 
-def _field(run: Run) -> str:
+def _field_name(run: Run) -> str:
     return "start_from" if run.start_from else "resume_from"
 
 
 def find(run: Run) -> Ancestor:
     """Read the ancestor of a run; errors are the same as in :func:`inherit`."""
-    field = _field(run)
+    field = _field_name(run)
     folder = Path(getattr(run, field))
     if run.where == "processes":
         raise ConfigError(
@@ -215,7 +218,7 @@ def read(folder: Path, name: str) -> list[dict[str, Any]]:
         RunError: if the record was altered.
     """
     try:
-        found = integrity.read_document(folder / _FILE, name)
+        found = integrity.read_document(folder / _ANCESTRY_FILE, name)
     except RunError as error:
         raise RunError(f"{error}. {AGAIN}") from None
     return found.value["ancestors"] if found else []

@@ -13,9 +13,9 @@ A run's folder has these files for each worker::
 By default, the store of islands is the subfolder ``store``.
 
 Steps and events are journals with copies (:mod:`bagua_jax.experiments.runs.integrity`).
-Each step record contains the mark of the events before it, and a checkpoint contains
-the marks of both journals. All records up to these marks must exist. Later records may
-be lost in a power failure; the run then continues without them.
+A mark is a journal's record count and last checksum. Each step record has the mark of
+the events before it, and a checkpoint the marks of both journals. Records up to these
+marks must exist. If a power failure loses later ones, the run continues without them.
 """
 
 import contextlib
@@ -189,27 +189,27 @@ class Trainer:
         start: int = 0,
     ):
         tx = catalog.clipped(catalog.optimizer(run, task.stacks()), run.clip_before)
-        take = gradient(run, task, jax.value_and_grad)
+        loss_and_grad = gradient(run, task, jax.value_and_grad)
 
         @jax.jit
         def step(params, state, batch):
-            loss, grads = take(params, batch)
+            loss, grads = loss_and_grad(params, batch)
             updates, state = tx.update(grads, state, params)
             return optax.apply_updates(params, updates), state, loss
 
         self.params = jax.jit(task.init)(jax.random.key(run.seed))
         self.state = tx.init(self.params)
         self.steps, self._shards, self._worker = start, shards, worker
-        args = self.params, self.state, self._batch()
+        args = self.params, self.state, self._current_batch()
         self._step = step.lower(*args).compile()
 
-    def _batch(self) -> Any:
+    def _current_batch(self) -> Any:
         chosen = self._shards.indices(self.steps)[self._worker]
         return jax.tree.map(lambda x: jnp.asarray(x[chosen]), self._shards.train)
 
     def __call__(self, params: Any) -> tuple[Any, jax.Array]:
         """Take a step: ``params -> new params, loss``."""
-        params, self.state, loss = self._step(params, self.state, self._batch())
+        params, self.state, loss = self._step(params, self.state, self._current_batch())
         self.steps += 1
         return params, loss
 
@@ -218,7 +218,7 @@ class Left(NamedTuple):
     """The contents of a worker's files, up to the first damaged record.
 
     Attributes:
-        steps: its records.
+        steps: its step records.
         events: its exchanges.
         models: [k, d], one model for each record of a step.
     """
@@ -237,7 +237,7 @@ def left(folder: Path, worker: int, size: int, run: str) -> Left:
         size: d, the number of parameters of a model.
         run: the key of the run.
     """
-    names = _names(worker)
+    names = _journal_names(worker)
     steps, events = (integrity.read(folder / name, run) for name in names)
     path = folder / f"models-{worker}.f32"
     models = np.fromfile(path, np.float32) if path.exists() else np.empty(0, np.float32)
@@ -259,7 +259,7 @@ def left(folder: Path, worker: int, size: int, run: str) -> Left:
     return Left(steps, events, models[:count])
 
 
-def _names(worker: int) -> tuple[str, str]:
+def _journal_names(worker: int) -> tuple[str, str]:
     return f"steps-{worker}.jsonl", f"events-{worker}.jsonl"
 
 
@@ -283,7 +283,7 @@ def require_whole(found: Left, worker: int, saved: WorkerCheckpoint | None) -> s
     steps, events = found.steps, found.events
     fault = ""
     if saved is not None:
-        marks = zip((steps, events), _names(worker), strict=True)
+        marks = zip((steps, events), _journal_names(worker), strict=True)
         faults = [records.differ_from(saved.marks[name]) for records, name in marks]
         fault = "; ".join(filter(None, faults))
     elif saves:
@@ -291,8 +291,8 @@ def require_whole(found: Left, worker: int, saved: WorkerCheckpoint | None) -> s
         fault = f"{path} is lost; worker {worker} saved it on step {saves[-1]}"
     if fault:
         raise RunError(f"{fault}. {AGAIN}")
-    told = (steps.fault, events.fault, steps.mended, events.mended)
-    return "; ".join(filter(None, told))
+    damage = (steps.fault, events.fault, steps.mended, events.mended)
+    return "; ".join(filter(None, damage))
 
 
 def has_finished(found: Left) -> bool:
@@ -333,14 +333,14 @@ class Recorder:
         self.mended = require_whole(found, worker, saved)
         self._steps, self.events = (
             Journal(folder / name, run, records.records, durable=False)
-            for name, records in zip(_names(worker), found[:2], strict=True)
+            for name, records in zip(_journal_names(worker), found[:2], strict=True)
         )
         self._models = open(folder / f"models-{worker}.f32", "ab", buffering=0)  # noqa: SIM115
         self._models.truncate(found.models.nbytes)
-        self._every, self._losses, self._worker = every, [], worker
+        self._record_every, self._losses, self._worker = every, [], worker
         # Keep times in order even if the system clock is set back.
         seconds = [x["seconds"] for x in found.steps.records]
-        self._begun = max(time.time(), *seconds[-1:], 0.0) - time.monotonic()
+        self._clock_offset = max(time.time(), *seconds[-1:], 0.0) - time.monotonic()
 
     def __enter__(self) -> "Recorder":
         return self
@@ -350,8 +350,8 @@ class Recorder:
             file.close()
 
     def start(self, steps: int) -> None:
-        """Record that the worker starts, after some steps of its own or of a peer."""
-        self._write({"starts": steps})
+        """Record that the worker starts, at its own step count or that of a peer."""
+        self._append_record({"starts": steps})
 
     def stop(self, steps: int, waited_s: float = 0.0) -> None:
         """Record that the worker takes no more steps, but continues to exchange.
@@ -360,7 +360,7 @@ class Recorder:
             steps: number of steps taken.
             waited_s: seconds that it waited because of the staleness bound.
         """
-        self._write({"stops": steps, "waited_s": waited_s})
+        self._append_record({"stops": steps, "waited_s": waited_s})
 
     def step(self, steps: int, loss: float, params: Any) -> None:
         """Record a step.
@@ -373,7 +373,7 @@ class Recorder:
                 f"worker {self._worker}: the training loss is {loss} on step {steps}."
             )
         self._losses.append(loss)
-        if steps % self._every == 0:
+        if steps % self._record_every == 0:
             self.now(steps, params)
 
     def now(self, steps: int, params: Any) -> None:
@@ -383,7 +383,7 @@ class Recorder:
         loss = float(np.mean(self._losses)) if self._losses else None
         self._losses.clear()
         check = integrity.check_of(model)
-        self._write({"step": steps, "train/loss": loss, "model": check})
+        self._append_record({"step": steps, "train/loss": loss, "model": check})
 
     def save(self, save: Callable[[dict[str, Mark]], None], steps: int) -> None:
         """Flush the records to disk, then save a checkpoint with their marks.
@@ -398,11 +398,11 @@ class Recorder:
             journal.sync()
         os.fsync(self._models.fileno())
         save(marks)
-        self._write({"saves": steps})
+        self._append_record({"saves": steps})
 
-    def _write(self, record: dict[str, Any]) -> None:
+    def _append_record(self, record: dict[str, Any]) -> None:
         key, *rest = record.items()
-        seconds = ("seconds", self._begun + time.monotonic())
+        seconds = ("seconds", self._clock_offset + time.monotonic())
         events = ("events", self.events.mark)
         self._steps.append([dict([key, seconds, *rest, events])])
 
@@ -461,7 +461,7 @@ def work(
             raise RunError(f"worker {worker} has saved nothing in {folder}.")
         (params, train.state), steps = saved.state((params, train.state)), saved.steps
         if setting.exchange == "rounds":
-            params = _mean_of_all(params, Workers.devices(n))
+            params = _average_over_processes(params, Workers.devices(n))
     pace = setting.pace_s[worker] if setting.pace_s else 0.0
     if setting.exchange == "islands":
         if saved is not None:  # the model comes from the store
@@ -478,7 +478,7 @@ def work(
     with Recorder(folder, worker, every, like, key, saved) as recorder:
         if recorder.mended:
             print(f"{recorder.mended}; it is repaired.", flush=True)
-        mixing = _mixing(run, setting, worker, replica, recorder.events, secret)
+        mixing = _make_mixer(run, setting, worker, replica, recorder.events, secret)
         joined = contextlib.ExitStack()
         try:
             joined.enter_context(mixing)
@@ -557,10 +557,10 @@ def _work_on_island(
             params, train.steps = island.params, steps
             recorder.start(steps)
             until = time.monotonic() + setting.most_s
-            take = paced(train, pace)
+            paced_step = paced(train, pace)
             while train.steps < run.steps and time.monotonic() < until:
                 beat("step", folder.name, train.steps + 1)
-                params, loss = take(params)
+                params, loss = paced_step(params)
                 try:
                     params = island.step(params)
                 except FloatingPointError as error:
@@ -616,7 +616,7 @@ def _island_options(run: Run) -> dict[str, Any]:
     return options
 
 
-def _mean_of_all(params: Any, workers: Workers) -> Any:
+def _average_over_processes(params: Any, workers: Workers) -> Any:
     """Average the models of all processes; each process passes its own."""
     vector, unravel = ravel_pytree(params)
     mean = workers.spmd(
@@ -631,16 +631,16 @@ def paced(
 ) -> Callable[[Any], tuple[Any, Any]]:
     """Make a step last at least a given time, to imitate a slow worker."""
 
-    def slowly(params):
+    def paced_step(params):
         until = time.monotonic() + seconds
         result = jax.block_until_ready(step(params))
         time.sleep(max(0.0, until - time.monotonic()))
         return result
 
-    return slowly
+    return paced_step
 
 
-def _mixing(run, setting, worker, replica, log: Journal, secret: bytes):
+def _make_mixer(run, setting, worker, replica, log: Journal, secret: bytes):
     if setting.exchange == "rounds":
         workers = Workers.devices(run.workers)
         return asynchrony.Rounds(
@@ -657,7 +657,7 @@ def _mixing(run, setting, worker, replica, log: Journal, secret: bytes):
             worker=worker,
             addresses=setting.addresses,
             secret=secret,
-            compressor=_compressor(setting),
+            compressor=_pair_compressor(setting),
             log=log,
             interval_s=setting.interval_s,
             timeout_s=setting.timeout_s,
@@ -668,21 +668,21 @@ def _mixing(run, setting, worker, replica, log: Journal, secret: bytes):
         raise ConfigError(str(error)) from None
 
 
-def _compressor(setting: Setting):
+def _pair_compressor(setting: Setting):
     return catalog.compressor(setting.compressor) if setting.compressor else None
 
 
 # --- after training ---
 
 
-class _Record(NamedTuple):
+class _ModelRecord(NamedTuple):
     steps: int
     seconds: float
     loss: float | None
     model: np.ndarray  # [d]
 
 
-def _load_all_saved(run: Run, folder: Path, size: int) -> list[Left]:
+def _read_all_worker_files(run: Run, folder: Path, size: int) -> list[Left]:
     """Read the files of all workers, and check that they are intact."""
     found = [left(folder, worker, size, run.key) for worker in range(run.workers)]
     for own in found:
@@ -691,10 +691,10 @@ def _load_all_saved(run: Run, folder: Path, size: int) -> list[Left]:
     return found
 
 
-def _records(found: Left) -> list[_Record]:
+def _model_records(found: Left) -> list[_ModelRecord]:
     lines = [line for line in found.steps.records if "step" in line]
     return [
-        _Record(line["step"], line["seconds"], line["train/loss"], model)
+        _ModelRecord(line["step"], line["seconds"], line["train/loss"], model)
         for line, model in zip(lines, found.models, strict=True)
     ]
 
@@ -721,12 +721,12 @@ def averaged(
     """
     initial = jax.jit(task.init)(jax.random.key(run.seed))
     vector, unravel = ravel_pytree(initial)
-    judge = jax.jit(task.evaluate)
+    evaluate = jax.jit(task.evaluate)
     n = run.workers
-    found = _load_all_saved(run, folder, vector.size)
+    found = _read_all_worker_files(run, folder, vector.size)
     begun = min(line["seconds"] for own in found for line in own.steps.records[:1])
-    first = _Record(0, begun, None, np.asarray(vector, np.float32))
-    workers = [[first, *_records(own)] for own in found]
+    first = _ModelRecord(0, begun, None, np.asarray(vector, np.float32))
+    workers = [[first, *_model_records(own)] for own in found]
     times = [record.seconds for record in max(workers, key=len)]
     end = max(own[-1].seconds for own in workers)
     for now in times + [end] * (times[-1] < end):
@@ -734,13 +734,13 @@ def averaged(
         models = np.stack([record.model for record in newest]).astype(np.float64)
         mean = models.mean(0)
         losses = [record.loss for record in newest if record.loss is not None]
-        judged = judge(unravel(jnp.asarray(mean, jnp.float32)), data.test)
+        evaluation = evaluate(unravel(jnp.asarray(mean, jnp.float32)), data.test)
         yield {
             "step": round(sum(record.steps for record in newest) / n),
             "seconds": now - begun,
             "steps/max": max(record.steps for record in newest),
             **({"train/loss": sum(losses) / len(losses)} if losses else {}),
-            **{f"eval/{name}": float(value) for name, value in judged.items()},
+            **{f"eval/{name}": float(value) for name, value in evaluation.items()},
             "consensus/distance_sq": float(np.sum((models - mean) ** 2) / n),
         }
 
@@ -751,13 +751,13 @@ def staleness(run: Run, folder: Path) -> list[dict[int, int]]:
     Raises:
         RunError: if the record of an exchange is damaged.
     """
-    return [asynchrony.staleness(own) for own in _events(run, folder)]
+    return [asynchrony.staleness(own) for own in _read_events(run, folder)]
 
 
-def _events(run: Run, folder: Path) -> list[list[asynchrony.Event]]:
+def _read_events(run: Run, folder: Path) -> list[list[asynchrony.Event]]:
     events = []
     for worker in range(run.workers):
-        found = integrity.read(folder / _names(worker)[1], run.key)
+        found = integrity.read(folder / _journal_names(worker)[1], run.key)
         if found.fault:
             raise RunError(f"{found.fault}. {AGAIN}")
         events.append([asynchrony.event(record) for record in found.records])
@@ -768,7 +768,7 @@ def waited(run: Run, folder: Path) -> list[float]:
     """Return the seconds that each worker waited because of the staleness bound."""
     found = []
     for worker in range(run.workers):
-        lines = integrity.read(folder / _names(worker)[0], run.key).records
+        lines = integrity.read(folder / _journal_names(worker)[0], run.key).records
         found.append(sum(line.get("waited_s", 0.0) for line in lines))
     return found
 
@@ -776,7 +776,7 @@ def waited(run: Run, folder: Path) -> list[float]:
 def why_not_replayed(run: Run, folder: Path) -> str:
     """Return why a run cannot be replayed, or an empty text if it can."""
     for worker in range(run.workers):
-        lines = integrity.read(folder / _names(worker)[0], run.key).records
+        lines = integrity.read(folder / _journal_names(worker)[0], run.key).records
         if [line["starts"] for line in lines if "starts" in line] != [0]:
             return (
                 f"worker {worker} did not start once and at step 0. A run that was "
@@ -806,20 +806,22 @@ def replay(run: Run, task: Task, data: Data, setting: Setting, folder: Path) -> 
     why = why_not_replayed(run, folder)
     if why:
         raise ValueError(f"replay: {why}")
-    events = dict(enumerate(_events(run, folder)))
+    events = dict(enumerate(_read_events(run, folder)))
     shards = Shards.deal(data, n, run.sharding, run.samples, run.seed)
     task = as_begun(task, folder)
     trainers = [Trainer(run, task, shards, worker) for worker in range(n)]
     replicas = {w: asynchrony.Replica(trainers[w].params) for w in range(n)}
     params = trainers[0].params
     if setting.exchange == "rounds":
-        mix = _replayed_rounds(run, params)
+        mix = _make_replay_mixer(run, params)
     else:
-        arithmetic = asynchrony.PairArithmetic(params, _compressor(setting), run.seed)
+        arithmetic = asynchrony.PairArithmetic(
+            params, _pair_compressor(setting), run.seed
+        )
         mix = arithmetic.replayed()
     size = ravel_pytree(params)[0].size
-    found = _load_all_saved(run, folder, size)
-    ends = {worker: _records(own)[-1] for worker, own in enumerate(found)}
+    found = _read_all_worker_files(run, folder, size)
+    ends = {worker: _model_records(own)[-1] for worker, own in enumerate(found)}
     steps = {worker: end.steps for worker, end in ends.items()}
     asynchrony.replay(events, replicas, lambda w, x: trainers[w](x)[0], mix, steps)
     return max(
@@ -828,7 +830,7 @@ def replay(run: Run, task: Task, data: Data, setting: Setting, folder: Path) -> 
     )
 
 
-def _replayed_rounds(run: Run, params: Any):
+def _make_replay_mixer(run: Run, params: Any):
     n = run.workers
     workers = Workers.simulate(n)
     tx = catalog.relaxation(run, workers.axis_name)

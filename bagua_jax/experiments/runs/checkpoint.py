@@ -7,7 +7,7 @@ of the run, hashes of all files, and the marks of the run's records (their numbe
 last checksum). So a checkpoint that is incomplete, damaged, from another run, or does
 not fit the records is recognized before it is used.
 
-Workers that step together save together. Each process writes the rows of its workers,
+Synchronous workers save one checkpoint. Each process writes the rows of its workers,
 and leaves that all workers share are written once. Any number of processes can read the
 checkpoint (:mod:`bagua_jax.processes.shard_files`). Asynchronous workers save
 separately, because they must not wait for one another. Each writes one NumPy file,
@@ -54,7 +54,7 @@ __all__ = [
 
 
 @contextlib.contextmanager
-def _write_errors(step: int, to: Path, before: str) -> Iterator[None]:
+def _explain_write_errors(step: int, to: Path, before: str) -> Iterator[None]:
     """Explain in one line why a step cannot be saved, and which checkpoint remains."""
     try:
         yield
@@ -74,7 +74,7 @@ def _write_errors(step: int, to: Path, before: str) -> Iterator[None]:
         ) from error
 
 
-def _convert(arrays: Mapping[str, Any], like: Any, where: Path) -> Any:
+def _state_from_arrays(arrays: Mapping[str, Any], like: Any, where: Path) -> Any:
     """Make a state from stored arrays, of this version or an earlier one."""
     try:
         return from_arrays(arrays, like)
@@ -89,11 +89,11 @@ def _convert(arrays: Mapping[str, Any], like: Any, where: Path) -> Any:
     )
 
 
-# --- workers that step together ---
+# --- synchronous workers ---
 
 _SEAL = "seal.json"  # written last: it marks a complete checkpoint
-_ARRAYS = "default"
-_MARKER = "commit_success.txt"  # from earlier versions; not hashed
+_ARRAYS_FOLDER = "default"
+_OLD_COMMIT_MARKER = "commit_success.txt"  # from earlier versions; not hashed
 
 
 def save(
@@ -123,32 +123,34 @@ def save(
         OSError: if the disk is full, or cannot be written to for another reason.
     """
     place = folder.absolute() / str(step)
-    complete = [old for old in _steps(folder) if (folder / str(old) / _SEAL).exists()]
+    complete = [
+        old for old in _list_steps(folder) if (folder / str(old) / _SEAL).exists()
+    ]
     before = f"The checkpoint of step {complete[0]}" if complete else ""
-    with _write_errors(step, folder, before):
-        shard_files.write(place / _ARRAYS, to_arrays(state))
+    with _explain_write_errors(step, folder, before):
+        shard_files.write(place / _ARRAYS_FOLDER, to_arrays(state))
         if not processes.is_first():
             return
-        seal = {"key": run, "identity": identity, "files": _hashes(place)}
+        seal = {"key": run, "identity": identity, "files": _hash_files(place)}
         write_document(place / _SEAL, seal, str(step), marks)
-    for old in _steps(folder)[keep:]:
-        _delete(folder / str(old))
+    for old in _list_steps(folder)[keep:]:
+        _delete_checkpoint(folder / str(old))
 
 
-def _steps(folder: Path) -> list[int]:
+def _list_steps(folder: Path) -> list[int]:
     """List the steps of all checkpoints, complete or not, the newest first."""
     names = [path.name for path in folder.glob("*")]
     return sorted((int(name) for name in names if name.isdecimal()), reverse=True)
 
 
-def _hashes(place: Path) -> dict[str, str]:
+def _hash_files(place: Path) -> dict[str, str]:
     """Hash every file of a checkpoint."""
     return {
         path.relative_to(place).as_posix(): hashlib.sha256(
             path.read_bytes()
         ).hexdigest()
         for path in sorted(place.rglob("*"))
-        if path.is_file() and path.name not in (_SEAL, _MARKER)
+        if path.is_file() and path.name not in (_SEAL, _OLD_COMMIT_MARKER)
     }
 
 
@@ -182,26 +184,28 @@ def restore(
             none is usable. Nothing is deleted then.
     """
     step, marks = processes.from_first(
-        lambda: _newest_usable(folder, identity, trouble, say, run), RunError
+        lambda: _select_checkpoint(folder, identity, trouble, say, run), RunError
     )
     if not step:
         return 0, like, {}
-    stored, placed = folder / str(step) / _ARRAYS, to_arrays(like)
-    if difference(_arrays(shard_files.find, stored), placed) is None:
-        arrays = _arrays(shard_files.read, stored, placed)
+    stored, placed = folder / str(step) / _ARRAYS_FOLDER, to_arrays(like)
+    if difference(_read_arrays(shard_files.find, stored), placed) is None:
+        arrays = _read_arrays(shard_files.read, stored, placed)
     else:  # an earlier version had other fields: convert them in each process's memory
         arrays = {
             path: jax.make_array_from_callback(
                 x.shape, placed[path].sharding, np.asarray(x).__getitem__
             )
             for path, x in to_arrays(
-                _convert(_arrays(shard_files.read, stored), like, stored.parent)
+                _state_from_arrays(
+                    _read_arrays(shard_files.read, stored), like, stored.parent
+                )
             ).items()
         }
     return step, from_arrays(arrays, like), marks
 
 
-def _arrays(get: Callable[..., Any], *args: Any) -> Any:
+def _read_arrays(get: Callable[..., Any], *args: Any) -> Any:
     """Read stored arrays; if an old checkpoint needs a missing package, name it."""
     try:
         return get(*args)
@@ -209,7 +213,7 @@ def _arrays(get: Callable[..., Any], *args: Any) -> Any:
         raise RunError(str(error)) from None
 
 
-def _newest_usable(
+def _select_checkpoint(
     folder: Path,
     identity: dict[str, Any],
     trouble: Callable[[dict[str, Mark]], str],
@@ -217,39 +221,41 @@ def _newest_usable(
     run: str,
 ) -> tuple[int, dict[str, Mark]]:
     """Find the newest usable checkpoint (0 if there is none), and delete newer ones."""
-    passed, reasons = [], []
-    for step in _steps(folder):
+    skipped, reasons = [], []
+    for step in _list_steps(folder):
         place = folder / str(step)
-        seal, fault = _sealed(place)
+        seal, fault = _verify_seal(place)
         if seal is not None:
-            _require_same(seal.value, identity, run, place)
+            _require_same_run(seal.value, identity, run, place)
             fault = trouble(seal.marks)
         if seal is not None and not fault:
-            _delete_all(passed, say)
+            _delete_skipped(skipped, say)
             return step, seal.marks
         if fault:
             reasons.append(fault)
             fault = (
                 f"is damaged: {fault}" if seal is None else f"cannot be used: {fault}"
             )
-        passed.append((place, fault or "is incomplete"))
+        skipped.append((place, fault or "is incomplete"))
     if reasons:
         raise RunError(
             f"no checkpoint in {folder} can be used to continue: {'; '.join(reasons)}. "
             f"{AGAIN}"
         )
-    _delete_all(passed, say)
+    _delete_skipped(skipped, say)
     return 0, {}
 
 
-def _delete_all(passed: list[tuple[Path, str]], say: Callable[[str], None]) -> None:
-    for place, fault in passed:
+def _delete_skipped(
+    skipped: list[tuple[Path, str]], say: Callable[[str], None]
+) -> None:
+    for place, fault in skipped:
         say(f"checkpoint {place.name} {fault}; looking for an older one")
-        _delete(place)
+        _delete_checkpoint(place)
 
 
-def _delete(place: Path) -> None:
-    (place / _SEAL).unlink(missing_ok=True)  # first, as the rest may be slow
+def _delete_checkpoint(place: Path) -> None:
+    (place / _SEAL).unlink(missing_ok=True)  # first, so that it counts as incomplete
     shutil.rmtree(place)
 
 
@@ -268,17 +274,17 @@ def newest(folder: Path) -> tuple[int, dict[str, np.ndarray]]:
     """
     if not folder.exists():
         raise RunError(f"there is no folder {folder}.")
-    steps = _steps(folder)
+    steps = _list_steps(folder)
     if not steps:
         raise RunError(f"there is no checkpoint in {folder}.")
     place = folder / str(steps[0])
-    seal, fault = _sealed(place)
+    seal, fault = _verify_seal(place)
     if seal is None:
         raise RunError(f"the checkpoint {place} is damaged: {fault or 'incomplete'}.")
-    return steps[0], _arrays(shard_files.read, place / _ARRAYS)
+    return steps[0], _read_arrays(shard_files.read, place / _ARRAYS_FOLDER)
 
 
-def _sealed(place: Path) -> tuple[Document | None, str]:
+def _verify_seal(place: Path) -> tuple[Document | None, str]:
     """Read the seal of a checkpoint, and compare all files with their hashes.
 
     Returns:
@@ -298,8 +304,8 @@ def _sealed(place: Path) -> tuple[Document | None, str]:
         return None, str(error)
     if seal is None:
         return None, ""
-    files, found = seal.value["files"], _hashes(place)
-    names = {name for name in files if Path(name).name != _MARKER}
+    files, found = seal.value["files"], _hash_files(place)
+    names = {name for name in files if Path(name).name != _OLD_COMMIT_MARKER}
     for name in sorted(names | {*found}):
         if name not in found:
             return None, f"{place / name} is missing"
@@ -308,7 +314,7 @@ def _sealed(place: Path) -> tuple[Document | None, str]:
     return seal, ""
 
 
-def _require_same(
+def _require_same_run(
     seal: dict[str, Any], expected: dict[str, Any], run: str, where: Path
 ) -> None:
     """Raise if a checkpoint belongs to another run.
@@ -333,8 +339,8 @@ def _require_same(
 
 # --- asynchronous workers ---
 
-_TRAILER = b"\nsha256:"
-_LENGTH = len(_TRAILER) + 64
+_TRAILER_PREFIX = b"\nsha256:"
+_TRAILER_BYTES = len(_TRAILER_PREFIX) + 64
 
 
 class WorkerCheckpoint(NamedTuple):
@@ -358,7 +364,7 @@ class WorkerCheckpoint(NamedTuple):
         Raises:
             RunError: if it has other leaves, shapes or dtypes.
         """
-        return _convert(self.arrays, like, self.path)
+        return _state_from_arrays(self.arrays, like, self.path)
 
 
 def save_worker(
@@ -397,13 +403,13 @@ def write_worker(
     """Save like :func:`save_worker`, but take a mapping from paths to arrays."""
     about = {"run": run, "worker": worker, "steps": steps, "marks": dict(marks)}
     about |= formats.stamp()
-    path = _path_of(folder, worker)
+    path = _worker_checkpoint_path(folder, worker)
     before = "The worker's previous checkpoint" if path.exists() else ""
-    with _write_errors(steps, path, before), replacing(path) as file:
+    with _explain_write_errors(steps, path, before), replacing(path) as file:
         np.savez(file, about=json.dumps(about), **arrays)  # pyright: ignore
         file.seek(0)
         check = hashlib.file_digest(file, "sha256").hexdigest()  # pyright: ignore
-        file.write(_TRAILER + check.encode())
+        file.write(_TRAILER_PREFIX + check.encode())
 
 
 def load_worker(folder: Path, worker: int, run: str = "") -> WorkerCheckpoint | None:
@@ -417,16 +423,16 @@ def load_worker(folder: Path, worker: int, run: str = "") -> WorkerCheckpoint | 
     Raises:
         RunError: if the file is damaged, or belongs to another worker.
     """
-    path = _path_of(folder, worker)
+    path = _worker_checkpoint_path(folder, worker)
     try:
         whole = path.read_bytes()
     except FileNotFoundError:
         return None
-    if whole[-_LENGTH:-64] != _TRAILER:
+    if whole[-_TRAILER_BYTES:-64] != _TRAILER_PREFIX:
         raise RunError(
             f"{path} cannot be read: its end, with the checksum, is missing. {AGAIN}"
         )
-    body = memoryview(whole)[:-_LENGTH]
+    body = memoryview(whole)[:-_TRAILER_BYTES]
     if hashlib.sha256(body).hexdigest().encode() != whole[-64:]:
         raise RunError(f"{path} cannot be read: it was altered. {AGAIN}")
     with np.load(io.BytesIO(body)) as file:
@@ -442,5 +448,5 @@ def load_worker(folder: Path, worker: int, run: str = "") -> WorkerCheckpoint | 
     return WorkerCheckpoint(path, about["steps"], about["marks"], arrays)
 
 
-def _path_of(folder: Path, worker: int) -> Path:
+def _worker_checkpoint_path(folder: Path, worker: int) -> Path:
     return folder / f"saved-{worker}.npz"

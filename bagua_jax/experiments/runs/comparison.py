@@ -105,7 +105,7 @@ def gather(
         if folder.name in own or not folder.is_dir():
             continue
         try:
-            found = _read(folder)
+            found = _read_earlier_run(folder)
             if found is None:
                 continue
             algorithm = found.run.algorithm
@@ -113,7 +113,7 @@ def gather(
         except (ConfigError, RunError) as error:
             left_out.append(LeftOut(folder.name, f"it cannot be compared: {error}"))
             continue
-        because = _differences(found.run, expected)
+        because = _describe_differences(found.run, expected)
         same = [r for r in results if r.run.label == algorithm.label]
         if not because and same:
             because = "another run has the same label, and the config names neither"
@@ -139,7 +139,7 @@ def gather(
     return Comparison(results, left_out, verdicts, len(stated) - len(judged), holds)
 
 
-def _read(folder: Path) -> Result | None:
+def _read_earlier_run(folder: Path) -> Result | None:
     """Read a finished run, or return ``None`` if `bagua-jax run` did not make it.
 
     Raises:
@@ -159,7 +159,7 @@ def _read(folder: Path) -> Result | None:
     return Result(f"{found.label} *", now.stored_in(folder, run.key), found, True)
 
 
-def _differences(run: Run, expected: Run) -> str:
+def _describe_differences(run: Run, expected: Run) -> str:
     """List the settings in which a run differs from the current config."""
     was, now = (finished.flat(each.identity) for each in (run, expected))
     changed = (k for k in was | now if was.get(k) != now.get(k))

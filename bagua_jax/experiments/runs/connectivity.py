@@ -21,7 +21,7 @@ _BULK_BYTES = 2**22
 """Bytes sent in each direction to measure the bandwidth."""
 _CLOCK_TOLERANCE = 2.0
 """Seconds by which two clocks may differ."""
-_VARIABLES = (
+_VARIABLE_PREFIXES = (
     *("SLURM_", "MPI_LOCAL", "OMPI_COMM_WORLD_", "PALS_", "TORCHELASTIC_", "JAX_"),
     *("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_", "KUBERNETES_"),
     *("CUDA_VISIBLE", "NCCL_", "GLOO_", "BAGUA_JAX_", "XLA_FLAGS", "NPROC"),
@@ -58,7 +58,7 @@ def check_host() -> Iterator[Finding]:
     seen = "no sign of GPUs" if gpus is None else f"{gpus} GPUs"
     where = "CPUs" if devices.are_cpus() else "GPUs or TPUs"
     yield Finding("", f"devices: {seen}; JAX will compute on {where}")
-    found = [k for k in sorted(os.environ) if k.startswith(_VARIABLES)]
+    found = [k for k in sorted(os.environ) if k.startswith(_VARIABLE_PREFIXES)]
     for name in found:
         yield Finding("", f"variable {name}={os.environ[name]:.200}")
     try:
@@ -99,7 +99,7 @@ def listen(port: int, wait: float) -> Iterator[Finding]:
     """
     usable = [a for a in addresses.interfaces().values() if addresses.is_private(a)]
     usable = [a for a in usable if not addresses.is_loopback(a)] or usable
-    mine = _describe_host()  # takes seconds
+    mine = _describe_host()  # slow, so it comes before the connection
     try:
         server = socket.create_server(("", port))
     except OSError as error:
@@ -114,22 +114,22 @@ def listen(port: int, wait: float) -> Iterator[Finding]:
         while (left := until - time.monotonic()) > 0:
             server.settimeout(left)
             try:
-                one, (who, *_) = server.accept()
+                sock, (who, *_) = server.accept()
             except TimeoutError:
                 break
-            with one:
-                if not addresses.is_private(one.getsockname()[0]):
+            with sock:
+                if not addresses.is_private(sock.getsockname()[0]):
                     public = f"refused {who}, which connected through a public address."
                     yield Finding(
                         "note", f"{public} Set {addresses.CLOSED}=closed to allow it."
                     )
                     continue
-                peer = _Peer(one)
+                peer = _Peer(sock)
                 try:
                     other = peer.receive()
                     if other.get("doctor") != 1:
                         continue
-                except _Broken:  # a port scanner or a browser
+                except _PeerError:  # a port scanner or a browser
                     continue
                 yield from _check_pair(peer, mine, other, f"{who}", connected=False)
                 return
@@ -156,11 +156,11 @@ def connect(address: str, port: int, wait: float) -> Iterator[Finding]:
             address, port = addresses.split(address)
         except ValueError as error:
             raise ConfigError(f"--connect: {error}") from None
-    mine = _describe_host()  # takes seconds
+    mine = _describe_host()  # slow, so it comes before the connection
     until, reported = time.monotonic() + wait, ""
     while True:
         try:
-            one = socket.create_connection((address, port), min(_TIMEOUT, wait + 0.1))
+            sock = socket.create_connection((address, port), min(_TIMEOUT, wait + 0.1))
             break
         except UnicodeError as error:
             raise ConfigError(f"--connect: not a host name: {error}") from None
@@ -178,60 +178,60 @@ def connect(address: str, port: int, wait: float) -> Iterator[Finding]:
             yield Finding("note", f"{reason}. Retrying for {wait:g} s ...")
             reported = reason
         time.sleep(0.5)
-    with one:
-        peer = _Peer(one)
-        own, there = one.getsockname()[0], addresses.join(address, port)
+    with sock:
+        peer = _Peer(sock)
+        own, there = sock.getsockname()[0], addresses.join(address, port)
         yield Finding("ok", f"{there} answers; it sees this host as {own}")
         yield from _check_pair(
             peer, mine | {"there": there}, None, there, connected=True
         )
 
 
-class _Broken(Exception):
+class _PeerError(Exception):
     """The other host closed the connection, timed out, or sent something else."""
 
 
 class _Peer:
     """A connection that carries JSON messages, one per line, and bulk data."""
 
-    def __init__(self, one: socket.socket):
-        one.settimeout(_TIMEOUT)
-        self.is_same_host = one.getsockname()[0] == one.getpeername()[0]
-        self._reads, self._writes = one.makefile("rb"), one.makefile("wb")
+    def __init__(self, sock: socket.socket):
+        sock.settimeout(_TIMEOUT)
+        self.is_same_host = sock.getsockname()[0] == sock.getpeername()[0]
+        self._reader, self._writer = sock.makefile("rb"), sock.makefile("wb")
 
     def send(self, **message: Any) -> None:
-        with self._errors():
-            self._writes.write(json.dumps(message).encode() + b"\n")
-            self._writes.flush()
+        with self._as_peer_errors():
+            self._writer.write(json.dumps(message).encode() + b"\n")
+            self._writer.flush()
 
     def receive(self) -> dict[str, Any]:
-        with self._errors():
-            message = json.loads(self._reads.readline(2**16))
+        with self._as_peer_errors():
+            message = json.loads(self._reader.readline(2**16))
         if not isinstance(message, dict):
-            raise _Broken("another program answered")
+            raise _PeerError("another program answered")
         return message
 
     def send_bytes(self, size: int) -> None:
-        with self._errors():
+        with self._as_peer_errors():
             for _ in range(size >> 16):
-                self._writes.write(bytes(2**16))
-                self._writes.flush()
+                self._writer.write(bytes(2**16))
+                self._writer.flush()
 
     def receive_bytes(self, size: int) -> None:
-        with self._errors():
+        with self._as_peer_errors():
             while size > 0:
-                if not (more := self._reads.read1(min(size, 2**16))):
-                    raise _Broken("connection closed")
+                if not (more := self._reader.read1(min(size, 2**16))):
+                    raise _PeerError("connection closed")
                 size -= len(more)
 
     @contextlib.contextmanager
-    def _errors(self) -> Iterator[None]:
+    def _as_peer_errors(self) -> Iterator[None]:
         try:
             yield
         except TimeoutError:
-            raise _Broken(f"no message for {_TIMEOUT:g} s") from None
+            raise _PeerError(f"no message for {_TIMEOUT:g} s") from None
         except (OSError, ValueError, RecursionError) as error:
-            raise _Broken(str(error) or "connection closed") from None
+            raise _PeerError(str(error) or "connection closed") from None
 
 
 def _describe_host() -> dict[str, Any]:
@@ -266,7 +266,7 @@ def _check_pair(
         where: address of the other host, for messages.
         connected: whether this host opened the connection. It then starts each check.
     """
-    at = "exchanging facts"
+    stage = "exchanging facts"
     try:
         if peer.is_same_host:  # a loopback address is enough
             mine = mine | {"fault": ""}
@@ -277,33 +277,35 @@ def _check_pair(
         a, b = str(first["host"])[:64], str(second["host"])[:64]
         if a == b:
             a, b = f"{a} (listening)", f"{b} (connecting)"
-        yield from _compare(first, a, second, b)
-        at = "comparing the clocks"
+        yield from _compare_versions(first, a, second, b)
+        stage = "comparing the clocks"
         yield from _clocks(peer, a, b, connected)
         for server, name, client, serves in (
             (first, a, b, not connected),
             (second, b, a, connected),
         ):
-            at = f"connecting {client} to {name}"
-            yield from _reach(peer, server, name, client, serves)
+            stage = f"connecting {client} to {name}"
+            yield from _check_ephemeral_port(peer, server, name, client, serves)
         for name, target, sends in ((b, a, connected), (a, b, not connected)):
-            at = (
+            stage = (
                 f"sending {_BULK_BYTES >> 20} MiB from {name} to {target}. If small "
                 "messages arrive and large ones do not, the MTU is too large for this "
                 "path (a VPN?): run `ip link set dev INTERFACE mtu 1400` on both hosts"
             )
-            yield _bandwidth(peer, name, target, sends)
+            yield _measure_bandwidth(peer, name, target, sends)
         address, port = addresses.split(second["there"])
         for rank, (name, host) in enumerate(((a, first), (b, second))):
             words = [f"RANK={rank}", "WORLD_SIZE=2", f"MASTER_ADDR={address}"]
             words += [f"MASTER_PORT={port}", *host["variables"]]
             words += ["bagua-jax run CONFIG --where processes"]
             yield Finding("next", f"on {name}: {' '.join(words)}")
-    except (_Broken, KeyError, TypeError, ValueError) as error:
-        yield Finding("WRONG", f"the connection to {where} failed while {at}: {error}")
+    except (_PeerError, KeyError, TypeError, ValueError) as error:
+        yield Finding(
+            "WRONG", f"the connection to {where} failed while {stage}: {error}"
+        )
 
 
-def _compare(
+def _compare_versions(
     first: Mapping[str, Any], a: str, second: Mapping[str, Any], b: str
 ) -> Iterator[Finding]:
     """Compare the source code and the versions of packages."""
@@ -342,7 +344,7 @@ def _clocks(peer: _Peer, a: str, b: str, connected: bool) -> Iterator[Finding]:
         )
 
 
-def _reach(
+def _check_ephemeral_port(
     peer: _Peer,
     server: Mapping[str, Any],
     name: str,
@@ -379,8 +381,8 @@ def _reach(
         yield Finding("ok", f"collectives can connect {path}")
 
 
-def _bandwidth(peer: _Peer, source: str, target: str, sends: bool) -> Finding:
-    """Send some MiB in one direction; the receiver measures the time."""
+def _measure_bandwidth(peer: _Peer, source: str, target: str, sends: bool) -> Finding:
+    """Send bulk data in one direction; the receiver measures the time."""
     if sends:
         peer.receive()  # the other host is ready
         peer.send_bytes(_BULK_BYTES)

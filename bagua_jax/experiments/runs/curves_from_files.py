@@ -14,17 +14,17 @@ from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 
 __all__ = ["is_curve", "read_curve"]
 
-_EVENTS = "*tfevents*"
-_STEPS = ("step", "steps", "global_step", "iteration", "iter", "epoch")
-_TIMES = ("seconds", "time", "wall time", "wall_time", "_runtime", "relative time")
-_TRAINED = ("train", "training", "tr")
-_TESTED = ("eval", "test", "val", "valid", "validation", "dev")
+_EVENT_FILE_GLOB = "*tfevents*"
+_STEP_NAMES = ("step", "steps", "global_step", "iteration", "iter", "epoch")
+_TIME_NAMES = ("seconds", "time", "wall time", "wall_time", "_runtime", "relative time")
+_TRAIN_WORDS = ("train", "training", "tr")
+_EVAL_WORDS = ("eval", "test", "val", "valid", "validation", "dev")
 
 
 def is_curve(path: Path) -> bool:
     """Return whether a path is a table, or a file or folder of TensorBoard events."""
     if path.is_dir():
-        return any(path.glob(_EVENTS))
+        return any(path.glob(_EVENT_FILE_GLOB))
     return path.is_file()
 
 
@@ -47,7 +47,7 @@ def read_curve(path: Path) -> Finished:
     """
     is_events = path.is_dir() or "tfevents" in path.name
     try:
-        columns = _from_events(path) if is_events else _from_table(path)
+        columns = _read_events(path) if is_events else _read_table(path)
     except ValueError as error:
         raise RunError(str(error)) from None
     records: dict[int, dict[str, Any]] = {}
@@ -86,27 +86,27 @@ def read_curve(path: Path) -> Finished:
     return Finished(path, settings, summary, metrics, timing, None)  # type: ignore[arg-type]
 
 
-def _our_name(name: str) -> str:
+def _metric_name(name: str) -> str:
     """Return our metric name for the name of a column or tag, or an empty text.
 
-    >>> [_our_name(x) for x in ("val_loss", "loss", "run 3 - test/acc", "epoch_time")]
+    >>> [*map(_metric_name, ("val_loss", "loss", "run 3 - test/acc", "epoch_time"))]
     ['eval/loss', 'train/loss', 'eval/accuracy', '']
     """
     words = re.findall(r"[a-z0-9]+", name.rpartition(" - ")[2].lower())
     words = ["accuracy" if word in ("acc", "top1") else word for word in words]
-    kinds = [word for word in words if word in (*_TRAINED, *_TESTED)]
+    kinds = [word for word in words if word in (*_TRAIN_WORDS, *_EVAL_WORDS)]
     rest = "_".join(word for word in words if word not in kinds and word != "epoch")
-    if rest == "loss" and (not kinds or kinds[0] in _TRAINED):
+    if rest == "loss" and (not kinds or kinds[0] in _TRAIN_WORDS):
         return "train/loss"
-    is_tested = kinds and kinds[0] in _TESTED
+    is_tested = kinds and kinds[0] in _EVAL_WORDS
     return f"eval/{rest}" if rest and (is_tested or rest == "accuracy") else ""
 
 
-def _from_table(path: Path) -> dict[str, Iterator[tuple[float, float]]]:
+def _read_table(path: Path) -> dict[str, Iterator[tuple[float, float]]]:
     rows = tabular.read_rows(tabular.read_text(path), path)
     header, cells = rows.cells[0], rows.cells[1:]
     names = [name.casefold() for name in header]
-    steps = next((names.index(name) for name in _STEPS if name in names), None)
+    steps = next((names.index(name) for name in _STEP_NAMES if name in names), None)
     if steps is None or not cells:
         raise RunError(
             f"{path}, line {rows.lines[0]}: needs a header with a column `step`; got "
@@ -114,9 +114,9 @@ def _from_table(path: Path) -> dict[str, Iterator[tuple[float, float]]]:
         )
     chosen: dict[str, int] = {"step": steps}
     for i, name in enumerate(header):
-        ours = "seconds" if name.casefold() in _TIMES else _our_name(name)
+        ours = "seconds" if name.casefold() in _TIME_NAMES else _metric_name(name)
         if name.casefold() == "value":  # TensorBoard's export
-            ours = _our_name(path.stem.rpartition("tag-")[2]) or "train/loss"
+            ours = _metric_name(path.stem.rpartition("tag-")[2]) or "train/loss"
         if ours and not name.endswith(("__MIN", "__MAX")):
             chosen.setdefault(ours, i)
     values, _ = tabular.numbers(
@@ -124,10 +124,10 @@ def _from_table(path: Path) -> dict[str, Iterator[tuple[float, float]]]:
         lambda i, j: f"{path}, line {rows.lines[i + 1]}: {[*chosen][j]}",
     )
     found = dict(zip(chosen, values.T, strict=True))
-    return _series({k: (found["step"], v) for k, v in found.items() if k != "step"})
+    return _to_series({k: (found["step"], v) for k, v in found.items() if k != "step"})
 
 
-def _from_events(path: Path) -> dict[str, Iterator[tuple[float, float]]]:
+def _read_events(path: Path) -> dict[str, Iterator[tuple[float, float]]]:
     try:
         from tensorboard.backend.event_processing.event_accumulator import (  # pyright: ignore[reportMissingImports]
             EventAccumulator,
@@ -147,7 +147,7 @@ def _from_events(path: Path) -> dict[str, Iterator[tuple[float, float]]]:
             points = read(tag)
             first = min(first, points[0].wall_time)
             clock |= {point.step: point.wall_time for point in points}
-            if ours := _our_name(tag):
+            if ours := _metric_name(tag):
                 values = [
                     point.value
                     if kind == "scalars"
@@ -159,10 +159,10 @@ def _from_events(path: Path) -> dict[str, Iterator[tuple[float, float]]]:
     if clock:
         times = np.array(sorted(clock.items()), float).T
         found["seconds"] = times[0], times[1]
-    return _series(found)
+    return _to_series(found)
 
 
-def _series(
+def _to_series(
     found: Mapping[str, tuple[np.ndarray, np.ndarray]],
 ) -> dict[str, Iterator[tuple[float, float]]]:
     """Pair steps with values, start seconds at 0, and make accuracies fractions."""

@@ -105,7 +105,7 @@ def read_as(run: Run, folder: Path) -> Finished | None:
     if older.is_older(folder):
         summary, journals = older.read(run, folder)
     else:
-        summary, journals = _read_checked(run, folder)
+        summary, journals = _read_verified_results(run, folder)
     if summary is None:
         return None
     if TIMING not in journals:
@@ -128,7 +128,7 @@ def read_as(run: Run, folder: Path) -> Finished | None:
     )
 
 
-def _read_checked(run: Run, folder: Path) -> older.Contents:
+def _read_verified_results(run: Run, folder: Path) -> older.Contents:
     """Read the summary and the records that it was made from."""
     summary = integrity.read_document(folder / SUMMARY, run.key)
     if summary is None:

@@ -80,11 +80,11 @@ __all__ = [
 REPLACED = "replaced"
 """Subfolder of an experiment for runs that `--overwrite` started again."""
 
-_LOCK = ".lock"
-_STAMP = re.compile(r"# bagua-jax (\S+), format (\d+), run (\w+)$", re.MULTILINE)
+_LOCK_FILE = ".lock"
+_STAMP_REGEX = re.compile(r"# bagua-jax (\S+), format (\d+), run (\w+)$", re.MULTILINE)
 
 
-# --- which run is in a folder ---
+# --- identifying the run in a folder ---
 
 
 class Stored(NamedTuple):
@@ -135,9 +135,9 @@ def read_run(folder: Path) -> Stored | None:
         return None
     if older.is_older(folder):
         number = 1
-        _warn_of_unchecked(folder.parent)
+        _warn_no_checksums(folder.parent)
     else:
-        path, stamp, fault = _intact(folder)
+        path, stamp, fault = _find_intact_config(folder)
     run, asked, raw = older.today(path)
     key = configs.key_of(raw.identity)  # formats 1 and 2 do not store it
     if stamp:
@@ -146,7 +146,7 @@ def read_run(folder: Path) -> Stored | None:
 
 
 @functools.cache
-def _warn_of_unchecked(experiment: Path) -> None:
+def _warn_no_checksums(experiment: Path) -> None:
     """Warn once per experiment that its files have no checksums."""
     warning.warn(
         f"{experiment}: an earlier version wrote these runs without checksums. They "
@@ -154,7 +154,7 @@ def _warn_of_unchecked(experiment: Path) -> None:
     )
 
 
-def _intact(folder: Path) -> tuple[Path, re.Match | None, str]:
+def _find_intact_config(folder: Path) -> tuple[Path, re.Match | None, str]:
     """Find an undamaged copy of the config.
 
     Returns:
@@ -166,7 +166,7 @@ def _intact(folder: Path) -> tuple[Path, re.Match | None, str]:
         if not path.exists():
             faults.append(RunError(f"{path} is missing"))
             continue
-        stamp = _STAMP.search(path.read_bytes().decode(errors="replace"))
+        stamp = _STAMP_REGEX.search(path.read_bytes().decode(errors="replace"))
         facts = {"version": stamp[1], "format": int(stamp[2])} if stamp else {}
         if reason := formats.newer(facts):
             raise Newer(f"{path} {reason}.")
@@ -206,11 +206,11 @@ def find(run: Run, folder: Path | None = None) -> Run:
     accepted = str([*catalog.parameters(run.algorithm.name).values()])
     best, progress = run, -1.0
     for place in places:
-        found = _run_of(place, accepted)
-        if found is None or _progress(place) <= progress:
+        found = _try_read_run(place, accepted)
+        if found is None or _newest_saved_step(place) <= progress:
             continue
         if run.identity in (found.run.identity, found.asked.identity):
-            best, progress = found.run, _progress(place)
+            best, progress = found.run, _newest_saved_step(place)
         if progress == math.inf:
             break
     if best.identity != run.identity:
@@ -225,7 +225,7 @@ def is_named_after(run: Run, folder: Path) -> bool:
     return re.fullmatch(name, folder.name) is not None
 
 
-def _run_of(folder: Path, accepted: str) -> Stored | None:
+def _try_read_run(folder: Path, accepted: str) -> Stored | None:
     """Read the run in a folder, or return ``None`` if it cannot be read.
 
     The result is cached, because a sweep looks for thousands of runs in thousands of
@@ -235,12 +235,12 @@ def _run_of(folder: Path, accepted: str) -> Stored | None:
     for path in (folder / CONFIG, folder / COPIES / CONFIG):
         with contextlib.suppress(OSError):
             facts = path.stat()
-            return _cached_run(folder, accepted, facts.st_mtime_ns, facts.st_size)
+            return _read_run_cached(folder, accepted, facts.st_mtime_ns, facts.st_size)
     return None
 
 
 @functools.cache
-def _cached_run(folder: Path, *facts: Any) -> Stored | None:
+def _read_run_cached(folder: Path, *facts: Any) -> Stored | None:
     del facts  # part of the cache's key
     try:
         return read_run(folder)
@@ -248,7 +248,7 @@ def _cached_run(folder: Path, *facts: Any) -> Stored | None:
         return None
 
 
-def _progress(folder: Path) -> float:
+def _newest_saved_step(folder: Path) -> float:
     """Return the step of a run's newest checkpoint, or infinity if it has finished."""
     if (folder / SUMMARY).exists():
         return math.inf
@@ -257,9 +257,9 @@ def _progress(folder: Path) -> float:
 
 
 def holding(top: Path, *names: str) -> list[Path]:
-    """List the folders at or below ``top`` that contain one of some files.
+    """List the folders at or below ``top`` that contain any of the named files.
 
-    Runs that were started again are left out, unless ``top`` itself is one of them.
+    Runs in ``replaced`` are left out, unless ``top`` itself is in that folder.
     """
     found = {path.parent for name in names for path in top.rglob(name)}
     return sorted(x for x in found if REPLACED not in x.relative_to(top).parts)
@@ -351,7 +351,7 @@ def open_run(run: Run, *, overwrite: bool, folder: Path | None = None) -> Path:
 
 
 def as_begun(task: "Task", folder: Path) -> "Task":
-    """Return a task as the version that started a run defined it.
+    """Return a task as it was defined in the version that started the run.
 
     Formats 1 and 2 had neither sample weights nor stacked layers. Their runs continue
     without both, because the stored optimizer state has no place for them.
@@ -368,12 +368,12 @@ def as_begun(task: "Task", folder: Path) -> "Task":
 
 def _move_aside(folder: Path) -> Path | None:
     """Move the contents of a locked folder to ``replaced``, without the lock file."""
-    if not any(path.name != _LOCK for path in folder.iterdir()):
+    if not any(path.name != _LOCK_FILE for path in folder.iterdir()):
         return None
     aside = put_aside(folder)
     folder.mkdir()
-    if (aside / _LOCK).exists():
-        (aside / _LOCK).rename(folder / _LOCK)
+    if (aside / _LOCK_FILE).exists():
+        (aside / _LOCK_FILE).rename(folder / _LOCK_FILE)
     return aside
 
 
@@ -402,7 +402,7 @@ def locked(folder: Path) -> Iterator[None]:
         yield
         return
     folder.mkdir(parents=True, exist_ok=True)
-    with open(folder / _LOCK, "w") as file:
+    with open(folder / _LOCK_FILE, "w") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -476,14 +476,16 @@ class RunFolder:
             log(self.path, f"failed: {text}")
 
     @functools.cached_property
-    def _found(self) -> dict[str, integrity.Records]:
+    def _old_records(self) -> dict[str, integrity.Records]:
         """The records that existed when the run was opened, by file name."""
         names = (METRICS, TIMING) if bagua_jax.processes.is_first() else ()
         return {k: integrity.read(self.path / k, self.run.key) for k in names}
 
     def differ_from(self, marks: Mapping[str, Mark]) -> str:
-        """Return why the records do not match some marks, or an empty text."""
-        faults = (self._found[name].differ_from(mark) for name, mark in marks.items())
+        """Return why the records do not match the marks, or an empty text."""
+        faults = (
+            self._old_records[name].differ_from(mark) for name, mark in marks.items()
+        )
         return "; ".join(filter(None, faults))
 
     @contextlib.contextmanager
@@ -495,7 +497,7 @@ class RunFolder:
         """
         with contextlib.ExitStack() as files:
             journals = {}
-            for name, found in self._found.items():
+            for name, found in self._old_records.items():
                 if found.fault:
                     self.say(f"{found.fault}; computed again from the checkpoint")
                 elif found.mended:
@@ -526,7 +528,7 @@ class RunFolder:
             return None
         if any(
             (len(own.checks), own.fault, own.mended) != (found.marks[name][0], "", "")
-            for name, own in self._found.items()
+            for name, own in self._old_records.items()
         ):
             with self.journals(found.marks):
                 pass

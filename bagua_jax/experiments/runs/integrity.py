@@ -73,9 +73,9 @@ COPIES = "copies"
 PATIENCE_S = 10.0
 """Seconds to wait for a free file descriptor."""
 
-_UNCHECKED = "has no checksum, so its end may be missing"
+_NO_CHECKSUM_MESSAGE = "has no checksum, so its end may be missing"
 COMMENT = "# sha256: "
-"""Begins the last line of a text, before its checksum."""
+"""Prefix of the checksum in the last line of a text file."""
 
 Mark = tuple[int, str]
 """Number of records, and the check of the last one."""
@@ -108,7 +108,7 @@ def replacing(path: Path) -> Iterator[IO[bytes]]:
     """
     part = path.with_name(path.name + ".part")
     try:
-        with _create(part) as file:
+        with _open_with_retry(part) as file:
             yield file
             file.flush()
             os.fsync(file.fileno())
@@ -119,7 +119,7 @@ def replacing(path: Path) -> Iterator[IO[bytes]]:
         raise
 
 
-def _create(path: Path) -> IO[bytes]:
+def _open_with_retry(path: Path) -> IO[bytes]:
     until = time.monotonic() + PATIENCE_S
     while True:
         try:
@@ -200,9 +200,12 @@ def read(path: Path, run: str) -> Records:
     Raises:
         Newer: if a later version wrote a line in a newer format.
     """
-    own, copy = _parse(path, path.name, run), _parse(_copy(path), path.name, run)
+    own, copy = (
+        _parse_journal(path, path.name, run),
+        _parse_journal(_copy_path(path), path.name, run),
+    )
     best, other = (own, copy) if len(own.checks) >= len(copy.checks) else (copy, own)
-    if own.newer and copy.newer:  # in only one copy, it is an altered digit
+    if own.newer and copy.newer:  # a newer format in only one copy is damage
         raise Newer(f"{best.fault}.")
     if best.fault:
         faults = (own.fault, copy.fault)
@@ -225,7 +228,7 @@ def peek(path: Path) -> list[dict[str, Any]]:
     return found
 
 
-def _copy(path: Path) -> Path:
+def _copy_path(path: Path) -> Path:
     return path.parent / COPIES / path.name
 
 
@@ -235,7 +238,7 @@ def _line(
     before: str,
     number: int | None = formats.FORMAT,
 ) -> tuple[str, str]:
-    """Return the line of a record in some format, and its check.
+    """Encode a record as a line of format ``number``; return it with its check.
 
     The check does not cover the format number, which format 2 does not have. So a
     journal that is converted to a new format keeps its checks, and its marks stay
@@ -247,7 +250,7 @@ def _line(
     return f'{text[:-1]}{stated}, "check": "{check}"}}\n', check
 
 
-def _parse(path: Path, name: str, run: str) -> Records:
+def _parse_journal(path: Path, name: str, run: str) -> Records:
     """Read the lines of a file up to the first damaged one."""
     found = Records(path, [], [])
     try:
@@ -256,21 +259,21 @@ def _parse(path: Path, name: str, run: str) -> Records:
         return found
     before = name
     for number, line in enumerate(text.split(b"\n")[:-1], 1):
-        record, fault = _unsealed(line, run, before)
+        record, fault = _decode_line(line, run, before)
         if reason := formats.newer(record):
             return found._replace(fault=f"{path}, line {number}, {reason}", newer=True)
         if fault:
             return found._replace(fault=f"{path}, line {number}, {fault}")
         before = record["check"]
-        found.records.append({k: v for k, v in record.items() if k not in _ADDED})
+        found.records.append({k: v for k, v in record.items() if k not in _ADDED_KEYS})
         found.checks.append(before)
     return found
 
 
-_ADDED = ("run", "format", "check")
+_ADDED_KEYS = ("run", "format", "check")
 
 
-def _unsealed(line: bytes, run: str, before: str) -> tuple[dict[str, Any], str]:
+def _decode_line(line: bytes, run: str, before: str) -> tuple[dict[str, Any], str]:
     """Return the record of a line with its added keys, and any damage in it."""
     try:
         record = json.loads(line)
@@ -279,10 +282,10 @@ def _unsealed(line: bytes, run: str, before: str) -> tuple[dict[str, Any], str]:
     if not isinstance(record, dict):
         return {}, "is damaged"
     if "run" not in record or "check" not in record:
-        return record, _UNCHECKED
+        return record, _NO_CHECKSUM_MESSAGE
     if record["run"] != run:
         return record, f"belongs to another run, {record['run']!r}; this one is {run!r}"
-    own = {k: v for k, v in record.items() if k not in _ADDED}
+    own = {k: v for k, v in record.items() if k not in _ADDED_KEYS}
     try:
         known = [None, *range(3, formats.FORMAT + 1)]
         number = record.get("format")
@@ -322,10 +325,10 @@ class Journal:
         durable: bool = True,
     ):
         self.path, self._run, self._durable = path, run, durable
-        text, self.mark = self._sealed(records, (0, path.name))
-        for place in (path, _copy(path)):
+        text, self.mark = self._encode_records(records, (0, path.name))
+        for place in (path, _copy_path(path)):
             write_whole(place, text)
-        self._files = [open(x, "ab", buffering=0) for x in (path, _copy(path))]
+        self._files = [open(x, "ab", buffering=0) for x in (path, _copy_path(path))]
 
     def __enter__(self) -> "Journal":
         return self
@@ -338,7 +341,7 @@ class Journal:
         for file in self._files:
             file.close()
 
-    def _sealed(
+    def _encode_records(
         self, records: Iterable[Mapping[str, Any]], mark: Mark
     ) -> tuple[str, Mark]:
         count, check = mark
@@ -354,7 +357,7 @@ class Journal:
         Raises:
             OSError: if they cannot be written.
         """
-        text, mark = self._sealed(records, self.mark)
+        text, mark = self._encode_records(records, self.mark)
         before = [os.fstat(file.fileno()).st_size for file in self._files]
         try:
             for file in self._files:
@@ -422,10 +425,12 @@ def write_document(
         OSError: if it cannot be written.
     """
     seal = {**formats.stamp(), "run": run, "marks": marks or {}}
-    write_whole(path, _document(path.name, value, seal))
+    write_whole(path, _encode_document(path.name, value, seal))
 
 
-def _document(name: str, value: Mapping[str, Any], seal: Mapping[str, Any]) -> str:
+def _encode_document(
+    name: str, value: Mapping[str, Any], seal: Mapping[str, Any]
+) -> str:
     check = check_of(name, json.dumps([value, seal], allow_nan=False))
     text = json.dumps({**value, "seal": {**seal, "check": check}}, indent=2)
     return text + "\n"
@@ -454,13 +459,13 @@ def read_document(path: Path, run: str) -> Document | None:
         line = getattr(error, "lineno", None)
         raise RunError(f"{path}{f', line {line},' * bool(line)} is damaged") from None
     if not isinstance(value, dict) or not isinstance(value.get("seal"), dict):
-        raise Unchecked(f"{path} {_UNCHECKED}")
+        raise Unchecked(f"{path} {_NO_CHECKSUM_MESSAGE}")
     seal = value.pop("seal")
     if reason := formats.newer(seal):
         raise Newer(f"{path} {reason}.")
     seal.pop("check", None)
     try:
-        intact = text == _document(path.name, value, seal)
+        intact = text == _encode_document(path.name, value, seal)
     except ValueError:  # a number that is not finite
         intact = False
     if not intact:
@@ -511,7 +516,7 @@ def read_text(path: Path) -> str | None:
         return None
     text, comment, check = whole.rpartition(COMMENT.encode())
     if not comment:
-        raise Unchecked(f"{path} {_UNCHECKED}")
+        raise Unchecked(f"{path} {_NO_CHECKSUM_MESSAGE}")
     if check != f"{check_of(path.name, text)}\n".encode():
         raise RunError(f"{path} was altered")
     return text.decode()

@@ -36,7 +36,7 @@ def environment() -> dict[str, Any]:
     return {
         "started": time.strftime("%Y-%m-%dT%H:%M:%S%z"),
         "command": sys.argv,
-        "versions": _versions(),
+        "versions": _package_versions(),
         "system": platform.platform(),
         "processor": processor(),
         "devices": [device.device_kind for device in jax.devices()],
@@ -44,7 +44,7 @@ def environment() -> dict[str, Any]:
     }
 
 
-_ACCELERATORS = ("nvidia[0-9]*", "nvhost*", "dxg", "kfd", "accel*", "vfio/[0-9]*")
+_ACCELERATOR_GLOBS = ("nvidia[0-9]*", "nvhost*", "dxg", "kfd", "accel*", "vfio/[0-9]*")
 """Names of GPUs and TPUs in /dev on Linux."""
 
 
@@ -54,13 +54,13 @@ def expect_no_accelerator() -> None:
     The extra ``plan`` installs the plugins of both everywhere. Call this before jax is
     imported.
     """
-    none = not any(any(Path("/dev").glob(name)) for name in _ACCELERATORS)
+    none = not any(any(Path("/dev").glob(name)) for name in _ACCELERATOR_GLOBS)
     if none and sys.platform.startswith("linux") and find_spec("libtpu"):
         os.environ.setdefault("JAX_PLATFORMS", "cpu")
-    logging.getLogger("jax._src.xla_bridge").addFilter(_is_relevant)
+    logging.getLogger("jax._src.xla_bridge").addFilter(_should_log)
 
 
-def _is_relevant(record: logging.LogRecord) -> bool:
+def _should_log(record: logging.LogRecord) -> bool:
     if not str(record.msg).startswith("Jax plugin configuration error"):
         return True
     from bagua_jax.processes import devices
@@ -86,7 +86,7 @@ def keep_freed_memory() -> None:
 
 
 @functools.cache
-def _versions() -> dict[str, str]:
+def _package_versions() -> dict[str, str]:
     versions = {"python": platform.python_version()}
     for package in ("bagua-jax", "jax", "jaxlib", "flax", "optax", "numpy"):
         with contextlib.suppress(metadata.PackageNotFoundError):

@@ -35,7 +35,7 @@ from bagua_jax.experiments.runs.integrity import (
 
 __all__ = ["Contents", "is_older", "read", "seal", "seal_worker", "today"]
 
-_BEGUN = "# bagua-jax: checksums are being added\n"
+_CONVERSION_MARKER = "# bagua-jax: checksums are being added\n"
 """Last line of a config while its folder is being converted."""
 
 
@@ -47,7 +47,7 @@ def is_older(folder: Path) -> bool:
         return False
     if integrity.COMMENT.encode() in text:
         return False
-    return not (folder / COPIES).exists() or text.endswith(_BEGUN.encode())
+    return not (folder / COPIES).exists() or text.endswith(_CONVERSION_MARKER.encode())
 
 
 def today(path: Path) -> tuple[Run, Run, Run]:
@@ -67,9 +67,9 @@ def today(path: Path) -> tuple[Run, Run, Run]:
     config = configs.load(path)
     raw = configs.only_run(config, path)
 
-    def read(later: Mapping[str, Any]) -> Run:
+    def read(legacy: Mapping[str, Any]) -> Run:
         try:
-            arguments = {**later, **raw.algorithm.arguments}
+            arguments = {**legacy, **raw.algorithm.arguments}
             algorithm = dataclasses.replace(raw.algorithm, arguments=arguments)
             own = None if not catalog.uses_optimizer(algorithm) else raw.optimizer
             algorithm = dataclasses.replace(algorithm, optimizer=own)
@@ -79,12 +79,12 @@ def today(path: Path) -> tuple[Run, Run, Run]:
 
     with warnings.catch_warnings():  # old files may use old names
         warnings.simplefilter("ignore", DeprecationWarning)
-        later = _as_then(raw.algorithm)
-        run = read(later)
-        return run, read({}) if later else run, raw
+        legacy = _legacy_defaults(raw.algorithm)
+        run = read(legacy)
+        return run, read({}) if legacy else run, raw
 
 
-def _as_then(algorithm: AlgorithmConfig) -> Mapping[str, Any]:
+def _legacy_defaults(algorithm: AlgorithmConfig) -> Mapping[str, Any]:
     """Return values for new arguments whose defaults differ from the old behavior.
 
     DiLoCo with a compressor always used a ScatterReduce with error feedback at both
@@ -120,9 +120,9 @@ class Contents(NamedTuple):
 def read(run: Run, folder: Path) -> Contents:
     """Read the summary and the records of a run."""
     summary = integrity.glance(folder / SUMMARY) or None
-    metrics, timing = (_records(folder / name) for name in (METRICS, TIMING))
+    metrics, timing = (_read_records(folder / name) for name in (METRICS, TIMING))
     if any("steps/max" in record for record in metrics):  # asynchronous workers
-        metrics = [_with_step(record) for record in metrics]
+        metrics = [_with_integer_step(record) for record in metrics]
         timing = timing or [
             {
                 "step": after["step"],
@@ -133,22 +133,22 @@ def read(run: Run, folder: Path) -> Contents:
         ]
         if summary is not None and "algorithm" not in summary:
             summary = _complete_async_summary(summary, metrics[-1], run, folder)
-    return Contents(summary, {METRICS: metrics, TIMING: _once(timing)})
+    return Contents(summary, {METRICS: metrics, TIMING: _drop_repeated_steps(timing)})
 
 
-def _records(path: Path) -> list[dict[str, Any]]:
+def _read_records(path: Path) -> list[dict[str, Any]]:
     """Read JSON Lines up to the first incomplete one."""
     added = ("format", "run", "check")  # left by an interrupted conversion
     found = integrity.peek(path)
     return [{k: v for k, v in each.items() if k not in added} for each in found]
 
 
-def _with_step(record: dict[str, Any]) -> dict[str, Any]:
+def _with_integer_step(record: dict[str, Any]) -> dict[str, Any]:
     own = dict(record)
     return {"step": round(own.pop("steps/mean", own.get("step", 0)))} | own
 
 
-def _once(timing: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+def _drop_repeated_steps(timing: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
     """Drop times of steps that were repeated after an interruption."""
     found: list[dict[str, Any]] = []
     for record in timing:
@@ -171,12 +171,12 @@ def _complete_async_summary(
         "diverged": False,
         "wire": None,
         "time/steps_per_s": last["step"] / last["seconds"],
-        "async": _flags(folder),
+        "async": _read_async_flags(folder),
         "waited_s": [0.0] * run.workers,
     }
 
 
-def _flags(folder: Path) -> dict[str, Any]:
+def _read_async_flags(folder: Path) -> dict[str, Any]:
     """Read the flags of `bagua-jax async` from the recorded command."""
     command = integrity.glance(folder / "environment.json").get("command", [])
     given: dict[str, list[str]] = {"exchange": ["rounds"]}
@@ -214,8 +214,8 @@ def seal(run: Run, folder: Path) -> None:
     """
     config = folder / CONFIG
     text = config.read_text("utf-8")
-    if not text.endswith(_BEGUN):
-        integrity.write_whole(config, text + _BEGUN)
+    if not text.endswith(_CONVERSION_MARKER):
+        integrity.write_whole(config, text + _CONVERSION_MARKER)
     found, marks = read(run, folder), {}
     for name in (TIMING, METRICS):  # timing is computed from the old metrics
         if records := found.journals[name]:
@@ -261,20 +261,20 @@ def seal_worker(run: Run, folder: Path, worker: int) -> None:
     before = {name: (0, name) for name in (steps, events)}
     first, *_ = [*integrity.peek(folder / steps), {}]
     if first and "check" not in first:
-        with Journal(folder / events, run.key, _records(folder / events)):
+        with Journal(folder / events, run.key, _read_records(folder / events)):
             pass
-        records = _with_models(run, folder, worker, _records(folder / steps))
+        records = _checksum_models(run, folder, worker, _read_records(folder / steps))
         with Journal(
             folder / steps, run.key, [x | {"events": before[events]} for x in records]
         ):
             pass
-    _seal_save(run, folder, worker, before)
+    _seal_worker_checkpoint(run, folder, worker, before)
 
 
-def _with_models(
+def _checksum_models(
     run: Run, folder: Path, worker: int, records: Iterable[dict[str, Any]]
 ) -> Iterator[dict[str, Any]]:
-    """Add checksums of models to the records that have one."""
+    """Add checksums of models to the step records."""
     init = tasks.load(run.task).init
     params = jax.eval_shape(init, jax.random.key(run.seed))
     size = sum(math.prod(x.shape) for x in jax.tree.leaves(params))
@@ -284,11 +284,11 @@ def _with_models(
     for record in records:
         if "step" not in record:
             yield record
-        elif (model := next(models, None)) is not None:  # None if it was killed
+        elif (model := next(models, None)) is not None:  # None after a crash
             yield record | {"model": integrity.check_of(model.tobytes())}
 
 
-def _seal_save(
+def _seal_worker_checkpoint(
     run: Run, folder: Path, worker: int, marks: Mapping[str, integrity.Mark]
 ) -> None:
     path = folder / f"saved-{worker}.npz"

@@ -44,7 +44,7 @@ __all__ = [
     "wire_facts",
 ]
 
-_WIRE = (
+_WIRE_METRICS = (
     "bytes_per_worker",
     "messages_per_worker",
     "warmup_bytes_per_worker",
@@ -55,7 +55,7 @@ _WIRE = (
 class TrainState(NamedTuple):
     """Everything that the next step needs, apart from the data."""
 
-    params: optax.Params  # with an axis of workers if each has its own
+    params: optax.Params  # has a worker axis if workers have their own
     opt_state: optax.OptState  # worker-local leaves have that axis, too
 
 
@@ -126,11 +126,11 @@ def gradient(
         ``(params, batch) -> loss, gradient``, means over a batch [accumulate * B, ...].
     """
     loss = task.loss if run.compute == "float32" else _in_bfloat16(task.loss)
-    once, weight = take(loss), getattr(task, "weight", None)
+    loss_and_grad, weight = take(loss), getattr(task, "weight", None)
     if run.accumulate == 1 and (weight is None or axis_name is None):
-        return once
+        return loss_and_grad
 
-    def counted(parts):
+    def weights_and_divisor(parts):
         """Return the weight of each part, and the divisor of their weighted sum."""
         if weight is None:
             return None, run.accumulate
@@ -145,10 +145,10 @@ def gradient(
         parts = jax.tree.map(
             lambda x: x.reshape(run.accumulate, run.batch_size, *x.shape[1:]), batch
         )
-        weights, count = counted(parts)
+        weights, count = weights_and_divisor(parts)
 
         def weighted(part, weight):
-            means = once(params, part)
+            means = loss_and_grad(params, part)
             if weight is None:
                 return means
             # Parts with weight 0 may be NaN.
@@ -169,12 +169,12 @@ def gradient(
 
 
 def _in_bfloat16(loss: Callable[..., jax.Array]) -> Callable[..., jax.Array]:
-    def lower(tree):
+    def narrow(tree):
         return jax.tree.map(
             lambda x: x.astype(jnp.bfloat16) if x.dtype == jnp.float32 else x, tree
         )
 
-    return lambda params, batch: loss(lower(params), lower(batch)).astype(jnp.float32)
+    return lambda params, batch: loss(narrow(params), narrow(batch)).astype(jnp.float32)
 
 
 def functions(
@@ -214,28 +214,28 @@ def functions(
         return TrainState(params, tx.init(params))
 
     def step(state, batch):
-        own = lambda loss: value_and_grad(loss, axis_name)  # noqa: E731
-        take = gradient(run, task, own, axis_name)
-        loss, grads = take(state.params, batch)
-        sound, in_a_row = jnp.ones([], bool), jnp.zeros([], jnp.int32)
+        differentiate = lambda loss: value_and_grad(loss, axis_name)  # noqa: E731
+        loss_and_grad = gradient(run, task, differentiate, axis_name)
+        loss, grads = loss_and_grad(state.params, batch)
+        is_finite, in_a_row = jnp.ones([], bool), jnp.zeros([], jnp.int32)
         if skips:
             # The gradient of a loss that is not finite can be finite.
             grads = jax.tree.map(
                 lambda g: jnp.where(numerics.is_finite(loss), g, jnp.nan), grads
             )
             finite = [numerics.all_finite(g) for g in jax.tree.leaves(grads)]
-            sound = jnp.stack(finite).all()
+            is_finite = jnp.stack(finite).all()
         updates, opt_state = tx.update(
             grads,
             state.opt_state,
             state.params,
-            gradient_fn=lambda params: take(params, batch)[1],
+            gradient_fn=lambda params: loss_and_grad(params, batch)[1],
         )
         if skips:
             in_a_row = cast(SkipNotFiniteState, opt_state).consecutive
         params = optax.apply_updates(state.params, updates)
         report = jnp.stack(
-            [jnp.asarray(x, jnp.float32) for x in (loss, sound, in_a_row)]
+            [jnp.asarray(x, jnp.float32) for x in (loss, is_finite, in_a_row)]
         )
         return TrainState(params, opt_state), report
 
@@ -259,18 +259,18 @@ def build(run: Run, task: Task, workers: Workers, batch: Any) -> Program:
     """
     stacked = catalog.entry(run.algorithm.name).own_params
     initial = jax.device_get(jax.jit(task.init)(jax.random.key(run.seed)))
-    state, step, checksums = _compile_on(workers, run, task, initial, batch)
+    state, step, checksums = _compile_step(workers, run, task, initial, batch)
     if workers.mesh is not None:
         text = step.as_text()
         if run.overlap:
-            step = _in_programs(workers, run, task, initial)
+            step = _split_step_for_overlap(workers, run, task, initial)
             step(state, workers.stack(batch))  # compile before steps are timed
     else:
         text = host_text(run, task, initial, batch)
     return Program(workers, state, step, checksums, text, stacked)
 
 
-def _compile_on(workers: Workers, run: Run, task: Task, initial: Any, batch: Any):
+def _compile_step(workers: Workers, run: Run, task: Task, initial: Any, batch: Any):
     init, step = functions(run, task, workers.axis_name)
     specs = workers.specs(init, initial)
     state = workers.spmd(init)(initial)
@@ -281,7 +281,7 @@ def _compile_on(workers: Workers, run: Run, task: Task, initial: Any, batch: Any
     return state, step, replica_checksums(workers, specs)
 
 
-def _in_programs(workers: Workers, run: Run, task: Task, initial: Any):
+def _split_step_for_overlap(workers: Workers, run: Run, task: Task, initial: Any):
     platform = jax.default_backend()
     if platform != "cpu":
         raise ConfigError(
@@ -310,10 +310,10 @@ def host_text(run: Run, task: Task, initial: Any, batch: Any) -> str | None:
     if len(host) < run.workers:
         return None
     on_host = Workers.devices(run.shape, devices=host)
-    return _compile_on(on_host, run, task, initial, batch)[1].as_text()
+    return _compile_step(on_host, run, task, initial, batch)[1].as_text()
 
 
-_compiled: dict[str, jax.stages.Compiled] = {}
+_compiled_cache: dict[str, jax.stages.Compiled] = {}
 _MAX_COMPILED = 16
 
 
@@ -331,16 +331,16 @@ def compile_once(
     facts = (lowered.as_text(), str(lowered.in_tree), str(lowered.out_tree))
     facts += tuple(map(str, devices))
     key = hashlib.sha256("".join(facts).encode()).hexdigest()
-    if key not in _compiled:
-        while len(_compiled) >= _MAX_COMPILED:
-            del _compiled[next(iter(_compiled))]
-        _compiled[key] = lowered.compile()
-    return _compiled[key]
+    if key not in _compiled_cache:
+        while len(_compiled_cache) >= _MAX_COMPILED:
+            del _compiled_cache[next(iter(_compiled_cache))]
+        _compiled_cache[key] = lowered.compile()
+    return _compiled_cache[key]
 
 
 def forget_compiled() -> None:
     """Drop the programs of :func:`compile_once`, which keep their backend alive."""
-    _compiled.clear()
+    _compiled_cache.clear()
 
 
 def replica_checksums(workers: Workers, specs: Any) -> Callable[[Any], jax.Array]:
@@ -397,7 +397,7 @@ def metric_names(run: Run, judged: Sequence[str]) -> dict[bool, list[str]]:
         *names,
         "consensus/distance_sq",
     ]
-    return {False: final + [f"wire/{name}" for name in _WIRE], True: by_step}
+    return {False: final + [f"wire/{name}" for name in _WIRE_METRICS], True: by_step}
 
 
 def wire_facts(
@@ -428,7 +428,7 @@ def wire_facts(
     parts = len(jax.tree.leaves(params))
     if "bucket_bytes" in arguments:
         parts = len(buckets.plan(params, arguments["bucket_bytes"]).buckets)
-    return dict(zip(_WIRE, facts, strict=True)) | {
+    return dict(zip(_WIRE_METRICS, facts, strict=True)) | {
         "collectives": steady.records(),
         "warmup_collectives": first.records(),
         "parts": parts,

@@ -24,17 +24,17 @@ class Series:
 
     def __init__(self, pending: Sequence[bool]):
         self.pending, self.index = pending, 0
-        self._begun = time.monotonic()
+        self._start_time = time.monotonic()
 
     @contextlib.contextmanager
     def at(self, index: int) -> Iterator[None]:
         """Make :func:`progress` show the position of this run in the series."""
         self.index = index
-        token = _SERIES.set(self if len(self.pending) > 1 else None)
+        token = _CURRENT_SERIES.set(self if len(self.pending) > 1 else None)
         try:
             yield
         finally:
-            _SERIES.reset(token)
+            _CURRENT_SERIES.reset(token)
 
     @property
     def place(self) -> str:
@@ -47,12 +47,12 @@ class Series:
         Each later run is assumed to take the mean time so far, compilation included.
         """
         begun = sum(self.pending[: self.index]) + 1
-        each = (time.monotonic() - self._begun + seconds) / begun
+        each = (time.monotonic() - self._start_time + seconds) / begun
         later = sum(self.pending[self.index + 1 :])
         return f"{duration(seconds + later * each)} left for all"
 
 
-_SERIES: ContextVar[Series | None] = ContextVar("series", default=None)
+_CURRENT_SERIES: ContextVar[Series | None] = ContextVar("series", default=None)
 
 
 @contextlib.contextmanager
@@ -69,7 +69,7 @@ def progress(console: Console, label: str, done: int, steps: int) -> Iterator[Sh
         A function that updates the progress.
     """
     if not console.is_terminal or console.is_dumb_terminal:
-        yield _plain_lines(console, label, done, steps)
+        yield _make_line_printer(console, label, done, steps)
         return
     counts = len(f"{steps}/{steps}")
     columns = (  # a narrow terminal cuts the last one
@@ -83,7 +83,7 @@ def progress(console: Console, label: str, done: int, steps: int) -> Iterator[Sh
     )
     with Progress(*columns, console=console) as bars:
         task = bars.add_task(label, total=steps, completed=done, numbers="")
-        series, whole = _SERIES.get(), None
+        series, whole = _CURRENT_SERIES.get(), None
         if series:
             whole = bars.add_task(
                 f"run {series.place}",
@@ -104,8 +104,8 @@ def progress(console: Console, label: str, done: int, steps: int) -> Iterator[Sh
             bars.remove_task(whole)
 
 
-def _plain_lines(console: Console, label: str, done: int, steps: int) -> Show:
-    tenth, series = done * 10 // steps, _SERIES.get()
+def _make_line_printer(console: Console, label: str, done: int, steps: int) -> Show:
+    tenth, series = done * 10 // steps, _CURRENT_SERIES.get()
 
     def show(step: int, loss: float, rate: float, note: str) -> None:
         nonlocal tenth

@@ -26,9 +26,9 @@ from bagua_jax.experiments.runs.integrity import Mark
 
 __all__ = ["Recovery", "current", "in_world", "worlds"]
 
-_WORLDS = "worlds.json"
-_LAUNCH = ".launch"  # names the last launch that opened a run's folder
-_in_world: "Recovery | None" = None
+_WORLDS_FILE = "worlds.json"
+_LAUNCH_FILE = ".launch"  # names the last launch that opened a run's folder
+_elastic_recovery: "Recovery | None" = None
 
 
 class Recovery:
@@ -44,20 +44,23 @@ class Recovery:
     def __init__(self, folder: Path, world: int, launch: str, line: Line | None = None):
         self.folder, self.line = folder, line
         self._world, self._launch = world, launch
-        self._before = self._total = 0  # steps of all runs, without and with this one
-        self._cost = 0.0  # seconds that one copy takes
-        self._is_warm = False  # the first copy may compile, and is not timed
-        self._trained = 0.0  # seconds since the last copy
+        self._steps_before = self._total_steps = 0  # all runs, without/with this one
+        self._copy_seconds = 0.0
+        self._has_copied = False  # the first copy may compile, and is not timed
+        self._seconds_since_copy = 0.0  # training time only
 
     def open(
         self, folder: RunFolder, stack: contextlib.ExitStack, *, overwrite: bool
     ) -> dict[str, Any] | None:
         """Enter the folder of the next run; overwrite it only once per command."""
-        self._before, self._total = self._total, self._total + folder.run.steps
-        self._cost, self._is_warm = 0.0, False
+        self._steps_before, self._total_steps = (
+            self._total_steps,
+            self._total_steps + folder.run.steps,
+        )
+        self._copy_seconds, self._has_copied = 0.0, False
 
         def enter() -> dict[str, Any] | None:
-            note = folder.path / _LAUNCH
+            note = folder.path / _LAUNCH_FILE
             is_ours = note.exists() and note.read_text() == self._launch
             summary = folder.enter(stack, overwrite=overwrite and not is_ours)
             if overwrite and not is_ours:
@@ -75,26 +78,26 @@ class Recovery:
         keeps the run exact.
         """
         mark = self.line.entry.origin if self.line else memory.newest(self.folder)
-        if mark and self._before + step < mark.step <= self._total:
+        if mark and self._steps_before + step < mark.step <= self._total_steps:
             copy = self.line.origin() if self.line else Copy(self.folder, mark)
 
-            def usable() -> dict[str, Mark] | None:
+            def marks_if_usable() -> dict[str, Mark] | None:
                 about = copy.about.get(0)
                 if not about or about["run"] != folder.run.key or not copy.is_whole:
                     return None
                 return None if folder.differ_from(about["marks"]) else about["marks"]
 
-            if found := processes.from_first(usable, RunError):
-                step, marks = mark.step - self._before, found
+            if found := processes.from_first(marks_if_usable, RunError):
+                step, marks = mark.step - self._steps_before, found
                 state = saving.from_arrays(copy.arrays(saving.to_arrays(state)), state)
                 folder.say(f"the state of step {step} was still in memory")
         if self.line and processes.is_first():
-            self._record(folder, step)
+            self._record_world(folder, step)
         return step, state, marks
 
     def votes(self) -> tuple[float, float]:
         """Return the seconds that a copy takes, and 1 if a process wants to join."""
-        return self._cost, float(bool(self.line and self.line.pace.is_joined))
+        return self._copy_seconds, float(bool(self.line and self.line.pace.is_joined))
 
     def keep(
         self,
@@ -117,27 +120,27 @@ class Recovery:
                 each is the maximum over all processes, so that all decide alike.
         """
         seconds, cost, leaves = agreed
-        self._trained += seconds
-        if cost <= COST * self._trained or leaves:
-            line, self._trained = self.line, 0.0
+        self._seconds_since_copy += seconds
+        if cost <= COST * self._seconds_since_copy or leaves:
+            line, self._seconds_since_copy = self.line, 0.0
             peers = line.entry.peers if line else None
             try:
                 took = Copies(self.folder, self._world, workers, peers).write(
-                    self._before + step,
+                    self._steps_before + step,
                     state,
                     {"run": folder.run.key, "marks": marks},
                     line.whole if line else None,
                 )
-                self._cost, self._is_warm = took * self._is_warm, True
+                self._copy_seconds, self._has_copied = took * self._has_copied, True
             except OSError as error:
-                self._cost = math.inf
+                self._copy_seconds = math.inf
                 folder.say(
                     f"{error} After a failure the run continues from a checkpoint."
                 )
         if leaves and self.line:
             self.line.leave()
 
-    def _record(self, folder: RunFolder, step: int) -> None:
+    def _record_world(self, folder: RunFolder, step: int) -> None:
         """Add this world to the run's record, with processes that joined or left."""
         assert self.line
         entry, found = self.line.entry, worlds(folder)
@@ -156,13 +159,13 @@ class Recovery:
             ],
         }
         document = {"worlds": [*found, world]}
-        integrity.write_document(folder.path / _WORLDS, document, folder.run.key)
+        integrity.write_document(folder.path / _WORLDS_FILE, document, folder.run.key)
 
 
 def worlds(folder: RunFolder) -> list[dict[str, Any]]:
     """Read which processes trained an elastic run, and from which step."""
     try:
-        found = integrity.read_document(folder.path / _WORLDS, folder.run.key)
+        found = integrity.read_document(folder.path / _WORLDS_FILE, folder.run.key)
     except RunError as error:
         folder.say(
             f"{error}; the record of which processes trained earlier steps is lost"
@@ -172,12 +175,12 @@ def worlds(folder: RunFolder) -> list[dict[str, Any]]:
 
 
 def current() -> Recovery | None:
-    """Return the recovery of this process, if its launcher keeps copies."""
-    return _in_world or _of_attempt(os.environ.get(supervise.ATTEMPT, ""))
+    """Return this process's :class:`Recovery`, if its launcher keeps state copies."""
+    return _elastic_recovery or _get_recovery(os.environ.get(supervise.ATTEMPT, ""))
 
 
 @functools.cache
-def _of_attempt(attempt: str) -> Recovery | None:
+def _get_recovery(attempt: str) -> Recovery | None:
     number, _, folder = attempt.partition(" ")
     return Recovery(Path(folder), int(number), folder) if folder else None
 
@@ -185,10 +188,10 @@ def _of_attempt(attempt: str) -> Recovery | None:
 @contextlib.contextmanager
 def in_world(line: Line) -> Iterator[None]:
     """Let runs use the copies and the supervisor of an elastic world."""
-    global _in_world
-    _in_world = Recovery(line.folder, line.entry.world, line.entry.launch, line)
+    global _elastic_recovery
+    _elastic_recovery = Recovery(line.folder, line.entry.world, line.entry.launch, line)
     try:
         with supervise.beating(line.report):
             yield
     finally:
-        _in_world = None
+        _elastic_recovery = None

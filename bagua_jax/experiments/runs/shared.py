@@ -1,4 +1,4 @@
-"""Train many simulated runs as one program; the numbers that differ are its inputs.
+"""Train many simulated runs as one program, with their hyperparameters as inputs.
 
 The program is that of one run under ``jax.vmap``, with an axis of R runs around the
 axis of workers. That saves tracing, compilation, and the fixed cost of each call and
@@ -42,17 +42,17 @@ __all__ = [
 _MAX_PARAMETERS = 10_000
 """Maximum number of parameters of a model whose runs are batched."""
 _MAX_STEP_FLOPS = 1e7
-"""Operations of a step above which batching does not make it faster on a CPU."""
+"""FLOPs per step above which batching does not make it faster on a CPU."""
 _MAX_RUN_FLOPS = 4e11
-"""Operations of a run (about 20 s) above which slower steps cost more time than
+"""FLOPs per run (about 20 s) above which slower steps cost more time than
 shared tracing saves."""
 _MAX_WORKERS = 1_024
 """Maximum number of workers of all runs of a batch."""
 
-_Place = tuple[str, str]  # "algorithm" or "optimizer", and a name
+_ArgumentKey = tuple[str, str]  # "algorithm" or "optimizer", and a name
 
 
-def _numbers(run: Run) -> dict[_Place, int | float]:
+def _traceable_arguments(run: Run) -> dict[_ArgumentKey, int | float]:
     """Return the seed and the float arguments of a run, which can be program inputs."""
     own = {("algorithm", k): v for k, v in run.algorithm.arguments.items()}
     own |= {("optimizer", k): v for k, v in vars(run.optimizer).items()}
@@ -66,7 +66,7 @@ def _numbers(run: Run) -> dict[_Place, int | float]:
 def kind(run: Run) -> str:
     """Return a key; runs with equal keys can be batched into one program."""
     facts: dict[str, Any] = run.identity | {"seed": None}
-    for place, name in _numbers(run):
+    for place, name in _traceable_arguments(run):
         facts[place] = facts[place] | {name: "a number"}
     return json.dumps([run.label, facts], sort_keys=True)
 
@@ -93,7 +93,7 @@ def cannot_batch_reason(run: Run, task: Task) -> str:
 
 
 def flops(run: Run, task: Task) -> float:
-    """Return XLA's estimate of the operations for all gradients of a step, or 0."""
+    """Return XLA's estimate of the FLOPs for all gradients of a step, or 0."""
     params = jax.eval_shape(task.init, jax.random.key(0))
     batch = jax.tree.map(
         lambda x: jax.ShapeDtypeStruct((run.batch_size, *x.shape[1:]), x.dtype),
@@ -115,7 +115,7 @@ def splits(runs: Sequence[Run]) -> list[Sequence[Run]]:
     """Split runs that cannot share a program: by setting, or else into single runs."""
     found: dict[str, list[Run]] = {}
     for run in runs:
-        own = {k: v for k, v in _numbers(run).items() if k[1] != "seed"}
+        own = {k: v for k, v in _traceable_arguments(run).items() if k[1] != "seed"}
         found.setdefault(repr(own), []).append(run)
     return [*found.values()] if len(found) > 1 else [[run] for run in runs]
 
@@ -135,7 +135,7 @@ def build(
         Exception: if the algorithm needs the value of an argument that is an input
             here, for example to check its range.
     """
-    run, listed = runs[0], [_numbers(run) for run in runs]
+    run, listed = runs[0], [_traceable_arguments(run) for run in runs]
     differ = [k for k in listed[0] if len({own[k] for own in listed}) > 1]
     dtypes = [np.int32 if name == "seed" else np.float32 for _, name in differ]
     numbers = [
@@ -143,30 +143,30 @@ def build(
         for own in listed
     ]
 
-    def parts(numbers):
+    def init_and_step(numbers):
         own = with_inputs(run, dict(zip(differ, numbers, strict=True)))
         return functions(own, task, workers.axis_name)
 
-    def begin(params, numbers):
-        return parts(numbers)[0](params)
+    def init_run(params, numbers):
+        return init_and_step(numbers)[0](params)
 
-    def advance(state, batch, numbers):
-        return parts(numbers)[1](state, batch)
+    def step_run(state, batch, numbers):
+        return init_and_step(numbers)[1](state, batch)
 
     make = jax.jit(task.init)
     initial = [jax.device_get(make(jax.random.key(run.seed))) for run in runs]
-    specs = workers.specs(begin, initial[0], numbers[0])
-    start = workers.spmd(begin, in_specs=P())
+    specs = workers.specs(init_run, initial[0], numbers[0])
+    start = workers.spmd(init_run, in_specs=P())
     states = [start(*own) for own in zip(initial, numbers, strict=True)]
-    step = workers.spmd(advance, in_specs=(specs, workers.spec, P()))
+    step = workers.spmd(step_run, in_specs=(specs, workers.spec, P()))
     batch, table = (
         jax.tree.map(lambda *x: np.stack(x), *each) for each in (batches, numbers)
     )
-    own = _own_leaves(step, states, batch, table)
-    axes = _axes(own)
+    own = _per_run_leaves(step, states, batch, table)
+    axes = _vmap_axes(own)
 
     @jax.jit
-    def together(state, batch, table):
+    def step_all_runs(state, batch, table):
         mapped = jax.vmap(step, in_axes=(axes, 0, 0), out_axes=(axes, 1))
         return mapped(state, batch, table)
 
@@ -174,14 +174,14 @@ def build(
     stacked = catalog.entry(run.algorithm.name).own_params
     program = Program(workers, states[0], step, None, text, stacked, own)
     state = program.join(states)
-    compiled = compile_once(together.lower(state, batch, table))
+    compiled = compile_once(step_all_runs.lower(state, batch, table))
     return program._replace(
         state=state, step=lambda state, batch: compiled(state, batch, table)
     )
 
 
-def with_inputs(run: Run, numbers: dict[_Place, Any]) -> Run:
-    """Replace numbers of a run with inputs of a program.
+def with_inputs(run: Run, numbers: dict[_ArgumentKey, Any]) -> Run:
+    """Replace numeric arguments of a run with traced values.
 
     This skips the checks of ranges, which are impossible for traced values. The numbers
     themselves were checked when the runs were made.
@@ -199,11 +199,11 @@ def with_inputs(run: Run, numbers: dict[_Place, Any]) -> Run:
     return run
 
 
-def _axes(own: Any) -> Any:
+def _vmap_axes(own: Any) -> Any:
     return jax.tree.map(lambda is_own: 0 if is_own else None, own)
 
 
-def _own_leaves(
+def _per_run_leaves(
     step: Callable[..., Any], states: Sequence[TrainState], *inputs: Any
 ) -> Any:
     """Find the leaves of the state that differ between runs.
@@ -213,7 +213,9 @@ def _own_leaves(
     """
 
     def differ(first, *others):
-        return not all(np.array_equal(_plain(first), _plain(x)) for x in others)
+        return not all(
+            np.array_equal(_unwrap_key(first), _unwrap_key(x)) for x in others
+        )
 
     own = jax.tree.map(differ, *states)
     while True:
@@ -224,14 +226,14 @@ def _own_leaves(
             own,
             states[0],
         )
-        found, _ = _mapped_leaves(step, (_axes(own), 0, 0), like, *inputs)
+        found, _ = _mapped_leaves(step, (_vmap_axes(own), 0, 0), like, *inputs)
         grown = jax.tree.map(lambda a, b: a or b, own, found)
         if grown == own:
             return own
         own = grown
 
 
-def _plain(x: jax.Array) -> Any:
+def _unwrap_key(x: jax.Array) -> Any:
     is_key = jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
     return jax.random.key_data(x) if is_key else x
 
@@ -241,14 +243,14 @@ def _mapped_leaves(fn: Callable[..., Any], in_axes: Any, *args: Any) -> Any:
     found: list[Any] = []
 
     @jax.custom_batching.custom_vmap
-    def look(out):
+    def record_mapped(out):
         return out
 
-    @look.def_vmap
+    @record_mapped.def_vmap
     def _(size, is_mapped, out):
         del size
         found[:] = is_mapped
         return out, is_mapped[0]
 
-    jax.eval_shape(jax.vmap(lambda *x: look(fn(*x)), in_axes=in_axes), *args)
+    jax.eval_shape(jax.vmap(lambda *x: record_mapped(fn(*x)), in_axes=in_axes), *args)
     return found[0]

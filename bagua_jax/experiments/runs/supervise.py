@@ -45,18 +45,18 @@ __all__ = [
 CRASHED = 3
 """Exit status of a failure that a restart may fix."""
 ATTEMPT = "BAGUA_JAX_ATTEMPT"
-"""Environment variable: the number of the attempt, and the folder of copies."""
+"""Environment variable: the number of the attempt, and the folder of state copies."""
 
-_PROCESS = "BAGUA_JAX_PROCESS"  # as in bagua_jax.processes, which imports jax
+_PROCESS_ENV = "BAGUA_JAX_PROCESS"  # also in bagua_jax.processes
 _BEAT = "BAGUA_JAX_BEAT"
-_SUPERVISOR = "BAGUA_JAX_SUPERVISOR"
+_SUPERVISOR_ENV = "BAGUA_JAX_SUPERVISOR"
 _POLL_SECONDS = 0.05
 _SHORT_PHASES = ("step", "evaluating", "saving")
-_WAITING = "waiting"
+_WAITING_PHASE = "waiting"
 """Phase of a finished process that waits for the others, without a timeout."""
 _MAX_BACKOFF = 60.0
 """Maximum number of seconds before a restart."""
-_listeners: list[Callable[[int | None], None]] = []
+_heartbeat_listeners: list[Callable[[int | None], None]] = []
 
 
 # --- in a process ---
@@ -64,7 +64,7 @@ _listeners: list[Callable[[int | None], None]] = []
 
 def is_launched() -> bool:
     """Return whether a supervisor started this process."""
-    return _PROCESS in os.environ
+    return _PROCESS_ENV in os.environ
 
 
 def tie() -> None:
@@ -80,12 +80,12 @@ def tie() -> None:
     if sys.platform.startswith("linux"):
         pr_set_pdeathsig = 1
         ctypes.CDLL(None).prctl(pr_set_pdeathsig, signal.SIGKILL)
-    if os.environ.get(_SUPERVISOR) != str(os.getppid()):  # or it has exited already
+    if os.environ.get(_SUPERVISOR_ENV) != str(os.getppid()):  # or it has exited
         raise ConfigError(
-            f"{_PROCESS}={os.environ[_PROCESS]!r} is set, but no supervisor started "
-            "this process. Unset the variables that `bagua-jax launch` and "
-            f"`bagua-jax async` set for their processes: {_PROCESS}, {_SUPERVISOR} "
-            f"and {_BEAT}."
+            f"{_PROCESS_ENV}={os.environ[_PROCESS_ENV]!r} is set, but no supervisor "
+            "started this process. Unset the variables that `bagua-jax launch` and "
+            f"`bagua-jax async` set for their processes: {_PROCESS_ENV}, "
+            f"{_SUPERVISOR_ENV} and {_BEAT}."
         )
 
 
@@ -97,7 +97,7 @@ def beat(phase: str, label: str = "", step: int = 0) -> None:
         label: label of the run.
         step: number of the step.
     """
-    for listener in _listeners:
+    for listener in _heartbeat_listeners:
         listener(step if phase in _SHORT_PHASES else None)
     pipe = os.environ.get(_BEAT)
     if pipe is None:
@@ -113,11 +113,11 @@ def beat(phase: str, label: str = "", step: int = 0) -> None:
 @contextlib.contextmanager
 def beating(listener: Callable[[int | None], None]) -> Iterator[None]:
     """Pass heartbeats to a function: the step, or ``None`` in a slow phase."""
-    _listeners.append(listener)
+    _heartbeat_listeners.append(listener)
     try:
         yield
     finally:
-        _listeners.remove(listener)
+        _heartbeat_listeners.remove(listener)
 
 
 # --- the supervisor ---
@@ -277,7 +277,7 @@ def supervise(
     def say(message: str) -> None:
         print(f"bagua-jax: {name}: {message}", file=sys.stderr, flush=True)
 
-    def again(team: _Team, failure: _Failure, reached: tuple[int, int]) -> bool:
+    def plan_restart(team: _Team, failure: _Failure, reached: tuple[int, int]) -> bool:
         """Decide whether to restart a team."""
         nonlocal restarts
         if failure.status not in (CRASHED, *range(128, 256)):
@@ -306,19 +306,19 @@ def supervise(
                     continue
                 if not team.processes:
                     if time.monotonic() >= team.start_at:
-                        _start(team, count, folder, log, shown)
+                        _start_team(team, count, folder, log, shown)
                     continue
-                outcome = _watch(team, groups, policy)
+                outcome = _poll_team(team, groups, policy)
                 if outcome is None:
                     continue
-                reached = max(_progress(p, labels) for p in team.processes)
+                reached = max(_run_and_step(p, labels) for p in team.processes)
                 team.stop()
                 if isinstance(outcome, int):
                     team.status = outcome
                     continue
-                ends = len(groups) == 1 or outcome.status in fatal
-                _report(outcome, workers // count, ends, say)
-                if not again(team, outcome, reached):
+                stops_all = len(groups) == 1 or outcome.status in fatal
+                _report_failure(outcome, workers // count, stops_all, say)
+                if not plan_restart(team, outcome, reached):
                     team.status = outcome.status
                 if outcome.status in fatal:
                     statuses = (each.status for each in groups)
@@ -360,7 +360,7 @@ def exit_on_sigterm() -> Iterator[None]:
         signal.signal(signal.SIGTERM, before)
 
 
-def _start(team: _Team, count: int, folder: Path, log: str, shown: bool) -> None:
+def _start_team(team: _Team, count: int, folder: Path, log: str, shown: bool) -> None:
     """Start the processes of a team."""
     shared = {  # one process compiles; others and restarted ones read the result
         "JAX_COMPILATION_CACHE_DIR": str((folder / "compiled").absolute()),
@@ -375,8 +375,8 @@ def _start(team: _Team, count: int, folder: Path, log: str, shown: bool) -> None
         try:
             os.set_blocking(read, False)
             os.set_blocking(write, False)
-            own = {_PROCESS: f"{index}/{count}", _BEAT: str(write)}
-            own[_SUPERVISOR] = str(os.getpid())
+            own = {_PROCESS_ENV: f"{index}/{count}", _BEAT: str(write)}
+            own[_SUPERVISOR_ENV] = str(os.getpid())
             with open(path, "ab" if team.attempts else "wb") as file:
                 begins = file.tell()
                 popen = subprocess.Popen(
@@ -398,7 +398,7 @@ def _start(team: _Team, count: int, folder: Path, log: str, shown: bool) -> None
     team.attempts += 1
 
 
-def _watch(
+def _poll_team(
     team: _Team, groups: Sequence[_Team], policy: Policy
 ) -> "_Failure | int | None":
     """Return 0 if a team has finished, its failure, or ``None`` while it runs."""
@@ -413,25 +413,27 @@ def _watch(
     ):
         if code:
             process.listen()
-            return _Failure(process, *_cause(code))
-    return _stuck(team, groups, policy)
+            return _Failure(process, *_describe_exit(code))
+    return _detect_hang(team, groups, policy)
 
 
-def _cause(code: int) -> tuple[str, int]:
+def _describe_exit(code: int) -> tuple[str, int]:
     if code > 0:
         return f"ended with exit status {code}", code
     name = signal.Signals(-code).name
     return f"was killed by {name}", 128 - code
 
 
-def _stuck(team: _Team, groups: Sequence[_Team], policy: Policy) -> _Failure | None:
+def _detect_hang(
+    team: _Team, groups: Sequence[_Team], policy: Policy
+) -> _Failure | None:
     """If a process has hung, find the one that the others wait for."""
     living = [p for p in team.processes if p.popen.poll() is None]
     for process in living:
         since, limit = process.since, policy.start_within
         if process.phase in _SHORT_PHASES:
             limit = policy.stuck_after
-        elif process.phase == _WAITING:  # until no other process makes progress
+        elif process.phase == _WAITING_PHASE:  # until no other process makes progress
             since = max(p.since for each in groups for p in each.processes)
             since = max(since, *(each.ended for each in groups))
         if time.monotonic() - since > limit:
@@ -446,22 +448,24 @@ def _stuck(team: _Team, groups: Sequence[_Team], policy: Policy) -> _Failure | N
     return None
 
 
-def _progress(process: _Process, labels: Sequence[str]) -> tuple[int, int]:
+def _run_and_step(process: _Process, labels: Sequence[str]) -> tuple[int, int]:
     if process.label not in labels:
         return -1, 0
     return labels.index(process.label), process.step
 
 
-def _report(
-    failure: _Failure, own: int, ends: bool, say: Callable[[str], None]
+def _report_failure(
+    failure: _Failure, count: int, stops_all: bool, say: Callable[[str], None]
 ) -> None:
     """Report which process failed, where and why, and show the end of its log."""
     process, reason, _ = failure
-    first = process.index * own
-    whose = f"worker {first}" if own == 1 else f"workers {first} to {first + own - 1}"
+    first = process.index * count
+    whose = (
+        f"worker {first}" if count == 1 else f"workers {first} to {first + count - 1}"
+    )
     at = f"step {process.step}" if process.phase == "step" else process.phase
     at += f" of {process.label}" if process.label else ""
-    others = "all processes are stopped" if ends else "the others continue"
+    others = "all processes are stopped" if stops_all else "the others continue"
     say(
         f"process {process.index} ({whose}, host {socket.gethostname()}) "
         f"{reason} at {at}; {others}. Its log is {process.log}."

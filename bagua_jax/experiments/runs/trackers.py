@@ -32,7 +32,7 @@ Log = Callable[[Sequence[Mapping[str, Any]]], None]
 """Receives records, each with ``step`` and metrics by name."""
 
 
-def _numbers(record: Mapping[str, Any]) -> dict[str, float]:
+def _without_step(record: Mapping[str, Any]) -> dict[str, float]:
     return {key: value for key, value in record.items() if key != "step"}
 
 
@@ -50,7 +50,7 @@ def tensorboard(run: Run) -> Iterator[Log]:
 
     def log(records: Sequence[Mapping[str, Any]]) -> None:
         for record in records:
-            for key, value in _numbers(record).items():
+            for key, value in _without_step(record).items():
                 writer.add_scalar(key, value, record["step"])
 
     try:
@@ -78,7 +78,7 @@ def wandb(run: Run) -> Iterator[Log]:
 
     def log(records: Sequence[Mapping[str, Any]]) -> None:
         for record in records:
-            session.log(_numbers(record), step=record["step"])
+            session.log(_without_step(record), step=record["step"])
 
     try:
         yield log
@@ -94,31 +94,33 @@ def mlflow(run: Run) -> Iterator[Log]:
 
     client = MlflowClient()
     found = client.get_experiment_by_name(run.experiment)
-    where = found.experiment_id if found else client.create_experiment(run.experiment)
-    own = client.create_run(where, run_name=run.folder.name).info.run_id
+    experiment_id = (
+        found.experiment_id if found else client.create_experiment(run.experiment)
+    )
+    run_id = client.create_run(experiment_id, run_name=run.folder.name).info.run_id
     params = [
         Param(f"{key}.{name}" if name else key, str(setting)[:500])
         for key, value in run.identity.items()
         for name, setting in (value if isinstance(value, dict) else {"": value}).items()
     ]
-    client.log_batch(own, params=params)
+    client.log_batch(run_id, params=params)
 
     def log(records: Sequence[Mapping[str, Any]]) -> None:
         now = int(1000 * time.time())
         numbers = [
             Metric(key, value, now, record["step"])
             for record in records
-            for key, value in _numbers(record).items()
+            for key, value in _without_step(record).items()
         ]
         for start in range(0, len(numbers), 1000):  # the maximum of one request
-            client.log_batch(own, metrics=numbers[start : start + 1000])
+            client.log_batch(run_id, metrics=numbers[start : start + 1000])
 
     status = "FAILED"
     try:
         yield log
         status = "FINISHED"
     finally:
-        client.set_terminated(own, status)
+        client.set_terminated(run_id, status)
 
 
 TRACKERS = {"tensorboard": tensorboard, "wandb": wandb, "mlflow": mlflow}
@@ -153,8 +155,8 @@ def track(run: Run, earlier: Sequence[Mapping[str, Any]]) -> Iterator[Log]:
                 ) from error
 
         def log(records: Sequence[Mapping[str, Any]]) -> None:
-            for own in logs:
-                own(records)
+            for tracker_log in logs:
+                tracker_log(records)
 
         log(earlier)
         yield log

@@ -56,12 +56,12 @@ __all__ = [
 
 _DIVERGED_RATIO = 1e6
 """A run with ``may_diverge`` ends if its loss exceeds this times max(1, first loss)."""
-_SKIPPED = "train/skipped_by"
+_SKIP_METRIC = "train/skipped_by"
 """Metric of a skipped step: number of workers whose loss or gradient was not finite. It
 is 0 if only the update was not finite."""
 _MAX_SKIPS = 10
 """Consecutive skipped steps after which the run fails."""
-_PENDING = 256
+_MAX_PENDING = 256
 """Maximum number of per-step reports kept on device before they are written out."""
 _STRETCH = 0.2
 """Approximate seconds between two writes of metrics."""
@@ -137,7 +137,7 @@ def execute(
         folder.failed(str(error))
         raise (Stopped if several else RunError)(str(error)) from error
     except Exception as error:  # in the code of the task or the algorithm
-        if copies and copies.line:  # the supervisor knows if a peer has died
+        if copies and copies.line:  # elastic: the supervisor checks for dead peers
             raise
         folder.failed(traceback.format_exc())
         where = f"The traceback is in {folder.path / 'log.txt'}."
@@ -205,13 +205,13 @@ class Member:
         self._marks: dict[str, Mark] = {}
 
     @property
-    def _checkpoints(self) -> Path:
+    def _checkpoint_folder(self) -> Path:
         return self.folder.path / "checkpoints"
 
     def restore(self, task: Task, state: TrainState) -> tuple[int, TrainState]:
         """Read the newest checkpoint or copy; return its step and its state."""
         start, state, self._marks = checkpoint.restore(
-            self._checkpoints,
+            self._checkpoint_folder,
             state,
             self.run.identity,
             trouble=self.folder.differ_from,
@@ -234,17 +234,17 @@ class Member:
         """Open the records, to continue after those of the checkpoint."""
         self._journals = files.enter_context(self.folder.journals(self._marks))
         before = self._journals[METRICS].reread() if processes.is_first() else []
-        self._log = files.enter_context(track(self.run, before))
+        self._log_to_trackers = files.enter_context(track(self.run, before))
         losses = (line["train/loss"] for line in before if "train/loss" in line)
         self._first_loss = processes.from_first(lambda: next(losses, None))
 
     def write(
         self, records: list[dict[str, Any]], stretch: Mapping[str, Any] | None = None
     ) -> None:
-        """Write the metrics of some steps, and how long the steps took."""
+        """Write the metrics of a group of steps, and how long the steps took."""
         if processes.is_first():
             self._journals[METRICS].append(records)
-            self._log(records)
+            self._log_to_trackers(records)
             if stretch:
                 self._journals[TIMING].append([stretch])
 
@@ -257,12 +257,12 @@ class Member:
         model: Any,
         stretch: Mapping[str, Any],
     ) -> dict[str, Any]:
-        """Record the results of some steps, and end the run if it has diverged.
+        """Record the results of a group of steps, and end the run if it has diverged.
 
         Args:
             program: the program that took the steps.
             judge: the task's ``evaluate``, compiled.
-            step: the last of the steps.
+            step: the last step of the group.
             table: reports of the workers, [steps, n, 3].
             model: parameters to evaluate, or ``None``.
             stretch: the number of steps and their seconds.
@@ -281,7 +281,7 @@ class Member:
                 limit = math.inf
                 if may_diverge and self._first_loss is not None:
                     limit = _DIVERGED_RATIO * max(1, self._first_loss)
-                record = _record(taken, reports, limit, program.workers, self.run)
+                record = _step_metrics(taken, reports, limit, program.workers, self.run)
                 records.append(record)
                 if self._first_loss is None:
                     self._first_loss = record.get("train/loss")
@@ -309,7 +309,7 @@ class Member:
         """Write a checkpoint."""
         beat("saving", self.run.label, step)
         checkpoint.save(
-            self._checkpoints,
+            self._checkpoint_folder,
             step,
             state,
             self.run.identity,
@@ -320,7 +320,7 @@ class Member:
 
     def finish(self, program: Program, *, diverged: bool) -> None:
         """Make the summary."""
-        self.end = _summary(
+        self.end = _make_summary(
             self.run, program, self.shards, self._journals, diverged=diverged
         )
 
@@ -376,7 +376,7 @@ def train(members: Sequence[Member], task: Task, console: Console) -> None:
     with (
         contextlib.ExitStack() as files,
         progress(console, label, start, run.steps) as show,
-        _interrupt_after_a_save() as interrupted,
+        _defer_interrupt() as interrupted,
     ):
         for i, member in enumerate(members):
             member.open(files)
@@ -425,13 +425,13 @@ def train(members: Sequence[Member], task: Task, console: Console) -> None:
                         copies.keep(member.folder, workers, step, state, marks, agreed)
             if not newest:
                 return
-            note = _note(newest) if evaluated else note
+            note = _format_first_metric(newest) if evaluated else note
             loss = newest.get("train/loss", math.nan)
             show(step, loss, len(pending) / seconds, note)
             if stop and not last:
                 raise KeyboardInterrupt
             wanted = _STRETCH * len(members) * len(pending) / seconds
-            stride = max(1, min(_PENDING, round(wanted)))
+            stride = max(1, min(_MAX_PENDING, round(wanted)))
             pending, since = [], time.perf_counter()
         for member in members:
             if not member.end:
@@ -439,7 +439,7 @@ def train(members: Sequence[Member], task: Task, console: Console) -> None:
 
 
 @contextlib.contextmanager
-def _interrupt_after_a_save() -> Iterator[Callable[[], bool]]:
+def _defer_interrupt() -> Iterator[Callable[[], bool]]:
     """Delay the first Ctrl-C until the step is saved; a second one acts at once.
 
     With several processes Ctrl-C always acts at once, because they would not stop at
@@ -450,7 +450,7 @@ def _interrupt_after_a_save() -> Iterator[Callable[[], bool]]:
     """
     pressed = threading.Event()
 
-    def note(number: int, frame: Any) -> None:
+    def on_interrupt(number: int, frame: Any) -> None:
         if pressed.is_set():
             raise KeyboardInterrupt
         pressed.set()
@@ -460,7 +460,7 @@ def _interrupt_after_a_save() -> Iterator[Callable[[], bool]]:
     if processes.count() > 1 or not is_default or not in_main:
         yield pressed.is_set
         return
-    signal.signal(signal.SIGINT, note)
+    signal.signal(signal.SIGINT, on_interrupt)
     try:
         yield pressed.is_set
     finally:
@@ -476,13 +476,13 @@ def compile_judge(task: Task) -> Callable[[Any, Any], dict]:
     names: list[str] = []
 
     @jax.jit
-    def numbers(params, test):
+    def metric_values(params, test):
         found = task.evaluate(params, test)
         names[:] = found  # jax would sort them
         return list(found.values())
 
     def judge(params, test):
-        return dict(zip(names, numbers(params, test), strict=True))
+        return dict(zip(names, metric_values(params, test), strict=True))
 
     return judge
 
@@ -522,9 +522,9 @@ def evaluate(
     """
     params = processes.fetch(params)
     if not program.stacked:
-        return _checked(judge(params, test))
+        return _to_eval_metrics(judge(params, test))
     mean = jax.tree.map(lambda x: x.mean(0, dtype=np.float64).astype(x.dtype), params)
-    metrics = _checked(judge(mean, test))
+    metrics = _to_eval_metrics(judge(mean, test))
     leaves, structure = jax.tree.flatten(params)
     each = [
         judge(jax.tree.unflatten(structure, own), test)
@@ -541,7 +541,7 @@ def evaluate(
     return metrics
 
 
-def _checked(numbers: dict[str, Any]) -> dict[str, float]:
+def _to_eval_metrics(numbers: dict[str, Any]) -> dict[str, float]:
     metrics = {f"eval/{name}": float(value) for name, value in numbers.items()}
     if not metrics:
         raise RunError("the task's evaluate must return at least one number; got none.")
@@ -558,7 +558,7 @@ def _checked(numbers: dict[str, Any]) -> dict[str, float]:
 def _gather(
     workers: Workers, pending: list[jax.Array], since: float, votes: tuple[float, float]
 ) -> tuple[np.ndarray, tuple[float, float, float]]:
-    """Bring the reports of some steps to every process.
+    """All-gather the per-step reports (loss, finite flag, skips) of all workers.
 
     The message has the same shape for any number of steps, so it compiles once.
 
@@ -568,7 +568,7 @@ def _gather(
         next group of steps together.
     """
     rows = [workers.rows(x).reshape(len(workers.own), -1, 3) for x in pending]
-    message = np.zeros((len(rows[0]), _PENDING + 1, *rows[0].shape[1:]), np.float32)
+    message = np.zeros((len(rows[0]), _MAX_PENDING + 1, *rows[0].shape[1:]), np.float32)
     message[:, : len(rows)] = np.stack(rows, 1)
     message[:, -1] = time.perf_counter() - since, *votes
     message = processes.fetch(workers.stack(message))
@@ -576,7 +576,7 @@ def _gather(
     return message[:, : len(pending)].swapaxes(0, 1), agreed
 
 
-def _record(
+def _step_metrics(
     step: int, reports: np.ndarray, limit: float, workers: Workers, run: Run
 ) -> dict[str, Any]:
     """Make the metrics of a step; a skipped step may have no loss.
@@ -584,16 +584,16 @@ def _record(
     Raises:
         Diverged: if the loss is above the limit or not finite.
     """
-    losses, sound, skips = reports.T
+    losses, is_ok, skips = reports.T
     finite = np.isfinite(losses)
     if skips.any():
-        record: dict[str, Any] = {"step": step, _SKIPPED: int((sound == 0).sum())}
+        record: dict[str, Any] = {"step": step, _SKIP_METRIC: int((is_ok == 0).sum())}
         if finite.any():
             record["train/loss"] = float(np.mean(losses[finite], dtype=np.float64))
         return record
     loss = float(np.mean(losses, dtype=np.float64))
     if not math.isfinite(loss) or loss > limit:
-        first = "" if finite.all() else f", first on {_names(workers, ~finite)}"
+        first = "" if finite.all() else f", first on {_name_workers(workers, ~finite)}"
         raise Diverged(
             f"the training loss is {loss:.6g} on step {step}{first}. "
             f"{_advice(run, step)}"
@@ -621,13 +621,13 @@ def _advice(run: Run, step: int) -> str:
 
 
 def _skip_reason(workers: Workers, reports: np.ndarray) -> str:
-    sound = reports[:, 1] == 1
-    if sound.all():
+    is_finite = reports[:, 1] == 1
+    if is_finite.all():
         return "the update is not finite, though every gradient is"
-    return f"not finite on {_names(workers, ~sound)}"
+    return f"not finite on {_name_workers(workers, ~is_finite)}"
 
 
-def _names(workers: Workers, which: np.ndarray) -> str:
+def _name_workers(workers: Workers, which: np.ndarray) -> str:
     """Name workers, with process and host if there are several processes."""
     numbers = np.arange(workers.num_workers)[which]
     if processes.count() == 1 or not isinstance(workers.mesh, Mesh):
@@ -648,18 +648,18 @@ def _require_equal_replicas(step: int, program: Program, state: TrainState) -> N
     if len(values) > 1:
         strays = sums != values[np.argmax(counts)]
         raise RunError(
-            f"replicas differ at step {step}: {_names(program.workers, strays)} differ "
-            f"from the other {int((~strays).sum())}. The training code cannot cause "
-            "this: suspect the hardware, or a bug in a library."
+            f"replicas differ at step {step}: {_name_workers(program.workers, strays)} "
+            f"differ from the other {int((~strays).sum())}. The training code cannot "
+            "cause this: suspect the hardware, or a bug in a library."
         )
 
 
-def _note(record: dict[str, Any]) -> str:
+def _format_first_metric(record: dict[str, Any]) -> str:
     name = next(k for k in record if k.startswith("eval/"))
     return f"{name.removeprefix('eval/').replace('_', ' ')} {record[name]:.4g}"
 
 
-def _summary(
+def _make_summary(
     run: Run,
     program: Program,
     shards: Shards,
@@ -677,7 +677,7 @@ def _summary(
     losses = [line["train/loss"] for line in lines[1:] if "train/loss" in line][-10:]
     seconds = sum(t["seconds"] for t in timing)
     evaluated = [line for line in lines if any(k.startswith("eval/") for k in line)]
-    of_step = ("step", "train/loss", _SKIPPED)
+    of_step = ("step", "train/loss", _SKIP_METRIC)
     final = {k: v for k, v in evaluated[-1].items() if k not in of_step}
     params = program.state.params
     if program.stacked:

@@ -1,6 +1,6 @@
 """Entry point of ``bagua-jax`` and ``python -m bagua_jax.experiments``.
 
-The command is also installed without the extra ``experiments``, and then names it.
+If the extra ``experiments`` is not installed, the command says how to install it.
 """
 
 import sys
@@ -16,7 +16,7 @@ def main() -> int:
     """Run the command line, or explain how to install what it needs.
 
     Returns:
-        Exit status, as of :func:`bagua_jax.experiments.cli.main`.
+        Exit status, as in :func:`bagua_jax.experiments.cli.main`.
     """
     if sys.argv[1:] == ["--version"]:
         print(f"bagua-jax {bagua_jax.__version__}")

@@ -1,4 +1,4 @@
-"""Functions of earlier versions whose replacements are called differently.
+"""Functions of earlier versions whose replacements have other signatures.
 
 Only programs written for those versions use them, through
 :data:`bagua_jax._internal.renamed.NAMES`. Those versions described a run by an
@@ -43,11 +43,11 @@ from bagua_jax.planning import Cluster
 
 OneRun = ExperimentConfig | Run
 _RUNS = "bagua_jax.experiments.runs"
-_SPEC = "bagua_jax.experiments.config"
+_CONFIG = "bagua_jax.experiments.config"
 _TABLES = "bagua_jax.experiments.tables"
 
 
-def _run(config: OneRun) -> Run:
+def _as_run(config: OneRun) -> Run:
     """Return the run that a config of one algorithm describes."""
     if isinstance(config, Run):
         return config
@@ -58,40 +58,40 @@ def _run(config: OneRun) -> Run:
 # --- configs ---
 
 
-@replaced_by(f"{_SPEC}.catalog.transform")
+@replaced_by(f"{_CONFIG}.catalog.transform")
 def transform(config: OneRun, axis_name: Any) -> Any:
     """Build the algorithm of one run, chained with its optimizer."""
-    return catalog.transform(_run(config), axis_name)
+    return catalog.transform(_as_run(config), axis_name)
 
 
-@replaced_by(f"{_SPEC}.catalog.relaxation")
+@replaced_by(f"{_CONFIG}.catalog.relaxation")
 def relaxation(config: OneRun, axis_name: Any) -> Any:
     """Build the algorithm of one run, without its optimizer."""
-    return catalog.relaxation(_run(config), axis_name)
+    return catalog.relaxation(_as_run(config), axis_name)
 
 
-@replaced_by(f"{_SPEC}.catalog.optimizer")
+@replaced_by(f"{_CONFIG}.catalog.optimizer")
 def optimizer(config: OneRun) -> Any:
     """Build the optimizer that the algorithm of one run is chained with."""
-    return catalog.optimizer(_run(config))
+    return catalog.optimizer(_as_run(config))
 
 
-@replaced_by(f"{_SPEC}.config.Run.identity")
+@replaced_by(f"{_CONFIG}.config.Run.identity")
 def identity(config: OneRun) -> dict[str, Any]:
     """Collect the settings that determine the results of a run."""
-    return _run(config).identity
+    return _as_run(config).identity
 
 
-@replaced_by(f"{_SPEC}.config.Run.folder")
+@replaced_by(f"{_CONFIG}.config.Run.folder")
 def run_name(config: OneRun) -> str:
     """Return the name of a run's folder."""
-    return _run(config).folder.name
+    return _as_run(config).folder.name
 
 
-@replaced_by(f"{_SPEC}.config.Run.folder")
+@replaced_by(f"{_CONFIG}.config.Run.folder")
 def path_of(config: OneRun) -> Path:
     """Return the folder of a run."""
-    return _run(config).folder
+    return _as_run(config).folder
 
 
 # --- files ---
@@ -100,7 +100,7 @@ def path_of(config: OneRun) -> Path:
 @replaced_by(f"{_RUNS}.folders.open_run")
 def open_run(config: OneRun, *, overwrite: bool, folder: Path | None = None) -> Path:
     """Create the folder of a run, or check that an existing one belongs to it."""
-    return folders.open_run(_run(config), overwrite=overwrite, folder=folder)
+    return folders.open_run(_as_run(config), overwrite=overwrite, folder=folder)
 
 
 @replaced_by("json.loads")
@@ -118,21 +118,21 @@ def read_lines(path: Path) -> list[dict[str, Any]]:
     return integrity.peek(path)
 
 
-def _lines(records: Iterable[Mapping[str, Any]]) -> str:
+def _to_json_lines(records: Iterable[Mapping[str, Any]]) -> str:
     return "".join(json.dumps(record, allow_nan=False) + "\n" for record in records)
 
 
 @replaced_by(f"{_RUNS}.integrity.Journal")
 def write_lines(path: Path, records: Iterable[Mapping[str, Any]]) -> None:
     """Write a JSON Lines file atomically."""
-    integrity.write_whole(path, _lines(records))
+    integrity.write_whole(path, _to_json_lines(records))
 
 
 @replaced_by(f"{_RUNS}.integrity.Journal.append")
 def append_lines(path: Path, records: Iterable[Mapping[str, Any]]) -> None:
     """Append to a JSON Lines file; the data is on disk when this returns."""
     with open(path, "a", encoding="utf-8") as file:
-        file.write(_lines(records))
+        file.write(_to_json_lines(records))
         file.flush()
         os.fsync(file.fileno())
 
@@ -170,7 +170,7 @@ def save_worker(folder: Path, worker: int, state: Any, steps: int) -> None:
         raise RunError(str(error)) from None
 
 
-def _saved(folder: Path, worker: int) -> checkpoint.WorkerCheckpoint:
+def _load_saved_worker(folder: Path, worker: int) -> checkpoint.WorkerCheckpoint:
     if (saved := checkpoint.load_worker(folder, worker)) is None:
         raise RunError(f"worker {worker} has saved nothing in {folder} to resume from.")
     return saved
@@ -179,7 +179,7 @@ def _saved(folder: Path, worker: int) -> checkpoint.WorkerCheckpoint:
 @replaced_by(f"{_RUNS}.checkpoint.load_worker")
 def load_worker(folder: Path, worker: int, like: Any) -> tuple[Any, int]:
     """Read the state that an asynchronous worker saved, and its steps."""
-    saved = _saved(folder, worker)
+    saved = _load_saved_worker(folder, worker)
     return saved.state(like), saved.steps
 
 
@@ -203,7 +203,7 @@ def run(
     overwrite: bool = False,
 ) -> dict[str, Any]:
     """Train a run in its folder, or read its result if it has finished."""
-    return training.execute(_run(config), task, data, console, overwrite=overwrite)
+    return training.execute(_as_run(config), task, data, console, overwrite=overwrite)
 
 
 @replaced_by(f"{_RUNS}.program.functions")
@@ -211,7 +211,7 @@ def functions(
     config: OneRun, task: Task, axis_name: Any
 ) -> tuple[Callable[..., Any], Callable[..., Any]]:
     """Make the functions of a worker; the step returns the state and the loss."""
-    init, step = program.functions(_run(config), task, axis_name)
+    init, step = program.functions(_as_run(config), task, axis_name)
 
     def step_with_loss(state, batch):
         state, report = step(state, batch)
@@ -223,7 +223,7 @@ def functions(
 @replaced_by(f"{_RUNS}.program.build")
 def build(config: OneRun, task: Task, workers: Workers, batch: Any) -> program.Program:
     """Compile a run; its step returns the losses of the workers, [n]."""
-    built = program.build(_run(config), task, workers, batch)
+    built = program.build(_as_run(config), task, workers, batch)
 
     def step(state, batch):
         state, reports = built.step(state, batch)
@@ -242,7 +242,7 @@ def metric_names(config: OneRun, task: Task, data: Data) -> dict[bool, list[str]
         raise RunError(
             f"the task's evaluate failed: {describe_exception(error)}."
         ) from error
-    return program.metric_names(_run(config), list(judged))
+    return program.metric_names(_as_run(config), list(judged))
 
 
 @replaced_by(f"{_RUNS}.program.wire_facts")
@@ -256,9 +256,9 @@ def train(
     config: OneRun, task: Task, data: Data, console: Console, folder: Path
 ) -> dict[str, Any]:
     """Train from the newest checkpoint in a folder to the end; return the summary."""
-    records = folders.RunFolder(_run(config), console)
+    records = folders.RunFolder(_as_run(config), console)
     records.path = folder
-    member = training.Member(_run(config), data, records)
+    member = training.Member(_as_run(config), data, records)
     training.train([member], task, console)
     if isinstance(member.end, RunError):
         raise member.end
@@ -325,13 +325,13 @@ class Trainer(asynchronous.Trainer):
     def __init__(
         self, config: OneRun, task: Task, shards: Shards, worker: int, start: int = 0
     ):
-        super().__init__(_run(config), task, shards, worker, start)
+        super().__init__(_as_run(config), task, shards, worker, start)
 
 
 @replaced_by(f"{_RUNS}.asynchronous.require_suitable")
 def require_suitable(config: OneRun, setting: asynchronous.Setting) -> None:
     """Reject a run that cannot be trained asynchronously."""
-    asynchronous.require_suitable(_run(config), setting)
+    asynchronous.require_suitable(_as_run(config), setting)
 
 
 @replaced_by(f"{_RUNS}.asynchronous.work")
@@ -348,7 +348,7 @@ def work(
 ) -> dict[str, Any]:
     """Train as one worker of a run, then wait until the others have finished."""
     return asynchronous.work(
-        _run(config), task, data, setting, worker, folder, secret, recorded, resume
+        _as_run(config), task, data, setting, worker, folder, secret, recorded, resume
     )
 
 
@@ -357,7 +357,7 @@ def averaged(
     config: OneRun, task: Task, data: Data, folder: Path
 ) -> Iterator[dict[str, float]]:
     """Evaluate the average of the workers' models over time."""
-    return asynchronous.averaged(_run(config), task, data, folder)
+    return asynchronous.averaged(_as_run(config), task, data, folder)
 
 
 @replaced_by(f"{_RUNS}.asynchronous.replay")
@@ -369,7 +369,7 @@ def replay(
     folder: Path,
 ) -> float:
     """Repeat a run deterministically in this process, from its log."""
-    return asynchronous.replay(_run(config), task, data, setting, folder)
+    return asynchronous.replay(_as_run(config), task, data, setting, folder)
 
 
 @replaced_by(f"{_RUNS}.asynchronous.staleness")
@@ -391,10 +391,10 @@ def why_not_replayed(folder: Path, workers: int) -> str:
 Summaries = Sequence[tuple[OneRun, Mapping[str, Any]]]
 
 
-def _results(results: Summaries) -> list[Result]:
+def _load_results(results: Summaries) -> list[Result]:
     found = []
     for config, summary in results:
-        run = _run(config)
+        run = _as_run(config)
         if kept := finished.read_as(run, run.folder):
             found.append(Result(summary["label"], run, kept))
     return found
@@ -408,10 +408,10 @@ def cumulative_bytes(steps: np.ndarray, wire: Mapping[str, Any]) -> np.ndarray:
     return cumulative(steps, facts | {"warmup_steps": wire["warmup_steps"]})
 
 
-@replaced_by(f"{_SPEC}.claims.judge")
+@replaced_by(f"{_CONFIG}.claims.judge")
 def judge(stated: Iterable[claims.Claim], results: Summaries) -> list[claims.Verdict]:
     """Check claims against the finished runs."""
-    found = _results(results)
+    found = _load_results(results)
     summaries = {result.label: result.found.summary for result in found}
     metrics = {result.label: result.found.metrics for result in found}
     return claims.judge(stated, summaries, metrics)
@@ -428,7 +428,7 @@ def write_report(
 ) -> None:
     """Print the tables, and save them with the figures in the experiment's folder."""
     holds = all(verdict.holds for verdict in verdicts)
-    compared = Comparison(_results(results), [], list(verdicts), 0, holds)
+    compared = Comparison(_load_results(results), [], list(verdicts), 0, holds)
     report.write(config, title, compared, failures, console)
 
 

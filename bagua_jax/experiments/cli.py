@@ -90,27 +90,27 @@ def main(argv: Sequence[str] | None = None) -> int:
     machine.keep_freed_memory()
     machine.expect_no_accelerator()
     argv = list(sys.argv[1:] if argv is None else argv)
-    warnings.showwarning = _warn
+    warnings.showwarning = _print_warning
     warnings.simplefilter("default", renamed.OldName)
     argv = renamed.translate_flags(argv)
     try:
-        status = _main(argv)
+        status = _run_command(argv)
     except Exception:
         with contextlib.suppress(OSError):  # stderr may be a log on a full disk
             traceback.print_exc()
-        _leave(supervise.CRASHED)
+        _exit_if_failed(supervise.CRASHED)
         return supervise.CRASHED if supervise.is_launched() else FAILED
-    _leave(status)
+    _exit_if_failed(status)
     return status
 
 
-def _leave(status: int) -> None:
+def _exit_if_failed(status: int) -> None:
     """End this process without waiting for others if it failed."""
-    if "bagua_jax.processes" in sys.modules:  # otherwise there are no others
+    if "bagua_jax.processes" in sys.modules:  # otherwise this is the only process
         sys.modules["bagua_jax.processes"].leave(status)
 
 
-def _main(argv: list[str]) -> int:
+def _run_command(argv: list[str]) -> int:
     try:
         command = parse(argv)
         return {flags: do for flags, do in COMMANDS.values()}[type(command)](command)
@@ -122,7 +122,7 @@ def _main(argv: list[str]) -> int:
         return complain(str(error), error.status)
     except OSError as error:
         if isinstance(error, BrokenPipeError) and {"-h", "--help"} & {*argv}:
-            os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # `--help | head` is no error
+            os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # allow `--help | head`
             return 0
         return complain(str(error), FAILED)
     except ModuleNotFoundError as error:
@@ -133,7 +133,7 @@ def _main(argv: list[str]) -> int:
         return complain("interrupted; the same command continues.", FAILED)
 
 
-def _warn(message, category, filename, lineno, file=None, line=None) -> None:
+def _print_warning(message, category, filename, lineno, file=None, line=None) -> None:
     print(shorten(f"bagua-jax: warning: {message}"), file=sys.stderr)
 
 
@@ -155,26 +155,26 @@ def parse(argv: list[str]) -> Any:
     if argv[:1] == ["launch"] and "--" in argv:
         own, inner = argv[: argv.index("--")], argv[argv.index("--") + 1 :]
         launched = dataclasses.replace(parse(own), words=tuple(inner))
-        if launched.elastic and inner[:1] != ["run"]:  # a program of the user's own
+        if launched.elastic and inner[:1] != ["run"]:  # a custom program
             return launched
         return dataclasses.replace(launched, command=_parse_launched(inner))
     if supervise.is_launched():
         supervise.tie()
         if argv[:1] not in (["async"], ["sweep"]):
             return _parse_launched(argv)
-    return _parse_on("", argv)
+    return _parse_with_config("", argv)
 
 
 def _parse_launched(argv: list[str]) -> Any:
-    """Parse the command of several processes: a run, or a calibration."""
+    """Parse the command that `launch` starts: `run` or `calibrate`."""
     if argv[:1] == ["calibrate"]:
-        return _parse_on("", argv)
+        return _parse_with_config("", argv)
     if argv[:1] != ["run"]:
         raise ConfigError(
             "launch: can start `run CONFIG` or `calibrate` in several processes; got "
             f"{quote(argv)} after --."
         )
-    command = _parse_on("processes", argv)
+    command = _parse_with_config("processes", argv)
     if command.experiment.where != "processes":
         raise ConfigError(
             "where: must be processes with launch; got "
@@ -183,7 +183,7 @@ def _parse_launched(argv: list[str]) -> Any:
     return command
 
 
-def _parse_on(where: str, argv: list[str]) -> Any:
+def _parse_with_config(where: str, argv: list[str]) -> Any:
     """Parse the arguments, with the values of the config as defaults of its flags.
 
     Args:
@@ -191,7 +191,7 @@ def _parse_on(where: str, argv: list[str]) -> Any:
         argv: the arguments.
     """
     on_config = {k for k, (flags, _) in COMMANDS.items() if issubclass(flags, OnConfig)}
-    argv = _config_first(argv)
+    argv = _move_config_first(argv)
     loaded, positional = configs.load("demo"), tyro.MISSING
     given = argv[:1] and argv[0] in on_config and argv[1:2] not in (["-h"], ["--help"])
     if given:
@@ -210,10 +210,10 @@ def _parse_on(where: str, argv: list[str]) -> Any:
         loaded = dataclasses.replace(loaded, where=where)
     subcommands = []
     for name, (flags, _) in COMMANDS.items():
-        is_it = name in on_config and argv[:1] == [name]
-        default = {"default": flags(positional, loaded)} if is_it else {}
+        is_chosen = name in on_config and argv[:1] == [name]
+        default = {"default": flags(positional, loaded)} if is_chosen else {}
         subcommands.append(Annotated[flags, tyro.conf.subcommand(name, **default)])
-    command: Any = _read_flags(functools.reduce(operator.or_, subcommands), argv)
+    command: Any = _parse_flags(functools.reduce(operator.or_, subcommands), argv)
     if given:
         chosen = configs.select(loaded, command.experiment.algorithms)
         optimizer = configs.without_former(
@@ -228,10 +228,10 @@ def _parse_on(where: str, argv: list[str]) -> Any:
     return command
 
 
-def _config_first(argv: list[str]) -> list[str]:
+def _move_config_first(argv: list[str]) -> list[str]:
     """Move CONFIG before `--grid`, which would take it as one of its values.
 
-    >>> _config_first(["sweep", "--grid", "seed=0..4", "digits", "--steps", "9"])
+    >>> _move_config_first(["sweep", "--grid", "seed=0..4", "digits", "--steps", "9"])
     ['sweep', 'digits', '--grid', 'seed=0..4', '--steps', '9']
     """
     if argv[:1] != ["sweep"] or argv[1:2] != ["--grid"]:
@@ -244,7 +244,7 @@ def _config_first(argv: list[str]) -> list[str]:
     return argv
 
 
-def _read_flags(subcommands: Any, argv: list[str]) -> Any:
+def _parse_flags(subcommands: Any, argv: list[str]) -> Any:
     """Parse the flags with tyro, and shorten its error messages."""
     output, shown = io.StringIO(), io.StringIO()
     try:
@@ -263,7 +263,7 @@ def _read_flags(subcommands: Any, argv: list[str]) -> Any:
             if isinstance(error, ConfigError):  # clearer than tyro's message
                 raise error from None
         for word in argv:
-            if hint := _hint(word, output.getvalue()):
+            if hint := _similar_flag(word, output.getvalue()):
                 message = f"{word}: there is no such flag; did you mean {hint}?"
                 raise ConfigError(message) from None
         if output.getvalue():
@@ -271,20 +271,20 @@ def _read_flags(subcommands: Any, argv: list[str]) -> Any:
         raise
 
 
-def _hint(word: str, complaint: str) -> str:
+def _similar_flag(word: str, complaint: str) -> str:
     """Return the flag of a config that is most similar to an unknown one, if any.
 
-    >>> _hint("--lr", "Unrecognized options: --lr"), _hint("--steps", "Unrecognized")
+    >>> _similar_flag("--lr", "Unrecognized options: --lr"), _similar_flag("--seed", "")
     ('--optimizer.learning-rate', '')
     """
     flag = word.partition("=")[0]
     if not flag.startswith("--") or f"options: {flag}" not in complaint:
         return ""
     flags = {}
-    for cls, above in ((ExperimentConfig, ""), (OptimizerConfig, "optimizer.")):
+    for cls, prefix in ((ExperimentConfig, ""), (OptimizerConfig, "optimizer.")):
         for each in dataclasses.fields(cls):
             initials = "".join(part[0] for part in each.name.split("_"))
-            name = f"--{above}{each.name.replace('_', '-')}"
+            name = f"--{prefix}{each.name.replace('_', '-')}"
             flags |= {initials: name, each.name: name}
     last = flag.removeprefix("--").rpartition(".")[2].replace("-", "_")
     near = difflib.get_close_matches(last, flags, n=1, cutoff=0.7)

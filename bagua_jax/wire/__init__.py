@@ -3,7 +3,7 @@
 :func:`count` reads the optimized HLO of a compiled program, :func:`intended` the
 StableHLO that JAX passes to the compiler, and :func:`compare` lists the differences.
 :func:`assert_bytes` is for tests. Nothing is guessed: an unknown operation, a loop of
-unknown length or branches without known shares are errors.
+unknown length, or a conditional with unknown branch probabilities raises an error.
 """
 
 from bagua_jax.wire.asserting import assert_bytes

@@ -14,7 +14,7 @@ from bagua_jax.wire.weights import Shares
 
 __all__ = ["assert_bytes"]
 
-_ROUNDING = 1e-12
+_FLOAT_RTOL = 1e-12
 
 
 def assert_bytes(
@@ -54,8 +54,8 @@ def assert_bytes(
         The count of the whole program, for more assertions.
 
     Raises:
-        AssertionError: if the program sends something else; the message has the table
-            of its collectives.
+        AssertionError: if the bytes or messages differ from the expected ones; the
+            error lists the program's collectives.
         ValueError: as :func:`count`; or if arguments do not fit together.
 
     Example:
@@ -82,7 +82,7 @@ def assert_bytes(
         "wire.assert_bytes: link and nodes must be passed together",
         (link, nodes),
     )
-    counted = _count(program, args, branch_shares, trip_counts)
+    counted = _to_wire_count(program, args, branch_shares, trip_counts)
     part = WireCount(
         tuple(
             c
@@ -95,12 +95,12 @@ def assert_bytes(
     else:
         between = part.bytes_between(nodes)
         sent = between if link == "between" else part.bytes_per_worker - between
-    if not math.isclose(sent, expected, rel_tol=_ROUNDING, abs_tol=rtol * expected):
-        of = " ".join(x for x in (dtype, kind) if x)
+    if not math.isclose(sent, expected, rel_tol=_FLOAT_RTOL, abs_tol=rtol * expected):
+        label = " ".join(x for x in (dtype, kind) if x)
         where = {"inside": " inside a node", "between": " between nodes", None: ""}
         within = f" (within {100 * rtol:.10g}%)" if rtol else ""
         raise AssertionError(
-            f"expected {show(expected)} bytes per worker{' of ' * bool(of)}{of}"
+            f"expected {show(expected)} bytes per worker{' of ' * bool(label)}{label}"
             f"{where[link]}{within}, but the program sends {show(sent)}:\n"
             f"{counted.table(nodes)}"
         )
@@ -113,7 +113,7 @@ def assert_bytes(
     return counted
 
 
-def _count(program: Any, args: Sequence[Any] | None, shares: Any, trips: Any):
+def _to_wire_count(program: Any, args: Sequence[Any] | None, shares: Any, trips: Any):
     if args is not None:
         require(
             hasattr(program, "lower"),

@@ -32,13 +32,13 @@ class Collective(NamedTuple):
     kind: str  # HLO opcode, without "-start"
     dtype: str  # the dtype that is sent; "u8+f32" if operands differ
     operands: int  # number of operands
-    operand_bytes: int  # of one worker, summed over the operands
+    operand_bytes: int  # per worker, summed over the operands
     group_size: int  # workers in the largest group; for a permute, all devices
     bytes_sent: float  # per worker and execution; the mean if groups differ
     weight: float  # executions per run of the program: loop trips x branch shares
     asynchronous: bool
     path: str  # op_name metadata: scopes and primitive in the source
-    name: str  # of the instruction
+    name: str  # name of the HLO instruction
     groups: Groups  # device positions in the mesh; for a permute, (source, target)
     arrays: tuple[tuple[str, int], ...] = ()  # dtype and elements of each operand
 
@@ -65,7 +65,7 @@ RING: Mapping[str, Callable[[int, int], float]] = {
     "reduce-scatter": lambda S, n: S * (n - 1) / n,
     "all-to-all": lambda S, n: S * (n - 1) / n,
     "ragged-all-to-all": lambda S, n: S * (n - 1) / n,
-    "collective-broadcast": lambda S, n: S * (n - 1) / n,  # the last sends nothing
+    "collective-broadcast": lambda S, n: S * (n - 1) / n,  # last worker sends none
 }
 PAIRWISE = ("collective-permute", "send")
 
@@ -134,7 +134,7 @@ class WireCount(NamedTuple):
 
     @property
     def messages_per_worker(self) -> float:
-        """Collectives that one worker runs and that send anything."""
+        """Number of collectives that a worker runs, except those that send nothing."""
         return math.fsum(c.messages for c in self.collectives)
 
     def records(self) -> list[dict[str, Any]]:
@@ -226,7 +226,7 @@ class WireCount(NamedTuple):
         return self.bytes_per_worker - self.bytes_between(nodes)
 
     def table(self, nodes: Nodes | None = None) -> str:
-        """Show one collective per line, and the totals.
+        """Return a table with one collective per line, and the totals.
 
         Args:
             nodes: the node of each device. With it, bytes inside a node and between
@@ -269,21 +269,21 @@ class WireCount(NamedTuple):
 
 
 def _checked_nodes(c: Collective, nodes: Nodes) -> np.ndarray:
-    at, needed = np.asarray(nodes), 1 + max(map(max, c.groups))
-    if at.ndim != 1 or len(at) < needed:
+    node_of, needed = np.asarray(nodes), 1 + max(map(max, c.groups))
+    if node_of.ndim != 1 or len(node_of) < needed:
         raise ValueError(
             f"wire: nodes must be a list with the node of each of the {needed} or more "
-            f"devices, in the order of the mesh; got {at.tolist()}."
+            f"devices, in the order of the mesh; got {node_of.tolist()}."
         )
-    return at
+    return node_of
 
 
 def _share_between_nodes(c: Collective, nodes: np.ndarray) -> float:
     """Return the share of a collective's bytes that is sent to other nodes."""
     if len({*map(len, c.groups)}) > 1:  # only all-reduces: a ring in each group
         rings = [(len(g), nodes[[*g]]) for g in c.groups if len(g) > 1]
-        left = sum((n - 1) * np.mean(at != np.roll(at, -1)) for n, at in rings)
-        return float(left / sum(n - 1 for n, _ in rings))
+        crossing = sum((n - 1) * np.mean(at != np.roll(at, -1)) for n, at in rings)
+        return float(crossing / sum(n - 1 for n, _ in rings))
     at = nodes[np.array(c.groups)]  # [groups, n], or [pairs, 2]
     if c.kind in PAIRWISE:
         source, target = at[[a != b for a, b in c.groups]].T

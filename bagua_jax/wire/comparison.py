@@ -1,4 +1,4 @@
-"""Compare the communication that a program asks for with the compiled one."""
+"""Compare a program's communication before and after compilation."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Change(NamedTuple):
 
     intended: tuple[Collective, ...]  # empty: the compiler added it
     compiled: tuple[Collective, ...]  # empty: the compiler removed it
-    differences: tuple[str, ...]  # in words; empty: nothing changed
+    differences: tuple[str, ...]  # descriptions; empty if nothing changed
 
 
 class WireComparison(NamedTuple):
@@ -50,12 +50,12 @@ class WireComparison(NamedTuple):
             if change.differences:
                 name = ", ".join(change.differences)
                 sent = WireCount(change.compiled).bytes_per_worker
-                meant = WireCount(change.intended).bytes_per_worker
-                found[name] = found.get(name, 0.0) + sent - meant
+                planned = WireCount(change.intended).bytes_per_worker
+                found[name] = found.get(name, 0.0) + sent - planned
         return found
 
     def table(self, nodes: Nodes | None = None) -> str:
-        """Show intended and compiled traffic per worker, and the differences.
+        """Return a table of intended and compiled traffic per worker, and differences.
 
         Args:
             nodes: the node of each device. With it, bytes inside a node and between
@@ -72,20 +72,20 @@ class WireComparison(NamedTuple):
         for change in self.changes:
             shown = change.intended or change.compiled
             labels = (
-                _joined(c.kind for c in shown),
-                _joined(c.dtype for c in shown),
-                _joined(str(c.group_size) for c in shown),
+                _join_unique(c.kind for c in shown),
+                _join_unique(c.dtype for c in shown),
+                _join_unique(str(c.group_size) for c in shown),
             )
             grouped[*labels, ", ".join(change.differences)].append(change)
         for (*labels, difference), changes in grouped.items():
             part = WireComparison(tuple(changes))
-            rows.append((*labels, *part._sides(nodes), difference))
+            rows.append((*labels, *part._traffic_cells(nodes), difference))
         more = self.compiled.bytes_per_worker - self.intended.bytes_per_worker
         total = f"{more:+,.10g} bytes" if abs(more) > 1e-6 else ""
-        rows.append(("total", "", "", *self._sides(nodes), total))
+        rows.append(("total", "", "", *self._traffic_cells(nodes), total))
         return columns(rows, "<<>" + ">" * 2 * len(side) + "<")
 
-    def _sides(self, nodes: Nodes | None) -> list[str]:
+    def _traffic_cells(self, nodes: Nodes | None) -> list[str]:
         shown = []
         for part in (self.intended, self.compiled):
             shown.append(part.messages_per_worker)
@@ -117,7 +117,7 @@ def compare(
     - *rewritten*: another kind (TPU runs a reduce-scatter, or a small all-gather, as an
       all-reduce).
     - *moved*: it runs more or less often, for example outside of a loop. *unrolled*:
-      one operation became several, which run as often together.
+      one operation became several, with the same total number of executions.
     - *combined*: several messages became one. *split*: one became several.
     - *removed*: nothing is sent. The group has one worker, another collective sends the
       same, or the result is not used.
@@ -178,9 +178,9 @@ class _Part(NamedTuple):
     anonymous: bool  # the path may belong to another collective
 
 
-_SAME = ("kind", "groups", "dtype", "elements", "weight")
-_ONE_CHANGED = [
-    tuple(k for k in _SAME if k not in changed)
+_MATCH_FIELDS = ("kind", "groups", "dtype", "elements", "weight")
+_RELAXED_MATCHES = [
+    tuple(k for k in _MATCH_FIELDS if k not in changed)
     for changed in (
         ("dtype",),
         ("kind",),
@@ -192,25 +192,25 @@ _ONE_CHANGED = [
 
 
 class _Pairing:
-    """Pair the parts of two programs."""
+    """Matches the collectives of the source with those of the compiled program."""
 
     def __init__(self, meant: Sequence[Collective], sent: Sequence[Collective]):
         self.sites = meant, sent
-        self.open = _parts(meant), _parts(sent)  # not paired yet
+        self.pending = _to_parts(meant), _to_parts(sent)  # not paired yet
         self.changed: list[tuple[_Part, _Part]] = []
-        self.links: list[tuple[int, int]] = []  # pairs of sites
-        self.unrolled: set[int] = set()  # sites of the source
+        self.links: list[tuple[int, int]] = []  # (source index, compiled index)
+        self.unrolled: set[int] = set()  # indices of unrolled source collectives
 
     def comparison(self) -> WireComparison:
-        self.one_to_one((*_SAME, "path"))
-        for kept in _ONE_CHANGED[:3]:
+        self.one_to_one((*_MATCH_FIELDS, "path"))
+        for kept in _RELAXED_MATCHES[:3]:
             self.one_to_one((*kept, "path"))
-        self.one_to_one(_SAME)
+        self.one_to_one(_MATCH_FIELDS)
         self.many_to_many(("kind", "groups", "dtype", "weight"), lambda p: p.elements)
-        self.many_to_many(("kind", "groups", "dtype", "elements", "path"), _runs)
-        for kept in _ONE_CHANGED[3:]:
+        self.many_to_many(("kind", "groups", "dtype", "elements", "path"), _weight_of)
+        for kept in _RELAXED_MATCHES[3:]:
             self.one_to_one((*kept, "path"))
-        for kept in _ONE_CHANGED:
+        for kept in _RELAXED_MATCHES:
             self.one_to_one(kept, only=lambda part: part.anonymous)
         return WireComparison(tuple(self.changes()))
 
@@ -220,44 +220,44 @@ class _Pairing:
         only: Callable[[_Part], bool] = lambda part: True,
     ) -> None:
         """Pair parts with equal ``kept`` fields, in program order."""
-        waiting = _by(kept, self.open[0])
-        for part in [p for p in self.open[1] if only(p)]:
-            if waiting[_key(kept, part)]:
-                self.pair(waiting[_key(kept, part)].pop(0), part)
+        waiting = _group_by(kept, self.pending[0])
+        for part in [p for p in self.pending[1] if only(p)]:
+            if waiting[_match_key(kept, part)]:
+                self.pair(waiting[_match_key(kept, part)].pop(0), part)
 
     def many_to_many(
         self, kept: Sequence[str], amount: Callable[[_Part], float]
     ) -> None:
         """Pair groups of parts with equal ``kept`` fields and equal total amount."""
-        meant, sent = _by(kept, self.open[0]), _by(kept, self.open[1])
+        meant, sent = _group_by(kept, self.pending[0]), _group_by(kept, self.pending[1])
         for key in [k for k in sent if meant[k]]:
             totals = [round(sum(map(amount, parts[key])), 9) for parts in (meant, sent)]
             if totals[0] == totals[1]:
                 sets = [(meant[key], sent[key])]
             else:
-                sets = _subsets(meant[key], sent[key], amount)
+                sets = _match_subsets(meant[key], sent[key], amount)
             for sources, results in sets:
-                if amount is _runs:
+                if amount is _weight_of:
                     self.unrolled.update(part.site for part in sources)
                 first, *rest = sources
                 for part in results:
                     self.links.append((first.site, part.site))
                 for part in rest:
                     self.links.append((part.site, results[0].site))
-                self.close(sources, results)
+                self.mark_paired(sources, results)
 
     def pair(self, meant: _Part, sent: _Part) -> None:
         self.changed.append((meant, sent))
         self.links.append((meant.site, sent.site))
-        self.close([meant], [sent])
+        self.mark_paired([meant], [sent])
 
-    def close(self, meant: Iterable[_Part], sent: Iterable[_Part]) -> None:
-        for side, done in zip(self.open, (meant, sent), strict=True):
+    def mark_paired(self, meant: Iterable[_Part], sent: Iterable[_Part]) -> None:
+        for side, done in zip(self.pending, (meant, sent), strict=True):
             for part in done:
                 side.remove(part)
 
     def changes(self) -> list[Change]:
-        """Return one change per set of linked sites, in the compiled order."""
+        """Return one change per set of linked collectives, in the compiled order."""
         root: dict[tuple[int, int], tuple[int, int]] = {}
 
         def find(x: tuple[int, int]) -> tuple[int, int]:
@@ -272,16 +272,16 @@ class _Pairing:
             for site in range(len(self.sites[side])):
                 members = sets.setdefault(find((side, site)), ([], []))
                 members[side].append(site)
-        return [self.change(meant, sent) for meant, sent in sets.values()]
+        return [self.make_change(meant, sent) for meant, sent in sets.values()]
 
-    def change(self, meant: list[int], sent: list[int]) -> Change:
+    def make_change(self, meant: list[int], sent: list[int]) -> Change:
         source = tuple(self.sites[0][i] for i in meant)
         result = tuple(self.sites[1][i] for i in sent)
         if not result:
-            kept = {_repeat_key(self.sites[0][site]) for site, _ in self.links}
+            kept = {_duplicate_key(self.sites[0][site]) for site, _ in self.links}
             if not any(c.bytes_sent for c in source):
                 words = ["removed (sends nothing)"]
-            elif all(_repeat_key(c) in kept for c in source):
+            elif all(_duplicate_key(c) in kept for c in source):
                 words = ["removed (another like it stays)"]
             else:
                 words = ["removed"]
@@ -292,7 +292,7 @@ class _Pairing:
                 word
                 for a, b in self.changed
                 if a.site in meant
-                for word in _changed(a, b)
+                for word in _describe_changes(a, b)
             ]
             numbers = f"{len(source)} -> {len(result)}"
             if any(site in self.unrolled for site in meant):
@@ -304,15 +304,15 @@ class _Pairing:
         return Change(source, result, tuple(dict.fromkeys(words)))
 
 
-_REPEATED = re.compile(r"(while/body/\w+/)\1+")  # XLA's paths have it once
+_REPEATED_LOOP_SCOPE = re.compile(r"(while/body/\w+/)\1+")  # XLA has it once
 
 
-def _repeat_key(c: Collective) -> tuple:
-    """Return the key that collectives share if one repeats the other."""
+def _duplicate_key(c: Collective) -> tuple:
+    """Return a key that is equal for collectives that are duplicates."""
     return c.kind, c.groups, c.arrays, c.weight
 
 
-def _parts(collectives: Sequence[Collective]) -> list[_Part]:
+def _to_parts(collectives: Sequence[Collective]) -> list[_Part]:
     parts = []
     for site, c in enumerate(collectives):
         arrays: Iterable[tuple[str, int]] = c.arrays
@@ -330,32 +330,32 @@ def _parts(collectives: Sequence[Collective]) -> list[_Part]:
         for dtype, elements in arrays:
             elements *= c.group_size if c.kind == "all-gather" else 1
             weight = round(c.weight, 9)
-            path = _REPEATED.sub(r"\1", c.path)
+            path = _REPEATED_LOOP_SCOPE.sub(r"\1", c.path)
             row = (c.kind, frozenset(groups), dtype, elements, weight, path, several)
             parts.append(_Part(site, *row))
     return parts
 
 
-def _runs(part: _Part) -> float:
+def _weight_of(part: _Part) -> float:
     return part.weight
 
 
-def _key(kept: Sequence[str], part: _Part) -> tuple:
+def _match_key(kept: Sequence[str], part: _Part) -> tuple:
     return tuple(getattr(part, name) for name in kept)
 
 
-def _by(kept: Sequence[str], parts: Iterable[_Part]) -> dict[tuple, list[_Part]]:
+def _group_by(kept: Sequence[str], parts: Iterable[_Part]) -> dict[tuple, list[_Part]]:
     found: dict[tuple, list[_Part]] = defaultdict(list)
     for part in parts:
-        found[_key(kept, part)].append(part)
+        found[_match_key(kept, part)].append(part)
     return found
 
 
-def _subsets(
-    meant: list[_Part], sent: list[_Part], amount: Callable[[_Part], float]
+def _match_subsets(
+    sources: list[_Part], sent: list[_Part], amount: Callable[[_Part], float]
 ) -> list[tuple[list[_Part], list[_Part]]]:
-    """Find for each compiled part source parts with the same total amount."""
-    found, left = [], list(meant)
+    """Match each compiled part with source parts whose amounts add up to its own."""
+    found, left = [], list(sources)
     for part in sent:
         sums: dict[float, list[int]] = {0: []}
         for i, source in enumerate(left):
@@ -371,22 +371,22 @@ def _subsets(
     return found
 
 
-def _changed(meant: _Part, sent: _Part) -> list[str]:
+def _describe_changes(source: _Part, compiled: _Part) -> list[str]:
     words = []
-    if meant.kind != sent.kind:
-        words.append(f"rewritten {meant.kind} -> {sent.kind}")
-    if meant.dtype != sent.dtype:
-        sizes = [num_bytes(dtype, 8) for dtype in (meant.dtype, sent.dtype)]
+    if source.kind != compiled.kind:
+        words.append(f"rewritten {source.kind} -> {compiled.kind}")
+    if source.dtype != compiled.dtype:
+        sizes = [num_bytes(dtype, 8) for dtype in (source.dtype, compiled.dtype)]
         word = (
             "recast"
             if sizes[0] == sizes[1]
             else ("widened", "narrowed")[sizes[0] > sizes[1]]
         )
-        words.append(f"{word} {meant.dtype} -> {sent.dtype}")
-    if meant.weight != sent.weight:
-        words.append(f"moved {meant.weight:.6g} -> {sent.weight:.6g} runs")
+        words.append(f"{word} {source.dtype} -> {compiled.dtype}")
+    if source.weight != compiled.weight:
+        words.append(f"moved {source.weight:.6g} -> {compiled.weight:.6g} runs")
     return words
 
 
-def _joined(words: Iterable[str]) -> str:
+def _join_unique(words: Iterable[str]) -> str:
     return "+".join(dict.fromkeys(words))

@@ -24,12 +24,12 @@ def device_groups(
 ) -> Groups:
     """Return the groups of a collective, or the pairs of a permute, as device numbers.
 
-    Device [r, p] runs partition p of replica r. Without a channel the program's numbers
+    Device [r, p] runs partition p of replica r. Without a channel, the ids in groups
     are replicas; with global ids they are devices; otherwise they are partitions,
-    except for gathers and reductions, where they are replicas with all partitions.
+    except in gathers and reductions, where an id is a replica with all its partitions.
 
     Args:
-        groups: groups of numbers, or their text.
+        groups: groups of ids, or their HLO text.
         kind: kind of the collective.
         replicas: number of replicas that run the program.
         partitions: number of partitions of each replica.
@@ -42,13 +42,13 @@ def device_groups(
     elif not channel:
         rows = device.T
     elif kind in ("all-reduce", "all-gather", "reduce-scatter"):
-        rows = device[None]  # [1, replicas, partitions]: a number is a replica
+        rows = device[None]  # [1, replicas, partitions]: an id is a replica
     else:
         rows = device
     if isinstance(groups, str):
         groups = replica_groups(groups, rows.shape[1])
     elif kind not in PAIRWISE:
-        groups = _checked(groups, rows.shape[1], groups)
+        groups = _validate(groups, rows.shape[1], groups)
     if kind not in ("all-reduce", *PAIRWISE) and len({*map(len, groups)}) > 1:
         raise ValueError(f"wire: groups of {kind} must be of equal size; got {groups}.")
     return tuple(tuple(row[list(g)].ravel().tolist()) for row in rows for g in groups)
@@ -79,7 +79,7 @@ def replica_groups(text: str, devices: int) -> Groups:
         if re.fullmatch(r"\{(\{[\d,]+\},?)+\}", text):
             groups = listed(text)
         elif iota := re.fullmatch(r"(\[\d+,\d+\])<=(\[[\d,]+\].*)", text):
-            groups = _iota(iota[2]).reshape(integers(iota[1])).tolist()
+            groups = _parse_iota(iota[2]).reshape(integers(iota[1])).tolist()
         elif mesh := re.fullmatch(
             r"mesh\[(.*?)\](?:,device_ids=\((.*)\))? \{(.*)\}", text
         ):
@@ -90,10 +90,10 @@ def replica_groups(text: str, devices: int) -> Groups:
         raise ValueError(
             f"wire.replica_groups: unknown notation: {text!r} ({error})."
         ) from error
-    return _checked(groups, devices, text)
+    return _validate(groups, devices, text)
 
 
-def _checked(listed: Iterable[Sequence[int]], devices: int, shown: object) -> Groups:
+def _validate(listed: Iterable[Sequence[int]], devices: int, shown: object) -> Groups:
     groups = tuple(tuple(group) for group in listed)
     numbers = sorted(number for group in groups for number in group)
     if numbers != [*range(devices)]:
@@ -111,22 +111,22 @@ def _mesh_groups(axes: str, device_ids: str | None, along: str) -> list[list[int
     [[0, 2, 4, 6], [1, 3, 5, 7]]
     """
     sizes = {k: int(v) for k, v in (axis.split("=") for axis in axes.split(","))}
-    at = dict(zip(sizes, np.indices(list(sizes.values())), strict=True))
-    outside, inside, length = dict(at), [], 1
+    coords = dict(zip(sizes, np.indices(list(sizes.values())), strict=True))
+    outside, inside, length = dict(coords), [], 1
     for name, _, part in (axis.partition(":") for axis in along.split(",") if axis):
         before, size = integers(part) or (1, sizes[name])
         stride, remainder = divmod(sizes[name], before * size)
         if remainder:
             raise ValueError(f"{part} does not divide {name}")
-        inside.append(at[name] // stride % size)
+        inside.append(coords[name] // stride % size)
         outside[name] = outside[name] - inside[-1] * stride
         length *= size
     order = np.lexsort([k.ravel() for k in [*outside.values(), *inside][::-1]])
-    ids = _iota(device_ids).ravel()[order] if device_ids else order
+    ids = _parse_iota(device_ids).ravel()[order] if device_ids else order
     return ids.reshape(-1, length).tolist()
 
 
-def _iota(text: str) -> np.ndarray:
+def _parse_iota(text: str) -> np.ndarray:
     """Return the numbers of "[4,2]T(1,0)", or of a plain list, in order."""
     dims, _, order = text.partition("T")
     if "[" not in dims:
@@ -141,5 +141,5 @@ def listed(text: str) -> Groups:
 
 
 def integers(text: str) -> list[int]:
-    """Return all whole numbers in a text."""
+    """Return all unsigned integers in a string."""
     return [int(number) for number in re.findall(r"\d+", text)]

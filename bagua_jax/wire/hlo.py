@@ -63,7 +63,7 @@ def count(
         per worker: 300 bytes sent in 1 messages
     """
     text = compiled.as_text() if hasattr(compiled, "as_text") else str(compiled)
-    module = _parse(text or "")
+    module = _parse_module(text or "")
     chains = {  # parts of one asynchronous collective on TPU, by instruction name
         name: (op.kind, op.attributes.get("channel_id"), chain[1])
         for ops in module.computations.values()
@@ -79,11 +79,11 @@ def count(
         for op in module.computations[computation].values():
             if op.opcode.endswith(("-done", "-update")) or op.stays_on_host:
                 continue
-            if op.kind.startswith(_COLLECTIVE):
-                inner = [_collective(op, computation, module)]
+            if op.kind.startswith(_COLLECTIVE_PREFIXES):
+                inner = [_read_collective(op, computation, module)]
             elif op.kind == "while":
                 parts = map(visit, op.computations("body", "condition"))
-                known = _trips(op, computation, module)
+                known = _trip_count(op, computation, module)
                 inner = weights.loop(*parts, name=op.name, path=op.path, known=known)
             elif op.kind == "conditional":
                 keys = "branch_computations", "false_computation", "true_computation"
@@ -95,14 +95,14 @@ def count(
             if op.opcode.endswith("-start") and '"is_sync":true' not in op.tail:
                 inner = [c._replace(asynchronous=True) for c in inner]
             if op.kind == "fusion":
-                inner = unrepeated(op, inner, started)
+                inner = drop_repeats(op, inner, started)
             found += inner
         return tuple(found)
 
-    def unrepeated(
+    def drop_repeats(
         fusion: _Instruction, inner: list[Collective], started: set
     ) -> list[Collective]:
-        """Keep one part of a collective that TPU repeats in each fusion it overlaps."""
+        """Count a collective once, although TPU repeats it in overlapping fusions."""
         first = fusion.name.startswith("async-collective-start")
         kept = [c for c in inner if first or chains.get(c.name) not in started]
         started.update(chains[c.name] for c in kept if c.name in chains)
@@ -115,10 +115,10 @@ def count(
 
 # --- collectives ---
 
-_COLLECTIVE = ("all-", "collective-", "ragged-all-", "reduce-scatter", "send")
+_COLLECTIVE_PREFIXES = ("all-", "collective-", "ragged-all-", "reduce-scatter", "send")
 
 
-def _collective(op: _Instruction, computation: str, module: _Module) -> Collective:
+def _read_collective(op: _Instruction, computation: str, module: _Module) -> Collective:
     if op.kind not in (*RING, *PAIRWISE) or "slice_sizes=" in op.tail:
         raise ValueError(
             f"wire.count: {op.name} ({op.path}) is of an unknown form: {op.opcode}. "
@@ -127,7 +127,7 @@ def _collective(op: _Instruction, computation: str, module: _Module) -> Collecti
     # The other operands of a ragged all-to-all are its output and index tables.
     names = op.operands[:1] if op.kind == "ragged-all-to-all" else op.operands
     shapes = [module.computations[computation][name].shape for name in names]
-    arrays = [array for shape in shapes for array in _arrays(shape)]
+    arrays = [array for shape in shapes for array in _parse_shape(shape)]
     attributes = op.attributes
     if op.kind in PAIRWISE:
         pairs = re.search(r'source_target_pairs="?(\{[{}\d,]*\})', op.tail)
@@ -148,51 +148,51 @@ def _collective(op: _Instruction, computation: str, module: _Module) -> Collecti
     return collective(op.kind, arrays, groups, devices, op.path, op.name)
 
 
-# --- trip counts: the compilers for CPU and GPU state them, that for TPU does not ---
+# --- trip counts: XLA annotates loops with them on CPU and GPU, but not on TPU ---
 
 
-def _trips(op: _Instruction, computation: str, module: _Module) -> int | None:
-    """Return the trips of a loop that counts between constants; else None."""
+def _trip_count(op: _Instruction, computation: str, module: _Module) -> int | None:
+    """Return the trip count of a loop with constant bounds and step; else None."""
     if known := re.search(r'"known_trip_count\\?":\{\\?"n\\?":\\?"?(\d+)', op.tail):
         return int(known[1])
     (body,), (condition,) = op.computations("body"), op.computations("condition")
-    inside, test = (module.root(name) for name in (body, condition))
+    body_root, test = (module.root(name) for name in (body, condition))
     initial = module.computations[computation].get(op.operands[0])
     direction = re.search(r"direction=(\w\w)", test.tail)
-    if not (initial and initial.opcode == inside.opcode == "tuple"):
+    if not (initial and initial.opcode == body_root.opcode == "tuple"):
         return None
     if test.opcode != "compare" or not direction:
         return None
 
-    def scalar(value: _Scalar) -> int | None:
+    def invariant(value: _Scalar) -> int | None:
         """Read a constant, or a carried value that the loop does not change."""
-        if isinstance(value, _Carried):
-            if module.scalar(body, inside.operands[value.index]) != value:
+        if isinstance(value, _CarryElement):
+            if module.scalar(body, body_root.operands[value.index]) != value:
                 return None
             value = module.scalar(computation, initial.operands[value.index])
         return value if isinstance(value, int) else None
 
     counter, limit = (module.scalar(condition, name) for name in test.operands)
-    if not isinstance(counter, _Carried):
+    if not isinstance(counter, _CarryElement):
         return None
     start = module.scalar(computation, initial.operands[counter.index])
-    add = module.source(body, inside.operands[counter.index])
+    add = module.source(body, body_root.operands[counter.index])
     if not add or add.opcode != "add":
         return None
     terms = [module.scalar(body, name) for name in add.operands]
     if counter not in terms:
         return None
     terms.remove(counter)
-    return counted_trips(start, scalar(terms[0]), scalar(limit), direction[1])
+    return counted_trips(start, invariant(terms[0]), invariant(limit), direction[1])
 
 
-class _Carried(NamedTuple):
+class _CarryElement(NamedTuple):
     """An element of the tuple that a loop carries."""
 
     index: int
 
 
-_Scalar = int | _Carried | None
+_Scalar = int | _CarryElement | None
 
 
 # --- parsing: a module has computations, which have instructions ---
@@ -203,7 +203,7 @@ class _Instruction(NamedTuple):
     shape: str
     opcode: str
     tail: str  # "operands), attributes"
-    is_root: bool = False  # of its computation
+    is_root: bool = False
 
     @property
     def kind(self) -> str:
@@ -220,12 +220,12 @@ class _Instruction(NamedTuple):
 
     @property
     def operands(self) -> list[str]:
-        return [operand.split()[-1].lstrip("%") for operand in _fields(self.tail)[0]]
+        return [operand.split()[-1].lstrip("%") for operand in _split(self.tail)[0]]
 
     @property
     def attributes(self) -> dict[str, str]:
-        _, end = _fields(self.tail)
-        attributes = _mapping(_fields(self.tail, end + 1)[0])
+        _, end = _split(self.tail)
+        attributes = _parse_key_values(_split(self.tail, end + 1)[0])
         if "device_ids" in attributes:  # printed inside replica_groups=mesh[...]
             attributes["replica_groups"] += ",device_ids=" + attributes["device_ids"]
         return attributes
@@ -248,7 +248,7 @@ class _Module(NamedTuple):
         return next(op for op in self.computations[computation].values() if op.is_root)
 
     def source(self, computation: str, name: str) -> _Instruction | None:
-        """Return the instruction that computes a value, past copies."""
+        """Return the instruction that computes a value, skipping copies."""
         op = self.computations[computation].get(name)
         while op and op.kind in ("copy", "copy-done", "bitcast"):
             op = self.computations[computation].get(op.operands[0])
@@ -261,13 +261,13 @@ class _Module(NamedTuple):
             constant = re.match(r"-?\d+(?=\))", op.tail)
             return int(constant[0]) if constant else None
         if op and op.opcode == "get-tuple-element":
-            of = self.source(computation, op.operands[0])
-            if of and of.opcode == "parameter":
-                return _Carried(int(op.attributes["index"]))
+            operand = self.source(computation, op.operands[0])
+            if operand and operand.opcode == "parameter":
+                return _CarryElement(int(op.attributes["index"]))
         return None
 
 
-def _parse(text: str) -> _Module:
+def _parse_module(text: str) -> _Module:
     if len(re.findall(r"^ENTRY ", text, re.MULTILINE)) != 1:
         raise ValueError(
             "wire.count: expected the optimized HLO of one program, with one ENTRY "
@@ -277,11 +277,11 @@ def _parse(text: str) -> _Module:
     header, entry, computations, body = {}, "", {}, {}
     for line in re.sub(r"/\*index=\d+\*/", "", text).splitlines():
         if line.startswith("HloModule"):
-            header = _mapping(_fields(line)[0])
+            header = _parse_key_values(_split(line)[0])
         elif line.startswith("  ") and " = " in line:
             root = line.startswith("  ROOT ")
             name, _, rest = line.strip().removeprefix("ROOT ").partition(" = ")
-            end = _fields(rest, 1)[1] + 1 if rest.startswith("(") else rest.index(" ")
+            end = _split(rest, 1)[1] + 1 if rest.startswith("(") else rest.index(" ")
             opcode, _, tail = rest[end:].strip().partition("(")
             name = name.lstrip("%")
             body[name] = _Instruction(name, rest[:end], opcode, tail, root)
@@ -296,13 +296,13 @@ def _parse(text: str) -> _Module:
 _TOKEN = re.compile(r'"(?:[^"\\]|\\.)*"|[()\[\]{},]')
 
 
-def _fields(text: str, start: int = 0) -> tuple[list[str], int]:
+def _split(text: str, start: int = 0) -> tuple[list[str], int]:
     """Split at the commas outside brackets and quotes, up to the end of a list.
 
     The list ends with the text, or at the bracket that closes one opened before
     ``start``. The second result is that position.
 
-    >>> _fields('f(a, {b, c}), kind="x, y"', 2)
+    >>> _split('f(a, {b, c}), kind="x, y"', 2)
     (['a', '{b, c}'], 11)
     """
     fields, depth, begin, end = [], 0, start, len(text)
@@ -318,22 +318,22 @@ def _fields(text: str, start: int = 0) -> tuple[list[str], int]:
     return fields + [last] * bool(last), end
 
 
-def _mapping(fields: list[str]) -> dict[str, str]:
+def _parse_key_values(fields: list[str]) -> dict[str, str]:
     return {key: value for key, _, value in (f.partition("=") for f in fields)}
 
 
-def _arrays(shape: str) -> list[tuple[str, int]]:
+def _parse_shape(shape: str) -> list[tuple[str, int]]:
     """Return dtype and elements of each array in a shape; tokens send nothing.
 
-    >>> _arrays("(u8[3,4]{1,0}, (s4[3]{0:T(8)E(4)}, f32[]), token[])")
+    >>> _parse_shape("(u8[3,4]{1,0}, (s4[3]{0:T(8)E(4)}, f32[]), token[])")
     [('u8', 12), ('s4', 3), ('f32', 1)]
     """
     if shape.startswith("("):
-        return [array for part in _fields(shape, 1)[0] for array in _arrays(part)]
+        return [array for part in _split(shape, 1)[0] for array in _parse_shape(part)]
     dtype, _, dims = shape.partition("]")[0].partition("[")
     if dtype == "token":
         return []
     if not re.fullmatch(r"[\d,<=]*", dims):
         raise ValueError(f"wire.count: the size of {shape!r} is unknown.")
-    num_bytes(dtype, 0)  # refuses a dtype that is not known
+    num_bytes(dtype, 0)  # raises for an unknown dtype
     return [(dtype, math.prod(integers(dims)))]

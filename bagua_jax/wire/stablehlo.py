@@ -1,4 +1,4 @@
-"""Count the bytes that a program is written to send, from its StableHLO."""
+"""Count the bytes that a program sends before optimization, from its StableHLO."""
 
 from __future__ import annotations
 
@@ -63,20 +63,20 @@ def intended(
         >>> intended(lowered).by_kind()
         {'all-reduce': (1.0, 3968.75)}
     """
-    program = _Program(_module(lowered), Weights(_CALLER, branch_shares, trip_counts))
+    program = _Visitor(_to_mlir(lowered), Weights(_CALLER, branch_shares, trip_counts))
     return program.count()
 
 
 _CALLER = "wire.intended"
-_RAGGED = "ragged_all_to_all"
-_CONTROL = ("stablehlo.case", "stablehlo.if", "stablehlo.while")
-_DTYPES = {"i1": "pred", "complex<f32>": "c64", "complex<f64>": "c128"}
-_COLLECTIVE = re.compile(
+_RAGGED_TARGET = "ragged_all_to_all"
+_CONTROL_FLOW = ("stablehlo.case", "stablehlo.if", "stablehlo.while")
+_HLO_DTYPES = {"i1": "pred", "complex<f32>": "c64", "complex<f64>": "c128"}
+_COLLECTIVE_OP = re.compile(
     r"(stablehlo|sdy|mhlo)\.(all_(?!slice)|collective_|ragged_|reduce_scatter|send$)"
 )
 
 
-def _module(lowered: Any) -> Any:
+def _to_mlir(lowered: Any) -> Any:
     if hasattr(lowered, "compiler_ir"):
         lowered = lowered.compiler_ir("stablehlo")
     if isinstance(lowered, ir.Module):
@@ -91,7 +91,7 @@ def _module(lowered: Any) -> Any:
         ) from error
 
 
-class _Program:
+class _Visitor:
     """Count the collectives of a StableHLO module.
 
     ``free`` below is the number of parts into which the partitioner still divides an
@@ -102,7 +102,7 @@ class _Program:
         self.weights, self.module = weights, module  # keeps the operations alive
         operations = [op.operation for op in module.body.operations]
         named = [op for op in operations if "sym_name" in op.attributes]
-        self.symbols = {_text(op.attributes["sym_name"]): op for op in named}
+        self.symbols = {_string_value(op.attributes["sym_name"]): op for op in named}
         given = module.operation.attributes
         names = "mhlo.num_replicas", "mhlo.num_partitions"
         self.replicas, self.partitions = (
@@ -110,51 +110,53 @@ class _Program:
         )
         if self.partitions == 1:  # lowered for an abstract mesh
             meshes = [op for op in named if op.name == "sdy.mesh"]
-            sizes = [math.prod(size for _, size in _axes(mesh)[0]) for mesh in meshes]
+            sizes = [
+                math.prod(size for _, size in _mesh_axes(mesh)[0]) for mesh in meshes
+            ]
             self.partitions = max(sizes, default=1)
-        self.numbers = itertools.count()
-        self.silent: set[str] = set()  # functions without collectives
+        self.ids = itertools.count()
+        self.without_collectives: set[str] = set()  # names of functions
 
     def count(self) -> WireCount:
-        found = self.function("main", "", self.partitions)
+        found = self.visit_func("main", "", self.partitions)
         self.weights.require_known_names()
         return WireCount(tuple(found))
 
-    def function(self, name: str, prefix: str, free: int) -> list[Collective]:
-        if name in self.silent:
+    def visit_func(self, name: str, prefix: str, free: int) -> list[Collective]:
+        if name in self.without_collectives:
             return []
         body = self.symbols[name].regions[0] if name in self.symbols else None
         if body is None or not [op for block in body.blocks for op in block.operations]:
             raise ValueError(f"{_CALLER}: the program has no function named {name!r}.")
-        found = self.region(body, prefix, free)
+        found = self.visit_region(body, prefix, free)
         if not found:
-            self.silent.add(name)
+            self.without_collectives.add(name)
         return found
 
-    def region(self, region: Any, prefix: str, free: int) -> list[Collective]:
+    def visit_region(self, region: Any, prefix: str, free: int) -> list[Collective]:
         return [
             c
             for block in region.blocks
             for op in block.operations
-            for c in self.operation(op.operation, prefix, free)
+            for c in self.visit_op(op.operation, prefix, free)
         ]
 
-    def operation(self, op: Any, prefix: str, free: int) -> list[Collective]:
-        path = "/".join(filter(None, (prefix, _name(op))))
-        if _COLLECTIVE.match(op.name) or _target(op) == _RAGGED:
-            return self.collective(op, path, free)
+    def visit_op(self, op: Any, prefix: str, free: int) -> list[Collective]:
+        path = "/".join(filter(None, (prefix, _location_name(op))))
+        if _COLLECTIVE_OP.match(op.name) or _custom_call_target(op) == _RAGGED_TARGET:
+            return self.read_collective(op, path, free)
         if called := _callees(op):
-            inside = 1 if _enters_shards(op) else free
-            return [c for name in called for c in self.function(name, path, inside)]
+            inside = 1 if _takes_shards(op) else free
+            return [c for name in called for c in self.visit_func(name, path, inside)]
         if op.name == "sdy.manual_computation":
-            inside = free // self.mapped(op)
-            return [c for r in op.regions for c in self.region(r, path, inside)]
-        parts = [self.region(r, prefix, free) for r in op.regions]
-        if not any(parts) and op.name not in _CONTROL:
+            inside = free // self.num_manual_shards(op)
+            return [c for r in op.regions for c in self.visit_region(r, path, inside)]
+        parts = [self.visit_region(r, prefix, free) for r in op.regions]
+        if not any(parts) and op.name not in _CONTROL_FLOW:
             return []
         if op.name == "stablehlo.while":
             condition, body = parts
-            known = _trips(op) if condition or body else None
+            known = _trip_count(op) if condition or body else None
             return self.weights.loop(body, condition, name=path, path=path, known=known)
         if op.name == "stablehlo.case":
             return self.weights.branches(parts, name=path, path=path)
@@ -165,7 +167,7 @@ class _Program:
             "how often it runs."
         )
 
-    def mapped(self, op: Any) -> int:
+    def num_manual_shards(self, op: Any) -> int:
         """Return the number of shards in a manual computation, over all its axes."""
         shardings = [str(op.attributes[f"{side}_shardings"]) for side in ("in", "out")]
         mesh = re.search(r"<@([\w.]+)", "".join(shardings))
@@ -175,12 +177,12 @@ class _Program:
                 f"{_CALLER}: {op.name} names no mesh that the program defines: "
                 f"{shardings}."
             )
-        sizes = dict(_axes(self.symbols[mesh[1]])[0]) if mesh else {}
+        sizes = dict(_mesh_axes(self.symbols[mesh[1]])[0]) if mesh else {}
         return math.prod(sizes[axis] for axis in axes)
 
-    def collective(self, op: Any, path: str, free: int) -> list[Collective]:
+    def read_collective(self, op: Any, path: str, free: int) -> list[Collective]:
         attributes = op.attributes
-        if _target(op) == _RAGGED:
+        if _custom_call_target(op) == _RAGGED_TARGET:
             kind, attributes = "ragged-all-to-all", attributes["backend_config"]
             channel = "channel_id" in attributes
         else:
@@ -197,9 +199,9 @@ class _Program:
                 "of the mesh with shard_map, or count the compiled program."
             )
         if kind in PAIRWISE:
-            groups = _rows(attributes["source_target_pairs"])
+            groups = _unpadded_rows(attributes["source_target_pairs"])
         else:
-            groups = self.groups(attributes["replica_groups"])
+            groups = self.read_groups(attributes["replica_groups"])
         # A send also has a token; a ragged all-to-all has its output and index tables.
         first = kind in ("send", "ragged-all-to-all")
         operands = list(op.operands)[: 1 if first else None]
@@ -211,91 +213,91 @@ class _Program:
             channel=channel,
             global_ids="use_global_device_ids" in attributes,
         )
-        arrays = [_array(operand.type, path) for operand in operands]
+        arrays = [_dtype_and_size(operand.type, path) for operand in operands]
         devices = self.replicas * self.partitions
-        name = f"{kind}.{next(self.numbers)}"
+        name = f"{kind}.{next(self.ids)}"
         return [collective(kind, arrays, groups, devices, path, name)]
 
-    def groups(self, attribute: Any) -> Groups | str:
+    def read_groups(self, attribute: Any) -> Groups | str:
         """Return groups as lists, or mesh axes in the notation of HLO."""
         if isinstance(attribute, ir.DenseElementsAttr):
-            return _rows(attribute) or "{}"
+            return _unpadded_rows(attribute) or "{}"
         text = str(attribute)
         mesh = re.search(r"mesh = @([\w.]+)", text)
         axes = re.findall(r'axis_ref<name = "([^"]*)"(?:[^<>]*?(\(\d+\)\d+))?', text)
         if not text.startswith("#stablehlo.replica_group_mesh_axes") or not mesh:
             raise ValueError(f"{_CALLER}: unknown notation of groups: {text}.")
-        sizes, ids = _axes(self.symbols[mesh[1]])
+        sizes, ids = _mesh_axes(self.symbols[mesh[1]])
         listed = ",".join(f"'{name}'={size}" for name, size in sizes)
         ids = f",device_ids=({ids})" if ids else ""
         along = ",".join(f"'{name}'" + f":{part}" * bool(part) for name, part in axes)
         return f"mesh[{listed}]{ids} {{{along}}}"
 
 
-def _trips(op: Any) -> int | None:
-    """Return the trips of a loop that counts between constants; else None."""
+def _trip_count(op: Any) -> int | None:
+    """Return the trip count of a loop with constant bounds and step; else None."""
     condition, body = (region.blocks[0] for region in op.regions)
-    test = _owner(_last(condition).operands[0])
+    test = _defining_op(_terminator(condition).operands[0])
     if test is None or test.name != "stablehlo.compare":
         return None
     direction = re.search(r"(\w\w)>$", str(test.attributes["comparison_direction"]))
 
-    def carried(value: Any, block: Any) -> int | None:
+    def carry_index(value: Any, block: Any) -> int | None:
         """Return the index of a carried value; None for other values."""
         is_argument = isinstance(value, ir.BlockArgument) and value.owner == block
         return value.arg_number if is_argument else None
 
-    def scalar(value: Any, block: Any) -> int | None:
+    def invariant(value: Any, block: Any) -> int | None:
         """Read a constant, or a carried value that the loop does not change."""
-        index = carried(value, block)
+        index = carry_index(value, block)
         if index is not None:
-            unchanged = carried(_last(body).operands[index], body) == index
-            return _constant(op.operands[index]) if unchanged else None
-        return _constant(value)
+            unchanged = carry_index(_terminator(body).operands[index], body) == index
+            return _constant_int(op.operands[index]) if unchanged else None
+        return _constant_int(value)
 
     counter, limit = test.operands
-    index = carried(counter, condition)
+    index = carry_index(counter, condition)
     if index is None or direction is None:
         return None
-    add = _owner(_last(body).operands[index])
+    add = _defining_op(_terminator(body).operands[index])
     if add is None or add.name != "stablehlo.add":
         return None
-    steps = [value for value in add.operands if carried(value, body) != index]
+    steps = [value for value in add.operands if carry_index(value, body) != index]
     if len(steps) != 1:
         return None
-    start, step = _constant(op.operands[index]), scalar(steps[0], body)
-    return counted_trips(start, step, scalar(limit, condition), direction[1])
+    start, step = _constant_int(op.operands[index]), invariant(steps[0], body)
+    return counted_trips(start, step, invariant(limit, condition), direction[1])
 
 
-def _owner(value: Any) -> Any:
+def _defining_op(value: Any) -> Any:
     """Return the operation that computes a value; None for an argument of a block."""
     return None if isinstance(value, ir.BlockArgument) else value.owner.operation
 
 
-def _last(block: Any) -> Any:
+def _terminator(block: Any) -> Any:
     return block.operations[len(block.operations) - 1].operation
 
 
-def _constant(value: Any) -> int | None:
-    op = _owner(value)
+def _constant_int(value: Any) -> int | None:
+    op = _defining_op(value)
     if op is None or op.name != "stablehlo.constant":
         return None
     number = np.array(op.attributes["value"])
-    whole = number.size == 1 and np.issubdtype(number.dtype, np.integer)
-    return int(number.item()) if whole else None
+    is_int = number.size == 1 and np.issubdtype(number.dtype, np.integer)
+    return int(number.item()) if is_int else None
 
 
-def _name(op: Any) -> str:
+def _location_name(op: Any) -> str:
     return op.location.name_str if isinstance(op.location, ir.NameLoc) else ""
 
 
-def _text(attribute: Any) -> str:
+def _string_value(attribute: Any) -> str:
     return ir.StringAttr(attribute).value
 
 
-def _target(op: Any) -> str:
+def _custom_call_target(op: Any) -> str:
     custom = op.name == "stablehlo.custom_call"
-    return _text(op.attributes["call_target_name"]) if custom else ""
+    return _string_value(op.attributes["call_target_name"]) if custom else ""
 
 
 def _callees(op: Any) -> list[str]:
@@ -308,17 +310,17 @@ def _callees(op: Any) -> list[str]:
     return [ir.FlatSymbolRefAttr(op.attributes[key]).value] if key else []
 
 
-def _enters_shards(op: Any) -> bool:
-    """Return whether a call gets shards, in programs lowered for GSPMD."""
-    owners = [owner for operand in op.operands if (owner := _owner(operand))]
+def _takes_shards(op: Any) -> bool:
+    """Return whether a call's operands are per-device shards (GSPMD lowering)."""
+    owners = [owner for operand in op.operands if (owner := _defining_op(operand))]
     return any(
-        _target(owner) == "SPMDFullToShardShape"
-        and _text(owner.attributes["mhlo.sharding"]) == "{manual}"
+        _custom_call_target(owner) == "SPMDFullToShardShape"
+        and _string_value(owner.attributes["mhlo.sharding"]) == "{manual}"
         for owner in owners
     )
 
 
-def _axes(mesh: Any) -> tuple[list[tuple[str, int]], str]:
+def _mesh_axes(mesh: Any) -> tuple[list[tuple[str, int]], str]:
     """Return names and sizes of a mesh's axes, and its device ids."""
     text = str(mesh.attributes["mesh"])
     sizes = [(name, int(size)) for name, size in re.findall(r'"([^"]*)"=(\d+)', text)]
@@ -326,18 +328,18 @@ def _axes(mesh: Any) -> tuple[list[tuple[str, int]], str]:
     return sizes, ids[1].replace(" ", "") if ids else ""
 
 
-def _rows(attribute: Any) -> Groups:
-    """Read rows of numbers; short rows are padded with -1."""
+def _unpadded_rows(attribute: Any) -> Groups:
+    """Read rows of ids, and drop the -1 that pads short rows."""
     rows = np.array(attribute).tolist()
     return tuple(tuple(number for number in row if number >= 0) for row in rows)
 
 
-def _array(kind: Any, path: str) -> tuple[str, int]:
+def _dtype_and_size(kind: Any, path: str) -> tuple[str, int]:
     """Return the dtype, by its name in HLO, and the number of elements."""
     kind = ir.RankedTensorType(kind)
     if not kind.has_static_shape:
         raise ValueError(f"{_CALLER}: {path} sends {kind}, whose size is unknown.")
     name = str(kind.element_type)
-    name = _DTYPES.get(name) or re.sub(r"^i(?=\d)", "s", name)
+    name = _HLO_DTYPES.get(name) or re.sub(r"^i(?=\d)", "s", name)
     name = re.sub(r"^ui(?=\d)", "u", name).lower()
     return name, math.prod(kind.shape)

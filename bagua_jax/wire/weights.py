@@ -26,10 +26,10 @@ Shares = Sequence[float] | np.ndarray
 
 
 class Weights:
-    """Find trip counts and shares in the program, or among those of the caller.
+    """Weights collectives by trip counts and branch shares, found or passed in.
 
     Args:
-        caller: named in errors.
+        caller: name of the calling function, for error messages.
         branch_shares: as in :func:`bagua_jax.wire.count`.
         trip_counts: as in :func:`bagua_jax.wire.count`.
     """
@@ -55,7 +55,7 @@ class Weights:
         path: str,
         known: int | None,
     ) -> list[Collective]:
-        """Weight a loop's collectives by its trips; its condition runs once more."""
+        """Weight a loop's collectives by its trip count (condition: one more)."""
         self._loops.update({name, path} - {""})
         given = self._trips.get(path, self._trips.get(name))
         trips = given if known is None else known
@@ -64,7 +64,7 @@ class Weights:
             return weighted(body, trips) + weighted(condition, trips + 1)
         if any(c.bytes_sent for c in [*body, *condition]):
             raise ValueError(
-                f"{self._caller}: the trip count of {_named(name, path)} is unknown, "
+                f"{self._caller}: the trip count of {_label(name, path)} is unknown, "
                 "and this loop communicates. Use lax.scan, or lax.fori_loop with "
                 f"Python integers as bounds, or pass trip_counts={{{path or name!r}: "
                 "...}."
@@ -76,7 +76,7 @@ class Weights:
     ) -> list[Collective]:
         """Weight the collectives of each branch by its share of the runs."""
         self._conditionals.update({name, path} - {""})
-        shown = _named(name, path)
+        shown = _label(name, path)
         counts = [WireCount(tuple(part)) for part in parts]
         totals = [(c.bytes_per_worker, c.messages_per_worker) for c in counts]
         shares = self._shares.get(path, self._shares.get(name))
@@ -105,7 +105,7 @@ class Weights:
         return [c for part, share in pairs for c in weighted(part, share)]
 
     def require_known_names(self) -> None:
-        """Refuse names of loops and branches that the program does not have."""
+        """Raise if the caller named a loop or conditional that the program lacks."""
         for argument, given, known in (
             ("branch_shares", self._shares, self._conditionals),
             ("trip_counts", self._trips, self._loops),
@@ -117,7 +117,7 @@ class Weights:
                 )
 
 
-def _named(name: str, path: str) -> str:
+def _label(name: str, path: str) -> str:
     return f"{name} ({path})" if path not in ("", name) else name
 
 
@@ -150,7 +150,7 @@ def scoped_trips(path: str) -> float | None:
 def in_warmup(text: str) -> str:
     """Change a program's text so that a step of its warm-up is counted.
 
-    Warm-up branches run at first and never again, so their share is 0. In the returned
+    Warm-up branches run only in the first steps, so their share is 0. In the returned
     text they are always taken.
 
     Args:
@@ -161,14 +161,14 @@ def in_warmup(text: str) -> str:
         'branch_shares(1.0,0.0)/cond branch_shares(0.75,0.25)/cond'
     """
 
-    def warm(scope: re.Match) -> str:
+    def select_warmup(scope: re.Match) -> str:
         shares = [float(share) for share in scope[1].split(",")]
         if 0.0 in shares:
-            at = shares.index(0.0)
-            shares = [float(i == at) for i in range(len(shares))]
+            warmup = shares.index(0.0)
+            shares = [float(i == warmup) for i in range(len(shares))]
         return f"branch_shares({','.join(map(repr, shares))})"
 
-    return re.sub(r"branch_shares\(([^()]*)\)", warm, text)
+    return re.sub(r"branch_shares\(([^()]*)\)", select_warmup, text)
 
 
 def counted_trips(start: Any, step: Any, limit: Any, direction: str) -> int | None:

@@ -13,8 +13,8 @@ number of ports of a node. The alpha-beta model turns them into:
 :func:`calibrate` fits single links to measurements, and :func:`fit_network` a whole
 network; ``bagua-jax calibrate`` takes the measurements.
 
-All results are predictions. The constants of the presets are stated, not measured; each
-network says where its constants come from.
+All results are predictions. The constants of the presets are assumed, not measured;
+``Network.origin`` records the source of a network's constants.
 """
 
 from bagua_jax.network.base import GBIT, Link, Network

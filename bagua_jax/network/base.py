@@ -52,7 +52,7 @@ class Link:
         return self.bandwidth * self.goodput
 
 
-class _Seconds(dict[str, float]):
+class _SecondsOrZero(dict[str, float]):
     """Seconds by name; 0 for names that were not measured."""
 
     def __missing__(self, name: str) -> float:
@@ -113,7 +113,7 @@ class Network:
     exchanges: Mapping[str, Mapping[float, float]] = dataclasses.field(
         default_factory=dict
     )
-    codecs: Mapping[str, float] = dataclasses.field(default_factory=_Seconds)
+    codecs: Mapping[str, float] = dataclasses.field(default_factory=_SecondsOrZero)
 
     def __post_init__(self) -> None:
         latency = np.array(self.latency, np.float64)
@@ -151,7 +151,7 @@ class Network:
         rule = "Network: codecs must be finite and at least 0 seconds per element"
         require(valid, rule, dict(self.codecs))
         object.__setattr__(self, "exchanges", measured)
-        object.__setattr__(self, "codecs", _Seconds(self.codecs))
+        object.__setattr__(self, "codecs", _SecondsOrZero(self.codecs))
         arrays = {"latency": latency, "bandwidth": bandwidth, "nodes": nodes}
         for key, array in arrays.items():
             array.setflags(write=False)
@@ -247,7 +247,7 @@ class Network:
         return self.latency + num_bytes / self.bandwidth
 
     def factor(self, kind: str, message_bytes: float, form: str = "") -> float:
-        """Return measured over predicted time of a collective; 1 if not measured.
+        """Return a collective's ratio of measured to predicted time; 1 if unmeasured.
 
         Between measured sizes the factor is interpolated linearly in the logarithms;
         outside of them the nearest measurement is used.
@@ -285,24 +285,24 @@ class Network:
         ]
         for level, pairs in (("inside a node", inside), ("between nodes", cross)):
             if pairs.any():
-                delay = _range(self.latency[pairs] * 1e6)
-                rate = _range(self.bandwidth[pairs] / GBIT)
+                delay = _format_range(self.latency[pairs] * 1e6)
+                rate = _format_range(self.bandwidth[pairs] / GBIT)
                 lines.append(f"  {level}: {delay} us, {rate} Gbit/s of payload")
         if self.exchanges:
             lines.append(f"  measured, by size: {', '.join(self.exchanges)}")
         return "\n".join(lines)
 
 
-def _range(values: np.ndarray) -> str:
+def _format_range(values: np.ndarray) -> str:
     low, high = (f"{value:,.4g}" for value in (values.min(), values.max()))
     return low if low == high else f"{low} to {high}"
 
 
 def _require_all(
-    valid: np.ndarray, rule: str, matrix: np.ndarray, cure: str = ""
+    valid: np.ndarray, rule: str, matrix: np.ndarray, hint: str = ""
 ) -> None:
-    """Raise an error that names the first invalid number of a matrix."""
+    """Raise an error that names the first invalid entry of a matrix, if any."""
     if not valid.all():
         i, j = np.argwhere(~valid)[0].tolist()
         value = f"{float(matrix[i, j])} from device {i} to {j}"
-        raise ValueError(f"{rule}; got {value}. {cure}".rstrip())
+        raise ValueError(f"{rule}; got {value}. {hint}".rstrip())

@@ -43,9 +43,9 @@ def calibrate(
     Args:
         measurements: for each kind of link, (bytes, seconds) of single messages, one
             way.
-        noise: ``"absolute"`` if all times scatter by the same number of seconds;
-            ``"relative"`` if they scatter in proportion to themselves, as usual for
-            sizes over several decades.
+        noise: ``"absolute"`` if the noise is the same for all times; ``"relative"`` if
+            it is proportional to the time, as is usual if sizes span several orders of
+            magnitude.
 
     Returns:
         The fit for each kind of link.
@@ -67,12 +67,12 @@ def calibrate(
     rule = "calibrate: noise must be 'absolute' or 'relative'"
     require(noise in ("absolute", "relative"), rule, noise)
     return {
-        name: _fit(np.array([*rows], np.float64), noise, f"calibrate: {name!r}")
+        name: _fit_lstsq(np.array([*rows], np.float64), noise, f"calibrate: {name!r}")
         for name, rows in measurements.items()
     }
 
 
-def _fit(data: np.ndarray, noise: str, caller: str) -> LinkFit:
+def _fit_lstsq(data: np.ndarray, noise: str, caller: str) -> LinkFit:
     rule = f"{caller} needs at least 3 measurements (bytes, seconds)"
     require(data.shape == (len(data), 2) and len(data) >= 3, rule, data.shape)
     size, seconds = data.T
@@ -146,11 +146,11 @@ class Timing(NamedTuple):
     @property
     def spread(self) -> float:
         """Median absolute deviation, as a share of the median."""
-        apart = np.abs(np.subtract(self.seconds, self.median))
-        return float(np.median(apart) / self.median)
+        deviations = np.abs(np.subtract(self.seconds, self.median))
+        return float(np.median(deviations) / self.median)
 
 
-_LEVELS = ("inside", "between", "nodes")
+_LEVEL_KINDS = ("inside", "between", "nodes")
 
 
 def fit_network(
@@ -164,7 +164,7 @@ def fit_network(
 ) -> Network:
     r"""Fit a network to collectives that were measured on it.
 
-    It uses the median of the repeats, so that a few disturbed ones do not matter. The
+    It uses the median of the repeats, so that a few outliers do not matter. The
     links minimize the sum of relative errors over all sizes of message:
 
     .. math:: \min_{\alpha, \beta} \sum_i |1 - (\alpha + b_i / \beta) / t_i|
@@ -204,16 +204,16 @@ def fit_network(
         require(bool(valid), rule, timing)
     ports = 1
     if min(num_nodes, per_node) > 1:
-        inside, between = (_links(timings, level) for level in _LEVELS[:2])
+        inside, between = (_fit_kind(timings, level) for level in _LEVEL_KINDS[:2])
         alone, together = (
             {t.operand_bytes: t.median for t in timings if t.kind == kind}
-            for kind in _LEVELS[1:]
+            for kind in _LEVEL_KINDS[1:]
         )
         largest = max(alone.keys() & together.keys())
         shared = per_node * alone[largest] / together[largest]
         ports = min(max(round(shared), 1), per_node)
     else:
-        inside = between = _links(timings, "collective-permute")
+        inside = between = _fit_kind(timings, "collective-permute")
     network = Network.from_levels(
         num_nodes,
         per_node,
@@ -223,17 +223,17 @@ def fit_network(
         name=name,
         origin=origin,
     )
-    found = factors(network, [t for t in timings if t.kind not in _LEVELS])
+    found = factors(network, [t for t in timings if t.kind not in _LEVEL_KINDS])
     return dataclasses.replace(network, exchanges=found, codecs=codecs or {})
 
 
 def factors(
     network: Network, timings: Sequence[Timing]
 ) -> dict[str, dict[float, float]]:
-    """Return measured over predicted times; see ``Network.exchanges``."""
+    """Return the ratios of measured to predicted time; see ``Network.exchanges``."""
     found: dict[str, dict[float, float]] = {}
     for timing in timings:
-        factor = timing.median / _predicted(network, timing)
+        factor = timing.median / _predict_seconds(network, timing)
         size = _message_bytes(network, timing)
         found.setdefault(timing.kind, {})[size] = float(f"{factor:.4g}")
     return found
@@ -264,16 +264,16 @@ def residuals(network: Network, timings: Sequence[Timing]) -> list[Residual]:
     """
     plain, found = dataclasses.replace(network, exchanges={}), []
     for timing in timings:
-        if timing.kind in _LEVELS:
+        if timing.kind in _LEVEL_KINDS:
             continue
-        links, size = _predicted(plain, timing), _message_bytes(network, timing)
+        links, size = _predict_seconds(plain, timing), _message_bytes(network, timing)
         rest = {k: v for k, v in network.exchanges[timing.kind].items() if k != size}
         less = dataclasses.replace(plain, exchanges={timing.kind: rest} if rest else {})
-        found.append(Residual(timing, links, _predicted(less, timing)))
+        found.append(Residual(timing, links, _predict_seconds(less, timing)))
     return found
 
 
-def _predicted(network: Network, timing: Timing) -> float:
+def _predict_seconds(network: Network, timing: Timing) -> float:
     kind, _, dtype = timing.kind.partition(" ")
     size, n = timing.operand_bytes, network.num_devices
     if kind == "collective-permute":
@@ -287,8 +287,8 @@ def _predicted(network: Network, timing: Timing) -> float:
 def swaps(n: int) -> list[tuple[int, int]]:
     """Pair the first half of n devices with the second, in both directions."""
     half = n // 2
-    there = [(i, i + half) for i in range(half)]
-    return there + [(j, i) for i, j in there]
+    forward = [(i, i + half) for i in range(half)]
+    return forward + [(j, i) for i, j in forward]
 
 
 def _message_bytes(network: Network, timing: Timing) -> float:
@@ -297,7 +297,7 @@ def _message_bytes(network: Network, timing: Timing) -> float:
     return timing.operand_bytes / (1 if whole else network.num_devices)
 
 
-def _links(timings: Sequence[Timing], kind: str) -> Link:
+def _fit_kind(timings: Sequence[Timing], kind: str) -> Link:
     """Fit a link to the measurements of one kind."""
     rows = [(t.operand_bytes, t.median) for t in timings if t.kind == kind]
     rule = f"fit_network: {kind!r} must be timed with at least two sizes"
@@ -322,6 +322,6 @@ def fit_link(size: np.ndarray, seconds: np.ndarray) -> Link:
     latency, slope = np.concatenate(latencies), np.concatenate(slopes)
     possible = (latency >= 0) & (slope > 0)
     latency, slope = latency[possible], slope[possible]
-    off = np.abs(1 - (latency[:, None] + slope[:, None] * size) / seconds).sum(1)
-    best = int(np.argmin(off))
+    error = np.abs(1 - (latency[:, None] + slope[:, None] * size) / seconds).sum(1)
+    best = int(np.argmin(error))
     return Link(float(latency[best]), float(1 / slope[best]))

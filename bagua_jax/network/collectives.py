@@ -3,13 +3,13 @@ r"""Predict the time of each collective with the alpha-beta model.
 :math:`\alpha_e` is the latency of edge e. :math:`\tau_e(b)` is its load in seconds if
 every message of a round has b bytes (:class:`bagua_jax.network.Network` defines how
 messages share links and ports). All groups of a collective run at the same time. In a
-ring of n devices, the latencies along the way of one chunk add up, and the slowest edge
+ring of n devices, the latencies along the path of a chunk add up, and the slowest edge
 limits every round:
 
 .. math::
     R(h, b) = \sum_{k=1}^{h} \alpha_{s+k} + h \max_e \tau_e(b)
 
-is the time of h rounds, for the start s with the longest way. It is an upper bound for
+is the time of h rounds, for the start s with the longest path. It is an upper bound for
 a ring that sends each chunk as soon as possible, and at most twice the time of such a
 ring; on equal links it is exactly h(alpha + b/beta). A ring leaves a node through as
 many ports as it has devices there, like the rings of NCCL's channels.
@@ -101,19 +101,19 @@ def all_reduce(
     """
     rule = "all_reduce: algorithm must be 'ring' or 'tree'"
     require(algorithm in ("ring", "tree"), rule, algorithm)
-    at = _groups(network, groups, "all_reduce")
+    at = _group_array(network, groups, "all_reduce")
     n = at.shape[1]
     if algorithm == "ring":
-        cost = _ring(network, at, num_bytes / n, hops=2 * (n - 1))
-        return _measured(cost, network, "all-reduce", num_bytes / n, dtype)
+        cost = _ring_cost(network, at, num_bytes / n, hops=2 * (n - 1))
+        return _apply_factor(cost, network, "all-reduce", num_bytes / n, dtype)
     rounds, stride = [], 1
     while stride < n:
         child = at[:, stride :: 2 * stride]
         parent = at[:, :: 2 * stride][:, : child.shape[1]]
-        rounds.append(_at_once(network, child, parent, num_bytes))
-        rounds.append(_at_once(network, parent, child, num_bytes))
+        rounds.append(_concurrent_cost(network, child, parent, num_bytes))
+        rounds.append(_concurrent_cost(network, parent, child, num_bytes))
         stride *= 2
-    return _sum(rounds)
+    return _sum_costs(rounds)
 
 
 def reduce_scatter(
@@ -128,10 +128,10 @@ def reduce_scatter(
     S is ``num_bytes``, the operand bytes of one device, which keeps S/n of them. Other
     arguments and errors are those of :func:`all_reduce`.
     """
-    at = _groups(network, groups, "reduce_scatter")
+    at = _group_array(network, groups, "reduce_scatter")
     n = at.shape[1]
-    cost = _ring(network, at, num_bytes / n, hops=n - 1)
-    return _measured(cost, network, "reduce-scatter", num_bytes / n, dtype)
+    cost = _ring_cost(network, at, num_bytes / n, hops=n - 1)
+    return _apply_factor(cost, network, "reduce-scatter", num_bytes / n, dtype)
 
 
 def all_gather(
@@ -142,9 +142,9 @@ def all_gather(
     S is ``num_bytes``, the operand bytes of one device, which has nS bytes in the end.
     Other arguments and errors are those of :func:`all_reduce`.
     """
-    at = _groups(network, groups, "all_gather")
-    cost = _ring(network, at, num_bytes, hops=at.shape[1] - 1)
-    return _measured(cost, network, "all-gather", num_bytes)
+    at = _group_array(network, groups, "all_gather")
+    cost = _ring_cost(network, at, num_bytes, hops=at.shape[1] - 1)
+    return _apply_factor(cost, network, "all-gather", num_bytes)
 
 
 def all_to_all(
@@ -159,11 +159,11 @@ def all_to_all(
     S is ``num_bytes``, the operand bytes of one device, which sends S/n to each other
     one. Other arguments and errors are those of :func:`all_reduce`.
     """
-    at = _groups(network, groups, "all_to_all")
+    at = _group_array(network, groups, "all_to_all")
     n = at.shape[1]
     first, second = np.nonzero(~np.eye(n, dtype=bool))
-    cost = _at_once(network, at[:, first], at[:, second], num_bytes / n)
-    return _measured(cost, network, "all-to-all", num_bytes / n)
+    cost = _concurrent_cost(network, at[:, first], at[:, second], num_bytes / n)
+    return _apply_factor(cost, network, "all-to-all", num_bytes / n)
 
 
 def broadcast(
@@ -175,10 +175,10 @@ def broadcast(
 
     S is ``num_bytes``. Other arguments and errors are those of :func:`all_reduce`.
     """
-    at = _groups(network, groups, "broadcast")
+    at = _group_array(network, groups, "broadcast")
     source, target = at[:, :-1], at[:, 1:]
-    load = _load(network, source, target, num_bytes).max(axis=1, initial=0.0)
-    return _slowest(network.latency[source, target].sum(axis=1), load)
+    load = _load_seconds(network, source, target, num_bytes).max(axis=1, initial=0.0)
+    return _slowest_cost(network.latency[source, target].sum(axis=1), load)
 
 
 def permute(network: Network, num_bytes: float, pairs: Devices) -> Cost:
@@ -189,18 +189,18 @@ def permute(network: Network, num_bytes: float, pairs: Devices) -> Cost:
     Args:
         network: the network.
         num_bytes: S, bytes of one message.
-        pairs: (source, target) devices; messages to itself are free.
+        pairs: (source, target) devices; a message from a device to itself is free.
 
     Raises:
         ValueError: if a device is not in the network.
     """
-    at = _devices(network, pairs, "permute: pairs")
+    at = _device_array(network, pairs, "permute: pairs")
     require(at.shape[1] == 2, "permute: pairs must be (source, target)", pairs)
     source, target = at[at[:, 0] != at[:, 1]].T
-    cost = _at_once(network, source, target, num_bytes)
+    cost = _concurrent_cost(network, source, target, num_bytes)
     edges = {*zip(source.tolist(), target.tolist(), strict=True)}
     swapped = BOTH_WAYS if any(edge[::-1] in edges for edge in edges) else ""
-    return _measured(cost, network, "collective-permute", num_bytes, swapped)
+    return _apply_factor(cost, network, "collective-permute", num_bytes, swapped)
 
 
 def gossip(
@@ -236,7 +236,7 @@ def gossip(
         for step in topology.steps
         for send in step.sends
     ]
-    return Cost(*(part / topology.period for part in _sum(costs)))
+    return Cost(*(part / topology.period for part in _sum_costs(costs)))
 
 
 def hierarchical_all_reduce(network: Network, num_bytes: float) -> Cost:
@@ -269,7 +269,7 @@ def hierarchical_all_reduce(network: Network, num_bytes: float) -> Cost:
     require((sizes == sizes[0]).all(), rule, sizes.tolist())
     inside = np.argsort(network.nodes, kind="stable").reshape(len(sizes), -1)  # [k, m]
     shard = num_bytes / inside.shape[1]
-    return _sum(
+    return _sum_costs(
         (
             reduce_scatter(network, num_bytes, inside),
             all_reduce(network, shard, inside.T),
@@ -278,10 +278,10 @@ def hierarchical_all_reduce(network: Network, num_bytes: float) -> Cost:
     )
 
 
-# --- messages at the same time ----------------------------------------------------
+# --- concurrent messages ----------------------------------------------------------
 
 
-def _load(
+def _load_seconds(
     network: Network,
     source: np.ndarray,
     target: np.ndarray,
@@ -296,59 +296,60 @@ def _load(
     nodes = network.nodes
     seconds = num_bytes / network.bandwidth[source, target]
     cross = nodes[source] != nodes[target]
-    own = seconds / np.where(cross, channels, 1)
+    split = seconds / np.where(cross, channels, 1)
     load = np.zeros_like(seconds)
     for end in (source, target):
-        lane = (
-            end + network.num_devices * cross
-        )  # links inside and between are separate
-        node = _total(nodes[end], seconds * cross) / network.ports
-        load = np.maximum.reduce([load, _total(lane, own), node * cross])
+        # A device has separate links inside its node and to other nodes.
+        lane = end + network.num_devices * cross
+        node = _sum_by_resource(nodes[end], seconds * cross) / network.ports
+        load = np.maximum.reduce([load, _sum_by_resource(lane, split), node * cross])
     return load
 
 
-def _total(resource: np.ndarray, seconds: np.ndarray) -> np.ndarray:
+def _sum_by_resource(resource: np.ndarray, seconds: np.ndarray) -> np.ndarray:
     """Sum seconds by resource; return the total for each message's resource."""
     return np.bincount(resource.ravel(), seconds.ravel())[resource]
 
 
-def _at_once(
+def _concurrent_cost(
     network: Network, source: np.ndarray, target: np.ndarray, num_bytes: float
 ) -> Cost:
-    load = _load(network, source, target, num_bytes)
-    return _slowest(network.latency[source, target], load)
+    load = _load_seconds(network, source, target, num_bytes)
+    return _slowest_cost(network.latency[source, target], load)
 
 
-def _ring(network: Network, groups: np.ndarray, num_bytes: float, hops: int) -> Cost:
+def _ring_cost(
+    network: Network, groups: np.ndarray, num_bytes: float, hops: int
+) -> Cost:
     """Return R(hops, num_bytes) of the slowest group."""
     source, target = groups, np.roll(groups, -1, axis=1)
     nodes = network.nodes[groups]
     members = (nodes[:, :, None] == nodes[:, None, :]).sum(axis=2)
     ends = np.minimum(members, np.roll(members, -1, axis=1))
     channels = np.minimum(ends, network.ports)
-    load = _load(network, source, target, num_bytes, channels).max(axis=1)
+    load = _load_seconds(network, source, target, num_bytes, channels).max(axis=1)
     delay = network.latency[source, target]
     laps, rest = divmod(hops, groups.shape[1])
     way = np.cumsum(np.tile(delay, 2), axis=1)
     longest = (way[:, rest:][:, : groups.shape[1]] - way[:, : groups.shape[1]]).max(1)
-    return _slowest(laps * delay.sum(axis=1) + longest, hops * load)
+    return _slowest_cost(laps * delay.sum(axis=1) + longest, hops * load)
 
 
-def _measured(
+def _apply_factor(
     cost: Cost, network: Network, kind: str, message_bytes: float, dtype: str = ""
 ) -> Cost:
     factor = network.factor(kind, message_bytes, dtype)
     return Cost(factor * cost.latency, factor * cost.transfer)
 
 
-def _slowest(latency: np.ndarray, transfer: np.ndarray) -> Cost:
+def _slowest_cost(latency: np.ndarray, transfer: np.ndarray) -> Cost:
     if latency.size == 0:
         return Cost(0.0, 0.0)
     worst = np.argmax(latency + transfer)
     return Cost(float(latency.flat[worst]), float(transfer.flat[worst]))
 
 
-def _sum(costs: Iterable[Cost]) -> Cost:
+def _sum_costs(costs: Iterable[Cost]) -> Cost:
     latency, transfer = np.sum([(0.0, 0.0), *costs], axis=0).tolist()
     return Cost(latency, transfer)
 
@@ -371,7 +372,7 @@ FORMULAE: Mapping[str, Callable[..., Cost]] = {
 # --- checks -----------------------------------------------------------------------
 
 
-def _devices(network: Network, devices: Devices, what: str) -> np.ndarray:
+def _device_array(network: Network, devices: Devices, what: str) -> np.ndarray:
     if len(devices) == 0:
         return np.empty((0, 2), int)
     try:
@@ -387,10 +388,10 @@ def _devices(network: Network, devices: Devices, what: str) -> np.ndarray:
     return at
 
 
-def _groups(network: Network, groups: Devices | None, caller: str) -> np.ndarray:
+def _group_array(network: Network, groups: Devices | None, caller: str) -> np.ndarray:
     if groups is None:
         return np.arange(network.num_devices)[None]
-    at = _devices(network, groups, f"{caller}: groups")
+    at = _device_array(network, groups, f"{caller}: groups")
     once = at.size > 0 and np.unique(at).size == at.size
     require(once, f"{caller}: groups must contain each device at most once", groups)
     return at

@@ -23,20 +23,20 @@ from bagua_jax.network.reports import Report, read_report
 __all__ = ["load", "save"]
 
 _COMMON = ("name", "origin", "ports")
-_MEASURED = {  # field: attribute
+_MEASURED = {  # key in the file: attribute of Network
     "factors_by_message_bytes": "exchanges",
     "codec_seconds_per_element": "codecs",
 }
-_LEVELS = ("num_nodes", "per_node", "inside", "between")
-_PAIRS = ("nodes", "latency_seconds", "bytes_per_second")
-_PLACES = ("latency", "bandwidth", "round_trip")
-_KNOWN = (*_COMMON, *_LEVELS, *_PAIRS, *_PLACES, *_MEASURED)
-_LINK = ("latency_seconds", "bytes_per_second", "gbit_per_second", "goodput")
-_LINK_UNITS = {"latency": "latency_seconds", "bandwidth": "bytes_per_second"}
-_TABLES = (".csv", ".tsv", ".tab")
-_MATRIX = re.compile(r"^(latency_seconds|bytes_per_second)[ \t]*:", re.MULTILINE)
+_LEVEL_KEYS = ("num_nodes", "per_node", "inside", "between")
+_PAIR_KEYS = ("nodes", "latency_seconds", "bytes_per_second")
+_TABLE_KEYS = ("latency", "bandwidth", "round_trip")
+_KNOWN_KEYS = (*_COMMON, *_LEVEL_KEYS, *_PAIR_KEYS, *_TABLE_KEYS, *_MEASURED)
+_LINK_KEYS = ("latency_seconds", "bytes_per_second", "gbit_per_second", "goodput")
+_UNIT_KEYS = {"latency": "latency_seconds", "bandwidth": "bytes_per_second"}
+_TABLE_SUFFIXES = (".csv", ".tsv", ".tab")
+_MATRIX_START = re.compile(r"^(latency_seconds|bytes_per_second)[ \t]*:", re.MULTILINE)
 _NEXT_FIELD = re.compile(r"^[^\s\[\]-]", re.MULTILINE)
-_NOT_PLAIN = re.compile(r"[#&*\"'{}:!|>]")  # YAML syntax that a matrix does not need
+_COMPLEX_YAML = re.compile(r"[#&*\"'{}:!|>]")  # YAML syntax that a matrix does not need
 
 
 def load(
@@ -112,38 +112,38 @@ def load(
     if name in PRESETS:
         rule = f"load: {name!r} is a preset and needs a number of workers"
         require(workers is not None, rule, workers, f"Write load({name!r}, workers=8).")
-        shape = _shape(workers, per_node or 1, "load")
+        shape = _cluster_shape(workers, per_node or 1, "load")
         return preset(str(name), *shape, ports=ports or 1, gpu=gpu)
     path = Path(name)
     rule = f"load: must be one of {', '.join(PRESETS)}, or a file that exists"
     require(path.is_file(), rule, str(name))
     given = {"latency": latency, "bandwidth": bandwidth, "round_trip": round_trip}
     given = {key: value for key, value in given.items() if value is not None}
-    fields = _read(path, given)
-    unknown = fields.keys() - {*_KNOWN}
+    fields = _read_fields(path, given)
+    unknown = fields.keys() - {*_KNOWN_KEYS}
     if unknown:
         first = min(unknown, key=lambda key: fields.lines.get(key, 0))
-        rule = f"{fields.at(first)}: fields must be among {', '.join(_KNOWN)}"
+        rule = f"{fields.where(first)}: fields must be among {', '.join(_KNOWN_KEYS)}"
         cure = "Write a space after the colon." if ":" in str(first) else ""
         require(False, rule, sorted(map(str, unknown)), cure)
     for key in ("name", "origin"):
         if key in fields and fields[key] in (None, ""):
-            warn(f"{fields.at(key)}: {key} is empty; the default is used.")
+            warn(f"{fields.where(key)}: {key} is empty; the default is used.")
             del fields[key]
     common = {
-        "ports": _integer(fields, "ports", 1) if ports is None else ports,
+        "ports": _read_count(fields, "ports", 1) if ports is None else ports,
         "name": str(fields.get("name", path.stem)),
     }
     common |= {"origin": str(fields["origin"])} if "origin" in fields else {}
-    if fields.keys() & {*_PLACES, *_PAIRS}:
-        mixed = sorted(fields.keys() & {*_LEVELS} - {"per_node"})
-        rule = f"{path}: must have either {', '.join(_PAIRS)} or levels, not both"
+    if fields.keys() & {*_TABLE_KEYS, *_PAIR_KEYS}:
+        mixed = sorted(fields.keys() & {*_LEVEL_KEYS} - {"per_node"})
+        rule = f"{path}: must have either {', '.join(_PAIR_KEYS)} or levels, not both"
         require(not mixed, rule, mixed)
-        make = _places if fields.keys() & {*_PLACES} else _pairs
+        make = _from_tables if fields.keys() & {*_TABLE_KEYS} else _from_matrices
         network = make(fields, workers, per_node, common)
     else:
-        network = _levels(fields, workers, per_node, common, nvlink(gpu))
-    measured = {a: _numbers(fields[k]) for k, a in _MEASURED.items() if k in fields}
+        network = _from_levels(fields, workers, per_node, common, nvlink(gpu))
+    measured = {a: _to_floats(fields[k]) for k, a in _MEASURED.items() if k in fields}
     try:
         return dataclasses.replace(network, **measured)
     except (AttributeError, TypeError, ValueError) as error:
@@ -151,10 +151,10 @@ def load(
         raise ValueError(f"{rule}: {error}") from None
 
 
-def _numbers(value: Any) -> Any:
-    """Convert texts such as "1e3", which some programs write, to numbers."""
+def _to_floats(value: Any) -> Any:
+    """Convert strings such as "1e3", which some programs write, to numbers."""
     if isinstance(value, Mapping):
-        return {_numbers(key): _numbers(inner) for key, inner in value.items()}
+        return {_to_floats(key): _to_floats(inner) for key, inner in value.items()}
     try:
         return float(value) if isinstance(value, str) else value
     except ValueError:
@@ -174,41 +174,41 @@ class _Fields(dict[str, Any]):
         """Return the line numbers of a matrix's rows, or of its field."""
         return self.rows.get(key) or [self.lines.get(key, 1)]
 
-    def at(self, key: str) -> str:
+    def where(self, key: str) -> str:
         """Return the file and line number of a field."""
         line = self.lines.get(key)
         return f"{self.path}, line {line}" if line else str(self.path)
 
 
-def _levels(
+def _from_levels(
     fields: _Fields,
     workers: int | None,
     per_node: int | None,
     common: Mapping[str, Any],
-    links: Link,
+    default_inside: Link,
 ) -> Network:
     path = fields.path
     rule = f"{path}: must have the link `between` nodes, `inside` a node, or both"
     cure = "For example, between: {latency: 5 ms, bandwidth: 1 Gbit/s}."
     found = "inside" in fields or "between" in fields
     require(found, rule, sorted(fields), cure)
-    inside = _link(fields, "inside") if "inside" in fields else links
-    own = _integer(fields, "per_node", 1) if per_node is None else per_node
+    inside = _read_link(fields, "inside") if "inside" in fields else default_inside
+    node_size = _read_count(fields, "per_node", 1) if per_node is None else per_node
     if "between" in fields:
-        between = _link(fields, "between")
+        between = _read_link(fields, "between")
     else:  # one node, of any size
-        between, own = inside, workers or own
+        between, node_size = inside, workers or node_size
     if workers is None:
         rule = f"{path}: without num_nodes, pass the number of workers"
         require("num_nodes" in fields, rule, None, f"Write load({str(path)!r}, 8).")
-        workers = own * _integer(fields, "num_nodes", 1)
-    shape = _shape(workers, own, str(path))
+        workers = node_size * _read_count(fields, "num_nodes", 1)
+    shape = _cluster_shape(workers, node_size, str(path))
     origin = {"origin": "; ".join(fields.origins) or STATED}
     common = {**origin, **common}
     return Network.from_levels(*shape, inside=inside, between=between, **common)
 
 
-def _places(
+def _from_tables(
     fields: _Fields,
     workers: int | None,
     per_node: int | None,
@@ -217,13 +217,13 @@ def _places(
     """Read latencies and bandwidths from tables, or one value for all pairs."""
     path = fields.path
     round_trip = fields.get("round_trip")
-    rule = f"{fields.at('round_trip')}: round_trip must be true or false"
+    rule = f"{fields.where('round_trip')}: round_trip must be true or false"
     require(round_trip in (None, True, False), rule, round_trip)
     found: dict[str, matrices.Pairs] = {}
     for key, kind in (("latency", TIME), ("bandwidth", RATE)):
         if key not in fields:
             continue
-        value, where = fields[key], f"{fields.at(key)}: {key}"
+        value, where = fields[key], f"{fields.where(key)}: {key}"
         if isinstance(value, matrices.Pairs):
             pairs = value
         elif isinstance(value, list):
@@ -239,7 +239,7 @@ def _places(
     cure = "If all pairs are equal, use `between`."
     require(bool(known), f"{path}: must have at least one table", [*found], cure)
     if per_node is None and "per_node" in fields:
-        per_node = _integer(fields, "per_node", 1)
+        per_node = _read_count(fields, "per_node", 1)
     return matrices.from_pairs(
         found.get("latency"),
         found.get("bandwidth"),
@@ -251,24 +251,24 @@ def _places(
     )
 
 
-def _pairs(
+def _from_matrices(
     fields: _Fields,
     workers: int | None,
     per_node: int | None,
     common: Mapping[str, Any],
 ) -> Network:
     path = fields.path
-    missing = [key for key in _PAIRS if key not in fields]
-    require(not missing, f"{path}: must have {', '.join(_PAIRS)}", f"no {missing}")
+    missing = [key for key in _PAIR_KEYS if key not in fields]
+    require(not missing, f"{path}: must have {', '.join(_PAIR_KEYS)}", f"no {missing}")
     nodes = [decimal(node) for node in np.ravel(fields["nodes"]).tolist()]
     whole = all(isinstance(node, int) and not isinstance(node, bool) for node in nodes)
-    rule = f"{fields.at('nodes')}: nodes must have one whole number for each device"
+    rule = f"{fields.where('nodes')}: nodes must have one whole number for each device"
     require(whole, rule, fields["nodes"])
     sides = []
     for key, kind in (("latency_seconds", TIME), ("bytes_per_second", RATE)):
         lines = fields.row_lines(key)
         sides.append(matrices.from_rows(fields[key], path, key, kind, lines).values)
-    matrices.warn_if_milliseconds(sides[0], fields.at("latency_seconds"))
+    matrices.warn_if_milliseconds(sides[0], fields.where("latency_seconds"))
     try:
         common = {"origin": STATED, **common}
         network = Network(sides[0], sides[1], np.array(nodes), **common)
@@ -287,9 +287,9 @@ def _pairs(
     return network
 
 
-def _link(fields: _Fields, name: str) -> Link:
+def _read_link(fields: _Fields, name: str) -> Link:
     value: Any = fields[name]
-    where = f"{fields.at(name)}: {name}"
+    where = f"{fields.where(name)}: {name}"
     if isinstance(value, Link):
         return value
     if isinstance(value, str) and (file := fields.path.parent / value).is_file():
@@ -303,13 +303,13 @@ def _link(fields: _Fields, name: str) -> Link:
         assert found is not None
         return found
     link: Mapping[str, Any] = value if isinstance(value, Mapping) else {"": value}
-    known = link.keys() <= {*_LINK, *_LINK_UNITS}
+    known = link.keys() <= {*_LINK_KEYS, *_UNIT_KEYS}
     cure = "For example: {latency: 5 ms, bandwidth: 1 Gbit/s}."
-    require(known, f"{where} must be a mapping of {', '.join(_LINK)}", value, cure)
+    require(known, f"{where} must be a mapping of {', '.join(_LINK_KEYS)}", value, cure)
     given = {}
     for key, written in link.items():
-        unit = _LINK_UNITS.get(key)
-        number = _quantity(written, f"{where}.{key}", unit is not None)
+        unit = _UNIT_KEYS.get(key)
+        number = _read_quantity(written, f"{where}.{key}", unit is not None)
         if unit and re.search(r"b(it|ps|/s)", str(written)):
             unit, number = "gbit_per_second", number / GBIT
         require(unit not in given, f"{where} must have each value once", value)
@@ -330,8 +330,8 @@ def _link(fields: _Fields, name: str) -> Link:
     return made
 
 
-def _quantity(value: Any, where: str, needs_unit: bool) -> float:
-    """Read a number, or a text with a unit, as seconds or bytes per second."""
+def _read_quantity(value: Any, where: str, needs_unit: bool) -> float:
+    """Read a number, or a string with a unit, as seconds or bytes per second."""
     value = decimal(value)
     try:
         if isinstance(value, str):
@@ -357,14 +357,14 @@ def _quantity(value: Any, where: str, needs_unit: bool) -> float:
     return float(found[0, 0])
 
 
-def _integer(fields: _Fields, key: str, default: int) -> int:
+def _read_count(fields: _Fields, key: str, default: int) -> int:
     value = decimal(fields.get(key, default))
     valid = isinstance(value, int) and not isinstance(value, bool) and value >= 1
-    require(valid, f"{fields.at(key)}: {key} must be an integer >= 1", value)
+    require(valid, f"{fields.where(key)}: {key} must be an integer >= 1", value)
     return value
 
 
-def _shape(workers: Any, per_node: Any, caller: str) -> tuple[int, int]:
+def _cluster_shape(workers: Any, per_node: Any, caller: str) -> tuple[int, int]:
     """Return the number of equal nodes, and the devices per node."""
     valid = all(isinstance(x, int) and x >= 1 for x in (workers, per_node))
     rule = f"{caller}: workers and per_node must be integers >= 1"
@@ -377,7 +377,7 @@ def _shape(workers: Any, per_node: Any, caller: str) -> tuple[int, int]:
 # --- file formats ---
 
 
-def _read(path: Path, given: Mapping[str, Any]) -> _Fields:
+def _read_fields(path: Path, given: Mapping[str, Any]) -> _Fields:
     """Read a file of any format into the fields of a YAML file.
 
     Args:
@@ -386,17 +386,17 @@ def _read(path: Path, given: Mapping[str, Any]) -> _Fields:
     """
     text = tabular.read_text(path)
     if report := read_report(text, path):
-        return _from_report(report, path)
-    if path.suffix.lower() in _TABLES or not _is_yaml(text):
-        _refuse_hosts(text, path)
+        return _fields_from_report(report, path)
+    if path.suffix.lower() in _TABLE_SUFFIXES or not _is_yaml(text):
+        _reject_host_list(text, path)
         pairs = matrices.from_table(path, text, given.get("round_trip"))
-        own = "latency" if pairs.kind == TIME else "bandwidth"
+        key = "latency" if pairs.kind == TIME else "bandwidth"
         require(
-            own not in given,
-            f"{path}: already gives the {own}, so do not pass it",
+            key not in given,
+            f"{path}: already gives the {key}, so do not pass it",
             given,
         )
-        return _Fields(path, {own: pairs, **given}, {})
+        return _Fields(path, {key: pairs, **given}, {})
     fields = _read_yaml(text, path)
     again = sorted(fields.keys() & given.keys())
     require(not again, f"{path}: already has these fields, so do not pass them", again)
@@ -404,7 +404,7 @@ def _read(path: Path, given: Mapping[str, Any]) -> _Fields:
     return fields
 
 
-def _from_report(report: Report, path: Path) -> _Fields:
+def _fields_from_report(report: Report, path: Path) -> _Fields:
     num_nodes, per_node = report.shape or (None, None)
     fields = {
         "origin": report.origin,
@@ -420,7 +420,7 @@ def _from_report(report: Report, path: Path) -> _Fields:
 def _is_yaml(text: str) -> bool:
     """Return whether a text is YAML: a field at the start of a line, or a bracket."""
     starts = text.lstrip()[:2]
-    field = r"^[\"']?(" + "|".join(_KNOWN) + r")\b|^[\"']?\w+[\"']?[ \t]*:(\s|$)"
+    field = r"^[\"']?(" + "|".join(_KNOWN_KEYS) + r")\b|^[\"']?\w+[\"']?[ \t]*:(\s|$)"
     return (
         starts[:1] in ("", "{", "[", "%")
         or starts in ("- ", "--")
@@ -428,7 +428,7 @@ def _is_yaml(text: str) -> bool:
     )
 
 
-def _refuse_hosts(text: str, path: Path) -> None:
+def _reject_host_list(text: str, path: Path) -> None:
     lines = [line for line in text.splitlines() if line.strip()]
     require(len(lines) > 0, f"{path}: must have a table, or YAML fields", text)
     hosts = re.compile(r"\s*[\w.-]+(:\d+|(\s+\w+\s*=\s*\d+)+)?\s*")
@@ -441,8 +441,8 @@ def _refuse_hosts(text: str, path: Path) -> None:
 
 
 def _read_yaml(text: str, path: Path) -> _Fields:
-    yaml = _yaml("network.load")
-    text, blocks = _without_matrices(text)
+    yaml = _import_yaml("network.load")
+    text, blocks = _extract_matrices(text)
 
     class Loader(getattr(yaml, "CSafeLoader", yaml.SafeLoader)):
         pass
@@ -480,20 +480,20 @@ def _read_yaml(text: str, path: Path) -> _Fields:
     return found
 
 
-def _without_matrices(
+def _extract_matrices(
     text: str,
 ) -> tuple[str, dict[str, tuple[list[list[str]], list[int]]]]:
     """Cut matrices out of a YAML text: PyYAML needs 20 s for a million numbers.
 
     Returns:
-        The text with empty lines instead; and for each field, rows and line numbers.
+        The text with the matrices blanked out, and their rows and line numbers by key.
     """
     blocks, kept, end = {}, [], 0
-    for field in _MATRIX.finditer(text):
+    for field in _MATRIX_START.finditer(text):
         found = _NEXT_FIELD.search(text, field.end())
         body = text[field.end() : found.start() if found else None]
         between = re.sub(r"\[[^\[\]]*\]", "", body)
-        if _NOT_PLAIN.search(body) or between == body or between.strip(" \n,[]-"):
+        if _COMPLEX_YAML.search(body) or between == body or between.strip(" \n,[]-"):
             continue
         line, before, rows, lines = text.count("\n", 0, field.end()) + 1, 0, [], []
         for row in re.finditer(r"\[([^\[\]]*)\]", body):
@@ -508,7 +508,7 @@ def _without_matrices(
     return "".join([*kept, text[end:]]), blocks
 
 
-def _yaml(caller: str) -> Any:
+def _import_yaml(caller: str) -> Any:
     try:
         import yaml
     except ImportError as error:
@@ -546,7 +546,7 @@ def save(network: Network, path: str | Path) -> None:
         (4, 64)
     """
     fields: dict[str, Any] = {key: getattr(network, key) for key in _COMMON}
-    levels, matrices = _as_levels(network), ""
+    levels, matrices = _level_fields(network), ""
     if levels is None:  # without PyYAML, which needs a minute for a million numbers
         fields["nodes"] = network.nodes.tolist()
         sides = {
@@ -562,11 +562,11 @@ def save(network: Network, path: str | Path) -> None:
         if found := getattr(network, attribute):
             fields[key] = dict(found)
     options: Any = {"sort_keys": False, "default_flow_style": None, "width": 88}
-    text = _yaml("network.save").safe_dump(fields, **options)
+    text = _import_yaml("network.save").safe_dump(fields, **options)
     Path(path).write_text(text + matrices, encoding="utf-8")
 
 
-def _as_levels(network: Network) -> dict[str, Any] | None:
+def _level_fields(network: Network) -> dict[str, Any] | None:
     """Return the fields of equal nodes with equal links; None for other networks."""
     num_nodes, n = network.num_nodes, network.num_devices
     fields: dict[str, Any] = {"num_nodes": num_nodes, "per_node": n // num_nodes}

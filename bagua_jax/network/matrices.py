@@ -25,19 +25,17 @@ __all__ = [
 ]
 
 _ROUND_TRIP = re.compile(r"round[- ]?trip|\brtt\b|\bping\b", re.IGNORECASE)
-_LONGEST_LATENCY = (
-    1.0  # second one way; light needs 0.07 s to the other side of the earth
-)
+_MAX_LATENCY = 1.0  # seconds, one way; light travels halfway around the earth in 0.07
 
 
 class Pairs(NamedTuple):
-    """A latency or a bandwidth for each pair of places.
+    """A latency or a bandwidth for each pair of places (such as sites or hosts).
 
     Attributes:
         values: [n, n] seconds or bytes per second, or one number for all pairs.
         names: names of the places; may be empty.
         kind: ``tabular.TIME`` or ``tabular.RATE``.
-        origin: where the values come from, in words.
+        origin: description of the source of the values.
     """
 
     values: np.ndarray | float
@@ -49,7 +47,7 @@ class Pairs(NamedTuple):
 def warn_if_milliseconds(latency: float | np.ndarray, where: str) -> None:
     """Warn about a latency that is probably in milliseconds."""
     longest = float(np.max(latency, initial=0))
-    if longest > _LONGEST_LATENCY:
+    if longest > _MAX_LATENCY:
         warn(
             f"{where}: a latency of {longest:,.6g} s one way is longer than that of "
             f"any network. If it is {longest:,.6g} ms, write {longest / 1e3:.6g} s."
@@ -210,16 +208,16 @@ def from_pairs(
         )
         latency = Pairs(0.0, (), tabular.TIME, "0 s, assumed")
     names = list(latency.names or bandwidth.names)
-    own = {name.casefold(): i for i, name in enumerate(bandwidth.names)}
-    if latency.names and own:
-        lacks = [name for name in names if name.casefold() not in own]
+    row_of = {name.casefold(): i for i, name in enumerate(bandwidth.names)}
+    if latency.names and row_of:
+        lacks = [name for name in names if name.casefold() not in row_of]
         rule = f"{where}: latencies and bandwidths must have the same names"
-        require(not lacks and len(own) == len(names), rule, lacks[:5] or len(own))
-        order = [own[name.casefold()] for name in names]
+        require(not lacks and len(row_of) == len(names), rule, lacks[:5] or len(row_of))
+        order = [row_of[name.casefold()] for name in names]
         values = np.asarray(bandwidth.values)[np.ix_(order, order)]
         bandwidth = bandwidth._replace(values=values)
     n = len(names) or max(np.shape(x.values)[0] for x in (latency, bandwidth))
-    at = _places(nodes, names, n, workers, per_node, where)
+    at = _device_places(nodes, names, n, workers, per_node, where)
     sides = [
         np.broadcast_to(x.values, (n, n))[np.ix_(at, at)] for x in (latency, bandwidth)
     ]
@@ -237,7 +235,7 @@ def from_pairs(
         raise ValueError(f"{where}: {error}") from None
 
 
-def _places(
+def _device_places(
     nodes: Sequence[Any] | None,
     names: Sequence[str],
     n: int,

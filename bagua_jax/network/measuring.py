@@ -30,14 +30,14 @@ EXCHANGES: Mapping[str, tuple[str, str]] = {
 
 LONGEST = 0.25
 """If a collective takes longer than this, in seconds, larger ones are skipped."""
-_MIN_SECONDS = 0.05  # minimum seconds of a repeat
+_MIN_SECONDS = 0.05  # minimum duration of a repeat
 _MAX_CALLS = 20  # maximum number of collectives in a repeat
 
 Say = Callable[[str, float], None]
 """Progress callback: ``say(name of the measurement, share of the work done)``."""
 
 
-class _Timed(NamedTuple):
+class _Benchmark(NamedTuple):
     kind: str
     operand_bytes: int
     run: Callable[[], Any]
@@ -54,12 +54,12 @@ def time_exchanges(
 ) -> list[Timing]:
     """Measure every kind of collective between all workers.
 
-    Measurements alternate, so that a disturbance affects all of them equally. Each
+    Measurements are interleaved, so that background load affects all equally. Each
     repeat begins with a collective that is not measured: it synchronizes the workers,
     and wakes up idle links. Every process must call this function in the same way.
 
     Args:
-        workers: on devices, one axis; at least two.
+        workers: at least two workers on real devices, with one mesh axis.
         sizes: bytes of the vector, ascending; rounded to whole elements. Larger ones
             are skipped once a collective takes ``LONGEST`` seconds.
         per_node: workers per node, which have consecutive numbers.
@@ -78,54 +78,54 @@ def time_exchanges(
     work[both] = (*EXCHANGES[both], tuple(swaps(n)))
     if 1 < per_node < n:
         firsts, every = range(0, n, per_node), range(n)
-        own = [(i, i // per_node * per_node + (i + 1) % per_node) for i in every]
+        in_node = [(i, i // per_node * per_node + (i + 1) % per_node) for i in every]
         permute = EXCHANGES["collective-permute"]
-        work["inside"] = (*permute, tuple(own))
+        work["inside"] = (*permute, tuple(in_node))
         work["between"] = (*permute, _ring_pairs(firsts, n, per_node))
         work["nodes"] = (*permute, _ring_pairs(every, n, per_node))
-    timed: list[_Timed] = []
+    timed: list[_Benchmark] = []
     for done, (kind, (collective, dtype, pairs)) in enumerate(work.items()):
         for size in sizes:
             say(f"{kind}, {size:,} bytes", 0.3 * done / len(work))
-            found = _prepare(workers, kind, collective, dtype, pairs, size)
+            found = _make_benchmark(workers, kind, collective, dtype, pairs, size)
             timed.append(found)
-            if found.calls == 1 and _seconds_in_first(found.run) > LONGEST:
+            if found.calls == 1 and _time_on_process_0(found.run) > LONGEST:
                 break
     seconds = np.zeros((repeats, len(timed)))
     for k in range(repeats):
-        for i, one in enumerate(timed):
-            say(f"{one.kind}, {one.operand_bytes:,} bytes", 0.3 + 0.7 * k / repeats)
-            one.run()
+        for i, bench in enumerate(timed):
+            say(f"{bench.kind}, {bench.operand_bytes:,} bytes", 0.3 + 0.7 * k / repeats)
+            bench.run()
             start = time.perf_counter()
-            for _ in range(one.calls):
-                one.run()
-            seconds[k, i] = (time.perf_counter() - start) / one.calls
+            for _ in range(bench.calls):
+                bench.run()
+            seconds[k, i] = (time.perf_counter() - start) / bench.calls
     slowest = np.max(processes.fetch(seconds[None]), axis=0)
     return [
-        Timing(one.kind, one.operand_bytes, tuple(slowest[:, i].tolist()))
-        for i, one in enumerate(timed)
+        Timing(bench.kind, bench.operand_bytes, tuple(slowest[:, i].tolist()))
+        for i, bench in enumerate(timed)
     ]
 
 
 def _ring_pairs(
-    own: Sequence[int], n: int, step: int = 1
+    sources: Sequence[int], n: int, step: int = 1
 ) -> tuple[tuple[int, int], ...]:
-    return tuple((i, (i + step) % n) for i in own)
+    return tuple((i, (i + step) % n) for i in sources)
 
 
-def _prepare(workers, kind, collective, dtype, pairs, size) -> _Timed:
+def _make_benchmark(workers, kind, collective, dtype, pairs, size) -> _Benchmark:
     """Compile a collective; choose how often a repeat runs it."""
     n, axis = workers.num_workers, workers.axes[0]
     elements = max(1, size // (n * np.dtype(dtype).itemsize))
     if collective != "all-gather":  # its result has n times the elements
         elements *= n
 
-    def start():
-        # As small as gradients: half of them are subnormal in float16, which is slow.
+    def make_input():
+        # Values as small as gradients: half are subnormal in float16, which is slow.
         x = 1e-4 * jax.random.normal(jax.random.key(0), (elements,))
         return worker_local(x.astype(dtype), axis)
 
-    x = workers.spmd(start)()
+    x = workers.spmd(make_input)()
 
     def exchange(x):
         return bare_collective(x, collective, axis_name=axis, pairs=pairs)
@@ -136,12 +136,12 @@ def _prepare(workers, kind, collective, dtype, pairs, size) -> _Timed:
         return jax.block_until_ready(program(x))
 
     run()
-    calls = min(max(round(_MIN_SECONDS / _seconds_in_first(run)), 1), _MAX_CALLS)
-    return _Timed(kind, elements * np.dtype(dtype).itemsize, run, calls)
+    calls = min(max(round(_MIN_SECONDS / _time_on_process_0(run)), 1), _MAX_CALLS)
+    return _Benchmark(kind, elements * np.dtype(dtype).itemsize, run, calls)
 
 
-def _seconds_in_first(run: Callable[[], Any]) -> float:
-    """Measure one call; all processes get the first one's result."""
+def _time_on_process_0(run: Callable[[], Any]) -> float:
+    """Time one call; every process returns the time measured by process 0."""
     start = time.perf_counter()
     run()
     seconds = time.perf_counter() - start
@@ -159,19 +159,19 @@ def time_codecs(
     """Measure codecs and a copy on all workers at the same time, without sending.
 
     Args:
-        workers: on devices, one axis.
+        workers: workers on real devices, with one mesh axis.
         codecs: compressors.
         elements: length of the float32 vector that each worker encodes and decodes.
         repeats: number of measurements; the median time of the slowest worker is used.
         say: called with the progress.
 
     Returns:
-        Seconds per element to compress and decompress, by the name in the compressor's
-        facts; and under ``"copy"`` to copy.
+        Seconds per element to compress and decompress, by ``compressor.facts.name``;
+        the key ``"copy"`` has the time of a plain copy.
     """
     axis = workers.axes[0]
 
-    def start():
+    def make_input():
         x = jax.random.normal(jax.random.key(0), (elements,))
         return worker_local(x, axis)
 
@@ -184,7 +184,7 @@ def time_codecs(
 
         return workers.spmd(encode_and_decode, in_specs=workers.spec)
 
-    x, found = workers.spmd(start)(), {}
+    x, found = workers.spmd(make_input)(), {}
     for done, codec in enumerate((None, *codecs)):
         name = codec.facts.name if codec else "copy"
         say(name, done / (len(codecs) + 1))

@@ -26,7 +26,7 @@ class Placement(NamedTuple):
     device_of: tuple[int, ...]  # the device of each worker
     slowest: float  # seconds of the slowest edge
     total: float  # sum of the seconds of all edges
-    exact: bool  # whether it is the best placement; otherwise no single move is better
+    exact: bool  # True for the global optimum, False for a local one
 
 
 def embed(
@@ -43,7 +43,7 @@ def embed(
     :math:`\alpha_{ij} + b/\beta_{ij}` on their devices i and j, as if no other edge
     were used.
 
-    Up to 8 devices every placement is tried. For more, moves are made while one helps:
+    Up to 8 devices every placement is tried. For more, a local search is used:
     two workers are swapped, or a range of them is reversed (2-opt on a ring). The
     search starts from the given order, a chain of nearest neighbours and four random
     orders. It is deterministic.
@@ -72,27 +72,27 @@ def embed(
     rule = "embed: objective must be 'slowest' or 'total'"
     require(objective in ("slowest", "total"), rule, objective)
     n = network.num_devices
-    edges, workers = _edges(topology, n)
+    edges, workers = _unique_edges(topology, n)
     rule = f"embed: a network of {n} devices needs {n} workers, and edges between them"
     named = set(edges.ravel().tolist())
     require(workers == n and named <= set(range(n)), rule, (workers, sorted(named)))
     seconds = network.seconds(num_bytes)
 
     def score(orders: np.ndarray) -> np.ndarray:
-        """Return slowest edge and sum of orders [m, n], the objective first: [m, 2]."""
+        """Map orders [m, n] to (max, sum) of edge times [m, 2], objective first."""
         costs = seconds[orders[:, edges[:, 0]], orders[:, edges[:, 1]]]
         both = [costs.max(axis=1, initial=0.0), costs.sum(axis=1)]
         return np.stack(both if objective == "slowest" else both[::-1], axis=1)
 
     if n <= EXACT:
         every = np.array([*itertools.permutations(range(n))])
-        order = every[_best(score(every))]
+        order = every[_argmin_row(score(every))]
     else:
         rng = np.random.default_rng(0)
         shuffles = [rng.permutation(n) for _ in range(SHUFFLES)]
-        starts = [np.arange(n), _chain(seconds), *shuffles]
+        starts = [np.arange(n), _nearest_neighbour_order(seconds), *shuffles]
         ends = np.array([_local_search(score, start) for start in starts])
-        order = ends[_best(score(ends))]
+        order = ends[_argmin_row(score(ends))]
     costs = seconds[order[edges[:, 0]], order[edges[:, 1]]]
     return Placement(
         device_of=tuple(order.tolist()),
@@ -102,8 +102,8 @@ def embed(
     )
 
 
-def _edges(topology: Any, n: int) -> tuple[np.ndarray, int]:
-    """Return the edges [m, 2] without repetitions and loops, and the workers."""
+def _unique_edges(topology: Any, n: int) -> tuple[np.ndarray, int]:
+    """Return the distinct edges [m, 2] without self-loops, and the worker count."""
     if hasattr(topology, "steps"):
         sends = [send for step in topology.steps for send in step.sends]
         pairs, workers = [pair for send in sends for pair in send.pairs], topology.n
@@ -113,7 +113,7 @@ def _edges(topology: Any, n: int) -> tuple[np.ndarray, int]:
     return np.array(edges, int).reshape(-1, 2), workers
 
 
-def _best(scores: np.ndarray) -> int:
+def _argmin_row(scores: np.ndarray) -> int:
     """Return the index of the lexicographically smallest row."""
     return int(np.lexsort(scores.T[::-1])[0])
 
@@ -122,15 +122,15 @@ def _local_search(
     score: Callable[[np.ndarray], np.ndarray], order: np.ndarray
 ) -> np.ndarray:
     """Apply the best move of each worker in turn, until none improves the score."""
-    moves = [_moves(len(order), i) for i in range(len(order) - 1)]
-    (now,), idle = score(order[None]), 0
+    moves = [_candidate_orders(len(order), i) for i in range(len(order) - 1)]
+    (current,), idle = score(order[None]), 0
     for move in itertools.cycle(moves):
         tried = order[move]
         scores = score(tried)
-        best = _best(scores)
-        (a, b), (c, d) = scores[best], now * (1 - 1e-12)  # ignore rounding errors
-        if a < c or (a <= now[0] and b < d):
-            order, now, idle = tried[best], scores[best], 0
+        best = _argmin_row(scores)
+        (a, b), (c, d) = scores[best], current * (1 - 1e-12)  # ignore rounding errors
+        if a < c or (a <= current[0] and b < d):
+            order, current, idle = tried[best], scores[best], 0
         else:
             idle += 1
         if idle == len(moves):
@@ -138,17 +138,17 @@ def _local_search(
     return order
 
 
-def _moves(n: int, i: int) -> np.ndarray:
+def _candidate_orders(n: int, i: int) -> np.ndarray:
     """Return the orders after moves of worker i: swaps, and reversals of a range."""
-    stay = np.arange(n)
-    swaps, reversals = np.tile(stay, (2, n - 1 - i, 1))
+    identity = np.arange(n)
+    swaps, reversals = np.tile(identity, (2, n - 1 - i, 1))
     for row, j in enumerate(range(i + 1, n)):
         swaps[row, [i, j]] = j, i
-        reversals[row, i : j + 1] = stay[i : j + 1][::-1]
+        reversals[row, i : j + 1] = identity[i : j + 1][::-1]
     return np.concatenate([swaps, reversals])
 
 
-def _chain(seconds: np.ndarray) -> np.ndarray:
+def _nearest_neighbour_order(seconds: np.ndarray) -> np.ndarray:
     """Return the order from device 0 that always picks the nearest unused device."""
     order, left = [0], set(range(1, len(seconds)))
     while left:

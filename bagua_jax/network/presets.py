@@ -1,4 +1,4 @@
-"""Networks by name, with stated constants."""
+"""Preset networks, with assumed constants."""
 
 from collections.abc import Callable, Mapping
 
@@ -44,7 +44,7 @@ REGIONS = np.array([
 ])  # fmt: skip
 
 
-def _equal_links(name: str, between: Link) -> Callable[..., Network]:
+def _uniform_preset(name: str, between: Link) -> Callable[..., Network]:
     def build(
         num_nodes: int, per_node: int, ports: int, inside: Link = NVLINK
     ) -> Network:
@@ -73,14 +73,14 @@ def _geo(num_nodes: int, per_node: int, ports: int, inside: Link = NVLINK) -> Ne
 
 PRESETS: Mapping[str, Callable[..., Network]] = {
     **{
-        f"{gbits}gbit": _equal_links(f"{gbits}gbit", Link(20e-6, gbits * GBIT, TCP))
+        f"{gbits}gbit": _uniform_preset(f"{gbits}gbit", Link(20e-6, gbits * GBIT, TCP))
         for gbits in (10, 25, 100, 400)
     },
     **{
-        f"ib{gbits}": _equal_links(f"ib{gbits}", Link(4e-6, gbits * GBIT, RDMA))
+        f"ib{gbits}": _uniform_preset(f"ib{gbits}", Link(4e-6, gbits * GBIT, RDMA))
         for gbits in (100, 200, 400)
     },
-    "wan": _equal_links("wan", Link(30e-3, GBIT, TCP)),
+    "wan": _uniform_preset("wan", Link(30e-3, GBIT, TCP)),
     "geo": _geo,
 }
 """Networks by name, for :func:`preset`."""
@@ -89,7 +89,7 @@ PRESETS: Mapping[str, Callable[..., Network]] = {
 def preset(
     name: str, num_nodes: int, per_node: int = 1, *, ports: int = 1, gpu: str = "h100"
 ) -> Network:
-    """Return a network by name. Its constants are stated, not measured.
+    """Return a network by name. Its constants are assumed, not measured.
 
     - ``10gbit``, ``25gbit``, ``100gbit``, ``400gbit``: Ethernet between nodes, 20 us,
       goodput 1448/1538 (TCP, MTU 1500).

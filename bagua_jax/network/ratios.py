@@ -44,7 +44,7 @@ def topk_per_edge(
         network: the network.
         edges: (source, target) devices.
         num_elements: d, entries of a dense message; at least 1.
-        ratio: r, dense over sparse bytes of the slowest edge; at least 1.
+        ratio: r, compression ratio in bytes on the slowest edge; at least 1.
         value_bytes: bytes of a value; at least 1.
         index_bytes: bytes of its index; 0 if both ends know the indices.
 
@@ -92,7 +92,7 @@ class LinksAlike(NamedTuple):
     """The links of a gossip that send the same share of their entries.
 
     Attributes:
-        topology: a gossip over these links alone; workers without one keep their model.
+        topology: only these links; workers without such a link keep their model.
         share: the share of the entries that is sent, in (0, 1]; 1 means dense messages.
     """
 
@@ -124,7 +124,7 @@ def by_speed(
         network: a network with one device per worker.
         topology: symmetric, with period 1.
         num_elements: d, entries of a dense message.
-        ratio: r, dense over sparse bytes of the slowest link; at least 1.
+        ratio: r, compression ratio in bytes on the slowest link; at least 1.
         placement: device of each worker, such as that of :func:`embed`; ``None``:
             worker i is on device i.
 

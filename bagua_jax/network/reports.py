@@ -25,7 +25,7 @@ class Report(NamedTuple):
         between: the link between nodes; None if only one node was measured.
         inside: the link inside a node; None if it was not measured.
         shape: number of nodes, and devices per node; None if unknown.
-        origin: the measurement, in words.
+        origin: description of the measurement.
         factors: as ``Network.exchanges``.
     """
 
@@ -44,14 +44,14 @@ def read_report(text: str, path: Path) -> Report | None:
             link.
     """
     if text.lstrip()[:1] == "{" and re.search(r'"(intervals|end)"\s*:', text):
-        return _iperf(text, path)
+        return _read_iperf(text, path)
     header = re.search(r"^#\s+(size\s+count\s.*\bbusbw\b.*)$", text, re.MULTILINE)
     if header:
-        return _nccl(text, header[1].split(), text[header.end() :], path)
+        return _read_nccl_tests(text, header[1].split(), text[header.end() :], path)
     return None
 
 
-def _iperf(text: str, path: Path) -> Report:
+def _read_iperf(text: str, path: Path) -> Report:
     try:
         found = json.loads(text)
     except json.JSONDecodeError as error:
@@ -77,7 +77,7 @@ def _iperf(text: str, path: Path) -> Report:
     return Report(link, None, None, words, {})
 
 
-_KINDS = {  # name in HLO; for n ranks, number of rounds and of parts of the buffer
+_NCCL_KINDS = {  # test name: (HLO name, ranks -> (rounds, chunks of the buffer))
     "all_reduce": ("all-reduce", lambda n: (2 * (n - 1), n)),
     "all_gather": ("all-gather", lambda n: (n - 1, n)),
     "reduce_scatter": ("reduce-scatter", lambda n: (n - 1, n)),
@@ -86,7 +86,7 @@ _KINDS = {  # name in HLO; for n ranks, number of rounds and of parts of the buf
 }
 
 
-def _nccl(text: str, columns: list[str], table: str, path: Path) -> Report:
+def _read_nccl_tests(text: str, columns: list[str], table: str, path: Path) -> Report:
     """Fit a link to the measured times of one collective."""
     time, bus = columns.index("time"), columns.index("busbw")
     rows = []
@@ -110,14 +110,14 @@ def _nccl(text: str, columns: list[str], table: str, path: Path) -> Report:
             f"{path}: has {len(rows)} rows of nccl-tests, but a latency and a "
             "bandwidth need two sizes. Run it with -b 1K -e 1G -f 2."
         )
-    size, micros, own, bus_rates = np.array(rows).T
+    size, micros, alg_rates, bus_rates = np.array(rows).T
     named = re.search(r"([a-z_]+)_perf", text)
-    kind = named[1] if named else _kind_by_ratio(own, bus_rates, n)
-    if kind not in _KINDS:
-        known = ", ".join(f"{name}_perf" for name in _KINDS)
+    kind = named[1] if named else _guess_collective(alg_rates, bus_rates, n)
+    if kind not in _NCCL_KINDS:
+        known = ", ".join(f"{name}_perf" for name in _NCCL_KINDS)
         raise ValueError(f"{path}: {kind}_perf is not supported; use {known}.")
-    name, cut = _KINDS[kind]
-    rounds, parts = cut(n)
+    name, rounds_and_parts = _NCCL_KINDS[kind]
+    rounds, parts = rounds_and_parts(n)
     inside = between = fit_link(size / parts, micros * 1e-6 / rounds)
     if num_nodes > 1:  # the fit is for the average hop, and most are inside a node
         hops = n * between.latency - (n - num_nodes) * NVLINK.latency
@@ -141,9 +141,9 @@ def _nccl(text: str, columns: list[str], table: str, path: Path) -> Report:
     )
 
 
-def _kind_by_ratio(own: np.ndarray, bus: np.ndarray, n: int) -> str:
+def _guess_collective(alg: np.ndarray, bus: np.ndarray, n: int) -> str:
     """Guess the collective from the ratio of bus bandwidth to algorithm bandwidth."""
-    largest = int(np.argmax(own))
-    ratio = bus[largest] / max(own[largest], 1e-9)
+    largest = int(np.argmax(alg))
+    ratio = bus[largest] / max(alg[largest], 1e-9)
     known = {"all_reduce": 2 * (n - 1) / n, "all_gather": (n - 1) / n, "sendrecv": 1.0}
     return min(known, key=lambda kind: abs(known[kind] - ratio))

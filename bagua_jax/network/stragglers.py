@@ -59,19 +59,19 @@ class ShiftedExponential:
         Raises:
             ValueError: if a count is outside its range.
         """
-        return self.shift + self.scale * math.fsum(_gaps(n, fastest))
+        return self.shift + self.scale * math.fsum(_arrival_gaps(n, fastest))
 
     def deviation(self, n: int, fastest: int | None = None) -> float:
         """Return the standard deviation of such a step, in seconds."""
-        return self.scale * math.hypot(*_gaps(n, fastest))
+        return self.scale * math.hypot(*_arrival_gaps(n, fastest))
 
     def sample(self, rng: np.random.Generator, shape: Sequence[int]) -> np.ndarray:
         """Draw compute times, for simulations."""
         return self.shift + self.scale * rng.standard_exponential(tuple(shape))
 
 
-def _gaps(n: int, fastest: int | None) -> list[float]:
-    """Return the mean times between arrivals, in units of scale: 1/i with i left."""
+def _arrival_gaps(n: int, fastest: int | None) -> list[float]:
+    """Return the mean gaps between finishes, in units of scale: 1/i if i remain."""
     k = n if fastest is None else fastest
     rule = "ShiftedExponential: n must be at least 1, and fastest from 1 to n"
     require(1 <= k <= n, rule, (n, fastest))

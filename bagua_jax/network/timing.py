@@ -27,7 +27,7 @@ class CollectiveTime(NamedTuple):
     path: str
     operand_bytes: int
     weight: float  # executions per run of the program
-    cost: Cost  # of one execution
+    cost: Cost  # per execution
 
 
 class CommunicationTime(NamedTuple):
@@ -122,7 +122,7 @@ def communication_time(
             FORMULAE[c.kind](
                 network, c.operand_bytes, device[np.array(same_size)], **options
             )
-            for same_size in _by_size(c.groups)
+            for same_size in _group_by_size(c.groups)
         ]
         cost = max(costs, key=lambda cost: cost.seconds, default=Cost(0.0, 0.0))
         part = CollectiveTime(c.kind, c.path, c.operand_bytes, c.weight, cost)
@@ -130,7 +130,7 @@ def communication_time(
     return CommunicationTime(tuple(parts), str(network))
 
 
-def _by_size(groups: Groups) -> list[list[tuple[int, ...]]]:
+def _group_by_size(groups: Groups) -> list[list[tuple[int, ...]]]:
     """Collect groups of equal size, which one formula handles together."""
     found: dict[int, list[tuple[int, ...]]] = {}
     for group in groups:

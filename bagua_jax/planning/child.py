@@ -19,7 +19,7 @@ from jaxlib.mlir import ir
 
 __all__ = ["main"]
 
-_STATS = (
+_MEMORY_STATS = (
     "argument_size_in_bytes",
     "output_size_in_bytes",
     "alias_size_in_bytes",
@@ -51,7 +51,7 @@ def main(folder: Path) -> None:
     stats = compiled.get_compiled_memory_stats()
     result = {
         "hlo": module.to_string(),
-        "memory": {name: getattr(stats, name) for name in _STATS},
+        "memory": {name: getattr(stats, name) for name in _MEMORY_STATS},
     }
     (folder / "result.json").write_text(json.dumps(result), "utf-8")
 

@@ -1,4 +1,4 @@
-"""Clusters to compile for, and the facts that XLA needs about their chips."""
+"""Clusters to compile for, and the chip specifications that XLA needs."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ GPUS: MappingProxyType[str, dict[str, Any]] = MappingProxyType(
 """The GPUs that clusters may have, by name."""
 
 # Common to the four GPUs, and the versions of CUDA in the extra bagua-jax[plan].
-_COMMON = """
+_GPU_CONFIG = """
 threads_per_block_limit: 1024 threads_per_warp: 32 threads_per_core_limit: 2048
 shared_memory_per_block: 49152 registers_per_core_limit: 65536
 registers_per_block_limit: 65536 block_dim_limit_x: 2147483647 block_dim_limit_y: 65535
@@ -144,7 +144,7 @@ class Cluster:
         left, _, right = text.strip().lower().partition(":")
         gpu, tpu = right in GPUS, left in TPUS
         sizes = left if gpu else right
-        shape = tuple(map(int, sizes.split("x"))) if _SIZES.fullmatch(sizes) else ()
+        shape = tuple(map(int, sizes.split("x"))) if _SHAPE_RE.fullmatch(sizes) else ()
         fits = len(shape) in ((1, 2) if gpu else (2, 3)) and 0 not in shape
         if not (gpu or tpu) or not fits:
             raise ValueError(
@@ -189,7 +189,7 @@ class Cluster:
         return np.repeat(np.arange(self.num_nodes), self.per_node)
 
     def ici(self) -> Network:
-        """Return the network inside a TPU slice, from stated constants.
+        """Return the network inside a TPU slice, from assumed constants.
 
         Each device has its share of its chip's links, all usable at once, and a latency
         of 1 us to any other device. This is a lower bound on times, because neither the
@@ -219,7 +219,7 @@ class Cluster:
         links = facts.pop("active_links")
         numbers = " ".join(f"{key}: {value}" for key, value in facts.items())
         config = (
-            f'gpu_device_info {{ {numbers} {_COMMON} name: "{name}"\n'
+            f'gpu_device_info {{ {numbers} {_GPU_CONFIG} name: "{name}"\n'
             f"cuda_compute_capability {{ major: {major} }} "
             f"device_interconnect_info {{ active_links: {links} }} }}\n"
             'platform_name: "CUDA" dnn_version_info { major: 9 minor: 10 patch: 0 } '
@@ -240,4 +240,4 @@ class Cluster:
         )
 
 
-_SIZES = re.compile(r"\d{1,5}(x\d{1,5})*")
+_SHAPE_RE = re.compile(r"\d{1,5}(x\d{1,5})*")

@@ -275,16 +275,16 @@ def compile_lowered(
         for name, value in constants._asdict().items():
             least = 1e-9 if name == "nic_speed_gbps" else 0
             require_within("planning.compile", name, value, least)
-    program = _FILES.sub("unknown", lowered.as_text(debug_info=True))
+    program = _SOURCE_LOCATION.sub("unknown", lowered.as_text(debug_info=True))
     request = {
         "topology": cluster.topology(),
         "options": (_NCCL if cluster.has_timeline else {}) | dict(options or {}),
-        "flags": _flags(cluster, constants),
+        "flags": _xla_flags(cluster, constants),
         "versions": _versions(cluster),
     }
-    digest = hashlib.sha256(json.dumps([_FORMAT, request, program]).encode())
+    digest = hashlib.sha256(json.dumps([_CACHE_FORMAT, request, program]).encode())
     path = _cache_folder() / f"{digest.hexdigest()[:40]}.json.gz"
-    entry = _read(path)
+    entry = _read_cache_entry(path)
     result = entry or _run(request, program)
     if entry is None:
         _write_atomically(path, json.dumps(result).encode())
@@ -306,14 +306,14 @@ _NCCL = (
     if jax.__version_info__ >= (0, 12)
     else {}
 )
-_FORMAT = 3  # format of cache entries; a new number invalidates old ones
-_FILES = re.compile(r'"(?:[^"\\]|\\.)*":\d+:\d+(?: to (?:\d+)?:\d+)?')  # in a location
+_CACHE_FORMAT = 3  # format of cache entries; a new number invalidates old ones
+_SOURCE_LOCATION = re.compile(r'"(?:[^"\\]|\\.)*":\d+:\d+(?: to (?:\d+)?:\d+)?')
 
 
-_DUMP = "--xla_dump_latency_hiding_schedule=true"
+_DUMP_FLAG = "--xla_dump_latency_hiding_schedule=true"
 
 
-def _flags(cluster: Cluster, constants: Constants | None) -> list[str]:
+def _xla_flags(cluster: Cluster, constants: Constants | None) -> list[str]:
     """Return XLA flags that dump the cost of every instruction, and the schedule."""
     if not cluster.has_timeline:
         gpu = cluster.platform == "cuda"
@@ -321,7 +321,7 @@ def _flags(cluster: Cluster, constants: Constants | None) -> list[str]:
     flags = [
         "--xla_gpu_enable_analytical_sol_latency_estimator=true",
         "--xla_gpu_collect_cost_model_stats=true",
-        _DUMP,
+        _DUMP_FLAG,
     ]
     if constants is not None:
         gpus = constants.gpus_per_node or cluster.per_node
@@ -354,32 +354,30 @@ def _versions(cluster: Cluster) -> dict[str, str]:
 
 
 def _run(request: Mapping[str, Any], program: str) -> dict[str, Any]:
-    """Compile in a new process, whose XLA reads these flags."""
+    """Compile in a new process, because XLA reads its flags only once."""
     with tempfile.TemporaryDirectory(prefix="bagua-jax-plan-") as name:
         folder = Path(name)
         (folder / "request.json").write_text(json.dumps(request), "utf-8")
         (folder / "program.mlir").write_text(program, "utf-8")
         flags = request["flags"]
-        if _DUMP in flags:
+        if _DUMP_FLAG in flags:
             flags = [*flags, f"--xla_dump_to={folder}"]
-        kept, kernels, speed = _kernel_cache(request), folder / "kernels", ()
-        if (
-            kept is not None
-        ):  # XLA updates the file in place, so each process has a copy
+        cache, kernels, speed = _kernel_cache_path(request), folder / "kernels", ()
+        if cache is not None:  # XLA updates the file in place, so use a copy
             with contextlib.suppress(OSError, EOFError, zlib.error):
-                kernels.write_bytes(gzip.decompress(kept.read_bytes()))
+                kernels.write_bytes(gzip.decompress(cache.read_bytes()))
             speed = (
                 f"--xla_gpu_kernel_cache_file={kernels}",
                 "--xla_gpu_enable_llvm_module_compilation_parallelism=true",  # required
             )
-            flags = [*flags, *(f for f in speed if _name(f) not in _unknown)]
+            flags = [*flags, *(f for f in speed if _name_of(f) not in _unknown)]
         done = _run_child(name, flags)
-        output = _UNKNOWN.search(done.stdout)
+        output = _UNKNOWN_FLAGS_ERROR.search(done.stdout)
         if output:  # versions of XLA have different flags
-            lacking = {_name(flag) for flag in output[1].split()} & {*map(_name, speed)}
+            lacking = {_name_of(f) for f in output[1].split()} & {*map(_name_of, speed)}
             if lacking:
                 _unknown.update(lacking)
-                flags = [flag for flag in flags if _name(flag) not in lacking]
+                flags = [flag for flag in flags if _name_of(flag) not in lacking]
                 done = _run_child(name, flags)
         try:
             result = json.loads((folder / "result.json").read_text("utf-8"))
@@ -390,9 +388,9 @@ def _run(request: Mapping[str, Any], program: str) -> dict[str, Any]:
                 f"{request['topology']['platform']} with versions "
                 f"{request['versions']} (exit status {done.returncode}):\n{output}"
             ) from None
-        if kept is not None and kernels.exists():
-            _write_atomically(kept, kernels.read_bytes())
-        if _DUMP not in flags:
+        if cache is not None and kernels.exists():
+            _write_atomically(cache, kernels.read_bytes())
+        if _DUMP_FLAG not in flags:
             return result | {"schedule": None}
         texts = [p.read_text("utf-8") for p in folder.glob("*.schedule.txt")]
         # XLA does not schedule programs without collectives, and writes no file.
@@ -400,12 +398,12 @@ def _run(request: Mapping[str, Any], program: str) -> dict[str, Any]:
         return result | {"schedule": schedule}
 
 
-_UNKNOWN = re.compile(r"Unknown flags? in XLA_FLAGS: (.*)")
+_UNKNOWN_FLAGS_ERROR = re.compile(r"Unknown flags? in XLA_FLAGS: (.*)")
 _unknown: set[str] = set()
 """Optional flags, for faster compilation, that this version of XLA does not know."""
 
 
-def _name(flag: str) -> str:
+def _name_of(flag: str) -> str:
     return flag.partition("=")[0]
 
 
@@ -431,7 +429,7 @@ def _run_child(folder: str, flags: Sequence[str]) -> subprocess.CompletedProcess
 # --- the cache ----------------------------------------------------------------------
 
 
-def _kernel_cache(request: Mapping[str, Any]) -> Path | None:
+def _kernel_cache_path(request: Mapping[str, Any]) -> Path | None:
     """Return the cache file of a GPU's compiled kernels; None for TPU.
 
     Programs that differ only in link constants or in their communication share most
@@ -454,7 +452,7 @@ def _cache_folder() -> Path:
     return Path(platformdirs.user_cache_dir("bagua-jax"))
 
 
-def _read(path: Path) -> dict[str, Any] | None:
+def _read_cache_entry(path: Path) -> dict[str, Any] | None:
     """Read a cache entry; None if it is missing, incomplete or invalid."""
     try:
         entry = json.loads(gzip.decompress(path.read_bytes()))

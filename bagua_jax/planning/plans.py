@@ -81,7 +81,7 @@ class Plan(NamedTuple):
         )
 
     def facts(self) -> dict[str, Any]:
-        """Return the numbers, for tables and JSON; ``None`` if a model has none."""
+        """Return the numbers for tables and JSON; missing predictions are ``None``."""
         line, links = self.timeline, self.communication
         both = self.network_seconds or (None, None)
         constants = self.compiled.constants

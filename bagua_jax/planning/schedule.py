@@ -18,7 +18,7 @@ class Instruction(NamedTuple):
             ``-start`` or ``-done``.
         path: op_name metadata.
         start: microseconds from the start of its computation; -1 if not scheduled.
-        end: likewise.
+        end: end time, in the same way.
         cost: microseconds in the cost model; for the start of a collective, until it is
             done; -1 if there is none.
         operands: names of operands; only for the end of a collective.
@@ -62,7 +62,7 @@ class Schedule(NamedTuple):
                     name,
                     scheduled,
                     tuple(
-                        Instruction._make(map(_hashable, instruction))
+                        Instruction._make(map(_list_to_tuple, instruction))
                         for instruction in instructions
                     ),
                 )
@@ -71,7 +71,7 @@ class Schedule(NamedTuple):
         )
 
 
-def _hashable(value: Any) -> Any:
+def _list_to_tuple(value: Any) -> Any:
     return tuple(value) if isinstance(value, list) else value
 
 
@@ -87,15 +87,15 @@ def read_schedule(text: str) -> Schedule:
     Raises:
         ValueError: if the text has another form.
     """
-    instructions, names, entry, times = _fields(text)
+    instructions, names, entry, times = _parse_proto(text)
     if entry not in names.values():
         raise ValueError(
             "read_schedule: the text must be a ScheduleProto with an entry computation;"
             f" got {text[:80]!r}."
         )
     by_id = {i["id"]: i for i in instructions}
-    wrapped = {  # the collective in a computation that has nothing else
-        i["computation"]: i for i in instructions if i["opcode"].startswith(_WRAPPED)
+    wrapped = {  # the collective inside each async wrapper computation
+        i["computation"]: i for i in instructions if i["opcode"].startswith(_ASYNC_OPS)
     }
 
     def opcode(i: dict[str, Any]) -> str:
@@ -112,10 +112,10 @@ def read_schedule(text: str) -> Schedule:
     def cost(i: dict[str, Any]) -> float:
         if i["opcode"] == "async-start":
             i = wrapped.get(i["calls"][0], i)
-        found = re.search(_COST, i["backend"])
+        found = re.search(_COST_PATTERN, i["backend"])
         return float(found[1]) if found else -1.0
 
-    def row(i: dict[str, Any], start: float, end: float) -> Instruction:
+    def convert(i: dict[str, Any], start: float, end: float) -> Instruction:
         done = i["opcode"].endswith("-done")
         trips = re.search(r'known_trip_count\\":\{\\"n\\":\\"(\d+)', i["backend"])
         branches = i["opcode"] in ("while", "conditional", "call")
@@ -134,9 +134,9 @@ def read_schedule(text: str) -> Schedule:
     rows: dict[str, list[Instruction]] = {name: [] for name in names.values()}
     for i in instructions:
         if i["computation"] not in times:
-            rows[names[i["computation"]]].append(row(i, -1.0, -1.0))
+            rows[names[i["computation"]]].append(convert(i, -1.0, -1.0))
     for computation, order in times.items():
-        rows[names[computation]] = [row(by_id[k], *span) for k, *span in order]
+        rows[names[computation]] = [convert(by_id[k], *span) for k, *span in order]
     scheduled = {names[computation] for computation in times}
 
     found: dict[str, Computation] = {}
@@ -149,11 +149,11 @@ def read_schedule(text: str) -> Schedule:
     return Schedule(tuple(found.values()))
 
 
-_WRAPPED = ("all-", "collective-", "ragged-all-", "reduce-scatter")
-_COST = r'exec_time_us\\":([\d.e+-]+)[^{}]*\\"name\\":\\"sol\\"'
+_ASYNC_OPS = ("all-", "collective-", "ragged-all-", "reduce-scatter")
+_COST_PATTERN = r'exec_time_us\\":([\d.e+-]+)[^{}]*\\"name\\":\\"sol\\"'
 
 
-def _fields(text: str) -> tuple[list[dict[str, Any]], dict[int, str], str, dict]:
+def _parse_proto(text: str) -> tuple[list[dict[str, Any]], dict[int, str], str, dict]:
     """Parse the fields of the proto that :func:`read_schedule` needs.
 
     Returns:
@@ -179,12 +179,12 @@ def _fields(text: str) -> tuple[list[dict[str, Any]], dict[int, str], str, dict]
                 )
             elif where == _COMPUTATION:
                 first = len(instructions)
-            elif where == _TIMED:
+            elif where == _SCHEDULE_ENTRY:
                 order.append({})
-            elif where == _TIMES:
+            elif where == _SCHEDULE:
                 order, scheduled = [], -1
         elif line == "}":
-            if tuple(stack) == _TIMES:
+            if tuple(stack) == _SCHEDULE:
                 times[scheduled] = [
                     (
                         int(t["id"]),
@@ -218,9 +218,9 @@ def _fields(text: str) -> tuple[list[dict[str, Any]], dict[int, str], str, dict]
                     instruction["computation"] = int(value)
             elif where == _MODULE and key == "entry_computation_name":
                 entry = value[1:-1]
-            elif where == _TIMED and key in _STAMPS:
+            elif where == _SCHEDULE_ENTRY and key in _ENTRY_KEYS:
                 order[-1][key] = float(value)
-            elif where == _TIMES and key == "computation_id":
+            elif where == _SCHEDULE and key == "computation_id":
                 scheduled = int(value)
     return instructions, names, entry, times
 
@@ -229,6 +229,6 @@ _MODULE = ("hlo_module",)
 _COMPUTATION = (*_MODULE, "computations")
 _INSTRUCTION = (*_COMPUTATION, "instructions")
 _METADATA = (*_INSTRUCTION, "metadata")
-_TIMES = ("computation_schedules",)
-_TIMED = (*_TIMES, "instructions")
-_STAMPS = ("id", "start_timestamp_cycles", "end_timestamp_cycles")
+_SCHEDULE = ("computation_schedules",)
+_SCHEDULE_ENTRY = (*_SCHEDULE, "instructions")
+_ENTRY_KEYS = ("id", "start_timestamp_cycles", "end_timestamp_cycles")

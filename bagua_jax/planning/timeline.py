@@ -87,8 +87,8 @@ class Timeline(NamedTuple):
     def hidden(self) -> float:
         """Share of all collectives' latency that overlaps with other instructions."""
         total = math.fsum(c.weight * c.latency for c in self.collectives)
-        shown = math.fsum(c.weight * min(c.wait, c.latency) for c in self.collectives)
-        return 1 - shown / total if total else 1.0
+        exposed = math.fsum(c.weight * min(c.wait, c.latency) for c in self.collectives)
+        return 1 - exposed / total if total else 1.0
 
     def __str__(self) -> str:
         """Return a table of the collectives, the step's times, and the constants."""
@@ -123,7 +123,7 @@ def timeline(
     .. math:: (s_b - e_a) - \sum_{a < i < b} (e_i - s_i),
 
     and the step ends with the last instruction of the entry computation. A loop adds
-    its body, multiplied by its trips; a branch adds its computation, multiplied by its
+    its body, times its trip count; a branch adds its computation, multiplied by its
     share of steps. XLA only schedules computations with collectives. For others the
     costs of the instructions are summed, at least a microsecond each, as XLA's
     scheduler does. Of branches without collectives and without known shares, the
@@ -149,7 +149,7 @@ def timeline(
             "planning.timeline: the program must have a predicted schedule, but for "
             f"{compiled.cluster.text} it has none, because {why}."
         )
-    parts = _Total(schedule, branch_shares or {}, trip_counts or {})
+    parts = _TimeAccumulator(schedule, branch_shares or {}, trip_counts or {})
     total = parts.total(schedule.computations[0].name)
     return Timeline(*total, compiled.constants, str(compiled.cluster))
 
@@ -162,8 +162,8 @@ class _Times(NamedTuple):
     collectives: tuple[ScheduledCollective, ...]
 
 
-def _sum(parts: Sequence[tuple[float, _Times]]) -> _Times:
-    """Add times, each multiplied by its factor."""
+def _weighted_sum(parts: Sequence[tuple[float, _Times]]) -> _Times:
+    """Sum (factor, times) pairs."""
     return _Times(
         end=math.fsum(f * t.end for f, t in parts),
         busy=math.fsum(f * t.busy for f, t in parts),
@@ -175,7 +175,7 @@ def _sum(parts: Sequence[tuple[float, _Times]]) -> _Times:
     )
 
 
-class _Total:
+class _TimeAccumulator:
     """Sums the times of computations, including loops and branches."""
 
     def __init__(self, schedule: Schedule, shares: Mapping, trips: Mapping):
@@ -184,18 +184,18 @@ class _Total:
 
     def total(self, name: str) -> _Times:
         computation = self.computations[name]
-        parts = [(1.0, _without_calls(computation))]
+        parts = [(1.0, _times_without_calls(computation))]
         for i in computation.instructions:
             called = [self.total(call) for call in i.calls]
             if i.opcode == "while":  # trips are known: the condition is not evaluated
-                parts.append((self._trips(i), called[0]))
+                parts.append((self._trip_count(i), called[0]))
             elif i.opcode == "conditional":
-                parts += zip(self._shares(i, called), called, strict=True)
+                parts += zip(self._branch_shares(i, called), called, strict=True)
             else:
                 parts += [(1.0, times) for times in called]
-        return _sum(parts)
+        return _weighted_sum(parts)
 
-    def _trips(self, i: Instruction) -> float:
+    def _trip_count(self, i: Instruction) -> float:
         trips = i.trips or self.trips.get(i.path, self.trips.get(i.name))
         trips = scoped_trips(i.path) if trips is None else trips
         if trips is None:
@@ -205,7 +205,7 @@ class _Total:
             )
         return trips
 
-    def _shares(self, i: Instruction, branches: list[_Times]) -> Sequence[float]:
+    def _branch_shares(self, i: Instruction, branches: list[_Times]) -> Sequence[float]:
         shares = self.shares.get(i.path, self.shares.get(i.name))
         if shares is None:
             shares = scoped_shares(i.path)
@@ -222,23 +222,23 @@ class _Total:
         return shares
 
 
-def _without_calls(computation: Computation) -> _Times:
+def _times_without_calls(computation: Computation) -> _Times:
     """Return the times of a computation, without loops and branches that it calls."""
     order = computation.instructions
     calls = float(sum(i.opcode == "custom-call" for i in order))
     if not computation.scheduled:
-        costs = [_FLAT.get(i.opcode, i.cost) for i in order]
+        costs = [_FIXED_COST_US.get(i.opcode, i.cost) for i in order]
         costs = [cost for cost in costs if cost >= 0]
         return _Times(sum(max(c, 1.0) for c in costs), sum(costs), 0.0, calls, ())
-    at = {i.name: k for k, i in enumerate(order)}
+    position = {i.name: k for k, i in enumerate(order)}
     lengths = np.array([i.end - i.start for i in order])
     gaps = np.array([0.0] + [b.start - a.end for a, b in pairwise(order)])
     in_flight = np.zeros(len(order), bool)
     collectives = []
     for b, done in enumerate(order):
-        if not done.opcode.endswith("-done") or not done.opcode.startswith(_KINDS):
+        if not done.opcode.endswith("-done") or not done.opcode.startswith(_ASYNC_OPS):
             continue
-        a = at[done.operands[0]]
+        a = position[done.operands[0]]
         start = order[a]
         window = done.start - start.end
         collectives.append(
@@ -264,5 +264,5 @@ def _without_calls(computation: Computation) -> _Times:
     return _Times(end, float(lengths.sum()), exposed, calls, tuple(collectives))
 
 
-_FLAT = {"copy": 0.0, "custom-call": 10.0}  # microseconds for instructions without cost
-_KINDS = ("all-", "collective-", "ragged-all-", "reduce-scatter", "send", "recv")
+_FIXED_COST_US = {"copy": 0.0, "custom-call": 10.0}  # XLA reports no cost for these
+_ASYNC_OPS = ("all-", "collective-", "ragged-all-", "reduce-scatter", "send", "recv")

@@ -129,7 +129,7 @@ def bounded_seconds(n: int, staleness: int) -> float:
         (1.25, 1.7925)
     """
     levels = staleness + 2
-    states = [c for c in _occupations(n, levels) if c[0]]
+    states = [c for c in _worker_distributions(n, levels) if c[0]]
     index = {state: i for i, state in enumerate(states)}
     rates = np.zeros((len(states), len(states)))
     for state, i in index.items():
@@ -148,7 +148,7 @@ def bounded_seconds(n: int, staleness: int) -> float:
     return float(n / (share @ working))
 
 
-def _occupations(n: int, levels: int) -> Iterator[tuple[int, ...]]:
+def _worker_distributions(n: int, levels: int) -> Iterator[tuple[int, ...]]:
     """Return all ways to distribute n workers over levels."""
     for walls in itertools.combinations(range(n + levels - 1), levels - 1):
         ends = (-1, *walls, n + levels - 1)
@@ -182,14 +182,14 @@ def second_moments(
         [1.0, 0.25, 0.0625]
     """
     total = len(read)
-    known = np.zeros((total + 1, total + 1))
-    known[0, 0] = 1.0
+    moments = np.zeros((total + 1, total + 1))
+    moments[0, 0] = 1.0
     for k in range(total):
         w = weight[k].astype(np.float64)
-        row = known[k] - step * w @ known[read[k]]
+        row = moments[k] - step * w @ moments[read[k]]
         row[k + 1] = row[k] - step * w @ row[read[k]] + noise**2 * (w**2).sum()
-        known[k + 1], known[:, k + 1] = row, row
-    return known.diagonal()
+        moments[k + 1], moments[:, k + 1] = row, row
+    return moments.diagonal()
 
 
 class Arrivals(NamedTuple):
@@ -219,27 +219,27 @@ class Arrivals(NamedTuple):
         """The map of one message on the four moments, [4, 4]."""
         a, p = self.step, 1 / self.n
         x = np.array([1, -2 * a, a * a, 0])  # E x^2 after the message
-        stays = np.eye(4)
-        cross = stays[1] - a * stays[3]  # E x x_i after a message of another worker
-        pairs = 2 * p * cross + (1 - 2 * p) * stays[3]
+        eye = np.eye(4)
+        cross = eye[1] - a * eye[3]  # E x x_i after a message of another worker
+        pairs = 2 * p * cross + (1 - 2 * p) * eye[3]
         return np.stack(
             [
                 x,
                 p * x + (1 - p) * cross,
-                p * x + (1 - p) * stays[2],
+                p * x + (1 - p) * eye[2],
                 pairs if self.n > 1 else 0 * x,
             ]
         )
 
     @property
-    def _added(self) -> np.ndarray:
+    def _noise_term(self) -> np.ndarray:
         return self.noise**2 * np.array([1, 1 / self.n, 1 / self.n, 0])
 
     def energies(self, arrivals: int) -> np.ndarray:
         """Return E x^2 after 0, 1, ... messages, starting from x = 1 everywhere."""
         state, found = np.ones(4), [1.0]
         for _ in range(arrivals):
-            state = self.matrix @ state + self._added
+            state = self.matrix @ state + self._noise_term
             found.append(state[0])
         return np.array(found)
 
@@ -249,8 +249,8 @@ class Arrivals(NamedTuple):
         Messages are a Poisson process of rate n: :math:`e^{n t (M - I)}`.
         """
         map_ = np.zeros((5, 5))
-        map_[:4, :4], map_[:4, 4] = self.matrix - np.eye(4), self._added
-        return float((_exponential(self.n * jobs * map_) @ np.ones(5))[0])
+        map_[:4, :4], map_[:4, 4] = self.matrix - np.eye(4), self._noise_term
+        return float((_matrix_exp(self.n * jobs * map_) @ np.ones(5))[0])
 
     @property
     def rate(self) -> float:
@@ -268,7 +268,7 @@ class Arrivals(NamedTuple):
                 f"Arrivals: there is no steady state at step={self.step:g}. With "
                 f"{self.n} workers it must be below {self.largest_step():.4g}."
             )
-        return float(np.linalg.solve(np.eye(4) - self.matrix, self._added)[0])
+        return float(np.linalg.solve(np.eye(4) - self.matrix, self._noise_term)[0])
 
     def largest_step(self) -> float:
         r"""Return the largest stable :math:`\gamma h`, near :math:`\sqrt{2/n}`."""
@@ -279,7 +279,7 @@ class Arrivals(NamedTuple):
         return largest_stable(is_stable, 4.0)
 
 
-def _exponential(matrix: np.ndarray) -> np.ndarray:
+def _matrix_exp(matrix: np.ndarray) -> np.ndarray:
     """Return the exponential of a small matrix: a Taylor series, then squarings."""
     size = np.abs(matrix).sum(1).max()
     halvings = max(0, math.ceil(math.log2(size)) + 4)

@@ -1,4 +1,4 @@
-"""Constants of compressors, from their facts, and rules to combine them."""
+"""Error constants of compressors, from ``Compressor.facts``, and composition rules."""
 
 import math
 from typing import Any, NamedTuple
@@ -46,10 +46,10 @@ class Constants(NamedTuple):
 
 def payload_bytes(compressor: Compressor, d: int) -> int:
     """Return the payload bytes for d float32 elements."""
-    return compressor.facts.payload_bytes(_Like((d,)))
+    return compressor.facts.payload_bytes(_ShapeDtype((d,)))
 
 
-class _Like(NamedTuple):
+class _ShapeDtype(NamedTuple):
     shape: tuple[int, ...]
     dtype: Any = np.dtype(np.float32)
 
@@ -58,7 +58,7 @@ def constants(compressor: Compressor, d: int) -> Constants:
     """Evaluate a compressor's constants for a vector of d elements.
 
     Args:
-        compressor: any.
+        compressor: any compressor.
         d: elements of the vector.
 
     Example:

@@ -59,7 +59,7 @@ def spectrum(topology: Topology, step: int = 0) -> Spectrum:
 
     Args:
         topology: doubly stochastic at this step.
-        step: in its period.
+        step: index of the step in the topology's period.
 
     Raises:
         ValueError: if W does not preserve the mean, or is not normal. Its modes are
@@ -95,7 +95,7 @@ def spectrum(topology: Topology, step: int = 0) -> Spectrum:
         )
     if np.allclose(w, w.T):
         values = np.real(values)
-    return Spectrum(values, basis, circulant or _is_even(values, basis))
+    return Spectrum(values, basis, circulant or _has_even_eigenspaces(values, basis))
 
 
 def is_circulant(w: np.ndarray) -> bool:
@@ -103,7 +103,7 @@ def is_circulant(w: np.ndarray) -> bool:
     return np.allclose(np.roll(w, (1, 1), (0, 1)), w)
 
 
-def _is_even(values: np.ndarray, basis: np.ndarray) -> bool:
+def _has_even_eigenspaces(values: np.ndarray, basis: np.ndarray) -> bool:
     """Return whether the projector on each eigenspace has a constant diagonal."""
     left = np.ones(len(values), bool)
     while left.any():

@@ -8,7 +8,7 @@ in one mode do not depend on the other modes:
     s_{t+1} = A s_t + N u_t + c\,\varepsilon_t,\qquad x_t = e_1^\top s_t,\qquad
     z_t = r^\top s_t + \rho^\top u_t
 
-Here u is the part of the gradients besides h x (noise, and -h b_k), z is the vector
+Here u is the gradient minus h x (noise, and -h b_k), z is the vector
 that is compressed, and :math:`\varepsilon` its compression error. Each algorithm below
 is written as its step function; the matrices are computed by applying it to unit
 vectors. The roots of a mode's polynomial are the eigenvalues of A.
@@ -71,7 +71,7 @@ Form = np.ndarray
 """A variable of a step, as a linear function of states and noises, for each mode: [m,
 states + noises + 1]. Sums and multiples of variables are those of the arrays."""
 
-_MARGIN = 1e-12  # a step is stable if all moduli are below 1 by this margin
+_STABILITY_MARGIN = 1e-12  # a step is stable if all moduli are below 1 by this margin
 
 
 class Modes(NamedTuple):
@@ -126,7 +126,7 @@ class Modes(NamedTuple):
     @property
     def stable(self) -> bool:
         """Whether the expected state converges."""
-        return float(np.abs(self.poles).max(initial=0.0)) < 1 - _MARGIN
+        return float(np.abs(self.poles).max(initial=0.0)) < 1 - _STABILITY_MARGIN
 
     def select(self, which: Any) -> "Modes":
         """Select some modes; ``slice(1, None)`` selects disagreement alone."""
@@ -157,17 +157,17 @@ class Modes(NamedTuple):
                 f"on it; the poles of mode 0 are {values.round(6).tolist()}. Set the "
                 "curvature to 0."
             )
-        rest = np.eye(b) - np.outer(right[:, k], left)
+        projector = np.eye(b) - np.outer(right[:, k], left)
 
-        def first(stack, value):
+        def with_mode_0(stack, value):
             return np.concatenate([value[None], stack[1:]])
 
         return self._replace(
-            transition=first(self.transition, a @ rest),
-            noise=first(self.noise, rest @ self.noise[0]),
-            start=first(self.start, rest @ self.start[0]),
-            answer=first(self.answer, rest @ self.answer[0]),
-            argument=first(self.argument, self.argument[0] @ rest),
+            transition=with_mode_0(self.transition, a @ projector),
+            noise=with_mode_0(self.noise, projector @ self.noise[0]),
+            start=with_mode_0(self.start, projector @ self.start[0]),
+            answer=with_mode_0(self.answer, projector @ self.answer[0]),
+            argument=with_mode_0(self.argument, self.argument[0] @ projector),
         )
 
     def fixed_point(self, offsets: np.ndarray) -> np.ndarray:
@@ -236,8 +236,8 @@ def solve_stein(a: np.ndarray, source: np.ndarray, z: float = 1.0) -> np.ndarray
 # --- from a step function to matrices -------------------------------------------------
 
 
-class _Operations:
-    """The operations that a step function may use."""
+class _StepOps:
+    """The linear operations that a step function may use."""
 
     def __init__(self, eigenvalues, curvature, learning_rate, momentum, compressor):
         self.eigenvalues = np.atleast_1d(np.asarray(eigenvalues))[:, None]
@@ -247,12 +247,12 @@ class _Operations:
         self.noises: list[Form] = []
         self.error: Form = np.zeros(1)
         self.argument: Form | None = None
-        self.taken = 0
+        self.num_gradients = 0
 
     def gradient(self, x: Form) -> Form:
-        """Return a gradient at x: h x + u, with its own u."""
-        self.taken += 1
-        return self.curvature * x + self.noises[self.taken - 1]
+        """Return a gradient at x: h x + u, with a new independent u in each call."""
+        self.num_gradients += 1
+        return self.curvature * x + self.noises[self.num_gradients - 1]
 
     def adapt(self, x: Form, velocity: Form) -> tuple[Form, Form]:
         """Take a step of SGD with heavy-ball momentum."""
@@ -298,13 +298,13 @@ def _linearize(
     """
     equal = isinstance(eigenvalues, int)
     eigenvalues = np.eye(eigenvalues)[0] if equal else eigenvalues
-    ops = _Operations(eigenvalues, curvature, learning_rate, momentum, message)
+    ops = _StepOps(eigenvalues, curvature, learning_rate, momentum, message)
     m, b, p = len(ops.eigenvalues), len(start), steps
     units = np.broadcast_to(np.eye(b + p + 1)[:, None], (b + p + 1, m, b + p + 1))
     ops.noises, ops.error = list(units[b : b + p]), units[-1]
     after = np.stack(step(ops, *units[:b]), axis=1)  # [m, b, b + p + 1]
     argument = np.zeros((m, b + p + 1)) if ops.argument is None else ops.argument
-    assert ops.taken == steps
+    assert ops.num_gradients == steps
     starts = np.ones((m, 1)) * start * (ops.is_mean if equal else 1)
     a, noise, answer = after[..., :b], after[..., b : b + p], after[..., -1]
 
@@ -314,7 +314,7 @@ def _linearize(
     read[0] = True
     a, noise = a[:, read][:, :, read], noise[:, read]
     answer, starts = answer[:, read], starts[:, read]
-    reached = _reachable(
+    reached = _reachable_projector(
         a, np.concatenate([starts[..., None], noise, answer[..., None]], -1)
     )
     return Modes(
@@ -331,20 +331,20 @@ def _linearize(
     )
 
 
-def _reachable(a: np.ndarray, inputs: np.ndarray) -> np.ndarray:
+def _reachable_projector(a: np.ndarray, inputs: np.ndarray) -> np.ndarray:
     """Return the orthogonal projector [m, b, b] on the reachable states.
 
     Directions below 1e-7 are treated as zero, because they are rounding noise.
     """
 
-    def unit(columns, least=1e-7):
+    def normalize(columns, least=1e-7):
         length = np.linalg.norm(columns, axis=-2, keepdims=True)
         small = length <= least
         return np.where(small, 0, columns / np.where(small, 1, length))
 
-    powers = [unit(inputs, 0.0)]
+    powers = [normalize(inputs, 0.0)]
     for _ in range(a.shape[-1] - 1):
-        powers.append(unit(a @ powers[-1]))
+        powers.append(normalize(a @ powers[-1]))
     left, size, _ = np.linalg.svd(np.concatenate(powers, -1), full_matrices=False)
     left = left * (size > 1e-6 * size[:, :1])[:, None]
     return left @ np.swapaxes(left.conj(), -1, -2)

@@ -102,7 +102,7 @@ class Lifted(NamedTuple):
     def rate(self) -> float:
         """Return the mean-square factor per step: the operator's spectral radius."""
         if len(self.mean) <= _DENSE:
-            return float(np.abs(np.linalg.eigvals(self._matrix())).max())
+            return float(np.abs(np.linalg.eigvals(self._dense_matrix())).max())
         return _spectral_radius(self.apply, np.eye(len(self.mean)))
 
     def steady(self, noise: np.ndarray) -> np.ndarray:
@@ -122,13 +122,13 @@ class Lifted(NamedTuple):
             )
         if len(self.mean) <= _DENSE:
             rows, columns = np.tril_indices(len(self.mean))
-            matrix = np.eye(len(rows)) - self._matrix()
+            matrix = np.eye(len(rows)) - self._dense_matrix()
             found = np.zeros_like(self.mean)
             found[rows, columns] = np.linalg.solve(matrix, noise[rows, columns])
             return found + np.tril(found, -1).T
         return _solve_fixed_point(self.apply, noise)
 
-    def _matrix(self) -> np.ndarray:
+    def _dense_matrix(self) -> np.ndarray:
         """Return the operator's matrix on lower triangles of symmetric matrices."""
         s = len(self.mean)
         rows, columns = np.tril_indices(s)
@@ -158,7 +158,7 @@ def lift(fixed: np.ndarray, random: Sequence[np.ndarray], keep: float) -> Lifted
         >>> ef.trajectory(np.array([1.0, 0.0]), 1)[1].round(4)[0].tolist()
         [0.73, 0.32]
     """
-    parts = [_rank_one(m) for m in random]
+    parts = [_rank_one_factors(m) for m in random]
     sizes = [len(rows) for _, rows in parts]
     owner = np.repeat(range(len(parts)), sizes)
     return Lifted(
@@ -182,7 +182,7 @@ def lift_mixture(matrices: Sequence[np.ndarray], shares: Sequence[float]) -> Lif
         >>> round(gossip.without(np.ones(2), np.ones(2) / 2).rate(), 9)
         0.5
     """
-    parts = [_rank_one(m) for m in matrices]
+    parts = [_rank_one_factors(m) for m in matrices]
     p = np.repeat(shares, [len(rows) for _, rows in parts])
     owner = np.repeat(range(len(parts)), [len(rows) for _, rows in parts])
     same = owner[:, None] == owner
@@ -194,14 +194,14 @@ def lift_mixture(matrices: Sequence[np.ndarray], shares: Sequence[float]) -> Lif
     )
 
 
-def _rank_one(matrix: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+def _rank_one_factors(matrix: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Factorize a matrix into columns [s, r] times rows [r, s]."""
     left, size, right = np.linalg.svd(np.asarray(matrix, float))
     kept = size > 1e-13 * max(size[0], 1e-300)
     return left[:, kept] * size[kept], right[kept]
 
 
-def _krylov(apply: Callable, start: np.ndarray, size: int):
+def _arnoldi(apply: Callable, start: np.ndarray, size: int):
     """Return Arnoldi's orthonormal basis, and the operator in it [size + 1, size].
 
     It stops early if the basis is invariant.
@@ -230,7 +230,7 @@ def _spectral_radius(apply: Callable, start: np.ndarray, size: int = 40) -> floa
     """
     found, previous = 0.0, math.inf
     for _ in range(50):
-        basis, h = _krylov(apply, start, size)
+        basis, h = _arnoldi(apply, start, size)
         square = h[: h.shape[1]]
         values, vectors = np.linalg.eig(square)
         best = np.argmax(np.real(values))
@@ -249,11 +249,11 @@ def _solve_fixed_point(apply: Callable, source: np.ndarray) -> np.ndarray:
     found = np.zeros_like(source, dtype=float)
     scale = np.linalg.norm(source)
     for _ in range(100):
-        rest = source + apply(found) - found
-        length = np.linalg.norm(rest)
+        residual = source + apply(found) - found
+        length = np.linalg.norm(residual)
         if length <= 1e-13 * max(scale, np.linalg.norm(found)):
             break
-        basis, h = _krylov(apply, rest, 40)
+        basis, h = _arnoldi(apply, residual, 40)
         columns = h.shape[1]
         shifted = np.eye(h.shape[0], h.shape[1]) - h
         right = length * np.eye(len(h), 1)[:, 0]
@@ -291,7 +291,7 @@ class ModeMoments(NamedTuple):
     :math:`\tfrac1n \sum_k E|z_k|^2`. If they share one mask, every mode gets its own.
 
     Attributes:
-        modes: all n of them.
+        modes: the systems of all n modes.
 
     Example:
         DCD-PSGD on a ring of 8 diverges for larger omega, with any step size:
@@ -306,35 +306,35 @@ class ModeMoments(NamedTuple):
 
     modes: Modes
 
-    def _columns(self) -> np.ndarray:
-        """Outer product c c* in each mode, [m, b, b]."""
+    def _error_cov(self) -> np.ndarray:
+        """Return c c*, the state covariance from a unit error, per mode: [m, b, b]."""
         c = self.modes.answer
         return c[:, :, None] * c.conj()[:, None]
 
-    def _energy(self, second: np.ndarray) -> np.ndarray:
+    def _message_energy(self, second: np.ndarray) -> np.ndarray:
         """Return E|r s|^2 for each mode, [m]."""
         r = self.modes.argument
         return np.einsum("ma,mab,mb->m", r, second, r.conj()).real
 
-    def _gain(self, z: float) -> float:
+    def _error_gain(self, z: float) -> float:
         """Return the mean energy of messages that errors of variance 1 cause.
 
-        Errors of the past have the weight z^-age; z = 1 in a steady state.
+        An error from k steps ago has the weight z^-k; z = 1 in a steady state.
         """
-        answer = solve_stein(self.modes.transition, self._columns(), z)
-        return float(self._energy(answer).mean())
+        answer = solve_stein(self.modes.transition, self._error_cov(), z)
+        return float(self._message_energy(answer).mean())
 
-    def _operator(self) -> np.ndarray:
+    def _shared_op(self) -> np.ndarray:
         """Return each mode's operator if workers share a mask, [m, b^2, b^2]."""
         a, b = self.modes.transition, self.modes.transition.shape[-1]
         v = self.modes.message.variance
 
-        def lifted(matrix):
+        def kron_conj(matrix):
             pairs = matrix[:, :, None, :, None] * matrix.conj()[:, None, :, None, :]
             return pairs.reshape(len(a), b * b, b * b)
 
         c_r = self.modes.answer[:, :, None] * self.modes.argument[:, None]
-        return lifted(a) + v * lifted(c_r)
+        return kron_conj(a) + v * kron_conj(c_r)
 
     @property
     def rate(self) -> float:
@@ -344,16 +344,16 @@ class ModeMoments(NamedTuple):
         v = modes.message.variance
         found = slowest
         if v and modes.common:
-            found = float(np.abs(np.linalg.eigvals(self._operator())).max())
+            found = float(np.abs(np.linalg.eigvals(self._shared_op())).max())
         elif v:
-            found = self._private_rate(slowest, v)
+            found = self._rate_with_independent_masks(slowest, v)
         return float(found ** (1 / modes.steps))
 
-    def _private_rate(self, slowest: float, v: float) -> float:
+    def _rate_with_independent_masks(self, slowest: float, v: float) -> float:
         """Solve v G(z) = 1 for z above the modes' rates, where G decreases."""
 
         def excess(z):
-            return v * self._gain(z) - 1
+            return v * self._error_gain(z) - 1
 
         # Near a double pole, rounding errors hide the solution just above it.
         near = max(slowest, 1e-12) * (1 + np.array([1.0, 1e-2, 1e-4, 1e-6, 1e-9]))
@@ -375,15 +375,15 @@ class ModeMoments(NamedTuple):
             return False
         v = self.modes.message.variance
         if v and self.modes.common:
-            return float(np.abs(np.linalg.eigvals(self._operator())).max()) < 1 - 1e-12
-        return not v or v * self._gain(1.0) < 1 - 1e-12
+            return float(np.abs(np.linalg.eigvals(self._shared_op())).max()) < 1 - 1e-12
+        return not v or v * self._error_gain(1.0) < 1 - 1e-12
 
     def largest_variance(self) -> float:
         """Return the smallest v for which second moments diverge.
 
         For unbiased compressors, if workers draw different masks.
         """
-        return 1 / self._gain(1.0)
+        return 1 / self._error_gain(1.0)
 
     def energies(
         self, start: np.ndarray, offsets: np.ndarray | None = None, sigma: float = 0.0
@@ -395,12 +395,12 @@ class ModeMoments(NamedTuple):
             offsets: targets b in modes, of the same shape; ``None`` means 0.
             sigma: standard deviation of the gradients' noise.
         """
-        state = self._begin(start, offsets)
+        state = self._initial_state(start, offsets)
         while True:
-            yield self._measure(*state)
+            yield self._energies(*state)
             state = self._advance(*state, sigma=sigma)
 
-    def _begin(self, start, offsets):
+    def _initial_state(self, start, offsets):
         start = np.asarray(start).reshape(len(start), -1)
         offsets = np.zeros_like(start) if offsets is None else np.asarray(offsets)
         offsets = offsets.reshape(start.shape)
@@ -419,14 +419,14 @@ class ModeMoments(NamedTuple):
         if modes.message.variance:
             sent = np.einsum("ma,mad->md", modes.argument, mean)
             sent = sent + modes.argument_noise.sum(-1)[:, None] * constant
-            energy = self._energy(covariance) + (np.abs(sent) ** 2).sum(-1)
+            energy = self._message_energy(covariance) + (np.abs(sent) ** 2).sum(-1)
             energy += noise * (np.abs(modes.argument_noise) ** 2).sum(-1)
             energy = energy if modes.common else energy.mean() * np.ones(len(a))
-            new += modes.message.variance * energy[:, None, None] * self._columns()
+            new += modes.message.variance * energy[:, None, None] * self._error_cov()
         mean = a @ mean + modes.drive[:, :, None] * constant[:, None]
         return mean, new, offsets
 
-    def _measure(self, mean, covariance, offsets) -> Energies:
+    def _energies(self, mean, covariance, offsets) -> Energies:
         n = len(mean)
         goal = np.zeros_like(offsets)
         goal[0] = offsets[0]
@@ -454,24 +454,24 @@ class ModeMoments(NamedTuple):
         noise = sigma**2 * offsets.shape[1]
         source = noise * modes.noise @ np.swapaxes(modes.noise.conj(), -1, -2)
         if not v:
-            return self._measure(mean, solve_stein(modes.transition, source), offsets)
+            return self._energies(mean, solve_stein(modes.transition, source), offsets)
         constant = -modes.curvature * offsets
         sent = np.einsum("ma,mad->md", modes.argument, mean)
         sent = sent + modes.argument_noise.sum(-1)[:, None] * constant
         energy = (np.abs(sent) ** 2).sum(-1)
         energy = energy + noise * (np.abs(modes.argument_noise) ** 2).sum(-1)
-        columns = self._columns()
+        columns = self._error_cov()
         if modes.common:
             source = source + v * energy[:, None, None] * columns
             b = source.shape[-1]
-            left = np.eye(b * b) - self._operator()
+            left = np.eye(b * b) - self._shared_op()
             found = np.linalg.solve(left, source.reshape(-1, b * b, 1))
-            return self._measure(mean, found.reshape(source.shape), offsets)
+            return self._energies(mean, found.reshape(source.shape), offsets)
         plain = solve_stein(modes.transition, source)
-        first = self._energy(plain).mean() + energy.mean()
-        level = first / (1 - v * self._gain(1.0))
+        first = self._message_energy(plain).mean() + energy.mean()
+        level = first / (1 - v * self._error_gain(1.0))
         covariance = plain + v * level * solve_stein(modes.transition, columns)
-        return self._measure(mean, covariance, offsets)
+        return self._energies(mean, covariance, offsets)
 
 
 def stable_learning_rate(
@@ -517,7 +517,7 @@ def dcd_largest_variance(eigenvalues: np.ndarray) -> float:
         >>> round(dcd_largest_variance(ring), 6), round((1 + 3**0.5) / 2, 6)
         (1.366025, 1.366025)
     """
-    rest = _symmetric(eigenvalues, "dcd_largest_variance")[1:]
+    rest = _real_eigenvalues(eigenvalues, "dcd_largest_variance")[1:]
     return float(len(eigenvalues) / ((1 - rest) / (1 + rest)).sum())
 
 
@@ -549,19 +549,19 @@ def choco_largest_consensus_step(eigenvalues: np.ndarray, keep: float) -> float:
         0.944444
     """
     q = keep
-    apart = 1 - _symmetric(eigenvalues, "choco_largest_consensus_step")
+    gaps = 1 - _real_eigenvalues(eigenvalues, "choco_largest_consensus_step")
 
     def is_stable(step):
-        a = step * apart
+        a = step * gaps
         if q * a.max() >= 4 - 2 * q:
             return False
-        led_to = ((2 * q + (2 + q) * a) / (4 - 2 * q - q * a)).mean()
-        return (1 - q) / q * led_to < 1
+        gain = ((2 * q + (2 + q) * a) / (4 - 2 * q - q * a)).mean()
+        return (1 - q) / q * gain < 1
 
-    return largest_stable(is_stable, 8 / apart.max())
+    return largest_stable(is_stable, 8 / gaps.max())
 
 
-def _symmetric(eigenvalues: np.ndarray, caller: str) -> np.ndarray:
+def _real_eigenvalues(eigenvalues: np.ndarray, caller: str) -> np.ndarray:
     imaginary = np.imag(eigenvalues)
     if np.abs(imaginary).max() > 1e-12:
         raise ValueError(

@@ -86,7 +86,7 @@ class Trajectory(list[tuple[int, moments.Energies]]):
 
 
 class _Setting(NamedTuple):
-    """The setting of a prediction, besides the algorithm's options."""
+    """The algorithm's name, the problem's size, and the momentum of SGD."""
 
     name: str
     n: int
@@ -147,18 +147,18 @@ def predict(
         [0.0417, inf]
     """
     options = {**(options or {}), **more_options}
-    shape, pairs = _grid(learning_rate, momentum)
+    shape, pairs = _broadcast_pairs(learning_rate, momentum)
     largest, found = {}, []
     for gamma, beta in pairs:
-        case = _case(algorithm, problem, options, gamma, beta, start)
-        if beta not in largest:  # a search, whose result is the same for all rates
+        case = _make_case(algorithm, problem, options, gamma, beta, start)
+        if beta not in largest:  # search once per momentum, not per learning rate
             curvatures = list(problem.curvature[0])
             largest[beta] = moments.stable_learning_rate(case.model.make, curvatures)
-        found.append(_predict(case, problem, largest[beta], target))
-    return _stack(found, shape)
+        found.append(_predict_case(case, problem, largest[beta], target))
+    return _stack_results(found, shape)
 
 
-def _predict(
+def _predict_case(
     case: "_Case", problem: Quadratic, largest: float, target: float | None
 ) -> Prediction:
     parts = [part for part, *_ in case.parts]
@@ -179,9 +179,9 @@ def _predict(
     )
     if target is None:
         return prediction
-    limit = 200_000 if floor < target else 1_000  # it may be below before it converges
+    limit = 200_000 if floor < target else 1_000  # a transient may reach the target
     steps = math.inf
-    for t, energies in itertools.islice(_energies(case, problem), limit):
+    for t, energies in itertools.islice(_energy_path(case, problem), limit):
         if energies.total <= target:
             steps = t
             break
@@ -219,19 +219,21 @@ def trajectory(
         ([0, 2, 4], [1.0, 0.0625, 0.00390625])
     """
     options = {**(options or {}), **more_options}
-    shape, pairs = _grid(learning_rate, momentum)
+    shape, pairs = _broadcast_pairs(learning_rate, momentum)
     paths = [
-        _energies(_case(algorithm, problem, options, gamma, beta, start), problem)
+        _energy_path(
+            _make_case(algorithm, problem, options, gamma, beta, start), problem
+        )
         for gamma, beta in pairs
     ]
     path = (
-        (points[0][0], _stack([energies for _, energies in points], shape))
+        (points[0][0], _stack_results([energies for _, energies in points], shape))
         for points in zip(*paths, strict=True)
     )
     return Trajectory(itertools.takewhile(lambda at: at[0] <= steps, path))
 
 
-def _grid(
+def _broadcast_pairs(
     learning_rate: Any, momentum: Any
 ) -> tuple[tuple[int, ...], list[tuple[float, float]]]:
     """Broadcast rates against momenta; return the shape and all pairs."""
@@ -253,7 +255,7 @@ def _grid(
     return grid.shape, [(float(gamma), float(beta)) for gamma, beta in grid]
 
 
-def _stack(results: list[Any], shape: tuple[int, ...]) -> Any:
+def _stack_results(results: list[Any], shape: tuple[int, ...]) -> Any:
     """Join named tuples of numbers into one of arrays; a single one stays as it is."""
     if not shape:
         return results[0]
@@ -262,28 +264,30 @@ def _stack(results: list[Any], shape: tuple[int, ...]) -> Any:
 
 
 class _Case(NamedTuple):
-    """A model on a problem: moments, start and targets for each curvature."""
+    """A model applied to a problem: moments, start and targets per curvature."""
 
     model: _Model
     parts: list[tuple[moments.ModeMoments, np.ndarray, np.ndarray]]
 
 
-def _case(algorithm, problem, options, learning_rate, momentum, start) -> _Case:
+def _make_case(algorithm, problem, options, learning_rate, momentum, start) -> _Case:
     if algorithm not in COVERED:
-        why = _REASONS.get(algorithm, "there is no model of it")
-        near = difflib.get_close_matches(str(algorithm), [*COVERED, *_REASONS], 1, 0.75)
-        if near and algorithm not in _REASONS:
+        why = _WHY_UNSUPPORTED.get(algorithm, "there is no model of it")
+        near = difflib.get_close_matches(
+            str(algorithm), [*COVERED, *_WHY_UNSUPPORTED], 1, 0.75
+        )
+        if near and algorithm not in _WHY_UNSUPPORTED:
             why += f" (did you mean {near[0]!r}?)"
-        raise _refusal(algorithm, f"{why}. Supported are {', '.join(COVERED)}")
+        raise _unsupported(algorithm, f"{why}. Supported are {', '.join(COVERED)}")
     if not problem.equal_curvature:
-        raise _refusal(
+        raise _unsupported(
             algorithm,
             "workers have different curvatures, so modes of W mix. Use equal "
             "curvatures, or see modes.local_sgd_fixed_point for the bias of local "
             "steps",
         )
     setting = _Setting(algorithm, problem.n, problem.d, momentum)
-    model = _model(setting, renamed.translate(algorithm, options or {}))
+    model = _make_model(setting, renamed.translate(algorithm, options or {}))
     spectrum = model.spectrum or mixing.spectrum(topologies.complete(problem.n))
     curvature = problem.curvature[0]
     offsets = spectrum.to_modes(problem.target)
@@ -295,7 +299,7 @@ def _case(algorithm, problem, options, learning_rate, momentum, start) -> _Case:
     return _Case(model, parts)
 
 
-def _energies(case: _Case, problem: Quadratic):
+def _energy_path(case: _Case, problem: Quadratic):
     """Yield (number of steps, energies summed over elements)."""
     stride = case.parts[0][0].modes.steps
     paths = [
@@ -307,13 +311,13 @@ def _energies(case: _Case, problem: Quadratic):
         yield k * stride, moments.Energies(mean, consensus)
 
 
-def _model(setting: _Setting, options: dict[str, Any]) -> _Model:
+def _make_model(setting: _Setting, options: dict[str, Any]) -> _Model:
     options.pop("axis_name", None)
     options.pop("seed", None)
     _require_option(setting, "warmup_steps", options.pop("warmup_steps", 0), 0)
     bucket_bytes = options.pop("bucket_bytes", math.inf)
     if bucket_bytes < 4 * setting.d:
-        raise _refusal(
+        raise _unsupported(
             setting.name,
             f"the {setting.d} elements must be in one bucket, but bucket_bytes is "
             f"{bucket_bytes}. Leave it out",
@@ -325,13 +329,13 @@ def _model(setting: _Setting, options: dict[str, Any]) -> _Model:
     for name in (name for name in options if name not in known):
         near = difflib.get_close_matches(name, known, n=1)
         cure = f"did you mean {near[0]!r}?" if near else f"it has {known or 'none'}"
-        raise _refusal(
+        raise _unsupported(
             setting.name, f"its options are wrong: {name!r} is unknown ({cure})"
         )
     try:
         inspect.signature(make).bind(setting, **options)
     except TypeError as error:
-        raise _refusal(setting.name, f"its options are wrong: {error}") from None
+        raise _unsupported(setting.name, f"its options are wrong: {error}") from None
     if setting.name == "delayed_gradients":  # staleness may be a number or a trace
         arguments.read_delays(options.get("staleness", 1))
     else:
@@ -339,8 +343,8 @@ def _model(setting: _Setting, options: dict[str, Any]) -> _Model:
     return make(setting, **options)
 
 
-def _message(setting: _Setting, compressor: Compressor | None) -> Message:
-    """Return the message's model, or raise if the algorithm refuses the compressor.
+def _message_model(setting: _Setting, compressor: Compressor | None) -> Message:
+    """Return the compressor's second moments; raise if the algorithm rejects it.
 
     Warnings that a compressor has no guarantee are hidden, because predictions are
     exact.
@@ -353,7 +357,7 @@ def _message(setting: _Setting, compressor: Compressor | None) -> Message:
     return message(compressor, setting.d)
 
 
-def _refusal(name: str, why: str) -> ValueError:
+def _unsupported(name: str, why: str) -> ValueError:
     return ValueError(f"predict: {name!r} has no prediction: {why}.")
 
 
@@ -366,63 +370,63 @@ def _allreduce_bytes(setting: _Setting, payload: float | None = None) -> float:
     return 2 * (setting.n - 1) / setting.n * payload
 
 
-def _averaging(
+def _averaging_model(
     setting: _Setting,
     make: Callable[..., modes.Modes],
     bytes_per_step: float,
     **options: Any,
 ) -> _Model:
     """Make the theoretical model of an algorithm that averages over all workers."""
-    options |= _momentum(setting)
+    options |= _momentum_option(setting)
     return _Model(lambda h, gamma: make(setting.n, h, gamma, **options), bytes_per_step)
 
 
-def _periodic_averaging(
+def _periodic_model(
     setting: _Setting, make: Callable[..., modes.Modes], local_steps: int, **options
 ) -> _Model:
     """Make a model of workers that average their models after every H-th step."""
-    _no_momentum(setting)
+    _require_no_momentum(setting)
     sent = _allreduce_bytes(setting) / local_steps
-    return _averaging(setting, make, sent, local_steps=local_steps, **options)
+    return _averaging_model(setting, make, sent, local_steps=local_steps, **options)
 
 
-def _momentum(setting: _Setting) -> dict[str, float]:
-    """Return the option for momentum, if there is any; some models have none."""
+def _momentum_option(setting: _Setting) -> dict[str, float]:
+    """Return the momentum keyword, or {} if it is 0: some models do not accept it."""
     return {"momentum": setting.momentum} if setting.momentum else {}
 
 
-def _no_momentum(setting: _Setting) -> None:
+def _require_no_momentum(setting: _Setting) -> None:
     if setting.momentum:
-        raise _refusal(
+        raise _unsupported(
             setting.name, "its model has no momentum in local steps. Set momentum to 0"
         )
 
 
 def _require_option(setting: _Setting, name: str, value: Any, covered: Any) -> None:
     if value != covered:
-        raise _refusal(
+        raise _unsupported(
             setting.name, f"only {name}={covered!r} is supported, got {value!r}"
         )
 
 
-def _graph(
+def _resolve_graph(
     setting: _Setting, topology: str | Topology, sent: Message = EXACT
 ) -> tuple[Topology, mixing.Spectrum]:
     graph = topologies.resolve(topology, setting.n, setting.name)
     if require := NEEDS.get(setting.name):
         require(graph, setting.name)
     if graph.period != 1:
-        raise _refusal(
+        raise _unsupported(
             setting.name,
             f"{graph.name!r} changes with time. That is covered for decentralized and "
             "stochastic_gradient_push, if each step is a cyclic shift as in "
             "'one_peer_exponential'. Otherwise use a fixed graph, such as 'ring'",
         )
     if not graph.doubly_stochastic:
-        raise _refusal(setting.name, f"{graph.name!r} does not preserve the mean")
+        raise _unsupported(setting.name, f"{graph.name!r} does not preserve the mean")
     spectrum = mixing.spectrum(graph)
     if sent.variance and not spectrum.even:
-        raise _refusal(
+        raise _unsupported(
             setting.name,
             f"the eigenspaces of {graph.name!r} are not even, so compression errors "
             "mix modes. Use moments.lift on the whole network, or a ring or torus",
@@ -430,7 +434,7 @@ def _graph(
     return graph, spectrum
 
 
-def _gossip(
+def _gossip_model(
     setting: _Setting,
     make: Callable[..., modes.Modes],
     topology: str | Topology,
@@ -438,21 +442,21 @@ def _gossip(
     **options: Any,
 ) -> _Model:
     """Make a model of gossip, with a message to each neighbour."""
-    sent = _message(setting, compressor)
-    graph, spectrum = _graph(setting, topology, sent)
-    options |= _momentum(setting)
+    sent = _message_model(setting, compressor)
+    graph, spectrum = _resolve_graph(setting, topology, sent)
+    options |= _momentum_option(setting)
     if compressor is not None:
         options["message"] = sent
-    each = payload_bytes(compressor or identity(), setting.d)
+    payload = payload_bytes(compressor or identity(), setting.d)
     exact_mean = compressor is None and graph.name == "complete"
     return _Model(
         lambda h, gamma: make(spectrum.eigenvalues, h, gamma, **options),
-        _allreduce_bytes(setting) if exact_mean else graph.messages * each,
+        _allreduce_bytes(setting) if exact_mean else graph.messages * payload,
         spectrum,
     )
 
 
-def _gathered_bytes(setting: _Setting, compressor: Compressor, plan: str) -> float:
+def _compressed_bytes(setting: _Setting, compressor: Compressor, plan: str) -> float:
     payload = payload_bytes(compressor, setting.d)
     if plan == "linear_sum":
         return _allreduce_bytes(setting, payload)
@@ -463,7 +467,9 @@ def _gathered_bytes(setting: _Setting, compressor: Compressor, plan: str) -> flo
 
 
 def _gradient_allreduce(setting: _Setting) -> _Model:
-    return _averaging(setting, modes.gradient_allreduce, _allreduce_bytes(setting))
+    return _averaging_model(
+        setting, modes.gradient_allreduce, _allreduce_bytes(setting)
+    )
 
 
 def _compressed_mean(
@@ -478,7 +484,7 @@ def _compressed_mean(
 ) -> _Model:
     _require_option(setting, "memory", memory, None)
     _require_option(setting, "aggregator", aggregator, None)
-    with warnings.catch_warnings():  # see `_message`
+    with warnings.catch_warnings():  # see `_message_model`
         warnings.simplefilter("ignore")
         plan, error_feedback, check = compatibility.require_averaging(
             setting.name, compressor, plan, error_feedback, unsafe=unsafe
@@ -486,14 +492,14 @@ def _compressed_mean(
     check(setting.d)
     sent = message(compressor, setting.d)
     if plan not in ("all_gather", "linear_sum"):
-        raise _refusal(
+        raise _unsupported(
             setting.name,
             f"with plan={plan!r} sums are compressed again. Pass plan='all_gather'",
         )
-    return _averaging(
+    return _averaging_model(
         setting,
         modes.compressed_mean,
-        _gathered_bytes(setting, compressor, plan),
+        _compressed_bytes(setting, compressor, plan),
         message=sent,
         error_feedback=error_feedback == "worker",
         common=plan == "linear_sum",
@@ -503,36 +509,36 @@ def _compressed_mean(
 def _diana(
     setting: _Setting, *, compressor: Compressor, alpha: float | None = None
 ) -> _Model:
-    return _difference_coding(setting, modes.diana, compressor, alpha=alpha)
+    return _difference_model(setting, modes.diana, compressor, alpha=alpha)
 
 
 def _ef21(setting: _Setting, *, compressor: Compressor) -> _Model:
-    return _difference_coding(setting, modes.ef21, compressor)
+    return _difference_model(setting, modes.ef21, compressor)
 
 
 def _ef21_sgdm(
     setting: _Setting, *, compressor: Compressor, momentum: float = 0.9
 ) -> _Model:
-    return _difference_coding(setting, modes.ef21_sgdm, compressor, averaging=momentum)
+    return _difference_model(setting, modes.ef21_sgdm, compressor, averaging=momentum)
 
 
-def _difference_coding(setting, make, compressor, **options) -> _Model:
-    options["message"] = _message(setting, compressor)
+def _difference_model(setting, make, compressor, **options) -> _Model:
+    options["message"] = _message_model(setting, compressor)
     options["common"] = compressor.facts.linear
     plan = "linear_sum" if compressor.facts.linear else "all_gather"
-    return _averaging(
-        setting, make, _gathered_bytes(setting, compressor, plan), **options
+    return _averaging_model(
+        setting, make, _compressed_bytes(setting, compressor, plan), **options
     )
 
 
 def _delayed_gradients(setting: _Setting, *, staleness: Any = 1) -> _Model:
     if not isinstance(staleness, int):
-        raise _refusal(
+        raise _unsupported(
             setting.name,
             "with a trace of delays, the recursion changes from step to step",
         )
     sent = _allreduce_bytes(setting)
-    return _averaging(setting, modes.delayed_gradients, sent, staleness=staleness)
+    return _averaging_model(setting, modes.delayed_gradients, sent, staleness=staleness)
 
 
 def _decentralized(
@@ -548,8 +554,8 @@ def _decentralized(
     if graph.period == 1 or not all(
         mixing.is_circulant(graph.mixing_matrix(t)) for t in period
     ):
-        return _gossip(setting, modes.decentralized, graph, combine=combine)
-    spectra = [mixing.spectrum(graph, t) for t in period]  # all in Fourier's basis
+        return _gossip_model(setting, modes.decentralized, graph, combine=combine)
+    spectra = [mixing.spectrum(graph, t) for t in period]  # all in the Fourier basis
 
     def make(h, gamma):
         options: dict[str, Any] = {"combine": combine, "momentum": setting.momentum}
@@ -572,18 +578,18 @@ def _stochastic_gradient_push(
 
 
 def _exact_diffusion(setting: _Setting, *, topology: str | Topology = "ring") -> _Model:
-    return _gossip(setting, modes.exact_diffusion, topology)
+    return _gossip_model(setting, modes.exact_diffusion, topology)
 
 
 def _d2(setting: _Setting, *, topology: str | Topology) -> _Model:
-    return _gossip(setting, modes.d2, topology)
+    return _gossip_model(setting, modes.d2, topology)
 
 
 def _gradient_tracking(
     setting: _Setting, *, topology: str | Topology = "ring"
 ) -> _Model:
-    _no_momentum(setting)
-    model = _gossip(setting, modes.gradient_tracking, topology)
+    _require_no_momentum(setting)
+    model = _gossip_model(setting, modes.gradient_tracking, topology)
     return model._replace(bytes_per_step=2 * model.bytes_per_step)
 
 
@@ -595,11 +601,13 @@ def _low_precision_decentralized(
     local_steps: int = 1,
 ) -> _Model:
     _require_option(setting, "local_steps", local_steps, 1)
-    return _gossip(setting, modes.low_precision_decentralized, topology, compressor)
+    return _gossip_model(
+        setting, modes.low_precision_decentralized, topology, compressor
+    )
 
 
-def _consensus(make: Callable[..., modes.Modes]) -> Callable[..., _Model]:
-    """Return the entry of an algorithm with a consensus step on compressed models."""
+def _consensus_factory(make: Callable[..., modes.Modes]) -> Callable[..., _Model]:
+    """Return the ``COVERED`` entry of a compressed gossip with a consensus step."""
 
     def entry(
         setting: _Setting,
@@ -609,7 +617,7 @@ def _consensus(make: Callable[..., modes.Modes]) -> Callable[..., _Model]:
         topology: str | Topology = "ring",
     ) -> _Model:
         step = {"consensus_step_size": consensus_step_size}
-        return _gossip(setting, make, topology, compressor, **step)
+        return _gossip_model(setting, make, topology, compressor, **step)
 
     return entry
 
@@ -622,7 +630,7 @@ def _delayed_choco(
     topology: str | Topology = "ring",
     staleness: int = 1,
 ) -> _Model:
-    return _gossip(
+    return _gossip_model(
         setting,
         modes.delayed_choco,
         topology,
@@ -633,14 +641,14 @@ def _delayed_choco(
 
 
 def _local_sgd(setting: _Setting, *, local_steps: int) -> _Model:
-    return _periodic_averaging(setting, modes.local_sgd, local_steps)
+    return _periodic_model(setting, modes.local_sgd, local_steps)
 
 
 def _async_model_average(
     setting: _Setting, *, local_steps: int, staleness: int = 0
 ) -> _Model:
     arguments.require_one_under_way(setting.name, staleness, local_steps)
-    return _periodic_averaging(
+    return _periodic_model(
         setting, modes.async_model_average, local_steps, staleness=staleness
     )
 
@@ -653,8 +661,8 @@ def _slowmo(
     outer_learning_rate: float = 1.0,
     learning_rate: float | None = None,
 ) -> _Model:
-    del learning_rate  # it is that of SGD
-    return _periodic_averaging(
+    del learning_rate  # the model uses the learning rate of SGD
+    return _periodic_model(
         setting,
         modes.slowmo,
         local_steps,
@@ -680,7 +688,7 @@ def _diloco(
     _require_option(setting, "aggregator", aggregator, None)
     _require_option(setting, "compressor", compressor, None)
     _require_option(setting, "outer_optimizer", outer_optimizer, None)
-    return _periodic_averaging(
+    return _periodic_model(
         setting,
         modes.diloco,
         local_steps,
@@ -690,7 +698,7 @@ def _diloco(
 
 
 def _scaffnew(setting: _Setting, *, local_steps: int) -> _Model:
-    return _periodic_averaging(setting, modes.scaffnew, local_steps)
+    return _periodic_model(setting, modes.scaffnew, local_steps)
 
 
 def _noloco(
@@ -701,8 +709,8 @@ def _noloco(
     outer_learning_rate: float = 0.7,
     outer_momentum: float = 0.5,
 ) -> _Model:
-    _no_momentum(setting)
-    model = _gossip(
+    _require_no_momentum(setting)
+    model = _gossip_model(
         setting,
         modes.noloco,
         topology,
@@ -715,14 +723,14 @@ def _noloco(
 
 def _acco(setting: _Setting, *, inner_optimizer: Any = None) -> _Model:
     """Model the inner optimizer as SGD with the given learning rate."""
-    _no_momentum(setting)
+    _require_no_momentum(setting)
     if inner_optimizer is None:
-        raise _refusal(
+        raise _unsupported(
             setting.name,
             "the inner optimizer, AdamW, is not linear. Pass "
             "inner_optimizer=optax.sgd(learning_rate)",
         )
-    return _averaging(setting, modes.acco, _allreduce_bytes(setting))
+    return _averaging_model(setting, modes.acco, _allreduce_bytes(setting))
 
 
 COVERED: dict[str, Callable[..., _Model]] = {
@@ -738,9 +746,9 @@ COVERED: dict[str, Callable[..., _Model]] = {
     "d2": _d2,
     "gradient_tracking": _gradient_tracking,
     "low_precision_decentralized": _low_precision_decentralized,
-    "choco_sgd": _consensus(modes.choco_sgd),
+    "choco_sgd": _consensus_factory(modes.choco_sgd),
     "delayed_choco": _delayed_choco,
-    "deep_squeeze": _consensus(modes.deep_squeeze),
+    "deep_squeeze": _consensus_factory(modes.deep_squeeze),
     "local_sgd": _local_sgd,
     "async_model_average": _async_model_average,
     "slowmo": _slowmo,
@@ -753,7 +761,7 @@ COVERED: dict[str, Callable[..., _Model]] = {
 
 _ROUNDING = "its codec rounds, so its error depends on the vector and is not linear"
 _ADAPTIVE = "it divides its step by a running second moment, which is not linear"
-_REASONS = {
+_WHY_UNSUPPORTED = {
     "bytegrad": _ROUNDING,
     "qadam": _ADAPTIVE,
     "one_bit_adam": _ADAPTIVE + "; modes.frozen_adam models it after the freeze",

@@ -58,7 +58,7 @@ class Bound(NamedTuple):
     up_to_constant: bool = False
 
     def __str__(self) -> str:
-        """Return the bound with its assumptions, source and doubts."""
+        """Return the bound with its assumptions, source and any caveats."""
         order = ", up to a constant" if self.up_to_constant else ""
         doubt = "" if self.confirmed else "; recalled from memory, unconfirmed"
         return (

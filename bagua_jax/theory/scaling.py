@@ -1,4 +1,4 @@
-r"""Choose the number of workers: steps to the goal, times seconds per step.
+r"""Choose the number of workers that minimizes steps to the goal x seconds per step.
 
 More workers average more gradients per step, so fewer steps are needed, until curvature
 and not noise limits them. But steps take longer, because workers wait for and exchange

@@ -81,7 +81,7 @@ def round_trips(
 
 
 def trips(trip: Trips | ArrayLike) -> Trips:
-    """Check durations. An array [n, T] means whole jobs, without queues.
+    """Validate durations. An array [n, T] gives total job times, without queues.
 
     Raises:
         ValueError: if a job takes no time, or a duration is not a finite number.
@@ -90,19 +90,19 @@ def trips(trip: Trips | ArrayLike) -> Trips:
         compute = np.asarray(trip, np.float64)
         rule = "virtual: durations must be Trips, or [n, T] seconds of n workers' jobs"
         require(compute.ndim == 2 and compute.size > 0, rule, compute.shape)
-        nothing = np.zeros(len(compute))
-        trip = Trips(compute, nothing, nothing)
+        zeros = np.zeros(len(compute))
+        trip = Trips(compute, zeros, zeros)
     for name in ("sending", "receiving"):
         require_within("Trips", name, getattr(trip, name), 0)
-    whole = trip.compute + np.asarray(trip.down + trip.up)[:, None]
-    valid = (whole > 0) & np.isfinite(whole) & (trip.compute >= 0)
+    total = trip.compute + np.asarray(trip.down + trip.up)[:, None]
+    valid = (total > 0) & np.isfinite(total) & (trip.compute >= 0)
     rule = "virtual: every job must take a finite time above 0 seconds"
-    require(valid.all(), rule, whole[~valid][:3].tolist())
+    require(valid.all(), rule, total[~valid][:3].tolist())
     return trip
 
 
 class Clock:
-    """An event queue of running jobs, by the server's clock.
+    """An event queue of running jobs, ordered by their arrival at the server.
 
     The server's two ports are queues. All random durations were drawn before, so the
     schedule is deterministic.
@@ -118,12 +118,12 @@ class Clock:
         self.workers, self.jobs = trip.compute.shape
         self.read = np.full(trip.compute.shape, np.nan)
         whole = trip.compute + np.asarray(trip.down + trip.up)[:, None]
-        self._seconds = whole.tolist()
-        self._sending, self._receiving = trip.sending, trip.receiving
-        self._begun = [0] * self.workers
-        self._under_way: list[tuple[float, int, int]] = []
-        self._sent = self._received = -math.inf  # when the ports were last used
-        self._end = math.inf
+        self._job_seconds = whole.tolist()
+        self._send_seconds, self._receive_seconds = trip.sending, trip.receiving
+        self._jobs_started = [0] * self.workers
+        self._in_flight: list[tuple[float, int, int]] = []
+        self._last_send = self._last_receive = -math.inf
+        self._end_time = math.inf
 
     def start(self, worker: int, now: float) -> None:
         """Send the newest model to a worker, which starts its next job.
@@ -131,15 +131,15 @@ class Clock:
         The schedule ends when a worker has no jobs left. Otherwise it would be biased
         towards slow workers from then on.
         """
-        job = self._begun[worker]
+        job = self._jobs_started[worker]
         if job == self.jobs:
-            self._end = min(self._end, now)
+            self._end_time = min(self._end_time, now)
             return
-        self._begun[worker] += 1
-        leaves = max(now, self._sent + self._sending)
-        self._sent = self.read[worker, job] = leaves
-        back = leaves + self._seconds[worker][job]
-        heapq.heappush(self._under_way, (back, worker, job))
+        self._jobs_started[worker] += 1
+        departure = max(now, self._last_send + self._send_seconds)
+        self._last_send = self.read[worker, job] = departure
+        arrival = departure + self._job_seconds[worker][job]
+        heapq.heappush(self._in_flight, (arrival, worker, job))
 
     def arrive(self, by: float = math.inf) -> tuple[float, int, int] | None:
         """Receive the next message; return (time, worker, job), or ``None``.
@@ -147,24 +147,24 @@ class Clock:
         Messages with the same time are received in the order of workers. ``None`` means
         that no message arrives before ``by``.
         """
-        if not self._under_way:
+        if not self._in_flight:
             return None
-        now = max(self._under_way[0][0], self._received + self._receiving)
-        if now > min(by, self._end):
+        now = max(self._in_flight[0][0], self._last_receive + self._receive_seconds)
+        if now > min(by, self._end_time):
             return None
-        _, worker, job = heapq.heappop(self._under_way)
-        self._received = now
+        _, worker, job = heapq.heappop(self._in_flight)
+        self._last_receive = now
         return now, worker, job
 
     def ended(self, now: float) -> bool:
         """Return whether the schedule ended before a time."""
-        return now > self._end
+        return now > self._end_time
 
     def drop(self) -> None:
         """Cancel all running jobs."""
-        self._under_way.clear()
+        self._in_flight.clear()
 
     @property
     def idle(self) -> bool:
         """Whether no job is running."""
-        return not self._under_way
+        return not self._in_flight

@@ -61,14 +61,14 @@ def two_levels(
         regions: [n] the region of each worker, numbered from 0.
         between: seconds from a region to the global server; the way back takes as long.
         every: number of workers' messages after which a region sends its progress. It
-            first waits for the global model from the last time.
+            first waits for the reply to its previous message.
 
     Example (two workers in one region, which sends its progress twice):
         >>> found = two_levels(np.ones((2, 9)), [0, 0], between=1.5, every=4)
         >>> np.bincount(found.rank).tolist()
         [18, 2, 2]
     """
-    return _levels("two_levels", trip, regions, between, every, Rank.BACK)
+    return _schedule_levels("two_levels", trip, regions, between, every, Rank.BACK)
 
 
 def halos(
@@ -108,44 +108,44 @@ def halos(
         >>> reach(two_levels(np.ones((2, 40)), **where))
         75
     """
-    return _levels("halos", trip, regions, between, every, Rank.RESTART)
+    return _schedule_levels("halos", trip, regions, between, every, Rank.RESTART)
 
 
-def _levels(caller, trip, regions, between, every, back: Rank) -> Levels:
-    """Schedule two levels; ``back`` says how a region merges the global model."""
-    clock, own = Clock(trip), np.asarray(regions)
+def _schedule_levels(caller, trip, regions, between, every, back: Rank) -> Levels:
+    """Schedule two levels; ``back`` selects how a region merges the global model."""
+    clock, home = Clock(trip), np.asarray(regions)
     rule = f"{caller}: regions must have one entry for each of {clock.workers} workers"
-    require(own.shape == (clock.workers,), rule, own.shape)
+    require(home.shape == (clock.workers,), rule, home.shape)
     require_positive(caller, "between", between)
     require(every >= 1, f"{caller}: every must be at least 1", every)
-    since, is_away = [0] * (int(own.max()) + 1), [False] * (int(own.max()) + 1)
-    far: list[tuple[float, int, int]] = []  # between servers: time, rank, region
+    unsent, is_waiting = [0] * (int(home.max()) + 1), [False] * (int(home.max()) + 1)
+    in_flight: list[tuple[float, int, int]] = []  # between servers: time, rank, region
     rows = []
     for worker in range(clock.workers):
         clock.start(worker, 0.0)
     while True:
-        job = clock.arrive(by=far[0][0] if far else np.inf)
+        job = clock.arrive(by=in_flight[0][0] if in_flight else np.inf)
         if job is not None:
             now, worker, count = job
-            region = int(own[worker])
-            since[region] += 1
-            leaves = since[region] >= every and not is_away[region]
+            region = int(home[worker])
+            unsent[region] += 1
+            leaves = unsent[region] >= every and not is_waiting[region]
             if leaves:
-                since[region], is_away[region] = 0, True
-                heapq.heappush(far, (now + between, Rank.GLOBE, region))
+                unsent[region], is_waiting[region] = 0, True
+                heapq.heappush(in_flight, (now + between, Rank.GLOBE, region))
             rows.append((now, Rank.REGION, region, worker, count, leaves))
             clock.start(worker, now)
-        elif far and not clock.ended(far[0][0]):
-            now, rank, region = heapq.heappop(far)
+        elif in_flight and not clock.ended(in_flight[0][0]):
+            now, rank, region = heapq.heappop(in_flight)
             if rank == Rank.GLOBE:
-                heapq.heappush(far, (now + between, back, region))
+                heapq.heappush(in_flight, (now + between, back, region))
             else:
-                is_away[region] = False
-                since[region] *= back == Rank.BACK
+                is_waiting[region] = False
+                unsent[region] *= back == Rank.BACK
             rows.append((now, rank, region, -1, -1, False))
         else:
             columns = [np.array(column) for column in zip(*rows, strict=True)]
-            return Levels._make([*columns, own, np.bincount(own)])
+            return Levels._make([*columns, home, np.bincount(home)])
 
 
 def simulate_levels(
@@ -187,24 +187,24 @@ def simulate_levels(
     require_within("simulate_levels", "merge", merge, 0, 1, closed_above=True)
     n, regions = len(levels.home), len(levels.sizes)
 
-    def copies(tree, count):
+    def replicate(tree, count):
         return jax.tree.map(lambda x: jnp.broadcast_to(x, (count, *jnp.shape(x))), tree)
 
-    def at(tree, i):
+    def take(tree, i):
         return jax.tree.map(lambda x: x[i], tree)
 
     def put(tree, i, new):
         return jax.tree.map(lambda x, y: x.at[i].set(y), tree, new)
 
-    def region(state, r, worker, count, leaves):
-        model, mine = at(state["read"], worker), at(state["own"], worker)
+    def on_worker(state, r, worker, count, leaves):
+        model, mine = take(state["read"], worker), take(state["own"], worker)
         message, mine = local(model, mine, worker, count)
-        x = at(state["region"], r)
-        updates, inside = inner.update(message, at(state["inner"], r), x)
+        x = take(state["region"], r)
+        updates, inside = inner.update(message, take(state["inner"], r), x)
         x = optax.apply_updates(x, updates)
-        old = at(state["base"], r)
+        old = take(state["base"], r)
         progress = jax.tree.map(
-            lambda x, b, s: jnp.where(leaves, b - x, s), x, old, at(state["sent"], r)
+            lambda x, b, s: jnp.where(leaves, b - x, s), x, old, take(state["sent"], r)
         )
         base = jax.tree.map(lambda x, b: jnp.where(leaves, x, b), x, old)
         return state | {
@@ -216,44 +216,44 @@ def simulate_levels(
             "own": put(state["own"], worker, mine),
         }
 
-    def globe(state, r, worker, count, leaves):
+    def on_region(state, r, worker, count, leaves):
         model = state["model"]
-        updates, outside = outer.update(at(state["sent"], r), state["outer"], model)
+        updates, outside = outer.update(take(state["sent"], r), state["outer"], model)
         model = optax.apply_updates(model, updates)
         back = put(state["back"], r, model)
         return state | {"model": model, "outer": outside, "back": back}
 
-    def home(state, r, worker, count, leaves):
-        x, model = at(state["region"], r), at(state["back"], r)
+    def on_reply(state, r, worker, count, leaves):
+        x, model = take(state["region"], r), take(state["back"], r)
         move = jax.tree.map(lambda x, g: merge * (g - x), x, model)
-        base = optax.tree.add(at(state["base"], r), move)
+        base = optax.tree.add(take(state["base"], r), move)
         return state | {
             "region": put(state["region"], r, optax.tree.add(x, move)),
             "base": put(state["base"], r, base),
         }
 
-    def restart(state, r, worker, count, leaves):
-        state = home(state, r, worker, count, leaves)
-        return state | {"base": put(state["base"], r, at(state["region"], r))}
+    def on_restart(state, r, worker, count, leaves):
+        state = on_reply(state, r, worker, count, leaves)
+        return state | {"base": put(state["base"], r, take(state["region"], r))}
 
-    ranks = (region, globe, home, restart)  # in the order of Rank
+    handlers = (on_worker, on_region, on_reply, on_restart)  # in the order of Rank
 
-    def event(state, row):
+    def handle_event(state, row):
         rank, *rest = row
-        return jax.lax.switch(rank, ranks, state, *rest), None
+        return jax.lax.switch(rank, handlers, state, *rest), None
 
     params = jax.tree.map(jnp.asarray, params)
-    each = copies(params, regions)
+    per_region = replicate(params, regions)
     state = {
         "model": params,
         "outer": outer.init(params),
-        "region": each,
-        "inner": copies(inner.init(params), regions),
-        "base": each,
-        "sent": each,
-        "back": each,
-        "read": copies(params, n),
+        "region": per_region,
+        "inner": replicate(inner.init(params), regions),
+        "base": per_region,
+        "sent": per_region,
+        "back": per_region,
+        "read": replicate(params, n),
         "own": own,
     }
-    state, _ = jax.lax.scan(event, state, tuple(levels[1:6]))
+    state, _ = jax.lax.scan(handle_event, state, tuple(levels[1:6]))
     return Trained(state["model"], state["outer"], state["own"], None)

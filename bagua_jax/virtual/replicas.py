@@ -22,9 +22,9 @@ __all__ = ["Exchanges", "Kind", "pairs", "recorded", "rounds", "simulate_replica
 class Kind(enum.IntEnum):
     """An event of a worker's model."""
 
-    SNAPSHOT = 0  # its copy is sent to the others of an exchange
+    SNAPSHOT = 0  # a copy of the model is sent to the other workers of an exchange
     MEET = 1  # the last snapshot of an exchange arrives
-    APPLY = 2  # the correction is added
+    APPLY = 2  # the correction (mean - own snapshot) is added to the model
     STEP = 3  # a local step ends, and the next one starts
 
 
@@ -74,7 +74,7 @@ class Exchanges(NamedTuple):
         return np.diff(np.stack([own[:least] for own in ends]), prepend=0.0)
 
 
-_Entry = tuple[float, int, int, int]  # time, kind, worker, number
+_EventRow = tuple[float, int, int, int]  # time, kind, worker, number
 
 
 def rounds(trip: ArrayLike, seconds: float, rest: float = 0.0) -> Exchanges:
@@ -93,14 +93,14 @@ def rounds(trip: ArrayLike, seconds: float, rest: float = 0.0) -> Exchanges:
         >>> rounds(np.ones((2, 6)), seconds=2.2, rest=0.3).staleness
         {2: 4}
     """
-    trip = _steps(trip)
+    trip = _checked_durations(trip)
     require_within("rounds", "seconds", seconds, 0)
     rule = "rounds: seconds + rest must be above 0"
     require(seconds + rest > 0, rule, seconds + rest)
     n, end = len(trip), trip.sum(1).min()
     all_workers = tuple(range(n))
     starts = np.arange(0, end - seconds, seconds + rest).tolist()
-    return _exchanges(trip, [(t, t + seconds, all_workers) for t in starts])
+    return _interleave_events(trip, [(t, t + seconds, all_workers) for t in starts])
 
 
 def pairs(
@@ -133,33 +133,33 @@ def pairs(
         >>> len(found.members), found.staleness
         (12, {0: 24})
     """
-    trip = _steps(trip)
+    trip = _checked_durations(trip)
     require_within("pairs", "seconds", seconds, 0)
     n, ends = len(trip), np.cumsum(trip, 1)
     end = ends[:, -1].min()
     if rest is None:
-        wishes = ends
+        attempts = ends
     else:
         require(rest > 0, "pairs: rest must be above 0 seconds, or None", rest)
         total = int(end / rest + 10 * (end / rest) ** 0.5 + 20)
-        wishes = np.cumsum(rest * rng.standard_exponential((n, total)), 1)
+        attempts = np.cumsum(rest * rng.standard_exponential((n, total)), 1)
     linked = ~np.eye(n, dtype=bool)
     if topology is not None:
         rule = f"pairs: topology must have as many workers as the trip, {n}"
         require(topology.n == n, rule, topology.n)
         linked &= topology.mixing_matrix(0) > 0
     neighbours = [np.flatnonzero(row) for row in linked]
-    free, met = np.zeros(n), []  # time at which each worker's last exchange ends
-    who, which = np.nonzero(wishes <= end)
-    times = wishes[who, which]
+    free, exchanges = np.zeros(n), []  # time at which each worker's last exchange ends
+    who, which = np.nonzero(attempts <= end)
+    times = attempts[who, which]
     for k in np.lexsort((who, times)).tolist():
         now, worker = float(times[k]), int(who[k])
         others = neighbours[worker][free[neighbours[worker]] <= now]
         if free[worker] <= now and len(others):
             other = int(rng.choice(others))
             free[[worker, other]] = now + seconds
-            met.append((now, now + seconds, (worker, other)))
-    return _exchanges(trip, met)
+            exchanges.append((now, now + seconds, (worker, other)))
+    return _interleave_events(trip, exchanges)
 
 
 def recorded(events: Mapping[int, Sequence[Event]]) -> Exchanges:
@@ -176,20 +176,20 @@ def recorded(events: Mapping[int, Sequence[Event]]) -> Exchanges:
             events have no times, or if a correction comes before its snapshots: then
             the clocks of the hosts differ.
     """
-    every = [event for own in events.values() for event in own]
+    logged = [event for own in events.values() for event in own]
     rule = "virtual.recorded: there must be events, and each must have its times"
-    times = np.array([(event.snapshot_s, event.apply_s) for event in every])
-    timed = bool(every) and bool(np.isfinite(times).all())
-    require(timed, rule, every[:1], "Logs of older versions have no times.")
-    begun = min(event.snapshot_s for event in every)
+    times = np.array([(event.snapshot_s, event.apply_s) for event in logged])
+    timed = bool(logged) and bool(np.isfinite(times).all())
+    require(timed, rule, logged[:1], "Logs of older versions have no times.")
+    begun = min(event.snapshot_s for event in logged)
     groups: dict[int, dict[int, Event]] = collections.defaultdict(dict)
-    for event in every:
+    for event in logged:
         groups[event.exchange][event.worker] = event
     rule = "virtual.recorded: a worker must be in each exchange once"
-    times = len(every) - sum(map(len, groups.values()))
+    times = len(logged) - sum(map(len, groups.values()))
     require(not times, rule, times, "An interrupted run logs some exchanges twice.")
     number = {exchange: k for k, exchange in enumerate(groups)}
-    rows: list[tuple[float, int, _Entry]] = []  # with the order within a worker
+    rows: list[tuple[float, int, _EventRow]] = []  # with the order within a worker
     for exchange, found in groups.items():
         members = next(iter(found.values())).workers
         rule = (
@@ -197,24 +197,24 @@ def recorded(events: Mapping[int, Sequence[Event]]) -> Exchanges:
             "workers"
         )
         require(set(found) == set(members), rule, sorted(found))
-        there = max(event.snapshot_s for event in found.values()) - begun
-        back = min(event.apply_s for event in found.values()) - begun
+        ready = max(event.snapshot_s for event in found.values()) - begun
+        applied = min(event.apply_s for event in found.values()) - begun
         rule = "virtual.recorded: corrections must come after all snapshots"
-        require(back > there, rule, back - there, "The hosts' clocks may differ.")
-        rows.append((there, 2**62, (there, Kind.MEET, -1, number[exchange])))
+        require(applied > ready, rule, applied - ready, "The hosts' clocks may differ.")
+        rows.append((ready, 2**62, (ready, Kind.MEET, -1, number[exchange])))
     for worker, own in events.items():
         order = 0
-        for at in _moments(worker, own, begun, number):
+        for at in _worker_rows(worker, own, begun, number):
             rows.append((at[0], order, at))
             order += 1
     table = [row for *_, row in sorted(rows, key=lambda row: row[:2])]
     members = [next(iter(found.values())).workers for found in groups.values()]
-    return _table(table, members)
+    return _from_rows(table, members)
 
 
-def _moments(
+def _worker_rows(
     worker: int, events: Sequence[Event], begun: float, number: Mapping[int, int]
-) -> Iterator[_Entry]:
+) -> Iterator[_EventRow]:
     """Return the events of a worker, with steps spread evenly between exchanges."""
     now, steps = 0.0, 0
     for event in events:
@@ -230,7 +230,7 @@ def _moments(
             yield now, kind, worker, number[event.exchange]
 
 
-def _steps(trip: ArrayLike) -> np.ndarray:
+def _checked_durations(trip: ArrayLike) -> np.ndarray:
     trip = np.asarray(trip, np.float64)
     valid = trip.ndim == 2 and trip.size > 0 and bool((trip > 0).all())
     rule = "virtual: steps must be [n, T] seconds, all above 0"
@@ -238,12 +238,12 @@ def _steps(trip: ArrayLike) -> np.ndarray:
     return trip
 
 
-def _exchanges(
-    trip: np.ndarray, met: Sequence[tuple[float, float, tuple[int, ...]]]
+def _interleave_events(
+    trip: np.ndarray, exchanges: Sequence[tuple[float, float, tuple[int, ...]]]
 ) -> Exchanges:
     """Merge local steps with exchanges: (start, end, members), in order of start."""
     rows = []
-    for number, (start, end, members) in enumerate(met):
+    for number, (start, end, members) in enumerate(exchanges):
         rows += [(start, Kind.SNAPSHOT, worker, number) for worker in members]
         rows.append((start, Kind.MEET, -1, number))
         rows += [(end, Kind.APPLY, worker, number) for worker in members]
@@ -255,10 +255,12 @@ def _exchanges(
     # in order of their start, so that one of no duration ends before the next.
     rows = [row for row in rows if row[0] <= last]
     rows.sort(key=lambda row: (row[0], row[1] == Kind.STEP, row[3], row[1]))
-    return _table(rows, [members for *_, members in met])
+    return _from_rows(rows, [members for *_, members in exchanges])
 
 
-def _table(rows: Sequence[_Entry], members: Sequence[Sequence[int]]) -> Exchanges:
+def _from_rows(
+    rows: Sequence[_EventRow], members: Sequence[Sequence[int]]
+) -> Exchanges:
     time, *columns = zip(*rows, strict=True)
     kind, worker, number = (np.array(column, np.int32) for column in columns)
     group = np.array(members, np.int32) if members else np.zeros((1, 1), np.int32)
@@ -303,7 +305,7 @@ def simulate_replicas(
     )
     members = jnp.asarray(exchanges.members)
 
-    def at(tree, i):
+    def take(tree, i):
         return jax.tree.map(lambda x: x[i], tree)
 
     def put(tree, i, new):
@@ -311,31 +313,31 @@ def simulate_replicas(
 
     def snapshot(state, i, number):
         x, start, sent, own = state
-        return x, start, put(sent, i, at(x, i)), own
+        return x, start, put(sent, i, take(x, i)), own
 
-    def meet(state, i, number):
+    def average(state, i, number):
         x, start, sent, own = state
         group = members[number]
         corrections = jax.tree.map(
-            lambda y: y.mean(0, keepdims=True) - y, at(sent, group)
+            lambda y: y.mean(0, keepdims=True) - y, take(sent, group)
         )
         return x, start, put(sent, group, corrections), own
 
     def apply(state, i, number):
         x, start, sent, own = state
-        return put(x, i, optax.tree.add(at(x, i), at(sent, i))), start, sent, own
+        return put(x, i, optax.tree.add(take(x, i), take(sent, i))), start, sent, own
 
     def step(state, i, number):
         x, start, sent, own = state
-        update, mine = local(at(start, i), at(own, i), i, number)
-        new = optax.apply_updates(at(x, i), update)
+        update, mine = local(take(start, i), take(own, i), i, number)
+        new = optax.apply_updates(take(x, i), update)
         return put(x, i, new), put(start, i, new), sent, put(own, i, mine)
 
-    def event(carry, row):
+    def handle_event(carry, row):
         state, losses = carry
         kind, worker, number, done = row
         state = jax.lax.switch(
-            kind, (snapshot, meet, apply, step), state, worker, number
+            kind, (snapshot, average, apply, step), state, worker, number
         )
         now = report == done
         if evaluate is not None:
@@ -358,5 +360,5 @@ def simulate_replicas(
     state = params, params, params, own
     rows = exchanges.kind, exchanges.worker, exchanges.number
     done = np.arange(1, len(exchanges.time) + 1, dtype=np.int32)
-    (state, losses), _ = jax.lax.scan(event, (state, losses), (*rows, done))
+    (state, losses), _ = jax.lax.scan(handle_event, (state, losses), (*rows, done))
     return Trained(state[0], (), state[3], losses)

@@ -78,8 +78,8 @@ class Schedule(NamedTuple):
         It is 1/n if all workers send equally often. If their data differ, other shares
         bias the model towards the data of workers that send more often.
         """
-        from_whom = self.worker[self.worker >= 0]
-        return np.bincount(from_whom, minlength=n) / len(from_whom)
+        senders = self.worker[self.worker >= 0]
+        return np.bincount(senders, minlength=n) / len(senders)
 
     def weighted(self, sizes: ArrayLike) -> "Schedule":
         """Weight the messages of an update by sizes, such as numbers of samples.
@@ -108,7 +108,7 @@ class Schedule(NamedTuple):
 
 
 def asynchronous(trip: Trip, buffer: int = 1) -> Schedule:
-    """Schedule workers that never wait (ASP).
+    """Schedule workers that never wait (asynchronous parallel, ASP).
 
     Args:
         trip: :class:`Trips`, or [n, T] seconds of whole jobs.
@@ -125,10 +125,10 @@ def asynchronous(trip: Trip, buffer: int = 1) -> Schedule:
     """
     rule = "asynchronous: buffer must be an integer >= 1"
     require(isinstance(buffer, int) and buffer >= 1, rule, buffer)
-    clock, jobs = _arrivals(trip, math.inf)
+    clock, jobs = _simulate_arrivals(trip, math.inf)
     updates = len(jobs) // buffer
     groups = [jobs[k * buffer : (k + 1) * buffer] for k in range(updates)]
-    return _schedule(clock, [group[-1][0] for group in groups], groups)
+    return _make_schedule(clock, [group[-1][0] for group in groups], groups)
 
 
 def bounded(trip: Trip, staleness: float) -> Schedule:
@@ -153,8 +153,8 @@ def bounded(trip: Trip, staleness: float) -> Schedule:
         >>> s.time[:4].tolist(), s.worker[:4, 0].tolist()
         ([1.0, 2.0, 6.0, 7.0], [0, 0, 1, 0])
     """
-    clock, jobs = _arrivals(trip, staleness)
-    return _schedule(clock, [job[0] for job in jobs], [[job] for job in jobs])
+    clock, jobs = _simulate_arrivals(trip, staleness)
+    return _make_schedule(clock, [job[0] for job in jobs], [[job] for job in jobs])
 
 
 def bounded_clocks(trip: Trip, staleness: float) -> Schedule:
@@ -168,12 +168,12 @@ def bounded_clocks(trip: Trip, staleness: float) -> Schedule:
         >>> s.time[:3].tolist(), s.staleness[:3].tolist()
         ([6.0, 12.0, 18.0], [[0, 0], [1, 0], [1, 0]])
     """
-    clock, jobs = _arrivals(trip, staleness)
+    clock, jobs = _simulate_arrivals(trip, staleness)
     groups = [[] for _ in range(clock.jobs)]
     for job in jobs:
         groups[job[2]].append(job)
     groups = [group for group in groups if len(group) == clock.workers]
-    return _schedule(clock, [group[-1][0] for group in groups], groups)
+    return _make_schedule(clock, [group[-1][0] for group in groups], groups)
 
 
 def quorum(
@@ -212,7 +212,7 @@ def quorum(
             clock.start(worker, now)
         arrived = list(itertools.islice(iter(clock.arrive, None), q))
         if len(arrived) < q:
-            return _schedule(clock, times, groups)
+            return _make_schedule(clock, times, groups)
         until = arrived[-1][0] + grace
         arrived += iter(lambda until=until: clock.arrive(until), None)
         now = arrived[-1][0] if clock.idle else until
@@ -260,7 +260,7 @@ def participation(
         now = arrived[-1][0]
         times.append(now)
         groups.append(arrived)
-    found = _schedule(clock, times, groups)
+    found = _make_schedule(clock, times, groups)
     if weights is None:
         return found
     weights = np.asarray(weights, np.float32)
@@ -271,7 +271,7 @@ def participation(
 
 
 def recorded_islands(records: Sequence[Record], discount: float = 1.0) -> Schedule:
-    """Return the schedule of a recorded run of islands.
+    """Return the schedule of a recorded run of ``bagua_jax.asynchrony`` islands.
 
     :func:`~bagua_jax.virtual.simulate` uses it to repeat the run in one program.
 
@@ -345,44 +345,44 @@ def step_times(compute: ArrayLike, exchange: float = 0.0, every: int = 1) -> np.
 
 def sampled(rng: np.random.Generator, n: int, rounds: int, taking: int) -> np.ndarray:
     """Draw random participants: ``taking`` of n workers in each round, [n, rounds]."""
-    _require_taking("sampled", n, taking)
+    _check_participants("sampled", n, taking)
     return rng.random((n, rounds)).argsort(0).argsort(0) < taking
 
 
 def cyclic(n: int, rounds: int, taking: int) -> np.ndarray:
     """Choose participants in turn: ``taking`` of n workers per round, [n, rounds]."""
-    _require_taking("cyclic", n, taking)
+    _check_participants("cyclic", n, taking)
     return (np.arange(n)[:, None] - taking * np.arange(rounds)) % n < taking
 
 
-def _require_taking(caller: str, n: int, taking: int) -> None:
+def _check_participants(caller: str, n: int, taking: int) -> None:
     rule = f"{caller}: taking must be from 1 to the {n} workers"
     require(1 <= taking <= n, rule, taking)
 
 
-def _arrivals(trip: Trip, staleness: float) -> tuple[Clock, list[_Job]]:
+def _simulate_arrivals(trip: Trip, staleness: float) -> tuple[Clock, list[_Job]]:
     """Run workers that may be a bounded number of jobs ahead of the slowest."""
     clock = Clock(trip)
     valid = staleness >= 0
     require(valid, "bounded: staleness must be at least 0 jobs", staleness)
     ended, jobs = [0] * clock.workers, []
-    at = [clock.workers] + [0] * clock.jobs  # number of workers by finished jobs
-    least, waiting = 0, set()
+    histogram = [clock.workers] + [0] * clock.jobs  # workers by finished jobs
+    slowest, waiting = 0, set()
     for worker in range(clock.workers):
         clock.start(worker, 0.0)
     while job := clock.arrive():
         jobs.append(job)
         now, worker, count = job
         ended[worker] += 1
-        at[count] -= 1
-        at[count + 1] += 1
+        histogram[count] -= 1
+        histogram[count + 1] += 1
         free = [worker]
-        if not at[least]:  # the slowest worker finished a job
-            least += 1
+        if not histogram[slowest]:  # the slowest worker finished a job
+            slowest += 1
             waiting.add(worker)
-            free = sorted(w for w in waiting if ended[w] <= least + staleness)
+            free = sorted(w for w in waiting if ended[w] <= slowest + staleness)
             waiting.difference_update(free)
-        elif ended[worker] > least + staleness:
+        elif ended[worker] > slowest + staleness:
             waiting.add(worker)
             continue
         for worker in free:
@@ -390,20 +390,22 @@ def _arrivals(trip: Trip, staleness: float) -> tuple[Clock, list[_Job]]:
     return clock, jobs
 
 
-def _schedule(clock: Clock, times: list[float], groups: list[list[_Job]]) -> Schedule:
-    """Make the table; the messages of an update are in the order of workers."""
+def _make_schedule(
+    clock: Clock, times: list[float], groups: list[list[_Job]]
+) -> Schedule:
+    """Build the schedule; the messages of an update are sorted by worker."""
     rule = "virtual: the jobs must last for at least one update"
     require(len(times) > 0, rule, 0, "Pass more jobs: [n, T] with a larger T.")
     sizes = np.array([len(group) for group in groups])
-    at = np.repeat(np.arange(len(groups)), sizes)
+    row = np.repeat(np.arange(len(groups)), sizes)
     worker, count = np.array([job[1:] for group in groups for job in group], np.int64).T
-    order = np.lexsort((count, worker, at))
+    order = np.lexsort((count, worker, row))
     worker, count = worker[order], count[order]
-    lane = np.arange(len(at)) - np.repeat(np.cumsum(sizes) - sizes, sizes)
+    col = np.arange(len(row)) - np.repeat(np.cumsum(sizes) - sizes, sizes)
     time = np.array(times)
     # A message that arrives at a time is merged before a model is read at that time.
     read = np.searchsorted(time, clock.read[worker, count], side="right")
     workers, jobs_of, version = np.full((3, len(groups), sizes.max()), -1)
-    workers[at, lane], jobs_of[at, lane], version[at, lane] = worker, count, read
+    workers[row, col], jobs_of[row, col], version[row, col] = worker, count, read
     weight = np.where(workers >= 0, 1 / sizes[:, None], 0).astype(np.float32)
     return Schedule(time, workers, jobs_of, version, weight)

@@ -97,28 +97,28 @@ def simulate(
     )
     passes = 1 if own is None else table.passes
 
-    def work(versions, own, row):
+    def compute_messages(versions, own, row):
         """Compute the messages of a turn, [G W, ...]."""
         worker, again = row.worker.reshape(-1), row.again.reshape(-1)
         models = jax.tree.map(lambda v: v[row.source.reshape(-1)], versions)
-        who, count = jnp.maximum(worker, 0), row.count.reshape(-1)
+        index, count = jnp.maximum(worker, 0), row.count.reshape(-1)
         messages = None
         for number in range(passes):  # several messages of one worker run in order
-            before = jax.tree.map(lambda x: x[who], own)
-            found, after = jax.vmap(local)(models, before, who, count)
+            before = jax.tree.map(lambda x: x[index], own)
+            found, after = jax.vmap(local)(models, before, index, count)
             now = (worker >= 0) & (again == number)
             own = jax.tree.map(
-                lambda x, a: x.at[jnp.where(now, who, len(x))].set(a, mode="drop"),  # noqa: B023
+                lambda x, a: x.at[jnp.where(now, index, len(x))].set(a, mode="drop"),  # noqa: B023
                 own,
                 after,
             )
-            messages = found if number == 0 else _choose(now, found, messages)
+            messages = found if number == 0 else _select_rows(now, found, messages)
         return messages, own
 
-    def turn(carry, row):
+    def run_turn(carry, row):
         params, versions, state, own, losses = carry
         group, width = row.worker.shape
-        messages, own = work(versions, own, row)
+        messages, own = compute_messages(versions, own, row)
         messages = jax.tree.map(
             lambda m: m.reshape(group, width, *m.shape[1:]), messages
         )
@@ -126,7 +126,7 @@ def simulate(
         def update(k, carry):
             params, versions, state = carry
             message = jax.tree.map(lambda m: m[k], messages)
-            merged = _merge(message, row.weight[k], table.uniform)
+            merged = _merge_messages(message, row.weight[k], table.uniform)
             if server is None:
                 params = merged
             else:
@@ -152,7 +152,7 @@ def simulate(
             now = table.report == row.done
             losses = jax.lax.cond(
                 now.any(),
-                lambda params, losses: _choose(now, measure(params), losses),
+                lambda params, losses: _select_rows(now, measure(params), losses),
                 lambda params, losses: losses,
                 carry[0],
                 losses,
@@ -161,7 +161,7 @@ def simulate(
 
     rows = _Turn(*(getattr(table, name) for name in _Turn._fields))
     carry = (params, versions, state, own, losses)
-    (params, _, state, own, losses), _ = jax.lax.scan(turn, carry, rows)
+    (params, _, state, own, losses), _ = jax.lax.scan(run_turn, carry, rows)
     return Trained(params, state, own, losses)
 
 
@@ -179,16 +179,16 @@ class _Turn(NamedTuple):
     done: Any
 
 
-def _choose(now: jax.Array, new: Any, old: Any) -> Any:
-    """Replace the values of some rows."""
+def _select_rows(mask: jax.Array, new: Any, old: Any) -> Any:
+    """Take the rows of ``new`` where ``mask`` is true, and of ``old`` elsewhere."""
 
-    def choose(new, old):
-        return jnp.where(now.reshape(-1, *[1] * (old.ndim - 1)), new, old)
+    def select(new, old):
+        return jnp.where(mask.reshape(-1, *[1] * (old.ndim - 1)), new, old)
 
-    return jax.tree.map(choose, new, old)
+    return jax.tree.map(select, new, old)
 
 
-def _merge(messages: Any, weight: jax.Array, uniform: bool) -> Any:
+def _merge_messages(messages: Any, weight: jax.Array, uniform: bool) -> Any:
     """Sum the messages [W, ...] of one update by their weights."""
     if len(weight) == 1 and uniform:
         return jax.tree.map(lambda m: m[0], messages)
@@ -233,8 +233,8 @@ def compressed(local: Local, compressor: Compressor, seed: int = 0) -> Local:
     def send(model, own, worker, count):
         own, error = own
         message, own = local(model, own, worker, count)
-        wanted, unravel = ravel_pytree(jax.tree.map(jnp.add, message, error))
-        state = compressor.init(wanted)
+        target, unravel = ravel_pytree(jax.tree.map(jnp.add, message, error))
+        state = compressor.init(target)
         if jax.tree.leaves(state):
             raise ValueError(
                 f"virtual.compressed: {compressor.facts.name} has state, which is not "
@@ -242,8 +242,8 @@ def compressed(local: Local, compressor: Compressor, seed: int = 0) -> Local:
                 "compressors.minmax_uint8()."
             )
         key = jax.random.fold_in(jax.random.key(seed), worker)
-        payload, _ = compressor.compress(jax.random.fold_in(key, count), wanted, state)
-        sent = compressor.decompress(payload, wanted)
-        return unravel(sent), (own, unravel(wanted - sent))
+        payload, _ = compressor.compress(jax.random.fold_in(key, count), target, state)
+        sent = compressor.decompress(payload, target)
+        return unravel(sent), (own, unravel(target - sent))
 
     return send

@@ -18,9 +18,9 @@ __all__ = ["Turns", "turns"]
 class Turns:
     """A table of P turns, with up to G updates each of up to W messages, padded.
 
-    All messages of a turn are computed at once, because none of them reads a version
-    that the turn writes. Versions of the model are kept in a few slots, which are
-    reused.
+    A turn is one iteration of the scan. Its messages are computed at once, because none
+    of them reads a version that the turn writes. Versions of the model are kept in a
+    few reusable slots.
 
     Attributes:
         worker: [P, G, W] int32; -1 for padding.
@@ -82,30 +82,30 @@ def turns(schedule: Schedule, report: ArrayLike = (), most: int = 1) -> Turns:
     require(valid.all(), rule, report[~valid].tolist())
     require(most >= 1, "turns: most must be at least 1", most)
 
-    there = schedule.worker >= 0
-    bounds = _bounds(schedule, set(report.tolist()), most)
+    present = schedule.worker >= 0
+    bounds = _turn_boundaries(schedule, set(report.tolist()), most)
     sizes = np.diff(bounds)
     turn = np.repeat(np.arange(len(sizes)), sizes)
-    slot, slots = _slots(schedule, turn)
+    slot, slots = _assign_slots(schedule, turn)
     again = _earlier_messages(schedule.worker)
 
     place = turn, np.arange(total) - bounds[turn]
     groups = len(sizes), int(sizes.max())
 
-    def spread(column, fill=0):
+    def pad(column, fill=0):
         dtype = np.float32 if column.dtype.kind == "f" else np.int32
         out = np.full((*groups, *column.shape[1:]), fill, dtype)
         out[place] = column
         return out
 
     return Turns(
-        worker=spread(schedule.worker, -1),
-        count=spread(np.maximum(schedule.count, 0)),
-        source=spread(np.where(there, slot[schedule.read], 0)),
-        weight=spread(schedule.weight),
-        staleness=spread(np.maximum(schedule.staleness, 0)),
-        again=spread(again),
-        target=spread(slot[1:], slots),
+        worker=pad(schedule.worker, -1),
+        count=pad(np.maximum(schedule.count, 0)),
+        source=pad(np.where(present, slot[schedule.read], 0)),
+        weight=pad(schedule.weight),
+        staleness=pad(np.maximum(schedule.staleness, 0)),
+        again=pad(again),
+        target=pad(slot[1:], slots),
         updates=sizes.astype(np.int32),
         done=bounds[1:].astype(np.int32),
         report=report,
@@ -115,19 +115,19 @@ def turns(schedule: Schedule, report: ArrayLike = (), most: int = 1) -> Turns:
     )
 
 
-def _bounds(schedule: Schedule, report: set[int], most: int) -> np.ndarray:
+def _turn_boundaries(schedule: Schedule, report: set[int], most: int) -> np.ndarray:
     """Group updates greedily, which needs the fewest turns.
 
     A message may be computed at any time between its read and its use, but after the
     worker's previous one, because workers have their own state.
     """
-    there = schedule.worker >= 0
-    needs = np.where(there, schedule.read, 0).max(1)  # versions that must exist
-    at, lane = np.nonzero(there)
-    worker, count = schedule.worker[at, lane], schedule.count[at, lane]
+    present = schedule.worker >= 0
+    needs = np.where(present, schedule.read, 0).max(1)  # versions that must exist
+    update, lane = np.nonzero(present)
+    worker, count = schedule.worker[update, lane], schedule.count[update, lane]
     order = np.lexsort((count, worker))
     same = np.diff(worker[order]) == 0
-    before, after = at[order][:-1][same], at[order][1:][same]
+    before, after = update[order][:-1][same], update[order][1:][same]
     np.maximum.at(needs, after, np.where(before < after, before + 1, 0))
 
     bounds, first = [0], 0
@@ -138,7 +138,7 @@ def _bounds(schedule: Schedule, report: set[int], most: int) -> np.ndarray:
     return np.array([*bounds, len(needs)])
 
 
-def _slots(schedule: Schedule, turn: np.ndarray) -> tuple[np.ndarray, int]:
+def _assign_slots(schedule: Schedule, turn: np.ndarray) -> tuple[np.ndarray, int]:
     """Assign a slot to each version that is read, until the last turn that reads it.
 
     Returns:
@@ -146,9 +146,9 @@ def _slots(schedule: Schedule, turn: np.ndarray) -> tuple[np.ndarray, int]:
         number of slots.
     """
     total = len(turn)
-    at, lane = np.nonzero(schedule.worker >= 0)
+    update, lane = np.nonzero(schedule.worker >= 0)
     last = np.full(total + 1, -1)  # the turn that reads a version last
-    np.maximum.at(last, schedule.read[at, lane], turn[at])
+    np.maximum.at(last, schedule.read[update, lane], turn[update])
     slot, free, used = np.full(total + 1, -1), [], 0
     ends: dict[int, list[int]] = {}
     # Version v is written in the turn of update v - 1, after all reads of that turn.

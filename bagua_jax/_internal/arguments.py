@@ -42,9 +42,9 @@ def require_integer(
     require_static(caller, name, value)
     is_integer = isinstance(value, int) and not isinstance(value, bool)
     if not is_integer or not low <= value <= high:
-        place = f">= {low}" if math.isinf(high) else f"in [{low}, {high}]"
+        bounds = f">= {low}" if math.isinf(high) else f"in [{low}, {high}]"
         raise ValueError(
-            f"{caller}: {name} must be an integer {place}, got {value!r}. {cure}"
+            f"{caller}: {name} must be an integer {bounds}, got {value!r}. {cure}"
         )
 
 
@@ -137,7 +137,7 @@ def _require_alpha(caller: str, name: str, value: Any) -> None:
 
 
 _require_steps = functools.partial(require_at_least, cure="It is in steps.")
-_OPTIONS: dict[str, Callable[[str, str, Any], None]] = {
+_OPTION_CHECKS: dict[str, Callable[[str, str, Any], None]] = {
     "alpha": _require_alpha,
     "b1": functools.partial(require_within, low=0, high=1),
     "b2": functools.partial(require_within, low=0, high=1),
@@ -158,7 +158,7 @@ _OPTIONS: dict[str, Callable[[str, str, Any], None]] = {
 
 
 def require_options(caller: str, **options: Any) -> None:
-    """Raise if an option of this name is out of range for every algorithm.
+    """Raise if a common option, such as ``momentum``, is out of range.
 
     Algorithms and ``theory.predict`` share these checks. Other names are ignored.
 
@@ -170,8 +170,8 @@ def require_options(caller: str, **options: Any) -> None:
 steps.
     """
     for name, value in options.items():
-        if name in _OPTIONS:
-            _OPTIONS[name](caller, name, value)
+        if name in _OPTION_CHECKS:
+            _OPTION_CHECKS[name](caller, name, value)
 
 
 def require_one_under_way(caller: str, staleness: int, local_steps: int) -> None:
@@ -189,8 +189,8 @@ def read_delays(staleness: Any) -> np.ndarray:
         trace = np.atleast_1d(np.asarray(staleness))
     except ValueError:  # rows of different lengths
         trace = np.zeros(0)
-    whole = np.issubdtype(trace.dtype, np.integer)
-    if not (whole and trace.size and trace.ndim <= 2 and trace.min() >= 0):
+    is_integer = np.issubdtype(trace.dtype, np.integer)
+    if not (is_integer and trace.size and trace.ndim <= 2 and trace.min() >= 0):
         raise ValueError(
             f"delayed_gradients: staleness must be integers >= 0, got {staleness!r}. "
             "Pass one, a sequence with one for each step, or rows with one for each "

@@ -1,4 +1,4 @@
-"""Checks that algorithms share; each error names function, rule and cure."""
+"""Checks that algorithms share; each error names the function, rule and fix."""
 
 import sys
 from typing import Any
@@ -34,7 +34,7 @@ def require_floats(tree: Any, caller: str) -> None:
             )
 
 
-def _require_elements(tree: Any, caller: str) -> None:
+def _require_nonempty(tree: Any, caller: str) -> None:
     if not any(jnp.size(leaf) for leaf in jax.tree.leaves(tree)):
         raise ValueError(
             f"{caller}: the updates hold no elements, so there is nothing to exchange. "
@@ -42,9 +42,9 @@ def _require_elements(tree: Any, caller: str) -> None:
         )
 
 
-def _require_same(updates: Any, params: Any, caller: str) -> None:
+def _require_same_structure(updates: Any, params: Any, caller: str) -> None:
     # Never compare mapped trees: a user's class may have no __eq__.
-    found, wanted = map(_layout, (updates, params))
+    found, wanted = map(_structure_and_shapes, (updates, params))
     if found != wanted:
         raise ValueError(
             f"{caller}: updates and params must have the same structure and shapes; "
@@ -53,7 +53,7 @@ def _require_same(updates: Any, params: Any, caller: str) -> None:
         )
 
 
-def _layout(tree: Any) -> tuple[Any, list[tuple[int, ...]]]:
+def _structure_and_shapes(tree: Any) -> tuple[Any, list[tuple[int, ...]]]:
     return jax.tree.structure(tree), [jnp.shape(leaf) for leaf in jax.tree.leaves(tree)]
 
 
@@ -118,16 +118,16 @@ def require_gradients(
     replication.axis_size(axis_name, caller)
     _reject_local_decisions(axis_name, caller)
     require_floats(updates, caller)
-    _require_elements(updates, caller)
+    _require_nonempty(updates, caller)
     if params is not None:
-        _require_same(updates, params, caller)
+        _require_same_structure(updates, params, caller)
     replication.require_local(updates, axis_name, caller)
 
 
 def require_one_type(
     tree: Any, axis_name: AxisName, caller: str, what: str, cure: str
 ) -> None:
-    """Raise if some leaves vary over another axis than others, but share a number.
+    """Raise if leaves that share one computed number vary over different axes.
 
     Raises:
         ValueError: if JAX types the leaves differently, or does not track types over an
@@ -163,6 +163,6 @@ def require_weights(
         )
     require_floats(updates, caller)
     require_floats(params, caller)
-    _require_elements(updates, caller)
-    _require_same(updates, params, caller)
+    _require_nonempty(updates, caller)
+    _require_same_structure(updates, params, caller)
     replication.require_own_updates(updates, axis_name, caller)

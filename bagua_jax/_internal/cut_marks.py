@@ -7,7 +7,7 @@ from jax.ad_checkpoint import checkpoint_name
 
 __all__ = ["group_of", "mark"]
 
-_NAME = "bagua_jax.mark"
+_MARK_PREFIX = "bagua_jax.mark"
 
 
 def mark(x: jax.Array, group: str = "") -> jax.Array:
@@ -23,7 +23,7 @@ def mark(x: jax.Array, group: str = "") -> jax.Array:
         group: arrays of the same group that are needed together are computed by one
             program; without a group, each by its own.
     """
-    return checkpoint_name(x, _NAME + group)
+    return checkpoint_name(x, _MARK_PREFIX + group)
 
 
 def group_of(equation: Any) -> str | None:
@@ -31,4 +31,4 @@ def group_of(equation: Any) -> str | None:
     if equation.primitive.name != "name":
         return None
     name = equation.params["name"]
-    return name[len(_NAME) :] if name.startswith(_NAME) else None
+    return name[len(_MARK_PREFIX) :] if name.startswith(_MARK_PREFIX) else None

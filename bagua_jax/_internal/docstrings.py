@@ -83,10 +83,10 @@ def complete(factory: Callable[..., Any], placement: str) -> None:
     """
     if not factory.__doc__:  # python -OO
         return
-    text, own = _take_sections(inspect.cleandoc(factory.__doc__))
+    text, own = _extract_sections(inspect.cleandoc(factory.__doc__))
     if "\nPlacement: " not in text:
         summary, _, rest = text.partition("\n")
-        paragraph = _fill(f"Placement: {_PLACEMENTS[placement]}", 84)
+        paragraph = _wrap(f"Placement: {_PLACEMENTS[placement]}", 84)
         text = f"{summary}\n\n{paragraph}\n{rest}"
 
     parameters = list(inspect.signature(factory).parameters)
@@ -112,7 +112,7 @@ def complete(factory: Callable[..., Any], placement: str) -> None:
         "Warns": own["Warns"] or [f"UserWarning: {_WARNING}"] * bool(codec),
     }
     shared = "\n".join(
-        f"{title}:\n{''.join(map(_indent, entries))}"
+        f"{title}:\n{''.join(map(_indent_entry, entries))}"
         for title, entries in sections.items()
         if entries
     )
@@ -120,8 +120,8 @@ def complete(factory: Callable[..., Any], placement: str) -> None:
     factory.__doc__ = f"{before.rstrip()}\n\n{shared}{found}{after}\n"
 
 
-def _take_sections(text: str) -> tuple[str, dict[str, list[str]]]:
-    """Cut these sections out of a docstring; return the rest, and their entries."""
+def _extract_sections(text: str) -> tuple[str, dict[str, list[str]]]:
+    """Return a docstring without Args, Returns, Raises, Warns; and their entries."""
     own = {}
     for title in ("Args", "Returns", "Raises", "Warns"):
         section = re.search(rf"^{title}:\n((?:    .*\n|\n)*)", text, re.MULTILINE)
@@ -133,15 +133,15 @@ def _take_sections(text: str) -> tuple[str, dict[str, list[str]]]:
     return text, own
 
 
-def _indent(entry: str) -> str:
+def _indent_entry(entry: str) -> str:
     """Indent an entry of a section; wrap it if it is one line."""
     if "\n" not in entry:
         hanging = "    " if re.match(r"\w+(, \w+)*: ", entry) else ""
-        entry = _fill(entry, 80, subsequent_indent=hanging)
+        entry = _wrap(entry, 80, subsequent_indent=hanging)
     return textwrap.indent(entry, "    ") + "\n"
 
 
-def _fill(text: str, width: int, **options: Any) -> str:
+def _wrap(text: str, width: int, **options: Any) -> str:
     """Wrap a text, but never within ``code``."""
-    whole = re.sub("``.+?``", lambda code: code[0].replace(" ", "\0"), text)
-    return textwrap.fill(whole, width, **options).replace("\0", " ")
+    protected = re.sub("``.+?``", lambda code: code[0].replace(" ", "\0"), text)
+    return textwrap.fill(protected, width, **options).replace("\0", " ")

@@ -32,23 +32,23 @@ __all__ = [
     "zeros_after",
 ]
 
-_LARGE = 2**16  # elements; for fewer, a pass over memory is faster than a call
-_ORDERED: ContextVar[bool] = ContextVar("ordered", default=True)
+_LARGE_SIZE = 2**16  # elements; for fewer, a pass over memory is faster than a call
+_BUCKETS_ORDERED: ContextVar[bool] = ContextVar("ordered", default=True)
 
 
 @contextlib.contextmanager
 def unordered_buckets() -> Iterator[None]:
     """Trace without ordering buckets; a step of several programs orders them itself."""
-    token = _ORDERED.set(False)
+    token = _BUCKETS_ORDERED.set(False)
     try:
         yield
     finally:
-        _ORDERED.reset(token)
+        _BUCKETS_ORDERED.reset(token)
 
 
 def are_buckets_ordered() -> bool:
     """Return whether buckets should wait for earlier ones, to save memory."""
-    return _ORDERED.get()
+    return _BUCKETS_ORDERED.get()
 
 
 @traced_once
@@ -62,7 +62,7 @@ def no_fuse(x: Any) -> Any:
     """
     return lax.platform_dependent(
         x,
-        cpu=lambda x: _call(lax.optimization_barrier, x),
+        cpu=lambda x: _call_not_inlined(lax.optimization_barrier, x),
         default=lax.optimization_barrier,
     )
 
@@ -99,8 +99,8 @@ def delay_until(x: Any, after: Any) -> Any:
     after = [y for y in jax.tree.leaves(after) if varying_axes(y) <= axes]
 
     def wait(x, after):
-        is_there = _call(_true, after)
-        return jax.tree.map(lambda x: jnp.where(is_there, x, jnp.zeros_like(x)), x)
+        is_ready = _call_not_inlined(_true_after, after)
+        return jax.tree.map(lambda x: jnp.where(is_ready, x, jnp.zeros_like(x)), x)
 
     return lax.platform_dependent(
         x, after, cpu=wait, default=lambda x, after: lax.optimization_barrier(x)
@@ -124,7 +124,7 @@ def compile_separately(fn: Callable[..., Any], *args: Any) -> Any:
             return fn(*args)
 
     return lax.platform_dependent(
-        *args, cpu=lambda *args: _call(inlined, *args), default=fn
+        *args, cpu=lambda *args: _call_not_inlined(inlined, *args), default=fn
     )
 
 
@@ -137,7 +137,7 @@ def in_place(x: jax.Array) -> jax.Array:
     Args:
         x: an argument or a result of a program, of any shape; it is returned unchanged.
     """
-    is_large = x.ndim > 1 and x.shape[0] == 1 and x.size >= _LARGE
+    is_large = x.ndim > 1 and x.shape[0] == 1 and x.size >= _LARGE_SIZE
     return no_fuse(x[0])[None] if is_large else x
 
 
@@ -155,24 +155,24 @@ def zeros_after(shape: tuple[int, ...], dtype: Any, after: jax.Array) -> jax.Arr
     like = {"shape": tuple(shape), "dtype": jnp.dtype(dtype)}
     return lax.platform_dependent(
         after,
-        cpu=lambda after: _call(_zeros_after, after, **like),
-        default=lambda after: _zeros(after, **like),
+        cpu=lambda after: _call_not_inlined(_zeros_after, after, **like),
+        default=lambda after: _typed_zeros(after, **like),
     )
 
 
-def _zeros(after: jax.Array, *, shape: tuple[int, ...], dtype: Any) -> jax.Array:
+def _typed_zeros(after: jax.Array, *, shape: tuple[int, ...], dtype: Any) -> jax.Array:
     return vary_like(jnp.zeros(shape, dtype), after)
 
 
 def _zeros_after(after: jax.Array, **like: Any) -> jax.Array:
-    return _first(_zeros(after, **like), after)
+    return _barrier_after(_typed_zeros(after, **like), after)
 
 
-def _true(after: Any) -> jax.Array:
-    return _first(jnp.asarray(True), after)
+def _true_after(after: Any) -> jax.Array:
+    return _barrier_after(jnp.asarray(True), after)
 
 
-def _first(x: Any, after: Any) -> Any:
+def _barrier_after(x: Any, after: Any) -> Any:
     return lax.optimization_barrier((x, after))[0]
 
 
@@ -189,7 +189,7 @@ def hide_constants(numbers: Sequence[int] | np.ndarray) -> list[jax.Array]:
     """
     numbers = tuple(map(int, numbers))
     return lax.platform_dependent(
-        cpu=lambda: _call(_constants, numbers=numbers),
+        cpu=lambda: _call_not_inlined(_constants, numbers=numbers),
         default=lambda: _constants(numbers=numbers),
     )
 
@@ -198,8 +198,8 @@ def _constants(*, numbers: tuple[int, ...]) -> list[jax.Array]:
     return [jnp.asarray(number, jnp.int32) for number in numbers]
 
 
-def _call(fn: Callable[..., Any], *args: Any, **static: Any) -> Any:
-    """Call a function that is not inlined.
+def _call_not_inlined(fn: Callable[..., Any], *args: Any, **static: Any) -> Any:
+    """Call a function, and forbid XLA to inline it.
 
     Args:
         fn: a module-level function. Outside of ``jit``, a local function is compiled

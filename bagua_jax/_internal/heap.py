@@ -9,7 +9,7 @@ __all__ = ["trim"]
 def trim() -> None:
     """Release the free pages of the C heap; without glibc, do nothing.
 
-    glibc keeps what XLA and its compiler have freed, and seldom reuses it for XLA's
+    glibc keeps memory that XLA and its compiler freed, and seldom reuses it for XLA's
     aligned buffers. A process can then grow to several times the size of its arrays.
     """
     with contextlib.suppress(AttributeError, OSError, TypeError):

@@ -35,7 +35,7 @@ _LOCAL = {"axis_index", "pvary", "pcast", "shard_map"}  # have an axis, send not
 def exchanges(jaxpr: Any, axes: Sequence[str]) -> bool:
     """Return whether a jaxpr has a collective over the workers."""
     return any(
-        (_names(eqn.params) & set(axes) and eqn.primitive.name not in _LOCAL)
+        (_axes_of(eqn.params) & set(axes) and eqn.primitive.name not in _LOCAL)
         or any(exchanges(inner, axes) for inner in called(eqn))
         for eqn in jaxpr.eqns
     )
@@ -73,7 +73,7 @@ def pointless_collective(
             name = eqn.primitive.name
             if name == "axis_index":
                 differs = True
-            elif _names(eqn.params) & set(axes) and name not in _LOCAL:
+            elif _axes_of(eqn.params) & set(axes) and name not in _LOCAL:
                 if suspect and not differs:
                     found.append(name)
             for inner in called(eqn):
@@ -93,7 +93,7 @@ def pointless_collective(
     return found[0] if found else None
 
 
-def _names(params: dict[str, Any]) -> set[str]:
+def _axes_of(params: dict[str, Any]) -> set[str]:
     """Return the names of axes in an equation's parameters."""
     found = set()
     for key in ("axes", "axis_name"):
@@ -145,10 +145,10 @@ def replacing(
         return call.replace(invars=eqn.invars, outvars=eqn.outvars)
 
     def run(*args):
-        once = jax.jit(function, inline=True)  # both calls below share one trace
-        traced, shapes = jax.make_jaxpr(lambda: once(*args), return_shape=True)()
+        jitted = jax.jit(function, inline=True)  # both calls below share one trace
+        traced, shapes = jax.make_jaxpr(lambda: jitted(*args), return_shape=True)()
         if not has(traced.jaxpr):
-            return once(*args)
+            return jitted(*args)
         return jax.tree.structure(shapes).unflatten(jaxpr_as_fun(rewrite(traced))())
 
     return function if jax.config.values["jax_disable_jit"] else run
@@ -218,9 +218,8 @@ def backward(equation: Any) -> Callable[..., tuple[Any, ...]]:
 
     def run(*args):
         out = rule.call_wrapped(*args)
-        out = (
-            out[0] if isinstance(out[0], list | tuple) else out
-        )  # jax 0.12 also returns logs
+        # jax 0.12 also returns logs.
+        out = out[0] if isinstance(out[0], list | tuple) else out
         return tuple(x for x, zero in zip(out, is_zero, strict=True) if not zero)
 
     return run
@@ -246,23 +245,23 @@ def run_varying(function: Callable[..., Any], args: Any, axes: Sequence[str]) ->
         The result of the function; all arrays vary over the axes.
     """
     leaves, structure = jax.tree.flatten(args)
-    places = [i for i, x in enumerate(leaves) if isinstance(x, jax.Array)]
+    array_indices = [i for i, x in enumerate(leaves) if isinstance(x, jax.Array)]
 
-    def flat(*arrays):
-        own = dict(zip(places, arrays, strict=True))
+    def call_with_arrays(*arrays):
+        own = dict(zip(array_indices, arrays, strict=True))
         mixed = [own.get(i, x) for i, x in enumerate(leaves)]
         return function(*structure.unflatten(mixed))
 
-    arrays = [leaves[i] for i in places]
+    arrays = [leaves[i] for i in array_indices]
     untyped = [
         jax.ShapeDtypeStruct(x.shape, x.dtype, weak_type=x.weak_type) for x in arrays
     ]
-    traced, shapes = jax.make_jaxpr(flat, return_shape=True)(*untyped)
-    results = _evaluate(traced, arrays, tuple(axes))
+    traced, shapes = jax.make_jaxpr(call_with_arrays, return_shape=True)(*untyped)
+    results = _eval_varying(traced, arrays, tuple(axes))
     return jax.tree.unflatten(jax.tree.structure(shapes), results)
 
 
-def _evaluate(closed: Any, arguments: Sequence[Any], axes: tuple[str, ...]) -> list:
+def _eval_varying(closed: Any, arguments: Sequence[Any], axes: tuple[str, ...]) -> list:
     """Run a jaxpr equation by equation; all inputs and results vary over the axes."""
     jaxpr = closed.jaxpr
     values = dict(zip(jaxpr.constvars, closed.consts, strict=True))
@@ -282,7 +281,7 @@ def _run_equation(eqn: Any, inputs: list[Any], axes: tuple[str, ...]) -> Sequenc
     name, params = eqn.primitive.name, eqn.params
 
     def inner(closed):
-        return lambda *arguments: _evaluate(closed, arguments, axes)
+        return lambda *arguments: _eval_varying(closed, arguments, axes)
 
     if name == "cond":
         return lax.switch(inputs[0], [*map(inner, params["branches"])], *inputs[1:])

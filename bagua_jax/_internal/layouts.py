@@ -15,7 +15,7 @@ T = TypeVar("T", bound=type)
 Convert = Callable[[dict[str, Any], Any], dict[str, Any]]
 
 
-class _Layout(NamedTuple):
+class _OldLayout(NamedTuple):
     fields: tuple[str, ...]
     convert: Convert
 
@@ -51,7 +51,7 @@ def older_fields(
     """
 
     def declare(cls: T) -> T:
-        layout = _Layout(tuple(fields.split()), convert)
+        layout = _OldLayout(tuple(fields.split()), convert)
         older = getattr(cls, "older_layouts", ())
         for names in (cls._fields, *(x.fields for x in older)):
             if len(layout.fields) == len(names):
@@ -61,9 +61,9 @@ def older_fields(
                     "old fields, and add new ones at the end."
                 )
         cls.older_layouts = (*older, layout)
-        _accept(cls, layout.fields)
+        _accept_old_fields(cls, layout.fields)
         earlier = {name for name in layout.fields if hasattr(cls, name)}
-        cls._fields = _Fields(cls._fields, earlier=earlier - {*cls._fields})
+        cls._fields = _FieldNames(cls._fields, earlier=earlier - {*cls._fields})
         return cls
 
     return declare
@@ -73,25 +73,25 @@ def hidden_fields(*names: str) -> Callable[[T], T]:
     """Hide fields from ``optax.tree.get``, because the whole state has them merged."""
 
     def declare(cls: T) -> T:
-        cls._fields = _Fields(cls._fields, hidden=names)
+        cls._fields = _FieldNames(cls._fields, hidden=names)
         return cls
 
     return declare
 
 
-def _accept(cls: Any, fields: tuple[str, ...]) -> None:
-    """Let the class create tuples with the earlier fields, for pickles and programs."""
+def _accept_old_fields(cls: Any, fields: tuple[str, ...]) -> None:
+    """Let the constructor accept the earlier fields, for old pickles and old code."""
     old: Any = namedtuple(cls.__name__, fields)
     old.__module__ = cls.__module__
     old.__reduce__ = lambda self: (cls, tuple(self))
 
-    def missing(self, name):
+    def raise_missing(self, name):
         raise AttributeError(
             f"{cls.__name__} has no {name}: an earlier version saved this state. Use "
             "bagua_jax.saving.upgrade(state, like), with a new state as `like`."
         )
 
-    old.__getattr__ = missing
+    old.__getattr__ = raise_missing
     make = cls.__new__
 
     @functools.wraps(make)
@@ -103,7 +103,7 @@ def _accept(cls: Any, fields: tuple[str, ...]) -> None:
     cls.__new__ = staticmethod(new)
 
 
-class _Fields(tuple):
+class _FieldNames(tuple):
     """Field names with a custom ``in`` operator, which ``optax.tree.get`` uses.
 
     It finds names of earlier versions, and ignores hidden ones.
@@ -143,11 +143,11 @@ def to_current(
         Arrays by their names in ``like``. Others keep their names.
     """
     found = dict(found)
-    for place, state in _states(like):
+    for place, state in _find_states(like):
         start = f"{place}/" if place else ""
         own = {name for name in found if name.startswith(start)}
         old = {name.removeprefix(start): found[name] for name in own}
-        new = _converted(old, state, leaf)
+        new = _convert_state(old, state, leaf)
         found = {name: x for name, x in found.items() if name not in own}
         found |= {start + name: x for name, x in new.items()}
     return found
@@ -161,8 +161,8 @@ def by_name(tree: Any) -> dict[str, Any]:
     }
 
 
-def _states(tree: Any, place: str = "") -> Iterator[tuple[str, Any]]:
-    """Yield names and states that have older layouts, outer ones first."""
+def _find_states(tree: Any, place: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield (path, state) for each state with older layouts, outer ones first."""
     leaves = jax.tree_util.tree_leaves_with_path(
         tree, is_leaf=lambda x: hasattr(x, "older_layouts")
     )
@@ -172,10 +172,10 @@ def _states(tree: Any, place: str = "") -> Iterator[tuple[str, Any]]:
             here = "/".join(part for part in (place, path) if part)
             yield here, x
             for field, child in zip(x._fields, x, strict=True):
-                yield from _states(child, f"{here}/{field}" if here else field)
+                yield from _find_states(child, f"{here}/{field}" if here else field)
 
 
-def _converted(old: dict[str, Any], like: Any, leaf: Callable) -> dict[str, Any]:
+def _convert_state(old: dict[str, Any], like: Any, leaf: Callable) -> dict[str, Any]:
     """Convert the arrays of one state, if an earlier version stored them."""
     wanted = {name for name, x in by_name(like).items() if x.size}
     have = {name.partition("/")[0] for name in old}
@@ -183,7 +183,7 @@ def _converted(old: dict[str, Any], like: Any, leaf: Callable) -> dict[str, Any]
     if not layouts or not have or set(old) == wanted:
         return old
     layout = min(layouts, key=lambda x: len(x.fields))
-    stored = {field: {} for field in layout.fields} | _nested(old)
+    stored = {field: {} for field in layout.fields} | _nest_by_path(old)
     new = {
         field: stored[field] if field in stored else jax.tree.map(leaf, fresh)
         for field, fresh in zip(like._fields, like, strict=True)
@@ -194,7 +194,7 @@ def _converted(old: dict[str, Any], like: Any, leaf: Callable) -> dict[str, Any]
     return {n: x for n, x in named.items() if n in wanted or id(x) not in used}
 
 
-def _nested(arrays: Mapping[str, Any]) -> dict[str, Any]:
+def _nest_by_path(arrays: Mapping[str, Any]) -> dict[str, Any]:
     tree: dict[str, Any] = {}
     for name, x in arrays.items():
         *above, last = name.split("/")

@@ -40,8 +40,6 @@ def transposed_matmul(a: jax.Array, b: jax.Array) -> jax.Array:
         >>> transposed_matmul(jnp.ones((3, 16)), jnp.ones((3, 1))).shape
         (16, 1)
     """
-    if (
-        8 * b.shape[-1] > a.shape[-1]
-    ):  # then the transpose takes less time than the product
+    if 8 * b.shape[-1] > a.shape[-1]:  # then the transpose is faster than the product
         return matmul(a.mT, b)
     return no_fuse(matmul(b.mT, a)).mT

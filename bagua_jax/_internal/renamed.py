@@ -283,12 +283,12 @@ def _warn(old: str, new: str) -> None:
 # --- modules, and names in them ---
 
 
-def _today(module: str) -> str:
+def _current_path(module: str) -> str:
     """Return the new path of a module, also if a package above it was renamed."""
     old = module
     while old:
         if old in MODULES:
-            return _today(MODULES[old] + module[len(old) :])
+            return _current_path(MODULES[old] + module[len(old) :])
         old = old.rpartition(".")[0]
     return module
 
@@ -306,10 +306,10 @@ def find_spec(name: str, path: Any = None, target: Any = None) -> ModuleSpec | N
         if key.startswith(f"{old}:")
     }
     util = importlib.import_module("importlib.util")
-    if (new := _today(old)) != old:
+    if (new := _current_path(old)) != old:
         if (real := util.find_spec(f"{package}.{new}")) is None:
             return None
-        spec = util.spec_from_loader(name, _Moved(real, names), origin=real.origin)
+        spec = util.spec_from_loader(name, _Redirect(real, names), origin=real.origin)
         spec.submodule_search_locations = real.submodule_search_locations
         return spec
     if names:
@@ -320,7 +320,7 @@ def find_spec(name: str, path: Any = None, target: Any = None) -> ModuleSpec | N
     return None
 
 
-class _Moved:
+class _Redirect:
     """Loader for the old path of a module.
 
     It returns the module of the new path. If the table has old names for the old path,
@@ -343,7 +343,7 @@ class _Moved:
         if "__getattr__" in vars(module):
             importlib.reload(real)
         module.__doc__ = real.__doc__
-        vars(module)["__getattr__"] = _look_up(
+        vars(module)["__getattr__"] = _make_getattr(
             module.__name__, self._names, lambda name: getattr(real, name)
         )
 
@@ -361,20 +361,20 @@ def _with_old_names(spec: ModuleSpec, names: Mapping[str, str]) -> ModuleSpec:
     loader: Any = spec.loader
     execute = loader.exec_module
 
-    def missing(name: str) -> Any:
+    def raise_missing(name: str) -> Any:
         raise AttributeError(f"module {spec.name!r} has no attribute {name!r}")
 
     def exec_module(module: ModuleType) -> None:
         vars(module).pop("__getattr__", None)  # when it is loaded again
         execute(module)
-        own = vars(module).get("__getattr__", missing)
-        vars(module)["__getattr__"] = _look_up(spec.name, names, own)
+        fallback = vars(module).get("__getattr__", raise_missing)
+        vars(module)["__getattr__"] = _make_getattr(spec.name, names, fallback)
 
     loader.exec_module = exec_module
     return spec
 
 
-def _look_up(
+def _make_getattr(
     module: str, names: Mapping[str, str], otherwise: Callable[[str], Any]
 ) -> Callable[[str], Any]:
     """Return the ``__getattr__`` of a module with old names."""
@@ -383,7 +383,7 @@ def _look_up(
         if name not in names:
             return otherwise(name)
         home, _, attribute = names[name].partition(":")
-        home = f"{_PACKAGE}.{_today(home)}"
+        home = f"{_PACKAGE}.{_current_path(home)}"
         thing = getattr(importlib.import_module(home), attribute)
         _warn(f"{module}.{name}", getattr(thing, "replaced_by", f"{home}.{attribute}"))
         return thing
@@ -418,21 +418,21 @@ def takes_old_names(function: T) -> T:
     from operator import attrgetter
 
     target: Any = function
-    takes = target.__init__ if isinstance(target, type) else target
+    original = target.__init__ if isinstance(target, type) else target
 
-    @wraps(takes)
+    @wraps(original)
     def call(*args: Any, **kwargs: Any) -> Any:
-        return takes(*args, **translate(target.__name__, kwargs))
+        return original(*args, **translate(target.__name__, kwargs))
 
-    if takes is target:
+    if original is target:
         return call  # pyright: ignore[reportReturnType]
-    target.__init__, target.__setstate__ = call, _unpickle
+    target.__init__, target.__setstate__ = call, _set_pickled_state
     for old, new in ARGUMENTS.get(target.__name__, {}).items():
         setattr(target, old, property(attrgetter(new)))
     return function
 
 
-def _unpickle(self: Any, state: Mapping[str, Any]) -> None:
+def _set_pickled_state(self: Any, state: Mapping[str, Any]) -> None:
     """Set the fields of a dataclass; missing ones get their defaults."""
     dataclasses = importlib.import_module("dataclasses")
     for field in dataclasses.fields(self):

@@ -43,20 +43,20 @@ MAX_SIDE = 4_096
 """Maximum number of rows of a matrix, and of workers in an experiment."""
 
 TIME, RATE = "time", "rate"
-_SECONDS = {
+_SECONDS_PER_UNIT = {
     **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1.0),
     **dict.fromkeys(("ms", "msec", "msecs", "millisecond", "milliseconds"), 1e-3),
     **dict.fromkeys(("us", "\u00b5s", "\u03bcs", "usec", "microseconds"), 1e-6),
     **dict.fromkeys(("ns", "nsec", "nanosecond", "nanoseconds"), 1e-9),
 }
 _PREFIXES = {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}
-_RATE = re.compile(r"([kmgt]?)(i?)(b|bits?|B|bytes?)(?:/s|/sec|ps)", re.IGNORECASE)
-_EMPTY = {"", "-", "\u2013", "\u2014"}
+_RATE_UNIT = re.compile(r"([kmgt]?)(i?)(b|bits?|B|bytes?)(?:/s|/sec|ps)", re.IGNORECASE)
+_EMPTY_CELLS = {"", "-", "\u2013", "\u2014"}
 _LETTERS = r"[A-Za-z\u00b5\u03bc/]+"
 _CELL = re.compile(
     r"([-+]?(?:\d[\d.,'\u2019\s]*|[.,]\d+)(?:[eE][-+]?\d+)?)\s*(" + _LETTERS + ")?"
 )
-_MAX_CELL = 60  # characters of a number with its unit
+_MAX_CHARS = 60  # characters of a number with its unit
 
 
 class Quantity(NamedTuple):
@@ -161,7 +161,7 @@ def read_rows(text: str, path: str | Path) -> Rows:
         chosen, lines[0] = found[1], ""
     notes = [line.lstrip("# ") for line in lines if line.lstrip().startswith("#")]
     lines = ["" if line.lstrip().startswith("#") else line for line in lines]
-    separator = chosen or _separator([line for line in lines if line.strip()][:50])
+    separator = chosen or _find_separator([line for line in lines if line.strip()][:50])
     if separator == " ":
         split = [(i, line.split()) for i, line in enumerate(lines, 1)]
     else:
@@ -175,16 +175,16 @@ def read_rows(text: str, path: str | Path) -> Rows:
     if not split:
         raise ValueError(f"{path}: is empty.")
     widths = [max(i for i, cell in enumerate(row, 1) if cell) for _, row in split]
-    usual = max(widths)
+    num_columns = max(widths)
     first = next((i for i, width in enumerate(widths) if width > 1), 0)
     last = len(split)
-    while last - 1 > first and usual > 2 and _is_note(split[last - 1][1]):
+    while last - 1 > first and num_columns > 2 and _is_note(split[last - 1][1]):
         last -= 1
     titles = [" ".join(row).strip() for _, row in [*split[:first], *split[last:]]]
     split = split[first:last]
-    if len(split) > 1 and _are_units(split[0][1], split[1][1]):
+    if len(split) > 1 and _is_unit_row(split[0][1], split[1][1]):
         titles.append(" ".join(split.pop(1)[1]))
-    kept = [(row + [""] * usual)[:usual] for _, row in split]
+    kept = [(row + [""] * num_columns)[:num_columns] for _, row in split]
     return Rows(kept, [at for at, _ in split], "\n".join([*titles, *notes]))
 
 
@@ -194,13 +194,13 @@ def _is_note(row: list[str]) -> bool:
     return not any(others) and len(text.split()) > 1
 
 
-def _are_units(header: list[str], row: list[str]) -> bool:
+def _is_unit_row(header: list[str], row: list[str]) -> bool:
     """Return whether a row below the header has only units."""
-    units = (cell in _EMPTY or quantity(cell.strip("()[]")) for cell in row)
+    units = (cell in _EMPTY_CELLS or quantity(cell.strip("()[]")) for cell in row)
     return all(units) and not any(map(_is_number, header))
 
 
-def _separator(lines: Sequence[str]) -> str:
+def _find_separator(lines: Sequence[str]) -> str:
     """Return the separator that splits most lines into equal numbers of cells."""
     best, most = " ", 0.0
     for separator in "\t;|, ":
@@ -229,9 +229,9 @@ def quantity(unit: str) -> Quantity | None:
         >>> quantity("ms"), quantity("Gbit/s").scale, quantity("MB/s").scale
         (Quantity(kind='time', scale=0.001), 125000000.0, 1000000.0)
     """
-    if scale := _SECONDS.get(unit if len(unit) < 3 else unit.lower()):
+    if scale := _SECONDS_PER_UNIT.get(unit if len(unit) < 3 else unit.lower()):
         return Quantity(TIME, scale)
-    if found := _RATE.fullmatch(unit):
+    if found := _RATE_UNIT.fullmatch(unit):
         prefix, binary, amount = found.groups()
         base = 2.0 ** (10 * " kmgt".index(prefix.lower())) if prefix and binary else 0
         in_bytes = amount == "B" or amount.lower().startswith("byte")
@@ -294,7 +294,7 @@ def numbers(
     except ValueError:
         pass
     distinct = {cell for row in cells for cell in row}
-    decimal = _decimal_sign(distinct)
+    decimal = _decimal_separator(distinct)
     read = {text: _read_cell(text, decimal) for text in distinct}
     values = np.full((len(cells), len(cells[0])), np.nan)
     kind: str | None = None
@@ -304,7 +304,7 @@ def numbers(
             if skip_diagonal and i == j:
                 continue
             if problem:
-                raise ValueError(f"{name(i, j)}: {text[:_MAX_CELL]!r} {problem}")
+                raise ValueError(f"{name(i, j)}: {text[:_MAX_CHARS]!r} {problem}")
             if not own and unit:
                 number, own = scaled(number, unit), unit.kind
             if number and number == number:  # 0 and empty cells need no unit
@@ -321,7 +321,7 @@ def numbers(
 def _read_cell(text: str, decimal: str) -> tuple[float, str, str]:
     """Parse a number; return it, its kind, and an error."""
     text = text.strip()
-    if text in _EMPTY:
+    if text in _EMPTY_CELLS:
         return np.nan, "", ""
     if decimal == ".":  # fast path for large tables
         digits, _, unit = text.partition(" ")
@@ -332,7 +332,7 @@ def _read_cell(text: str, decimal: str) -> tuple[float, str, str]:
                 return scaled(number, scale), scale.kind, ""
         except ValueError:
             pass
-    found = _CELL.fullmatch(text) if len(text) <= _MAX_CELL else None
+    found = _CELL.fullmatch(text) if len(text) <= _MAX_CHARS else None
     if not found:
         return 0.0, "", "is not a number."
     digits, unit = re.sub(r"['\u2019\s]", "", found[1]), found[2]
@@ -365,14 +365,14 @@ def scaled(number: Any, unit: Quantity) -> Any:
     return number * unit.scale
 
 
-def _decimal_sign(texts: Iterable[str]) -> str:
-    """Return whether decimals follow a comma or a point; ``?`` if it is ambiguous.
+def _decimal_separator(texts: Iterable[str]) -> str:
+    """Return the decimal separator: a comma, a point, or ``?`` if it is ambiguous.
 
     Only cells with a comma, or with several points, matter.
     """
     certain, unclear = set(), False
     for text in (t for t in texts if "," in t or t.count(".") > 1):
-        found = _CELL.fullmatch(text.strip()) if len(text) <= _MAX_CELL else None
+        found = _CELL.fullmatch(text.strip()) if len(text) <= _MAX_CHARS else None
         digits = re.sub(r"[eE].*|[-+\s]", "", found[1]) if found else ""
         signs = re.findall(r"[.,]", digits)
         if not signs:
@@ -440,7 +440,7 @@ def as_matrix(rows: Rows, path: str | Path) -> Matrix:
             f"{path}, line {lines[0]}: a matrix must have as many rows as columns, "
             f"with or without names; got {height} rows and {width} columns."
         )
-    _require_side(len(names), path)
+    _check_matrix_size(len(names), path)
     return Matrix(cells, names, lines, rows.title)
 
 
@@ -448,33 +448,33 @@ def _by_name(top: list[str], side: list[str], rows: Rows, path: str | Path) -> M
     """Sort columns like rows; add the name that only one of them has."""
     for names, what in ((top, "column"), (side, "row")):
         count = collections.Counter(name.casefold() for name in names)
-        if again := [name for name in names if count[name.casefold()] > 1]:
-            raise ValueError(f"{path}: the {what} {again[0]!r} occurs twice.")
+        if duplicates := [name for name in names if count[name.casefold()] > 1]:
+            raise ValueError(f"{path}: the {what} {duplicates[0]!r} occurs twice.")
     shared = {x.casefold() for x in top} & {x.casefold() for x in side}
-    lone = [
+    unmatched = [
         [i for i, name in enumerate(names) if name.casefold() not in shared]
         for names in (side, top)
     ]
     names = side
-    if lone == [[len(side) - 1], [0]]:  # a lower half without its first row
+    if unmatched == [[len(side) - 1], [0]]:  # a lower half without its first row
         names = [*top, side[-1]]
-    elif lone == [[0], [len(top) - 1]]:  # an upper half without its last row
+    elif unmatched == [[0], [len(top) - 1]]:  # an upper half without its last row
         names = [*side, top[-1]]
-    elif lone != [[], []]:
-        name = side[lone[0][0]] if lone[0] else top[lone[1][0]]
+    elif unmatched != [[], []]:
+        name = side[unmatched[0][0]] if unmatched[0] else top[unmatched[1][0]]
         raise ValueError(
             f"{path}: rows and columns must have the same names; {name!r} is only in "
             "one of them."
         )
     n = len(names)
-    _require_side(n, path)
-    place = {name.casefold(): i for i, name in enumerate(names)}
+    _check_matrix_size(n, path)
+    index_of = {name.casefold(): i for i, name in enumerate(names)}
     cells, lines = [[""] * n for _ in range(n)], [rows.lines[0]] * n
-    at = [place[name.casefold()] for name in top]
+    columns = [index_of[name.casefold()] for name in top]
     for name, row, line in zip(side, rows.cells[1:], rows.lines[1:], strict=True):
-        i = place[name.casefold()]
+        i = index_of[name.casefold()]
         lines[i] = line
-        for j, cell in zip(at, row[1:], strict=True):
+        for j, cell in zip(columns, row[1:], strict=True):
             cells[i][j] = cell
     return Matrix(cells, names, lines, "\n".join([rows.title, rows.cells[0][0]]))
 
@@ -483,10 +483,10 @@ def has_names(cells: Sequence[Sequence[str]]) -> bool:
     """Return whether a table has a header row and column, and numbers between them."""
     names = _are_names(cells[0][1:]) and _are_names([row[0] for row in cells[1:]])
     inner = (cell for row in cells[1:] for cell in row[1:])
-    return names and all(cell in _EMPTY or _is_number(cell) for cell in inner)
+    return names and all(cell in _EMPTY_CELLS or _is_number(cell) for cell in inner)
 
 
-def _require_side(n: int, path: str | Path) -> None:
+def _check_matrix_size(n: int, path: str | Path) -> None:
     if n > MAX_SIDE:
         raise ValueError(
             f"{path}: a matrix must have at most {MAX_SIDE:,} rows; got {n:,}."
@@ -494,7 +494,7 @@ def _require_side(n: int, path: str | Path) -> None:
 
 
 def _is_number(text: str) -> bool:
-    found = _CELL.fullmatch(text.strip()) if len(text) <= _MAX_CELL else None
+    found = _CELL.fullmatch(text.strip()) if len(text) <= _MAX_CHARS else None
     return bool(found) and (not found[2] or quantity(found[2]) is not None)
 
 

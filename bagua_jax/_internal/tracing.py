@@ -10,7 +10,7 @@ from jax.core import Tracer
 __all__ = ["traced_once"]
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
-_ARRAY = object()  # the place of an array among static arguments
+_ARRAY_PLACEHOLDER = object()  # stands for an array in static arguments
 
 
 def traced_once(function: _Function) -> _Function:
@@ -33,7 +33,7 @@ def traced_once(function: _Function) -> _Function:
     @functools.partial(jax.jit, static_argnums=(0, 1), inline=True)
     def inlined(structure, others, arrays):
         arrays = iter(arrays)
-        leaves = [next(arrays) if x is _ARRAY else x for _, x in others]
+        leaves = [next(arrays) if x is _ARRAY_PLACEHOLDER else x for _, x in others]
         args, keywords = structure.unflatten(leaves)
         return function(*args, **keywords)
 
@@ -41,7 +41,7 @@ def traced_once(function: _Function) -> _Function:
     def call(*args, **keywords):
         leaves, structure = jax.tree.flatten((args, keywords))
         arrays = [x for x in leaves if isinstance(x, jax.Array)]
-        others = (_ARRAY if isinstance(x, jax.Array) else x for x in leaves)
+        others = (_ARRAY_PLACEHOLDER if isinstance(x, jax.Array) else x for x in leaves)
         others = tuple((type(x), x) for x in others)  # 1 and 1.0 are different
         is_hashable = all(kind.__hash__ for kind, _ in others)  # NumPy arrays are not
         if is_hashable and any(isinstance(x, Tracer) for x in arrays):

@@ -5,7 +5,7 @@ from typing import Any
 
 __all__ = ["decimal", "read_plainly"]
 
-_PREFIX = "tag:yaml.org,2002:"
+_TAG_PREFIX = "tag:yaml.org,2002:"
 _INTEGER = re.compile(r"[-+]?(0|[1-9][0-9_]*|0b[01_]+|0x[0-9a-fA-F_]+)$")
 _FLOAT = re.compile(
     r"[-+]?([0-9][0-9_]*\.[0-9_]*|\.[0-9][0-9_]*)([eE][-+]?[0-9]+)?$"
@@ -22,7 +22,7 @@ def read_plainly(loader: type) -> type:
     Args:
         loader: a class; its resolvers are changed, but not those of its parents.
     """
-    tags = (_PREFIX + "int", _PREFIX + "float")
+    tags = (_TAG_PREFIX + "int", _TAG_PREFIX + "float")
     loader.yaml_implicit_resolvers = {  # type: ignore[attr-defined]
         first: [(tag, pattern) for tag, pattern in known if tag not in tags]
         for first, known in loader.yaml_implicit_resolvers.items()  # type: ignore[attr-defined]

@@ -1,4 +1,4 @@
-"""Group the operations of a step into programs, and order these."""
+"""Group the operations of a step into programs, and order the programs."""
 
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, Literal, NamedTuple
@@ -35,15 +35,15 @@ def group_operations(step: FlatStep, wanted: Sequence[Any]) -> list[Group]:
     exchange that needs it.
     """
     ops = step.operations
-    maker = {v: k for k, op in enumerate(ops) for v in op.makes}
-    before = [[maker[v] for v in op.numbers if v in maker] for op in ops]
+    producer = {v: k for k, op in enumerate(ops) for v in op.makes}
+    parents = [[producer[v] for v in op.numbers if v in producer] for op in ops]
 
-    def makers(values: Iterable[Any]) -> list[int]:
-        return [maker[v] for v in values if isinstance(v, int) and v in maker]
+    def producers(values: Iterable[Any]) -> list[int]:
+        return [producer[v] for v in values if isinstance(v, int) and v in producer]
 
-    needed = _ancestors(before, makers(wanted))
+    needed = _ancestors(parents, producers(wanted))
     exchanges = {k for k in needed if is_exchange(ops[k].equation)}
-    behind: dict[int, frozenset[int]] = {}  # exchanges that an operation depends on
+    awaited: dict[int, frozenset[int]] = {}  # exchanges that an operation depends on
     # These operations run again in each program that needs them: those that need no
     # input, and aliases of a program's results, which it could only return as copies.
     repeated: set[int] = set()
@@ -52,23 +52,23 @@ def group_operations(step: FlatStep, wanted: Sequence[Any]) -> list[Group]:
     given = {*step.inputs, *step.constants}
     for k in needed:
         own = exchanges & {k}
-        behind[k] = frozenset(own.union(*(behind[b] for b in before[k])))
+        awaited[k] = frozenset(own.union(*(awaited[b] for b in parents[k])))
         depends[k] = set().union(
-            *(depends[b] if b in repeated else {b} for b in before[k])
+            *(depends[b] if b in repeated else {b} for b in parents[k])
         )
         name, reads = ops[k].equation.primitive.name, set(ops[k].numbers)
-        others = reads & {v for b in set(before[k]) - aliases for v in ops[b].makes}
+        others = reads & {v for b in set(parents[k]) - aliases for v in ops[b].makes}
         if name in _CASTS and others <= step.cuts.keys():
             aliases.add(k)
         elif name in _ALIASES and not others and not depends[k]:
             aliases.add(k)
-        elif own or given & reads or set(before[k]) - (repeated - aliases):
+        elif own or given & reads or set(parents[k]) - (repeated - aliases):
             continue
         repeated.add(k)
-    exchanges = _in_order(sorted(exchanges), behind)
+    exchanges = _order_exchanges(sorted(exchanges), awaited)
     position = {k: i for i, k in enumerate(exchanges)}
     # Position of the last exchange that an operation waits for.
-    latest = {k: max((position[e] for e in behind[k]), default=-1) for k in needed}
+    latest = {k: max((position[e] for e in awaited[k]), default=-1) for k in needed}
 
     groups: list[tuple[Literal["compute", "exchange"], list[int]]] = []
     done = set(repeated)
@@ -78,8 +78,8 @@ def group_operations(step: FlatStep, wanted: Sequence[Any]) -> list[Group]:
             used_by.setdefault(b, []).append(k)
     waited_for = [-1]  # positions of exchanges; all before the last one are finished
 
-    def compute(ends: Iterable[int]) -> None:
-        """Run the needed operations; those that wait for later exchanges go last."""
+    def schedule_compute(ends: Iterable[int]) -> None:
+        """Schedule ``ends`` and their inputs, ordered by the exchange they wait for."""
         ends = {m for k in ends for m in (depends[k] if k in repeated else {k})}
         missing = _ancestors(depends, ends, done)
         waits: dict[int, int] = {}
@@ -95,11 +95,11 @@ def group_operations(step: FlatStep, wanted: Sequence[Any]) -> list[Group]:
         for k in missing:
             for v in ops[k].makes:
                 if v in step.cuts and k not in done:
-                    ends = [m for m in makers(step.cuts[v]) if m in missing]
+                    ends = [m for m in producers(step.cuts[v]) if m in missing]
                     add_group(_ancestors(depends, ends, done))
         add_group([k for k in missing if k not in done])
 
-    results = set(makers(wanted))
+    results = set(producers(wanted))
 
     def add_group(group: list[int]) -> None:
         for k in group:  # a result that is an alias would be copied by a later program
@@ -117,28 +117,30 @@ def group_operations(step: FlatStep, wanted: Sequence[Any]) -> list[Group]:
         return name in (*_ALIASES, "broadcast_in_dim") and sizes[1:] == sizes[:-1]
 
     for k in exchanges:
-        compute(before[k])
+        schedule_compute(parents[k])
         groups.append(("exchange", [k]))
         done.add(k)
     ends: dict[tuple[int, ...], list[int]] = {}
-    for k in makers(wanted):
-        seen = sorted(position[e] for e in behind[k])
+    for k in producers(wanted):
+        seen = sorted(position[e] for e in awaited[k])
         ends.setdefault(tuple(reversed(seen)), []).append(k)
     for _, last in sorted(ends.items(), key=lambda end: end[0]):
-        compute(last)
+        schedule_compute(last)
 
-    again = {k: [b for b in before[k] if b in repeated] for k in needed}
+    again = {k: [b for b in parents[k] if b in repeated] for k in needed}
     in_groups = {k for _, group in groups for k in group}
-    left = [k for k in set(makers(wanted)) if k not in in_groups]
-    if left:
-        groups.append(("compute", _ancestors(again, left)))
+    ungrouped = [k for k in set(producers(wanted)) if k not in in_groups]
+    if ungrouped:
+        groups.append(("compute", _ancestors(again, ungrouped)))
     return [
         Group(kind, _ancestors(again, group), [v for k in group for v in ops[k].makes])
         for kind, group in groups
     ]
 
 
-def _in_order(exchanges: Iterable[int], behind: dict[int, frozenset[int]]) -> list[int]:
+def _order_exchanges(
+    exchanges: Iterable[int], awaited: dict[int, frozenset[int]]
+) -> list[int]:
     """Order the exchanges phase by phase, equally on all workers.
 
     A phase starts with the exchange whose inputs are computed first. But if every
@@ -147,29 +149,29 @@ def _in_order(exchanges: Iterable[int], behind: dict[int, frozenset[int]]) -> li
     step's forward pass overlaps with the last messages of this one.
     """
     depth: dict[int, int] = {}
-    continues: set[int] = set()
+    chained: set[int] = set()
     for k in exchanges:
-        depths = [depth[e] for e in behind[k] if e != k]
+        depths = [depth[e] for e in awaited[k] if e != k]
         depth[k] = 1 + max(depths, default=0)
         if depths.count(depth[k] - 1) == 1:
-            continues.add(k)
+            chained.add(k)
     # Position of the first operation that needs it and another exchange of its phase.
-    needed = dict.fromkeys(depth, len(behind))
-    for position, k in enumerate(sorted(behind)):
-        for e in behind[k] & continues:
-            if any(depth[other] == depth[e] for other in behind[k] if other != e):
+    needed = dict.fromkeys(depth, len(awaited))
+    for position, k in enumerate(sorted(awaited)):
+        for e in awaited[k] & chained:
+            if any(depth[other] == depth[e] for other in awaited[k] if other != e):
                 needed[e] = position
-                continues.remove(e)
+                chained.remove(e)
     return sorted(depth, key=lambda k: (depth[k], needed[k], k))
 
 
-def _ancestors(before, ends: Iterable[int], done: Collection[int] = ()) -> list[int]:
-    """Return these operations and all that they need, in order, except those done."""
+def _ancestors(parents, ends: Iterable[int], done: Collection[int] = ()) -> list[int]:
+    """Return ``ends`` and their dependencies in order, except those in ``done``."""
     found: set[int] = set()
     stack = list(ends)
     while stack:
         k = stack.pop()
         if k not in found and k not in done:
             found.add(k)
-            stack += before[k]
+            stack += parents[k]
     return sorted(found)

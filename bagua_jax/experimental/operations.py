@@ -17,7 +17,7 @@ from bagua_jax.wire import scoped_trips
 __all__ = ["FlatStep", "Operation", "TracedStep", "condition_of", "is_exchange"]
 
 _MAX_UNROLLED = 32  # iterations of a loop with exchanges; each has its own programs
-_EXCHANGE = re.compile(
+_COLLECTIVE = re.compile(
     r"(unreduced_)?(p(sum|max|min|permute|broadcast)|psum_invariant|all_gather|"
     r"all_to_all|ragged_all_to_all|reduce_scatter|psum_scatter|psend|precv)"
     r"(_invariant|_reduced|_scatter|2)*(_start|_p)?"
@@ -51,7 +51,7 @@ class FlatStep(NamedTuple):
 
 
 class TracedStep:
-    """A per-worker function, traced for arguments of one kind.
+    """A per-worker function, traced for one set of argument shapes and dtypes.
 
     Attributes:
         out_structure: structure of its output.
@@ -66,16 +66,16 @@ class TracedStep:
         known = dict(zip(closed.jaxpr.constvars, closed.consts, strict=True))
         order = {v: k for k, v in enumerate(closed.jaxpr.invars)}
         # Each input is an argument, with a position, or a constant, with a value.
-        self._positions = [
+        self._arg_indices = [
             None if isinstance(v, Constant) else order.get(v) for v in mapped.invars
         ]
-        self._values = [
+        self._constants = [
             v.val if isinstance(v, Constant) else known.get(v) for v in mapped.invars
         ]
         made: list[Any] = list(mapped.outvars)
-        self._results = [made.index(v) for v in closed.jaxpr.outvars]
+        self._result_positions = [made.index(v) for v in closed.jaxpr.outvars]
         self._num_inputs = len(closed.jaxpr.invars)
-        self._loops: dict[int, tuple[Any, Any]] = {}
+        self._slice_and_stack_cache: dict[int, tuple[Any, Any]] = {}
 
     def flatten(self, choices: Mapping[tuple[int, ...], int]) -> FlatStep:
         """List the operations.
@@ -91,18 +91,18 @@ class TracedStep:
         grouped: dict[str, list[Any]] = {}  # values of marks with a group
         ungrouped: set[Any] = set()  # values of marks without a group
 
-        def cut(values) -> None:
+        def add_cut(values) -> None:
             together = tuple(v for v in values if isinstance(v, int))
             cuts.update(dict.fromkeys(together, together))
 
-        def new(aval) -> int:
+        def new_value(aval) -> int:
             types.append(aval)
             return len(types) - 1
 
         def inline(jaxpr, consts, arguments, path) -> list[Any]:
             env: dict[Any, Any] = dict(zip(jaxpr.invars, arguments, strict=True))
             for var, value in zip(jaxpr.constvars, consts, strict=True):
-                env[var] = new(var.aval)
+                env[var] = new_value(var.aval)
                 constants[env[var]] = value
 
             def read(v):
@@ -114,7 +114,7 @@ class TracedStep:
                 if eqn.primitive.name in ("jit", "pjit", "closed_call"):
                     if _has_cuts(eqn):
                         inner = eqn.params["jaxpr"]
-                elif eqn.primitive.name == "scan" and _is_unrolled(eqn):
+                elif eqn.primitive.name == "scan" and _should_unroll(eqn):
                     env.update(zip(eqn.outvars, unroll(eqn, reads, here), strict=True))
                     continue
                 elif here in choices:
@@ -125,16 +125,16 @@ class TracedStep:
                 if inner is not None:
                     is_branch = here in choices
                     if is_branch:  # XLA does not fuse into or out of a branch
-                        cut(inputs)
+                        add_cut(inputs)
                     made = inline(inner.jaxpr, inner.consts, inputs, here)
                     if is_branch:
-                        cut(made)
+                        add_cut(made)
                 elif (group := group_of(eqn)) is not None:
                     made = reads
                     if group:
                         grouped.setdefault(group, []).extend(made)
                     else:
-                        cut(made)
+                        add_cut(made)
                         # If one operation separates two marks, only the second counts:
                         # a vector is packed and padded in one program.
                         for op in reversed(operations):
@@ -144,7 +144,7 @@ class TracedStep:
                                 break
                         ungrouped.update(made)
                 else:
-                    made = [new(v.aval) for v in eqn.outvars]
+                    made = [new_value(v.aval) for v in eqn.outvars]
                     op = Operation(eqn, tuple(reads), tuple(made), here)
                     operations.append(op)
                 env.update(zip(eqn.outvars, made, strict=True))
@@ -155,11 +155,11 @@ class TracedStep:
             num_consts, num_carry = loop_sizes(eqn)
             fixed, carry = reads[:num_consts], reads[num_consts:][:num_carry]
             stacks = reads[num_consts + num_carry :]
-            take, stack = self._row_functions(eqn)
+            take, stack = self._trace_slice_and_stack(eqn)
             rows: list[list[Any]] = [[]] * length
             iterations = range(length)
             for k in reversed(iterations) if eqn.params["reverse"] else iterations:
-                at = new(take.in_avals[0])
+                at = new_value(take.in_avals[0])
                 constants[at] = np.int32(k)
                 here = (*path, k)
                 row = inline(take.jaxpr, take.consts, [at, *stacks], here)
@@ -167,28 +167,28 @@ class TracedStep:
                 carry, rows[k] = made[:num_carry], made[num_carry:]
                 # All iterations then have equal programs, and equal rounding. The end
                 # of a branch is cut already.
-                cut([v for v in carry if v not in cuts])
+                add_cut([v for v in carry if v not in cuts])
             joined = [v for row in rows for v in row]
             return [*carry, *inline(stack.jaxpr, stack.consts, joined, path)]
 
         inputs = [-1] * self._num_inputs
         arguments = []
         for var, value, position in zip(
-            self._jaxpr.invars, self._values, self._positions, strict=True
+            self._jaxpr.invars, self._constants, self._arg_indices, strict=True
         ):
-            number = new(var.aval)
+            number = new_value(var.aval)
             arguments.append(number)
             if position is None:
                 constants[number] = value
             else:
                 inputs[position] = number
         outputs = inline(self._jaxpr, [], arguments, ())
-        outputs = [outputs[k] for k in self._results]
+        outputs = [outputs[k] for k in self._result_positions]
         for group in grouped.values():
-            cut(group)
+            add_cut(group)
         for k, number in enumerate(inputs):
             if number < 0:  # an argument that the function does not read
-                inputs[k] = new(None)
+                inputs[k] = new_value(None)
         return FlatStep(
             tuple(operations),
             tuple(types),
@@ -196,12 +196,12 @@ class TracedStep:
             tuple(outputs),
             constants,
             cuts,
-            _open_branches(operations),
+            _undecided_branches(operations),
         )
 
-    def _row_functions(self, eqn) -> tuple[Any, Any]:
-        """Trace how a loop gets the rows of an iteration, and stacks those of all."""
-        if id(eqn) not in self._loops:
+    def _trace_slice_and_stack(self, eqn) -> tuple[Any, Any]:
+        """Trace how a scan slices its inputs per iteration and stacks its outputs."""
+        if id(eqn) not in self._slice_and_stack_cache:
             num_consts, num_carry = loop_sizes(eqn)
             stacked = [v.aval for v in eqn.invars[num_consts + num_carry :]]
             made = [v.aval for v in eqn.params["jaxpr"].jaxpr.outvars]
@@ -225,29 +225,29 @@ class TracedStep:
             traced: list[Any] = []
             mesh = self._mesh
             jax.eval_shape(jax.shard_map(trace, mesh=mesh, in_specs=(), out_specs=()))
-            self._loops[id(eqn)] = traced[0], traced[1]
-        return self._loops[id(eqn)]
+            self._slice_and_stack_cache[id(eqn)] = traced[0], traced[1]
+        return self._slice_and_stack_cache[id(eqn)]
 
 
 # --- branches and exchanges -----------------------------------------------------------
 
 
-def _open_branches(operations: Iterable[Operation]) -> tuple[Operation, ...]:
+def _undecided_branches(operations: Iterable[Operation]) -> tuple[Operation, ...]:
     """Find branches with exchanges whose condition does not depend on an exchange."""
-    late: set[int] = set()  # values that depend on an exchange
+    exchanged: set[int] = set()  # values that depend on an exchange
     found = []
     for op in operations:
-        is_late = not late.isdisjoint(op.numbers)
+        reads_exchanged = not exchanged.isdisjoint(op.numbers)
         if _is_branch(op.equation) and _has_cuts(op.equation):
-            if condition_of(op) not in late:
+            if condition_of(op) not in exchanged:
                 found.append(op)
-        if is_late or is_exchange(op.equation):
-            late.update(op.makes)
+        if reads_exchanged or is_exchange(op.equation):
+            exchanged.update(op.makes)
     return tuple(found)
 
 
 def _is_branch(eqn: Any) -> bool:
-    """Return whether it is a branch, or a loop of 0 or 1 iterations (``branches``)."""
+    """Return whether an equation is a ``cond``, or a ``branches.update_if`` loop."""
     name = eqn.primitive.name
     path = f"{eqn.source_info.name_stack}/{name}"
     return name == "cond" or name == "while" and scoped_trips(path) is not None
@@ -272,20 +272,21 @@ def _chosen_branch(eqn: Any, choice: int, reads: list[Any]) -> tuple[Any, list[A
 def is_exchange(eqn: Any) -> bool:
     """Return whether an equation is a collective, or contains one."""
     name = eqn.primitive.name
-    return bool(_EXCHANGE.fullmatch(name)) or any(map(is_exchange, _inner(eqn)))
+    return bool(_COLLECTIVE.fullmatch(name)) or any(map(is_exchange, _sub_eqns(eqn)))
 
 
 def _has_cuts(eqn: Any) -> bool:
     """Return whether an equation contains a mark or an exchange."""
     return any(
-        group_of(e) is not None or is_exchange(e) or _has_cuts(e) for e in _inner(eqn)
+        group_of(e) is not None or is_exchange(e) or _has_cuts(e)
+        for e in _sub_eqns(eqn)
     )
 
 
-def _is_unrolled(eqn: Any) -> bool:
+def _should_unroll(eqn: Any) -> bool:
     return eqn.params["length"] <= _MAX_UNROLLED and is_exchange(eqn)
 
 
-def _inner(eqn: Any) -> list[Any]:
+def _sub_eqns(eqn: Any) -> list[Any]:
     """Return the equations of the functions that an equation calls."""
     return [inner for jaxpr in called(eqn) for inner in jaxpr.eqns]

@@ -139,7 +139,7 @@ class Split:
     ):
         self._workers, self._fn, self._in_specs = workers, fn, in_specs
         self._message_bytes, self._donated = message_bytes, donated
-        self._planned: dict[Any, _Planned] = {}
+        self._planners: dict[Any, _Planner] = {}
         mesh = workers.mesh
         assert isinstance(mesh, Mesh)
         self._thread = None
@@ -149,17 +149,17 @@ class Split:
     def __call__(self, *args: Any) -> Any:
         """Run the step, and wait for its result."""
         leaves = jax.tree.leaves(args)
-        planned = self._plan(args)
-        programs, step = planned.plan(leaves)
+        planner = self._plan(args)
+        programs, step = planner.plan(leaves)
         values: dict[int, Any] = dict(step.constants)
         values.update(zip(step.inputs, leaves, strict=True))
 
         def run(program: Program, inputs: list[Any]) -> list[Any]:
-            return program.run(*map(_ready, inputs))
+            return program.run(*map(_await, inputs))
 
         def exchange(program: Program, inputs: list[Any]) -> list[Any]:
             # Wait before and after, so that two exchanges never run at the same time.
-            inputs = jax.block_until_ready([_ready(x) for x in inputs])
+            inputs = jax.block_until_ready([_await(x) for x in inputs])
             return jax.block_until_ready(program.run(*inputs))
 
         for program in programs:
@@ -167,15 +167,15 @@ class Split:
             is_exchange = program.kind == "exchange"
             if is_exchange and self._thread is not None:
                 future = self._thread.submit(exchange, program, inputs)
-                made = [_Pending(future, k) for k in range(len(program.makes))]
+                made = [_PendingResult(future, k) for k in range(len(program.makes))]
             else:
                 made = (exchange if is_exchange else run)(program, inputs)
             values.update(zip(program.makes, made, strict=True))
             for i in program.frees:
                 del values[i]
-        results = [_ready(values[v]) if isinstance(v, int) else v for v in step.outputs]
+        results = [_await(values[v]) if isinstance(v, int) else v for v in step.outputs]
         return jax.block_until_ready(
-            jax.tree.unflatten(planned.traced.out_structure, results)
+            jax.tree.unflatten(planner.traced.out_structure, results)
         )
 
     def programs(self, *args: Any) -> tuple[Program, ...]:
@@ -195,33 +195,33 @@ class Split:
         ]
         return WireCount(tuple(c for p in programs for c in count(p).collectives))
 
-    def _plan(self, args: tuple) -> "_Planned":
+    def _plan(self, args: tuple) -> "_Planner":
         leaves, structure = jax.tree.flatten(args)
         types = tuple((np.shape(x), jax.numpy.result_type(x)) for x in leaves)
-        if (structure, types) not in self._planned:
+        if (structure, types) not in self._planners:
             traced = self._workers, self._fn, self._in_specs
-            self._planned[structure, types] = _Planned(
+            self._planners[structure, types] = _Planner(
                 *traced, self._message_bytes, self._donated, args
             )
-        return self._planned[structure, types]
+        return self._planners[structure, types]
 
 
-class _Pending(NamedTuple):
+class _PendingResult(NamedTuple):
     """One result of a program that runs on a thread."""
 
     future: Future
     index: int
 
 
-def _ready(value: Any) -> Any:
+def _await(value: Any) -> Any:
     """Wait for a value if a thread computes it."""
-    if isinstance(value, _Pending):
+    if isinstance(value, _PendingResult):
         return value.future.result()[value.index]
     return value
 
 
-class _Planned:
-    """The programs for arguments of one kind, by the branches that are taken."""
+class _Planner:
+    """Compile and cache programs for one argument signature, per choice of branches."""
 
     def __init__(self, workers: Workers, fn, in_specs, message_bytes, donated, args):
         self._workers, self._message_bytes = workers, message_bytes
@@ -234,26 +234,26 @@ class _Planned:
         sizes = [len(jax.tree.leaves(arg)) for arg in args]
         self._donated = np.repeat([k in donated for k in range(len(args))], sizes)
         self.traced = TracedStep(workers, fn, in_specs, args)
-        self._steps: dict[tuple, FlatStep] = {}
+        self._flat_steps: dict[tuple, FlatStep] = {}
         self._plans: dict[tuple, tuple[Program, ...]] = {}
-        self._conditions: dict[tuple, tuple[Program, ...]] = {}
-        self._programs: dict[Any, Any] = {}
+        self._condition_programs: dict[tuple, tuple[Program, ...]] = {}
+        self._jit_cache: dict[Any, Any] = {}
 
     def plan(self, leaves: Sequence[Any]) -> tuple[tuple[Program, ...], FlatStep]:
         """Compute which branches these arguments take; return the programs to run."""
         choices: dict[tuple[int, ...], int] = {}
         while True:
             key = tuple(sorted(choices.items()))
-            if key not in self._steps:
-                self._steps[key] = self.traced.flatten(choices)
-            step = self._steps[key]
+            if key not in self._flat_steps:
+                self._flat_steps[key] = self.traced.flatten(choices)
+            step = self._flat_steps[key]
             if not step.branches:
                 break
-            if key not in self._conditions:
+            if key not in self._condition_programs:
                 wanted = [condition_of(op) for op in step.branches]
-                self._conditions[key] = self._compile(step, wanted)
+                self._condition_programs[key] = self._compile_all(step, wanted)
             values = dict(step.constants) | dict(zip(step.inputs, leaves, strict=True))
-            for program in self._conditions[key]:
+            for program in self._condition_programs[key]:
                 made = program.run(*(values[i] for i in program.reads))
                 values.update(zip(program.makes, made, strict=True))
             for op in step.branches:
@@ -265,10 +265,10 @@ class _Planned:
         if key not in self._plans:
             donated = {v for v, d in zip(step.inputs, self._donated, strict=True) if d}
             made = {v for op in step.operations for v in op.makes}
-            self._plans[key] = self._compile(step, step.outputs, donated | made)
+            self._plans[key] = self._compile_all(step, step.outputs, donated | made)
         return self._plans[key], step
 
-    def _compile(
+    def _compile_all(
         self, step: FlatStep, wanted: Sequence[Any], reusable: Collection[int] = ()
     ) -> tuple[Program, ...]:
         """Compile the programs that compute the wanted values.
@@ -300,12 +300,12 @@ class _Planned:
             frees = [v for v in r if v not in later]
             reused = (set(frees) & set(reusable)) - in_use
             programs.append(
-                self._program(step, group, r, makes, frees, reused, external)
+                self._compile_program(step, group, r, makes, frees, reused, external)
             )
             later.update(r)
         return tuple(reversed(programs))
 
-    def _program(
+    def _compile_program(
         self, step: FlatStep, group: Group, reads, makes, frees, reused, external
     ) -> Program:
         """Compile one program.
@@ -342,7 +342,7 @@ class _Planned:
             for k in group.operations:
                 op = step.operations[k]
                 inputs = [env[v] if isinstance(v, int) else v.val for v in op.reads]
-                made = _evaluate(op.equation, inputs, self._message_bytes)
+                made = _run_equation(op.equation, inputs, self._message_bytes)
                 env.update(zip(op.makes, made, strict=True))
             return [env[v][None] if is_scalar(v) else in_place(env[v]) for v in makes]
 
@@ -354,7 +354,7 @@ class _Planned:
         )
         n = self._workers.num_workers
 
-        def struct(v) -> jax.ShapeDtypeStruct:
+        def global_type(v) -> jax.ShapeDtypeStruct:
             shape, dtype = step.types[v].shape, step.types[v].dtype
             if varies(v):
                 shape = (n * shape[0], *shape[1:]) if shape else (n,)
@@ -362,14 +362,14 @@ class _Planned:
                 shape, dtype, sharding=NamedSharding(mesh, spec(v))
             )
 
-        arguments = tuple(map(struct, reads))
-        results = [struct(v) for v in makes]
-        left, donated = list(results), []
+        arguments = tuple(map(global_type, reads))
+        results = [global_type(v) for v in makes]
+        unmatched, donated = list(results), []
         # Reuse the caller's arguments first: they stay allocated until the step
         # returns.
         for k, v in sorted(enumerate(reads), key=lambda at: at[1] not in external):
-            if v in reused and arguments[k] in left:
-                left.remove(arguments[k])
+            if v in reused and arguments[k] in unmatched:
+                unmatched.remove(arguments[k])
                 donated.append(k)
         # Iterations of a loop have the same equations, and mostly equal programs.
         numbers: dict[int, int] = {}
@@ -388,20 +388,20 @@ class _Planned:
             (*renumbered(reads), *map(is_scalar, reads), *arguments),
             (*renumbered(makes), *map(is_scalar, makes), *donated),
         )
-        if key not in self._programs:
+        if key not in self._jit_cache:
             # With out_shardings JAX writes each result over an argument of equal shape.
             # XLA alone only compares sizes, and copies those that it mixes up.
             shardings = [x.sharding for x in results]
-            self._programs[key] = jax.jit(
+            self._jit_cache[key] = jax.jit(
                 mapped, donate_argnums=donated, out_shardings=shardings
             )
-        run = self._programs[key]
+        run = self._jit_cache[key]
         return Program(
             group.kind, run, tuple(reads), tuple(makes), tuple(frees), arguments
         )
 
 
-def _evaluate(eqn: Any, inputs: list[Any], message_bytes: int | None) -> list[Any]:
+def _run_equation(eqn: Any, inputs: list[Any], message_bytes: int | None) -> list[Any]:
     """Run an equation on other inputs; split a large all-to-all into rounds."""
     params = eqn.params
     is_rows = (params.get("split_axis"), params.get("concat_axis")) == (0, 0)
@@ -409,12 +409,12 @@ def _evaluate(eqn: Any, inputs: list[Any], message_bytes: int | None) -> list[An
         if message_bytes and is_rows and eqn.primitive.name == "all_to_all":
             groups = params["axis_index_groups"]
             n = len(groups[0]) if groups else jax.lax.axis_size(params["axis_name"])
-            return [_in_rounds(bind, inputs[0], n, message_bytes)]
+            return [_send_in_rounds(bind, inputs[0], n, message_bytes)]
         out = bind(*inputs)
     return list(out) if eqn.primitive.multiple_results else [out]
 
 
-def _in_rounds(all_to_all, x: jax.Array, n: int, message_bytes: int) -> jax.Array:
+def _send_in_rounds(all_to_all, x: jax.Array, n: int, message_bytes: int) -> jax.Array:
     """Exchange the rows [n, ...] in rounds of some columns each."""
     rows = x.reshape(x.shape[0], -1)
     columns = rows.shape[1]

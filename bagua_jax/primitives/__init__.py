@@ -3,7 +3,7 @@
 The only package that calls ``jax.lax`` collectives. Every primitive runs inside
 ``jax.shard_map`` or under ``jax.vmap(..., axis_name=...)`` and takes ``axis_name``:
 
-- a name: all workers are equal and far from one another;
+- a name: one flat axis of workers, without nodes;
 - a pair ``("node", "local")``: a hierarchy without leaders. The vector is averaged in
   full precision inside the node by a reduce-scatter, each device exchanges its shard
   with its peers on the other nodes, and the node gathers the shards. "Worker" below

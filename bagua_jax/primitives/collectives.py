@@ -199,7 +199,7 @@ def all_true(flags: Sequence[jax.Array], *, axis_name: AxisName) -> jax.Array:
 def sample_weight(
     weight: Any, axis_name: AxisName, caller: str = "sample_weight"
 ) -> jax.Array:
-    r"""Weigh this worker's mean, so that means over workers are means over samples.
+    r"""Weight this worker's mean, so that means over workers are means over samples.
 
     .. math:: c_i = \frac{n w_i}{\sum_k w_k},\qquad c_i = 0 \text{ if all } w_k = 0
 

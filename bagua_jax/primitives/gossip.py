@@ -113,7 +113,7 @@ def d_fp_s(
         Gan et al., BAGUA, 2021, D_FP_S; Lian et al., `Can Decentralized Algorithms
         Outperform Centralized Algorithms?`, 2017.
     """
-    _require_size(topology, axis_name, "d_fp_s")
+    _check_topology_size(topology, axis_name, "d_fp_s")
     if x.size == 0:
         return worker_local(x, axis_name)
     shard = node_shard(x, axis_name, "d_fp_s")
@@ -127,7 +127,7 @@ def d_fp_s(
             mixed = mix(v, received, mixing, axis_name=axis)
         return worker_local(mixed, axis)
 
-    mixed = _at_step(topology, step, mix_with, shard.value)
+    mixed = _mix_at_step(topology, step, mix_with, shard.value)
     return worker_local(shard.gather(mixed.astype(x.dtype)), axis_name)
 
 
@@ -167,7 +167,7 @@ def d_lp_s(
     References:
         Gan et al., BAGUA, 2021, D_LP_S.
     """
-    _require_size(topology, axis_name, "d_lp_s")
+    _check_topology_size(topology, axis_name, "d_lp_s")
     if x.size == 0:
         return worker_local(x, axis_name)
     axis = peer_axis(axis_name)
@@ -181,11 +181,11 @@ def d_lp_s(
         return worker_local(mixed, axis)
 
     value = shard.value.astype(wide_dtype(x))
-    mixed = _at_step(topology, step, mix_with, value)
+    mixed = _mix_at_step(topology, step, mix_with, value)
     return worker_local(narrow(shard.gather(mixed), x.dtype), axis_name)
 
 
-def _at_step(topology: Topology, step, mix_with, x):
+def _mix_at_step(topology: Topology, step, mix_with, x):
     """Mix with the graph of the step: a switch if the topology rotates."""
     choices = [lambda v, m=m: mix_with(v, m) for m in topology.steps]
     period = topology.period
@@ -193,7 +193,7 @@ def _at_step(topology: Topology, step, mix_with, x):
     return branches.switch(index, choices, x, shares=(1 / period,) * period)
 
 
-def _require_size(topology: Topology, axis_name: AxisName, caller: str) -> None:
+def _check_topology_size(topology: Topology, axis_name: AxisName, caller: str) -> None:
     n = num_peers(axis_name, caller)
     if topology.n != n:
         raise ValueError(

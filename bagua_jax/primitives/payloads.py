@@ -16,7 +16,7 @@ from bagua_jax.primitives.shards import take_part
 
 __all__ = ["gather_messages"]
 
-_ROUNDING = 1 + 1 / 16  # codes of 8 bits may exceed the largest value by this factor
+_OVERSHOOT = 1 + 1 / 16  # codes of 8 bits may exceed the largest value by this factor
 
 
 def pack(payload: Payload) -> jax.Array:
@@ -90,10 +90,10 @@ def gather_messages(
             unpack(no_fuse(lax.dynamic_slice_in_dim(messages, sender, 1)), like)
         )
 
-    return _gather(pack(as_row(payload))[0], axis_name), unpack_one
+    return _all_gather_message(pack(as_row(payload))[0], axis_name), unpack_one
 
 
-def _gather(message: jax.Array, axis_name: AxisName) -> jax.Array:
+def _all_gather_message(message: jax.Array, axis_name: AxisName) -> jax.Array:
     axis = peer_axis(axis_name)
     if len(axis_names(axis_name)) == 1:
         return all_gather(message, axis)
@@ -140,7 +140,7 @@ def narrow(x: jax.Array, dtype: jnp.dtype) -> jax.Array:
     """
     limit, widest = float(jnp.finfo(dtype).max), float(jnp.finfo(x.dtype).max)
     if limit < widest:
-        overflows = jnp.abs(x) > min(limit * _ROUNDING, widest)
+        overflows = jnp.abs(x) > min(limit * _OVERSHOOT, widest)
         x = jnp.where(overflows, x, jnp.clip(x, -limit, limit))
     return x.astype(dtype)
 

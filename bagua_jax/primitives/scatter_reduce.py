@@ -131,11 +131,11 @@ def c_lp_s(
     if x.size == 0:
         return empty_like(x), errors
     shard = node_shard(x, axis_name, "c_lp_s", compressor.facts.padding)
-    whole = [d is not None and d.shape == x.shape for d in errors]
-    own = (shard.take(d) if w else d for d, w in zip(errors, whole, strict=True))
+    is_full = [d is not None and d.shape == x.shape for d in errors]
+    own = (shard.take(d) if w else d for d, w in zip(errors, is_full, strict=True))
     parts, own = _scatter_reduce(shard.value, compressor, Errors(*own), axis_name, key)
     mean = parts.reshape(-1)[: x.shape[0]]
-    new = (shard.put(d) if w else d for d, w in zip(own, whole, strict=True))
+    new = (shard.put(d) if w else d for d, w in zip(own, is_full, strict=True))
     return narrow(mean, x.dtype), Errors(*new)
 
 
@@ -208,7 +208,7 @@ def _mean_of_rows(rows: jax.Array) -> jax.Array:
 def _gather_parts(payload: Payload, like: Payload, axis_name: AxisName) -> Payload:
     """Gather the payload [1, ...] of every part; ``like`` has the shapes of a row."""
     gathered = pack(payload)
-    for axis in axis_names(axis_name):  # codes also inside the node
+    for axis in axis_names(axis_name):  # payloads stay compressed inside the node
         gathered = all_gather(gathered, axis, tiled=True)
     return unpack(gathered, like)
 
@@ -301,7 +301,7 @@ def ring_mean(
             unsent = unsent.at[number].set(n * (v - decode(payload)))
         return payload, unsent
 
-    def take_hop(hop, carry):
+    def run_hop(hop, carry):
         payload, unsent = carry
         received = unpack(permute(pack(as_row(payload)), axis, to_next), payload)
         return add_own(hop, row_of(received), unsent)
@@ -310,9 +310,9 @@ def ring_mean(
     carry = add_own(0, None, unsent)
     if n <= _MAX_UNROLLED:
         for hop in range(1, n):
-            carry = take_hop(hop, carry)
+            carry = run_hop(hop, carry)
     else:
-        carry = lax.fori_loop(1, n, take_hop, carry)
+        carry = lax.fori_loop(1, n, run_hop, carry)
     payload, unsent = carry
     gathered = _gather_parts(as_row(payload), payload, axis_name)
     decoded = materialize(mark(jax.vmap(decode)(gathered)))
@@ -325,7 +325,7 @@ def ring_mean(
 # --- a flat axis over several nodes ---------------------------------------------------
 
 _NODES: ContextVar[tuple[int, ...]] = ContextVar("nodes", default=())
-_SMALL = 2**16  # elements; for fewer, the bytes do not matter
+_MIN_SIZE_TO_WARN = 2**16  # elements
 
 
 @contextlib.contextmanager
@@ -349,7 +349,7 @@ def _warn_if_flat(n: int, elements: int, itemsize: int, nbytes: int, name: str) 
     each node once, and its devices share that traffic.
     """
     nodes = len(set(_NODES.get()))
-    if elements < _SMALL or nodes < 2 or len(_NODES.get()) != n or n % nodes:
+    if elements < _MIN_SIZE_TO_WARN or nodes < 2 or len(_NODES.get()) != n or n % nodes:
         return
     local = n // nodes
     flat = ((n - local) + (n - 1) / local) * nbytes / elements

@@ -152,15 +152,15 @@ def training(
     tx: Any = None,
     loss: Callable = loss,
 ) -> Training:
-    """Return a loop; equal requests share it."""
+    """Return a training loop, cached by its arguments."""
     key = workers, start, tx, loss
     if key not in case._loops:
-        case._loops[key] = _training(workers, case, start(), tx, loss)
+        case._loops[key] = _build_training(workers, case, start(), tx, loss)
     return case._loops[key]
 
 
-def _training(workers: Workers, case: Case, start: Any, tx, loss) -> Training:
-    """Build a loop; parameters vary if workers have their own."""
+def _build_training(workers: Workers, case: Case, start: Any, tx, loss) -> Training:
+    """Build a loop; parameters are worker-local if the algorithm needs that."""
     axis = workers.axis_name
     tx = case.chain(axis) if tx is None else tx
 
@@ -337,7 +337,7 @@ def simulation_equals_devices(case: Case, n: int) -> None:
 
 
 def long_vectors_too(case: Case, n: int) -> None:
-    """The same with a leaf of more than 4,096 elements."""
+    """Simulation and devices also agree on a leaf of more than 4,096 elements."""
     simulated, real = (
         run(place, case, 3, start=long)[0]
         for place in (Workers.simulate(n), Workers.devices(n))
@@ -412,7 +412,7 @@ def wrappers_compose(case: Case, n: int) -> None:
         "weight": [("opt", inner), ("sync", bare)],
     }.get(case.placement, [("sync", bare)])
 
-    def trained(tx, target):
+    def train_four_steps(tx, target):
         """Take four steps; all values are typed as varying, as some wrappers need."""
 
         def step(carry, _):
@@ -440,7 +440,7 @@ def wrappers_compose(case: Case, n: int) -> None:
         accumulate(case.chain(), 2),
     )
     for tx in wrapped:
-        _trace_on_devices(functools.partial(trained, tx), n)
+        _trace_on_devices(functools.partial(train_four_steps, tx), n)
 
 
 def non_finite_values_are_seen(case: Case, n: int) -> None:
@@ -471,13 +471,13 @@ def a_saved_state_continues(case: Case, n: int) -> None:
     def is_key(leaf) -> bool:
         return jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key)
 
-    def copied(leaf):
+    def copy_via_numpy(leaf):
         if is_key(leaf):
             data = jnp.asarray(np.asarray(jax.random.key_data(leaf)))
             return jax.random.wrap_key_data(data, impl=jax.random.key_impl(leaf))
         return jnp.asarray(np.asarray(leaf))
 
-    restored = jax.tree.map(copied, state)
+    restored = jax.tree.map(copy_via_numpy, state)
     for _ in range(9):
         state = loop.step(state, targets(n))
         restored = loop.step(restored, targets(n))
@@ -594,11 +594,11 @@ def check_algorithm(
         >>> check_algorithm(gradient_allreduce, "gradient", workers=[1])
     """
     case = Case(factory, placement, options or {}, floor, sends, oracle, tolerance)
-    there = len(jax.devices())
-    if max(workers) > there:
+    available = len(jax.devices())
+    if max(workers) > available:
         raise ValueError(
             f"check_algorithm: workers={list(workers)} needs {max(workers)} devices, "
-            f"and there are {there}. Before the first use of JAX call "
+            f"and there are {available}. Before the first use of JAX call "
             f'jax.config.update("jax_num_cpu_devices", {max(workers)}).'
         )
     names = [check.__name__ for check in CHECKS]

@@ -9,7 +9,7 @@ from bagua_jax._internal import extras
 __all__ = ["chex", "run_all"]
 
 
-class _Chex:
+class _LazyChex:
     """Import chex on first use, so that ``help(bagua_jax)`` works without it."""
 
     def __getattr__(self, name: str) -> Any:
@@ -24,7 +24,7 @@ class _Chex:
 if TYPE_CHECKING:
     import chex
 else:
-    chex = _Chex()
+    chex = _LazyChex()
 
 
 def run_all(

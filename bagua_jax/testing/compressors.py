@@ -15,12 +15,12 @@ SIZES = (1, 7, 512, 4095, 4096, 5000)
 DRAWS = 400
 
 
-def _coded(compressor: Compressor, x: jax.Array, key: jax.Array) -> jax.Array:
+def _round_trip(compressor: Compressor, x: jax.Array, key: jax.Array) -> jax.Array:
     payload, _ = compressor.compress(key, x, compressor.init(x))
     return compressor.decompress(payload, x)
 
 
-def _vectors(d: int) -> dict[str, np.ndarray]:
+def _test_vectors(d: int) -> dict[str, np.ndarray]:
     rng = np.random.default_rng(d)
     spike = np.zeros(d)
     spike[d // 2] = 3.0
@@ -56,7 +56,9 @@ def shapes_and_bytes(compressor: Compressor) -> None:
 def zero_is_zero(compressor: Compressor) -> None:
     """A zero vector is decoded as zeros."""
     for d in SIZES:
-        back = jax.jit(lambda x: _coded(compressor, x, jax.random.key(1)))(jnp.zeros(d))
+        back = jax.jit(lambda x: _round_trip(compressor, x, jax.random.key(1)))(
+            jnp.zeros(d)
+        )
         assert not np.any(np.asarray(back)), f"d = {d}"
 
 
@@ -75,24 +77,24 @@ def errors_are_as_stated(compressor: Compressor) -> None:
             return jax.lax.scan(send, compressor.init(x), keys)[1]
 
         draw = jax.jit(draw)
-        for name, x in _vectors(d).items():
-            off = np.asarray(draw(x), np.float64) - x.astype(np.float64)
+        for name, x in _test_vectors(d).items():
+            error = np.asarray(draw(x), np.float64) - x.astype(np.float64)
             energy = float(np.sum(x.astype(np.float64) ** 2))
-            share = (off**2).sum(axis=1) / energy
-            spread = share.std() / np.sqrt(len(keys))
+            ratio = (error**2).sum(axis=1) / energy
+            std_error = ratio.std() / np.sqrt(len(keys))
             bound = None
             if facts.omega is not None:
                 bound = facts.omega(d)
             elif facts.delta is not None:
                 bound = 1 - facts.delta(d)
             if bound is not None:
-                assert share.mean() <= bound * (1 + 1e-5) + 5 * spread + 1e-6, (
-                    f"{name}, d = {d}: |C(x) - x|^2 is {share.mean():.4g} |x|^2, "
+                assert ratio.mean() <= bound * (1 + 1e-5) + 5 * std_error + 1e-6, (
+                    f"{name}, d = {d}: |C(x) - x|^2 is {ratio.mean():.4g} |x|^2, "
                     f"stated {bound:.4g}"
                 )
             if facts.unbiased:
                 # Test the error along x, one number with a known standard deviation.
-                along = off @ x / energy
+                along = error @ x / energy
                 z = abs(along.mean()) / (along.std() / np.sqrt(len(keys)) + 1e-6)
                 assert z < 6, f"{name}, d = {d}: biased along x by {along.mean():.3g}"
 
@@ -101,7 +103,9 @@ def non_finite_values_are_seen(compressor: Compressor) -> None:
     """NaN and infinities are not hidden by compression, at any position."""
     for d in SIZES:
         places = sorted({0, d // 2, d - 1})
-        code = jax.jit(jax.vmap(lambda x: _coded(compressor, x, jax.random.key(2))))
+        code = jax.jit(
+            jax.vmap(lambda x: _round_trip(compressor, x, jax.random.key(2)))
+        )
         for bad in (np.nan, np.inf, -np.inf):
             x = np.tile(np.linspace(-1, 1, d, dtype=np.float32), (len(places), 1))
             x[np.arange(len(places)), places] = bad
@@ -112,9 +116,11 @@ def non_finite_values_are_seen(compressor: Compressor) -> None:
 
 def places_agree(compressor: Compressor) -> None:
     """The same key gives the same payload with and without ``vmap``."""
-    key, x = jax.random.key(3), jnp.asarray(_vectors(4096)["normal"])
-    plain = jax.jit(lambda x: _coded(compressor, x, key))(x)
-    mapped = jax.jit(jax.vmap(lambda x: _coded(compressor, x, key)))(jnp.stack([x, x]))
+    key, x = jax.random.key(3), jnp.asarray(_test_vectors(4096)["normal"])
+    plain = jax.jit(lambda x: _round_trip(compressor, x, key))(x)
+    mapped = jax.jit(jax.vmap(lambda x: _round_trip(compressor, x, key)))(
+        jnp.stack([x, x])
+    )
     np.testing.assert_allclose(mapped[0], plain, rtol=1e-5, atol=1e-6)
     np.testing.assert_array_equal(mapped[0], mapped[1])
 

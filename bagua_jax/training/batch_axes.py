@@ -34,7 +34,7 @@ LOST = -1
 PARAMS = -2
 """The value depends on parameters alone."""
 
-_DRAWS = ("random_bits", "rng_bit_generator", "iota")  # noise or labels for a batch
+_GENERATORS = ("random_bits", "rng_bit_generator", "iota")  # of noise or labels
 
 _PRODUCTS = ("dot_general", "conv_general_dilated", "gather")
 
@@ -43,7 +43,7 @@ Axis = int | None
 
 
 def has_rows(axis: Axis) -> TypeGuard[int]:
-    """Return whether a known axis holds the batch."""
+    """Return whether the batch axis is known."""
     return axis is not None and axis >= 0
 
 
@@ -75,16 +75,16 @@ def guess_size(
     if len(candidates) < 2:
         return next(iter(candidates), None)
 
-    def products(batch: int) -> int:
+    def count_products(batch: int) -> int:
         kept: list[Any] = []
         axes = [
             of_array(x, batch) if t else None
             for x, t in zip(consts, is_data, strict=True)
         ]
-        _walk(jaxpr, [PARAMS] * len(jaxpr.invars), batch, axes, kept)
+        _walk_jaxpr(jaxpr, [PARAMS] * len(jaxpr.invars), batch, axes, kept)
         return len(kept)
 
-    return max(candidates, key=lambda s: (products(s), sizes.count(s)))
+    return max(candidates, key=lambda s: (count_products(s), sizes.count(s)))
 
 
 def follow(
@@ -103,24 +103,24 @@ def follow(
     """
     name = eqn.primitive.name
     if name == "scan":
-        return _through_scan(eqn, axes, batch, kept)
+        return _follow_scan(eqn, axes, batch, kept)
     if name == "while":
         carried = len(eqn.outvars)
         return list(axes[len(axes) - carried :])
     if name == "cond":
-        found = [_walk(b, axes[1:], batch, kept=kept) for b in jaxprs.called(eqn)]
+        found = [_walk_jaxpr(b, axes[1:], batch, kept=kept) for b in jaxprs.called(eqn)]
         return [max(same, key=_certainty) for same in zip(*found, strict=True)]
     for inner in jaxprs.called(eqn):
         if len(inner.invars) == len(axes) and len(inner.outvars) == len(eqn.outvars):
-            return _walk(inner, axes, batch, kept=kept)
+            return _walk_jaxpr(inner, axes, batch, kept=kept)
     shapes = [getattr(v.aval, "shape", ()) for v in eqn.outvars]
     rows = [(i, k) for i, k in enumerate(axes) if k is not None and k >= 0]
     if not rows:
         origin = next((x for x in (LOST, PARAMS) if x in axes), None)
-        if origin is None and name in _DRAWS:
+        if origin is None and name in _GENERATORS:
             return [0 if s[:1] == (batch,) else None for s in shapes]
         return [origin] * len(shapes)
-    found = [_axis_after(eqn, *rows[0], shape) for shape in shapes]
+    found = [_output_axis(eqn, *rows[0], shape) for shape in shapes]
     if kept is not None and name in _PRODUCTS and has_rows(found[0]):
         kept.append(eqn)
     return [
@@ -142,7 +142,7 @@ def _certainty(axis: Axis) -> int:
     return -3 if axis is None else axis
 
 
-def _walk(
+def _walk_jaxpr(
     jaxpr: Any,
     axes: Sequence[Axis],
     batch: int | None,
@@ -160,17 +160,17 @@ def _walk(
     return [read(v) for v in jaxpr.outvars]
 
 
-def _through_scan(
+def _follow_scan(
     eqn: Any, axes: Sequence[Axis], batch: int | None, kept: list[Any] | None
 ) -> list[Axis]:
     num_consts, num_carry = jaxprs.loop_sizes(eqn)
     (body,) = jaxprs.called(eqn)
     consts, carry = axes[:num_consts], list(axes[num_consts : num_consts + num_carry])
     scanned = [sliced(k) for k in axes[num_consts + num_carry :]]
-    out = _walk(body, [*consts, *carry, *scanned], batch, kept=kept)
+    out = _walk_jaxpr(body, [*consts, *carry, *scanned], batch, kept=kept)
     better = [max(a, b, key=_certainty) for a, b in zip(carry, out, strict=False)]
     if better != carry:
-        out = _walk(body, [*consts, *better, *scanned], batch, kept=kept)
+        out = _walk_jaxpr(body, [*consts, *better, *scanned], batch, kept=kept)
     return [*better, *map(stacked, out[num_carry:])]
 
 
@@ -186,7 +186,7 @@ def stacked(axis: Axis) -> Axis:
     return axis if axis is None or axis < 0 else axis + 1
 
 
-def _axis_after(eqn: Any, i: int, k: int, shape: tuple[int, ...]) -> Axis:
+def _output_axis(eqn: Any, i: int, k: int, shape: tuple[int, ...]) -> Axis:
     """Find axis ``k`` of input ``i`` in an output with this shape."""
     name, params, old = eqn.primitive.name, eqn.params, eqn.invars[i].aval.shape
     if name == "broadcast_in_dim":
@@ -239,7 +239,7 @@ def follow_product(eqn: Any, i: int, k: int) -> tuple[int | None, int] | None:
         at = None
         if k in batched[i]:
             at = batched[1 - i][tuple(batched[i]).index(k)]
-        return at, _dot_axis(eqn, i, k)
+        return at, _dot_output_axis(eqn, i, k)
     if name == "conv_general_dilated":
         numbers = params["dimension_numbers"]
         if (i, k) == (0, numbers.lhs_spec[0]) and params["batch_group_count"] == 1:
@@ -249,7 +249,7 @@ def follow_product(eqn: Any, i: int, k: int) -> tuple[int | None, int] | None:
         if k in numbers.start_indices_batching_dims:
             place = numbers.start_indices_batching_dims.index(k)
             at = numbers.operand_batching_dims[place]
-        return at, _gather_axis(eqn, k)
+        return at, _gather_output_axis(eqn, k)
     return None
 
 
@@ -275,23 +275,23 @@ def longest_axis(eqn: Any, i: int, n: int) -> int | None:
     if eqn.primitive.name != "dot_general":
         return None
     contracted, batched = eqn.params["dimension_numbers"]
-    gone, shape = (*contracted[i], *batched[i]), eqn.invars[i].aval.shape
-    free = [d for d, size in enumerate(shape) if d not in gone and size % n == 0]
+    paired, shape = (*contracted[i], *batched[i]), eqn.invars[i].aval.shape
+    free = [d for d, size in enumerate(shape) if d not in paired and size % n == 0]
     return max(free, key=shape.__getitem__, default=None)
 
 
-def _dot_axis(eqn: Any, i: int, k: int) -> int:
+def _dot_output_axis(eqn: Any, i: int, k: int) -> int:
     """Find axis ``k`` of input ``i`` of a product in its output."""
     contracted, batched = eqn.params["dimension_numbers"]
     if k in batched[i]:
         return tuple(batched[i]).index(k)
-    gone = (*contracted[i], *batched[i])
-    free = [d for d in range(eqn.invars[i].aval.ndim) if d not in gone]
+    paired = (*contracted[i], *batched[i])
+    free = [d for d in range(eqn.invars[i].aval.ndim) if d not in paired]
     left = eqn.invars[0].aval.ndim - len(contracted[0]) - len(batched[0])
     return len(batched[0]) + (left if i else 0) + free.index(k)
 
 
-def _gather_axis(eqn: Any, k: int) -> int:
+def _gather_output_axis(eqn: Any, k: int) -> int:
     """Find axis ``k`` of the indices in the output of a ``gather``."""
     offset = eqn.params["dimension_numbers"].offset_dims
     return [d for d in range(eqn.outvars[0].aval.ndim) if d not in offset][k]

@@ -56,8 +56,8 @@ def compare(
         >>> compare(plain, new, jnp.zeros(()), jnp.arange(8.0))
         'equal: the loss is 17.5 in both, and parameters differ by 0 at most.'
     """
-    states = state if _is_pair(state) else (state, state)
-    if reason := _unequal_start(*states):
+    states = state if _is_pair_of_states(state) else (state, state)
+    if reason := _describe_unequal_start(*states):
         return f"different: {reason}"
 
     def run(batch):
@@ -65,7 +65,7 @@ def compare(
             plain_step(states[0], batch, *others),
             new_step(states[1], batch, *others),
         )
-        return tuple(map(_by_path, outs))
+        return tuple(map(_floats_by_path, outs))
 
     plain, new = run(batch)
     common = [k for k in plain if k in new and plain[k].shape == new[k].shape]
@@ -76,7 +76,7 @@ def compare(
             f"same position of their outputs; got {sorted(plain)[:5]} and "
             f"{sorted(new)[:5]}."
         )
-    returned_state = _by_path(states[0]) | _by_path((states[0],))
+    returned_state = _floats_by_path(states[0]) | _floats_by_path((states[0],))
     carried = {k for k, x in returned_state.items() if x.ndim == 0}
     metrics = [k for k in scalars if k not in carried] or scalars[-1:]
     metrics.sort(key=lambda k: "loss" not in k)
@@ -85,11 +85,11 @@ def compare(
         if not np.allclose(plain[k], new[k], rtol=rtol):
             name = "the loss" if k == loss else f"the result {k}"
             text = f"{name} is {plain[k]:.6g} in the plain step, {new[k]:.6g} here"
-            return f"different: {text}: {_reason(run, batch, k, plain, new, rtol)}"
+            return f"different: {text}: {_diagnose(run, batch, k, plain, new, rtol)}"
     arrays = [k for k in common if k not in metrics]
-    off = {k: float(np.max(np.abs(plain[k] - new[k]), initial=0)) for k in arrays}
-    worst = max(off, key=off.__getitem__, default=None)
-    largest = 0.0 if worst is None else off[worst]
+    errors = {k: float(np.max(np.abs(plain[k] - new[k]), initial=0)) for k in arrays}
+    worst = max(errors, key=errors.__getitem__, default=None)
+    largest = 0.0 if worst is None else errors[worst]
     if worst is not None and largest > rtol * max(1e-3, np.abs(plain[worst]).max()):
         return (
             f"different: the loss is {new[loss]:.6g} in both, but {worst} differs by "
@@ -103,15 +103,15 @@ def compare(
     )
 
 
-def _is_pair(state: Any) -> bool:
+def _is_pair_of_states(state: Any) -> bool:
     """Return whether this is a pair of states, not one ``(params, opt_state)``."""
     if not isinstance(state, tuple) or len(state) != 2:
         return False
-    first, second = map(_by_path, state)
+    first, second = map(_floats_by_path, state)
     return not first.keys().isdisjoint(second)
 
 
-def _by_path(tree: Any) -> dict[str, np.ndarray]:
+def _floats_by_path(tree: Any) -> dict[str, np.ndarray]:
     """List the floating arrays of a tree by path."""
     return {
         jax.tree_util.keystr(path): np.asarray(x, np.float64)
@@ -121,9 +121,9 @@ def _by_path(tree: Any) -> dict[str, np.ndarray]:
     }
 
 
-def _unequal_start(plain: Any, new: Any) -> str:
+def _describe_unequal_start(plain: Any, new: Any) -> str:
     """Name a parameter with different initial values, in two programs or workers."""
-    before, after = _by_path(plain), _by_path(new)
+    before, after = _floats_by_path(plain), _floats_by_path(new)
     for path, x in before.items():
         y = after.get(path)
         if y is None:
@@ -138,9 +138,9 @@ def _unequal_start(plain: Any, new: Any) -> str:
     return ""
 
 
-def _reason(run, batch, loss, plain, new, rtol) -> str:
+def _diagnose(run, batch, loss, plain, new, rtol) -> str:
     """Find why losses differ: run both steps with the first worker's rows on all."""
-    workers = _count(batch)
+    workers = _count_batch_shards(batch)
     ratio = float(new[loss] / plain[loss]) if plain[loss] else 0.0
     if workers > 1 and np.isclose(ratio, workers, rtol=1e-3):
         return "it is summed over the workers. Return a mean over the worker's rows."
@@ -149,12 +149,12 @@ def _reason(run, batch, loss, plain, new, rtol) -> str:
         "workers: bagua_jax.value_and_grad(loss_fn, workers)."
     )
 
-    def repeated(x):
+    def repeat_first_shard(x):
         rows = x[: x.shape[0] // workers]
         tiled = jnp.tile(rows, (workers, *[1] * (x.ndim - 1)))
         return jax.device_put(tiled, x.sharding) if isinstance(x, jax.Array) else tiled
 
-    plain, new = run(jax.tree.map(repeated, batch))
+    plain, new = run(jax.tree.map(repeat_first_shard, batch))
     if np.allclose(plain[loss], new[loss], rtol=rtol):
         return (
             "it is not a mean over rows: it divides by a count of samples or tokens, "
@@ -163,7 +163,7 @@ def _reason(run, batch, loss, plain, new, rtol) -> str:
     return f"the workers draw the same random numbers for different rows. {cure}"
 
 
-def _count(batch: Any) -> int:
+def _count_batch_shards(batch: Any) -> int:
     """Return the number of parts into which the devices divide the batch."""
     for x in jax.tree.leaves(batch):
         if isinstance(x, jax.Array) and x.ndim and x.shape[0]:

@@ -35,34 +35,34 @@ def looped(fn: Callable[..., Any], n: int) -> Callable[..., Any]:
 
 def _convolve(n: int, x: jax.Array, kernel: jax.Array, **params: Any) -> jax.Array:
     """Convolve one n-th of the groups at a time, if n divides their number."""
-    of_x, of_kernel, of_out = params["dimension_numbers"]
+    x_spec, kernel_spec, out_spec = params["dimension_numbers"]
     is_by_batch = params["batch_group_count"] > 1
     groups = "batch_group_count" if is_by_batch else "feature_group_count"
     if n == 1 or params[groups] % n:
-        return _in_nhwc(x, kernel, **params)
+        return _convolve_nhwc(x, kernel, **params)
 
-    def parts(array, axis):
+    def split(array, axis):
         shape = array.shape
         shape = (*shape[:axis], n, shape[axis] // n, *shape[axis + 1 :])
         return jnp.moveaxis(array.reshape(shape), axis, 0)
 
     params[groups] //= n
-    each = parts(x, of_x[0 if is_by_batch else 1]), parts(kernel, of_kernel[0])
-    out = lax.map(lambda own: _in_nhwc(*own, **params), each)
-    return lax.collapse(jnp.moveaxis(out, 0, of_out[1]), of_out[1], of_out[1] + 2)
+    each = split(x, x_spec[0 if is_by_batch else 1]), split(kernel, kernel_spec[0])
+    out = lax.map(lambda own: _convolve_nhwc(*own, **params), each)
+    return lax.collapse(jnp.moveaxis(out, 0, out_spec[1]), out_spec[1], out_spec[1] + 2)
 
 
-def _in_nhwc(
+def _convolve_nhwc(
     x: jax.Array, kernel: jax.Array, *, dimension_numbers: Any, **params: Any
 ) -> jax.Array:
     """Convolve with features last, and return the layout that was asked for."""
-    of_x, of_kernel, of_out = dimension_numbers
+    x_spec, kernel_spec, out_spec = dimension_numbers
     last = x.ndim - 1
     nhwc, hwio = (0, last, *range(1, last)), (last, last - 1, *range(last - 1))
     out = lax.conv_general_dilated_p.bind(
-        x.transpose(of_x[0], *of_x[2:], of_x[1]),
-        kernel.transpose(*of_kernel[2:], of_kernel[1], of_kernel[0]),
+        x.transpose(x_spec[0], *x_spec[2:], x_spec[1]),
+        kernel.transpose(*kernel_spec[2:], kernel_spec[1], kernel_spec[0]),
         dimension_numbers=lax.ConvDimensionNumbers(nhwc, hwio, nhwc),
         **params,
     )
-    return out.transpose(np.argsort([of_out[0], *of_out[2:], of_out[1]]))
+    return out.transpose(np.argsort([out_spec[0], *out_spec[2:], out_spec[1]]))

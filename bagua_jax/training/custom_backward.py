@@ -33,7 +33,7 @@ def run(program: Any, eqn: Any, ins: list[Value]) -> list[Value]:
     here, tangents, are zeros.
 
     Args:
-        program: the ``_Program`` of :mod:`bagua_jax.training.global_view`.
+        program: the ``_Interpreter`` of :mod:`bagua_jax.training.global_view`.
         eqn: the derivative, a ``custom_lin``.
         ins: residuals, then tangents.
     """
@@ -46,7 +46,7 @@ def run(program: Any, eqn: Any, ins: list[Value]) -> list[Value]:
     def transposed(residuals, cotangents):
         if not has_batch:
             return jax.vmap(functools.partial(backward, *residuals))(*cotangents)
-        return _gradients(program, backward, residuals, cotangents, ins, axes)
+        return _run_backward(program, backward, residuals, cotangents, ins, axes)
 
     shapes = [v.aval.shape for v in eqn.outvars]
     zeros = [
@@ -64,18 +64,20 @@ def run(program: Any, eqn: Any, ins: list[Value]) -> list[Value]:
     return [Global(x, k) for x, k in zip(found, axes, strict=True)]
 
 
-def _gradients(program, backward, residuals, cotangents, ins, axes) -> tuple[Any, ...]:
+def _run_backward(
+    program, backward, residuals, cotangents, ins, axes
+) -> tuple[Any, ...]:
     """Run a backward pass on the global batch; return one gradient per worker."""
     closed = jax.make_jaxpr(backward)(*residuals, *cotangents)
     kinds = [*map(batch_axis, ins[: len(residuals)]), *axes]
     values = [
         Global(x, k) for x, k in zip((*residuals, *cotangents), kinds, strict=True)
     ]
-    outs = _separate_sums(program, closed.jaxpr, closed.consts, values)
+    outs = _evaluate_with_partial_sums(program, closed.jaxpr, closed.consts, values)
     found = []
     for v, tangent in zip(outs, ins[len(residuals) :], strict=True):
         if isinstance(tangent, Global):
-            found.append(_total(v).x)
+            found.append(_sum_over_workers(v).x)
         elif isinstance(v, PerWorker):
             found.append(v.x)
         else:
@@ -84,7 +86,7 @@ def _gradients(program, backward, residuals, cotangents, ins, axes) -> tuple[Any
     return tuple(found)
 
 
-def _separate_sums(
+def _evaluate_with_partial_sums(
     program: Any, jaxpr: Any, consts: Sequence[Any], args: Sequence[Value]
 ) -> list[Value]:
     """Evaluate a jaxpr, keeping each sum over the batch as one term per worker."""
@@ -96,14 +98,14 @@ def _separate_sums(
         apply = functools.partial(jaxprs.apply, eqn)
         if name in jaxprs.CALLS:
             inner = jaxprs.callee(eqn)
-            outs = _separate_sums(program, inner.jaxpr, inner.consts, ins)
+            outs = _evaluate_with_partial_sums(program, inner.jaxpr, inner.consts, ins)
         elif any(isinstance(v, PerWorker) for v in ins):
             if _is_linear(name, ins):
                 in_axes = [0 if isinstance(v, PerWorker) else None for v in ins]
                 found = jax.vmap(apply, in_axes)(*(v.x for v in ins))
                 outs = [PerWorker(x) for x in found]
             else:
-                outs = program.on_global(eqn, [_total(v) for v in ins])
+                outs = program.on_global(eqn, [_sum_over_workers(v) for v in ins])
         elif batch_axes.sums_rows(eqn, rows) and not any(
             shape_of(ins[i])[k] % program.n for i, k in rows
         ):
@@ -129,6 +131,6 @@ def _is_linear(name: str, ins: Sequence[Value]) -> bool:
     return name in ("neg", "copy", *moves)
 
 
-def _total(v: Value) -> Global:
+def _sum_over_workers(v: Value) -> Global:
     """Add up the workers' terms."""
     return Global(jnp.sum(v.x, 0), LOST) if isinstance(v, PerWorker) else v

@@ -84,7 +84,7 @@ def flattened(
         return buckets.plan(jax.tree.map(shape_of, tree), bucket_bytes, axis_name)
 
     def pack(plan, tree) -> Any:
-        # Buckets are packed from the last leaf on, also those that tx makes of these.
+        # Reversed, because tx again packs its leaves from the last to the first.
         return None if tree is None else plan.pack(tree)[::-1]
 
     def init_fn(params):
@@ -107,7 +107,7 @@ def flattened(
         try:
             result: Any = tx.update(vectors, state, own, **extra_args)
         except (TypeError, ValueError) as error:
-            found, needed = map(_shapes, (state, jax.eval_shape(tx.init, vectors)))
+            found, needed = map(_leaf_shapes, (state, jax.eval_shape(tx.init, vectors)))
             if found == needed:
                 raise
             raise ValueError(
@@ -122,5 +122,5 @@ def flattened(
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
 
 
-def _shapes(tree: Any) -> list[tuple[int, ...]]:
+def _leaf_shapes(tree: Any) -> list[tuple[int, ...]]:
     return [jnp.shape(leaf) for leaf in jax.tree.leaves(tree)]

@@ -81,7 +81,7 @@ def parts(
 
     closed, shapes = jax.make_jaxpr(linearized, return_shape=True)(params, params)
     leaves, structure = jax.tree.flatten(params)
-    program = _Program(n, batch or _batch_size(closed, others, n), others, place)
+    program = _Interpreter(n, batch or _guess_batch(closed, others, n), others, place)
     known, linear = program.partial_eval(closed, leaves)
     spread = lambda x: place(jnp.broadcast_to(x, (n, *jnp.shape(x))))  # noqa: E731
     tangents = jax.eval_shape(lambda: [spread(x) for x in leaves])
@@ -106,24 +106,24 @@ def parts_of_models(
     """
     one = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), models)
     closed, shapes = jax.make_jaxpr(fun, return_shape=True)(one)
-    program = _Program(n, batch or _batch_size(closed, others, n), others, place)
+    program = _Interpreter(n, batch or _guess_batch(closed, others, n), others, place)
 
     def loss_fn(models):
         args = [PerWorker(x) for x in jax.tree.leaves(models)]
         outs = program.run(closed.jaxpr, closed.consts, args)
-        return jax.tree.unflatten(jax.tree.structure(shapes), map(_mean, outs))
+        return jax.tree.unflatten(jax.tree.structure(shapes), map(_worker_mean, outs))
 
     (loss, aux), gradients = jax.value_and_grad(loss_fn, has_aux=True)(models)
     return loss, aux, jax.tree.map(place, gradients), program.warning()
 
 
-def _batch_size(closed: Any, others: Sequence[Any], n: int) -> int | None:
+def _guess_batch(closed: Any, others: Sequence[Any], n: int) -> int | None:
     known = {id(x) for x in others}
     is_data = [id(x) not in known for x in closed.consts]
     return batch_axes.guess_size(closed.jaxpr, closed.consts, is_data, n)
 
 
-class _Program:
+class _Interpreter:
     """Evaluate a jaxpr that is linear in tangents, with one tangent per worker."""
 
     def __init__(
@@ -183,7 +183,7 @@ class _Program:
             tangents = map(PerWorker, tangents)
             inner = env | dict(zip(jaxpr.invars, tangents, strict=False))
             self._evaluate(rest, inner)
-            return _mean(self.read(inner, derivative))
+            return _worker_mean(self.read(inner, derivative))
 
         return [self.read(env, v).x for v in others], linear
 
@@ -213,30 +213,30 @@ class _Program:
         for eqn in eqns:
             ins = [self.read(env, v) for v in eqn.invars]
             if any(isinstance(v, PerWorker) for v in ins):
-                outs = self._with_tangents(eqn, ins)
+                outs = self._run_with_tangents(eqn, ins)
             else:
                 outs = self.on_global(eqn, ins)  # type: ignore[arg-type]
             env.update(zip(eqn.outvars, outs, strict=True))
 
     def on_global(self, eqn: Any, ins: Sequence[Global]) -> list[Value]:
-        """Run an operation of the global program as it is."""
+        """Run an operation of the global program unchanged."""
         axes = batch_axes.follow(eqn, [v.axis for v in ins], self.batch)
         outs = jaxprs.apply(eqn, *(v.x for v in ins))
         return [Global(x, axis) for x, axis in zip(outs, axes, strict=True)]
 
     # --- operations with tangents ---
 
-    def _with_tangents(self, eqn: Any, ins: list[Value]) -> list[Value]:
+    def _run_with_tangents(self, eqn: Any, ins: list[Value]) -> list[Value]:
         name = eqn.primitive.name
         if name in jaxprs.CALLS:
             inner = jaxprs.callee(eqn)
             return self.run(inner.jaxpr, inner.consts, ins)
         if name in ("checkpoint", "remat2", "remat"):
-            return self._remat(eqn, ins)
+            return self._run_remat(eqn, ins)
         if name == "scan":
-            return self._scan(eqn, ins)
+            return self._run_scan(eqn, ins)
         if name == "cond":
-            return self._cond(eqn, ins)
+            return self._run_cond(eqn, ins)
         if name == "custom_lin":
             return custom_backward.run(self, eqn, ins)
         first = ins[0]
@@ -249,11 +249,11 @@ class _Program:
                 return [PerWorker(first.x, tuple(shape), tuple(dims))]
         rows = [(i, k) for i, v in enumerate(ins) if has_rows(k := batch_axis(v))]
         if not rows:
-            return self._without_rows(eqn, ins)
+            return self._run_without_batch(eqn, ins)
         i, k = rows[0]
         return self._on_own_rows(eqn, ins, i, k) or self._on_all_rows(eqn, ins, i, k)
 
-    def _without_rows(self, eqn: Any, ins: list[Value]) -> list[Value]:
+    def _run_without_batch(self, eqn: Any, ins: list[Value]) -> list[Value]:
         """Run an operation on tangents and parameters: once per worker."""
         for i, v in enumerate(ins):
             if isinstance(v, PerWorker) and v.shape and self.batch in v.shape:
@@ -304,7 +304,7 @@ class _Program:
             if isinstance(v, PerWorker):
                 if is_elementwise and not shape_of(v):
                     v = PerWorker(v.x, shape)
-                v = self._rows_of(v, k, shape)
+                v = self._to_global(v, k, shape)
                 if v.axis == PARAMS and jnp.ndim(v.x):
                     sizes = ", ".join(str(list(shape_of(w))) for w in ins)
                     self.averaged.append(f"{eqn.primitive.name} of {sizes}")
@@ -313,7 +313,7 @@ class _Program:
             return [Global(x, k) for x in jaxprs.apply(eqn, *(v.x for v in values))]
         return self.on_global(eqn, values)
 
-    def _rows_of(self, v: PerWorker, k: int, like: tuple[int, ...]) -> Global:
+    def _to_global(self, v: PerWorker, k: int, like: tuple[int, ...]) -> Global:
         """Take each worker's rows from its tangent; the mean if it has no rows."""
         shape = shape_of(v)
         if len(shape) == len(like) and shape[k] == 1 != like[k]:  # broadcast one row
@@ -326,7 +326,7 @@ class _Program:
 
     # --- operations with a body ---
 
-    def _remat(self, eqn: Any, ins: list[Value]) -> list[Value]:
+    def _run_remat(self, eqn: Any, ins: list[Value]) -> list[Value]:
         jaxpr, found = eqn.params["jaxpr"], []
         jaxpr, consts = getattr(jaxpr, "jaxpr", jaxpr), getattr(jaxpr, "consts", ())
 
@@ -338,9 +338,9 @@ class _Program:
         options = {k: eqn.params[k] for k in ("prevent_cse", "policy")}
         return with_arrays(jax.checkpoint(body, **options)(*(v.x for v in ins)), found)
 
-    def _cond(self, eqn: Any, ins: list[Value]) -> list[Value]:
+    def _run_cond(self, eqn: Any, ins: list[Value]) -> list[Value]:
         index, *operands = ins
-        index = _mean(index)
+        index = _worker_mean(index)
         found: list[list[Value]] = []
 
         def branch(closed, kinds=None):
@@ -349,7 +349,7 @@ class _Program:
                 if kinds is None:
                     found.append(outs)
                     return [v.x for v in outs]
-                return [self._converted(v, k) for v, k in zip(outs, kinds, strict=True)]
+                return [self._to_kind(v, k) for v, k in zip(outs, kinds, strict=True)]
 
             return run
 
@@ -362,7 +362,7 @@ class _Program:
         branches = [branch(closed, kinds) for closed in eqn.params["branches"]]
         return with_arrays(lax.switch(index, branches, *xs), kinds)
 
-    def _scan(self, eqn: Any, ins: list[Value]) -> list[Value]:
+    def _run_scan(self, eqn: Any, ins: list[Value]) -> list[Value]:
         num_consts, num_carry = jaxprs.loop_sizes(eqn)
         closed, params = eqn.params["jaxpr"], eqn.params
         consts, carry = ins[:num_consts], ins[num_consts : num_consts + num_carry]
@@ -382,7 +382,7 @@ class _Program:
             args = [*consts, *with_arrays(carried, kinds), *with_arrays(xs, slices)]
             outs = self.run(closed.jaxpr, closed.consts, args)
             found[:] = outs
-            new = [self._converted(v, k) for v, k in zip(outs, kinds, strict=False)]
+            new = [self._to_kind(v, k) for v, k in zip(outs, kinds, strict=False)]
             return new, [
                 v.materialize() if isinstance(v, PerWorker) else v.x
                 for v in outs[num_carry:]
@@ -391,7 +391,7 @@ class _Program:
         xs = [v.x for v in scanned]
         warned = len(self.averaged)
         while True:  # until an iteration keeps the kinds of the carried values
-            start = [self._converted(v, k) for v, k in zip(carry, kinds, strict=True)]
+            start = [self._to_kind(v, k) for v, k in zip(carry, kinds, strict=True)]
             one = [jax.ShapeDtypeStruct(x.shape[1:], x.dtype) for x in xs]
             jax.eval_shape(body, start, one)
             new = [common_kind(a, b) for a, b in zip(kinds, found, strict=False)]
@@ -409,13 +409,13 @@ class _Program:
         ]
         return [*with_arrays(last, kinds), *stacked]
 
-    def _converted(self, v: Value, kind: Value) -> Any:
+    def _to_kind(self, v: Value, kind: Value) -> Any:
         """Return the array of a value, converted to the kind of a loop or branch."""
         if isinstance(kind, Global):
             if isinstance(v, Global):
                 return v.x
             k = kind.axis
-            return self._rows_of(v, k, shape_of(v)).x if has_rows(k) else v.mean()
+            return self._to_global(v, k, shape_of(v)).x if has_rows(k) else v.mean()
         if isinstance(v, PerWorker):
             return v.materialize()
         return jnp.broadcast_to(v.x, (self.n, *jnp.shape(v.x)))
@@ -434,5 +434,5 @@ class _Program:
         return x.reshape(*x.shape[:k], -1, *x.shape[k + 2 :])
 
 
-def _mean(v: Value) -> Any:
+def _worker_mean(v: Value) -> Any:
     return v.mean() if isinstance(v, PerWorker) else v.x

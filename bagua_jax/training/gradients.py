@@ -139,20 +139,22 @@ def value_and_grad(
         share = total = None
         if weight is not None:
             share, total = primitives.sample_weight_and_total(
-                jax.lax.stop_gradient(_value(weight, own, kwargs)), axis_name, caller
+                jax.lax.stop_gradient(_weight_of(weight, own, kwargs)),
+                axis_name,
+                caller,
             )
 
         def loss_fn(*args, **kwargs):
             out = fun(*args, **kwargs)
             loss, aux = out if has_aux else (out, None)
             if share is not None:
-                loss = _weighted(loss, share)
+                loss = _weighted_loss(loss, share)
             # Typed as varying, a loss that is equal on all workers counts once per
             # worker, as it does where JAX does not know that it is equal.
             return primitives.worker_local(loss, axis_name), aux
 
-        take = jax.value_and_grad(loss_fn, argnums, has_aux=True)
-        (loss, aux), grads = take(*own, **kwargs)
+        grad_fn = jax.value_and_grad(loss_fn, argnums, has_aux=True)
+        (loss, aux), grads = grad_fn(*own, **kwargs)
         if share is not None:
             grads = jax.tree.map(lambda g: _drop_not_finite(g, share), grads)
         weighing.note(grads, total)
@@ -173,18 +175,20 @@ def _global_value_and_grad(
     n = workers.num_workers
 
     def wrapped(*args, **kwargs):
-        if any(map(_is_object, jax.tree.leaves((args, kwargs), is_leaf=_is_object))):
-            return _differentiate_objects(take, fun, args, kwargs, argnums, has_aux)
+        if any(map(_is_nnx, jax.tree.leaves((args, kwargs), is_leaf=_is_nnx))):
+            return _differentiate_nnx(
+                differentiate, fun, args, kwargs, argnums, has_aux
+            )
         chosen = (argnums,) if isinstance(argnums, int) else argnums
         rest = [x for k, x in enumerate(args) if k not in chosen]
-        value, grads = take(fun, args, kwargs, tuple(chosen), has_aux, rest)
+        value, grads = differentiate(fun, args, kwargs, tuple(chosen), has_aux, rest)
         return value, grads[0] if isinstance(argnums, int) else grads
 
-    def take(fun, args, kwargs, argnums, has_aux, rest):
+    def differentiate(fun, args, kwargs, argnums, has_aux, rest):
         """Differentiate a function of arrays; ``rest`` holds arrays of the batch."""
         params = tuple(args[k] for k in argnums)
-        is_own = isinstance(params[0], Models)
-        if is_own:
+        per_worker = isinstance(params[0], Models)
+        if per_worker:
             params = tuple(models.each for models in params)
         leaves, structure = jax.tree.flatten(params)
         is_array = are_arrays(params)
@@ -192,7 +196,7 @@ def _global_value_and_grad(
             a and jnp.issubdtype(jnp.result_type(x), jnp.inexact)
             for x, a in zip(leaves, is_array, strict=True)
         ]
-        if is_own:  # arrays that are not trained are equal on all workers
+        if per_worker:  # arrays that are not trained are equal on all workers
             kinds = zip(leaves, is_array, is_trained, strict=True)
             leaves = [x[0] if a and not t else x for x, a, t in kinds]
 
@@ -210,22 +214,22 @@ def _global_value_and_grad(
         rest = jax.tree.leaves((rest, kwargs))
         held = {id(x) for x in rest}
         others = [x for x in jax.tree.leaves(args) if id(x) not in held]
-        parts_of = global_view.parts_of_models if is_own else global_view.parts
-        loss, aux, parts, equal = parts_of(
+        parts_of = global_view.parts_of_models if per_worker else global_view.parts
+        loss, aux, parts, message = parts_of(
             loss_fn, trained, n, batch, others, workers.place
         )
-        if equal:
-            warning.warn(f"value_and_grad: {equal}")
+        if message:
+            warning.warn(f"value_and_grad: {message}")
         own = iter(wrap_gradients([n * x for x in parts]))
         grads = structure.unflatten([next(own) if t else None for t in is_trained])
-        if is_own:
+        if per_worker:
             grads = tuple(map(Models.of, grads))
         return ((loss, aux) if has_aux else loss), grads
 
     return wrapped
 
 
-def _is_object(x: Any) -> bool:
+def _is_nnx(x: Any) -> bool:
     """Return whether x is a ``flax.nnx`` object that is updated in place."""
     nnx = sys.modules.get("flax.nnx")
     kinds = (
@@ -234,7 +238,7 @@ def _is_object(x: Any) -> bool:
     return nnx is not None and isinstance(x, tuple(k for k in kinds if k))
 
 
-def _split_objects(args: tuple, kwargs: dict[str, Any], *kinds: Any) -> tuple:
+def _split_nnx_objects(args: tuple, kwargs: dict[str, Any], *kinds: Any) -> tuple:
     """Split the ``flax.nnx`` objects in the arguments of a call from their state.
 
     Args:
@@ -249,8 +253,8 @@ def _split_objects(args: tuple, kwargs: dict[str, Any], *kinds: Any) -> tuple:
     """
     from flax import nnx
 
-    leaves, structure = jax.tree.flatten((args, kwargs), is_leaf=_is_object)
-    is_object = list(map(_is_object, leaves))
+    leaves, structure = jax.tree.flatten((args, kwargs), is_leaf=_is_nnx)
+    is_object = list(map(_is_nnx, leaves))
     objects = tuple(itertools.compress(leaves, is_object))
     others = [x for x, found in zip(leaves, is_object, strict=True) if not found]
     graph, *states = nnx.split(objects, *kinds)
@@ -266,7 +270,7 @@ def _split_objects(args: tuple, kwargs: dict[str, Any], *kinds: Any) -> tuple:
     return objects, states, others, merged
 
 
-def _differentiate_objects(take, fun, args, kwargs, argnums, has_aux):
+def _differentiate_nnx(differentiate, fun, args, kwargs, argnums, has_aux):
     """Differentiate a loss that updates ``flax.nnx`` objects, and update them."""
     from flax import nnx
 
@@ -276,10 +280,10 @@ def _differentiate_objects(take, fun, args, kwargs, argnums, has_aux):
             f"object, got {argnums}. Combine the modules into one."
         )
     model = args[argnums]
-    objects = filter(_is_object, jax.tree.leaves((args, kwargs), is_leaf=_is_object))
+    objects = filter(_is_nnx, jax.tree.leaves((args, kwargs), is_leaf=_is_nnx))
     at = next((k for k, x in enumerate(objects) if x is model), None)
     kinds = (lambda path, x: path[0] == at and isinstance(x, nnx.Param), ...)
-    objects, (own, rest), others, merged = _split_objects(args, kwargs, *kinds)
+    objects, (own, rest), others, merged = _split_nnx_objects(args, kwargs, *kinds)
 
     def pure(params, rest, others):
         states = (own if at is None else params, rest)
@@ -292,7 +296,7 @@ def _differentiate_objects(take, fun, args, kwargs, argnums, has_aux):
 
     params = model if at is None else own
     call = (params, rest, others)
-    (loss, (aux, rest)), (grads,) = take(pure, call, {}, (0,), True, others)
+    (loss, (aux, rest)), (grads,) = differentiate(pure, call, {}, (0,), True, others)
     nnx.update(objects, rest)
     return ((loss, aux) if has_aux else loss), grads if at is None else grads[at]
 
@@ -378,7 +382,7 @@ def nnx_value_and_grad(
                 f"{caller}: the first argument must be a flax.nnx.Module, got "
                 f"{type(model).__name__}. For trees use bagua_jax.value_and_grad."
             )
-        objects, (params, keys, rest), others, put = _split_objects(
+        objects, (params, keys, rest), others, merge = _split_nnx_objects(
             (model, *args), kwargs, *kinds
         )
         index = primitives.axis_index(axis_name, caller)
@@ -386,7 +390,7 @@ def nnx_value_and_grad(
 
         def merged(params, rest, others):
             """Make a worker's copies, and the arguments with them."""
-            return put((params, own_keys, rest), others)
+            return merge((params, own_keys, rest), others)
 
         def pure(params, rest, others):
             copies, args, kwargs = merged(params, rest, others)
@@ -402,19 +406,19 @@ def nnx_value_and_grad(
                 )
             return loss, (aux, rest)
 
-        def of_copies(params, rest, others):
-            return _value(weight, *merged(params, rest, others)[1:])
+        def weight_of_copies(params, rest, others):
+            return _weight_of(weight, *merged(params, rest, others)[1:])
 
-        pure_weight = None if weight is None else of_copies
-        take = value_and_grad(pure, axis_name, has_aux=True, weight=pure_weight)
-        (loss, (aux, rest)), grads = take(params, rest, others)
+        pure_weight = None if weight is None else weight_of_copies
+        grad_fn = value_and_grad(pure, axis_name, has_aux=True, weight=pure_weight)
+        (loss, (aux, rest)), grads = grad_fn(params, rest, others)
         nnx.update(objects, rest)
         return ((loss, aux) if has_aux else loss), grads.get(0, grads)
 
     return wrapped
 
 
-def _value(weight: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+def _weight_of(weight: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
     """Return the weight: the result of a function, or the value itself."""
     return weight(*args, **kwargs) if callable(weight) else weight
 
@@ -433,12 +437,12 @@ def _as_array(x: Any) -> Any:
     return jnp.asarray(x) if isinstance(x, float | complex) else x
 
 
-def _weighted(loss: jax.Array, share: jax.Array) -> jax.Array:
+def _weighted_loss(loss: jax.Array, share: jax.Array) -> jax.Array:
     weighted = loss.astype(jnp.promote_types(loss.dtype, share.dtype)) * share
     return jnp.where(share == 0, 0, weighted).astype(loss.dtype)
 
 
 def _drop_not_finite(gradient: jax.Array, share: jax.Array) -> jax.Array:
     """Zero values that are not finite on a worker without samples."""
-    sound = (share != 0) | numerics.is_finite(gradient)
-    return jnp.where(sound, gradient, jnp.zeros_like(gradient))
+    keep = (share != 0) | numerics.is_finite(gradient)
+    return jnp.where(keep, gradient, jnp.zeros_like(gradient))

@@ -109,7 +109,7 @@ def skip_not_finite(
             gave_up = gave_up | (consecutive > max_consecutive)
         taken = finite & ~gave_up
 
-        def instead(u):
+        def guard_update(u):
             zero = jnp.zeros_like(u)
             if not jnp.issubdtype(u.dtype, jnp.inexact):
                 return jnp.where(taken, u, zero)
@@ -118,7 +118,7 @@ def skip_not_finite(
         # A select instead of a branch: types may differ, and no worker can deadlock.
         select = lambda new, old: jnp.where(taken, new, old)  # noqa: E731
         skipped = branches.increment(state.skipped)
-        return jax.tree.map(instead, outcome), SkipNotFiniteState(
+        return jax.tree.map(guard_update, outcome), SkipNotFiniteState(
             inner_state=jax.tree.map(select, inner_state, state.inner_state),
             last_finite=finite,
             skipped=jnp.where(finite, state.skipped, skipped),

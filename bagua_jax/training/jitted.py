@@ -99,20 +99,20 @@ def data_parallel(
 
     def decorate(step: Callable[..., Any]) -> Any:
         name = getattr(step, "__name__", "train_step")
-        made: list[loops.Loop] = []
-        started: list[tuple] = []  # shapes of the arguments of init
+        cached_loop: list[loops.Loop] = []
+        init_shapes: list[tuple] = []  # shapes of the arguments of init
 
         def loop_for(state, inputs) -> loops.Loop:
-            if not made:
+            if not cached_loop:
                 begin = (lambda state: state) if init is None else init
-                args = started[0] if started else (state,)
-                if init is not None and not started:
+                args = init_shapes[0] if init_shapes else (state,)
+                if init is not None and not init_shapes:
                     raise ValueError(
                         "data_parallel: if init is passed, make the state with "
                         f"{name}.init(...)."
                     )
                 try:
-                    made.append(_make(workers, begin, step, args, inputs))
+                    cached_loop.append(_make_loop(workers, begin, step, args, inputs))
                 except TypeError as error:
                     if init is not None:
                         raise
@@ -129,8 +129,8 @@ def data_parallel(
                     for note in getattr(error, "__notes__", ()):
                         cure.add_note(note)
                     raise cure from error
-                run.loop = made[0]
-            return made[0]
+                run.loop = cached_loop[0]
+            return cached_loop[0]
 
         def with_worker_axes(state, loop: loops.Loop):
             """Add the worker axes that a state from an eager ``tx.init`` lacks."""
@@ -145,7 +145,7 @@ def data_parallel(
             )
             return loop.stack(state) if lacks else state
 
-        def _make(workers, begin, step, args, inputs):
+        def _make_loop(workers, begin, step, args, inputs):
             return loops.make(
                 workers,
                 begin,
@@ -159,7 +159,7 @@ def data_parallel(
                 out=out,
             )
 
-        def positional(state, inputs, named):
+        def to_positional(state, inputs, named):
             """Accept arguments by name, as jax.jit does."""
             if not named:
                 return inputs
@@ -172,7 +172,7 @@ def data_parallel(
             return bound.args[1:]
 
         def run_step(state, *inputs, **named):
-            inputs = positional(state, inputs, named)
+            inputs = to_positional(state, inputs, named)
             loop = loop_for(state, inputs)
             if loop.promoted:
                 state = with_worker_axes(state, loop)
@@ -181,7 +181,7 @@ def data_parallel(
         run: Any = run_step  # a function with attributes
 
         def lower(state, *inputs, **named):
-            inputs = positional(state, inputs, named)
+            inputs = to_positional(state, inputs, named)
             loop = loop_for(state, inputs)
             return loop.step.lower(with_worker_axes(state, loop), *inputs)
 
@@ -189,7 +189,7 @@ def data_parallel(
             start = workers.spmd(init)
 
             def begin(*args, inputs=None):
-                started[:] = [jax.tree.map(loops.shape_of, args)]
+                init_shapes[:] = [jax.tree.map(loops.shape_of, args)]
                 if inputs is None:
                     return start(*args)
                 return loop_for(None, tuple(inputs)).init(*args)

@@ -1,4 +1,4 @@
-"""Training loops: which leaves of the state differ between workers, before any step."""
+"""Compile training loops, and infer which state leaves differ between workers."""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -93,15 +93,15 @@ def make(
     init_args, inputs = tuple(init_args), tuple(inputs)
     in_specs = input_specs(workers, inputs, in_specs, flat, caller)
     try:
-        carried = _carry(workers, init, step, init_args, inputs, in_specs, caller)
+        carried = _infer_state(workers, init, step, init_args, inputs, in_specs, caller)
     except (TypeError, ValueError) as error:
-        if hint := _hint(str(error), workers.axis_name):
+        if hint := _manual_axes_hint(str(error), workers.axis_name):
             error.add_note(f"{caller}: {hint}")
         raise
     specs, types, promoted, args, arg_specs, traced = carried
     if flat and workers.num_workers > 1:
         mistakes.warn(workers, args, arg_specs, traced, promoted, caller, out)
-    example, example_traced = _signature(args, arg_specs), traced
+    example, example_traced = _trace_signature(args, arg_specs), traced
 
     def start(*args):
         replicated = [P()] * len(jax.tree.leaves(args))
@@ -110,11 +110,11 @@ def make(
     def advance(*args):
         arg_specs = flat_specs(workers, args, (specs, *in_specs), caller)
         traced = example_traced
-        if _signature(args, arg_specs) != example:
+        if _trace_signature(args, arg_specs) != example:
             traced = mapping.trace(workers, step, args, arg_specs)
-        new = _state_of(args[0], traced.specs)
+        new = _find_state(args[0], traced.specs)
         if new is None:
-            raise _no_state(caller, args[0], traced.specs)
+            raise _missing_state_error(caller, args[0], traced.specs)
         for name, before, after in zip(
             leaf_names(specs), spec_leaves(specs), spec_leaves(new), strict=True
         ):
@@ -128,15 +128,15 @@ def make(
             return mapping.run(workers, step, args, arg_specs, specs)
         kinds = _output_kinds(workers, traced, flat, out, caller)
 
-        def reduced(*args):
+        def step_reduced(*args):
             state, *others = step(*args)
-            reduce = lambda x, kind: _reduced(x, kind, workers.axis_name)  # noqa: E731
+            reduce = lambda x, kind: _reduce_output(x, kind, workers.axis_name)  # noqa: E731
             return (state, *jax.tree.map(reduce, tuple(others), kinds))
 
         out_specs = jax.tree.map(
             lambda k: P() if k in ("mean", "sum") else k, kinds, is_leaf=is_spec
         )
-        return mapping.run(workers, reduced, args, arg_specs, (specs, *out_specs))
+        return mapping.run(workers, step_reduced, args, arg_specs, (specs, *out_specs))
 
     def average_state(state):
         leaves, structure = jax.tree.flatten(state)
@@ -157,7 +157,7 @@ def make(
                 f"step; got {others.axis_name!r}."
             )
 
-        def scaled(x, spec):
+        def resize_input(x, spec):
             shape = [*np.shape(x)]
             axis = 0 if spec == workers.spec else batch_axis(workers, spec)
             if axis is not None:
@@ -166,7 +166,7 @@ def make(
 
         leaves, structure = jax.tree.flatten(inputs)
         leaf_specs = flat_specs(workers, inputs, in_specs, caller)
-        examples = structure.unflatten(map(scaled, leaves, leaf_specs))
+        examples = structure.unflatten(map(resize_input, leaves, leaf_specs))
         shapes = jax.tree.map(shape_of, init_args)
         options = in_specs, flat, donate, caller, out
         return make(others, init, step, shapes, examples, *options)
@@ -207,7 +207,7 @@ def step_specs(
         in_specs: specs of the inputs.
         caller: named in errors.
     """
-    carried = _carry(workers, init, step, init_args, inputs, in_specs, caller)
+    carried = _infer_state(workers, init, step, init_args, inputs, in_specs, caller)
     return carried.specs, carried.traced.specs[1:]
 
 
@@ -222,7 +222,7 @@ def average(x: jax.Array) -> jax.Array:
 # --- the state ------------------------------------------------------------------------
 
 
-class _Carried(NamedTuple):
+class _LoopState(NamedTuple):
     """The state that a step carries, and the step that was traced with it."""
 
     specs: Any
@@ -233,7 +233,9 @@ class _Carried(NamedTuple):
     traced: Traced
 
 
-def _carry(workers, init, step, init_args, inputs, in_specs, caller) -> _Carried:
+def _infer_state(
+    workers, init, step, init_args, inputs, in_specs, caller
+) -> _LoopState:
     """Find the specs with which the state goes through a step unchanged.
 
     They start from those of ``init``. Each leaf that the step makes different on the
@@ -254,9 +256,9 @@ def _carry(workers, init, step, init_args, inputs, in_specs, caller) -> _Carried
         tree, args = structure.unflatten(specs), (state, *inputs)
         found = flat_specs(workers, args, (tree, *in_specs), caller)
         traced = mapping.trace(workers, step, args, found)
-        new_specs, new = (_state_of(state, x) for x in (traced.specs, traced.types))
+        new_specs, new = (_find_state(state, x) for x in (traced.specs, traced.types))
         if new_specs is None or new is None:
-            raise _no_state(caller, state, traced.specs)
+            raise _missing_state_error(caller, state, traced.specs)
         for name, old, x in zip(names, leaves, jax.tree.leaves(new), strict=True):
             if (old.shape, old.dtype) != (x.shape, x.dtype):
                 raise ValueError(
@@ -269,17 +271,17 @@ def _carry(workers, init, step, init_args, inputs, in_specs, caller) -> _Carried
         if grown == specs:
             changes = zip(names, first, specs, strict=True)
             promoted = tuple(name for name, a, b in changes if a != b)
-            return _Carried(tree, types, promoted, args, found, traced)
+            return _LoopState(tree, types, promoted, args, found, traced)
         specs = grown
 
 
-def _signature(args: tuple, specs: list) -> tuple:
-    """Return all that :func:`mapping.trace` uses of the arguments."""
+def _trace_signature(args: tuple, specs: list) -> tuple:
+    """Return the structure, types and specs on which :func:`mapping.trace` depends."""
     leaves, structure = jax.tree.flatten(args)
     return structure, [*map(shape_of, leaves)], specs
 
 
-def _state_of(state: Any, out: Any) -> Any:
+def _find_state(state: Any, out: Any) -> Any:
     """Return the state in a step's output: all of it, or the first of a tuple."""
     structure = jax.tree.structure(state)
     if jax.tree.structure(out, is_leaf=is_spec) == structure:
@@ -290,7 +292,7 @@ def _state_of(state: Any, out: Any) -> Any:
     return None
 
 
-def _no_state(caller: str, state: Any, out: Any) -> ValueError:
+def _missing_state_error(caller: str, state: Any, out: Any) -> ValueError:
     found = jax.tree.structure(out, is_leaf=is_spec)
     return ValueError(
         f"{caller}: step must return the state, or a tuple with the state first, with "
@@ -298,7 +300,7 @@ def _no_state(caller: str, state: Any, out: Any) -> ValueError:
     )
 
 
-def _hint(text: str, axis_name: Any) -> str:
+def _manual_axes_hint(text: str, axis_name: Any) -> str:
     """Return a fix for JAX's errors about manual axes, which users did not write."""
     if "manual axis types" in text:
         return (
@@ -349,7 +351,7 @@ def _output_kinds(workers: Any, traced: Traced, flat: bool, out: Any, caller: st
     return jax.tree.map(kind, specs, traced.types[1:], wanted, is_leaf=is_spec)
 
 
-def _reduced(x: jax.Array, kind: Any, axis_name: Any) -> jax.Array:
+def _reduce_output(x: jax.Array, kind: Any, axis_name: Any) -> jax.Array:
     if kind == "sum":
         return primitives.total(x, axis_name)
     if kind == "mean":
@@ -366,13 +368,15 @@ def _compile_step(workers: Any, advance: Callable[..., Any], donate: bool) -> An
     mesh = workers.mesh
     if not isinstance(mesh, Mesh) or set(mesh.axis_names) == set(workers.axes):
         return meshes.jit(workers, advance, **options)
-    made: list[Any] = []
+    cache: list[Any] = []
 
     def compiled(state):
-        if not made:
-            placed = jax.tree.map(lambda x: _placement(x, mesh), state)
-            made.append(meshes.jit(workers, _constrained(advance, placed), **options))
-        return made[0]
+        if not cache:
+            placed = jax.tree.map(lambda x: _sharding_on_mesh(x, mesh), state)
+            cache.append(
+                meshes.jit(workers, _pin_shardings(advance, placed), **options)
+            )
+        return cache[0]
 
     def step(state, *inputs):
         return compiled(state)(state, *inputs)
@@ -382,7 +386,7 @@ def _compile_step(workers: Any, advance: Callable[..., Any], donate: bool) -> An
     return step
 
 
-def _placement(x: Any, mesh: Mesh) -> Any:
+def _sharding_on_mesh(x: Any, mesh: Mesh) -> Any:
     """Return the sharding of x on a mesh with these axes, or () if it has none."""
     sharding = getattr(x, "sharding", None)
     if not isinstance(sharding, NamedSharding) or not sharding.spec:
@@ -392,7 +396,7 @@ def _placement(x: Any, mesh: Mesh) -> Any:
     return NamedSharding(mesh, sharding.spec)
 
 
-def _constrained(advance: Callable[..., Any], placed: Any) -> Callable[..., Any]:
+def _pin_shardings(advance: Callable[..., Any], placed: Any) -> Callable[..., Any]:
     """Constrain the new state to these shardings, which XLA might change."""
 
     def run(state, *inputs):

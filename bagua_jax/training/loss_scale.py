@@ -15,7 +15,7 @@ from bagua_jax.training import guards
 
 __all__ = ["LossScaleState", "dynamic_loss_scale", "scale_gradient"]
 
-_BOUND = 2.0**126  # the largest power of two whose inverse is a normal float32
+_MAX_SCALE = 2.0**126  # the largest power of two whose inverse is a normal float32
 
 
 def scale_gradient(loss: jax.Array, scale: ArrayLike) -> jax.Array:
@@ -38,17 +38,17 @@ def scale_gradient(loss: jax.Array, scale: ArrayLike) -> jax.Array:
         >>> float(loss), float(grad)
         (9.0, 48.0)
     """
-    return _scaled(loss, scale)
+    return _scale_tangent(loss, scale)
 
 
 @jax.custom_jvp
-def _scaled(loss: jax.Array, scale: ArrayLike) -> jax.Array:
+def _scale_tangent(loss: jax.Array, scale: ArrayLike) -> jax.Array:
     del scale
     return loss
 
 
-@_scaled.defjvp
-def _scaled_jvp(primals, tangents):
+@_scale_tangent.defjvp
+def _scale_tangent_jvp(primals, tangents):
     loss, scale = primals
     return loss, tangents[0] * jnp.asarray(scale).astype(loss.dtype)
 
@@ -158,7 +158,7 @@ def dynamic_loss_scale(
         grows = good_steps >= growth_interval
         change = jnp.where(finite, jnp.where(grows, 2.0, 1.0), 0.5)
         return updates, LossScaleState(
-            scale=jnp.clip(state.scale * change, 1 / _BOUND, _BOUND),
+            scale=jnp.clip(state.scale * change, 1 / _MAX_SCALE, _MAX_SCALE),
             good_steps=jnp.where(grows, 0, good_steps),
             inner_state=inner_state,
         )
@@ -169,4 +169,4 @@ def dynamic_loss_scale(
 def _is_power_of_two(value: Any) -> bool:
     if isinstance(value, bool) or not isinstance(value, int | float):
         return False
-    return 1 / _BOUND <= value <= _BOUND and math.frexp(value)[0] == 0.5
+    return 1 / _MAX_SCALE <= value <= _MAX_SCALE and math.frexp(value)[0] == 0.5

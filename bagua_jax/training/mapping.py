@@ -1,4 +1,4 @@
-"""Running a per-worker function on all workers, by ``jax.vmap`` or ``jax.shard_map``.
+"""Run a per-worker function on all workers, by ``jax.vmap`` or ``jax.shard_map``.
 
 ``specs`` of arguments are flat here: one for each leaf; see :mod:`.specs`.
 """
@@ -48,13 +48,13 @@ def trace(workers: Any, fn: Callable[..., Any], args: tuple, specs: list) -> Tra
     found: list[Any] = []
 
     def finish(out):
-        out = _arrays(out)
-        found[:] = _infer(workers, out)
+        out = _as_arrays(out)
+        found[:] = _infer_specs_and_types(workers, out)
         return jax.tree.map(lambda x: worker_local(x, workers.axis_name)[None], out)
 
-    mesh = _typing_mesh(workers)
+    mesh = _abstract_mesh_of(workers)
     mapped = jax.shard_map(
-        _body(workers, fn, args, specs, finish),
+        _make_body(workers, fn, args, specs, finish),
         mesh=mesh,
         in_specs=tuple(mesh_spec(workers, spec) for spec in specs),
         out_specs=workers.spec,
@@ -71,8 +71,8 @@ def run(
 ) -> Any:
     """Run a per-worker function whose ``out_specs`` are known."""
     if workers.mesh is None:
-        return _vmapped(workers, fn, args, specs, out_specs)
-    return _sharded(workers, fn, args, specs, lambda out: out_specs)
+        return _run_vmap(workers, fn, args, specs, out_specs)
+    return _run_shard_map(workers, fn, args, specs, lambda out: out_specs)
 
 
 def run_and_infer(
@@ -81,18 +81,18 @@ def run_and_infer(
     """Run a per-worker function; return its output, and its specs and types."""
     if workers.mesh is None:  # vmap does not track which values vary
         out_specs, types, _ = trace(workers, fn, args, specs)
-        return _vmapped(workers, fn, args, specs, out_specs), out_specs, types
+        return _run_vmap(workers, fn, args, specs, out_specs), out_specs, types
     found: list[Any] = []
 
     def infer(out):
-        found[:] = _infer(workers, out)
+        found[:] = _infer_specs_and_types(workers, out)
         return found[0]
 
-    out = _sharded(workers, fn, args, specs, infer)
+    out = _run_shard_map(workers, fn, args, specs, infer)
     return out, *found
 
 
-def _typing_mesh(workers: Any) -> AbstractMesh:
+def _abstract_mesh_of(workers: Any) -> AbstractMesh:
     """Return an abstract mesh with the workers' axes."""
     mesh = workers.mesh
     if mesh is None:
@@ -100,19 +100,21 @@ def _typing_mesh(workers: Any) -> AbstractMesh:
     return mesh.abstract_mesh if isinstance(mesh, Mesh) else mesh
 
 
-def _infer(workers: Any, out: Any) -> tuple[Any, Any]:
+def _infer_specs_and_types(workers: Any, out: Any) -> tuple[Any, Any]:
     """Return specs and types of values that are being traced."""
     axes = set(workers.axes)
     specs = jax.tree.map(lambda x: workers.spec if varying_axes(x) & axes else P(), out)
     return specs, jax.tree.map(shape_of, out)
 
 
-def _arrays(tree: Any) -> Any:
+def _as_arrays(tree: Any) -> Any:
     """Convert Python numbers, which a function may return, to arrays."""
     return jax.tree.map(jnp.asarray, tree)
 
 
-def _body(workers: Any, fn: Callable[..., Any], args: tuple, specs: list, finish: Any):
+def _make_body(
+    workers: Any, fn: Callable[..., Any], args: tuple, specs: list, finish: Any
+):
     """Adapt a function to shard_map: flat arguments, without the worker axis."""
     structure = jax.tree.structure(args)
 
@@ -127,12 +129,12 @@ def _body(workers: Any, fn: Callable[..., Any], args: tuple, specs: list, finish
 
 
 def _isolate_argument(x: Any) -> Any:
-    """Give an argument a single use: XLA's partitioner is quadratic in their number."""
+    """Give an argument a single use, because XLA's partitioner is quadratic in uses."""
     # Not in `experimental.programs`, where several programs would pass on the copy.
     return jax.lax.optimization_barrier(x) if are_buckets_ordered() else x
 
 
-def _sharded(
+def _run_shard_map(
     workers: Any,
     fn: Callable[..., Any],
     args: tuple,
@@ -151,7 +153,7 @@ def _sharded(
         return x if spec == BATCH else x[None]
 
     def finish(out):
-        out = _arrays(out)
+        out = _as_arrays(out)
         found = specs_of(out)
         out_specs[:] = [
             jax.tree.map(lambda s: mesh_spec(workers, s), found, is_leaf=is_spec)
@@ -159,21 +161,21 @@ def _sharded(
         return [jax.tree.map(with_axis, out, found)]
 
     mapped = jax.shard_map(
-        _body(workers, fn, args, specs, finish),
+        _make_body(workers, fn, args, specs, finish),
         mesh=workers.mesh,
         in_specs=tuple(mesh_spec(workers, spec) for spec in specs),
         out_specs=out_specs,
         axis_names=set(workers.axes),
     )
     with contextlib.ExitStack() as stack:
-        stack.enter_context(meshes.tracing_on(_typing_mesh(workers)))
+        stack.enter_context(meshes.tracing_on(_abstract_mesh_of(workers)))
         if isinstance(workers.mesh, Mesh):
             firsts = meshes.device_groups(workers.mesh, workers.axes)[:, 0]
             stack.enter_context(on_nodes([d.process_index for d in firsts]))
         return mapped(*jax.tree.leaves(args))[0]
 
 
-def _vmapped(
+def _run_vmap(
     workers: Any, fn: Callable[..., Any], args: tuple, specs: list, out_specs: Any
 ) -> Any:
     """Run under nested vmaps, one for each axis, the first axis outermost."""
@@ -199,7 +201,7 @@ def _vmapped(
         return x.reshape(-1, *x.shape[depth + 1 :])
 
     def mapped(*leaves):
-        return _arrays(fn(*jax.tree.unflatten(structure, leaves)))
+        return _as_arrays(fn(*jax.tree.unflatten(structure, leaves)))
 
     in_axes = tuple(None if spec == P() else 0 for spec in specs)
     out_axes = jax.tree.map(

@@ -135,7 +135,7 @@ def is_traced(args: tuple) -> bool:
 # --- arrays of another mesh -----------------------------------------------------------
 
 
-class _OtherMesh(Exception):
+class _OtherMeshError(Exception):
     """Tracing found a mesh other than the workers' mesh; see :func:`jit`."""
 
 
@@ -161,7 +161,7 @@ def jit(workers: Any, program: Callable[..., Any], **options: Any) -> Any:
 
     def guarded(*args):
         if not moves_arguments and _uses_other_mesh(mesh, args):
-            raise _OtherMesh
+            raise _OtherMeshError
         return program(*args)
 
     guarded.__name__ = getattr(program, "__name__", "program")
@@ -171,12 +171,12 @@ def jit(workers: Any, program: Callable[..., Any], **options: Any) -> Any:
         return compiled
     is_cpu = mesh is not None and mesh.devices.flat[0].platform == "cpu"
 
-    def moved(do, args):
+    def call_on_mesh(fn, args):
         nonlocal moves_arguments
         if not moves_arguments:
             try:
-                return do(*args)
-            except _OtherMesh:
+                return fn(*args)
+            except _OtherMeshError:
                 if is_traced(args):
                     raise ValueError(
                         "Workers: a program was called inside jax.jit with arrays of a "
@@ -187,26 +187,26 @@ def jit(workers: Any, program: Callable[..., Any], **options: Any) -> Any:
                     ) from None
                 moves_arguments = True
         elif is_traced(args):
-            return do(*args)
-        target = mesh if isinstance(mesh, Mesh) else auto_mesh(_mesh_of(args))
+            return fn(*args)
+        target = mesh if isinstance(mesh, Mesh) else auto_mesh(_find_caller_mesh(args))
         with jax.set_mesh(target):
-            out = do(*jax.tree.map(functools.partial(_move, target), args))
-        if home is not None and do is compiled:
-            out = jax.tree.map(functools.partial(_move, home), out)
+            out = fn(*jax.tree.map(functools.partial(_move_to_mesh, target), args))
+        if home is not None and fn is compiled:
+            out = jax.tree.map(functools.partial(_move_to_mesh, home), out)
         return out
 
     def call(*args):
-        out = moved(compiled, args)
+        out = call_on_mesh(compiled, args)
         return jax.block_until_ready(out) if is_cpu else out
 
-    call.lower = lambda *args: moved(compiled.lower, args)  # type: ignore[attr-defined]
-    call.trace = lambda *args: moved(compiled.trace, args)  # type: ignore[attr-defined]
+    call.lower = lambda *args: call_on_mesh(compiled.lower, args)  # type: ignore[attr-defined]
+    call.trace = lambda *args: call_on_mesh(compiled.trace, args)  # type: ignore[attr-defined]
     call.__name__, call.__doc__ = guarded.__name__, program.__doc__
     return call
 
 
 def _uses_other_mesh(ours: Mesh | AbstractMesh | None, args: tuple) -> bool:
-    """Return whether arguments or ``jax.set_mesh`` bring a mesh that is not ours."""
+    """Return whether arguments or ``jax.set_mesh`` use a mesh other than ``ours``."""
     shardings = [
         getattr(jax.typeof(x), "sharding", None) for x in jax.tree.leaves(args)
     ]
@@ -218,7 +218,7 @@ def _uses_other_mesh(ours: Mesh | AbstractMesh | None, args: tuple) -> bool:
     return ours is not None and not sizes <= {ours.size}
 
 
-def _mesh_of(args: tuple) -> Mesh:
+def _find_caller_mesh(args: tuple) -> Mesh:
     """Return the mesh of ``jax.set_mesh``, or that of the first array with one."""
     mesh = jax.sharding.get_mesh()
     if isinstance(mesh, Mesh) and not mesh.empty:
@@ -230,7 +230,7 @@ def _mesh_of(args: tuple) -> Mesh:
     return (explicit or found)[0]
 
 
-def _move(mesh: Mesh, x: Any) -> Any:
+def _move_to_mesh(mesh: Mesh, x: Any) -> Any:
     """Give an array the same placement on another mesh of the same devices."""
     sharding = getattr(x, "sharding", None)
     if not isinstance(x, jax.Array) or not isinstance(sharding, NamedSharding):

@@ -20,12 +20,12 @@ from bagua_jax.training.specs import batch_axis, leaf_names, spec_leaves
 
 __all__ = ["find", "mark_loss", "sums", "warn"]
 
-_LOSS = "bagua_jax.loss"
-_DRAWS = {"random_bits", "rng_bit_generator", "rng_uniform"}
-_SAME_NUMBER = {"broadcast_in_dim", "convert_element_type", "copy", "name", "neg"}
-_SAME_NUMBER |= {"pcast", "pvary", "reshape", "squeeze", "stop_gradient"}
+_LOSS_MARK = "bagua_jax.loss"
+_RANDOM_PRIMITIVES = {"random_bits", "rng_bit_generator", "rng_uniform"}
+_PASS_THROUGH = {"broadcast_in_dim", "convert_element_type", "copy", "name", "neg"}
+_PASS_THROUGH |= {"pcast", "pvary", "reshape", "squeeze", "stop_gradient"}
 
-_GLOBAL = (
+_GLOBAL_FIX = (
     "or keep the loss of the global batch under your own jax.jit, with "
     "bagua_jax.value_and_grad(loss_fn, workers) and bagua_jax.spread(tx, workers)."
 )
@@ -114,7 +114,7 @@ def _returned_inputs(args: tuple, traced: Any) -> list[int]:
 
 def mark_loss(loss: jax.Array) -> jax.Array:
     """Mark a loss for :func:`find`; the compiled program stays the same."""
-    return checkpoint_name(loss, _LOSS)
+    return checkpoint_name(loss, _LOSS_MARK)
 
 
 def find(jaxpr: Any, axes: Sequence[str], rows: set[int]) -> list[str]:
@@ -132,7 +132,7 @@ def find(jaxpr: Any, axes: Sequence[str], rows: set[int]) -> list[str]:
     (step,) = (eqn for eqn in jaxpr.eqns if eqn.primitive.name == "shard_map")
     step, found = step.params["jaxpr"], []
     step = getattr(step, "jaxpr", step)
-    losses = _Losses(rows)
+    losses = _LossFinder(rows)
     losses.walk(step, [Source(_varies(v, axes), False) for v in step.invars])
     if not losses.found:
         return []
@@ -141,31 +141,31 @@ def find(jaxpr: Any, axes: Sequence[str], rows: set[int]) -> list[str]:
     if not any(source.is_own for source in sources):
         found.append(
             "all workers compute the same gradient, because everything that the loss "
-            f"reads is equal on all workers. Pass a batch, draw it {key}, {_GLOBAL}"
+            f"reads is equal on all workers. Pass a batch, draw it {key}, {_GLOBAL_FIX}"
         )
     elif any(source.is_drawn for source in sources):
         found.append(
             "all workers draw the same random numbers in the loss (dropout, noise), "
-            f"for different rows. Draw them {key}, {_GLOBAL}"
+            f"for different rows. Draw them {key}, {_GLOBAL_FIX}"
         )
-    if any(_is_divided(where, v, axes) for where, v, _ in losses.found.values()):
+    if any(_divisor_varies(where, v, axes) for where, v, _ in losses.found.values()):
         found.append(
             "each worker divides its loss by its own count, such as the number of its "
             "tokens. Unless all counts are equal, the mean over the workers is not the "
             "mean over the batch. Pass value_and_grad(..., weight=count), a function "
-            f"of the arguments of the loss, {_GLOBAL}"
+            f"of the arguments of the loss, {_GLOBAL_FIX}"
         )
     return found
 
 
 def sums(jaxpr: Any, axes: Sequence[str]) -> list[bool]:
-    """Return for each output of a step whether it is a worker's sum, a number."""
+    """Return for each output of a step whether it is a per-worker scalar sum."""
     (step,) = (eqn for eqn in jaxpr.eqns if eqn.primitive.name == "shard_map")
     step = step.params["jaxpr"]
     step = getattr(step, "jaxpr", step)
 
     def is_sum(v):
-        _, origin, eqn = _origin(step, v)
+        _, origin, eqn = _find_producer(step, v)
         is_number = v.aval.shape == (1,) and jnp.issubdtype(v.aval.dtype, jnp.inexact)
         is_reduced = eqn is not None and eqn.primitive.name == "reduce_sum"
         return is_number and is_reduced and _varies(origin, axes)
@@ -178,17 +178,17 @@ def _varies(v: Any, axes: Sequence[str]) -> bool:
     return bool(replication.varying_axes(v.aval) & set(axes))
 
 
-def _is_mark(eqn: Any) -> bool:
-    return eqn.primitive.name == "name" and eqn.params.get("name") == _LOSS
+def _is_loss_mark(eqn: Any) -> bool:
+    return eqn.primitive.name == "name" and eqn.params.get("name") == _LOSS_MARK
 
 
-def _origin(jaxpr: Any, v: Any) -> tuple[Any, Any, Any]:
-    """Find the jaxpr, variable and operation that computed a number, past copies."""
+def _find_producer(jaxpr: Any, v: Any) -> tuple[Any, Any, Any]:
+    """Return the jaxpr, variable and equation that produce v, skipping copies."""
     while not isinstance(v, Literal):
         eqn = next((eqn for eqn in jaxpr.eqns if v in eqn.outvars), None)
         if eqn is None:
             break
-        if eqn.primitive.name in _SAME_NUMBER:
+        if eqn.primitive.name in _PASS_THROUGH:
             v = eqn.invars[0]
         elif eqn.primitive.name in ("jit", "pjit"):
             at = eqn.outvars.index(v)
@@ -199,17 +199,17 @@ def _origin(jaxpr: Any, v: Any) -> tuple[Any, Any, Any]:
     return jaxpr, v, None
 
 
-def _is_divided(jaxpr: Any, loss: Any, axes: Sequence[str]) -> bool:
-    """Return whether a loss is a quotient by a number that differs between workers."""
-    jaxpr, _, eqn = _origin(jaxpr, loss)
+def _divisor_varies(jaxpr: Any, loss: Any, axes: Sequence[str]) -> bool:
+    """Return whether a loss is divided by a number that differs between workers."""
+    jaxpr, _, eqn = _find_producer(jaxpr, loss)
     if eqn is None or eqn.primitive.name != "div":
         return False
-    _, divisor, _ = _origin(jaxpr, eqn.invars[1])
+    _, divisor, _ = _find_producer(jaxpr, eqn.invars[1])
     return not isinstance(divisor, Literal) and _varies(divisor, axes)
 
 
 class Source(NamedTuple):
-    """The inputs of a value.
+    """Properties of the inputs that a value depends on.
 
     Attributes:
         is_own: whether any of them differs between workers.
@@ -221,11 +221,11 @@ class Source(NamedTuple):
     is_drawn: bool
 
 
-def _merge(sources: Sequence[Source]) -> Source:
+def _merge_sources(sources: Sequence[Source]) -> Source:
     return Source(*(any(flags) for flags in zip(*sources, (False, False), strict=True)))
 
 
-class _Losses:
+class _LossFinder:
     """Find the marked losses of a program, and the source of each."""
 
     def __init__(self, rows: set[int]):
@@ -238,22 +238,22 @@ class _Losses:
         read = lambda v: nothing if isinstance(v, Literal) else known.get(v, nothing)  # noqa: E731
         for eqn in jaxpr.eqns:
             reads = [read(v) for v in eqn.invars]
-            source = _merge(reads)
-            if _is_mark(eqn):
+            source = _merge_sources(reads)
+            if _is_loss_mark(eqn):
                 self.found[id(eqn)] = jaxpr, eqn.invars[0], source
             if eqn.primitive.name == "axis_index":
                 source = source._replace(is_own=True)
-            if eqn.primitive.name in _DRAWS and not source.is_own:
-                source = source._replace(is_drawn=self._is_for_rows(eqn))
+            if eqn.primitive.name in _RANDOM_PRIMITIVES and not source.is_own:
+                source = source._replace(is_drawn=self._draws_per_row(eqn))
             outs = [source] * len(eqn.outvars)
             for inner in jaxprs.called(eqn):
-                outs = self._called(eqn, inner, reads, outs)
+                outs = self._walk_inner(eqn, inner, reads, outs)
             known.update(zip(eqn.outvars, outs, strict=True))
         return [read(v) for v in jaxpr.outvars]
 
-    def _called(self, eqn, inner, reads, outs) -> list[Source]:
+    def _walk_inner(self, eqn, inner, reads, outs) -> list[Source]:
         count = len(inner.invars)
-        given = list(reads) if len(reads) == count else [_merge(reads)] * count
+        given = list(reads) if len(reads) == count else [_merge_sources(reads)] * count
         new = self.walk(inner, given)
         while len(new) == len(outs) and eqn.primitive.name in ("scan", "while"):
             # If an iteration makes a carried value differ, the next iteration reads it.
@@ -268,9 +268,9 @@ class _Losses:
                 break
             new = self.walk(inner, given)
         if len(new) != len(outs):
-            new = [_merge(new)] * len(outs)
-        return [_merge(pair) for pair in zip(outs, new, strict=True)]
+            new = [_merge_sources(new)] * len(outs)
+        return [_merge_sources(pair) for pair in zip(outs, new, strict=True)]
 
-    def _is_for_rows(self, eqn: Any) -> bool:
+    def _draws_per_row(self, eqn: Any) -> bool:
         shape = eqn.outvars[-1].aval.shape
         return bool(self.rows & set(shape)) if self.rows else bool(shape)

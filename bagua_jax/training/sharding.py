@@ -113,7 +113,7 @@ def sharded(
             )
         return named[0]
 
-    def group(tree, wanted: bool):
+    def select(tree, wanted: bool):
         """Keep the leaves that are sharded, or the others; replace the rest by None."""
         leaves, structure = jax.tree.flatten(tree)
         kept = [
@@ -122,7 +122,7 @@ def sharded(
         ]
         return jax.tree.unflatten(structure, kept)
 
-    def on_shards(fn, tree):
+    def map_sharded(fn, tree):
         """Apply fn(leaf, dimension) to sharded leaves; replace the others by None."""
         leaves, structure = jax.tree.flatten(tree)
         found = dimensions(tree)
@@ -136,30 +136,30 @@ def sharded(
             size = x.shape[dim] // num_shards
             return jax.lax.slice_in_dim(x, k * size, (k + 1) * size, axis=dim)
 
-        return on_shards(take, tree)
+        return map_sharded(take, tree)
 
     def init_fn(params):
         states = [tx.init(shard(params, k)) for k in range(num_shards)]
-        return ShardedState(_stack(states), tx.init(group(params, False)))
+        return ShardedState(_stack_states(states), tx.init(select(params, False)))
 
     def update_fn(updates, state, params=None, **extra_args):
         del extra_args  # they may contain whole trees
-        whole, whole_state = group(updates, False), state.whole
+        whole, whole_state = select(updates, False), state.whole
         if jax.tree.leaves(whole):
-            own = None if params is None else group(params, False)
+            own = None if params is None else select(params, False)
             whole, whole_state = tx.update(whole, whole_state, own)
 
-        parts, shard_states = group(updates, True), state.shards
+        parts, shard_states = select(updates, True), state.shards
         if jax.tree.leaves(parts):
-            own = None if params is None else group(params, True)
-            parts, shard_states = _each_shard(parts, shard_states, own, updates)
+            own = None if params is None else select(params, True)
+            parts, shard_states = _update_shards(parts, shard_states, own, updates)
 
         merged = jax.tree.map(
             lambda _, a, b: a if b is None else b, updates, whole, parts
         )
         return merged, ShardedState(shard_states, whole_state)
 
-    def _each_shard(parts, states, params, like):
+    def _update_shards(parts, states, params, like):
         sizes = dict(jax.sharding.get_abstract_mesh().shape)
         if shard_axis not in sizes:
             done = []
@@ -169,8 +169,8 @@ def sharded(
                 done.append(tx.update(shard(parts, k), state, own))
             news = [new for new, _ in done]
             join = lambda dim, *pieces: jnp.concatenate(pieces, axis=dim)  # noqa: E731
-            dims = on_shards(lambda _, dim: dim, like)
-            return jax.tree.map(join, dims, *news), _stack([s for _, s in done])
+            dims = map_sharded(lambda _, dim: dim, like)
+            return jax.tree.map(join, dims, *news), _stack_states([s for _, s in done])
         if sizes[shard_axis] != num_shards:
             raise ValueError(
                 f"sharded: num_shards must be the size of the mesh's axis "
@@ -181,7 +181,7 @@ def sharded(
             new, states = tx.update(parts, jax.tree.map(lambda x: x[0], states), params)
             return new, jax.tree.map(lambda x: x[None], states)
 
-        placed = on_shards(lambda _, dim: P(*(None,) * dim, shard_axis), like)
+        placed = map_sharded(lambda _, dim: P(*(None,) * dim, shard_axis), like)
         stacked = jax.tree.map(lambda _: P(shard_axis), states)
         return jax.shard_map(
             body,
@@ -222,7 +222,7 @@ def state_specs(
     """
     is_spec = lambda x: isinstance(x, P)  # noqa: E731
     full = jax.tree.broadcast(specs, params, is_leaf=is_spec)
-    own = [
+    param_specs = [
         (path, jnp.shape(leaf), spec)
         for (path, leaf), spec in zip(
             jax.tree_util.tree_leaves_with_path(params),
@@ -231,21 +231,21 @@ def state_specs(
         )
     ]
 
-    def place(path, leaf):
+    def spec_of(path, leaf):
         if isinstance(leaf, ShardedState):
             return ShardedState(
                 jax.tree.map(lambda _: P(shard_axis), leaf.shards),
                 jax.tree.map(lambda _: P(), leaf.whole),
             )
-        for keys, shape, spec in own:
+        for keys, shape, spec in param_specs:
             if path[len(path) - len(keys) :] == keys and jnp.shape(leaf) == shape:
                 return spec
         return P()
 
     return jax.tree_util.tree_map_with_path(
-        place, state, is_leaf=lambda x: isinstance(x, ShardedState)
+        spec_of, state, is_leaf=lambda x: isinstance(x, ShardedState)
     )
 
 
-def _stack(states: list[Any]) -> Any:
+def _stack_states(states: list[Any]) -> Any:
     return jax.tree.map(lambda *leaves: jnp.stack(leaves), *states)

@@ -1,4 +1,4 @@
-"""Which leaves of a program's arguments and results differ between workers.
+"""Specs: how the leaves of arguments and results are divided among workers.
 
 Every leaf has one of these specs:
 

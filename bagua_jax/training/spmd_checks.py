@@ -1,4 +1,4 @@
-"""Errors for stacks of the workers' values that ``Workers.spmd`` gets as ``P()``."""
+"""Detect per-worker arrays [n, ...] passed to ``Workers.spmd`` as replicated."""
 
 import itertools
 from collections.abc import Callable
@@ -16,7 +16,7 @@ __all__ = ["check_missing_in_specs", "check_not_restacked", "remember_stacked"]
 
 
 def remember_stacked(args, flat_specs, out_specs, out_types, spec, n, grown) -> None:
-    """Note leaves that went in replicated, and came out with one row per worker.
+    """Record leaves that were passed replicated and returned with a worker axis.
 
     Args:
         args: arguments of a program, as it was traced.
@@ -79,7 +79,7 @@ def check_not_restacked(args, flat_specs, grown) -> None:
 def check_missing_in_specs(
     workers: Any, fn: Callable[..., Any], args: tuple, flat_specs: list
 ) -> None:
-    """Refuse a collective over an argument that looks like a stack, without in_specs.
+    """Raise if ``in_specs`` are missing and a collective reads an argument [n, ...].
 
     Raises:
         ValueError: with the name of the argument.

@@ -72,7 +72,7 @@ def spread(
         (0.7, 17.5)
     """
     tx = optax.with_extra_args_support(tx)
-    made: dict[Any, Any] = {}
+    cache: dict[Any, Any] = {}
 
     def step(state, grads, params, extra):
         updates, state = tx.update(grads, state, params, **extra)
@@ -82,13 +82,13 @@ def spread(
         """Make ``init`` and ``update`` for parameters of these shapes."""
         leaves, structure = jax.tree.flatten(one)
         key = (structure, spec, *((x.shape, str(x.dtype)) for x in leaves))
-        if key not in made:
+        if key not in cache:
             n = workers.num_workers
-            many = jax.tree.map(
+            stacked = jax.tree.map(
                 lambda x: jax.ShapeDtypeStruct((n, *x.shape), x.dtype), one
             )
-            params = many if spec == workers.spec else one
-            examples = many, params, {"value": jnp.float32(0)}
+            params = stacked if spec == workers.spec else one
+            examples = stacked, params, {"value": jnp.float32(0)}
             state, (updates,) = loops.step_specs(
                 workers,
                 tx.init,
@@ -106,13 +106,13 @@ def spread(
                     "and evaluate models.mean()."
                 )
             specs = (state, workers.spec, spec, P())
-            made[key] = (
+            cache[key] = (
                 workers.program(tx.init, P(), state),
                 workers.program(
                     step, specs, (state, jax.tree.map(lambda _: spec, one))
                 ),
             )
-        return made[key]
+        return cache[key]
 
     def init(params):
         one, spec = params, P()
@@ -127,13 +127,13 @@ def spread(
 
     def update(updates, state, params=None, **extra):
         if isinstance(updates, Models):
-            stacks = jax.tree.map(_stack, updates.each, is_leaf=_is_worker_gradient)
+            stacks = jax.tree.map(_unwrap, updates.each, is_leaf=_is_worker_gradient)
             each = params.each if isinstance(params, Models) else params
             new, state = exchange(stacks, state, each, extra, workers.spec)
             return Models.of(new), state
-        if _is_each_worker():
-            return _exchange_all(exchange, updates, state, params, extra)
-        stacks = jax.tree.map(_stack, updates, is_leaf=_is_worker_gradient)
+        if _inside_each_worker():
+            return _exchange_inside_each_worker(exchange, updates, state, params, extra)
+        stacks = jax.tree.map(_unwrap, updates, is_leaf=_is_worker_gradient)
         return exchange(stacks, state, params, extra, P())
 
     return optax.GradientTransformationExtraArgs(init, update)  # type: ignore[arg-type]
@@ -143,7 +143,7 @@ def _is_worker_gradient(x: Any) -> bool:
     return isinstance(x, WorkerGradient)
 
 
-def _stack(gradient: Any) -> jax.Array:
+def _unwrap(gradient: Any) -> jax.Array:
     if _is_worker_gradient(gradient):
         return gradient.workers
     raise ValueError(
@@ -156,7 +156,7 @@ def _stack(gradient: Any) -> jax.Array:
     )
 
 
-# --- steps that work on gradients themselves ---
+# --- steps that modify gradients before the optimizer ---
 
 
 def each_worker(workers: Workers) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
@@ -218,7 +218,7 @@ def each_worker(workers: Workers) -> Callable[[Callable[..., Any]], Callable[...
     return decorate
 
 
-def _is_each_worker() -> bool:
+def _inside_each_worker() -> bool:
     try:
         jax.lax.axis_size(_AXIS)
     except NameError:
@@ -228,7 +228,7 @@ def _is_each_worker() -> bool:
 
 def wrap_gradients(grads: Any) -> Any:
     """Convert gradients [n, ...] to the type that the surrounding step works with."""
-    if not _is_each_worker():
+    if not _inside_each_worker():
         return jax.tree.map(WorkerGradient, grads)
     index = jax.lax.axis_index(_AXIS)
     return jax.tree.map(lambda x: _own_row(x, index), grads)
@@ -244,7 +244,7 @@ def _(size, is_mapped, stack, index):
     return stack, True  # the axis of the vmap is the worker axis
 
 
-def _exchange_all(exchange, grads, state, params, extra):
+def _exchange_inside_each_worker(exchange, grads, state, params, extra):
     """Run an exchange for all workers at once, inside of :func:`each_worker`."""
 
     @jax.custom_batching.custom_vmap

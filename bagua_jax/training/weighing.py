@@ -21,13 +21,11 @@ from bagua_jax._internal.jaxprs import outlives
 
 __all__ = ["find", "note"]
 
-_MIN_SIZE = (
-    64  # elements; smaller gradients are likely those of another model: no warning
-)
+_MIN_SIZE_TO_WARN = 64  # elements; smaller gradients likely belong to another model
 
 
 @dataclass
-class _Note:
+class _WeightRecord:
     weight: Callable[[], Any]  # returns the number, or None if there was no weight
     leaves: list[weakref.ref]
     shapes: Counter
@@ -35,11 +33,11 @@ class _Note:
     is_missed: bool  # whether to warn if `find` does not return this weight
 
 
-_NOTES: ContextVar[tuple[_Note, ...]] = ContextVar("noted", default=())
+_RECORDS: ContextVar[tuple[_WeightRecord, ...]] = ContextVar("noted", default=())
 
 
 def note(gradients: Any, weight: jax.Array | None, is_derived: bool = False) -> None:
-    """Note the weight of gradients that were just computed.
+    """Record the weight of gradients that were just computed.
 
     Args:
         gradients: a tree of arrays.
@@ -47,7 +45,7 @@ def note(gradients: Any, weight: jax.Array | None, is_derived: bool = False) -> 
         is_derived: whether they were computed from gradients with a weight.
     """
     leaves = jax.tree.leaves(gradients)
-    new = _Note(
+    new = _WeightRecord(
         # A weak reference does not outlive the trace, as JAX's leak check demands.
         weakref.ref(weight) if outlives(weight) else lambda: weight,
         [weakref.ref(x) for x in leaves],
@@ -55,8 +53,8 @@ def note(gradients: Any, weight: jax.Array | None, is_derived: bool = False) -> 
         get_opaque_trace_state(),
         weight is not None and not is_derived,
     )
-    used = [old for old in _NOTES.get() if any(x() is not None for x in old.leaves)]
-    _NOTES.set((*used, new))
+    alive = [old for old in _RECORDS.get() if any(x() is not None for x in old.leaves)]
+    _RECORDS.set((*alive, new))
 
 
 def find(gradients: Any, caller: str) -> jax.Array | None:
@@ -67,15 +65,15 @@ def find(gradients: Any, caller: str) -> jax.Array | None:
         caller: named in the warning.
 
     Returns:
-        The weight that was noted last for one of these arrays, or else, in the function
-        that is being traced, for arrays of these shapes. ``None`` if there is none.
+        The last weight recorded for one of these arrays; otherwise the last one for
+        arrays of these shapes in the function being traced; otherwise ``None``.
 
     Warns:
         UserWarning: if gradients of these shapes got a weight in another function.
     """
     leaves = jax.tree.leaves(gradients)
     shapes, here = Counter(map(jnp.shape, leaves)), get_opaque_trace_state()
-    matching = [old for old in reversed(_NOTES.get()) if shapes <= old.shapes]
+    matching = [old for old in reversed(_RECORDS.get()) if shapes <= old.shapes]
     identical = [
         old for old in matching if any(x() is y for x in old.leaves for y in leaves)
     ]
@@ -86,7 +84,7 @@ def find(gradients: Any, caller: str) -> jax.Array | None:
     if any(old.is_missed for old in matching):
         for old in matching:
             old.is_missed = False
-        if sum(map(jnp.size, leaves)) >= _MIN_SIZE:
+        if sum(map(jnp.size, leaves)) >= _MIN_SIZE_TO_WARN:
             warning.warn(
                 f"{caller}: gradients of these shapes were computed with weight=... in "
                 "another function under jax.jit, and their weight is lost here: all "

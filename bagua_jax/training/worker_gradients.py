@@ -15,7 +15,7 @@ from bagua_jax.training.workers import Workers
 __all__ = ["Models", "WorkerGradient"]
 
 
-class _WithHint(type):
+class _HintInRepr(type):
     """Put a hint into JAX's errors, which show the type of an unsupported value."""
 
     def __repr__(cls) -> str:
@@ -28,7 +28,7 @@ class _WithHint(type):
         )
 
 
-class WorkerGradient(metaclass=_WithHint):
+class WorkerGradient(metaclass=_HintInRepr):
     """The gradient of the loss with respect to one parameter, split by worker.
 
     It has the shape of the parameter. Sums and multiples of it keep the workers'
@@ -95,10 +95,10 @@ class WorkerGradient(metaclass=_WithHint):
         return f"WorkerGradient({self.dtype}{list(self.shape)})"
 
 
-_NUMBERS = (jax.Array, np.ndarray, np.generic, int, float, complex)
+_NUMERIC_TYPES = (jax.Array, np.ndarray, np.generic, int, float, complex)
 
 
-def _linear(operation: Callable[[Any, Any], Any], is_sum: bool, is_swapped: bool):
+def _linear_op(operation: Callable[[Any, Any], Any], is_sum: bool, is_swapped: bool):
     """Make an operator that keeps workers separate if it is linear in the gradient."""
 
     def apply(self: WorkerGradient, other: Any) -> Any:
@@ -106,7 +106,7 @@ def _linear(operation: Callable[[Any, Any], Any], is_sum: bool, is_swapped: bool
             if not is_sum:
                 return operation(self.value, other.value)
             other = other.workers
-        elif not isinstance(other, _NUMBERS) or np.ndim(other) > self.ndim:
+        elif not isinstance(other, _NUMERIC_TYPES) or np.ndim(other) > self.ndim:
             return NotImplemented
         pair = (other, self.workers) if is_swapped else (self.workers, other)
         return WorkerGradient(operation(*pair))
@@ -114,7 +114,7 @@ def _linear(operation: Callable[[Any, Any], Any], is_sum: bool, is_swapped: bool
     return apply
 
 
-def _on_value(operation: Callable[..., Any], is_swapped: bool):
+def _value_op(operation: Callable[..., Any], is_swapped: bool):
     """Make a method, such as ``__add__``, that computes with ``value``."""
 
     def apply(self: WorkerGradient, *others: Any) -> Any:
@@ -128,15 +128,15 @@ def _on_value(operation: Callable[..., Any], is_swapped: bool):
 def _define_operators() -> None:
     for name in ("add", "sub", "mul", "truediv"):
         operation, is_sum = getattr(operator, name), name in ("add", "sub")
-        setattr(WorkerGradient, f"__{name}__", _linear(operation, is_sum, False))
+        setattr(WorkerGradient, f"__{name}__", _linear_op(operation, is_sum, False))
         if name != "truediv":
-            setattr(WorkerGradient, f"__r{name}__", _linear(operation, is_sum, True))
+            setattr(WorkerGradient, f"__r{name}__", _linear_op(operation, is_sum, True))
     for name in ("lt", "le", "gt", "ge", "eq", "ne", "pow", "matmul", "abs", "getitem"):
         operation = getattr(operator, name)
-        setattr(WorkerGradient, f"__{name}__", _on_value(operation, False))
+        setattr(WorkerGradient, f"__{name}__", _value_op(operation, False))
     for name in ("truediv", "pow", "matmul"):
         operation = getattr(operator, name)
-        setattr(WorkerGradient, f"__r{name}__", _on_value(operation, True))
+        setattr(WorkerGradient, f"__r{name}__", _value_op(operation, True))
 
 
 _define_operators()

@@ -36,7 +36,7 @@ class Global(NamedTuple):
 class PerWorker(NamedTuple):
     """One array for each worker, and a broadcast that is still to be applied to each.
 
-    The broadcast waits, because a worker may need only its own rows of the result.
+    The broadcast is lazy, because a worker may need only its own rows of the result.
 
     Attributes:
         x: [n, ...].
@@ -49,7 +49,7 @@ class PerWorker(NamedTuple):
     dims: tuple[int, ...] = ()
 
     def materialize(self, rows: int | None = None) -> Any:
-        """Apply the broadcast: [n, ...]; of the axis ``rows`` only 1/n per worker."""
+        """Apply the broadcast: [n, ...]; each worker gets 1/n of axis ``rows``."""
         if self.shape is None:
             return self.x
         shape, n = list(self.shape), len(self.x)

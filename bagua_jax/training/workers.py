@@ -77,7 +77,7 @@ class Workers:
         Raises:
             ValueError: if n is not positive, or does not match the axis names.
         """
-        return cls(*_shape_and_axis("Workers.simulate", n, axis_name))
+        return cls(*_parse_shape_and_axis("Workers.simulate", n, axis_name))
 
     @classmethod
     def devices(
@@ -108,7 +108,7 @@ class Workers:
         if n is None:
             n = len(jax.devices() if devices is None else devices)
             n //= math.prod(shards.values())
-        shape, axis_name = _shape_and_axis("Workers.devices", n, axis_name)
+        shape, axis_name = _parse_shape_and_axis("Workers.devices", n, axis_name)
         sizes, names = meshes.mesh_axes("Workers.devices", shape, axis_name, shards)
         return cls(shape, axis_name, make_mesh(sizes, names, devices))
 
@@ -164,7 +164,7 @@ class Workers:
                 f"axis_name={names[-1]!r}, with bagua_jax.spread and value_and_grad. "
                 "If you want the hierarchy, pass joined=None."
             )
-        shape, axis_name = _shape_and_axis(
+        shape, axis_name = _parse_shape_and_axis(
             "Workers.on", tuple(sizes[name] for name in names), axis_name
         )
         return cls(shape, axis_name, meshes.auto_mesh(mesh), mesh)
@@ -187,7 +187,7 @@ class Workers:
             ValueError: if n is not positive, does not match the axis names, or two axes
                 have the same name.
         """
-        shape, axis_name = _shape_and_axis("Workers.abstract", n, axis_name)
+        shape, axis_name = _parse_shape_and_axis("Workers.abstract", n, axis_name)
         sizes, names = meshes.mesh_axes(
             "Workers.abstract", shape, axis_name, shards or {}
         )
@@ -470,13 +470,13 @@ class Workers:
             jax.ShapeDtypeStruct(
                 np.shape(leaf),
                 jax.numpy.result_type(leaf),
-                sharding=NamedSharding(self.mesh, self._with_shards(spec, own)),
+                sharding=NamedSharding(self.mesh, self._combine_specs(spec, own)),
             )
             for leaf, spec, own in zip(leaves, specs, inner, strict=True)
         ]
         return jax.tree.unflatten(structure, structs)
 
-    def _with_shards(self, spec: P | str, inner: P) -> P:
+    def _combine_specs(self, spec: P | str, inner: P) -> P:
         """Combine a leaf's spec over the workers with that over a worker's devices."""
         at = batch_axis(self, spec)
         if at is None:  # a leading worker axis, or none
@@ -487,7 +487,7 @@ class Workers:
         return P(*entries)
 
 
-def _shape_and_axis(caller, n, axis_name) -> tuple[tuple[int, ...], AxisName]:
+def _parse_shape_and_axis(caller, n, axis_name) -> tuple[tuple[int, ...], AxisName]:
     shape = tuple(n) if isinstance(n, tuple | list) else (n,)
     if axis_name is None:
         axis_name = "workers" if len(shape) == 1 else ("node", "local")

@@ -127,12 +127,12 @@ def local(
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
 
 
-def _unknown_weight(old, like):
+def _fill_unknown_weight(old, like):
     """Fill in the weight, which earlier versions did not store, as unknown: -1."""
     return {"weight": jnp.full_like(like.weight, -1)}
 
 
-@older_fields("micro_step accumulated inner_state", _unknown_weight)  # as in 0.2
+@older_fields("micro_step accumulated inner_state", _fill_unknown_weight)  # as in 0.2
 class AccumulateState(NamedTuple):
     """State of :func:`accumulate`."""
 
@@ -229,7 +229,7 @@ def accumulate(
             lambda: tx.update(updates, state.inner_state, params, **extra_args)
         )
         seen = state.micro_step + 1
-        total, mean = _add(state, updates, _weight_of(updates, weight))
+        total, mean = _add_gradient(state, updates, _weight_of(updates, weight))
         due = seen == every_k
         if may_flush := flush is not False:
             due = jnp.where(flush, seen > 1, due)
@@ -281,16 +281,16 @@ def _weight_of(updates: optax.Updates, given: Any) -> jax.Array:
     return jnp.asarray(1 if found is None else found, jnp.float32)
 
 
-def _add(state: AccumulateState, gradient: optax.Updates, weight: jax.Array):
+def _add_gradient(state: AccumulateState, gradient: optax.Updates, weight: jax.Array):
     """Add a micro-batch; return the new weight and mean."""
     # If an earlier version stored no weight, assume that of this micro-batch.
     before = getattr(state, "weight", -1)
     before = jnp.where(before < 0, state.micro_step * weight, before)
-    total, counts = before + weight, weight > 0
-    parts = total / jnp.where(counts, weight, 1)
+    total, has_weight = before + weight, weight > 0
+    parts = total / jnp.where(has_weight, weight, 1)
 
     def add(a, g):
         move = (g.astype(a.dtype) - a) / parts.astype(a.dtype)
-        return a + jnp.where(counts, move, 0)
+        return a + jnp.where(has_weight, move, 0)
 
     return total, jax.tree.map(add, state.accumulated, gradient)

@@ -103,7 +103,7 @@ __all__ = [
     "worker_local",
 ]
 
-_HOME = {
+_MODULE_OF = {
     "Models": "training.worker_gradients",
     "WorkerGradient": "training.worker_gradients",
     "each_worker": "training.spreading",
@@ -128,32 +128,32 @@ _HOME = {
 }
 
 
-_FINDER = (f"{__name__}._internal", f"{__name__}._internal.renamed")
+_FINDER_MODULES = (f"{__name__}._internal", f"{__name__}._internal.renamed")
 
 
-class _OldNames:
+class _OldNameFinder:
     """Lets :mod:`bagua_jax._internal.renamed` find modules by their old names."""
 
     @staticmethod
     def find_spec(name: str, path: "Any" = None, target: "Any" = None) -> "Any":
-        if not name.startswith(f"{__name__}.") or name in _FINDER:
+        if not name.startswith(f"{__name__}.") or name in _FINDER_MODULES:
             return None
-        renamed = importlib.import_module(_FINDER[1])
+        renamed = importlib.import_module(_FINDER_MODULES[1])
         return renamed.find_spec(name, path, target)
 
 
-sys.meta_path.insert(0, _OldNames)  # before Python looks for files
+sys.meta_path.insert(0, _OldNameFinder)  # before Python looks for files
 
 
 def __getattr__(name: str) -> "Any":
     """Import on first use: the command line shows its help before jax is imported."""
     if name not in __all__:
-        renamed = importlib.import_module(_FINDER[1])
+        renamed = importlib.import_module(_FINDER_MODULES[1])
         if name in renamed.MODULES:
             return renamed.moved_module(name)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    module = importlib.import_module(f"{__name__}.{_HOME.get(name, name)}")
-    return getattr(module, name) if name in _HOME else module
+    module = importlib.import_module(f"{__name__}.{_MODULE_OF.get(name, name)}")
+    return getattr(module, name) if name in _MODULE_OF else module
 
 
 def __dir__() -> list[str]:

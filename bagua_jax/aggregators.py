@@ -23,7 +23,7 @@ __all__ = [
 __dir__ = __all__.copy  # tab completion shows public names only
 
 
-_VECTORS = 4  # memory of the rows of one block, in vectors
+_VECTORS_PER_BLOCK = 4  # one block of all rows takes the memory of this many vectors
 
 
 class Rows(NamedTuple):
@@ -85,7 +85,7 @@ class Rows(NamedTuple):
         Every row is decoded again for each of the n/4 blocks.
         """
         (length,) = self.like.shape
-        width = -(-length // max(self.number // _VECTORS, 1))
+        width = -(-length // max(self.number // _VECTORS_PER_BLOCK, 1))
 
         def block(start):
             return fn(self.each(lambda x: lax.dynamic_slice(x, (start,), (width,))))
@@ -133,13 +133,13 @@ def median() -> Aggregator:
         [2.0]
     """
 
-    def middle(block):
+    def block_median(block):
         n = block.shape[0]
         ordered = jnp.sort(block, axis=0)  # NaN last
         return (ordered[(n - 1) // 2] + ordered[n // 2]) / 2
 
     def combine(rows):
-        return Rows.of(rows).by_element(middle)
+        return Rows.of(rows).by_element(block_median)
 
     return Aggregator(combine, "median", lambda n: (n - 1) // 2)
 
@@ -172,12 +172,12 @@ def trimmed_mean(trim: float = 0.25) -> Aggregator:
     def count(n: int) -> int:
         return math.floor(trim * n + 1e-9)
 
-    def inner(block):
+    def block_mean(block):
         n = block.shape[0]
         return jnp.mean(jnp.sort(block, axis=0)[count(n) : n - count(n)], axis=0)
 
     def combine(rows):
-        return Rows.of(rows).by_element(inner)
+        return Rows.of(rows).by_element(block_mean)
 
     return Aggregator(combine, f"trimmed_mean({trim})", count)
 
@@ -216,7 +216,7 @@ def centered_clip(radius: float = 10.0, rounds: int = 3) -> Aggregator:
             f"{radius!r} and {rounds!r}."
         )
 
-    def near(row, center):
+    def clipped_move(row, center):
         move = row - center
         length = numerics.length(move)
         move = jnp.where(length > radius, move * (radius / length), move)
@@ -226,7 +226,7 @@ def centered_clip(radius: float = 10.0, rounds: int = 3) -> Aggregator:
         rows = Rows.of(rows)
         center = median().combine(rows)
         for _ in range(rounds):
-            moves = rows.sum(lambda k, row, center=center: near(row, center))
+            moves = rows.sum(lambda k, row, center=center: clipped_move(row, center))
             center = center + moves / rows.number
         return center
 

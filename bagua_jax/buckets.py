@@ -24,7 +24,7 @@ __dir__ = __all__.copy  # tab completion shows public names only
 
 DEFAULT_BUCKET_BYTES = 10 * 2**20
 """Target size of a bucket: 10 MiB, as in BAGUA."""
-_LARGE_PART = 2**18  # elements, on average; at most ten such parts fit a bucket
+_LARGE_PART_SIZE = 2**18  # elements, on average; at most ten such parts fit a bucket
 
 
 class _Leaf(NamedTuple):
@@ -65,10 +65,12 @@ class Layout(NamedTuple):
         Raises:
             ValueError: if the tree has another structure or shapes.
         """
-        leaves = self._leaves_of(tree)
-        return tuple(self._join(leaves, bucket) for bucket in range(len(self.buckets)))
+        leaves = self._checked_leaves(tree)
+        return tuple(
+            self._concat(leaves, bucket) for bucket in range(len(self.buckets))
+        )
 
-    def _leaves_of(self, tree: Any) -> list[Any] | None:
+    def _checked_leaves(self, tree: Any) -> list[Any] | None:
         if tree is None:
             return None
         values, structure = jax.tree.flatten(tree)
@@ -82,7 +84,7 @@ class Layout(NamedTuple):
             )
         return values
 
-    def _join(self, leaves: list[Any] | None, bucket: int, after: Any = ()) -> Any:
+    def _concat(self, leaves: list[Any] | None, bucket: int, after: Any = ()) -> Any:
         if leaves is None:
             return None
         group = f"/bucket{bucket}"
@@ -121,7 +123,7 @@ class Layout(NamedTuple):
         values: list[Any] = [None] * len(self.leaves)
         for bucket, vector in zip(self.buckets, vectors, strict=True):
             sizes = [self.leaves[index].size for index in bucket]
-            parts = [vector] if len(bucket) == 1 else _cut(vector, sizes)
+            parts = [vector] if len(bucket) == 1 else _split_vector(vector, sizes)
             for index, part in zip(bucket, parts, strict=True):
                 values[index] = part.reshape(self.leaves[index].shape)
         return jax.tree.unflatten(self.structure, values)
@@ -153,12 +155,12 @@ class Layout(NamedTuple):
             False
         """
 
-        def numbered(bucket: int, *vectors):
+        def call_with_key(bucket: int, *vectors):
             if keys is None:
                 return fn(*vectors)
             return fn(*vectors, key=jax.random.fold_in(keys, bucket))
 
-        results = self.each(numbered, *trees)
+        results = self.each(call_with_key, *trees)
         return tuple(map(self.unpack, zip(*results, strict=True)))
 
     def each(self, fn: Callable[..., Any], *trees: Any) -> list[Any]:
@@ -173,24 +175,24 @@ class Layout(NamedTuple):
         Returns:
             The result for each bucket.
         """
-        leaves = [self._leaves_of(tree) for tree in trees]
+        leaves = [self._checked_leaves(tree) for tree in trees]
         results: list[Any] = []
         for bucket in range(len(self.buckets)):
             done = results[bucket - 2] if bucket > 1 and are_buckets_ordered() else ()
-            vectors = (self._join(of_tree, bucket, done) for of_tree in leaves)
+            vectors = (self._concat(of_tree, bucket, done) for of_tree in leaves)
             results.append(fn(bucket, *vectors))
         return results
 
 
-def _cut(vector: jax.Array, sizes: Sequence[int]) -> Sequence[jax.Array]:
-    """Cut a vector into parts of these sizes.
+def _split_vector(vector: jax.Array, sizes: Sequence[int]) -> Sequence[jax.Array]:
+    """Split a vector into parts of these sizes.
 
     Large parts are computed by their readers, without an intermediate vector, because a
     pass over memory costs more than compiling a kernel for each part. Small parts are
     numerous. XLA's CPU compiler makes a kernel for every slice, but only one for all
     parts of equal size if it does not know their offsets.
     """
-    if sum(sizes) >= _LARGE_PART * len(sizes):
+    if sum(sizes) >= _LARGE_PART_SIZE * len(sizes):
         return [*lax.split(vector, sizes)]
     vector = no_fuse(vector)
     if sum(sizes) > np.iinfo(np.int32).max:

@@ -115,7 +115,7 @@ class Entry(NamedTuple):
         invariant, oracle, examples, contracts: used by earlier versions.
         late: a function of all arguments that returns how long an exchange may take;
             ``None`` if the same step needs its result.
-        by_leaf: whether the update depends on the borders of leaves, as a norm or a
+        by_leaf: whether the update depends on leaf boundaries, as a norm or a
             product of matrices does. Other algorithms may get buckets instead of leaves
             (:func:`bagua_jax.flattened`).
     """
@@ -180,8 +180,7 @@ def algorithm(
         late: takes all arguments of the function, and returns how long an exchange may
             take; zero steps if the same step needs its result. The default reads
             ``staleness`` and ``local_steps``.
-        by_leaf: whether the update depends on the borders of leaves; see
-            :class:`Entry`.
+        by_leaf: whether the update depends on leaf boundaries; see :class:`Entry`.
 
     Returns:
         A decorator that returns the function. It must be above all other decorators.
@@ -201,12 +200,12 @@ def algorithm(
     arguments.require_choice("algorithm", "placement", placement, get_args(Placement))
     arguments.require_choice("algorithm", "family", family, get_args(Family))
 
-    def when(options: Mapping[str, Any]) -> Late | None:
+    def late_or_none(options: Mapping[str, Any]) -> Late | None:
         found = late(options) if late else _by_staleness(options)
         return found if found and found.steps else None
 
-    def enter(factory: Factory) -> Factory:
-        entry = Entry(factory, placement, family, late=when, by_leaf=by_leaf)
+    def register(factory: Factory) -> Factory:
+        entry = Entry(factory, placement, family, late=late_or_none, by_leaf=by_leaf)
         module, name = factory.__module__, factory.__name__
         if module.startswith("bagua_jax.algorithms."):
             docstrings.complete(factory, placement)
@@ -215,4 +214,4 @@ def algorithm(
             REGISTRY[f"{module}:{name}"] = entry
         return factory
 
-    return enter
+    return register

@@ -24,7 +24,7 @@ __all__ = [
     "scatter_reduce",
 ]
 
-_TOP = 127  # largest code of 8 bits
+_INT8_MAX = 127  # largest code of 8 bits
 
 
 def init_errors(params: Any, where: ErrorFeedback, axis_name: AxisName) -> Errors:
@@ -69,13 +69,13 @@ def scatter_reduce(
 
     def exchange(x, worker, owner, key=None):
         check(primitives.part_length(x, axis_name))
-        mean, left = primitives.c_lp_s(
+        mean, residuals = primitives.c_lp_s(
             x, compressor, Errors(worker, owner), axis_name=axis_name, key=key
         )
-        return mean, *left
+        return mean, *residuals
 
-    mean, *left = plan.map(exchange, tree, *errors, keys=key)
-    return mean, Errors(*left)
+    mean, *residuals = plan.map(exchange, tree, *errors, keys=key)
+    return mean, Errors(*residuals)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -88,7 +88,7 @@ class Memory:
 
     The defaults are classic error feedback, :math:`e' = h - q`. Other values drop a
     part of the errors, so that the updates no longer add up to the gradients. This
-    helps if errors wait for long, because of few bits or many local steps: old errors
+    helps if errors stay unsent, because of few bits or many local steps: old errors
     no longer fit the model.
 
     Attributes:
@@ -159,7 +159,7 @@ class Memory:
     def store(self, errors: Errors, key: jax.Array | None = None) -> Any:
         """Convert errors to the stored dtype; round to nearest without a key."""
         if self.dtype == "int8":
-            codes, scales = zip(*(_to_bytes(tree, key) for tree in errors), strict=True)
+            codes, scales = zip(*(_to_int8(tree, key) for tree in errors), strict=True)
             return ByteErrors(Errors(*codes), Errors(*scales))
         if self.dtype == "bfloat16":
             return jax.tree.map(lambda e: e.astype(jnp.bfloat16), errors)
@@ -194,9 +194,9 @@ class Memory:
             kept = (1 - self.smoothing) * self.decay
             new = jax.tree.map(lambda e, u: self.smoothing * e + kept * u, old, unsent)
         if self.reset:
-            stays = branches.increment(exchanges) % self.reset != 0
+            is_kept = branches.increment(exchanges) % self.reset != 0
             # Not a product, which would turn an infinite error into NaN.
-            new = jax.tree.map(lambda e: jnp.where(stays, e, jnp.zeros_like(e)), new)
+            new = jax.tree.map(lambda e: jnp.where(is_kept, e, jnp.zeros_like(e)), new)
         if self.dtype == "int8" and axis_name is not None:
             key = primitives.worker_key(key, axis_name)
         return self.store(new, key)
@@ -255,14 +255,14 @@ class ByteErrors(NamedTuple):
         return jax.vmap(Memory(dtype="int8").store)(errors)
 
 
-def _to_bytes(tree: Any, key: jax.Array | None) -> tuple[Any, jax.Array | None]:
+def _to_int8(tree: Any, key: jax.Array | None) -> tuple[Any, jax.Array | None]:
     """Round a tree to codes of -127 .. 127 times a scale for each leaf."""
     if tree is None:
         return None, None
     leaves, structure = jax.tree.flatten(tree)
     codes, scales = [], []
     for i, x in enumerate(leaves):
-        scale = largest_magnitude(x, axis=None).astype(jnp.float32) / _TOP
+        scale = largest_magnitude(x, axis=None).astype(jnp.float32) / _INT8_MAX
         level = x.astype(scale.dtype) / jnp.where(scale == 0, 1, scale)
         if key is None:
             level = jnp.rint(level)
@@ -270,7 +270,7 @@ def _to_bytes(tree: Any, key: jax.Array | None) -> tuple[Any, jax.Array | None]:
             below = jnp.floor(level)
             level = below + randomly_up(jax.random.fold_in(key, i), level - below)
         # If an element is not finite, the scale is NaN, and so are the decoded errors.
-        codes.append(jnp.clip(level, -_TOP, _TOP).astype(jnp.int8))
+        codes.append(jnp.clip(level, -_INT8_MAX, _INT8_MAX).astype(jnp.int8))
         scales.append(scale)
     together = jnp.stack(scales) if scales else jnp.zeros((0,), jnp.float32)
     return structure.unflatten(codes), together

@@ -44,12 +44,12 @@ def init(
         the same bits. Keys differ between parts.
     """
 
-    def own_key(x, index):
+    def fold_in_index(x, index):
         return jax.random.fold_in(x, index) if _is_key(x) else x
 
     return {
         name: _as_floats(
-            jax.tree.map(lambda x, k=k: own_key(x, k), exchange.init(part))
+            jax.tree.map(lambda x, k=k: fold_in_index(x, k), exchange.init(part))
         )
         for k, (name, part) in enumerate(sorted(params.items()))
     }
@@ -152,7 +152,7 @@ class Chain:
         self._exchange, self._axis_name = exchange, axis_name
         self._params, self._state, self._earlier = params, state, earlier
         self._tokens = (jnp.zeros([]),) * lag
-        self._used: dict[str, Any] = {}
+        self._used_parts: dict[str, Any] = {}
 
     def __call__(self, layer: Callable[..., Any], name: str, x: Any, *args: Any) -> Any:
         """Run a layer with its part of the parameters.
@@ -166,12 +166,12 @@ class Chain:
         Returns:
             The output of the layer.
         """
-        if name in self._used:
+        if name in self._used_parts:
             raise ValueError(
                 f"Chain: {name!r} was used before. If several layers share a part, get "
                 f"it once with chain[{name!r}], before the first of them."
             )
-        part, x = self._hook(name, x)
+        part, x = self._attach_exchange(name, x)
         return layer(part, x, *args)
 
     def __getitem__(self, name: str) -> Any:
@@ -180,9 +180,9 @@ class Chain:
         Its gradients are exchanged when they are complete. For an embedding that is at
         the very end.
         """
-        if name not in self._used:
-            self._hook(name, None)
-        return self._used[name]
+        if name not in self._used_parts:
+            self._attach_exchange(name, None)
+        return self._used_parts[name]
 
     def finish(self, loss: Any) -> Any:
         """Return the loss, after checking that every part was used through the chain.
@@ -194,7 +194,7 @@ class Chain:
         Raises:
             ValueError: if a part was not used: its gradients would not be exchanged.
         """
-        if missing := self._params.keys() - self._used.keys():
+        if missing := self._params.keys() - self._used_parts.keys():
             raise ValueError(
                 f"Chain.finish: {sorted(missing)} were not used through the chain, so "
                 "their gradients would not be exchanged. Call chain(layer, name, x), "
@@ -202,7 +202,7 @@ class Chain:
             )
         return replication.worker_local(loss, self._axis_name)
 
-    def _hook(self, name: str, x: Any) -> tuple[Any, Any]:
+    def _attach_exchange(self, name: str, x: Any) -> tuple[Any, Any]:
         if name not in self._params:
             raise ValueError(
                 f"Chain: there is no part {name!r}, only {sorted(self._params)}."
@@ -214,7 +214,7 @@ class Chain:
             part, x, self._tokens = _exchange_hook(
                 self._exchange, self._axis_name, name
             )(part, self._state[name], earlier, x, self._tokens)
-        self._used[name] = part
+        self._used_parts[name] = part
         return part, x
 
 
@@ -235,23 +235,23 @@ def _exchange_hook(
     def forward(part, state, earlier, x, tokens):
         return hook(part, state, earlier, x, tokens), (state, earlier)
 
-    def backward(kept, cotangents):
-        state, earlier = kept
+    def backward(residuals, cotangents):
+        state, earlier = residuals
         grads, x, tokens = cotangents
         if x is not None:  # nothing is computed below an embedding
             grads, x = _delay_until(tokens[-1], (grads, x))
         if earlier is not None:
-            grads = _add(grads, earlier)
+            grads = _add_earlier(grads, earlier)
         state = _from_floats(state, exchange.init(grads))
         with jax.named_scope(f"exchange({name})"):  # shown in timelines and wire counts
             mean, state = exchange.update(grads, state)
-        return mean, _as_floats(state), None, x, (_token(mean), *tokens[:-1])
+        return mean, _as_floats(state), None, x, (_dependency_token(mean), *tokens[:-1])
 
     hook.defvjp(forward, backward)
     return hook
 
 
-def _add(grads: Any, earlier: Any) -> Any:
+def _add_earlier(grads: Any, earlier: Any) -> Any:
     return jax.tree.map(lambda g, e: g + e.astype(g.dtype), grads, earlier)
 
 
@@ -411,28 +411,28 @@ def _scan_with_lag(
         return lax.scan(lambda x, part: (apply(part, x, args), None), x, params)[0]
 
     def forward(params, state, earlier, x, args):
-        keep = lambda x, part: (apply(part, x, args), x)  # noqa: E731
-        y, inputs = lax.scan(keep, x, params)
+        apply_and_save_input = lambda x, part: (apply(part, x, args), x)  # noqa: E731
+        y, inputs = lax.scan(apply_and_save_input, x, params)
         return y, (params, state, earlier, inputs, args)
 
-    def backward(kept, cotangent):
-        params, state, earlier, inputs, args = kept
+    def backward(residuals, cotangent):
+        params, state, earlier, inputs, args = residuals
         last = len(jax.tree.leaves(params)[0]) - 1
 
-        def pull(k, cotangent):
+        def layer_vjp(k, cotangent):
             x = _get_layer(inputs, k)
 
             def run(part, numbers, others):
-                given = _with_floats(x, numbers), _with_floats(args, others)
-                return _floats(apply(part, *given))
+                given = _set_floats(x, numbers), _set_floats(args, others)
+                return _float_leaves(apply(part, *given))
 
             part = replication.worker_local(_get_layer(params, k), axis_name)
-            _, back = jax.vjp(run, part, _floats(x), _floats(args))
-            return back(cotangent)
+            _, pullback = jax.vjp(run, part, _float_leaves(x), _float_leaves(args))
+            return pullback(cotangent)
 
-        def send(grads, k, done):
+        def exchange_layer(grads, k, done):
             if earlier is not None:
-                grads = _add(grads, _get_layer(earlier, k))
+                grads = _add_earlier(grads, _get_layer(earlier, k))
             own = _from_floats(_get_layer(done[1], k), exchange.init(grads))
             with jax.named_scope("exchange(layers)"):
                 mean, own = exchange.update(grads, own)
@@ -440,12 +440,12 @@ def _scan_with_lag(
 
         def iteration(carry, k):
             waiting, cotangent, others, done = carry
-            done = send(_get_layer(waiting, (k + 1) % 2), k + 1, done)
-            grads, cotangent, more = pull(k, cotangent)
+            done = exchange_layer(_get_layer(waiting, (k + 1) % 2), k + 1, done)
+            grads, cotangent, more = layer_vjp(k, cotangent)
             others = jax.tree.map(jnp.add, others, more)
             return (_set_layer(waiting, grads, k % 2), cotangent, others, done), None
 
-        grads, cotangent, others = pull(last, _floats(cotangent))
+        grads, cotangent, others = layer_vjp(last, _float_leaves(cotangent))
         # Two buffers: an iteration reads one and writes the other. If the gradients
         # themselves were carried, XLA would choose slow tilings for the products that
         # compute them. If they were packed into a vector, sharded layers would be
@@ -455,9 +455,9 @@ def _scan_with_lag(
         carry = waiting, cotangent, others, done
         carry, _ = lax.scan(iteration, carry, jnp.arange(last), reverse=True)
         waiting, cotangent, others, done = carry
-        grads, state = send(_get_layer(waiting, 0), 0, done)
-        x = _with_floats(_get_layer(inputs, 0), cotangent, only=True)
-        return grads, state, None, x, _with_floats(args, others, only=True)
+        grads, state = exchange_layer(_get_layer(waiting, 0), 0, done)
+        x = _set_floats(_get_layer(inputs, 0), cotangent, only=True)
+        return grads, state, None, x, _set_floats(args, others, only=True)
 
     run.defvjp(forward, backward)
     return run
@@ -477,12 +477,12 @@ def _set_layer(tree: Any, new: Any, k: Any) -> Any:
     )
 
 
-def _floats(tree: Any) -> list[jax.Array]:
+def _float_leaves(tree: Any) -> list[jax.Array]:
     """Return the floating-point leaves, which have gradients."""
     return [x for x in jax.tree.leaves(tree) if jnp.issubdtype(x.dtype, jnp.floating)]
 
 
-def _with_floats(tree: Any, floats: list[jax.Array], only: bool = False) -> Any:
+def _set_floats(tree: Any, floats: list[jax.Array], only: bool = False) -> Any:
     """Replace the floating-point leaves; with ``only``, all others become ``None``."""
     left = iter(floats)
     return jax.tree.map(
@@ -496,7 +496,7 @@ def _with_floats(tree: Any, floats: list[jax.Array], only: bool = False) -> Any:
 # --- data dependences that do not change values ---------------------------------------
 
 
-def _token(tree: Any) -> jax.Array:
+def _dependency_token(tree: Any) -> jax.Array:
     """Compute a number that depends on all leaves."""
     firsts = [_bits(jnp.ravel(leaf)[0]) for leaf in jax.tree.leaves(tree) if leaf.size]
     token = jnp.zeros([], jnp.int32)

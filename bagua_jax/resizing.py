@@ -129,10 +129,10 @@ def resize(
             f"state and the rest, of one length; got {type(state).__name__} and "
             f"{type(like).__name__}. Put them into one tuple."
         )
-    places, like = like, jax.tree.map(_readable, like)
-    params, *rest = _leaves_of(state, specs, nodes, frozenset(gone))
-    old_model = next((m for m in map(_model_of, rest) if m is not None), None)
-    model = params if old_model is None else old_model(params)
+    placed_like, like = like, jax.tree.map(_fetch_if_distributed, like)
+    params, *rest = _wrap_leaves(state, specs, nodes, frozenset(gone))
+    common_model = next((m for m in map(_find_model_rule, rest) if m is not None), None)
+    model = params if common_model is None else common_model(params)
     new_params = mean(model, workers)
     resized = (
         new_params,
@@ -143,8 +143,8 @@ def resize(
     )
     if hasattr(like, "_make"):  # a NamedTuple
         resized = like._make(resized)
-    _require_like(resized, like)
-    return jax.tree.map(spread, resized, places)
+    _require_same_types(resized, like)
+    return jax.tree.map(spread, resized, placed_like)
 
 
 def walk(tree: Any, like: Any, params: Any, workers: int) -> Any:
@@ -171,18 +171,18 @@ def mean(tree: Any, workers: int) -> Any:
             return leaf.value
         rows = leaf.living
         if not jnp.issubdtype(leaf.value.dtype, jnp.inexact):
-            if not np.all(_same(rows)):
+            if not np.all(_rows_agree(rows)):
                 raise ValueError(
                     f"resize: leaf {leaf.name} differs between workers and cannot "
                     "be averaged. Make it equal on all workers first, or remove it "
                     "from the state and initialize it again."
                 )
-            return _to_all(rows[0], workers)
+            return _replicate(rows[0], workers)
         rows = np.asarray(rows)  # NumPy, because JAX would compile for every shape
         wide = jnp.promote_types(rows.dtype, jnp.float32)
         middle = np.mean(rows, 0, dtype=wide).astype(rows.dtype)
         # Do not round elements that are equal on all workers.
-        return _to_all(np.where(_same(rows), rows[0], middle), workers)
+        return _replicate(np.where(_rows_agree(rows), rows[0], middle), workers)
 
     return jax.tree.map(average, tree)
 
@@ -223,7 +223,7 @@ def total(tree: Any, workers: int) -> Any:
             return leaf.value
         rows = np.asarray(leaf.living)
         added = rows.sum(0, dtype=rows.dtype)
-        return _to_all(np.where(_same(rows), rows[0], added), workers)
+        return _replicate(np.where(_rows_agree(rows), rows[0], added), workers)
 
     return jax.tree.map(add, tree)
 
@@ -240,14 +240,14 @@ def by_mass(params: Any, masses: Any, *in_flight: Any) -> Any:
         A tree of :class:`Leaf` of one worker.
     """
     mass = sum(m.value.sum() for m in masses)
-    alone = not sum(np.sum(m.value) for m in masses[1:])
+    nothing_in_flight = not sum(np.sum(m.value) for m in masses[1:])
 
     def average(leaf, *parts):
         held = masses[0].value.reshape(-1, *(1,) * (leaf.value.ndim - 1)) * leaf.value
         whole = held.sum(0) + sum(x.value.sum(0) for x in parts)
         middle = (whole / mass).astype(leaf.value.dtype)
         rows = leaf.living
-        kept = jnp.where(_same(rows) & alone, rows[0], middle)
+        kept = jnp.where(_rows_agree(rows) & nothing_in_flight, rows[0], middle)
         return replace(leaf, value=kept[None], gone=())
 
     return jax.tree.map(average, params, *in_flight)
@@ -260,14 +260,14 @@ def agreed(tree: Any, like: Any, workers: int) -> Any:
     """
 
     def keep(leaf: Leaf, new: Any):
-        if leaf.stacked and not np.all(_same(leaf.living)):
+        if leaf.stacked and not np.all(_rows_agree(leaf.living)):
             return new
-        return _to_all(leaf.living[0], workers) if leaf.stacked else leaf.value
+        return _replicate(leaf.living[0], workers) if leaf.stacked else leaf.value
 
     return jax.tree.map(keep, tree, like)
 
 
-def _same(rows: Any) -> Any:
+def _rows_agree(rows: Any) -> Any:
     """Return for each element whether it is equal in all rows."""
     if jnp.issubdtype(rows.dtype, jax.dtypes.prng_key):
         rows = jax.random.key_data(rows)
@@ -275,24 +275,24 @@ def _same(rows: Any) -> Any:
     return (rows == rows[:1]).all(0)
 
 
-def _to_all(x: Any, workers: int) -> jax.Array:
+def _replicate(x: Any, workers: int) -> jax.Array:
     if isinstance(x, np.ndarray):
         return jax.device_put(np.broadcast_to(x, (workers, *x.shape)))
     return jnp.broadcast_to(x, (workers, *x.shape))
 
 
-def _readable(x: Any) -> Any:
+def _fetch_if_distributed(x: Any) -> Any:
     """Copy an array that is distributed over several processes to each of them."""
     if not isinstance(x, jax.Array) or x.is_fully_addressable:
         return x
     if jnp.issubdtype(x.dtype, jax.dtypes.prng_key):
-        data = _readable(jax.random.key_data(x))
+        data = _fetch_if_distributed(jax.random.key_data(x))
         return jax.random.wrap_key_data(data, impl=jax.random.key_impl(x))
     return jnp.asarray(processes.fetch(x))
 
 
 def spread(x: Any, like: Any) -> Any:
-    """Undo :func:`_readable`."""
+    """Shard an array like ``like``, if that spans several processes."""
     if isinstance(x, jax.ShapeDtypeStruct):
         raise TypeError(
             "resize: a part of this state is reset, and `like` has only shapes. Pass a "
@@ -308,7 +308,7 @@ def spread(x: Any, like: Any) -> Any:
     return jax.make_array_from_callback(x.shape, sharding, lambda at: whole[at])
 
 
-def _leaves_of(
+def _wrap_leaves(
     state: tuple[Any, ...], specs: Any, nodes: int | None, gone: frozenset[int]
 ) -> Any:
     """Convert every array to a :class:`Leaf`."""
@@ -322,7 +322,7 @@ def _leaves_of(
     leaves = []
     for (path, value), spec in zip(paths, kinds, strict=True):
         name = jax.tree_util.keystr(path)
-        value, devices = jnp.asarray(_readable(value)), 1
+        value, devices = jnp.asarray(_fetch_if_distributed(value)), 1
         if any(isinstance(entry, tuple) and len(entry) > 1 for entry in spec):
             if not nodes or value.shape[0] % nodes:
                 raise ValueError(
@@ -335,7 +335,7 @@ def _leaves_of(
         stacked = spec != P()
         lost = tuple(sorted(gone)) if stacked else ()
         if lost:
-            _require_some_left(lost, value.shape[0])
+            _check_lost_workers(lost, value.shape[0])
             if not jnp.issubdtype(value.dtype, jax.dtypes.prng_key):
                 value = value.at[np.array(lost)].set(0)
         leaves.append(Leaf(value, stacked, name, devices, lost))
@@ -345,7 +345,7 @@ def _leaves_of(
     return structure.unflatten(leaves)
 
 
-def _require_some_left(gone: tuple[int, ...], workers: int) -> None:
+def _check_lost_workers(gone: tuple[int, ...], workers: int) -> None:
     if gone[0] < 0 or gone[-1] >= workers or len(gone) == workers:
         raise ValueError(
             f"resize: gone must name some of the workers 0 to {workers - 1}, and leave "
@@ -353,22 +353,22 @@ def _require_some_left(gone: tuple[int, ...], workers: int) -> None:
         )
 
 
-def _model_of(tree: Any) -> Any:
-    """Return the rule of a state that computes the common model, if it has one."""
+def _find_model_rule(tree: Any) -> Any:
+    """Return the first ``common_model`` method in a state, or ``None``."""
     parts = jax.tree.leaves(tree, is_leaf=lambda x: hasattr(x, "common_model"))
     return next(
         (part.common_model for part in parts if hasattr(part, "common_model")), None
     )
 
 
-def _require_like(found: Any, like: Any) -> None:
-    def described(tree):
+def _require_same_types(found: Any, like: Any) -> None:
+    def types_by_path(tree):
         return {
             jax.tree_util.keystr(path): (np.shape(x), jnp.result_type(x).name)
             for path, x in jax.tree_util.tree_leaves_with_path(tree)
         }
 
-    have, want = described(found), described(like)
+    have, want = types_by_path(found), types_by_path(like)
     for name in want | have:
         if have.get(name) != want.get(name):
             raise ValueError(

@@ -39,7 +39,7 @@ class BalancedSampler(NamedTuple):
         epoch, position = divmod(step, self.steps_per_epoch)
         sizes = self.workers, self.batch_size
         key = self.lengths.tobytes(), *sizes, self.noise, self.seed, epoch
-        return _epoch(*key)[position]
+        return _draw_epoch(*key)[position]
 
 
 def balanced(
@@ -107,15 +107,15 @@ def balanced(
 
 
 @functools.lru_cache(maxsize=2)
-def _epoch(
+def _draw_epoch(
     lengths: bytes, n: int, batch: int, noise: float, seed: int, epoch: int
 ) -> np.ndarray:
     """Draw an epoch, [steps, n, B]."""
     known = np.frombuffer(lengths)
     rng = np.random.default_rng([seed, epoch])
     kept = rng.permutation(len(known))[: len(known) // (n * batch) * n * batch]
-    blurred = known[kept] * rng.uniform(1 - noise, 1 + noise, len(kept))
-    steps = kept[np.argsort(-blurred, kind="stable")].reshape(-1, batch, n)
+    noisy = known[kept] * rng.uniform(1 - noise, 1 + noise, len(kept))
+    steps = kept[np.argsort(-noisy, kind="stable")].reshape(-1, batch, n)
     # Sort each step by the true lengths, and deal the samples out back and forth.
     flat = steps.reshape(len(steps), -1)
     order = np.argsort(-known[flat], axis=1, kind="stable")
@@ -123,5 +123,5 @@ def _epoch(
     steps[:, 1::2] = steps[:, 1::2, ::-1]
     steps = steps[rng.permutation(len(steps))].transpose(0, 2, 1)
     # Shuffle the workers, so that none always gets the longest sample.
-    turns = rng.random(steps.shape[:2]).argsort(1)
-    return np.take_along_axis(steps, turns[:, :, None], 1)
+    worker_order = rng.random(steps.shape[:2]).argsort(1)
+    return np.take_along_axis(steps, worker_order[:, :, None], 1)

@@ -34,14 +34,14 @@ __all__ = [
 ]
 __dir__ = __all__.copy  # tab completion shows public names only
 
-_WORKERS = "workers.json"  # written last, so only complete checkpoints have it
+_WORKERS_FILE = "workers.json"  # written last, so only complete checkpoints have it
 
 
 def _is_key(x: Any) -> bool:
     return jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
 
 
-def _stored(x: Any) -> Any:
+def _to_storable(x: Any) -> Any:
     if _is_key(x):
         return jax.random.key_data(x)
     if x.dtype == jnp.float8_e5m2:  # NumPy saves it under a name that it cannot load
@@ -49,7 +49,7 @@ def _stored(x: Any) -> Any:
     return x
 
 
-def _with_dtype(x: Any, like: jax.Array | None) -> Any:
+def _cast_like(x: Any, like: jax.Array | None) -> Any:
     """Convert a stored array, or its description, to the dtype of ``like``.
 
     NumPy's files have bfloat16 as bytes without a dtype. Version 2ad59cb stored the
@@ -67,10 +67,8 @@ def _with_dtype(x: Any, like: jax.Array | None) -> Any:
         )
     if np.dtype(x.dtype).kind != "V":
         return x
-    is_one = np.dtype(x.dtype).name.startswith(
-        "void"
-    )  # dtypes of ml_dtypes are "V", too
-    return x.view(like.dtype) if is_one and x.itemsize == like.dtype.itemsize else x
+    is_void = np.dtype(x.dtype).name.startswith("void")  # ml_dtypes are "V", too
+    return x.view(like.dtype) if is_void and x.itemsize == like.dtype.itemsize else x
 
 
 def to_arrays(state: Any) -> dict[str, jax.Array]:
@@ -91,7 +89,7 @@ def to_arrays(state: Any) -> dict[str, jax.Array]:
         [0, 7]
     """
     leaves = {
-        jax.tree_util.keystr(path): _stored(x)
+        jax.tree_util.keystr(path): _to_storable(x)
         for path, x in jax.tree_util.tree_leaves_with_path(state)
     }
     return {path: x for path, x in leaves.items() if np.size(x)}
@@ -126,13 +124,13 @@ def upgrade(stored: Any, like: Any) -> Any:
         >>> upgrade(stored, like).count.tolist()
         [7]
     """
-    if not _is_by_path(stored):
+    if not _is_keyed_by_path(stored):
         as_array = lambda x: x if hasattr(x, "dtype") else np.asarray(x)  # noqa: E731
         stored = to_arrays(jax.tree.map(as_array, stored))
     return from_arrays(stored, like)
 
 
-def _is_by_path(stored: Any) -> bool:
+def _is_keyed_by_path(stored: Any) -> bool:
     return isinstance(stored, Mapping) and all(
         isinstance(key, str) and key[:1] in ("", ".", "[") for key in stored
     )
@@ -154,11 +152,11 @@ def _to_current_layout(arrays: Mapping[str, Any], like: Any) -> dict[str, Any]:
         for path in arrays
     }
     found = {name: arrays[path] for name, path in named.items()}
-    found = layouts.to_current(found, like, _new_leaf)
+    found = layouts.to_current(found, like, _default_leaf)
     return {paths.get(name, named.get(name, name)): x for name, x in found.items()}
 
 
-def _new_leaf(x: Any) -> Any:
+def _default_leaf(x: Any) -> Any:
     """Copy a leaf of ``like`` for a field that was not stored.
 
     A loop donates its state, and ``like`` may be used again.
@@ -168,7 +166,7 @@ def _new_leaf(x: Any) -> Any:
             "from_arrays: an earlier version stored fewer fields, and `like` has only "
             "shapes. Pass a state with values, as init returns it."
         )
-    return jnp.copy(_stored(x))
+    return jnp.copy(_to_storable(x))
 
 
 def from_arrays(arrays: Mapping[str, Any], like: Any) -> Any:
@@ -205,8 +203,8 @@ def _restore_tree(caller: str, arrays: Mapping[str, Any], like: Any) -> Any:
     arrays = {path: x for path, x in arrays.items() if np.size(x)}
     if set(arrays) != set(likes):
         arrays = _to_current_layout(arrays, like)
-    _require_same(caller, arrays, likes)
-    arrays = {path: _with_dtype(x, likes.get(path)) for path, x in arrays.items()}
+    _require_same_types(caller, arrays, likes)
+    arrays = {path: _cast_like(x, likes.get(path)) for path, x in arrays.items()}
 
     def leaf(path, x):
         stored = arrays.get(jax.tree_util.keystr(path))
@@ -235,7 +233,7 @@ def difference(
         The path, and shape and dtype in each; ``None`` if there is no difference.
     """
     describe = lambda x: (tuple(np.shape(x)), np.dtype(x.dtype).name)  # noqa: E731
-    have = {path: describe(_with_dtype(x, like.get(path))) for path, x in found.items()}
+    have = {path: describe(_cast_like(x, like.get(path))) for path, x in found.items()}
     want = {path: describe(x) for path, x in like.items()}
     for path in sorted({*want, *have}):
         if want.get(path) != have.get(path):
@@ -243,7 +241,7 @@ def difference(
     return None
 
 
-def _require_same(caller: str, found: Mapping[str, Any], like: Mapping[str, Any]):
+def _require_same_types(caller: str, found: Mapping[str, Any], like: Mapping[str, Any]):
     if different := difference(found, like):
         path, have, want = different
         raise ValueError(
@@ -287,13 +285,13 @@ def save(folder: str | os.PathLike[str], state: Any, loop: Loop) -> None:
     folder = Path(folder).absolute()
 
     def require_new():
-        if (folder / _WORKERS).exists():
+        if (folder / _WORKERS_FILE).exists():
             raise ValueError(f"saving.save: {folder} holds a checkpoint already.")
 
     processes.from_first(require_new, ValueError)
     shard_files.write(folder / "state", to_arrays(state))
     shape = json.dumps({"workers": loop.workers.shape, **formats.stamp()})
-    write = lambda: (folder / _WORKERS).write_text(shape, encoding="utf-8")  # noqa: E731
+    write = lambda: (folder / _WORKERS_FILE).write_text(shape, encoding="utf-8")  # noqa: E731
     processes.from_first(write, OSError)
 
 
@@ -324,11 +322,11 @@ def restore(folder: str | os.PathLike[str], loop: Loop, *init_args: Any) -> Any:
     folder, caller = Path(folder).absolute(), "saving.restore"
 
     def read():
-        if not (folder / _WORKERS).exists():
+        if not (folder / _WORKERS_FILE).exists():
             raise ValueError(
                 f"{caller}: there is no complete checkpoint of saving.save in {folder}."
             )
-        found = json.loads((folder / _WORKERS).read_text(encoding="utf-8"))
+        found = json.loads((folder / _WORKERS_FILE).read_text(encoding="utf-8"))
         if reason := formats.newer(found):
             raise ValueError(f"{caller}: {folder} {reason}.")
         return found
@@ -423,5 +421,5 @@ def _read(folder: Path, caller: str, like: dict[str, Any]) -> dict[str, Any]:
     stored = shard_files.find(folder / "state")
     if set(stored) != set(like):
         return shard_files.read(folder / "state")
-    _require_same(caller, stored, like)
+    _require_same_types(caller, stored, like)
     return shard_files.read(folder / "state", like)

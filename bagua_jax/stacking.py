@@ -214,7 +214,7 @@ def dimensions(tree: Any, layers: Names | None = None, caller: str = "") -> Any:
     names = find_layers(tree) if layers is None else layers
     names = (names,) if isinstance(names, str) else tuple(names)
     if caller and layers is None:
-        _warn_of_stack(tree, names, caller)
+        _warn_if_unnamed_stack(tree, names, caller)
     leaves, structure = jax.tree_util.tree_flatten_with_path(tree)
     counts = [
         jnp.ndim(x) - any(keystr((key,), simple=True) in names for key in path)
@@ -305,15 +305,15 @@ def find_layers(tree: Any) -> tuple[str, ...]:
             if "".join(keys[keys.index("layers") + 1 :][:1]).isdecimal():
                 return ()
             shapes.append(jnp.shape(x))
-    return ("layers",) if _is_stack(shapes) else ()
+    return ("layers",) if _looks_stacked(shapes) else ()
 
 
-def _is_stack(shapes: list[tuple[int, ...]]) -> bool:
+def _looks_stacked(shapes: list[tuple[int, ...]]) -> bool:
     counts = {len(shape) for shape in shapes}
     return len({s[:1] for s in shapes}) == 1 and min(counts) > 1 and max(counts) > 2
 
 
-def _warn_of_stack(tree: Any, names: tuple[str, ...], caller: str) -> None:
+def _warn_if_unnamed_stack(tree: Any, names: tuple[str, ...], caller: str) -> None:
     """Warn if a stacked vector would count as a matrix, because its key is unknown."""
     below: dict[Any, list[Any]] = {}
     for path, x in jax.tree_util.tree_leaves_with_path(tree):
@@ -323,7 +323,7 @@ def _warn_of_stack(tree: Any, names: tuple[str, ...], caller: str) -> None:
                 below.setdefault(path[:k], []).append((path, jnp.shape(x)))
     for above, leaves in below.items():
         shapes = [shape for _, shape in leaves]
-        if not _is_stack(shapes):
+        if not _looks_stacked(shapes):
             continue
         widths = {width for shape in shapes if len(shape) > 2 for width in shape[1:]}
         for path, shape in leaves:
@@ -343,12 +343,12 @@ def _warn_of_stack(tree: Any, names: tuple[str, ...], caller: str) -> None:
 def own_keys(state: Any) -> Any:
     """Give each layer its own PRNG key, in a state with leaves [L, ...]."""
 
-    def own(x):
+    def fold_in_layer(x):
         if not jnp.issubdtype(x.dtype, jax.dtypes.prng_key):
             return x
         return jax.vmap(jax.random.fold_in)(x, jnp.arange(x.shape[0]))
 
-    return jax.tree.map(own, state)
+    return jax.tree.map(fold_in_layer, state)
 
 
 def _is_counter(x: Any) -> bool:

@@ -111,21 +111,21 @@ def acco(
                 f"{caller}: it moves the parameters to an estimate and back, and "
                 "params is None. Call tx.update(updates, state, params)."
             )
-        count, committed, inner_state, first, second = state  # means that have arrived
+        count, committed, inner_state, first, second = state  # means of earlier steps
         mean = primitives.exact_mean(precision.wide(grads), plan, axis_name=axis_name)
 
-        def move(x, inner_state, gradient):
+        def apply_inner(x, inner_state, gradient):
             with jax.numpy_dtype_promotion("standard"):  # optax counts in integers
-                step, stepped = inner.update(gradient, inner_state, x)
-            return optax.tree.add(x, step), stepped
+                update, stepped = inner.update(gradient, inner_state, x)
+            return optax.tree.add(x, update), stepped
 
         def commit(carry):
             x, inner_state = carry
-            halves = jax.tree.map(lambda a, b: (a + b) / 2, first, second)
-            return move(x, inner_state, halves)
+            batch_mean = jax.tree.map(lambda a, b: (a + b) / 2, first, second)
+            return apply_inner(x, inner_state, batch_mean)
 
         def estimate(x):
-            return move(x, inner_state, second)[0]
+            return apply_inner(x, inner_state, second)[0]
 
         is_odd = count % 2 == 1
         committed, inner_state = branches.update_if(

@@ -100,10 +100,10 @@ def adasum(
             checks.require_one_type(grads, axis_name, caller, what, cure)
         devices = primitives.axis_size(axis_name, caller)
         peers = primitives.peer_axis(axis_name)
-        n = _power_of_two(primitives.num_peers(axis_name, caller))
+        n = _require_power_of_two(primitives.num_peers(axis_name, caller))
 
-        # One row of every leaf for each device: an owner's part ends where a leaf does.
-        rows = jax.tree.map(lambda g: _in_rows(g, devices), grads)
+        # One row of every leaf for each device: an owner has a slice of each leaf.
+        rows = jax.tree.map(lambda g: _split_into_rows(g, devices), grads)
         one_row = jax.tree.map(lambda x: x[0], rows)
         plan = buckets.plan(one_row, max(1, bucket_bytes // devices), axis_name)
         shards = [
@@ -121,7 +121,7 @@ def adasum(
         largest = jax.tree.map(lambda x: x[:, -1].astype(dtype), versions)
         by_type = buckets.plan(largest, math.inf, axis_name)
         exponents = [exponent(x).reshape(-1, n) for x in by_type.pack(largest)]
-        if n == 1:  # nothing is multiplied
+        if n == 1:  # no pairs to combine, so no scaling
             exponents = [0 * x for x in exponents]
         scales = by_type.unpack([power_of_two(-x).reshape(-1) for x in exponents])
         versions = jax.tree.map(lambda x, s: x[:, :-1] * s[:, None], versions, scales)
@@ -138,7 +138,7 @@ def adasum(
             for shard, x in zip(shards, plan.pack(combined), strict=True)
         ]
         full = jax.vmap(plan.unpack)([x.reshape(devices, -1) for x in gathered])
-        return jax.tree.map(_out_of_rows, full, grads), state
+        return jax.tree.map(_join_rows, full, grads), state
 
     return gradients.transform(caller, init, step, axis_name, bucket_bytes)
 
@@ -158,17 +158,19 @@ def _combine_pairs(
     count = jax.tree.leaves(versions)[0].shape[0] // 2
     dtype = precision.wide_dtype(versions)
     pairs = jax.tree.map(lambda x: x.reshape(count, 2, x.shape[1]), versions)
-    products = jax.tree.map(lambda x: _products(x).astype(dtype), pairs)
-    weights = jax.tree.map(lambda x: x[..., 0], products)  # shapes, of a's and b's
+    products = jax.tree.map(lambda x: _pair_dot_products(x).astype(dtype), pairs)
+    weights = jax.tree.map(lambda x: x[..., 0], products)  # only the shapes are used
 
-    def weigh(products, own):
+    def to_weights(products, leaf_exp):
         """Turn the products of all leaves into weights: [4 k/2 L] to [2 k/2 L]."""
-        own = own.reshape(-1, count, 2)
+        leaf_exp = leaf_exp.reshape(-1, count, 2)
         # Exponents of a and b: of the leaf, or of the whole vector, which is larger.
-        vector = own if scope == "leaf" else jnp.max(own, axis=0, keepdims=True)
-        of_leaf = power_of_two(own - vector)
+        vector_exp = (
+            leaf_exp if scope == "leaf" else jnp.max(leaf_exp, axis=0, keepdims=True)
+        )
+        leaf_scale = power_of_two(leaf_exp - vector_exp)
         aa, ab, _, bb = jnp.moveaxis(products.reshape(-1, count, 4), -1, 0)
-        a, b = of_leaf[..., 0], of_leaf[..., 1]
+        a, b = leaf_scale[..., 0], leaf_scale[..., 1]
         sent = jnp.stack([aa * a * a, ab * a * b, bb * b * b])
         if scope == "whole":
             sent = jnp.sum(sent, axis=1, keepdims=True)
@@ -178,18 +180,18 @@ def _combine_pairs(
         shares = [ab / (2 * jnp.where(x == 0, 1, x)) for x in (aa, bb)]
 
         # (1 - share of a) a + (1 - share of b) b, divided by the largest scale.
-        top = jnp.max(vector, axis=-1, keepdims=True)
-        scale = power_of_two(vector - top)
-        both = scale - jnp.stack(shares, axis=-1) * scale[..., ::-1]
-        larger = jnp.max(own - vector, axis=-1, keepdims=True)
-        both = both * power_of_two(own - vector - larger)
-        left = top + larger
+        top = jnp.max(vector_exp, axis=-1, keepdims=True)
+        scale = power_of_two(vector_exp - top)
+        coeffs = scale - jnp.stack(shares, axis=-1) * scale[..., ::-1]
+        larger = jnp.max(leaf_exp - vector_exp, axis=-1, keepdims=True)
+        coeffs = coeffs * power_of_two(leaf_exp - vector_exp - larger)
+        new_exp = top + larger
         if count == 1:  # the last pair: restore the gradients' own scale
-            both, left = both * power_of_two(left), 0 * left
-        return both.reshape(-1), left[..., 0]
+            coeffs, new_exp = coeffs * power_of_two(new_exp), 0 * new_exp
+        return coeffs.reshape(-1), new_exp[..., 0]
 
     sent, returned = (buckets.plan(x, math.inf, axis_name) for x in (products, weights))
-    both = [weigh(*x) for x in zip(sent.pack(products), exponents, strict=True)]
+    both = [to_weights(*x) for x in zip(sent.pack(products), exponents, strict=True)]
 
     def combine(pair, weight):
         weight = weight.astype(pair.dtype)
@@ -199,12 +201,12 @@ def _combine_pairs(
     return combined, [x for _, x in both]
 
 
-def _products(pairs: jax.Array) -> jax.Array:
-    """Multiply [p, (a, b), m] into a.a, a.b, b.a and b.b: [p, 2, 2]."""
+def _pair_dot_products(pairs: jax.Array) -> jax.Array:
+    """Return a.a, a.b, b.a and b.b for p pairs (a, b): [p, 2, m] to [p, 2, 2]."""
     return jnp.einsum("pim,pjm->pij", pairs, pairs, precision=lax.Precision.HIGHEST)
 
 
-def _in_rows(x: jax.Array, count: int) -> jax.Array:
+def _split_into_rows(x: jax.Array, count: int) -> jax.Array:
     """Cut a leaf into rows of equal length, padded with zeros: [count, m + 1].
 
     The last element of each row is the leaf's largest magnitude.
@@ -214,11 +216,11 @@ def _in_rows(x: jax.Array, count: int) -> jax.Array:
     return jnp.concatenate([rows, jnp.broadcast_to(largest, (count, 1))], axis=1)
 
 
-def _out_of_rows(rows: jax.Array, like: jax.Array) -> jax.Array:
+def _join_rows(rows: jax.Array, like: jax.Array) -> jax.Array:
     return rows[:, :-1].reshape(-1)[: like.size].reshape(like.shape)
 
 
-def _power_of_two(n: int) -> int:
+def _require_power_of_two(n: int) -> int:
     if n & (n - 1):
         raise ValueError(
             f"adasum: the number of workers must be a power of two, got n={n}: "

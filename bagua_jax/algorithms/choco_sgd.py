@@ -21,7 +21,7 @@ class ChocoSGDState(NamedTuple):
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
     key: jax.Array  # [] typed PRNG key; equal on all workers
-    public: optax.Params  # x_hat, the model that the others know; 0 at first
+    public: optax.Params  # x_hat, the neighbours' view of this model; 0 at first
     aggregate: optax.Params  # s, the mixed public copies of the neighbours; 0 at first
 
     def resized(self, like, params, workers):

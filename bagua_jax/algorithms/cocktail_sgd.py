@@ -27,7 +27,7 @@ class CocktailSGDState(NamedTuple):
     count: jax.Array  # [] int32, steps taken; equal on all workers
     key: jax.Array  # [] typed PRNG key; equal on all workers
     shared: optax.Params  # x_hat, the shared copy of the model; equal on all workers
-    error: Errors  # e_i, unsent by this worker, and E, unsent by it as an owner
+    error: Errors  # residuals of this worker (e_i) and of it as an owner (E)
     pending: optax.Updates | None  # the move in flight; None if staleness is 0
 
 
@@ -136,32 +136,32 @@ def cocktail_sgd(
             size = shard.value.shape[0]
             length = -(-size // n)
             mask_key, codec_key = jax.random.split(key)
-            inside = draw_places(mask_key, length, kept(ratio, length))
-            check_length(inside.shape[0])
+            mask = draw_places(mask_key, length, kept(ratio, length))
+            check_length(mask.shape[0])
 
-            def parts(x):  # one row for each owner, with the same mask
+            def to_parts(x):  # one row for each owner, with the same mask
                 return jnp.pad(x, (0, n * length - size)).reshape(n, length)
 
-            def replace(x, values):  # inside the mask
-                rows = parts(x).at[:, inside].set(values.reshape(n, -1))
+            def set_masked(x, values):  # inside the mask
+                rows = to_parts(x).at[:, mask].set(values.reshape(n, -1))
                 return rows.reshape(-1)[:size]
 
             delta = shard.value + shard.take(error)
             unsent = shard.take(owner_error)
-            masked = poisoned(parts(delta)[:, inside].reshape(-1), delta)
-            move, left = primitives.c_lp_s(
+            masked = poisoned(to_parts(delta)[:, mask].reshape(-1), delta)
+            move, new_errors = primitives.c_lp_s(
                 masked,
                 compressor,
-                Errors(jnp.zeros_like(masked), parts(unsent)[:, inside].reshape(-1)),
+                Errors(jnp.zeros_like(masked), to_parts(unsent)[:, mask].reshape(-1)),
                 axis_name=primitives.peer_axis(axis_name),
                 key=codec_key,
             )
             return (
                 shard.gather(
-                    replace(zeros_after(delta.shape, delta.dtype, move), move)
+                    set_masked(zeros_after(delta.shape, delta.dtype, move), move)
                 ),
-                shard.put(replace(delta, left.worker)),
-                shard.put(replace(unsent, left.owner)),
+                shard.put(set_masked(delta, new_errors.worker)),
+                shard.put(set_masked(unsent, new_errors.owner)),
             )
 
         progress = weights.worker_copy(updates, axis_name)

@@ -94,11 +94,11 @@ def compressed_mean(
             ``"auto"`` keeps none for unbiased compressors and for ``cast`` to 8 bits,
             and all of them for others.
         memory: how errors are kept: decayed, smoothed, reset, or in 1 or 2 bytes per
-            element; see :class:`Memory`. ``None`` keeps them whole, in float32.
+            element; see :class:`Memory`. ``None`` keeps them unchanged, in float32.
         aggregator: replaces the mean of the workers' messages, such as
             ``aggregators.median()``, which tolerates some wrong ones. It needs the plan
             ``all_gather``: n - 1 payloads are sent, also with ``identity()``, where a
-            mean sends about two. Norms are of buckets, or in a hierarchy of a device's
+            mean sends about two. Norms are computed per bucket, or in a hierarchy per
             shard of a bucket.
         unsafe: accept a compressor whose bias would be lost, or whose error would grow
             with error feedback. It is for baselines that show why others are refused.

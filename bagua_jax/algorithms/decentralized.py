@@ -93,21 +93,21 @@ def decentralized(
     def update_fn(updates, state, params: Any = None, **extra_args):
         checks.require_weights(updates, params, axis_name, caller)
         plan = buckets.plan(params, bucket_bytes, axis_name)
-        exchanges, since = jnp.divmod(state.count, local_steps)
+        exchanges, steps_since_exchange = jnp.divmod(state.count, local_steps)
 
         def mix(x):
             return weights.mix(x, plan, graph(), axis_name, exchanges)
 
-        def mixed(x):
+        def mix_if_due(x):
             x = primitives.worker_local(x, axis_name)
-            return branches.update_every(since == 0, local_steps, mix, x)
+            return branches.update_every(steps_since_exchange == 0, local_steps, mix, x)
 
         if combine == "before":
-            moved = optax.tree.sub(mixed(params), params)
+            moved = optax.tree.sub(mix_if_due(params), params)
             new_updates = optax.tree.cast_like(optax.tree.add(moved, updates), updates)
         else:
             adapted = optax.apply_updates(params, updates)
-            new_updates = weights.updates_to(mixed(adapted), params, updates)
+            new_updates = weights.updates_to(mix_if_due(adapted), params, updates)
         return new_updates, DecentralizedState(branches.increment(state.count))
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)

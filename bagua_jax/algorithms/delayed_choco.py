@@ -22,7 +22,7 @@ class DelayedChocoState(NamedTuple):
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
     key: jax.Array  # [] typed PRNG key; equal on all workers
-    public: optax.Params  # x_hat, the sum of all that this worker sent; 0 at first
+    public: optax.Params  # x_hat, the sum of this worker's messages; 0 at first
     disagreement: optax.Params  # (W x_hat - x_hat)_i of arrived messages; 0 at first
     in_flight: tuple[optax.Params, ...]  # its changes in flight, oldest first
 

@@ -79,9 +79,9 @@ def demo(
     :func:`bagua_jax.sharded`.
 
     Args:
-        compressor: C, a contraction; ``None`` for cosine coefficients, to which
-            ``topk``, ``chunk`` and ``signs`` belong.
-        decay: beta, of the remaining momentum, in [0, 1).
+        compressor: C, a contraction; ``None`` for cosine coefficients, which
+            ``topk``, ``chunk`` and ``signs`` configure.
+        decay: beta, the decay of the unsent momentum, in [0, 1).
         topk: k, the coefficients sent for each block, at least 1; static. A block with
             fewer elements is sent whole.
         chunk: largest side of a block, at least 1; static. The sides are the largest
@@ -165,21 +165,21 @@ def demo(
 
     def step(grads, state, params, plan):
         rate = rates.at(learning_rate, state.count)
-        mean, left, codec = exchange.average(
+        mean, new_errors, codec = exchange.average(
             optax.tree.scale(rate, precision.wide(grads)),
             Errors(worker=optax.tree.scale(decay, state.momentum)),
             state.codec,
             jax.random.fold_in(state.key, state.count),
             state.count,
         )
-        # The sign of an infinity would look like any other.
+        # Return NaN for an infinity, because its sign would hide the overflow.
         direction = jax.tree.map(
             lambda m: jnp.where(is_finite(m), jnp.sign(m), jnp.nan), mean
         )
         direction = decayed(direction, params, weight_decay, caller)
         updates = descend(direction, rate, state.count, grads)
         count = branches.increment(state.count)
-        return updates, DeMoState(count, state.key, left.worker, codec)
+        return updates, DeMoState(count, state.key, new_errors.worker, codec)
 
     return gradients.transform(caller, init, step, axis_name, bucket_bytes)
 
@@ -214,16 +214,16 @@ def _dct_averaging(
         sides = [x.shape[1:] for x in jax.tree.leaves(blocks)]
         plan = buckets.plan(blocks, bucket_bytes, axis_name, kinds=sides)
 
-        def on_bucket(bucket, *vectors):
+        def exchange_bucket(bucket, *vectors):
             return exchange(sides[plan.buckets[bucket][0]], *vectors)
 
-        def joined(vectors):
+        def unpack_blocks(vectors):
             return jax.tree.map(
                 lambda x, b: join_blocks(b, x.shape, chunk), tree, plan.unpack(vectors)
             )
 
-        means, unsent = zip(*plan.each(on_bucket, blocks, momenta), strict=True)
-        return joined(means), Errors(joined(unsent)), codec
+        means, unsent = zip(*plan.each(exchange_bucket, blocks, momenta), strict=True)
+        return unpack_blocks(means), Errors(unpack_blocks(unsent)), codec
 
     return Averaging(init, average)
 
@@ -241,7 +241,7 @@ def _mean_over_senders(
         own._replace(values=coded), axis_name=axis_name
     )
 
-    def add(sender, carry):
+    def add_sender(sender, carry):
         sent = unpack(messages, sender)
         values = code.decompress(sent.values, own.values)
         places = places_of_sparse(sent, rows, width)
@@ -252,5 +252,5 @@ def _mean_over_senders(
         return total, count
 
     start = zeros_after((rows * width,), own.values.dtype, messages)
-    total, count = lax.fori_loop(0, len(messages), add, (start, start))
+    total, count = lax.fori_loop(0, len(messages), add_sender, (start, start))
     return (total / jnp.maximum(count, 1)).reshape(rows, width)

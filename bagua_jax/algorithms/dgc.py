@@ -103,7 +103,7 @@ def dgc(
         velocity, error = precision.zeros(params), precision.zeros(params)
         return DGCState(*primitives.worker_local((velocity, error), axis_name))
 
-    def clipped(grads):
+    def clip_gradients(grads):
         what, cure = "the norm that clip bounds", "Leave clip out."
         checks.require_one_type(grads, axis_name, caller, what, cure)
         limit = clip / primitives.axis_size(axis_name, caller) ** 0.5
@@ -124,7 +124,7 @@ def dgc(
             velocity = shard.put(jnp.where(sent == 0, u, 0))
             return shard.gather(mean).astype(g.dtype), velocity, shard.put(v - sent)
 
-        grads = grads if clip is None else clipped(grads)
+        grads = grads if clip is None else clip_gradients(grads)
         mean, *memories = plan.map(exchange, grads, state.velocity, state.error)
         return mean, DGCState(*memories)
 

@@ -125,7 +125,7 @@ def difference_coding(
         caller: the algorithm, named in errors.
         compressor: stateless.
         rate: d -> the share of the sent difference by which trackers of d elements
-        move.
+            move.
         axis_name: the workers' axis, or ``("node", "local")``.
         bucket_bytes: target bucket size in bytes.
         seed: random seed of the compressor.

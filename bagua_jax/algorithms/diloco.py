@@ -21,12 +21,12 @@ from bagua_jax.primitives import AxisName, Errors
 __all__ = ["DiLoCoState", "diloco", "outer_steps"]
 
 
-def _nesterov(old, like):
-    """Nesterov momentum was the only outer optimizer."""
+def _migrate_velocity(old, like):
+    """Convert an old state, whose outer optimizer was always Nesterov momentum."""
     return {"outer_state": [{"trace": old["outer_velocity"]}]}
 
 
-@older_fields("count key anchor outer_velocity error", _nesterov)  # 2ad59cb
+@older_fields("count key anchor outer_velocity error", _migrate_velocity)  # 2ad59cb
 class DiLoCoState(NamedTuple):
     """State of :func:`diloco`; trees like params in float32, typed varying."""
 
@@ -175,7 +175,7 @@ def outer_steps(
         local_steps: as in :func:`diloco`.
         warmup_steps: as in :func:`diloco`.
         seed: as in :func:`diloco`.
-        follows: whether the outer optimizer follows the warm-up, or starts after it.
+        follows: whether the outer optimizer's state is updated during the warm-up.
     """
     checks.require_options(caller, local_steps=local_steps, warmup_steps=warmup_steps)
 
@@ -198,11 +198,11 @@ def outer_steps(
             return *merge(theta, outer_state, mean, outer), error, codec
 
         theta, *rest = weights.every_h_steps(outer_step, count, local_steps, *carry)
-        theta_i = _after_h_steps(count, local_steps, theta, theta_i())
+        theta_i = _select_if_due(count, local_steps, theta, theta_i())
         return theta_i, DiLoCoState(count, key, theta, *rest)
 
     if warmup_steps and follows:
-        step = _after_warmup(step, warmup_steps, local_steps, outer, axis_name)
+        step = _with_warmup(step, warmup_steps, local_steps, outer, axis_name)
 
     def update(updates, state, params, plan):
         # A function, because a captured model would stay in memory in every step.
@@ -215,16 +215,16 @@ def outer_steps(
     )
 
 
-def _after_warmup(step, warmup_steps, local_steps, outer, axis_name):
+def _with_warmup(step, warmup_steps, local_steps, outer, axis_name):
     """Average the models after each step of a warm-up; then call ``step``."""
 
     def warm_up(theta_i, state, plan):
-        """Let the outer optimizer follow the mean model, without changing it."""
+        """Average the models; update the outer state but discard its step."""
         mean = weights.average(theta_i, plan, axis_name)
         move = optax.tree.sub(state.anchor, mean)
         _, outer_state = outer.update(move, state.outer_state, state.anchor)
         old, new = (state.anchor, state.outer_state), (mean, outer_state)
-        theta, outer_state = _after_h_steps(state.count, local_steps, new, old)
+        theta, outer_state = _select_if_due(state.count, local_steps, new, old)
         return mean, state._replace(anchor=theta, outer_state=outer_state)
 
     def step_or_warm_up(theta_i, state, plan):
@@ -241,7 +241,7 @@ def _after_warmup(step, warmup_steps, local_steps, outer, axis_name):
     return step_or_warm_up
 
 
-def _after_h_steps(count: jax.Array, local_steps: int, new: Any, old: Any) -> Any:
+def _select_if_due(count: jax.Array, local_steps: int, new: Any, old: Any) -> Any:
     """Return the tree ``new`` after every H-th step, else ``old``."""
     is_last = (count + 1) % local_steps == 0
     return jax.tree.map(lambda a, b: jnp.where(is_last, a, b), new, old)

@@ -112,7 +112,7 @@ def dion(
         >>> low = jnp.outer(jnp.ones(8), jnp.ones(8))
         >>> step = lambda g: tx.update(g, tx.init(g))[0]
         >>> moved = jax.vmap(step, axis_name="workers")(jnp.stack([low, 3 * low]))
-        >>> moved[:, 0, 0].round(4).tolist()  # ones, as long as an orthonormal matrix
+        >>> moved[:, 0, 0].round(4).tolist()  # a matrix of norm 1, times the rate
         [-0.0625, -0.0625]
     """
     caller = "dion"
@@ -183,10 +183,10 @@ def orthonormal_steps(
 
     def init(params):
         leaves, structure = jax.tree.flatten(precision.wide(params))
-        counts = structure.flatten_up_to(
+        ndims = structure.flatten_up_to(
             stacking.dimensions(params, None if matrices is None else (), caller)
         )
-        chosen = [n > 1 and x.size > 0 for n, x in zip(counts, leaves, strict=True)]
+        chosen = [n > 1 and x.size > 0 for n, x in zip(ndims, leaves, strict=True)]
         if matrices is not None and leaves:
             given = structure.flatten_up_to(matrices(params))
             chosen = [a and bool(b) for a, b in zip(chosen, given, strict=True)]
@@ -206,26 +206,26 @@ def orthonormal_steps(
         momenta, bases, rest = map(structure.unflatten, (momenta, bases, rest))
         return DionState(jnp.zeros([], jnp.int32), momenta, bases, others.init(rest))
 
-    # The step of a leaf yields arrays, and receives their means over the workers.
+    # One generator per leaf: it yields arrays and receives their means.
 
-    def factored(g, m, q):
+    def factored_step(g, m, q):
         m = m + g
-        times, back, _ = _products(m)
-        p = _orthonormal((yield times(m, q)))
-        r = yield back(m, p)
-        return finish(m, p, r, q)
+        m_times, m_transposed_times, _ = _oriented_matmuls(m)
+        p = _orthonormalize((yield m_times(m, q)))
+        r = yield m_transposed_times(m, p)
+        return finish_step(m, p, r, q)
 
-    def whole(g, m, q):
+    def dense_step(g, m, q):
         m = m + (yield g)
-        times, back, _ = _products(m)
-        p = _orthonormal(times(m, q))
-        return finish(m, p, back(m, p), q)
+        m_times, m_transposed_times, _ = _oriented_matmuls(m)
+        p = _orthonormalize(m_times(m, q))
+        return finish_step(m, p, m_transposed_times(m, p), q)
 
-    def other(g):
+    def non_matrix_step(g):
         return (yield g), None, None
 
-    def finish(m, p, r, q):
-        *_, outer = _products(m)
+    def finish_step(m, p, r, q):
+        *_, outer = _oriented_matmuls(m)
         m = m - (1 - momentum) * outer(p, r)
         is_zero = jnp.all(r == 0, axis=(-2, -1), keepdims=True)  # no gradient yet
         q = jnp.where(is_zero, q, normalized(r))
@@ -243,13 +243,13 @@ def orthonormal_steps(
 
         steps = []
         for g, m, q in zip(grads, momenta, bases, strict=True):
-            rule = factored if m is not None and is_factored(g) else whole
-            steps.append(other(g) if m is None else rule(g, m, q))
+            rule = factored_step if m is not None and is_factored(g) else dense_step
+            steps.append(non_matrix_step(g) if m is None else rule(g, m, q))
         directions, new_momenta, bases = zip(
             *average_batched(steps, axis_name), strict=True
         )
 
-        def where_other(tree: Any) -> Any:  # None for matrices
+        def non_matrix_leaves(tree: Any) -> Any:  # None for matrices
             if tree is None:
                 return None
             pairs = zip(jax.tree.leaves(tree), momenta, strict=True)
@@ -259,7 +259,7 @@ def orthonormal_steps(
         wide = None if params is None else precision.wide(params)
         with jax.numpy_dtype_promotion("standard"):  # optax counts in integers
             moves, others_state = others.update(
-                where_other(means), state.others, where_other(wide)
+                non_matrix_leaves(means), state.others, non_matrix_leaves(wide)
             )
         moves = structure.flatten_up_to(moves)
         for i, g in enumerate(grads):
@@ -279,8 +279,8 @@ def orthonormal_steps(
     return gradients.transform(caller, init, step, axis_name)
 
 
-def _products(m: jax.Array) -> tuple[Callable[..., jax.Array], ...]:
-    """Return the products M Q, M^T P and P Q^T, where M is m, or its transpose if wide.
+def _oriented_matmuls(m: jax.Array) -> tuple[Callable[..., jax.Array], ...]:
+    """Return functions for M Q, M^T P and P Q^T; M is m, or its transpose if wide.
 
     Transposing a large matrix takes longer than multiplying it with few columns.
     """
@@ -289,5 +289,5 @@ def _products(m: jax.Array) -> tuple[Callable[..., jax.Array], ...]:
     return matmul, transposed_matmul, lambda p, q: matmul(p, q.mT)
 
 
-def _orthonormal(x: jax.Array) -> jax.Array:
+def _orthonormalize(x: jax.Array) -> jax.Array:
     return jnp.linalg.qr(x)[0]

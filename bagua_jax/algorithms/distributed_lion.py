@@ -94,10 +94,10 @@ def distributed_lion(
     checks.require_options(caller, b1=b1, b2=b2, weight_decay=weight_decay)
     code = signs()
 
-    def majority(x):  # the mean of signs has the sign of their sum
+    def majority_vote(x):  # the mean of signs has the sign of their sum
         return primitives.c_lp_s(x, code, axis_name=axis_name)[:1]
 
-    def mean(x):
+    def mean_vote(x):
         return primitives.gather_mean(x, code, axis_name=axis_name)[:1]
 
     def init(params):
@@ -108,11 +108,11 @@ def distributed_lion(
         wide = precision.wide(grads)
         own = optax.tree.update_moment(wide, state.momentum, b1, 1)
         momentum = optax.tree.update_moment(wide, state.momentum, b2, 1)
-        side = lean(grads, state.count, ties)
+        tie = lean(grads, state.count, ties)
         (direction,) = plan.map(
-            majority if vote == "majority" else mean, optax.tree.mul(side, own)
+            majority_vote if vote == "majority" else mean_vote, optax.tree.mul(tie, own)
         )
-        direction = optax.tree.mul(side, direction)
+        direction = optax.tree.mul(tie, direction)
         direction = decayed(direction, params, weight_decay, caller)
         updates = descend(direction, learning_rate, state.count, grads)
         return updates, DistributedLionState(branches.increment(state.count), momentum)

@@ -17,7 +17,7 @@ from bagua_jax.primitives import AxisName
 
 __all__ = ["edit"]
 
-_RATE = 0.02  # update rate of the moving averages
+_EMA_RATE = 0.02  # update rate of the moving averages
 _LARGEST_EXPONENT = 80.0  # its exp is finite in float32
 
 
@@ -75,7 +75,7 @@ def edit(
         move that is not finite reaches all workers.
 
     Differences from the original:
-        Its threshold grows with the spread of recent scores.
+        In the original, the threshold grows with the spread of recent scores.
 
     References:
         Cheng et al., `EDiT: A Local-SGD-Based Efficient Distributed Training Method for
@@ -109,11 +109,13 @@ def edit(
     def average(moves, errors, statistics, key, exchanges):
         def weigh(norms, statistics):  # [L] and [2 L] of L leaves
             may_leave_out = exchanges >= watch_rounds
-            rate = jnp.maximum(_RATE, 1 / (exchanges + 1))  # at first a plain average
-            return _weigh(norms, statistics, may_leave_out, threshold, rate, axis_name)
+            rate = jnp.maximum(_EMA_RATE, 1 / (exchanges + 1))  # plain mean at first
+            return _weigh_moves(
+                norms, statistics, may_leave_out, threshold, rate, axis_name
+            )
 
         norms = jax.tree.map(lambda x: numerics.length(x).astype(jnp.float32), moves)
-        weight, statistics = _map_joined(weigh, (norms, statistics), axis_name)
+        weight, statistics = _map_packed(weigh, (norms, statistics), axis_name)
         weighted = jax.tree.map(lambda w, x: (w * x).astype(x.dtype), weight, moves)
         mean, _, _ = exchange.average(weighted, (), (), key, exchanges)
         return mean, errors, statistics
@@ -122,7 +124,7 @@ def edit(
     return outer_steps(
         caller,
         weighted,
-        _skip_zeros(outer),
+        _skip_zero_leaves(outer),
         axis_name,
         local_steps,
         warmup_steps,
@@ -130,7 +132,7 @@ def edit(
     )
 
 
-def _weigh(norm, statistics, may_leave_out, threshold, rate, axis_name):
+def _weigh_moves(norm, statistics, may_leave_out, threshold, rate, axis_name):
     """Return n w_i of each leaf, and the statistics after these moves."""
     mean, variance = before = statistics.reshape(-1, 2).T
     deviation = norm - mean
@@ -138,8 +140,8 @@ def _weigh(norm, statistics, may_leave_out, threshold, rate, axis_name):
     is_outlier &= may_leave_out & numerics.is_finite(norm)
 
     # exp(-norm) relative to that of the mean norm, so that not all of them underflow.
-    middle = primitives.c_fp_s(jnp.where(is_outlier, 0, norm), axis_name=axis_name)
-    share = jnp.exp(jnp.minimum(middle - norm, _LARGEST_EXPONENT))
+    mean_norm = primitives.c_fp_s(jnp.where(is_outlier, 0, norm), axis_name=axis_name)
+    share = jnp.exp(jnp.minimum(mean_norm - norm, _LARGEST_EXPONENT))
     share = jnp.where(is_outlier, 0, share)
     total = primitives.c_fp_s(share, axis_name=axis_name)
     weight = jnp.where(total == 0, 0, share / jnp.where(total == 0, 1, total))
@@ -150,15 +152,15 @@ def _weigh(norm, statistics, may_leave_out, threshold, rate, axis_name):
     return weight, after.T.ravel()
 
 
-def _map_joined(fn, trees, axis_name):
-    """Apply a function to vectors that join all leaves of a tree; return trees."""
+def _map_packed(fn, trees, axis_name):
+    """Apply a function to the concatenated leaves of each tree; return trees."""
     plans = [buckets.plan(tree, math.inf, axis_name) for tree in trees]
     packed = (plan.pack(tree) for plan, tree in zip(plans, trees, strict=True))
     results = zip(*map(fn, *packed), strict=True)
     return [plan.unpack(vectors) for plan, vectors in zip(plans, results, strict=True)]
 
 
-def _skip_zeros(
+def _skip_zero_leaves(
     outer: optax.GradientTransformationExtraArgs,
 ) -> optax.GradientTransformationExtraArgs:
     """Leave a leaf and its optimizer state unchanged where the mean move is zero."""
@@ -167,14 +169,14 @@ def _skip_zeros(
         skips = jax.tree.map(lambda g: jnp.all(g == 0), updates)
         by_path = dict(jax.tree_util.tree_leaves_with_path(skips))
 
-        def keep(path, old, new):
+        def keep_if_skipped(path, old, new):
             # The path of a momentum's leaf ends with the path of its parameter.
             ends = (path[i:] for i in range(len(path) + 1))
-            own = next((by_path[end] for end in ends if end in by_path), None)
-            return new if own is None else jnp.where(own, old, new)
+            skip = next((by_path[end] for end in ends if end in by_path), None)
+            return new if skip is None else jnp.where(skip, old, new)
 
         move, new = outer.update(updates, state, params, **extra_args)
         move = jax.tree.map(lambda skip, m: jnp.where(skip, 0, m), skips, move)
-        return move, jax.tree_util.tree_map_with_path(keep, state, new)
+        return move, jax.tree_util.tree_map_with_path(keep_if_skipped, state, new)
 
     return optax.GradientTransformationExtraArgs(outer.init, update_fn)

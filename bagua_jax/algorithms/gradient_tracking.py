@@ -21,7 +21,7 @@ class GradientTrackingState(NamedTuple):
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
     correction: optax.Updates  # W y - g of the last step, 0 at first: the difference
-    # between the tracked and the own gradient; like params, float32, worker-local
+    # between the tracked and the local gradient; like params, float32, worker-local
 
     def resized(self, like, params, workers):
         """Set the corrections, whose mean is 0, to 0."""

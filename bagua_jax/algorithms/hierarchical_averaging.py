@@ -94,7 +94,7 @@ def hierarchical_averaging(
         if size is not None:
             why = "It is a number of workers; None means all."
             checks.require_at_least(caller, "the size of a group", size, 1, why)
-    due, sizes = zip(*sorted(periods.items()), strict=True)
+    sorted_periods, sizes = zip(*sorted(periods.items()), strict=True)
     if None in sizes[:-1]:
         raise ValueError(
             f"{caller}: only the longest period may average all workers, got "
@@ -123,12 +123,12 @@ def hierarchical_averaging(
             return plan.map(lambda v: (mean(v),), x)[0]
 
         count = branches.increment(state.count)
-        levels = jnp.arange(len(due))
+        levels = jnp.arange(len(sorted_periods))
         x = branches.update_one_of(
-            jnp.max(jnp.where(count % jnp.array(due) == 0, levels, -1)),
+            jnp.max(jnp.where(count % jnp.array(sorted_periods) == 0, levels, -1)),
             [functools.partial(average, size=size) for size in groups],
             x,
-            shares=_shares(due),
+            shares=_shares(sorted_periods),
         )
         return x, HierarchicalAveragingState(count)
 
@@ -141,7 +141,7 @@ def _shares(periods: tuple[int, ...]) -> tuple[float, ...]:
     A level averages if its period divides the step and no longer period does.
     """
 
-    def none_of(periods: tuple[int, ...]) -> float:
+    def share_idle(periods: tuple[int, ...]) -> float:
         """Share of numbers that no period divides, by inclusion and exclusion."""
         return math.fsum(
             (-1) ** k / math.lcm(*chosen)
@@ -149,8 +149,8 @@ def _shares(periods: tuple[int, ...]) -> tuple[float, ...]:
             for chosen in itertools.combinations(periods, k)
         )
 
-    left = [none_of(periods[level:]) for level in range(len(periods) + 1)]
-    return tuple(b - a for a, b in itertools.pairwise(left))
+    idle = [share_idle(periods[level:]) for level in range(len(periods) + 1)]
+    return tuple(b - a for a, b in itertools.pairwise(idle))
 
 
 def _require_nested(sizes, periods: Mapping[int, int | None], caller: str) -> None:

@@ -144,16 +144,16 @@ def marina(
                 "params, gradient_fn=...)."
             )
         plan = buckets.plan(updates, bucket_bytes, axis_name)
-        case, key = jax.random.split(jax.random.fold_in(state.key, state.count))
+        case_key, key = jax.random.split(jax.random.fold_in(state.key, state.count))
         gradient = precision.wide(updates)
 
         def dense():
             mean = primitives.exact_mean(updates, plan, axis_name=axis_name)
             return primitives.vary_like(precision.wide(mean), state.estimate)
 
-        def exchange(g, before, estimate, key):
+        def exchange(g, old_grad, estimate, key):
             padding = compressor.facts.padding
-            shard = primitives.node_shard(g - before, axis_name, caller, padding)
+            shard = primitives.node_shard(g - old_grad, axis_name, caller, padding)
             mean, _ = primitives.mean_and_own(
                 shard.value,
                 compressor,
@@ -163,30 +163,30 @@ def marina(
             return (estimate + shard.gather(mean),)
 
         def difference():
-            before = state.previous_gradient
+            old_grad = state.previous_gradient
             if gradient_fn is not None:
-                there = primitives.worker_local(state.previous_params, axis_name)
-                before = gradient_fn(there)
+                old_params = primitives.worker_local(state.previous_params, axis_name)
+                old_grad = gradient_fn(old_params)
                 checks.require_gradients(
-                    before, updates, axis_name, f"{caller}'s gradient_fn"
+                    old_grad, updates, axis_name, f"{caller}'s gradient_fn"
                 )
-                before = precision.wide(before)
-            return plan.map(exchange, gradient, before, state.estimate, keys=key)[0]
+                old_grad = precision.wide(old_grad)
+            return plan.map(exchange, gradient, old_grad, state.estimate, keys=key)[0]
 
         choices, shares = [dense, difference], (probability, 1 - probability)
         if probability == 1:
             choices, shares = [dense], (1,)
-        is_difference = (state.count > 0) & ~jax.random.bernoulli(case, probability)
+        is_difference = (state.count > 0) & ~jax.random.bernoulli(case_key, probability)
         estimate = branches.switch(
             is_difference.astype(jnp.int32), choices, shares=shares
         )
-        here = state.previous_params if params is None else params
+        current_params = state.previous_params if params is None else params
         return optax.tree.cast_like(estimate, updates), MarinaState(
             count=branches.increment(state.count),
             key=state.key,
             estimate=estimate,
             previous_gradient=primitives.worker_local(gradient, axis_name),
-            previous_params=primitives.vary_like(here, state.previous_params),
+            previous_params=primitives.vary_like(current_params, state.previous_params),
         )
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)

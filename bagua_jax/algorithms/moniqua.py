@@ -61,8 +61,7 @@ def moniqua(
             element and exchange; a number, or a schedule of the steps already taken,
             such as a multiple of the learning rate. A larger difference is recovered
             with an error of a multiple of B, **without any warning**.
-        bits: b, the bits per element, 1 .. 16; static. Nine or more are sent as two
-            bytes.
+        bits: b, the bits per element, 1 .. 16; static.
 
     Communication:
         For each bucket one collective-permute to each neighbour: b bits per element,
@@ -114,7 +113,7 @@ def moniqua(
             f"{caller}: bits must be at most 16, got {bits}. For more bits use "
             "decentralized, which sends uncompressed values."
         )
-    points = _points(bits)
+    compressor = _residue_compressor(bits)
 
     def init(params):
         return MoniquaState(count=jnp.zeros([], jnp.int32))
@@ -124,11 +123,11 @@ def moniqua(
         modulus = 2 * rates.at(theta, state.count) / (1 - 2.0**-bits)
 
         def move(x, mixing: MixingStep):
-            place = x / modulus
+            position = x / modulus
             sent = primitives.exchange_compressed(
-                place, points, mixing, axis_name=peers
+                position, compressor, mixing, axis_name=peers
             )
-            offsets = [row - place for row in sent]
+            offsets = [row - position for row in sent]
             own, *theirs = [offset - jnp.rint(offset) for offset in offsets]
             mixed = primitives.mix(own, tuple(theirs), mixing, axis_name=peers)
             return modulus * (mixed - own)
@@ -155,14 +154,14 @@ def moniqua(
     return weights.transform_updates(caller, init, step, axis_name, bucket_bytes)
 
 
-class _Places(NamedTuple):
+class _Residues(NamedTuple):
     """The payload of :func:`moniqua`."""
 
     codes: jax.Array  # packed uint8, or [d] uint16
     finite: jax.Array  # [1] uint8, 1 if all elements are finite
 
 
-def _points(bits: int) -> Compressor:
+def _residue_compressor(bits: int) -> Compressor:
     """Round the fractional part of each element to the nearest of 2^bits points."""
     levels = 2**bits
 
@@ -170,7 +169,7 @@ def _points(bits: int) -> Compressor:
         finite = all_finite(x)
         nearest = jnp.rint((x - jnp.floor(x)) * levels)
         codes = jnp.where(finite, nearest % levels, 0).astype(jnp.uint16)
-        return _Places(pack(codes, levels), finite.astype(jnp.uint8)[None]), state
+        return _Residues(pack(codes, levels), finite.astype(jnp.uint8)[None]), state
 
     def decompress(payload, like):
         codes = unpack(payload.codes, levels, like.size).astype(like.dtype)

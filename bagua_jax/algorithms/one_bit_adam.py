@@ -135,7 +135,7 @@ def one_bit_adam(
             mu = optax.tree.update_moment(mean, mu, b1, 1)
             return mu, optax.tree.update_moment(mean, nu, b2, 2)
 
-        def compressed(carry):
+        def compressed_step(carry):
             mu, error = carry
             mean, error = scatter_reduce(
                 optax.tree.update_moment(precision.wide(grads), mu, b1, 1),
@@ -151,7 +151,7 @@ def one_bit_adam(
         warm = step <= warmup_steps
         mu, nu = branches.update_if(warm, warm_up, (state.mu, state.nu), shares=(1, 0))
         mu, error = branches.update_if(
-            ~warm, compressed, (mu, state.error), shares=(0, 1)
+            ~warm, compressed_step, (mu, state.error), shares=(0, 1)
         )
         seen = jnp.where(warm, step.astype(jnp.float32), jnp.inf)
         direction = moments.precondition(

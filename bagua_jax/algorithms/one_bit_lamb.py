@@ -20,14 +20,14 @@ from bagua_jax.primitives import AxisName, Errors
 __all__ = ["OneBitLambState", "one_bit_lamb"]
 
 
-def _join_numbers(old, like):
-    """Stack the three vectors [leaves], and give each leaf its row."""
+def _migrate_layers(old, like):
+    """Convert an old state: three vectors [leaves] become one array [3] per leaf."""
     numbers = jnp.stack([old["scale"], old["ratio"], old["factor"]], axis=-1)
     leaves = jnp.unstack(numbers, axis=-2)
     return {"layers": jax.tree.unflatten(jax.tree.structure(like.mu), leaves)}
 
 
-@older_fields("count mu nu frozen scale ratio factor error", _join_numbers)  # 2ad59cb
+@older_fields("count mu nu frozen scale ratio factor error", _migrate_layers)  # 2ad59cb
 class OneBitLambState(NamedTuple):
     """State of :func:`one_bit_lamb`; all but the errors equal on all workers."""
 
@@ -42,9 +42,9 @@ class OneBitLambState(NamedTuple):
     error: Errors  # each like params in float32 and worker-local
 
     # Each of the three numbers for all leaves, [leaves] float32.
-    scale = property(lambda self: _column(self.layers, 0))
-    ratio = property(lambda self: _column(self.layers, 1))
-    factor = property(lambda self: _column(self.layers, 2))
+    scale = property(lambda self: _statistic_per_leaf(self.layers, 0))
+    ratio = property(lambda self: _statistic_per_leaf(self.layers, 1))
+    factor = property(lambda self: _statistic_per_leaf(self.layers, 2))
 
 
 @algorithm("optimizer", by_leaf=True)
@@ -174,7 +174,7 @@ def one_bit_lamb(
     )
 
     def init(params):
-        def numbers(x):
+        def init_statistics(x):
             start = jnp.array([0, 0, 1], precision.wide_dtype(x))
             return primitives.vary_like(start, x)
 
@@ -184,7 +184,7 @@ def one_bit_lamb(
             mu=precision.zeros(params),
             nu=precision.zeros(params),
             frozen=precision.zeros(params),
-            layers=jax.tree.map(numbers, params),
+            layers=jax.tree.map(init_statistics, params),
             error=init_errors(params, "both", axis_name),
         )
 
@@ -202,7 +202,7 @@ def one_bit_lamb(
             mean = primitives.vary_like(precision.wide(mean), mu)
             return optax.tree.update_moment(mean, mu, b1, 1)
 
-        def compressed(carry):
+        def compressed_step(carry):
             mu, error = carry
             own = optax.tree.update_moment(precision.wide(updates), mu, b1, 1)
             scale = jax.tree.map(lambda s: jnp.where(s[0] == 0, 1, s[0]), state.layers)
@@ -219,9 +219,9 @@ def one_bit_lamb(
 
         mu = branches.update_if(warm, warm_up, state.mu, shares=(1, 0))
         mu, error = branches.update_if(
-            ~warm, compressed, (mu, state.error), shares=(0, 1)
+            ~warm, compressed_step, (mu, state.error), shares=(0, 1)
         )
-        # The gradient that explains this momentum; in the warm-up the mean gradient.
+        # Reconstruct the gradient from the momentum; in the warm-up it is the mean.
         grads = jax.tree.map(lambda m, old: (m - b1 * old) / (1 - b1), mu, state.mu)
         nu = optax.tree.update_moment(grads, state.nu, b2, 2)
         fresh = moments.unbiased(nu, b2, step)
@@ -233,19 +233,19 @@ def one_bit_lamb(
         direction = moments.decayed(adam, wide, weight_decay, caller)
         rate = rates.at(learning_rate, state.count)
 
-        def layer_rates(elements, m, x, a, d, growth, numbers):
-            """Update the numbers of all leaves at once, from sums of squares."""
-            scale, ratio, factor = numbers.reshape(-1, 3).T
+        def layer_rates(elements, m, x, a, d, growth, statistics):
+            """Update the statistics of all leaves at once, from sums of squares."""
+            scale, ratio, factor = statistics.reshape(-1, 3).T
             scale = jnp.where(warm, jnp.sqrt(m / elements), scale)
-            size, own, length = jnp.sqrt(x), jnp.sqrt(a), jnp.sqrt(d)
-            zero = (size == 0) | (length == 0)
-            divisor = jnp.where(length == 0, 1, length)
+            x_norm, a_norm, d_norm = jnp.sqrt(x), jnp.sqrt(a), jnp.sqrt(d)
+            zero = (x_norm == 0) | (d_norm == 0)
+            divisor = jnp.where(d_norm == 0, 1, d_norm)
 
-            trust = jnp.where(zero, 1, jnp.clip(size / divisor, min_coeff, max_coeff))
+            trust = jnp.where(zero, 1, jnp.clip(x_norm / divisor, min_coeff, max_coeff))
             average = coeff_beta * ratio + (1 - coeff_beta) * trust
             ratio = jnp.where(warm & ~zero, average, ratio)
 
-            share = jnp.minimum(own / divisor, 1)
+            share = jnp.minimum(a_norm / divisor, 1)
             now = jnp.clip(1 + share * (growth - 1), factor_min, factor_max)
             factor = jnp.clip(
                 now, factor * (1 - factor_threshold), factor * (1 + factor_threshold)
@@ -258,22 +258,22 @@ def one_bit_lamb(
             lambda s, x: jnp.full_like(s[0], max(x.size, 1)), state.layers, params
         )
         squares = (_sum_squares(tree) for tree in (mu, wide, adam, direction))
-        growth = jax.tree.map(lambda v, w: _largest_ratio(v, w, eps), frozen, fresh)
-        one, three = (
+        growth = jax.tree.map(lambda v, w: _max_rms_ratio(v, w, eps), frozen, fresh)
+        scalar_plan, statistics_plan = (
             buckets.plan(x, math.inf, axis_name) for x in (elements, state.layers)
         )
-        sums = (one.pack(tree) for tree in (elements, *squares, growth))
-        results = map(layer_rates, *sums, three.pack(state.layers))
+        sums = (scalar_plan.pack(tree) for tree in (elements, *squares, growth))
+        results = map(layer_rates, *sums, statistics_plan.pack(state.layers))
         layer_rate, layers = zip(*results, strict=True)
-        new_updates = optax.tree.mul(direction, one.unpack(layer_rate))
+        new_updates = optax.tree.mul(direction, scalar_plan.unpack(layer_rate))
         return new_updates, OneBitLambState(
-            step, state.key, mu, nu, frozen, three.unpack(layers), error
+            step, state.key, mu, nu, frozen, statistics_plan.unpack(layers), error
         )
 
     return gradients.transform(caller, init, update, axis_name, bucket_bytes)
 
 
-def _column(layers: Any, index: int) -> jax.Array:
+def _statistic_per_leaf(layers: Any, index: int) -> jax.Array:
     return jnp.stack([x[..., index] for x in jax.tree.leaves(layers)], axis=-1)
 
 
@@ -281,6 +281,6 @@ def _sum_squares(tree: Any) -> Any:
     return jax.tree.map(lambda x: jnp.sum(x * x), tree)
 
 
-def _largest_ratio(v: jax.Array, w: jax.Array, eps: float) -> jax.Array:
-    """Find the largest quotient of two denominators; 0 for an empty leaf."""
+def _max_rms_ratio(v: jax.Array, w: jax.Array, eps: float) -> jax.Array:
+    """Return the largest (sqrt(v) + eps) / (sqrt(w) + eps); 0 for an empty leaf."""
     return largest_magnitude((jnp.sqrt(v) + eps) / (jnp.sqrt(w) + eps), axis=None)

@@ -90,7 +90,7 @@ def orth_dion(
     return orthonormal_steps(
         caller,
         learning_rate,
-        _orthonormal,
+        _orthonormalize,
         others,
         axis_name=axis_name,
         rank=lambda side: min(rank, side),
@@ -102,7 +102,7 @@ def orth_dion(
     )
 
 
-def _orthonormal(w: jax.Array) -> jax.Array:
+def _orthonormalize(w: jax.Array) -> jax.Array:
     """Return the Q of W = QR where the diagonal of R is not negative."""
     q, triangle = jnp.linalg.qr(w)
     signs = jnp.sign(jnp.diagonal(triangle, axis1=-2, axis2=-1))

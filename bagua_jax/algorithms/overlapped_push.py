@@ -121,7 +121,7 @@ def overlapped_push(
     """
     caller = "overlapped_push"
     checks.require_options(caller, staleness=staleness)
-    require = functools.partial(_require_shares, staleness=staleness)
+    require = functools.partial(_require_push_topology, staleness=staleness)
     graph = weights.graph_of(topology, axis_name, caller, require)
 
     def init(params):
@@ -138,22 +138,22 @@ def overlapped_push(
 
         def push(v, mixing: MixingStep):
             """Return the self weight, and the sum of the neighbours' messages."""
-            own, alone = jnp.ones([], v.dtype), mixing._replace(sends=())
-            share = primitives.mix(own, (), alone, axis_name=peers)
+            own, self_only = jnp.ones([], v.dtype), mixing._replace(sends=())
+            share = primitives.mix(own, (), self_only, axis_name=peers)
             received = primitives.neighbours(v, mixing, axis_name=peers)
-            nothing = jnp.zeros_like(v)
-            given = primitives.mix(nothing, received, mixing, axis_name=peers)
-            return primitives.worker_local((share, given), peers)
+            zeros = jnp.zeros_like(v)
+            incoming = primitives.mix(zeros, received, mixing, axis_name=peers)
+            return primitives.worker_local((share, incoming), peers)
 
         def exchange(v, *in_flight):
             shard = primitives.node_shard(v, axis_name, caller)
-            share, given = branches.switch(
+            share, incoming = branches.switch(
                 state.count % topology.period,
                 [functools.partial(push, mixing=mixing) for mixing in topology.steps],
                 shard.value,
                 shares=(1 / topology.period,) * topology.period,
             )
-            arrived, *in_flight = [*map(shard.take, in_flight), given]
+            arrived, *in_flight = [*map(shard.take, in_flight), incoming]
             kept = share * shard.value
             results = shard.gather(kept + arrived), *map(shard.put, in_flight)
             return primitives.worker_local(results, axis_name)
@@ -172,7 +172,7 @@ def overlapped_push(
     return weights.transform_updates(caller, init, step, axis_name, bucket_bytes)
 
 
-def _require_shares(topology: Topology, caller: str, staleness: int) -> None:
+def _require_push_topology(topology: Topology, caller: str, staleness: int) -> None:
     weights.require_column_stochastic(topology, caller)
     kept = [min(mixing.self_weights) for mixing in topology.steps]
     if staleness and min(kept) <= 0:

@@ -19,8 +19,8 @@ from bagua_jax.primitives import AxisName
 
 __all__ = ["PowerSGDState", "powersgd"]
 
-_LARGE = 2**18  # elements
-_SMALL = 64  # elements; smaller models get no warning that nothing is compressed
+_MIN_UNBATCHED_SIZE = 2**18  # elements; smaller matrices are multiplied in batches
+_MIN_SIZE_TO_WARN = 64  # elements; smaller models may stay uncompressed silently
 
 
 class PowerSGDState(NamedTuple):
@@ -118,11 +118,11 @@ def powersgd(
     warned: list[str] = []
     compressed_paths: list[Any] = []  # shared by calls: stacked(...) calls init twice
 
-    def warn_of_shapes(params):
+    def warn_about_shapes(params):
         leaves = jax.tree_util.tree_leaves_with_path(params)
         compressed_paths.extend(path for path, leaf in leaves if is_compressed(leaf))
-        is_model = sum(jnp.size(leaf) for _, leaf in leaves) >= _SMALL
-        if is_model and not compressed_paths and not warned:
+        is_large_enough = sum(jnp.size(leaf) for _, leaf in leaves) >= _MIN_SIZE_TO_WARN
+        if is_large_enough and not compressed_paths and not warned:
             warned.append("all")
             path, largest = max(leaves, key=lambda item: jnp.size(item[1]))
             warning.warn(
@@ -146,15 +146,15 @@ def powersgd(
 
     def init(params):
         leaves, structure = jax.tree.flatten(params)
-        warn_of_shapes(params)
+        warn_about_shapes(params)
 
-        def first_basis(index, leaf):
+        def init_basis(index, leaf):
             columns = _matrix_shape(leaf)[1] if is_compressed(leaf) else 0
-            own = jax.random.fold_in(jax.random.key(seed), index)
-            basis = jax.random.normal(own, (columns, rank), precision.wide_dtype(leaf))
+            key = jax.random.fold_in(jax.random.key(seed), index)
+            basis = jax.random.normal(key, (columns, rank), precision.wide_dtype(leaf))
             return primitives.vary_like(basis, leaf)
 
-        bases = [first_basis(index, leaf) for index, leaf in enumerate(leaves)]
+        bases = [init_basis(index, leaf) for index, leaf in enumerate(leaves)]
         error = precision.zeros(params)
         return PowerSGDState(
             count=jnp.zeros([], jnp.int32),
@@ -172,14 +172,14 @@ def powersgd(
         groups: dict[Any, list[int]] = {}
         for i, leaf in enumerate(leaves):
             if is_compressed(leaf):
-                alone = i if leaf.size >= _LARGE else None
+                alone = i if leaf.size >= _MIN_UNBATCHED_SIZE else None
                 groups.setdefault((_matrix_shape(leaf), types[i], alone), []).append(i)
         compressed = {i for group in groups.values() for i in group}
 
-        def exact(memories):
+        def exact_step(memories):
             return mean_together(leaves, axis_name), *memories[1:]
 
-        def low_rank(memories):
+        def low_rank_step(memories):
             _, bases, errors = memories
             corrected = [
                 jnp.stack([(leaves[i] + errors[i]).reshape(shape) for i in group])
@@ -191,8 +191,8 @@ def powersgd(
             sums = mean_together([*products, *(leaves[i] for i in rest)], axis_name)
             means = dict(zip(rest, sums[len(groups) :], strict=True))
             lefts = [jnp.linalg.qr(p)[0] for p in sums[: len(groups)]]
-            backs = list(map(transposed_matmul, corrected, lefts))
-            rights = mean_together(backs, axis_name) if groups else []
+            local_rights = list(map(transposed_matmul, corrected, lefts))
+            rights = mean_together(local_rights, axis_name) if groups else []
 
             new_bases, new_errors = list(bases), list(errors)
             for g, group in enumerate(groups.values()):
@@ -211,12 +211,12 @@ def powersgd(
         if warmup_steps and groups:
             mean, bases, errors = branches.update_one_of(
                 (state.count >= warmup_steps).astype(jnp.int32),
-                [exact, low_rank],
+                [exact_step, low_rank_step],
                 results,
                 shares=(0, 1),
             )
         else:
-            mean, bases, errors = low_rank(results)
+            mean, bases, errors = low_rank_step(results)
         count = branches.increment(state.count)
         bases, errors = structure.unflatten(bases), structure.unflatten(errors)
         return structure.unflatten(mean), PowerSGDState(count, bases, errors)

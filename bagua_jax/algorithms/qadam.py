@@ -132,7 +132,7 @@ def qadam(
 
     def update(grads, state, params, plan):
         step = branches.increment(state.count)
-        is_warm = step <= warmup_steps
+        in_warmup = step <= warmup_steps
 
         def warm_up(carry):
             mu, nu = carry
@@ -144,7 +144,7 @@ def qadam(
             now = jnp.where(step == warmup_steps, step.astype(jnp.float32), jnp.inf)
             return mu, moments.unbiased(nu, b2, now)
 
-        def compressed(carry):
+        def compressed_step(carry):
             mu, error = carry
             own = optax.tree.update_moment(precision.wide(grads), mu, b1, 1)
             key = jax.random.fold_in(state.key, step)
@@ -160,10 +160,10 @@ def qadam(
             return primitives.vary_like(mean, mu), error
 
         mu, nu = branches.update_if(
-            is_warm, warm_up, (state.mu, state.nu), shares=(1, 0)
+            in_warmup, warm_up, (state.mu, state.nu), shares=(1, 0)
         )
         mu, error = branches.update_if(
-            ~is_warm, compressed, (mu, state.error), shares=(0, 1)
+            ~in_warmup, compressed_step, (mu, state.error), shares=(0, 1)
         )
         mu_hat = moments.unbiased(mu, b1, step)
         seen = jnp.where(step < warmup_steps, step.astype(jnp.float32), jnp.inf)

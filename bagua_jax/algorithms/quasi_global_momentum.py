@@ -48,7 +48,7 @@ def quasi_global_momentum(
 
     Args:
         learning_rate: gamma of the optimizer before it, a number or a schedule of the
-            steps already taken. As m is in units of gradients, it stays right when the
+            steps already taken. As m is in units of gradients, it stays valid when the
             rate falls. Pass the schedule itself: if a number is changed between steps,
             as by ``optax.inject_hyperparams``, its earlier values are unknown.
         topology: W, doubly stochastic; a name or a ``Topology``. It may change with

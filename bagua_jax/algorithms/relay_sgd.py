@@ -16,7 +16,7 @@ from bagua_jax.topologies import Topology
 
 __all__ = ["RelaySGDState", "relay_sgd"]
 
-_DEGREES = {"path": 2, "binary_tree": 3}  # largest number of neighbours, for every n
+_MAX_DEGREES = {"path": 2, "binary_tree": 3}  # for every n
 
 
 class RelaySGDState(NamedTuple):
@@ -113,18 +113,18 @@ def relay_sgd(
     """
     caller = "relay_sgd"
     graph = weights.graph_of(topology, axis_name, caller, _require_tree)
-    if isinstance(topology, str) and topology not in _DEGREES:
+    if isinstance(topology, str) and topology not in _MAX_DEGREES:
         raise ValueError(
             f"{caller}: if given by name, the topology must be one of "
-            f"{', '.join(map(repr, _DEGREES))}, got {topology!r}. Pass any other tree "
-            "as a Topology, such as topologies.star(8)."
+            f"{', '.join(map(repr, _MAX_DEGREES))}, got {topology!r}. Pass any other "
+            "tree as a Topology, such as topologies.star(8)."
         )
 
     def init(params):
         if isinstance(topology, Topology):
             slots = len(topology.steps[0].sends)
         else:
-            slots = _DEGREES[topology]  # the number of workers may be unknown here
+            slots = _MAX_DEGREES[topology]  # the number of workers may be unknown here
         return RelaySGDState(
             heard=tuple(weights.worker_copy(params, axis_name) for _ in range(slots))
         )
@@ -134,15 +134,15 @@ def relay_sgd(
         mixing, peers = tree.steps[0], primitives.peer_axis(axis_name)
         links = [mixing._replace(sends=(send,)) for send in mixing.sends]
         index = primitives.axis_index(peers, caller)
-        *messages, average = jnp.asarray(_shares(tree))[index]
+        *messages, average = jnp.asarray(_relay_weights(tree))[index]
 
         def relay(x, *heard):
             known = [x, *heard]
             received = []
             for shares, link in zip(messages, links, strict=True):
-                message = _weigh(shares, known)
+                message = _weighted_sum(shares, known)
                 received += primitives.neighbours(message, link, axis_name=peers)
-            return _weigh(average, [x, *received]), *received
+            return _weighted_sum(average, [x, *received]), *received
 
         used, unused = state.heard[: len(links)], state.heard[len(links) :]
         x, *heard = weights.exchange(
@@ -153,7 +153,7 @@ def relay_sgd(
     return weights.transform(caller, init, step, axis_name, bucket_bytes)
 
 
-def _weigh(shares: jax.Array, models: list[jax.Array]) -> jax.Array:
+def _weighted_sum(shares: jax.Array, models: list[jax.Array]) -> jax.Array:
     weighted = (
         share.astype(x.dtype) * x for share, x in zip(shares, models, strict=True)
     )
@@ -161,7 +161,7 @@ def _weigh(shares: jax.Array, models: list[jax.Array]) -> jax.Array:
 
 
 @functools.lru_cache(maxsize=64)
-def _shares(tree: Topology) -> np.ndarray:
+def _relay_weights(tree: Topology) -> np.ndarray:
     """Return the weights of a worker's own model and of the messages it has received.
 
     Returns:
@@ -177,9 +177,9 @@ def _shares(tree: Topology) -> np.ndarray:
         found = [to[i] for to in sent_to if i in to and to[i] not in parent]
         parent |= dict.fromkeys(found, i)
         order += found
-    below = np.ones(n, int)  # size of the subtree below a worker, itself included
+    subtree_size = np.ones(n, int)  # includes the worker itself
     for i in reversed(order[1:]):
-        below[parent[i]] += below[i]
+        subtree_size[parent[i]] += subtree_size[i]
 
     shares = np.zeros((n, len(sends) + 1, 1 + len(sends)))
     for i in range(n):
@@ -188,13 +188,13 @@ def _shares(tree: Topology) -> np.ndarray:
         for k, by in enumerate(received_from, start=1):
             if i in by:  # number of workers on that neighbour's side
                 is_child = by[i] != parent[i]
-                sizes[k] = below[by[i]] if is_child else n - below[i]
+                sizes[k] = subtree_size[by[i]] if is_child else n - subtree_size[i]
         shares[i, -1] = sizes / n
         for k, to in enumerate(sent_to):
             if i in to:  # without the receiver's own message
                 others = [by.get(i) != to[i] for by in received_from]
-                behind = np.where([True, *others], sizes, 0)
-                shares[i, k] = behind / behind.sum()
+                side_sizes = np.where([True, *others], sizes, 0)
+                shares[i, k] = side_sizes / side_sizes.sum()
     return shares
 
 

@@ -61,7 +61,7 @@ def signum(
     Communication:
         For each bucket one all-to-all of packed signs to the owner of each part, which
         counts them, and one all-gather of packed votes: about 2(n-1)/n bits per element
-        and worker, 1/32 of a float32 all-reduce. One more byte per part says whether
+        and worker, 1/32 of a float32 all-reduce. One more byte per part flags whether
         all of it was finite; if not, the vote is NaN on all workers.
 
     State:
@@ -102,9 +102,9 @@ def signum(
         own = optax.tree.update_moment(
             precision.wide(grads), state.momentum, momentum, 1
         )
-        side = lean(grads, state.count, ties)
-        (direction,) = plan.map(vote, optax.tree.mul(side, own))
-        direction = optax.tree.mul(side, direction)
+        tie_signs = lean(grads, state.count, ties)
+        (direction,) = plan.map(vote, optax.tree.mul(tie_signs, own))
+        direction = optax.tree.mul(tie_signs, direction)
         direction = decayed(direction, params, weight_decay, caller)
         updates = descend(direction, learning_rate, state.count, grads)
         return updates, SignumState(branches.increment(state.count), own)
@@ -125,20 +125,20 @@ def lean(like: Any, count: jax.Array, ties: Ties) -> Any:
         count: [] int, steps taken.
         ties: as in :func:`signum`.
     """
-    turn = lax.population_count(count) if ties == "alternate" else 0
+    step_offset = lax.population_count(count) if ties == "alternate" else 0
 
-    def signs_of(x):
-        place = jnp.zeros(x.shape, jnp.int32)
+    def leaf_signs(x):
+        index_sum = jnp.zeros(x.shape, jnp.int32)
         if ties == "alternate":
             for axis in range(x.ndim):
-                place += lax.broadcasted_iota(jnp.int32, x.shape, axis)
-        is_negative = (place + turn) % 2 == (0 if ties == "negative" else 1)
+                index_sum += lax.broadcasted_iota(jnp.int32, x.shape, axis)
+        is_negative = (index_sum + step_offset) % 2 == (0 if ties == "negative" else 1)
         return jnp.where(is_negative, -1.0, 1.0).astype(precision.wide_dtype(x))
 
-    return jax.tree.map(signs_of, like)
+    return jax.tree.map(leaf_signs, like)
 
 
-class _Signs(NamedTuple):
+class _SignsPayload(NamedTuple):
     signs: jax.Array  # [ceil(d/8)] uint8, a bit for each element that is not negative
     finite: jax.Array  # [1] uint8, 1 if every element is finite
 
@@ -148,7 +148,7 @@ def signs() -> Compressor:
 
     def compress(key, x, state):
         finite = all_finite(x)[None].astype(jnp.uint8)
-        return _Signs(pack(x >= 0, 2), finite), state
+        return _SignsPayload(pack(x >= 0, 2), finite), state
 
     def decompress(payload, like):
         positive = unpack(payload.signs, 2, math.prod(like.shape)) > 0

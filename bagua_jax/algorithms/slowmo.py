@@ -47,7 +47,7 @@ def slowmo(
 
     Args:
         learning_rate: gamma of the optimizer before it, a number or a schedule of the
-            steps already taken. As v is in units of gradients, it stays right when the
+            steps already taken. As v is in units of gradients, it stays valid when the
             rate falls. Pass the schedule itself: if a number is changed between steps,
             as by ``optax.inject_hyperparams``, its earlier values are unknown.
         outer_learning_rate: alpha > 0.

@@ -128,7 +128,7 @@ def sparse_exchange(
     published = chain(block_topk(64 / 4096), table(2))
     compressor = published if compressor is None else compressor
 
-    def averaged_by(compressor, published, senders):
+    def make_averaging(compressor, published, senders):
         return averaging(
             caller,
             compressor,
@@ -141,32 +141,32 @@ def sparse_exchange(
             bucket_bytes=bucket_bytes,
         )
 
-    exchange = averaged_by(compressor, published, senders=True)
+    exchange = make_averaging(compressor, published, senders=True)
     if not sparse_vectors:
         whole = compressor.facts.quantizer or identity()
-        vectors = averaged_by(whole, whole, senders=False)
-        exchange = _by_dimensions(exchange, vectors, caller)
+        vectors = make_averaging(whole, whole, senders=False)
+        exchange = _split_by_ndim(exchange, vectors, caller)
     return exchange
 
 
-def _by_dimensions(matrices: Averaging, vectors: Averaging, caller: str) -> Averaging:
-    """Average matrices by one exchange, and the vectors next to them by another."""
+def _split_by_ndim(matrices: Averaging, vectors: Averaging, caller: str) -> Averaging:
+    """Use one ``Averaging`` for the matrices of a tree, and another for its vectors."""
 
     def groups(tree):
         """Return each exchange with the positions of its leaves."""
-        counts = jax.tree.leaves(stacking.dimensions(tree, caller=caller))
-        large = [i for i, count in enumerate(counts) if count > 1]
-        small = [i for i, count in enumerate(counts) if count < 2]
-        if large and small:
-            return [(matrices, large), (vectors, small)]
-        return [(matrices, range(len(counts)))]  # such as one flat vector
+        ndims = jax.tree.leaves(stacking.dimensions(tree, caller=caller))
+        matrix_indices = [i for i, ndim in enumerate(ndims) if ndim > 1]
+        vector_indices = [i for i, ndim in enumerate(ndims) if ndim < 2]
+        if matrix_indices and vector_indices:
+            return [(matrices, matrix_indices), (vectors, vector_indices)]
+        return [(matrices, range(len(ndims)))]  # such as one flat vector
 
     def select(tree, positions):
         leaves = jax.tree.leaves(tree)
         return [leaves[i] for i in positions]
 
     def join(tree, parts) -> Any:
-        """Make a tree like ``tree`` of (positions, leaves) of all groups."""
+        """Build a tree like ``tree`` from each group's (positions, leaves)."""
         leaves = dict(pair for part in parts for pair in zip(*part, strict=True))
         structure = jax.tree.structure(tree)
         return structure.unflatten(leaves[i] for i in range(len(leaves)))
@@ -182,7 +182,7 @@ def _by_dimensions(matrices: Averaging, vectors: Averaging, caller: str) -> Aver
             )
         ), ()
 
-    def each_group(method, tree, errors, codec, *arguments):
+    def call_per_group(method, tree, errors, codec, *arguments):
         sent, unsent = [], []
         for exchange, positions in groups(tree):
             old = errors._replace(worker=select(errors.worker, positions))
@@ -193,11 +193,11 @@ def _by_dimensions(matrices: Averaging, vectors: Averaging, caller: str) -> Aver
         return sent, Errors(join(tree, unsent)), codec
 
     def average(tree, *arguments):
-        means, errors, codec = each_group("average", tree, *arguments)
+        means, errors, codec = call_per_group("average", tree, *arguments)
         return join(tree, means), errors, codec
 
     def offer(tree, *arguments):
-        messages, errors, codec = each_group("offer", tree, *arguments)
+        messages, errors, codec = call_per_group("offer", tree, *arguments)
         return [message for _, message in messages], errors, codec
 
     def mean(messages, weights=None, *, like):

@@ -22,7 +22,7 @@ class SPARTAState(NamedTuple):
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
     key: jax.Array  # [] typed PRNG key; equal on all workers
-    in_flight: tuple[Any, ...]  # moves to come, the next first; like params, float32
+    in_flight: tuple[Any, ...]  # pending moves, oldest first; like params, float32
 
 
 @algorithm("weight")

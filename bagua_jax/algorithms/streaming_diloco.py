@@ -31,14 +31,14 @@ class Fragment(NamedTuple):
     codec: tuple[Any, ...]  # a stateful compressor's state for each bucket
 
 
-def _split(old, like):
-    """Give each fragment its leaves of the whole trees."""
+def _migrate_to_fragments(old, like):
+    """Convert an old state: give each fragment its leaves of the whole trees."""
     outer_state = [{"trace": old["outer_velocity"]}]
     fragment = {"outer_state": outer_state, "error": old["error"]}
     return {"fragments": [fragment] * len(like.fragments)}
 
 
-@older_fields("count key anchor outer_velocity error", _split)  # 2ad59cb
+@older_fields("count key anchor outer_velocity error", _migrate_to_fragments)  # 2ad59cb
 class StreamingDiLoCoState(NamedTuple):
     """State of :func:`streaming_diloco`."""
 
@@ -51,13 +51,13 @@ class StreamingDiLoCoState(NamedTuple):
     def outer_velocity(self) -> optax.Updates | None:
         """The momenta of all fragments, like params; None if there are none."""
         traces = [optax.tree.get(x.outer_state, "trace") for x in self.fragments]
-        return _joined(self.anchor, traces)
+        return _join_fragments(self.anchor, traces)
 
     @property
     def error(self) -> Errors:
         """The unsent moves of all fragments, each like params or None."""
         sides = zip(*(x.error for x in self.fragments), strict=True)
-        return Errors(*(_joined(self.anchor, parts) for parts in sides))
+        return Errors(*(_join_fragments(self.anchor, parts) for parts in sides))
 
 
 @algorithm(
@@ -201,28 +201,29 @@ def streaming_diloco(
         bucket_bytes=bucket_bytes,
     )
     layers = (layers,) if isinstance(layers, str) else tuple(layers)
-    turns = np.array([(p + 1) * local_steps // fragments for p in range(fragments)])
+    offsets = np.array([(p + 1) * local_steps // fragments for p in range(fragments)])
 
     def init(params):
         model = weights.worker_copy(params, axis_name)
         leaves, structure = jax.tree.flatten(model)
-        owners = _owners(model, fragments, layers, caller)
+        owners = _assign_fragments(model, fragments, layers, caller)
         states = []
         for p in range(fragments):
-            part = structure.unflatten(_take(leaves, p, owners))
+            part = structure.unflatten(_take_fragment(leaves, p, owners))
             states.append(Fragment(outer.init(part), *exchange.init(part)))
         start = jnp.zeros([], jnp.int32), jax.random.key(seed)
         return StreamingDiLoCoState(*start, model, tuple(states))
 
     def step(x, state, plan):
         count, key = branches.increment(state.count), state.key
-        owners = _owners(x, fragments, layers, caller)
+        owners = _assign_fragments(x, fragments, layers, caller)
         own, structure = jax.tree.flatten(x)
         model, states = jax.tree.leaves(state.anchor), list(state.fragments)
 
         def outer_step(p, model, fragment):
             part, own_part = (
-                structure.unflatten(_take(leaves, p, owners)) for leaves in (model, own)
+                structure.unflatten(_take_fragment(leaves, p, owners))
+                for leaves in (model, own)
             )
             mean, error, codec = exchange.average(
                 optax.tree.sub(part, own_part),
@@ -232,7 +233,7 @@ def streaming_diloco(
                 state.count // local_steps,
             )
             part, outer_state = merge(part, fragment.outer_state, mean, outer)
-            model = _put(model, structure.flatten_up_to(part), p, owners)
+            model = _put_fragment(model, structure.flatten_up_to(part), p, owners)
             return model, Fragment(outer_state, error, codec)
 
         for p in range(1 + max(int(owner.max()) for owner in owners)):
@@ -242,7 +243,7 @@ def streaming_diloco(
                 for leaf, owner in zip(model, owners, strict=True)
             ]
             touched, states[p] = branches.update_every(
-                (count - turns[p]) % local_steps == 0,
+                (count - offsets[p]) % local_steps == 0,
                 local_steps,
                 lambda carry, p=p: outer_step(p, *carry),
                 (touched, states[p]),
@@ -252,7 +253,7 @@ def streaming_diloco(
                 for new, old in zip(touched, model, strict=True)
             ]
 
-        since = count - turns - staleness
+        since = count - offsets - staleness
         merges = (since >= 0) & (since % local_steps == 0)  # of each fragment
 
         def mix(own, outer, owner):
@@ -268,44 +269,50 @@ def streaming_diloco(
     return weights.transform(caller, init, step, axis_name, warmup_steps=warmup_steps)
 
 
-def _owners(tree: Any, fragments: int, layers, caller: str) -> list[np.ndarray]:
+def _assign_fragments(
+    tree: Any, fragments: int, layers, caller: str
+) -> list[np.ndarray]:
     """Return the fragment of each leaf, [], or of each layer of a stacked one, [L]."""
-    owners, whole = [], 0
+    owners, unstacked = [], 0
     names = layers_of(tree, layers, caller)
     for leaf, name in zip(jax.tree.leaves(tree), names, strict=True):
-        own = np.array(whole) if name is None else np.arange(leaf.shape[0])
-        whole += name is None
+        own = np.array(unstacked) if name is None else np.arange(leaf.shape[0])
+        unstacked += name is None
         owners.append(np.asarray(own % fragments))
     return owners
 
 
-def _take(leaves: Sequence[Any], p: int, owners: list[np.ndarray]) -> list[Any]:
+def _take_fragment(
+    leaves: Sequence[Any], p: int, owners: list[np.ndarray]
+) -> list[Any]:
     """Return the part of each leaf that is in fragment p; ``None`` if there is none."""
     return [
-        None if p not in owner else leaf[_layers(p, owner)] if owner.ndim else leaf
+        None if p not in owner else leaf[_layer_slice(p, owner)] if owner.ndim else leaf
         for leaf, owner in zip(leaves, owners, strict=True)
     ]
 
 
-def _put(leaves: list[Any], parts: list[Any], p: int, owners: list[np.ndarray]):
+def _put_fragment(
+    leaves: list[Any], parts: list[Any], p: int, owners: list[np.ndarray]
+):
     """Replace the part of each leaf that is in fragment p."""
     return [
         leaf
         if part is None
-        else leaf.at[_layers(p, owner)].set(part)
+        else leaf.at[_layer_slice(p, owner)].set(part)
         if owner.ndim
         else part
         for leaf, part, owner in zip(leaves, parts, owners, strict=True)
     ]
 
 
-def _layers(p: int, owner: np.ndarray) -> slice:
+def _layer_slice(p: int, owner: np.ndarray) -> slice:
     """Select the layers of fragment p: p, p + P, p + 2P, ... of P fragments."""
     return slice(p, None, int(owner.max()) + 1)
 
 
-def _joined(whole: Any, parts: Sequence[Any]) -> Any:
-    """Join the parts of all fragments to a tree like ``whole``, or None."""
+def _join_fragments(whole: Any, parts: Sequence[Any]) -> Any:
+    """Join all fragments into a tree like ``whole``; None if they are None."""
     if parts[0] is None:
         return None
 

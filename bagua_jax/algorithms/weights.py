@@ -88,14 +88,14 @@ def transform_updates(
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     warmup_steps: int = 0,
 ) -> optax.GradientTransformationExtraArgs:
-    """Make an optax transform like :func:`transform`, of a step with four arguments.
+    """Make an optax transform like :func:`transform`, from a four-argument step.
 
     ``step`` is (updates, state, params, plan) -> (new x, new state), with the
     optimizer's updates and the parameters before them.
     """
     checks.require_options(caller, bucket_bytes=bucket_bytes, warmup_steps=warmup_steps)
     if warmup_steps:
-        step = _after_warmup(step, warmup_steps, axis_name)
+        step = _with_warmup(step, warmup_steps, axis_name)
 
     def init_fn(params):
         checks.require_floats(params, caller)
@@ -110,27 +110,27 @@ def transform_updates(
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
 
 
-def _after_warmup(step: Callable[..., Any], warmup_steps: int, axis_name: AxisName):
-    """Average the models after each step of a warm-up; then start with ``step``."""
+def _with_warmup(step: Callable[..., Any], warmup_steps: int, axis_name: AxisName):
+    """Average the models after each step of a warm-up; then call ``step``."""
 
-    def either(updates, state, params, plan):
-        def relaxed(carry):
+    def step_or_warm_up(updates, state, params, plan):
+        def regular_step(carry):
             return step(updates, carry[1], params, plan)
 
         def warm_up(carry):
-            mean, own = average(carry[0], plan, axis_name), carry[1]
-            return mean, own._replace(anchor=mean) if "anchor" in own._fields else own
+            mean, old = average(carry[0], plan, axis_name), carry[1]
+            return mean, old._replace(anchor=mean) if "anchor" in old._fields else old
 
-        later = state._replace(count=state.count - warmup_steps)
+        shifted_state = state._replace(count=state.count - warmup_steps)
         x, new = branches.update_one_of(
-            (later.count < 0).astype(jnp.int32),
-            [relaxed, warm_up],
-            (adapt(params, updates, axis_name), later),
+            (shifted_state.count < 0).astype(jnp.int32),
+            [regular_step, warm_up],
+            (adapt(params, updates, axis_name), shifted_state),
             shares=(1, 0),
         )
         return x, new._replace(count=branches.increment(state.count))
 
-    return either
+    return step_or_warm_up
 
 
 def worker_copy(params: Any, axis_name: AxisName) -> Any:
@@ -364,15 +364,15 @@ def compressed_gossip(
     def step(x, state, plan):
         mixing = resolve().steps[0]
 
-        def on_vectors(x, *memories, key):
+        def gossip_bucket(x, *memories, key):
             check_length(x.shape[0])
-            send_it = functools.partial(
+            send_bucket = functools.partial(
                 send, compressor=compressor, mixing=mixing, axis_name=axis_name, key=key
             )
-            return gossip(send_it, x, *memories)
+            return gossip(send_bucket, x, *memories)
 
         x, *new = exchange(
-            on_vectors,
+            gossip_bucket,
             x,
             *memories_of(state),
             plan=plan,
@@ -423,5 +423,5 @@ def exchange_with_numbers(
 
 
 def correct(adapted: Any, params: Any, previous: Any) -> Any:
-    r"""Add the change by the last exchange: :math:`\psi + x - \psi^{\text{old}}`."""
+    r"""Add the last exchange's correction: :math:`\psi + x - \psi^{\text{old}}`."""
     return jax.tree.map(lambda psi, x, old: psi + (x - old), adapted, params, previous)

@@ -31,7 +31,7 @@ class ZeroOneAdamState(NamedTuple):
     nu: optax.Updates  # second moment; equal on all workers
     moved: optax.Updates  # u, the sum of gamma m since then; worker-local
     rates: jax.Array  # [] float32, s, the sum of gamma since then; equal on all workers
-    anchor: optax.Params  # the model after it; equal on all workers, typed varying
+    anchor: optax.Params  # last synchronized model; equal on all workers, typed varying
     error: Errors  # each worker-local
 
 
@@ -186,7 +186,7 @@ def zero_one_adam(
         def synchronize(carry):
             mu, moved, total, anchor, unsent = carry
             is_idle = total == 0  # the learning rate was 0
-            change = _change_of_rate(
+            change = _error_rescale_factor(
                 learning_rate, state.count, is_sync, local_step_clipper, b1
             )
             mean, error = scatter_reduce(
@@ -200,11 +200,11 @@ def zero_one_adam(
             )
             anchor = optax.tree.sub(anchor, precondition(mean))
             total = jnp.where(is_idle, 1, total)
-            common = jax.tree.map(lambda u: u / total, mean)
+            mean_momentum = jax.tree.map(lambda u: u / total, mean)
             mu, error = jax.tree.map(
                 lambda old, new: jnp.where(is_idle, old, new),
                 (mu, unsent),
-                (common, error),
+                (mean_momentum, error),
             )
             return mu, *optax.tree.zeros_like((moved, total)), anchor, error
 
@@ -239,7 +239,7 @@ def _is_sync(count: jax.Array, start: int, scaler: int, clipper: int) -> jax.Arr
     return (count + 1) % interval == 0
 
 
-def _change_of_rate(
+def _error_rescale_factor(
     learning_rate: optax.ScalarOrSchedule,
     count: jax.Array,
     is_sync: Callable[[jax.Array], jax.Array],
@@ -254,18 +254,18 @@ def _change_of_rate(
     if not callable(learning_rate):
         return 1.0
     steps = count - jnp.arange(8 * longest)  # the newest first
-    before = jax.vmap(learning_rate)(jnp.maximum(steps, 0))
+    past = jax.vmap(learning_rate)(jnp.maximum(steps, 0))
     interval = jnp.where(steps < 0, -1, jnp.cumsum(is_sync(steps)) - 1)
 
-    def mean(index):
+    def mean_rate(index):
         own = interval == index
-        return jnp.where(own, before, 0).sum() / jnp.maximum(own.sum(), 1).astype("f4")
+        return jnp.where(own, past, 0).sum() / jnp.maximum(own.sum(), 1).astype("f4")
 
-    now, *earlier = map(mean, range(8))
+    now, *earlier = map(mean_rate, range(8))
     last = functools.reduce(lambda x, y: jnp.where(x > 0, x, y), earlier)
     ratio = now / jnp.where(last > 0, last, 1)
-    is_gentle = (ratio >= b1) & (ratio * b1 <= 1)
-    return jnp.where(last > 0, jnp.where(is_gentle, 1, ratio), 0)
+    is_small_change = (ratio >= b1) & (ratio * b1 <= 1)
+    return jnp.where(last > 0, jnp.where(is_small_change, 1, ratio), 0)
 
 
 def _is_variance_update(count: jax.Array, kappa: int) -> jax.Array:

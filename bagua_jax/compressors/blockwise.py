@@ -110,7 +110,7 @@ def blockwise(
         "and needs a key.",
     )
     name = f"blockwise(bits={bits}, block={block}, rounding={rounding})"
-    top = 2**bits - 1
+    max_code = 2**bits - 1
     stochastic = rounding == "stochastic"
 
     def compress(key, x, state):
@@ -120,30 +120,30 @@ def blockwise(
         unit, power = unit_scale(rows, jnp.maximum(-low, high))
         least = over_power(low, power)
         span = over_power(high, power) - least
-        step = jnp.where(span > 0, span, 1) / top
-        level = jnp.clip((unit - least) / step, 0, top)
+        step = jnp.where(span > 0, span, 1) / max_code
+        level = jnp.clip((unit - least) / step, 0, max_code)
         if stochastic:
             below = jnp.floor(level)
             up = randomly_up(require_key(name, key), level - below)
             level = below + up
         codes = joined(whole_bytes(jnp.rint(level)), x.shape[0])
-        return BlockwisePayload(pack(codes, top + 1), ranges), state
+        return BlockwisePayload(pack(codes, max_code + 1), ranges), state
 
     def decompress(payload, like):
         count = math.prod(like.shape)
-        levels = as_rows(unpack(payload.codes, top + 1, count), block)
+        levels = as_rows(unpack(payload.codes, max_code + 1, count), block)
         low, high = payload.ranges[:, :1], payload.ranges[:, 1:]
         finite = is_finite(low) & is_finite(high)
-        half = low / 2 + (high / 2 - low / 2) * (levels.astype(jnp.float32) / top)
+        half = low / 2 + (high / 2 - low / 2) * (levels.astype(jnp.float32) / max_code)
         rows = jnp.where(finite, half + half, jnp.nan)
         return joined(saturate(rows, like.dtype), count)
 
     def payload_bytes(like):
         count = math.prod(like.shape)
-        return packed_bytes(top + 1, count) + 8 * row_shape(count, block)[0]
+        return packed_bytes(max_code + 1, count) + 8 * row_shape(count, block)[0]
 
-    def error(d: int) -> float:
-        return max(min(d, block) - 2, 0) / (2 * top**2)
+    def relative_error(d: int) -> float:
+        return max(min(d, block) - 2, 0) / (2 * max_code**2)
 
     def attained(d: int) -> np.ndarray:
         x = np.zeros(d)
@@ -153,12 +153,12 @@ def blockwise(
     facts = CompressorFacts(
         name=name,
         unbiased=stochastic,
-        omega=error if stochastic else None,
-        delta=None if stochastic else lambda d: 1 - error(d),
+        omega=relative_error if stochastic else None,
+        delta=None if stochastic else lambda d: 1 - relative_error(d),
         payload_bytes=payload_bytes,
         padding="edge",
         source="derived; sharp",
         attained=attained,
-        max_error=(2 if stochastic else 1) / top,
+        max_error=(2 if stochastic else 1) / max_code,
     )
     return Compressor(stateless, compress, decompress, facts)

@@ -75,7 +75,7 @@ def chain(
             )
     first, second = sparsifier.facts, quantizer.facts
 
-    def sent(like):
+    def sparse_shapes(like):
         """Return the shapes of the sparsifier's payload."""
         x = jax.ShapeDtypeStruct((math.prod(like.shape),), jnp.float32)
         compress = lambda v: sparsifier.compress(  # noqa: E731
@@ -83,7 +83,7 @@ def chain(
         )
         return jax.eval_shape(compress, x)[0]
 
-    probe = sent(jax.ShapeDtypeStruct((8,), jnp.float32))
+    probe = sparse_shapes(jax.ShapeDtypeStruct((8,), jnp.float32))
     if not isinstance(getattr(probe, "values", None), jax.ShapeDtypeStruct):
         raise ValueError(
             f"chain: the payload of {first.name} has no values to quantize. As a "
@@ -91,7 +91,7 @@ def chain(
         )
 
     def init(x):
-        state = sparsifier.init(x), quantizer.init(sent(x).values)
+        state = sparsifier.init(x), quantizer.init(sparse_shapes(x).values)
         return state if jax.tree.leaves(state) else ()
 
     def compress(key, x, state):
@@ -102,45 +102,45 @@ def chain(
         payload = ChainPayload(values, chosen._replace(values=()))
         return payload, (first_state, second_state) if state else ()
 
-    def restored(payload, like):
-        values = quantizer.decompress(payload.values, sent(like).values)
+    def dequantize(payload, like):
+        values = quantizer.decompress(payload.values, sparse_shapes(like).values)
         return payload.rest._replace(values=values)
 
     def decompress(payload, like):
-        return sparsifier.decompress(restored(payload, like), like)
+        return sparsifier.decompress(dequantize(payload, like), like)
 
     def add(total, payload):
         assert sparsifier.add is not None
-        return sparsifier.add(total, restored(payload, total))
+        return sparsifier.add(total, dequantize(payload, total))
 
-    def count(d: int) -> int:
-        return sent(jax.ShapeDtypeStruct((d,), jnp.float32)).values.shape[0]
+    def num_values(d: int) -> int:
+        return sparse_shapes(jax.ShapeDtypeStruct((d,), jnp.float32)).values.shape[0]
 
-    def composed(omega1, omega2):
-        return lambda d: (1 + omega1(d)) * (1 + omega2(count(d))) - 1
+    def chained_omega(omega1, omega2):
+        return lambda d: (1 + omega1(d)) * (1 + omega2(num_values(d))) - 1
 
-    def projected(delta1, delta2):
+    def chained_delta(delta1, delta2):
         def delta(d):
-            left = delta2(count(d))
-            return delta1(d) * left if left > 0 else left
+            delta_q = delta2(num_values(d))
+            return delta1(d) * delta_q if delta_q > 0 else delta_q
 
         return delta
 
     omega2, delta2 = second.omega, second.delta
     if omega2 is not None:  # also a bound on the relative error
         delta2 = lambda k: 1 - omega2(k)  # noqa: E731
-    neither = first.delta is None or delta2 is None
+    lacks_delta = first.delta is None or delta2 is None
     facts = CompressorFacts(
         name=f"chain({first.name}, {second.name})",
         unbiased=first.unbiased and second.unbiased,
-        omega=composed(first.omega, omega2)
+        omega=chained_omega(first.omega, omega2)
         if first.unbiased and second.unbiased
         else None,
-        delta=None if neither else projected(first.delta, delta2),
+        delta=None if lacks_delta else chained_delta(first.delta, delta2),
         payload_bytes=lambda like: (
             first.payload_bytes(like)
-            - 4 * math.prod(sent(like).values.shape)
-            + second.payload_bytes(sent(like).values)
+            - 4 * math.prod(sparse_shapes(like).values.shape)
+            + second.payload_bytes(sparse_shapes(like).values)
         ),
         linear=first.linear and second.linear,
         source="derived; an upper bound",

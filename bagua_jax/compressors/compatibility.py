@@ -59,9 +59,9 @@ __all__ = [
     "require_compressor",
 ]
 
-_TYPICAL = 2**16  # elements of a vector, if its length is not yet known
-_WIDE_ENOUGH = 2.0**32  # largest / smallest value: between float8_e5m2 and float16
-_LENGTHS = (2, 64, _TYPICAL)  # a compressor that fails for all is rejected at once
+_TYPICAL_LENGTH = 2**16  # elements of a vector, if its length is not yet known
+_MIN_DYNAMIC_RANGE = 2.0**32  # max / min value; between float8_e5m2 and float16
+_PROBE_LENGTHS = (2, 64, _TYPICAL_LENGTH)  # failing at all of them raises at once
 
 
 Plan = Literal["scatter_reduce", "all_gather", "linear_sum", "ring"]
@@ -73,7 +73,7 @@ ErrorFeedback = Literal["none", "worker", "owner", "both"]
 
 
 class Limit(NamedTuple):
-    """How large a relative error may be, and what happens beyond it."""
+    """A bound on the relative error, and the verdict if it is exceeded."""
 
     error: float = math.inf  # the relative error must be below it
     beyond: Literal["refused", "warned"] = "refused"
@@ -83,12 +83,12 @@ class Needs(NamedTuple):
     """Requirements of an algorithm's theory for its compressor.
 
     Attributes:
-        because: clause for messages: what happens to the compression error.
-        cure: sentences for messages: alternatives.
+        because: clause for messages that says where the compression error goes.
+        cure: sentences for messages that suggest alternatives.
         unbiased: limit of the relative error omega of unbiased compressors.
         biased: limit of the relative error 1 - delta of biased compressors; ``None`` if
             they are not allowed.
-        without_scale: what happens to a code without a scale.
+        without_scale: the verdict for a format without a scale, such as a cast to fp8.
     """
 
     because: str
@@ -98,13 +98,13 @@ class Needs(NamedTuple):
     without_scale: Literal["refused", "warned"] = "warned"
 
 
-_LESS = (
+_SMALLER_ERROR_ADVICE = (
     "Use more levels or smaller blocks, an unscaled variant such as "
     "randk(ratio, scaled=False), or a contraction such as topk or sign('l1')."
 )
 FED_BACK = Needs(
     "its error is added to the next input",
-    _LESS,
+    _SMALLER_ERROR_ADVICE,
     unbiased=Limit(1.0),
     biased=Limit(1.0, "warned"),
     without_scale="refused",
@@ -214,13 +214,13 @@ def has_no_scale(compressor: Compressor) -> bool:
         >>> has_no_scale(cast("float8_e5m2")), has_no_scale(cast("float16"))
         (True, False)
     """
-    held = compressor.facts.range
-    return held is not None and held[1] / held[0] < _WIDE_ENOUGH
+    limits = compressor.facts.range
+    return limits is not None and limits[1] / limits[0] < _MIN_DYNAMIC_RANGE
 
 
 def is_stateful(compressor: Compressor) -> bool:
     """Return whether a compressor keeps state between steps."""
-    like = jax.ShapeDtypeStruct((_TYPICAL,), jnp.float32)
+    like = jax.ShapeDtypeStruct((_TYPICAL_LENGTH,), jnp.float32)
     return bool(jax.tree.leaves(jax.eval_shape(compressor.init, like)))
 
 
@@ -242,7 +242,7 @@ def judge(compressor: Compressor, needs: Needs, d: int) -> Verdict:
         >>> judge(randk(0.1), FED_BACK, 1000).reason[-22:]
         'is 9 (omega at d=1000)'
     """
-    verdict = _judge_error(compressor, needs, d)
+    verdict = _judge_relative_error(compressor, needs, d)
     if verdict.kind == "refused" or not has_no_scale(compressor):
         return verdict
     smallest, largest = compressor.facts.range or (0.0, math.inf)
@@ -256,7 +256,7 @@ def judge(compressor: Compressor, needs: Needs, d: int) -> Verdict:
     )
 
 
-def _judge_error(compressor: Compressor, needs: Needs, d: int) -> Verdict:
+def _judge_relative_error(compressor: Compressor, needs: Needs, d: int) -> Verdict:
     facts = compressor.facts
     if not facts.unbiased and needs.biased is None:
         reason = f"the compressor must be unbiased, and {facts.name} is not"
@@ -338,24 +338,24 @@ added to the next input. Use sign.
             "another compressor."
         )
 
-    def text_of(verdict: Verdict) -> str:
+    def format_verdict(verdict: Verdict) -> str:
         return f"{caller}: {verdict.reason}: {needs.because}. {verdict.cure or cure}"
 
-    def refuse_at(d: int) -> None:
+    def check_length(d: int) -> None:
         verdict = judge(compressor, needs, max(d, 1))
         if verdict.kind == "refused":
-            raise ValueError(text_of(verdict))
+            raise ValueError(format_verdict(verdict))
 
     if unsafe or name == published:
         return lambda d: None
     unbiased = compressor.facts.unbiased
-    lengths = _LENGTHS if unbiased else (_TYPICAL,)
+    lengths = _PROBE_LENGTHS if unbiased else (_TYPICAL_LENGTH,)
     verdicts = [judge(compressor, needs, d) for d in lengths]
     if all(verdict.kind == "refused" for verdict in verdicts):
-        refuse_at(_TYPICAL)
+        check_length(_TYPICAL_LENGTH)
     if verdicts[-1].kind == "warned":
-        warning.warn(text_of(verdicts[-1]))
-    return refuse_at if unbiased else lambda d: None
+        warning.warn(format_verdict(verdicts[-1]))
+    return check_length if unbiased else lambda d: None
 
 
 # --- means of compressed vectors ---
@@ -389,8 +389,8 @@ def require_averaging(
     if plan is None:
         plan = choose_plan(compressor)
     if error_feedback == "auto":
-        everywhere = "both" if plan == "scatter_reduce" else "worker"
-        error_feedback = "none" if _needs_no_feedback(compressor) else everywhere
+        full_feedback = "both" if plan == "scatter_reduce" else "worker"
+        error_feedback = "none" if _needs_no_feedback(compressor) else full_feedback
     _require_plan(caller, compressor, plan, error_feedback, axis_name)
     check = _require_feedback(
         caller, compressor, plan, error_feedback, unsafe, published
@@ -416,16 +416,16 @@ def choose_plan(compressor: Compressor) -> Plan:
     """
     if compressor.facts.linear:
         return "linear_sum"
-    like = jax.ShapeDtypeStruct((_TYPICAL,), jnp.float32)
-    bits = 8 * compressor.facts.payload_bytes(like) / _TYPICAL
+    like = jax.ShapeDtypeStruct((_TYPICAL_LENGTH,), jnp.float32)
+    bits = 8 * compressor.facts.payload_bytes(like) / _TYPICAL_LENGTH
     return "all_gather" if bits < 0.5 or is_stateful(compressor) else "scatter_reduce"
 
 
 def _needs_no_feedback(compressor: Compressor) -> bool:
     """Return whether error feedback would gain nothing."""
-    alone = judge(compressor, FRESH, _TYPICAL)
+    verdict = judge(compressor, FRESH, _TYPICAL_LENGTH)
     without_scale = has_no_scale(compressor)
-    return compressor.facts.unbiased or (without_scale and alone.kind != "refused")
+    return compressor.facts.unbiased or (without_scale and verdict.kind != "refused")
 
 
 def _require_plan(caller, compressor, plan, error_feedback, axis_name) -> None:
@@ -458,12 +458,12 @@ def _require_plan(caller, compressor, plan, error_feedback, axis_name) -> None:
 def _require_feedback(
     caller, compressor, plan, error_feedback, unsafe, published
 ) -> Callable[[int], None]:
-    """Judge the compressor by what happens to its error at workers and owners."""
-    ends = {"worker", "owner"} if plan == "scatter_reduce" else {"worker"}
-    kept = ends if error_feedback == "both" else ends & {error_feedback}
-    cure = f"Use error_feedback={'both' if len(ends) > 1 else 'worker'!r}"
-    shown = " unsafe=True shows it." if caller == "compressed_mean" else ""
-    judged = functools.partial(
+    """Check the compressor against the error feedback of workers and owners."""
+    stages = {"worker", "owner"} if plan == "scatter_reduce" else {"worker"}
+    kept = stages if error_feedback == "both" else stages & {error_feedback}
+    cure = f"Use error_feedback={'both' if len(stages) > 1 else 'worker'!r}"
+    unsafe_hint = " unsafe=True shows it." if caller == "compressed_mean" else ""
+    require = functools.partial(
         require_compressor,
         caller,
         compressor,
@@ -471,13 +471,13 @@ def _require_feedback(
         unsafe=unsafe,
         published=published,
     )
-    is_refused_below = kept and has_no_scale(compressor)
-    if kept != ends and not is_refused_below:
-        judged(FRESH, cure=f"{cure}.{shown}")
+    lacks_scale = kept and has_no_scale(compressor)
+    if kept != stages and not lacks_scale:
+        require(FRESH, cure=f"{cure}.{unsafe_hint}")
     if not kept:
         return lambda d: None
     cure = (
         "Use no error feedback if it is unbiased, or use an unscaled variant, which "
-        f"is a contraction.{shown}"
+        f"is a contraction.{unsafe_hint}"
     )
-    return judged(FED_BACK, cure=cure)
+    return require(FED_BACK, cure=cure)

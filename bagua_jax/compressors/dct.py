@@ -60,23 +60,23 @@ def block_sides(shape: tuple[int, ...], chunk: int) -> tuple[int, int]:
         >>> block_sides((3, 96, 10), 64), block_sides((90,), 64), block_sides((), 64)
         ((48, 10), (1, 45), (1, 1))
     """
-    _, height, width = _matrices(shape)
+    _, height, width = _shape_3d(shape)
     return _largest_divisor(height, chunk), _largest_divisor(width, chunk)
 
 
-def _matrices(shape: tuple[int, ...]) -> tuple[int, int, int]:
-    """Reshape an array to [count, height, width]."""
+def _shape_3d(shape: tuple[int, ...]) -> tuple[int, int, int]:
+    """Return (count, height, width) of an array viewed as a stack of matrices."""
     height, width = (1, 1, *shape)[-2:]
     return math.prod(shape[:-2]), height, width
 
 
-def _largest_divisor(size: int, most: int) -> int:
-    return next(d for d in range(min(max(size, 1), most), 0, -1) if size % d == 0)
+def _largest_divisor(size: int, limit: int) -> int:
+    return next(d for d in range(min(max(size, 1), limit), 0, -1) if size % d == 0)
 
 
 def split_blocks(x: jax.Array, chunk: int) -> jax.Array:
     """Divide an array into blocks: [blocks, height, width]."""
-    (count, height, width), (h, w) = _matrices(x.shape), block_sides(x.shape, chunk)
+    (count, height, width), (h, w) = _shape_3d(x.shape), block_sides(x.shape, chunk)
     blocks = x.reshape(count, height // h, h, width // w, w).swapaxes(2, 3)
     return blocks.reshape(count * (height // h) * (width // w), h, w)
 
@@ -84,7 +84,7 @@ def split_blocks(x: jax.Array, chunk: int) -> jax.Array:
 @takes_old_names
 def join_blocks(blocks: jax.Array, shape: tuple[int, ...], chunk: int) -> jax.Array:
     """Assemble an array of this shape from blocks: invert :func:`split_blocks`."""
-    (count, height, width), (h, w) = _matrices(shape), block_sides(shape, chunk)
+    (count, height, width), (h, w) = _shape_3d(shape), block_sides(shape, chunk)
     blocks = blocks.reshape(count, height // h, width // w, h, w).swapaxes(2, 3)
     return blocks.reshape(shape)
 
@@ -110,7 +110,7 @@ def block_dct(x: jax.Array, chunk: int, *, inverse: bool = False) -> jax.Array:
         >>> bool(jnp.allclose(block_dct(y, 3, inverse=True), x, atol=1e-5))
         True
     """
-    (count, height, width), (h, w) = _matrices(x.shape), block_sides(x.shape, chunk)
+    (count, height, width), (h, w) = _shape_3d(x.shape), block_sides(x.shape, chunk)
     blocks = x.reshape(count, height // h, h, width // w, w)
     spec = "cyixj,ik,jl->cykxl" if inverse else "cyixj,ki,lj->cykxl"
     transformed = jnp.einsum(

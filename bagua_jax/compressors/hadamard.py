@@ -99,11 +99,11 @@ def hadamard(
     def width(count: int) -> int:
         return min(chunk, 1 << (count - 1).bit_length())
 
-    def padded(d: int) -> int:
+    def padded_size(d: int) -> int:
         return -(-d // width(d)) * width(d)
 
     def rotated_like(like):
-        return jax.ShapeDtypeStruct((padded(math.prod(like.shape)),), jnp.float32)
+        return jax.ShapeDtypeStruct((padded_size(math.prod(like.shape)),), jnp.float32)
 
     def signs(seed, shape):
         if not randomized:
@@ -114,24 +114,24 @@ def hadamard(
     def compress(key, x, state):
         seed = ()
         if randomized:
-            own, key = jax.random.split(require_key(name, key))
-            seed = jax.random.bits(own, (2,), jnp.uint32)
+            seed_key, key = jax.random.split(require_key(name, key))
+            seed = jax.random.bits(seed_key, (2,), jnp.uint32)
         x = x.astype(jnp.float32)
-        rows = jnp.pad(x, (0, padded(x.shape[0]) - x.shape[0]))
+        rows = jnp.pad(x, (0, padded_size(x.shape[0]) - x.shape[0]))
         rows = as_rows(rows, width(x.shape[0]))
-        rotated = joined(_walsh(rows * signs(seed, rows.shape)), rows.size)
+        rotated = joined(_rotate_rows(rows * signs(seed, rows.shape)), rows.size)
         payload, state = inner.compress(key, rotated, state)
         return HadamardPayload(payload, seed), state
 
     def decompress(payload, like):
         count = math.prod(like.shape)
         rotated = inner.decompress(payload.inner, rotated_like(like))
-        rows = _walsh(as_rows(rotated, width(count)))
+        rows = _rotate_rows(as_rows(rotated, width(count)))
         rows = rows * signs(payload.seed, rows.shape)
         return joined(saturate(rows, like.dtype), count)
 
     def attained(d: int) -> np.ndarray | None:
-        if randomized or facts.attained is None or padded(d) != d:
+        if randomized or facts.attained is None or padded_size(d) != d:
             return None
         rotated = facts.attained(d)
         if rotated is None:
@@ -143,8 +143,8 @@ def hadamard(
     outer = CompressorFacts(
         name=name,
         unbiased=facts.unbiased,
-        omega=None if omega is None else lambda d: omega(padded(d)),
-        delta=None if delta is None else lambda d: delta(padded(d)),
+        omega=None if omega is None else lambda d: omega(padded_size(d)),
+        delta=None if delta is None else lambda d: delta(padded_size(d)),
         payload_bytes=lambda like: (
             facts.payload_bytes(rotated_like(like)) + (8 if randomized else 0)
         ),
@@ -159,16 +159,16 @@ def hadamard(
     )
 
 
-def _walsh(rows: jax.Array) -> jax.Array:
+def _rotate_rows(rows: jax.Array) -> jax.Array:
     """Multiply each row by H_p / sqrt(p), as a Kronecker product of small factors."""
     values, scale = unit_scale(rows)
-    done, size = 1, rows.shape[1]
-    while done < size:
-        factor = min(64, size // done)
-        groups = values.reshape(-1, factor, done)
+    stride, size = 1, rows.shape[1]
+    while stride < size:
+        factor = min(64, size // stride)
+        groups = values.reshape(-1, factor, stride)
         matrix = _hadamard_matrix(factor)
         values = jnp.einsum("ij,rjk->rik", matrix, groups, precision="highest")
-        done *= factor
+        stride *= factor
     return saturate(values.reshape(rows.shape) * scale, jnp.float32)
 
 

@@ -43,7 +43,7 @@ class ScaledPayload(NamedTuple):
     overall: Any = ()  # [1] float32, the scale of the scales, or ()
 
 
-class _Element(NamedTuple):
+class _Format(NamedTuple):
     """A format of 4 or 8 bits: values are +-(1 + fraction) 2^power, and subnormals."""
 
     mantissa: int  # bits
@@ -57,22 +57,22 @@ class _Element(NamedTuple):
         return jnp.float8_e4m3fn if self.mantissa == 3 else jnp.float8_e5m2
 
 
-_BYTES = {"e4m3": _Element(3, -6, 8, 448.0), "e5m2": _Element(2, -14, 15, 57344.0)}
-_NIBBLE = _Element(1, 0, 2, 6.0)  # e2m1: 0, 0.5, 1, 1.5, 2, 3, 4, 6
+_BYTES = {"e4m3": _Format(3, -6, 8, 448.0), "e5m2": _Format(2, -14, 15, 57344.0)}
+_NIBBLE = _Format(1, 0, 2, 6.0)  # e2m1: 0, 0.5, 1, 1.5, 2, 3, 4, 6
 
 
 # --- elements ------------------------------------------------------------------------
 
 
-def _power_below(x: jax.Array) -> jax.Array:
+def _floor_pow2(x: jax.Array) -> jax.Array:
     """Round a magnitude down to a power of two; subnormal numbers to 0."""
     bits = lax.bitcast_convert_type(x, jnp.uint32) & 0x7F800000
     return lax.bitcast_convert_type(bits, jnp.float32)
 
 
-def _rounded(x: jax.Array, element: _Element, key: jax.Array | None = None):
+def _rounded(x: jax.Array, element: _Format, key: jax.Array | None = None):
     """Round to the nearest value of a format, ties to even, or at random with a key."""
-    step = jnp.maximum(_power_below(x), 2.0**element.smallest)
+    step = jnp.maximum(_floor_pow2(x), 2.0**element.smallest)
     step = step * 2.0**-element.mantissa
     level = x / step
     if key is None:
@@ -93,7 +93,7 @@ def _restore_ties(x: jax.Array) -> jax.Array:
     return lax.reduce_precision(x, exponent_bits=8, mantissa_bits=20)
 
 
-def _encode(x: jax.Array, element: _Element) -> jax.Array:
+def _encode(x: jax.Array, element: _Format) -> jax.Array:
     """Encode values of a format: one per byte, or two if they have four bits."""
     if element is not _NIBBLE:
         return lax.bitcast_convert_type(x.astype(element.dtype), jnp.uint8)
@@ -102,7 +102,7 @@ def _encode(x: jax.Array, element: _Element) -> jax.Array:
     return pack((code + 8 * jnp.signbit(x)).astype(jnp.uint8), 16)
 
 
-def _decode(codes: jax.Array, element: _Element, count: int) -> jax.Array:
+def _decode(codes: jax.Array, element: _Format, count: int) -> jax.Array:
     """Invert :func:`_encode`; returns [count] float32."""
     if element is not _NIBBLE:
         return lax.bitcast_convert_type(codes, element.dtype).astype(jnp.float32)
@@ -112,27 +112,27 @@ def _decode(codes: jax.Array, element: _Element, count: int) -> jax.Array:
     return jnp.where(signed < 8, size, -size)
 
 
-def _element_bytes(element: _Element, count: int) -> int:
+def _encoded_bytes(element: _Format, count: int) -> int:
     return packed_bytes(16, count) if element is _NIBBLE else count
 
 
 # --- scales that are powers of two ---------------------------------------------------
 
 
-def _power_scales(largest: jax.Array, element: _Element, fits: bool) -> jax.Array:
+def _encode_scales(largest: jax.Array, element: _Format, no_clip: bool) -> jax.Array:
     """Return the scale of each block as a byte, its exponent + 127; 255 is NaN.
 
     Scaled, the largest element is in [2^p, 2^(p+1)), p the largest power of the format,
-    and may exceed its largest value. With ``fits`` the scale is doubled in this case.
+    and may exceed its largest value. ``no_clip`` doubles the scale in this case.
     """
     exponent = lax.bitcast_convert_type(largest, jnp.uint32) >> 23
     byte = jnp.maximum(exponent.astype(jnp.int32) - element.power, 1)
-    if fits:
-        byte = byte + (largest / _from_byte(byte) > element.largest)
+    if no_clip:
+        byte = byte + (largest / _decode_scales(byte) > element.largest)
     return jnp.where(is_finite(largest), byte, 255).astype(jnp.uint8)
 
 
-def _from_byte(byte: jax.Array) -> jax.Array:
+def _decode_scales(byte: jax.Array) -> jax.Array:
     power = lax.bitcast_convert_type(byte.astype(jnp.uint32) << 23, jnp.float32)
     return jnp.where(byte == 255, jnp.nan, power)
 
@@ -191,7 +191,7 @@ def fp8(
         )
     format = _BYTES[element]
     tie = 2.0**format.power * (1 + 2.0 ** -(format.mantissa + 1))  # rounds down
-    off = tie - 2.0**format.power
+    tie_error = tie - 2.0**format.power
 
     def scale(rows, key):
         unit, power = unit_scale(rows, largest := largest_magnitude(rows))
@@ -204,14 +204,14 @@ def fp8(
     def error(d: int) -> float:
         """Assume an exact largest element, and all others midway between values."""
         others = min(d, block or d) - 1
-        return others * off**2 / (format.largest**2 + others * tie**2)
+        return others * tie_error**2 / (format.largest**2 + others * tie**2)
 
     def attained(d: int) -> np.ndarray:
         x = np.where(np.arange(d) < (block or d), tie, 0.0)
         x[0] = format.largest
         return x
 
-    return _scaled(
+    return _scaled_compressor(
         f"fp8({element}, block={block}, rounding={rounding})",
         format,
         block,
@@ -265,7 +265,7 @@ def mxfp8(element: Byte = "e4m3", rounding: Rounding = "nearest") -> Compressor:
         "mxfp8", "element", element, get_args(Byte), "e4m3 is the more precise one."
     )
     name = f"mxfp8({element}, rounding={rounding})"
-    return _microscaled(name, _BYTES[element], rounding)
+    return _mx_compressor(name, _BYTES[element], rounding)
 
 
 def mxfp4(rounding: Rounding = "nearest") -> Compressor:
@@ -303,47 +303,47 @@ def mxfp4(rounding: Rounding = "nearest") -> Compressor:
         >>> c.decompress(c.compress(None, x, ())[0], x).tolist()
         [6.0, 3.0, -0.5, 0.0]
     """
-    return _microscaled(f"mxfp4(rounding={rounding})", _NIBBLE, rounding)
+    return _mx_compressor(f"mxfp4(rounding={rounding})", _NIBBLE, rounding)
 
 
-def _microscaled(name: str, element: _Element, rounding: Rounding) -> Compressor:
+def _mx_compressor(name: str, element: _Format, rounding: Rounding) -> Compressor:
     """Build a compressor of blocks of 32 whose scales are powers of two."""
     block, top = 32, 2.0**element.power
-    lost = 2.0 ** (element.smallest - element.mantissa - 1)  # rounds to zero
+    underflow = 2.0 ** (element.smallest - element.mantissa - 1)  # rounds to zero
     tie = top * (1 + 2.0 ** -(element.mantissa + 1))
-    beyond = float(np.nextafter(np.float32(2 * top), np.float32(0)))
+    scaled_max = float(np.nextafter(np.float32(2 * top), np.float32(0)))
 
     def scale(rows, key):
         largest = largest_magnitude(rows)
-        byte = _power_scales(largest, element, fits=key is not None)
-        return over_power(rows, _from_byte(byte)), byte
+        byte = _encode_scales(largest, element, no_clip=key is not None)
+        return over_power(rows, _decode_scales(byte)), byte
 
-    def worst(d: int) -> tuple[float, float]:
+    def worst_case(d: int) -> tuple[float, float]:
         """Return the largest relative error, and the largest element that has it."""
-        others = (min(d, block) - 1) * lost**2
-        ends = [(tie, tie - top), (beyond, beyond - element.largest)]
+        others = (min(d, block) - 1) * underflow**2
+        ends = [(tie, tie - top), (scaled_max, scaled_max - element.largest)]
         return max(((e**2 + others) / (x**2 + others), x) for x, e in ends)
 
     def attained(d: int) -> np.ndarray:
-        x = np.where(np.arange(d) < block, lost, 0.0)
-        x[0] = worst(d)[1]
+        x = np.where(np.arange(d) < block, underflow, 0.0)
+        x[0] = worst_case(d)[1]
         return x
 
-    return _scaled(
+    return _scaled_compressor(
         name,
         element,
         block,
         rounding,
         scale,
-        _from_byte,
+        _decode_scales,
         1,
-        lambda d: worst(d)[0],
+        lambda d: worst_case(d)[0],
         attained,
     )
 
 
-def _scaled(
-    name, element, block, rounding, scale, read, width, error, attained
+def _scaled_compressor(
+    name, element, block, rounding, scale, decode_scales, scale_bytes, error, attained
 ) -> Compressor:
     """Build a compressor with one scale per block.
 
@@ -353,8 +353,8 @@ def _scaled(
         block: elements that share a scale; ``None`` for all.
         rounding: ``"nearest"`` or ``"stochastic"``.
         scale: ([blocks, b], key) -> scaled elements, and scales [blocks, 1] as sent.
-        read: scales as sent -> float32.
-        width: bytes of a scale.
+        decode_scales: scales as sent -> float32.
+        scale_bytes: bytes of a scale.
         error: d -> 1 - delta of rounding to the nearest.
         attained: d -> x with this error.
     """
@@ -384,13 +384,13 @@ def _scaled(
     def decompress(payload, like):
         count = math.prod(like.shape)
         values = as_rows(_decode(payload.codes, element, count), block or count)
-        rows = values * read(payload.scales)[:, None]
+        rows = values * decode_scales(payload.scales)[:, None]
         return joined(saturate(rows, like.dtype), count)
 
     def payload_bytes(like):
         count = math.prod(like.shape)
         blocks = row_shape(count, block or count)[0]
-        return _element_bytes(element, count) + width * blocks
+        return _encoded_bytes(element, count) + scale_bytes * blocks
 
     facts = CompressorFacts(
         name=name,
@@ -454,7 +454,7 @@ def nvfp4(rounding: Rounding = "nearest") -> Compressor:
     )
     stochastic = rounding == "stochastic"
     least = 2.0**byte.smallest
-    lost = (0.25 * least / (6 * byte.largest)) ** 2  # by blocks with the least scale
+    lost = (0.25 * least / (6 * byte.largest)) ** 2  # at the smallest scale
 
     def compress(key, x, state):
         key = require_key(name, key) if stochastic else None
@@ -467,7 +467,7 @@ def nvfp4(rounding: Rounding = "nearest") -> Compressor:
         exact = ideal if stochastic else _restore_ties(ideal)
         scales = _rounded(jnp.clip(exact, least, byte.largest), byte)
         if stochastic:  # round up instead of down
-            up = jnp.maximum(_power_below(scales), least) * 2.0**-byte.mantissa
+            up = jnp.maximum(_floor_pow2(scales), least) * 2.0**-byte.mantissa
             scales = jnp.where(scales < ideal, scales + up, scales)
             scales = jnp.minimum(scales, byte.largest)
         quotient = divide(unit, safe * scales)

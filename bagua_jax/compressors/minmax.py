@@ -32,13 +32,13 @@ class _Grid(NamedTuple):
 
 
 @traced_once
-def _grid(low: jax.Array, high: jax.Array) -> _Grid:
+def _make_grid(low: jax.Array, high: jax.Array) -> _Grid:
     scale = 255.0 / (high - low + 1e-7)
-    reach = jnp.maximum(jnp.abs(low), jnp.abs(high)) * scale
+    largest_index = jnp.maximum(jnp.abs(low), jnp.abs(high)) * scale
     return _Grid(
         # Beyond 2^24 float32 does not hold all integers, and multiples are inexact. If
         # the range overflows, the scale is 0. In both cases the levels start at `low`.
-        aligned=(reach <= 2.0**24) & (scale > 0),
+        aligned=(largest_index <= 2.0**24) & (scale > 0),
         scale=scale,
         upper=jnp.rint(high * scale),
         half_low=low / 2,
@@ -120,10 +120,10 @@ def minmax_uint8() -> Compressor:
         del key
         x = x.astype(jnp.float32)
         bounds = jnp.concatenate(extrema(x))
-        return MinMaxPayload(_encode(x, _grid(*bounds)), bounds), state
+        return MinMaxPayload(_encode(x, _make_grid(*bounds)), bounds), state
 
     def decompress(payload, like):
-        return _decode(payload.codes, _grid(*payload.range), jnp.dtype(like.dtype))
+        return _decode(payload.codes, _make_grid(*payload.range), jnp.dtype(like.dtype))
 
     facts = CompressorFacts(
         name="minmax_uint8",

@@ -185,7 +185,7 @@ def natural_dithering(
         if norm == "max":
             x[1:width] = _omega_max(levels, width)[1]
         else:
-            relative = 1 / math.sqrt(width) - np.array(_hull(levels))
+            relative = 1 / math.sqrt(width) - np.array(_chord_endpoints(levels))
             if levels > 1 and relative[0] > 0 > relative[1]:
                 return None
         return x
@@ -206,15 +206,15 @@ def natural_dithering(
     )
 
 
-def _hull(levels: int) -> tuple[float, float]:
-    """Return the two u where the envelope's chord touches the variance; for s > 1."""
+def _chord_endpoints(levels: int) -> tuple[float, float]:
+    """Return both u where the concave envelope's chord meets the variance; s > 1."""
     least = 2.0 ** (1 - levels)
     return 4 * least / (9 - 4 * least**2), 6 / (9 - 4 * least**2)
 
 
 def _omega_l2(levels: int, d: int) -> float:
     least, root = 2.0 ** (1 - levels), math.sqrt(d)
-    low, high = _hull(levels)
+    low, high = _chord_endpoints(levels)
     if levels == 1 or root * low >= 1:
         return least * root - 1
     if root * high <= 1:

@@ -44,8 +44,8 @@ __all__ = [
     "whole_bytes",
 ]
 
-_TINY = float(jnp.finfo(jnp.float32).tiny)
-_LARGEST = float(jnp.finfo(jnp.float32).max)
+_FLOAT32_TINY = float(jnp.finfo(jnp.float32).tiny)
+_FLOAT32_MAX = float(jnp.finfo(jnp.float32).max)
 
 
 # --- finite values -------------------------------------------------------------------
@@ -64,12 +64,12 @@ def magnitude_bits(x: jax.Array) -> tuple[jax.Array, jax.Array, Any]:
     return x, bits, np.array(np.inf, x.dtype).view(kind)[()]
 
 
-def _both_larger(a, b):
+def _max_max_reducer(a, b):
     return jnp.maximum(a[0], b[0]), jnp.maximum(a[1], b[1])
 
 
-def _smaller_and_both_larger(a, b):
-    return (jnp.minimum(a[0], b[0]), *_both_larger(a[1:], b[1:]))
+def _min_max_max_reducer(a, b):
+    return (jnp.minimum(a[0], b[0]), *_max_max_reducer(a[1:], b[1:]))
 
 
 @traced_once
@@ -101,7 +101,7 @@ def largest_magnitude(x: jax.Array, axis: int | None = -1) -> jax.Array:
     axes = tuple(range(x.ndim)) if axis is None else (axis % x.ndim,)
     # With one operand, or the same one twice, XLA makes several passes.
     largest, top = lax.reduce(
-        (jnp.abs(x), bits), (x.dtype.type(0), infinity * 0), _both_larger, axes
+        (jnp.abs(x), bits), (x.dtype.type(0), infinity * 0), _max_max_reducer, axes
     )
     largest = jnp.where(top < infinity, largest, jnp.nan)
     return largest if axis is None else jnp.expand_dims(largest, axis)
@@ -126,7 +126,7 @@ def extrema(x: jax.Array) -> tuple[jax.Array, jax.Array]:
     low, high, top = lax.reduce(
         (x, x, bits),
         (x.dtype.type(np.inf), x.dtype.type(-np.inf), infinity * 0),
-        _smaller_and_both_larger,
+        _min_max_max_reducer,
         (x.ndim - 1,),
     )
     low, high = (jnp.where(top < infinity, v, jnp.nan) for v in (low, high))
@@ -188,7 +188,7 @@ def joined(rows: jax.Array, count: int) -> jax.Array:
         >>> joined(as_rows(jnp.arange(5.0), 2), 5).tolist()
         [0.0, 1.0, 2.0, 3.0, 4.0]
     """
-    if rows.shape[0] > 1 and rows.dtype.itemsize < 4:  # codes, whose readers are slow
+    if rows.shape[0] > 1 and rows.dtype.itemsize < 4:  # codes: fusing them is slower
         rows = materialize(rows)
     return rows.reshape(-1)[:count]
 
@@ -226,7 +226,7 @@ def unit_scale(
     # At most 2^126: the inverse of 2^127 is subnormal, and may be flushed to zero.
     power = lax.bitcast_convert_type(jnp.minimum(bits, 253 << 23), jnp.float32)
     power = jnp.where(is_finite(largest), power, jnp.nan)
-    power = jnp.where(largest < _TINY, 0, power)
+    power = jnp.where(largest < _FLOAT32_TINY, 0, power)
     return over_power(x, power), power
 
 
@@ -263,7 +263,7 @@ def power_of_two(exponent: jax.Array) -> jax.Array:
 def length(x: jax.Array, axis: int | None = None) -> jax.Array:
     """Return the Euclidean norm, even if squares overflow or underflow float32.
 
-    The scale is a power of two, so it does not change the bits of other norms.
+    x is scaled by a power of two, which is exact, so ordinary norms are unchanged.
 
     Args:
         x: floating.
@@ -313,7 +313,7 @@ def over_power(x: jax.Array, power: jax.Array) -> jax.Array:
 
 def saturate(x: jax.Array, dtype: DTypeLike) -> jax.Array:
     """Convert to a dtype, and clip to its finite range; NaN stays NaN."""
-    limit = min(float(jnp.finfo(dtype).max), _LARGEST)
+    limit = min(float(jnp.finfo(dtype).max), _FLOAT32_MAX)
     return jnp.clip(x, -limit, limit).astype(dtype)
 
 
@@ -362,10 +362,10 @@ def random_bits(seed: jax.Array, shape: tuple[int, ...]) -> jax.Array:
 @traced_once
 def hashed(seed: jax.Array, number: jax.Array) -> jax.Array:
     """Return the random bits of :func:`random_bits` for given indices; uint32."""
-    return _mixed(_mixed(number + seed[0]) ^ seed[1])
+    return _mix_bits(_mix_bits(number + seed[0]) ^ seed[1])
 
 
-def _mixed(x: jax.Array) -> jax.Array:
+def _mix_bits(x: jax.Array) -> jax.Array:
     """Mix the bits of a word: a bijection of uint32."""
     for shift, factor in ((16, 0x21F0AAAD), (15, 0xD35A2D97)):
         x = (x ^ (x >> shift)) * np.uint32(factor)

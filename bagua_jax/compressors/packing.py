@@ -20,7 +20,7 @@ __all__ = [
 ]
 
 
-_WIDEST = 2**15  # codes of 16 bits are sent as they are
+_MAX_PACKED_ALPHABET = 2**15  # larger alphabets are sent as uint16
 
 
 def index_dtype(count: int) -> np.dtype:
@@ -33,7 +33,7 @@ def index_dtype(count: int) -> np.dtype:
     return np.min_scalar_type(max(count, 1) - 1)
 
 
-def _per_byte(radix: int) -> int:
+def _digits_per_byte(radix: int) -> int:
     """Count the digits of a radix that a byte holds."""
     digits = 1
     while radix ** (digits + 1) <= 256:
@@ -53,15 +53,15 @@ def _radices(alphabet: int) -> tuple[int, ...]:
         return fields
     return min(
         (fields, (alphabet,)),
-        key=lambda radices: sum(1 / _per_byte(r) for r in radices),
+        key=lambda radices: sum(1 / _digits_per_byte(r) for r in radices),
     )
 
 
 def packed_bytes(alphabet: int, count: int) -> int:
     """Count the bytes that :func:`pack` makes of ``count`` codes."""
-    if alphabet > _WIDEST:
+    if alphabet > _MAX_PACKED_ALPHABET:
         return 2 * count
-    return sum(-(-count // _per_byte(radix)) for radix in _radices(alphabet))
+    return sum(-(-count // _digits_per_byte(radix)) for radix in _radices(alphabet))
 
 
 @traced_once
@@ -86,18 +86,18 @@ def pack(codes: jax.Array, alphabet: int) -> jax.Array:
         >>> pack(codes, 2).tolist()
         [27, 2]
     """
-    kind = np.uint8 if alphabet <= 256 else np.uint16
-    codes = codes.astype(kind)
-    if alphabet > _WIDEST:
+    dtype = np.uint8 if alphabet <= 256 else np.uint16
+    codes = codes.astype(dtype)
+    if alphabet > _MAX_PACKED_ALPHABET:
         return codes
     fields = []
     for radix in _radices(alphabet):
-        per_byte = _per_byte(radix)
+        per_byte = _digits_per_byte(radix)
         if radix == 256:
             fields.append(codes.astype(jnp.uint8))  # the last 8 bits
             codes = codes >> 8 if alphabet > 256 else codes
             continue
-        digits, codes = (codes % kind(radix)).astype(jnp.uint8), codes // kind(radix)
+        digits, codes = (codes % dtype(radix)).astype(jnp.uint8), codes // dtype(radix)
         size = -(-len(digits) // per_byte)
         parts = [digits[i * size : (i + 1) * size] for i in range(per_byte)]
         parts = [jnp.pad(part, (0, size - len(part))) for part in parts]
@@ -111,7 +111,7 @@ def unpack(packed: jax.Array, alphabet: int, count: int) -> jax.Array:
 
     Args:
         packed: the result of ``pack``.
-        alphabet: that of ``pack``.
+        alphabet: as given to ``pack``.
         count: d, the number of codes.
 
     Returns:
@@ -122,16 +122,16 @@ def unpack(packed: jax.Array, alphabet: int, count: int) -> jax.Array:
         >>> unpack(pack(codes, 3), 3, 6).tolist()
         [2, 0, 1, 1, 2, 0]
     """
-    if alphabet > _WIDEST:
+    if alphabet > _MAX_PACKED_ALPHABET:
         return packed
-    kind = np.uint8 if alphabet <= 256 else np.uint16
-    codes, start, place = jnp.zeros((count,), kind), 0, 1
+    dtype = np.uint8 if alphabet <= 256 else np.uint16
+    codes, start, place = jnp.zeros((count,), dtype), 0, 1
     for radix in _radices(alphabet):
-        per_byte = _per_byte(radix)
+        per_byte = _digits_per_byte(radix)
         size = -(-count // per_byte)
         field, start = packed[start : start + size], start + size
         if radix == 256:
-            codes, place = field.astype(kind), 256
+            codes, place = field.astype(dtype), 256
             continue
         # Concatenated instead of reshaped, so that XLA:CPU decodes whole vectors.
         # Shifts by constants that are hidden from XLA share a kernel; divisions by
@@ -140,16 +140,16 @@ def unpack(packed: jax.Array, alphabet: int, count: int) -> jax.Array:
         if radix & (radix - 1) == 0:
             places = hide_constants(places)
         digits = [
-            _digit(field[: count - i * size], radix, at)
+            _extract_digit(field[: count - i * size], radix, at)
             for i, at in enumerate(places)
             if i * size < max(count, 1)
         ]
-        codes = codes + jnp.concatenate(digits).astype(kind) * kind(place)
+        codes = codes + jnp.concatenate(digits).astype(dtype) * dtype(place)
         place *= radix
     return codes
 
 
-def _digit(packed: jax.Array, radix: int, place: Any) -> jax.Array:
+def _extract_digit(packed: jax.Array, radix: int, place: Any) -> jax.Array:
     """Read one digit of each byte."""
     if radix & (radix - 1):
         return packed // np.uint8(radix**place) % np.uint8(radix)
@@ -173,11 +173,11 @@ def summable(word: jax.Array) -> jax.Array:
         >>> int(summed_word(sum(summable(jnp.uint32(123_456_789)) for _ in range(7))))
         123456789
     """
-    small = lax.bitcast_convert_type(word, jnp.uint8).astype(jnp.float32)
-    return jnp.concatenate([jnp.ones((1,), jnp.float32), small])
+    byte_values = lax.bitcast_convert_type(word, jnp.uint8).astype(jnp.float32)
+    return jnp.concatenate([jnp.ones((1,), jnp.float32), byte_values])
 
 
 def summed_word(total: jax.Array) -> jax.Array:
     """Invert :func:`summable` for any positive combination: [] uint32."""
-    small = jnp.rint(total[1:] / total[0]).astype(jnp.uint8)
-    return lax.bitcast_convert_type(small, jnp.uint32)
+    byte_values = jnp.rint(total[1:] / total[0]).astype(jnp.uint8)
+    return lax.bitcast_convert_type(byte_values, jnp.uint32)

@@ -77,12 +77,12 @@ def powersgd(rank: int = 2, seed: int = 0) -> Compressor:
     require_integer("powersgd", "rank", rank, 1, 4096, "1, 2 and 4 are common.")
     require_integer("powersgd", "seed", seed, 0, 2**32 - 1, "Any fixed number will do.")
 
-    def low_rank(d: int) -> bool:
+    def is_factored(d: int) -> bool:
         return rank * sum(_matrix_shape(d)) < d
 
     def init(x):
         d = math.prod(x.shape)
-        if not low_rank(d):
+        if not is_factored(d):
             return ()
         q = jax.random.normal(jax.random.key(seed), (_matrix_shape(d)[1], rank))
         return q.astype(jnp.float32)
@@ -90,7 +90,7 @@ def powersgd(rank: int = 2, seed: int = 0) -> Compressor:
     def compress(key, x, state):
         del key
         d, x = x.shape[0], x.astype(jnp.float32)
-        if not low_rank(d):
+        if not is_factored(d):
             return x, state
         rows, columns = _matrix_shape(d)
         unit, scale = unit_scale(x)
@@ -104,7 +104,7 @@ def powersgd(rank: int = 2, seed: int = 0) -> Compressor:
 
     def decompress(payload, like):
         d = math.prod(like.shape)
-        if not low_rank(d):
+        if not is_factored(d):
             return payload.astype(like.dtype)
         rows, _ = _matrix_shape(d)
         flat, scale = unit_scale(payload.right.reshape(-1))
@@ -114,10 +114,10 @@ def powersgd(rank: int = 2, seed: int = 0) -> Compressor:
 
     def payload_bytes(like):
         d = math.prod(like.shape)
-        return 4 * (rank * sum(_matrix_shape(d)) if low_rank(d) else d)
+        return 4 * (rank * sum(_matrix_shape(d)) if is_factored(d) else d)
 
     def delta(d: int) -> float:
-        return rank / _matrix_shape(d)[0] if low_rank(d) else 1.0
+        return rank / _matrix_shape(d)[0] if is_factored(d) else 1.0
 
     def attained(d: int) -> np.ndarray | None:
         rows, columns = _matrix_shape(d)

@@ -30,8 +30,8 @@ def qsgd(levels: int = 127, norm: Norm = "l2", bucket: int | None = None) -> Com
 
     Returns:
         An unbiased compressor; needs a key. Payload: 4 bytes per bucket, and packed
-        codes of 4 bits for s <= 7, 5 bits for s <= 15, ..., 8 bits for s <= 127, and 16
-        bits above; five codes per byte for s = 1 and three for s = 2.
+        codes of 4 bits for s <= 7, 5 bits for s <= 15, ..., 8 bits for s <= 127, and so
+        on up to 16 bits; five codes per byte for s = 1 and three for s = 2.
 
     Raises:
         ValueError: for an argument out of range; when compressing without a key.
@@ -89,7 +89,7 @@ def qsgd(levels: int = 127, norm: Norm = "l2", bucket: int | None = None) -> Com
         elif width >= 4 * levels**2:
             x[:width] = 1
         else:
-            halves = _half_levels(width, levels)
+            halves = _midway_vector(width, levels)
             if halves is None:
                 return None
             x[:width] = halves
@@ -111,7 +111,7 @@ def qsgd(levels: int = 127, norm: Norm = "l2", bucket: int | None = None) -> Com
     )
 
 
-def _half_levels(d: int, levels: int) -> np.ndarray | None:
+def _midway_vector(d: int, levels: int) -> np.ndarray | None:
     """Find d odd numbers whose squares add up to 4 s^2; half of each is midway.
 
     They are 2a + 1 for d triangular numbers a(a+1)/2 that add up to (4 s^2 - d)/8;

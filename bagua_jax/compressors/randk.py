@@ -103,18 +103,18 @@ def randk(
     def compress(key, x, state):
         x, k = x.astype(jnp.float32), kept(ratio, x.shape[0])
         seed = _draw_seed(require_key(name, key), shared)
-        values = x[_subset(seed, x.shape[0], k)]
+        values = x[_indices_from_seed(seed, x.shape[0], k)]
         return RandKPayload(poisoned(values, x), seed), state
 
     def decompress(payload, like):
-        nothing = zeros_after((math.prod(like.shape),), jnp.float32, payload.values)
-        return saturate(add(nothing, payload), like.dtype)
+        zeros = zeros_after((math.prod(like.shape),), jnp.float32, payload.values)
+        return saturate(add(zeros, payload), like.dtype)
 
     def add(total, payload):
         d = total.shape[0]
-        place = _subset(payload.seed, d, kept(ratio, d))
+        indices = _indices_from_seed(payload.seed, d, kept(ratio, d))
         values = saturate(payload.values * (factor(d) if scaled else 1.0), total.dtype)
-        return total.at[place].add(
+        return total.at[indices].add(
             values, mode="promise_in_bounds", unique_indices=True
         )
 
@@ -136,11 +136,11 @@ def randk(
 def _draw_seed(key: jax.Array, shared: bool) -> jax.Array:
     if not shared:
         return jax.random.bits(key, (2,), jnp.uint32)
-    small = jax.random.bits(key, (4,), jnp.uint8)
-    return summable(lax.bitcast_convert_type(small, jnp.uint32))
+    seed_bytes = jax.random.bits(key, (4,), jnp.uint8)
+    return summable(lax.bitcast_convert_type(seed_bytes, jnp.uint32))
 
 
-def _subset(seed: jax.Array, d: int, k: int) -> jax.Array:
+def _indices_from_seed(seed: jax.Array, d: int, k: int) -> jax.Array:
     """Draw the indices that belong to a seed."""
     if seed.dtype != jnp.uint32:
         word = summed_word(seed)

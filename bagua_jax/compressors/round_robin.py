@@ -39,7 +39,7 @@ def round_robin(
 
     Args:
         ratio: rho, the kept fraction, in (0, 1]: s = ceil(d / ceil(rho d)). Static.
-        cut: ``"strides"``, every s-th element, or ``"slices"``, neighbours; static.
+        cut: ``"strides"``, every s-th element, or contiguous ``"slices"``; static.
 
     Returns:
         A biased, deterministic compressor. State: the next turn. Payload: k values
@@ -74,12 +74,12 @@ def round_robin(
     require_choice("round_robin", "cut", cut, ("strides", "slices"), why)
     axis = 1 if cut == "strides" else 0  # axis of the turns in the matrix below
 
-    def turns(d: int) -> int:
+    def num_turns(d: int) -> int:
         return -(-d // kept(ratio, d)) if d else 1
 
     def shape(d: int) -> tuple[int, int]:
         """Return the shape of the padded vector as a matrix of turns."""
-        s = turns(d)
+        s = num_turns(d)
         return (-(-d // s), s) if axis else (s, -(-d // s))
 
     def init(x):
@@ -93,7 +93,7 @@ def round_robin(
         matrix = jnp.pad(x, (0, rows * columns - d)).reshape(rows, columns)
         values = lax.dynamic_index_in_dim(matrix, state, axis, keepdims=False)
         payload = RoundRobinPayload(poisoned(values, x), summable(state))
-        return payload, (state + 1) % turns(d)
+        return payload, (state + 1) % num_turns(d)
 
     def decompress(payload, like):
         d = math.prod(like.shape)
@@ -105,11 +105,11 @@ def round_robin(
     facts = CompressorFacts(
         name=f"round_robin({ratio}, {cut})",
         unbiased=False,
-        delta=lambda d: 1 / turns(d),
+        delta=lambda d: 1 / num_turns(d),
         payload_bytes=lambda like: 4 * shape(math.prod(like.shape))[1 - axis] + 20,
         linear=True,
         source="exact for every x",
-        attained=lambda d: None if d % turns(d) else np.ones(d),
+        attained=lambda d: None if d % num_turns(d) else np.ones(d),
         assumes="the mean over a round of messages",
     )
     return Compressor(init, compress, decompress, facts)

@@ -14,12 +14,12 @@ from bagua_jax.compressors.numerics import hashed, magnitude_bits
 
 __all__ = ["draw_places", "largest_places"]
 
-_MAX_SORTED = 2**17  # longest row for lax.top_k, which compiles faster
-_MAX_FEW = 512  # largest k for which lax.top_k is as fast
-_DIGIT = 2  # bits of the k-th largest that one pass over the data finds
-_WORD = 32  # bits
-_GROUP = 4  # words per leaf of the tree of counts, to save memory
-_ROUNDS = 8  # rounds of a permutation; with 6 or fewer, short ones are not uniform
+_TOP_K_MAX_LENGTH = 2**17  # longest row for lax.top_k, which compiles faster
+_TOP_K_MAX_K = 512  # largest k for which lax.top_k is as fast
+_DIGIT_BITS = 2  # bits that one pass of the radix select finds
+_WORD_BITS = 32
+_WORDS_PER_LEAF = 4  # in the tree of bit counts; more than 1 to save memory
+_FEISTEL_ROUNDS = 8  # with 6 or fewer, short permutations are not uniform
 
 
 # --- the largest ---------------------------------------------------------------------
@@ -36,24 +36,24 @@ def largest_places(x: jax.Array, k: int) -> jax.Array:
     Returns:
         [..., k] int32. Of equal elements the first ones are returned; NaN and infinity
         are equal, and larger than all others. For k up to 512 and d up to 2^17 the
-        largest is first. Beyond, positions increase, with those equal to the k-th
+        largest is first. Otherwise positions increase, with those equal to the k-th
         largest last.
 
     Example:
         >>> largest_places(jnp.array([0.0, -3.0, jnp.nan, 2.0]), 2).tolist()
         [2, 1]
     """
-    if k > _MAX_FEW or x.shape[-1] > _MAX_SORTED:
+    if k > _TOP_K_MAX_K or x.shape[-1] > _TOP_K_MAX_LENGTH:
         return jnp.vectorize(
             functools.partial(_count_and_select, k=k), signature="(d)->(k)"
         )(x)
     # As floats without NaN: XLA:CPU would sort all integers, which takes ten times as
     # long.
     kind = jnp.promote_types(x.dtype, jnp.float32)
-    return lax.top_k(lax.bitcast_convert_type(_sizes(x), kind), k)[1]
+    return lax.top_k(lax.bitcast_convert_type(_abs_as_int(x), kind), k)[1]
 
 
-def _sizes(x: jax.Array) -> jax.Array:
+def _abs_as_int(x: jax.Array) -> jax.Array:
     """View magnitudes as integers of the same order, NaN as infinity."""
     if jnp.issubdtype(x.dtype, jnp.integer):
         return x  # already converted
@@ -65,9 +65,9 @@ def _count_and_select(x: jax.Array, k: int) -> jax.Array:
     """Return the positions of all elements that are not below the k-th largest."""
     words = _bit_masks(x, _kth_largest(x, k))
     word, n = _find_words(words, k)
-    place = _nth_bit(words[word], n)
+    place = _nth_set_bit(words[word], n)
     count = len(words) // 2
-    return jnp.where(word < count, word, word - count) * _WORD + place
+    return jnp.where(word < count, word, word - count) * _WORD_BITS + place
 
 
 def _kth_largest(x: jax.Array, k: int) -> jax.Array:
@@ -77,30 +77,30 @@ def _kth_largest(x: jax.Array, k: int) -> jax.Array:
     elements are read once for the maxima, and only those rows are counted.
     """
     width = min(2 ** ((len(x) // k).bit_length() // 2), 32)  # about sqrt(d / k)
-    if len(x) > _MAX_SORTED and width >= 8:
+    if len(x) > _TOP_K_MAX_LENGTH and width >= 8:
         end = len(x) - len(x) % width
-        rows = _count_and_select(_sizes(x[:end]).reshape(-1, width).max(1), k)
+        rows = _count_and_select(_abs_as_int(x[:end]).reshape(-1, width).max(1), k)
         # Without the barrier, XLA computes each index again for every element of its
         # row.
-        among = x[:end].reshape(-1, width)[no_fuse(rows)]
-        x = jnp.concatenate([among.reshape(-1), x[end:]])
-    return _count_digits(x, k)
+        candidates = x[:end].reshape(-1, width)[no_fuse(rows)]
+        x = jnp.concatenate([candidates.reshape(-1), x[end:]])
+    return _radix_select(x, k)
 
 
-def _count_digits(x: jax.Array, k: int) -> jax.Array:
+def _radix_select(x: jax.Array, k: int) -> jax.Array:
     """Find the k-th largest magnitude digit by digit, the highest first.
 
     Each digit is the largest for which at least k elements are not smaller.
     """
-    zero = vary_like(jnp.zeros_like(_sizes(x[0])), x)
+    zero = vary_like(jnp.zeros_like(_abs_as_int(x[0])), x)
     kind = zero.dtype.type
     length = 8 * zero.dtype.itemsize - 1  # without the sign
 
     def find_digit(turn, low):
         # Depends on low, so that XLA does not store all magnitudes before the loop.
-        size = _sizes(lax.optimization_barrier((x, low))[0])
-        shift = jnp.maximum(length - _DIGIT * (turn + 1), 0).astype(kind)
-        bounds = [low + (kind(j) << shift) for j in range(1, 2**_DIGIT)]
+        size = _abs_as_int(lax.optimization_barrier((x, low))[0])
+        shift = jnp.maximum(length - _DIGIT_BITS * (turn + 1), 0).astype(kind)
+        bounds = [low + (kind(j) << shift) for j in range(1, 2**_DIGIT_BITS)]
         counts = lax.reduce(
             [(size >= bound).astype(jnp.int32) for bound in bounds],
             [np.int32(0)] * len(bounds),
@@ -110,42 +110,41 @@ def _count_digits(x: jax.Array, k: int) -> jax.Array:
         digit = sum((count >= k).astype(kind) for count in counts)
         return low + (digit << shift)
 
-    return lax.fori_loop(0, -(-length // _DIGIT), find_digit, zero)
+    return lax.fori_loop(0, -(-length // _DIGIT_BITS), find_digit, zero)
 
 
 def _bit_masks(x: jax.Array, limit: jax.Array) -> jax.Array:
-    """Return words with a bit for each element above the limit, then for each equal."""
-    size = _sizes(x)
-    end = len(x) - len(x) % _WORD
+    """Return bit masks of the elements above the limit, then of those equal to it."""
+    size = _abs_as_int(x)
+    end = len(x) - len(x) % _WORD_BITS
     # The last word is computed separately, because padding x would copy it.
-    last = jnp.pad(size[end:], (0, end + _WORD - len(x)), constant_values=-1)
-    bit = np.uint32(1) << np.arange(_WORD, dtype=np.uint32)
+    last = jnp.pad(size[end:], (0, end + _WORD_BITS - len(x)), constant_values=-1)
+    bit = np.uint32(1) << np.arange(_WORD_BITS, dtype=np.uint32)
 
-    def words(size):
-        size = size.reshape(-1, _WORD)
+    def pack_masks(size):
+        size = size.reshape(-1, _WORD_BITS)
         masks = [jnp.where(m, bit, np.uint32(0)) for m in (size > limit, size == limit)]
-        return lax.reduce(masks, [np.uint32(0)] * 2, _both_or, (1,))
+        return lax.reduce(masks, [np.uint32(0)] * 2, _or_or_reducer, (1,))
 
-    above, equal = zip(words(size[:end]), words(last), strict=True)
+    above, equal = zip(pack_masks(size[:end]), pack_masks(last), strict=True)
     return jnp.concatenate([*above, *equal])
 
 
-def _both_or(a, b):
+def _or_or_reducer(a, b):
     return a[0] | b[0], a[1] | b[1]
 
 
 def _find_words(words: jax.Array, k: int) -> tuple[jax.Array, jax.Array]:
     """Return the word of each of the first k set bits, and its rank in that word.
 
-    The search descends a binary tree of sums, where node i has children 2 i and 2 i +
-    1.
+    The search descends a binary tree of sums; node i has children 2i and 2i + 1.
     """
-    depth = (-(-len(words) // _GROUP) - 1).bit_length()
-    inside = lax.population_count(words).astype(jnp.int32)
-    inside = jnp.pad(inside, (0, _GROUP * 2**depth - len(words)))
-    levels = [inside.reshape(-1, _GROUP).sum(1, inside.dtype)]
+    depth = (-(-len(words) // _WORDS_PER_LEAF) - 1).bit_length()
+    bit_counts = lax.population_count(words).astype(jnp.int32)
+    bit_counts = jnp.pad(bit_counts, (0, _WORDS_PER_LEAF * 2**depth - len(words)))
+    levels = [bit_counts.reshape(-1, _WORDS_PER_LEAF).sum(1, bit_counts.dtype)]
     while len(levels[-1]) > 2:
-        levels.append(levels[-1].reshape(-1, 2).sum(1, inside.dtype))
+        levels.append(levels[-1].reshape(-1, 2).sum(1, bit_counts.dtype))
     # Nodes 0 and 1 are never read.
     tree = jnp.concatenate([levels[-1], *reversed(levels)])
 
@@ -157,15 +156,15 @@ def _find_words(words: jax.Array, k: int) -> tuple[jax.Array, jax.Array]:
 
     n = vary_like(jnp.arange(k, dtype=jnp.int32), tree)
     node, n = lax.fori_loop(0, depth, descend, (jnp.ones_like(n), n))
-    word = _GROUP * (node - 2**depth)
-    for _ in range(_GROUP - 1):
+    word = _WORDS_PER_LEAF * (node - 2**depth)
+    for _ in range(_WORDS_PER_LEAF - 1):
         ones = lax.population_count(words[word]).astype(jnp.int32)
         is_later = n >= ones
         word, n = word + is_later.astype(word.dtype), jnp.where(is_later, n - ones, n)
     return word, n
 
 
-def _nth_bit(word: jax.Array, n: jax.Array) -> jax.Array:
+def _nth_set_bit(word: jax.Array, n: jax.Array) -> jax.Array:
     """Return the position of the n-th set bit of each word, by bisection."""
     place = jnp.zeros_like(n)
     for half in (16, 8, 4, 2, 1):
@@ -215,11 +214,11 @@ def draw_places(key: jax.Array, d: int, k: int) -> jax.Array:
         return lax.top_k(jax.random.bits(key, (d,), jnp.uint32), k)[1]
     bits = (d - 1).bit_length()
     width = bits // 2, bits - bits // 2
-    seeds = jax.random.bits(key, (_ROUNDS, 2), jnp.uint32)
+    seeds = jax.random.bits(key, (_FEISTEL_ROUNDS, 2), jnp.uint32)
 
     def permute(x):
         high, low = x >> width[1], x & np.uint32(2 ** width[1] - 1)
-        for turn in range(0, _ROUNDS, 2):
+        for turn in range(0, _FEISTEL_ROUNDS, 2):
             high = high ^ (hashed(seeds[turn], low) >> (32 - width[0]))
             low = low ^ (hashed(seeds[turn + 1], high) >> (32 - width[1]))
         return high << width[1] | low

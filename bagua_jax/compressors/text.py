@@ -9,7 +9,7 @@ from bagua_jax.compressors.base import Compressor
 
 __all__ = ["from_text"]
 
-_WORDS = {"true": True, "false": False, "null": None}  # as configs spell them
+_KEYWORDS = {"true": True, "false": False, "null": None}  # as configs spell them
 
 
 def from_text(
@@ -42,8 +42,8 @@ def from_text(
             return registry[name]()
         if not (isinstance(call, ast.Call) and isinstance(call.func, ast.Name)):
             raise SyntaxError("it is not one call")
-        named = {str(each.arg): _value(each.value) for each in call.keywords}
-        return registry[name](*map(_value, call.args), **named)
+        named = {str(each.arg): _parse_argument(each.value) for each in call.keywords}
+        return registry[name](*map(_parse_argument, call.args), **named)
     except (SyntaxError, TypeError) as error:
         raise ValueError(
             f"{caller}: cannot read the compressor {text!r}: {error.args[0]}. Write it "
@@ -51,9 +51,9 @@ def from_text(
         ) from None
 
 
-def _value(node: ast.expr) -> Any:
+def _parse_argument(node: ast.expr) -> Any:
     if isinstance(node, ast.Name):
-        return _WORDS.get(node.id, node.id)
+        return _KEYWORDS.get(node.id, node.id)
     try:
         return ast.literal_eval(node)
     except ValueError:

@@ -112,7 +112,7 @@ def topk(ratio: float = 0.01) -> Compressor:
         ([3.0, 0.0, 0.0, -4.0], 10)
     """
     require_share("topk", "ratio", ratio, "0.01 keeps one element of a hundred.")
-    return _topk(f"topk({ratio})", ratio, None)
+    return _topk_compressor(f"topk({ratio})", ratio, None)
 
 
 def block_topk(ratio: float = 0.01, block: int = 4096) -> Compressor:
@@ -156,10 +156,10 @@ def block_topk(ratio: float = 0.01, block: int = 4096) -> Compressor:
     require_integer(
         "block_topk", "block", block, 1, 2**31 - 1, "Up to 256, an index is one byte."
     )
-    return _topk(f"block_topk({ratio}, block={block})", ratio, block)
+    return _topk_compressor(f"block_topk({ratio}, block={block})", ratio, block)
 
 
-def _topk(name: str, ratio: float, block: int | None) -> Compressor:
+def _topk_compressor(name: str, ratio: float, block: int | None) -> Compressor:
     def shape(like) -> tuple[int, int, int]:
         count = math.prod(like.shape)
         rows, width = row_shape(count, block or count)
@@ -176,7 +176,7 @@ def _topk(name: str, ratio: float, block: int | None) -> Compressor:
             payload = payload._replace(indices=pack(payload.indices, width))
         return payload, state
 
-    def unpacked(payload, like):
+    def unpack_indices(payload, like):
         rows, width, k = shape(like)
         if is_packed(width):
             indices = unpack(payload.indices, width, rows * k)
@@ -184,12 +184,12 @@ def _topk(name: str, ratio: float, block: int | None) -> Compressor:
         return payload, rows, width
 
     def decompress(payload, like):
-        full = rows_of_sparse(*unpacked(payload, like)).reshape(-1)
+        full = rows_of_sparse(*unpack_indices(payload, like)).reshape(-1)
         return full[: math.prod(like.shape)].astype(like.dtype)
 
     def add(total, payload):
         # The last row may exceed the vector; its padding is dropped.
-        return total.at[places_of_sparse(*unpacked(payload, total))].add(
+        return total.at[places_of_sparse(*unpack_indices(payload, total))].add(
             payload.values.astype(total.dtype), mode="drop", unique_indices=True
         )
 
@@ -227,7 +227,7 @@ def threshold(value: float = 1e-3, capacity_ratio: float = 0.05) -> Compressor:
     Args:
         value: theta, positive and absolute: it does not scale with the vector. Static.
         capacity_ratio: rho, the largest fraction of elements to send, in (0, 1].
-        Static.
+            Static.
 
     Returns:
         A biased, deterministic compressor. Payload: K values (float32) and K indices
@@ -264,7 +264,7 @@ def threshold(value: float = 1e-3, capacity_ratio: float = 0.05) -> Compressor:
         "threshold", "capacity_ratio", capacity_ratio, "1.0 has room for all elements."
     )
     name = f"threshold({value}, capacity_ratio={capacity_ratio})"
-    largest = _topk(name, capacity_ratio, None)
+    largest = _topk_compressor(name, capacity_ratio, None)
 
     def compress(key, x, state):
         payload, _ = largest.compress(key, x, ())

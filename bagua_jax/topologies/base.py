@@ -80,7 +80,7 @@ class Topology(NamedTuple):
         mixing = self.steps[step % self.period]
         w = np.diag(np.asarray(mixing.self_weights))
         for send in mixing.sends:
-            sources, destinations = _ends(send)
+            sources, destinations = _endpoints(send)
             w[destinations, sources] += np.asarray(send.weights)[destinations]
         return w
 
@@ -151,12 +151,12 @@ class Topology(NamedTuple):
     @property
     def row_stochastic(self) -> bool:
         """Whether no weight is negative and every row sums to 1, at every step."""
-        return _stochastic(self, axis=1)
+        return _is_stochastic(self, axis=1)
 
     @property
     def column_stochastic(self) -> bool:
         """Whether no weight is negative and every column sums to 1, at every step."""
-        return _stochastic(self, axis=0)
+        return _is_stochastic(self, axis=0)
 
     @property
     def doubly_stochastic(self) -> bool:
@@ -166,14 +166,14 @@ class Topology(NamedTuple):
     @property
     def symmetric(self) -> bool:
         """Whether W equals its transpose, within 1e-12, at every step."""
-        return all(_symmetric(self.n, mixing) for mixing in self.steps)
+        return all(_is_symmetric(self.n, mixing) for mixing in self.steps)
 
     @property
     def connected(self) -> bool:
         """Whether the vector of every worker reaches all others in repeated steps."""
         linked = np.zeros((self.n, self.n), bool)
         for mixing in self.steps:
-            receivers, senders, weights = _entries(self.n, mixing)
+            receivers, senders, weights = _to_coo(self.n, mixing)
             linked[receivers, senders] |= weights != 0
         return all(reached(side).all() for side in (linked, linked.T))
 
@@ -194,7 +194,7 @@ class Topology(NamedTuple):
         return max(degrees)
 
 
-def _deviations(topology: Topology) -> list[np.ndarray]:
+def _deviation_matrices(topology: Topology) -> list[np.ndarray]:
     """Return W - J of each step, by which distances to the mean are multiplied.
 
     As W J = J W = J, their product is (product of the W) - J, but stays precise however
@@ -208,8 +208,8 @@ def _deviations(topology: Topology) -> list[np.ndarray]:
 @lru_cache(maxsize=256)
 def _contraction(topology: Topology) -> float:
     product, log_scale = np.eye(topology.n) - 1 / topology.n, 0.0
-    for factor in _deviations(topology):
-        product = _times(factor, product)
+    for factor in _deviation_matrices(topology):
+        product = _denoised_matmul(factor, product)
         if not product.any():
             return 0.0
         scale = np.linalg.norm(product)  # long periods would underflow
@@ -217,7 +217,7 @@ def _contraction(topology: Topology) -> float:
     power = product
     for _ in range(len(power).bit_length()):
         # If all eigenvalues are zero, eigvals returns noise, but powers become zero.
-        power = _times(power, power)
+        power = _denoised_matmul(power, power)
         if not power.any():
             return 0.0
         power = power / np.linalg.norm(power)
@@ -233,73 +233,72 @@ def _steps_to(topology: Topology, eps: float) -> float:
         return 0
     if topology.contraction > (1 - TOLERANCE if eps else 0):
         return math.inf
-    factors = _deviations(topology)
-    left = np.eye(n) - 1 / n
-    power = left
+    factors = _deviation_matrices(topology)
+    remaining = np.eye(n) - 1 / n
+    power = remaining
     for factor in factors:
-        power = _times(factor, power)
+        power = _denoised_matmul(factor, power)
     powers = []  # the 1st, 2nd, 4th, ... power of one period that are above eps
-    while _norm(power) > eps:
+    while _spectral_norm(power) > eps:
         powers.append(power)
-        power = _times(power, power)
+        power = _denoised_matmul(power, power)
     steps = 0
     for i, power in reversed(list(enumerate(powers))):
-        further = _times(power, left)
-        if _norm(further) > eps:
-            left, steps = further, steps + 2**i * period
+        further = _denoised_matmul(power, remaining)
+        if _spectral_norm(further) > eps:
+            remaining, steps = further, steps + 2**i * period
     for factor in factors:
-        left, steps = _times(factor, left), steps + 1
-        if _norm(left) <= eps:
+        remaining, steps = _denoised_matmul(factor, remaining), steps + 1
+        if _spectral_norm(remaining) <= eps:
             break
     return steps
 
 
-def _norm(a: np.ndarray) -> float:
+def _spectral_norm(a: np.ndarray) -> float:
     return float(np.linalg.norm(a, 2))
 
 
-def _times(a: np.ndarray, b: np.ndarray) -> np.ndarray:
-    """Multiply, and replace a product of rounding errors by zeros."""
+def _denoised_matmul(a: np.ndarray, b: np.ndarray) -> np.ndarray:
+    """Return a @ b, or zeros if the product is only rounding error."""
     product = a @ b
     largest = np.linalg.norm(a) * np.linalg.norm(b)
     noise = np.linalg.norm(product) <= TOLERANCE * largest
     return np.zeros_like(product) if noise else product
 
 
-def _ends(send: Send) -> np.ndarray:
-    """[2, pairs]: sources and destinations."""
+def _endpoints(send: Send) -> np.ndarray:
+    """Return the sources and destinations of a send: [2, pairs]."""
     return np.array(send.pairs, int).reshape(-1, 2).T
 
 
-def _entries(n: int, mixing: MixingStep) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """List i, j and W_ij of the pairs of a step, because a large W is mostly zeros."""
+def _to_coo(n: int, mixing: MixingStep) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Return i, j and W_ij of a step in sparse (COO) form."""
     ends = np.concatenate(
-        [np.tile(np.arange(n), (2, 1)), *map(_ends, mixing.sends)], axis=1
+        [np.tile(np.arange(n), (2, 1)), *map(_endpoints, mixing.sends)], axis=1
     )
-    weights = [np.asarray(send.weights)[_ends(send)[1]] for send in mixing.sends]
+    weights = [np.asarray(send.weights)[_endpoints(send)[1]] for send in mixing.sends]
     pairs, place = np.unique(ends[1] * n + ends[0], return_inverse=True)
     found = np.bincount(place, np.concatenate([mixing.self_weights, *weights]))
     return pairs // n, pairs % n, found
 
 
-def _stochastic(topology: Topology, axis: int) -> bool:
-    def sums(mixing: MixingStep) -> bool:
-        *ends, weights = _entries(topology.n, mixing)
+def _is_stochastic(topology: Topology, axis: int) -> bool:
+    def sums_to_one(mixing: MixingStep) -> bool:
+        *ends, weights = _to_coo(topology.n, mixing)
         found = np.bincount(ends[1 - axis], weights, topology.n)
         return weights.min() >= 0 and bool(np.abs(found - 1).max() <= TOLERANCE)
 
-    return all(map(sums, topology.steps))
+    return all(map(sums_to_one, topology.steps))
 
 
-def _symmetric(n: int, mixing: MixingStep) -> bool:
-    i, j, weights = _entries(n, mixing)
-    there, back = i * n + j, j * n + i
-    order = np.argsort(back)
-    if np.array_equal(there, back[order]):
+def _is_symmetric(n: int, mixing: MixingStep) -> bool:
+    i, j, weights = _to_coo(n, mixing)
+    forward, backward = i * n + j, j * n + i
+    order = np.argsort(backward)
+    if np.array_equal(forward, backward[order]):
         return bool(np.allclose(weights, weights[order], rtol=0, atol=TOLERANCE))
-    w = Topology(
-        "", n, (mixing,)
-    ).mixing_matrix()  # a weight of 0 may be listed in one direction only
+    # A weight of 0 may be listed in one direction only.
+    w = Topology("", n, (mixing,)).mixing_matrix()
     return bool(np.allclose(w, w.T, rtol=0, atol=TOLERANCE))
 
 
@@ -359,15 +358,15 @@ def weighted_step(n: int, weights: Mapping[tuple[int, int], float]) -> MixingSte
     """
     links = [(j, i) for (i, j), x in sorted(weights.items()) if i != j and x != 0]
     sends = []
-    for pairs in _colour(links):
-        heard = [0.0] * n
+    for pairs in _colour_edges(links):
+        receive_weights = [0.0] * n
         for source, destination in pairs:
-            heard[destination] = weights[destination, source]
-        sends.append(Send(tuple(pairs), tuple(heard)))
+            receive_weights[destination] = weights[destination, source]
+        sends.append(Send(tuple(pairs), tuple(receive_weights)))
     return MixingStep(tuple(weights.get((i, i), 0.0) for i in range(n)), tuple(sends))
 
 
-def _colour(links: Iterable[tuple[int, int]]) -> list[list[tuple[int, int]]]:
+def _colour_edges(links: Iterable[tuple[int, int]]) -> list[list[tuple[int, int]]]:
     """Colour the edges of a bipartite graph of (source, destination) links.
 
     A link takes a colour that is free at both ends. If there is none, let a be free at
@@ -376,21 +375,21 @@ def _colour(links: Iterable[tuple[int, int]]) -> list[list[tuple[int, int]]]:
     """
     outgoing = defaultdict(dict)  # outgoing[source][colour] = destination
     incoming = defaultdict(dict)  # incoming[destination][colour] = source
-    sent, heard = defaultdict(int), defaultdict(int)  # all colours below are taken
+    low_out, low_in = defaultdict(int), defaultdict(int)  # lower colours are taken
 
-    def paint(link, colour):
+    def set_colour(link, colour):
         source, destination = link
         outgoing[source][colour] = destination
         incoming[destination][colour] = source
 
-    def free(coloured, below, node):
-        while below[node] in coloured[node]:
-            below[node] += 1
-        return below[node]
+    def first_free_colour(coloured, lowest, node):
+        while lowest[node] in coloured[node]:
+            lowest[node] += 1
+        return lowest[node]
 
     for source, destination in links:
-        a = free(outgoing, sent, source)
-        b = free(incoming, heard, destination)
+        a = first_free_colour(outgoing, low_out, source)
+        b = first_free_colour(incoming, low_in, destination)
         path, end = [], destination
         for colour, links_at in itertools.cycle(((a, incoming), (b, outgoing))):
             other = links_at[end].get(colour)
@@ -401,10 +400,10 @@ def _colour(links: Iterable[tuple[int, int]]) -> list[list[tuple[int, int]]]:
             end = other
         for (i, j), colour in path:
             del outgoing[i][colour], incoming[j][colour]
-            sent[i], heard[j] = min(sent[i], colour), min(heard[j], colour)
+            low_out[i], low_in[j] = min(low_out[i], colour), min(low_in[j], colour)
         for link, colour in path:
-            paint(link, a + b - colour)
-        paint((source, destination), a)
+            set_colour(link, a + b - colour)
+        set_colour((source, destination), a)
 
     classes = defaultdict(list)
     for source, coloured in outgoing.items():

@@ -75,11 +75,11 @@ def base_k(n: int, k: int = 1) -> Topology:
         )
     n, k = int(n), int(k)
     require_few("base_k", n * min(k, n - 1))
-    smooth = math.prod(_prime_factors(n, k + 1))
+    smooth = math.prod(_small_prime_factors(n, k + 1))
     rest = n // smooth
-    split = [_repeated(w, smooth, rest) for w in _simple(rest, k)]
-    split += [_spread(w, rest) for w in _hyper_hypercube(smooth, k)]
-    steps = min(split, _simple(n, k), key=len) or [_alone(range(n))]
+    split = [_tile_blocks(w, smooth, rest) for w in _simple_base_k(rest, k)]
+    split += [_tile_strided(w, rest) for w in _hyper_hypercube(smooth, k)]
+    steps = min(split, _simple_base_k(n, k), key=len) or [_identity_step(range(n))]
     return Topology("base_k", n, tuple(weighted_step(n, w) for w in steps))
 
 
@@ -87,21 +87,21 @@ def base_k(n: int, k: int = 1) -> Topology:
 _Weights = dict[tuple[int, int], float]
 
 
-def _alone(workers: Iterable[int]) -> _Weights:
+def _identity_step(workers: Iterable[int]) -> _Weights:
     return {(i, i): 1.0 for i in workers}
 
 
-def _mean(workers: Sequence[int]) -> _Weights:
+def _mean_step(workers: Sequence[int]) -> _Weights:
     return {(i, j): 1 / len(workers) for i in workers for j in workers}
 
 
-def _repeated(w: _Weights, count: int, size: int) -> _Weights:
+def _tile_blocks(w: _Weights, count: int, size: int) -> _Weights:
     """Repeat a step for ``count`` consecutive sets of ``size`` workers."""
     starts = range(0, count * size, size)
     return {(s + i, s + j): x for s in starts for (i, j), x in w.items()}
 
 
-def _spread(w: _Weights, stride: int) -> _Weights:
+def _tile_strided(w: _Weights, stride: int) -> _Weights:
     """Repeat a step for ``stride`` sets, each of every ``stride``-th worker."""
     return {
         (i * stride + t, j * stride + t): x
@@ -110,11 +110,11 @@ def _spread(w: _Weights, stride: int) -> _Weights:
     }
 
 
-def _moved(w: _Weights, start: int) -> _Weights:
+def _offset_workers(w: _Weights, start: int) -> _Weights:
     return {(start + i, start + j): x for (i, j), x in w.items()}
 
 
-def _prime_factors(n: int, largest: int) -> list[int]:
+def _small_prime_factors(n: int, largest: int) -> list[int]:
     """List the prime factors of n that are at most ``largest``, with repeats."""
     factors = []
     for factor in range(2, largest + 1):
@@ -125,58 +125,58 @@ def _prime_factors(n: int, largest: int) -> list[int]:
 
 
 @cache
-def _few_factors(n: int, largest: int) -> tuple[int, ...]:
+def _fewest_factors(n: int, largest: int) -> tuple[int, ...]:
     """Write n as a product of the fewest factors of at most ``largest``."""
     if n == 1:
         return ()
     divisors = [f for f in range(largest, 1, -1) if n % f == 0]
-    return min(((f, *_few_factors(n // f, largest)) for f in divisors), key=len)
+    return min(((f, *_fewest_factors(n // f, largest)) for f in divisors), key=len)
 
 
 def _hyper_hypercube(n: int, k: int) -> list[_Weights]:
     """Average digit by digit; all prime factors of n are at most k+1."""
     steps, stride = [], 1
-    for factor in _few_factors(n, k + 1):
-        average = _spread(_mean(range(factor)), stride)
+    for factor in _fewest_factors(n, k + 1):
+        average = _tile_strided(_mean_step(range(factor)), stride)
         stride *= factor
-        steps.append(_repeated(average, n // stride, stride))
+        steps.append(_tile_blocks(average, n // stride, stride))
     return steps
 
 
-def _simple(n: int, k: int) -> list[_Weights]:
-    """Build the steps 1 to 3 above for the digits of n in base k+1."""
-    groups = _digits(n, k + 1)
+def _simple_base_k(n: int, k: int) -> list[_Weights]:
+    """Build steps 1 to 3 of :func:`base_k` from the digits of n in base k+1."""
+    groups = _nonzero_digits(n, k + 1)
     if len(groups) == 1:
         return _hyper_hypercube(n, k)
     bounds = list(accumulate((count * size for count, size in groups), initial=0))
     steps = []
 
-    whole = [
-        _hyper_hypercube(count * size, k) or [_alone(range(1))]
+    group_steps = [
+        _hyper_hypercube(count * size, k) or [_identity_step(range(1))]
         for count, size in groups
     ]
-    for t in range(len(whole[0])):
+    for t in range(len(group_steps[0])):
         w = {}
-        for start, averages in zip(bounds, whole, strict=False):
-            w |= _moved(averages[t % len(averages)], start)
+        for start, averages in zip(bounds, group_steps, strict=False):
+            w |= _offset_workers(averages[t % len(averages)], start)
         steps.append(w)
 
-    subsets = [
-        [_repeated(w, count, size) for w in _hyper_hypercube(size, k)]
-        or [_mean(range(count))]
+    subset_steps = [
+        [_tile_blocks(w, count, size) for w in _hyper_hypercube(size, k)]
+        or [_mean_step(range(count))]
         for count, size in groups
     ]
-    for turn in range(1 + len(subsets[0])):
-        w = _alone(range(bounds[min(turn, len(groups))], n))
-        for start, averages in zip(bounds[:turn], subsets, strict=False):
-            w |= _moved(averages[turn % len(averages)], start)
+    for turn in range(1 + len(subset_steps[0])):
+        w = _identity_step(range(bounds[min(turn, len(groups))], n))
+        for start, averages in zip(bounds[:turn], subset_steps, strict=False):
+            w |= _offset_workers(averages[turn % len(averages)], start)
         if turn < len(groups):
-            _meet(w, *groups[turn], range(bounds[turn], n), k)
+            _mix_groups(w, *groups[turn], range(bounds[turn], n), k)
         steps.append(w)
     return steps
 
 
-def _digits(n: int, base: int) -> list[tuple[int, int]]:
+def _nonzero_digits(n: int, base: int) -> list[tuple[int, int]]:
     """List (digit, base^place) of n, without zeros, the highest place first."""
     size = 1
     while size * base <= n:
@@ -189,8 +189,8 @@ def _digits(n: int, base: int) -> list[tuple[int, int]]:
     return digits
 
 
-def _meet(w: _Weights, count: int, size: int, workers: range, k: int) -> None:
-    """Add step 2 of one group to w; its subsets are the first of the workers."""
+def _mix_groups(w: _Weights, count: int, size: int, workers: range, k: int) -> None:
+    """Add step 2 of :func:`base_k` to w, for the group at the start of ``workers``."""
     later = workers[count * size :]
     weight = size / len(workers)
     idle = []
@@ -202,4 +202,4 @@ def _meet(w: _Weights, count: int, size: int, workers: range, k: int) -> None:
             w[j, j] = 1 - weight
         idle.extend(subset[len(later) :])
     for start in range(0, len(idle), k + 1):
-        w |= _mean(idle[start : start + k + 1])
+        w |= _mean_step(idle[start : start + k + 1])

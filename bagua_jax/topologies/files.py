@@ -12,13 +12,13 @@ from bagua_jax.topologies.metropolis import from_edges, from_networkx
 
 __all__ = ["load"]
 
-_GRAPHS = {  # suffix: function of networkx
+_NETWORKX_READERS = {  # suffix: function of networkx
     ".graphml": "read_graphml",
     ".gexf": "read_gexf",
     ".gml": "read_gml",
     ".net": "read_pajek",
 }
-_ENDS = (  # names of an edge's ends, in the header of a list
+_ENDPOINT_HEADERS = (  # names of an edge's ends, in the header of a list
     ("source", "target"),
     ("from", "to"),
     ("src", "dst"),
@@ -61,7 +61,7 @@ def load(path: str | Path) -> Topology:
     path = Path(path)
     if not path.is_file():
         raise ValueError(f"topologies.load: must be a file that exists; got {path}.")
-    if reader := _GRAPHS.get(path.suffix.lower()):
+    if reader := _NETWORKX_READERS.get(path.suffix.lower()):
         try:
             import networkx
         except ImportError:
@@ -75,42 +75,46 @@ def load(path: str | Path) -> Topology:
             raise ValueError(f"{path}: networkx cannot read it: {error}") from None
         return from_networkx(graph)._replace(name=path.stem)
     rows = tabular.read_rows(tabular.read_text(path), path)
-    made = _matrix(rows, path) if _is_matrix(rows.cells) else _edges(rows, path)
+    made = (
+        _parse_matrix(rows, path)
+        if _is_matrix(rows.cells)
+        else _parse_edges(rows, path)
+    )
     return made._replace(name=path.stem)
 
 
 def _is_matrix(cells: list[list[str]]) -> bool:
     """Distinguish a matrix from a list of edges, which has a header or few columns."""
-    if _header(cells[0]):
+    if _header_columns(cells[0]):
         return False
     if len(cells[0]) > 3:
         return True
-    if not _is_plain(cells) and tabular.has_names(cells):
+    if not _is_numeric(cells) and tabular.has_names(cells):
         return True
-    if len(cells) != len(cells[0]) or not _is_plain(cells):
+    if len(cells) != len(cells[0]) or not _is_numeric(cells):
         return False
     values = np.array(cells, float)
     is_adjacency = np.isin(values, (0, 1)).all() and not np.diag(values).any()
     return bool(is_adjacency or np.allclose(values.sum(1), 1))
 
 
-def _header(row: list[str]) -> list[int]:
+def _header_columns(row: list[str]) -> list[int]:
     """Find the columns of both ends and of the weight; empty if there is no header."""
     names = [cell.casefold() for cell in row]
-    for ends in _ENDS:
+    for ends in _ENDPOINT_HEADERS:
         if {*ends} <= {*names}:
             return [names.index(x) for x in (*ends, "weight") if x in names]
     return []
 
 
-def _is_plain(cells: list[list[str]]) -> bool:
+def _is_numeric(cells: list[list[str]]) -> bool:
     try:
         return not np.isnan(np.array(cells, float)).any()
     except ValueError:
         return False
 
 
-def _matrix(rows: tabular.Rows, path: Path) -> Topology:
+def _parse_matrix(rows: tabular.Rows, path: Path) -> Topology:
     table = tabular.as_matrix(rows, path)
     values, kind = tabular.numbers(table.cells, table.name(path))
     if kind:
@@ -129,10 +133,10 @@ def _matrix(rows: tabular.Rows, path: Path) -> Topology:
             f"{table.name(path)(i, j)}: {table.cells[i][j]!r} is neither 0 nor 1, and "
             "the rows do not sum to 1, as those of a mixing matrix do."
         )
-    values, done = tabular.mirrored(values)
-    if done:
+    values, note = tabular.mirrored(values)
+    if note:
         warn(
-            f"{path}: {done}; the missing values are taken from the opposite direction."
+            f"{path}: {note}; the missing values are taken from the opposite direction."
         )
     if not np.array_equal(values, values.T):
         i, j = np.argwhere(values != values.T)[0]
@@ -144,10 +148,10 @@ def _matrix(rows: tabular.Rows, path: Path) -> Topology:
     return from_edges(n, np.argwhere(np.triu(values, 1)), name=str(path))
 
 
-def _edges(rows: tabular.Rows, path: Path) -> Topology:
+def _parse_edges(rows: tabular.Rows, path: Path) -> Topology:
     cells, lines = rows.cells, rows.lines
-    columns = _header(cells[0])
-    if columns or (not _is_plain(cells[:1]) and _is_plain(cells[1:])):
+    columns = _header_columns(cells[0])
+    if columns or (not _is_numeric(cells[:1]) and _is_numeric(cells[1:])):
         cells, lines = cells[1:], lines[1:]
     if columns:
         cells = [[row[column] for column in columns] for row in cells]

@@ -55,8 +55,8 @@ def torus(n: int, shape: tuple[int, int] | None = None) -> Topology:
     sends = []
     for axis, side in enumerate(shape):
         for shift in (1, -1) if side > 2 else (1,):
-            heard = np.roll(grid, shift, axis)
-            pairs = sorted(zip(heard.ravel().tolist(), range(n), strict=True))
+            sources = np.roll(grid, shift, axis)
+            pairs = sorted(zip(sources.ravel().tolist(), range(n), strict=True))
             sends.append(Send(tuple(pairs), (0.2 if side > 2 else 0.4,) * n))
     return Topology("torus", n, (MixingStep((0.2,) * n, tuple(sends)),))
 

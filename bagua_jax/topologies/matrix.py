@@ -8,7 +8,7 @@ from bagua_jax.topologies.base import TOLERANCE, Topology, mixing_step
 
 __all__ = ["from_matrix"]
 
-_KINDS = {  # axes along which weights sum to 1
+_SUM_AXES = {  # axes along which weights sum to 1
     "double": (1, 0),
     "row": (1,),
     "column": (0,),
@@ -51,20 +51,20 @@ def from_matrix(
         >>> topology.doubly_stochastic, topology.max_degree, round(topology.messages, 2)
         (False, 2, 1.33)
     """
-    if stochastic not in _KINDS:
+    if stochastic not in _SUM_AXES:
         raise ValueError(
-            f"{name}: stochastic must be one of {', '.join(map(repr, _KINDS))}; got "
+            f"{name}: stochastic must be one of {', '.join(map(repr, _SUM_AXES))}; got "
             f"{stochastic!r}."
         )
-    matrices, tolerance = _matrices(w, name)
+    matrices, tolerance = _parse_matrices(w, name)
     for step, matrix in enumerate(matrices):
         _require_weights(matrix, step, stochastic, name, tolerance)
         if tolerance > TOLERANCE:
-            matrices[step] = _rescaled(matrix, stochastic)
+            matrices[step] = _renormalize(matrix, stochastic)
     return Topology(name, matrices.shape[1], tuple(map(mixing_step, matrices)))
 
 
-def _matrices(w: Any, name: str) -> tuple[np.ndarray, float]:
+def _parse_matrices(w: Any, name: str) -> tuple[np.ndarray, float]:
     """Return matrices [period, n, n] in float64, and the tolerance for their sums."""
     if hasattr(w, "is_directed"):
         raise ValueError(
@@ -75,7 +75,7 @@ def _matrices(w: Any, name: str) -> tuple[np.ndarray, float]:
         found = np.asarray(w.toarray() if hasattr(w, "toarray") else w)
         if np.iscomplexobj(found):
             raise TypeError("they are complex")
-        is_rounded = found.dtype == np.float32
+        is_float32 = found.dtype == np.float32
         found = found.astype(np.float64)
     except (TypeError, ValueError) as error:
         raise ValueError(
@@ -87,10 +87,10 @@ def _matrices(w: Any, name: str) -> tuple[np.ndarray, float]:
             f"{name}: W must be one matrix [n, n], or several of one size "
             f"[period, n, n]; got the shape {np.shape(w)}."
         )
-    return found, found.shape[1] * 2.0**-23 if is_rounded else TOLERANCE
+    return found, found.shape[1] * 2.0**-23 if is_float32 else TOLERANCE
 
 
-def _rescaled(w: np.ndarray, stochastic: str) -> np.ndarray:
+def _renormalize(w: np.ndarray, stochastic: str) -> np.ndarray:
     r"""Correct rounding errors of sums by weights :math:`W_{ij} (1 + u_i + v_j)`.
 
     With :math:`v = 0` for rows, :math:`u = 0` for columns; for both, the smallest
@@ -117,7 +117,7 @@ def _require_weights(
             "negative."
         )
     sums = [w.sum(0), w.sum(1)]
-    for axis in _KINDS[stochastic]:
+    for axis in _SUM_AXES[stochastic]:
         off = int(np.argmax(np.abs(sums[axis] - 1)))
         if not abs(sums[axis][off] - 1) <= tolerance:
             word = ("column", "row")[axis]

@@ -27,10 +27,10 @@ __all__ = [
     "star",
 ]
 
-_ROWS = 256  # rows of a matrix that are processed together
-_DRAWS = 1000  # attempts to draw a connected graph
-_DRAWN = 2**26  # limit of n^2 times attempts; larger graphs get ten attempts
-_ISOLATED = 14.0  # expected isolated workers; only e^-14 of such graphs have none
+_CHUNK_ROWS = 256  # matrix rows that are processed together
+_MAX_DRAWS = 1000  # attempts to draw a connected graph
+_MAX_DRAWN_ENTRIES = 2**26  # limits n^2 times attempts, but ten are always allowed
+_MAX_EXPECTED_ISOLATED = 14.0  # isolated workers; then P(connected) is about e^-14
 
 
 def from_edges(n: int, edges: Iterable[Any], *, name: str = "from_edges") -> Topology:
@@ -70,7 +70,7 @@ def from_edges(n: int, edges: Iterable[Any], *, name: str = "from_edges") -> Top
     """
     require_workers(name, n)
     linked = np.zeros((n, n), bool)
-    pairs, given = _ends(n, edges, name)
+    pairs, given = _parse_edges(n, edges, name)
     i, j = pairs.T
     linked[i, j] = linked[j, i] = i != j
     if not reached(linked).all():
@@ -79,23 +79,23 @@ def from_edges(n: int, edges: Iterable[Any], *, name: str = "from_edges") -> Top
             "workers into separate parts. Add edges between them."
         )
     if given is not None:
-        return _weighted(n, pairs, given, name)
+        return _from_weights(n, pairs, given, name)
     degrees = linked.sum(0)
     weights: dict[tuple[int, int], float] = {}
-    for start in range(0, n, _ROWS):  # to save memory
-        i, j = np.nonzero(linked[start : start + _ROWS])
+    for start in range(0, n, _CHUNK_ROWS):  # to save memory
+        i, j = np.nonzero(linked[start : start + _CHUNK_ROWS])
         i += start
-        rows = np.zeros((min(_ROWS, n - start), n))
-        rows[i - start, j] = heard = 1 / (1 + np.maximum(degrees[i], degrees[j]))
+        rows = np.zeros((min(_CHUNK_ROWS, n - start), n))
+        rows[i - start, j] = edge_weights = 1 / (1 + np.maximum(degrees[i], degrees[j]))
         pairs = zip(i.tolist(), j.tolist(), strict=True)
-        weights |= zip(pairs, heard.tolist(), strict=True)
+        weights |= zip(pairs, edge_weights.tolist(), strict=True)
         own = (1 - rows.sum(1)).tolist()
         weights |= {(start + k, start + k): x for k, x in enumerate(own)}
     require_few(name, len(weights) - n)
     return Topology(name, n, (weighted_step(n, weights),))
 
 
-def _ends(
+def _parse_edges(
     n: int, edges: Iterable[Any], name: str
 ) -> tuple[np.ndarray, np.ndarray | None]:
     """Check edges, and return [edges, 2] integers, and their weights or ``None``."""
@@ -126,7 +126,7 @@ def _ends(
     return ends.astype(int), weights
 
 
-def _weighted(n: int, pairs: np.ndarray, given: np.ndarray, name: str) -> Topology:
+def _from_weights(n: int, pairs: np.ndarray, given: np.ndarray, name: str) -> Topology:
     """Mix with given weights; a worker's own weight is 1 minus their sum."""
     w = np.zeros((n, n))
     for (i, j), weight in zip(pairs.tolist(), given.tolist(), strict=True):
@@ -259,9 +259,9 @@ def erdos_renyi(n: int, p: float | None = None, seed: int = 0) -> Topology:
     why = "It is the probability of an edge; the default is 2 ln(n)/n."
     require_share("erdos_renyi", "p", p, why)
     rng = np.random.default_rng(seed)
-    draws = max(10, min(_DRAWS, _DRAWN // n**2))
-    for _ in range(draws if n * (1 - p) ** (n - 1) < _ISOLATED else 0):
-        rows = (min(_ROWS, n - start) for start in range(0, n, _ROWS))
+    draws = max(10, min(_MAX_DRAWS, _MAX_DRAWN_ENTRIES // n**2))
+    for _ in range(draws if n * (1 - p) ** (n - 1) < _MAX_EXPECTED_ISOLATED else 0):
+        rows = (min(_CHUNK_ROWS, n - start) for start in range(0, n, _CHUNK_ROWS))
         linked = np.triu(np.vstack([rng.random((k, n)) < p for k in rows]), k=1)
         if reached(linked | linked.T).all():
             require_few("erdos_renyi", 2 * int(linked.sum()))

@@ -15,7 +15,7 @@ __all__ = [
 
 
 def require_doubly_stochastic(topology: Topology, caller: str) -> None:
-    """Raise if mixing would change the mean; rotating and directed graphs may pass."""
+    """Raise if mixing would change the mean; W may be directed or time-varying."""
     if not topology.doubly_stochastic:
         raise ValueError(
             f"{caller}: rows and columns of W must sum to 1, or the mean drifts, and "
@@ -35,10 +35,10 @@ def require_column_stochastic(topology: Topology, caller: str) -> None:
 
 
 def static(why: str, *, symmetric: bool = False) -> Callable[[Topology, str], None]:
-    """Return a check for graphs that do not rotate and are doubly stochastic.
+    """Return a check that W is doubly stochastic and the same on all steps.
 
     Args:
-        why: clause for the error: the reason of the algorithm.
+        why: clause for the error that says why the algorithm needs this.
         symmetric: whether W must also equal its transpose.
 
     Returns:
@@ -62,13 +62,13 @@ def static(why: str, *, symmetric: bool = False) -> Callable[[Topology, str], No
     return require
 
 
-def _require_for_d2(topology: Topology, caller: str) -> None:
+def _require_d2_topology(topology: Topology, caller: str) -> None:
     why = "the correction from the previous step needs a constant, symmetric W"
     static(why, symmetric=True)(topology, caller)
-    # Gershgorin's discs first: eigenvalues take long for large n.
+    # Try Gershgorin's bound first, because eigenvalues are slow for large n.
     (step,) = topology.steps
-    heard = np.abs([send.weights for send in step.sends]).sum(0)
-    if (np.array(step.self_weights) - heard).min() > -1 / 3 + 1e-9:
+    neighbour_weights = np.abs([send.weights for send in step.sends]).sum(0)
+    if (np.array(step.self_weights) - neighbour_weights).min() > -1 / 3 + 1e-9:
         return
     smallest = np.real(topology.eigenvalues()).min()
     if smallest <= -1 / 3 + 1e-9:
@@ -82,7 +82,7 @@ def _require_for_d2(topology: Topology, caller: str) -> None:
 
 NEEDS: Mapping[str, Callable[[Topology, str], None]] = {
     "choco_sgd": static("the aggregate of public copies needs constant weights"),
-    "d2": _require_for_d2,
+    "d2": _require_d2_topology,
     "deep_squeeze": static("its analysis needs constant weights"),
     "delayed_choco": static("sums of delayed differences need constant weights"),
     "exact_diffusion": static(

@@ -60,8 +60,8 @@ def random_matching(
         )
     pairs = n // 2 if pairs is None else pairs
     for name, value, most in (("period", period, None), ("pairs", pairs, n // 2)):
-        whole = isinstance(value, int | np.integer) and not isinstance(value, bool)
-        if not whole or value < 1 or (most is not None and value > most):
+        is_integer = isinstance(value, int | np.integer) and not isinstance(value, bool)
+        if not is_integer or value < 1 or (most is not None and value > most):
             limit = "at least 1" if most is None else f"from 1 to n/2 = {most}"
             raise ValueError(
                 f"random_matching: {name} must be an integer {limit}, got {value!r}."
@@ -69,12 +69,12 @@ def random_matching(
     require_few("random_matching", 2 * pairs * period)
     rng = np.random.default_rng(seed)
 
-    def matching() -> MixingStep:
+    def draw_matching() -> MixingStep:
         drawn = rng.permutation(n)[: 2 * pairs].reshape(pairs, 2).tolist()
         both_ways = sorted((a, b) for pair in drawn for a, b in (pair, pair[::-1]))
-        met = {a for a, _ in both_ways}
-        own = tuple(0.5 if i in met else 1.0 for i in range(n))
-        heard = tuple(0.5 if i in met else 0.0 for i in range(n))
-        return MixingStep(own, (Send(tuple(both_ways), heard),))
+        paired = {a for a, _ in both_ways}
+        self_weights = tuple(0.5 if i in paired else 1.0 for i in range(n))
+        receive_weights = tuple(0.5 if i in paired else 0.0 for i in range(n))
+        return MixingStep(self_weights, (Send(tuple(both_ways), receive_weights),))
 
-    return Topology("random_matching", n, tuple(matching() for _ in range(period)))
+    return Topology("random_matching", n, tuple(draw_matching() for _ in range(period)))

@@ -13,20 +13,20 @@ from bagua_jax.experiments.tables import survey
 _SURVEY = "bagua_jax.experiments.tables.survey.SURVEY"
 
 
-def _rows(algorithm: str) -> list[survey.Surveyed]:
+def _survey_rows(algorithm: str) -> list[survey.Surveyed]:
     return [row for row in survey.SURVEY if row.algorithm == algorithm]
 
 
 @replaced_by(_SURVEY)
 def examples(algorithm: str) -> tuple[Example, ...]:
     """Return the configurations of an algorithm that pages show."""
-    return tuple(Example(*row[1:]) for row in _rows(algorithm))
+    return tuple(Example(*row[1:]) for row in _survey_rows(algorithm))
 
 
 @replaced_by(_SURVEY)
 def invariant(algorithm: str) -> str:
     """Return the property that holds after every step."""
-    return _rows(algorithm)[0].invariant
+    return _survey_rows(algorithm)[0].invariant
 
 
 @replaced_by(_SURVEY)
@@ -58,4 +58,4 @@ def contracts(algorithm: str) -> tuple[Contract, ...]:
 
         return Contract(options, math.inf, sends, plain=None)
 
-    return tuple(map(contract, _rows(algorithm)))
+    return tuple(map(contract, _survey_rows(algorithm)))

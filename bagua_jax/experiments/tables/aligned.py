@@ -72,12 +72,12 @@ def align(
         ConfigError: as in :func:`network_of`.
     """
     return [
-        Aligned(name, own, [_axes(run, between, compute) for run in own])
+        Aligned(name, own, [_available_axes(run, between, compute) for run in own])
         for name, own in grouped(runs).items()
     ]
 
 
-def _axes(run: Finished, between: str, compute: float) -> dict[str, Axis]:
+def _available_axes(run: Finished, between: str, compute: float) -> dict[str, Axis]:
     axes: dict[str, Axis] = {"steps": lambda steps: steps}
     if "epochs" in run.summary:
         each = run.summary["epochs"] / run.summary["steps"]
@@ -97,7 +97,7 @@ def _axes(run: Finished, between: str, compute: float) -> dict[str, Axis]:
 # --- reaching a target ---
 
 
-def _curve(run: Finished, metric: str) -> tuple[np.ndarray, np.ndarray]:
+def _metric_curve(run: Finished, metric: str) -> tuple[np.ndarray, np.ndarray]:
     points = [(r["step"], r[metric]) for r in run.metrics if metric in r]
     steps, values = np.array(points, float).reshape(-1, 2).T
     return steps, values
@@ -118,7 +118,7 @@ def reached(
         The target, and the step of each run; NaN if it never reaches the target.
     """
     sign = 1 if "accuracy" in metric else -1
-    curves = [_curve(run, metric) for run in runs]
+    curves = [_metric_curve(run, metric) for run in runs]
     if target is None:
         ends = [
             np.max(sign * v)
@@ -128,8 +128,8 @@ def reached(
         target = sign * float(min(ends)) if ends else math.nan
     found = []
     for steps, values in curves:
-        there = np.flatnonzero(sign * values >= sign * target)
-        found.append(float(steps[there[0]]) if len(there) else math.nan)
+        hits = np.flatnonzero(sign * values >= sign * target)
+        found.append(float(steps[hits[0]]) if len(hits) else math.nan)
     return target, found
 
 
@@ -152,18 +152,18 @@ def table(
     """
     runs = [run for own in aligned for run in own.runs]
     target, steps = reached(runs, metric, target)
-    there = iter(steps)
+    target_steps = iter(steps)
     several = any(len(own.runs) > 1 for own in aligned)
     axes = [axis for axis in AXES if any(axis in own.axes[0] for own in aligned)]
     finals = {own.name: ranking.by_seed(own.runs, metric) for own in aligned}
     top = ranking.rank(finals if several and len(finals) > 1 else {}, metric)
     rows = []
     for own in aligned:
-        at = np.array([next(there) for _ in own.runs])
-        gone = any(run.summary["diverged"] for run in own.runs)
+        at = np.array([next(target_steps) for _ in own.runs])
+        diverged = any(run.summary["diverged"] for run in own.runs)
         ends = [run.summary[metric] for run in own.runs]
         costs = [
-            _cost(
+            _format_cost(
                 axis,
                 [a[axis](at[i : i + 1])[0] for i, a in enumerate(own.axes)],
                 errors,
@@ -173,34 +173,34 @@ def table(
             for axis in axes
         ]
         seeds = [str(len(own.runs))] * several
-        end = "diverged" if gone else _metric(metric, ends)
+        end = "diverged" if diverged else _format_metric(metric, ends)
         rows.append([Text(own.name + top.mark(own.name), "bold"), *seeds, end, *costs])
     words = metric.removeprefix("eval/").replace("_", " ")
-    sent = {"seconds": "measured s", "predicted": "predicted s"}
+    short_names = {"seconds": "measured s", "predicted": "predicted s"}
     headers = ["run", *["seeds"] * several, f"final {words}"]
-    headers += [sent.get(axis, axis) for axis in axes]
-    said = (
+    headers += [short_names.get(axis, axis) for axis in axes]
+    note = (
         f"Steps, bytes and seconds: until the {words} first reaches "
-        f"{_metric(metric, [target])} at an evaluation."
+        f"{_format_metric(metric, [target])} at an evaluation."
     )
     if math.isnan(target):
-        said = "No run ended with finite numbers."
-    said += " ± is the standard error over seeds." * several
+        note = "No run ended with finite numbers."
+    note += " ± is the standard error over seeds." * several
     if top.best:
-        said += f" *: the best final {words}. {ranking.TIE}"
-        said += " Single runs are not ranked against means." * bool(top.unranked)
+        note += f" *: the best final {words}. {ranking.TIE}"
+        note += " Single runs are not ranked against means." * bool(top.unranked)
     optional = ["epochs", "measured s", "steps", "seeds"]
     optional += ["bytes"] * ("predicted" in axes)
-    return Table(headers, rows, optional=optional), said
+    return Table(headers, rows, optional=optional), note
 
 
-def _metric(name: str, values: Sequence[float]) -> str:
+def _format_metric(name: str, values: Sequence[float]) -> str:
     if "accuracy" in name:
         return written(*over_seeds([100 * value for value in values])) + "%"
     return written(*over_seeds(values))
 
 
-def _cost(axis: str, values: Sequence[float], errors: bool) -> str:
+def _format_cost(axis: str, values: Sequence[float], errors: bool) -> str:
     mean, error = over_seeds(values)
     error = error if errors else math.nan
     if axis != "bytes":
@@ -237,9 +237,9 @@ def draw(
         )
         for i, own in enumerate(aligned):
             for row, key in zip(panels, ("train/loss", metric), strict=True):
-                if not all(len(_curve(run, key)[0]) for run in own.runs):
+                if not all(len(_metric_curve(run, key)[0]) for run in own.runs):
                     continue  # other programs may have recorded only evaluations
-                steps, values = _over_seeds(own, key)
+                steps, values = _curves_by_seed(own, key)
                 for panel, axis in zip(row, shown, strict=True):
                     if all(axis in axes for axes in own.axes):
                         at = np.mean([axes[axis](steps) for axes in own.axes], 0)
@@ -265,11 +265,11 @@ def draw(
         figure.savefig(path, bbox_inches="tight")  # fits long names
 
 
-def _over_seeds(own: Aligned, key: str) -> tuple[np.ndarray, np.ndarray]:
+def _curves_by_seed(own: Aligned, key: str) -> tuple[np.ndarray, np.ndarray]:
     """Return steps, [k], and the curve of each seed at these steps, [seeds, k]."""
     curves = []
     for run in own.runs:
-        steps, values = _curve(run, key)
+        steps, values = _metric_curve(run, key)
         if key == "train/loss":
             values = trailing_median(values)
         elif "accuracy" in key:  # skip the untrained model

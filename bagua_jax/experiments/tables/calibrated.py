@@ -17,7 +17,7 @@ CODECS: Sequence[Callable[[], Compressor]] = (
     lambda: compressors.powersgd(2),
     lambda: compressors.cast("bfloat16"),
 )
-"""Compressors that are timed by default; most kinds have one here."""
+"""Compressors that are timed by default: one each of the main kinds."""
 
 CAPTION = (
     "operand: size per worker. spread: median distance from the median. links alone: "

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Clock", "duration", "overlapped", "parse", "table"]
 
-_BACKWARD = 2 / 3  # share of the backward pass in a step's compute time
+_BACKWARD_SHARE = 2 / 3  # share of the backward pass in a step's compute time
 
 
 class Clock(NamedTuple):
@@ -54,7 +54,7 @@ class Clock(NamedTuple):
         facts = summary["wire"]
         if not facts or "collectives" not in facts:
             return None
-        there = network_between(self.network, run, self.per_node)
+        net = network_between(self.network, run, self.per_node)
         late = catalog.late(run)
         rng = np.random.default_rng(run.seed)
         # Draw step by step, so that runs of different lengths start with equal times.
@@ -68,25 +68,25 @@ class Clock(NamedTuple):
         ):
             sent = wire.WireCount.from_records(facts[key])
             parts = facts.get("parts", 1) if run.overlap else 1
-            took = self._waits(sent, there, late, parts, every)
+            took = self._wait_seconds(sent, net, late, parts, every)
             if part.start < part.stop:
                 times = virtual.step_times(compute[:, part], took, every)
                 ends[part.start + 1 : part.stop + 1] = ends[part.start] + times
         return ends
 
-    def _waits(
+    def _wait_seconds(
         self,
         sent: wire.WireCount,
-        there: Network,
+        net: Network,
         late: Late | None,
         parts: int,
         every: int,
     ) -> float:
         """Predict how many seconds workers wait for one exchange."""
-        times = network.communication_time(sent, there).collectives
+        times = network.communication_time(sent, net).collectives
         costs = {True: 0.0, False: 0.0}  # seconds, by whether the exchange may be late
         for site, part in zip(sent.collectives, times, strict=True):
-            crosses = any(len({*there.nodes[[*group]]}) > 1 for group in site.groups)
+            crosses = any(len({*net.nodes[[*group]]}) > 1 for group in site.groups)
             may_be_late = late is not None and (late.inside or crosses)
             costs[may_be_late] += part.weight * part.cost.seconds
         compute = self.compute.asynchronous
@@ -112,7 +112,7 @@ def overlapped(exchange: float, compute: float, parts: int) -> float:
         >>> [round(overlapped(0.2, 0.3, parts), 3) for parts in (1, 4, 1000)]
         [0.2, 0.05, 0.0]
     """
-    return max(exchange / parts, exchange - _BACKWARD * compute * (1 - 1 / parts))
+    return max(exchange / parts, exchange - _BACKWARD_SHARE * compute * (1 - 1 / parts))
 
 
 _NUMBER = r"(\d+\.?\d*(?:e-?\d+)?)"

@@ -31,8 +31,8 @@ def trailing_median(values: np.ndarray, share: float = 0.05) -> np.ndarray:
         >>> trailing_median(np.array([8.0, 4.0, 9.0, 2.0]), share=0.75).tolist()
         [8.0, 6.0, 6.5, 4.0]
     """
-    reach = np.maximum(1, np.round(share * np.arange(1, len(values) + 1)).astype(int))
-    return np.array([np.median(values[i + 1 - r : i + 1]) for i, r in enumerate(reach)])
+    sizes = np.maximum(1, np.round(share * np.arange(1, len(values) + 1)).astype(int))
+    return np.array([np.median(values[i + 1 - r : i + 1]) for i, r in enumerate(sizes)])
 
 
 def thinned(count: int, most: int = 400) -> np.ndarray:
@@ -57,7 +57,7 @@ def thinned(count: int, most: int = 400) -> np.ndarray:
 
 
 def cumulative(steps: np.ndarray, facts: Mapping[str, Any]) -> np.ndarray:
-    """Return the total cost after some numbers of steps.
+    """Return the total cost after each given number of steps.
 
     Args:
         steps: [k] numbers of steps.
@@ -74,7 +74,7 @@ def cumulative(steps: np.ndarray, facts: Mapping[str, Any]) -> np.ndarray:
 
 
 def seconds(timing: Sequence[Mapping[str, Any]], steps: np.ndarray) -> np.ndarray:
-    """Interpolate the time after some numbers of steps from timed intervals.
+    """Interpolate the elapsed time at the given steps from timed intervals.
 
     Args:
         timing: ``{"step": last step, "seconds": duration}`` of each interval, in order.
@@ -123,11 +123,11 @@ def ended_above(run: Finished) -> str:
     if run.summary.get("diverged") or len(losses) < 2:
         return ""
     first, last = losses[0], float(np.mean(losses[1:][-10:]))
-    judged = [r for r in run.metrics if any(k.startswith("eval/") for k in r)]
-    errors = [k for r in judged[:1] for k in r if "eval/" in k and "accuracy" not in k]
-    tested = [r[errors[0]] for r in judged if errors and errors[0] in r]
+    evals = [r for r in run.metrics if any(k.startswith("eval/") for k in r)]
+    errors = [k for r in evals[:1] for k in r if "eval/" in k and "accuracy" not in k]
+    tested = [r[errors[0]] for r in evals if errors and errors[0] in r]
     if last <= first or (len(tested) > 1 and tested[-1] <= tested[0]):
         return ""
     is_exact = run.settings.get("algorithm.compressor") in (None, "identity()")
-    cure = "lower the learning rate" + ("" if is_exact else ", or compress less")
-    return f"ended above its first loss ({last:.3g}, first {first:.3g}): {cure}"
+    advice = "lower the learning rate" + ("" if is_exact else ", or compress less")
+    return f"ended above its first loss ({last:.3g}, first {first:.3g}): {advice}"

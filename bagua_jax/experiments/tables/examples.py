@@ -9,8 +9,8 @@ from bagua_jax.entries import Example
 
 __all__ = ["EXAMPLES"]
 
-_GOSSIP = "mean of x moves by the mean update"
-_ERRORS = "sent + errors = gradients, summed over time"
+_MEAN_KEPT = "mean of x moves by the mean update"
+_CONSERVED = "sent + errors = gradients, summed over time"
 _REPLICAS = "replicas equal bit for bit"
 
 EXAMPLES: Mapping[str, tuple[Example, ...]] = {
@@ -31,7 +31,7 @@ EXAMPLES: Mapping[str, tuple[Example, ...]] = {
         Example(
             {"error_feedback": "both"},
             peers="DeepSpeed, BytePS, CocktailSGD (all with other codes)",
-            invariant=_ERRORS,
+            invariant=_CONSERVED,
         ),
     ),
     "compressed_mean": (
@@ -58,13 +58,13 @@ EXAMPLES: Mapping[str, tuple[Example, ...]] = {
             {"compressor": "sign(l1)", "error_feedback": "both"},
             known_as="DoubleSqueeze, EF-signSGD",
             peers="BytePS, DeepSpeed, GRACE, epfml (DeMo)",
-            invariant=_ERRORS,
+            invariant=_CONSERVED,
         ),
         Example(
             {"compressor": "topk(0.01)", "plan": "all_gather"},
             known_as="MEM-SGD, EF-SGD",
             peers="BytePS, GRACE, epfml, CocktailSGD, fl_pytorch (DeMo)",
-            invariant=_ERRORS,
+            invariant=_CONSERVED,
         ),
         Example(
             {"compressor": "randk(0.01)"},
@@ -109,7 +109,7 @@ EXAMPLES: Mapping[str, tuple[Example, ...]] = {
         ),
     ),
     "powersgd": (
-        Example({"rank": 2}, peers="DDP, GRACE, hivemind, epfml", invariant=_ERRORS),
+        Example({"rank": 2}, peers="DDP, GRACE, hivemind, epfml", invariant=_CONSERVED),
     ),
     "delayed_gradients": (
         Example(
@@ -204,19 +204,19 @@ EXAMPLES: Mapping[str, tuple[Example, ...]] = {
             {"topology": "ring"},
             known_as="D-PSGD",
             peers="Bagua, BlueFog, epfml, SGP (hivemind)",
-            invariant=_GOSSIP,
+            invariant=_MEAN_KEPT,
         ),
         Example(
             {"topology": "one_peer_exponential"},
             known_as="D-PSGD, one peer",
             peers="BlueFog, epfml, SGP (Bagua)",
-            invariant=_GOSSIP,
+            invariant=_MEAN_KEPT,
         ),
         Example(
             {"topology": "random_matching"},
             known_as="AD-PSGD's pairs",
             peers="SGP (epfml)",
-            invariant=_GOSSIP,
+            invariant=_MEAN_KEPT,
         ),
     ),
     "low_precision_decentralized": (
@@ -236,7 +236,9 @@ EXAMPLES: Mapping[str, tuple[Example, ...]] = {
     ),
     "moniqua": (
         Example(
-            {"theta": 1.0}, peers="none", invariant=_GOSSIP + ", to a step of the grid"
+            {"theta": 1.0},
+            peers="none",
+            invariant=_MEAN_KEPT + ", to a step of the grid",
         ),
     ),
     "quantized_gossip": (
@@ -251,7 +253,7 @@ EXAMPLES: Mapping[str, tuple[Example, ...]] = {
         Example(
             {"local_steps": 8, "staleness": 4},
             peers="(Bagua, BytePS, BlueFog, hivemind, SGP: in real time)",
-            invariant=_GOSSIP,
+            invariant=_MEAN_KEPT,
         ),
     ),
     "local_sgd": (
@@ -259,7 +261,7 @@ EXAMPLES: Mapping[str, tuple[Example, ...]] = {
             {"local_steps": 8},
             peers="DDP, BlueFog, hivemind, epfml, OpenDiLoCo, torchft, MaxText, "
             "FedJAX, fl_pytorch (Bagua, DeepSpeed, DrJAX)",
-            invariant=_GOSSIP,
+            invariant=_MEAN_KEPT,
         ),
     ),
     "hierarchical_averaging": (
@@ -267,14 +269,14 @@ EXAMPLES: Mapping[str, tuple[Example, ...]] = {
             {"periods": {4: 4, 16: None}},
             known_as="multi-period averaging",
             peers="DDP",
-            invariant=_GOSSIP,
+            invariant=_MEAN_KEPT,
         ),
     ),
     "scaffnew": (
         Example(
             {"local_steps": 8},
             peers="(FedJAX, fl_pytorch: SCAFFOLD)",
-            invariant=_GOSSIP + "; corrections add up to zero",
+            invariant=_MEAN_KEPT + "; corrections add up to zero",
         ),
     ),
     "slowmo": (
@@ -327,7 +329,7 @@ EXAMPLES: Mapping[str, tuple[Example, ...]] = {
             invariant="sent + errors = moves, summed over time",
         ),
     ),
-    "sparta": (Example({}, peers="EXO gym", invariant=_GOSSIP),),
+    "sparta": (Example({}, peers="EXO gym", invariant=_MEAN_KEPT),),
     "cocktail_sgd": (
         Example(
             {"compressor": "chain(topk(0.1), blockwise(4, 128))", "ratio": 0.1},
@@ -339,22 +341,22 @@ EXAMPLES: Mapping[str, tuple[Example, ...]] = {
         Example(
             {"compressor": "sign(l1)", "consensus_step_size": 0.3},
             peers="epfml",
-            invariant=_GOSSIP,
+            invariant=_MEAN_KEPT,
         ),
     ),
     "delayed_choco": (
         Example(
             {"compressor": "sign(l1)", "consensus_step_size": 0.1},
             peers="none",
-            invariant=_GOSSIP,
+            invariant=_MEAN_KEPT,
         ),
     ),
-    "exact_diffusion": (Example({}, peers="BlueFog, epfml", invariant=_GOSSIP),),
+    "exact_diffusion": (Example({}, peers="BlueFog, epfml", invariant=_MEAN_KEPT),),
     "d2": (
         Example(
             {"topology": "ring(self_weight=0.5)"},
             peers="BlueFog, epfml",
-            invariant=_GOSSIP,
+            invariant=_MEAN_KEPT,
         ),
     ),
     "relay_sgd": (
@@ -377,7 +379,7 @@ EXAMPLES: Mapping[str, tuple[Example, ...]] = {
         Example(
             {"compressor": "minmax_uint8", "consensus_step_size": 0.8},
             peers="epfml",
-            invariant=_GOSSIP,
+            invariant=_MEAN_KEPT,
         ),
     ),
     "stochastic_gradient_push": (

@@ -24,14 +24,14 @@ _TABLES = {
     "`optimizer`": configs.OptimizerConfig,
 }
 _START, _END = "<!-- fields: generated -->\n", "<!-- end of fields -->\n"
-_LARGEST = 2**31 - 1
+_INT32_MAX = 2**31 - 1
 
 
 def to_markdown() -> str:
     """Return one table for each dataclass: field, default, valid values, meaning."""
     return "\n".join(
         f"### {title}\n\n| field | default | values | meaning |\n|---|---|---|---|\n"
-        + "".join(_rows(kind))
+        + "".join(_field_rows(kind))
         for title, kind in _TABLES.items()
     )
 
@@ -43,7 +43,7 @@ def insert(page: str) -> str:
     return f"{before}{_START}\n{to_markdown()}\n{_END}{after}"
 
 
-def _rows(kind: type) -> typing.Iterator[str]:
+def _field_rows(kind: type) -> typing.Iterator[str]:
     hints, ranges = typing.get_type_hints(kind), configs.ranges(kind)
     documented = {
         parameter.arg_name: " ".join((parameter.description or "").split())
@@ -53,14 +53,14 @@ def _rows(kind: type) -> typing.Iterator[str]:
     for field in dataclasses.fields(kind):
         cells = (
             f"`{field.name}`",
-            _default(field),
-            _values(hints[field.name], ranges.get(field.name)),
+            _format_default(field),
+            _valid_values(hints[field.name], ranges.get(field.name)),
             documented[field.name],
         )
         yield f"| {' | '.join(cells).replace('``', '`')} |\n"
 
 
-def _default(field: dataclasses.Field) -> str:
+def _format_default(field: dataclasses.Field) -> str:
     if field.default_factory is not dataclasses.MISSING:
         made: Any = field.default_factory()
         return f"`{made.name}`" if hasattr(made, "name") else ""
@@ -72,13 +72,13 @@ def _default(field: dataclasses.Field) -> str:
     return f"`{str(field.default).lower() if is_flag else field.default}`"
 
 
-def _values(hint: Any, limits: tuple[float, float] | None) -> str:
+def _valid_values(hint: Any, limits: tuple[float, float] | None) -> str:
     """Describe the valid values of a field.
 
     Example:
-        >>> _values(int, (1, 4096)), _values(float | None, (0, 3.4e38))
+        >>> _valid_values(int, (1, 4096)), _valid_values(float | None, (0, 3.4e38))
         ('1 to 4,096', 'from 0')
-        >>> _values(Literal["stop", "skip"], None), _values(bool, None)
+        >>> _valid_values(Literal["stop", "skip"], None), _valid_values(bool, None)
         ('`stop`, `skip`', '`true`, `false`')
     """
     if typing.get_origin(hint) is Literal:
@@ -92,7 +92,7 @@ def _values(hint: Any, limits: tuple[float, float] | None) -> str:
     low, high = limits
     if low == math.ulp(0.0):
         return "above 0"
-    if high >= _LARGEST:
+    if high >= _INT32_MAX:
         return f"from {low:g}"
     if high == math.nextafter(1, 0):
         return f"{low:g} to below 1"

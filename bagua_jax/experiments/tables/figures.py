@@ -87,31 +87,31 @@ def scale_losses(panel: Any) -> None:
     if decades > 1:
         panel.set_yscale("log")
         if decades < 4:
-            _tick(panel.yaxis, ticker.FormatStrFormatter("%g"), decades < 3)
+            _set_log_ticks(panel.yaxis, ticker.FormatStrFormatter("%g"), decades < 3)
 
 
 def scale_bytes(panel: Any) -> None:
     """Make the horizontal axis logarithmic, in bytes."""
-    _scale(panel, "B")
+    _set_log_x_axis(panel, "B")
 
 
 def scale_seconds(panel: Any) -> None:
     """Make the horizontal axis logarithmic, in seconds."""
-    _scale(panel, "s")
+    _set_log_x_axis(panel, "s")
 
 
-def _scale(panel: Any, unit: str) -> None:
+def _set_log_x_axis(panel: Any, unit: str) -> None:
     from matplotlib import ticker
 
     shared = panel.get_shared_x_axes().get_siblings(panel)
     decades = _decades([line.get_xdata() for own in shared for line in own.get_lines()])
     panel.set_xscale("log")
-    _tick(panel.xaxis, ticker.EngFormatter(unit), decades < 1.7)
-    if decades > 4:  # a label for every decade would overlap the next
+    _set_log_ticks(panel.xaxis, ticker.EngFormatter(unit), decades < 1.7)
+    if decades > 4:  # labels at every decade would overlap
         panel.xaxis.set_major_locator(ticker.LogLocator(numticks=5))
 
 
-def _tick(axis, formatter, is_short: bool) -> None:
+def _set_log_ticks(axis, formatter, is_short: bool) -> None:
     """Label a log axis with plain numbers; a short axis gets 1, 2, 5, 10, ..."""
     from matplotlib import ticker
 

@@ -10,8 +10,8 @@ _GREEK = (
     "alpha beta gamma delta epsilon zeta eta theta iota kappa lambda mu nu xi pi rho "
     "sigma tau phi chi psi omega"
 ).split()
-_GAP = "\u2003"  # a wide space, which formulas do not contain
-_SIGNS = {
+_QUAD = "\u2003"  # a wide space, which formulas do not contain
+_SYMBOLS = {
     name: unicodedata.lookup(f"GREEK SMALL LETTER {name.replace('lambda', 'lamda')}")
     for name in _GREEK
 } | {
@@ -48,16 +48,16 @@ _SIGNS = {
     "rangle": "⟩",
     "bmod": "mod",
     "pmod": "mod",
-    "quad": _GAP,
-    "qquad": _GAP,
+    "quad": _QUAD,
+    "qquad": _QUAD,
     "|": "‖",
     "\\": "\n",
     ",": " ",
     "!": "",
 }
-_MARKS = {"hat": "\u0302", "bar": "\u0304", "tilde": "\u0303"}
-_SIZES = ("big", "Big", "bigg", "Bigg", "left", "right")
-_PLAIN = ("text", "mathrm", "mathbb", "mathbf")
+_ACCENTS = {"hat": "\u0302", "bar": "\u0304", "tilde": "\u0303"}
+_SIZE_COMMANDS = ("big", "Big", "bigg", "Bigg", "left", "right")
+_FONT_COMMANDS = ("text", "mathrm", "mathbb", "mathbf")
 
 
 def readable(formula: str) -> str:
@@ -70,55 +70,57 @@ def readable(formula: str) -> str:
         >>> readable(r"d_{t+1}^i \leftarrow \tfrac1n \sum_i \frac{\hat g_i}{1 + \beta}")
         'd_(t+1)^i ← 1/n Σ_i ĝ_i/(1 + β)'
     """
-    text = _read(iter(re.findall(r"\\[A-Za-z]+|\\.|[^\\]", formula, re.DOTALL)))
+    text = _parse_group(iter(re.findall(r"\\[A-Za-z]+|\\.|[^\\]", formula, re.DOTALL)))
     lines = (
-        "  ".join(filter(None, (" ".join(part.split()) for part in line.split(_GAP))))
+        "  ".join(filter(None, (" ".join(part.split()) for part in line.split(_QUAD))))
         for line in text.split("\n")
     )
     return unicodedata.normalize("NFC", "\n".join(lines))
 
 
-def _read(tokens: Iterator[str]) -> str:
-    """Convert tokens up to the end of their group."""
+def _parse_group(tokens: Iterator[str]) -> str:
+    """Convert tokens to text, up to the end of their group."""
     written = ""
     for token in tokens:
         if token == "}":
             break
-        written += _write(token, tokens)
+        written += _parse_token(token, tokens)
     return written
 
 
-def _write(token: str, tokens: Iterator[str]) -> str:
+def _parse_token(token: str, tokens: Iterator[str]) -> str:
     """Convert a token with its arguments."""
     if token == "{":
-        return _read(tokens)
+        return _parse_group(tokens)
     if token in "^_":
-        return token + _as_one(_argument(tokens))
+        return token + _parenthesize(_parse_argument(tokens))
     if not token.startswith("\\"):
         return "" if token == "&" else token
     name = token[1:]
     if name in ("frac", "tfrac"):
-        return f"{_as_one(_argument(tokens))}/{_as_one(_argument(tokens))}"
+        return (
+            f"{_parenthesize(_parse_argument(tokens))}/"
+            f"{_parenthesize(_parse_argument(tokens))}"
+        )
     if name == "sqrt":
-        return "√" + _as_one(_argument(tokens))
-    if name in _MARKS:
-        letter = _argument(tokens)
-        return letter[:1] + _MARKS[name] + letter[1:]
-    if name in _PLAIN:
-        return _argument(tokens)
+        return "√" + _parenthesize(_parse_argument(tokens))
+    if name in _ACCENTS:
+        letter = _parse_argument(tokens)
+        return letter[:1] + _ACCENTS[name] + letter[1:]
+    if name in _FONT_COMMANDS:
+        return _parse_argument(tokens)
     if name in ("begin", "end"):
-        _argument(tokens)
+        _parse_argument(tokens)
         return ""
-    return "" if name in _SIZES else _SIGNS.get(name, name)
+    return "" if name in _SIZE_COMMANDS else _SYMBOLS.get(name, name)
 
 
-def _argument(tokens: Iterator[str]) -> str:
-    """Convert the next token or group."""
+def _parse_argument(tokens: Iterator[str]) -> str:
     token = next((token for token in tokens if not token.isspace()), "")
-    return _write(token, tokens) if token else ""
+    return _parse_token(token, tokens) if token else ""
 
 
-def _as_one(text: str) -> str:
+def _parenthesize(text: str) -> str:
     """Add parentheses unless the text is a single number, name or call."""
     outside = re.sub(r"\|[^|]*\|", "", text)
     while outside != (outside := re.sub(r"\([^()]*\)", "", outside)):

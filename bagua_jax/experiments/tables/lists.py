@@ -1,4 +1,4 @@
-"""Tables of ``bagua-jax list``: everything that configs can name."""
+"""Tables of ``bagua-jax list``: all names that a config can use."""
 
 import inspect
 import re
@@ -28,53 +28,53 @@ class Listed(NamedTuple):
 
 
 class Kind(NamedTuple):
-    """A table of ``bagua-jax list``: its rows, and the headers of their facts."""
+    """A table of ``bagua-jax list``: its rows, and headers of the extra columns."""
 
     rows: Callable[[], list[Listed]]
     facts: tuple[str, ...] = ()
     caption: str = ""
 
 
-def _first_line(thing: Any) -> str:
+def _doc_summary(thing: Any) -> str:
     line = (inspect.getdoc(thing) or "").partition("\n")[0]
     return re.sub(r":? :math:`[^`]*`", "", line)  # `list NAME` shows formulas
 
 
-def _compressors() -> list[Listed]:
+def _compressor_rows() -> list[Listed]:
     rows = []
     for name, factory in compressors.REGISTRY.items():
         made = catalog.compressor("cast(bfloat16)" if name == "cast" else name)
-        vector = jax.ShapeDtypeStruct((_LENGTH,), jnp.float32)
-        sent = made.facts.payload_bytes(vector) / _LENGTH
+        vector = jax.ShapeDtypeStruct((_VECTOR_LENGTH,), jnp.float32)
+        sent = made.facts.payload_bytes(vector) / _VECTOR_LENGTH
         rows.append(
-            Listed(name, _first_line(factory), (f"{sent:.3g}", _constant_of(made)))
+            Listed(name, _doc_summary(factory), (f"{sent:.3g}", _format_bound(made)))
         )
-    return [*rows, Listed("by_speed", _first_line(links.by_speed), ("", ""))]
+    return [*rows, Listed("by_speed", _doc_summary(links.by_speed), ("", ""))]
 
 
-def _constant_of(made: Compressor | Topology) -> str:
+def _format_bound(made: Compressor | Topology) -> str:
     if isinstance(made, Topology):
         return f"ρ {made.contraction:.3g}"
     facts = made.facts
     for symbol, bound in (("ω", facts.omega), ("δ", facts.delta)):
         if bound is not None:
-            value = bound(_LENGTH)
+            value = bound(_VECTOR_LENGTH)
             return f"{symbol} {value:.3g}" if value >= 0 else f"{symbol} ≤ 0"
     return "none known"
 
 
-def _topologies() -> list[Listed]:
+def _topology_rows() -> list[Listed]:
     return [
         Listed(
             name,
-            _first_line(factory),
-            (f"{4 * factory(_WORKERS).messages:.3g}", _constant_of(factory(_WORKERS))),
+            _doc_summary(factory),
+            (f"{4 * factory(_WORKERS).messages:.3g}", _format_bound(factory(_WORKERS))),
         )
         for name, factory in topologies.REGISTRY.items()
     ]
 
 
-def _algorithms() -> list[Listed]:
+def _algorithm_rows() -> list[Listed]:
     counted, rows = survey.read(), []
     for name, row in survey.FIRST.items():
         numbers = counted.get(survey.label(row))
@@ -84,12 +84,12 @@ def _algorithms() -> list[Listed]:
             else "?"
         )
         rows.append(
-            Listed(name, _first_line(row.entry.factory), (sent, _constants(row)))
+            Listed(name, _doc_summary(row.entry.factory), (sent, _list_constants(row)))
         )
     return rows
 
 
-def _constants(row: survey.Surveyed) -> str:
+def _list_constants(row: survey.Surveyed) -> str:
     """Return the constants of a configuration's compressor, graph and periods."""
     defaults = {k: p.default for k, p in catalog.parameters(row.algorithm).items()}
     arguments = defaults | dict(row.options)
@@ -104,19 +104,19 @@ def _constants(row: survey.Surveyed) -> str:
         for name, symbol in (("local_steps", "H"), ("staleness", "τ"))
         if isinstance(arguments.get(name), int) and arguments[name]
     }
-    said = [_constant_of(thing) for thing in made]
-    said += [f"{symbol} {value}" for symbol, value in steps.items()]
-    return ", ".join(said)
+    parts = [_format_bound(thing) for thing in made]
+    parts += [f"{symbol} {value}" for symbol, value in steps.items()]
+    return ", ".join(parts)
 
 
-def _simple(registry: Mapping[str, Any]) -> list[Listed]:
-    return [Listed(name, _first_line(thing)) for name, thing in registry.items()]
+def _summary_rows(registry: Mapping[str, Any]) -> list[Listed]:
+    return [Listed(name, _doc_summary(thing)) for name, thing in registry.items()]
 
 
-_LENGTH, _WORKERS = 2**20, 8
+_VECTOR_LENGTH, _WORKERS = 2**20, 8
 LISTS = {
     "algorithms": Kind(
-        _algorithms,
+        _algorithm_rows,
         ("B/param", "constants"),
         "B/param: bytes that each of 8 workers sends per parameter and step, counted "
         "in the compiled program for a model with 25.6 million parameters "
@@ -126,30 +126,30 @@ LISTS = {
         "H: steps between exchanges; τ: staleness.",
     ),
     "compressors": Kind(
-        _compressors,
+        _compressor_rows,
         ("B/param", "constant"),
         "With default arguments, for a float32 vector of 2^20 elements. ω: unbiased, "
         "E|C(x) - x|² <= ω|x|². δ: E|C(x) - x|² <= (1 - δ)|x|², no contraction if "
         "δ ≤ 0.",
     ),
     "topologies": Kind(
-        _topologies,
+        _topology_rows,
         ("B/param", "constant"),
         "For 8 workers, float32. ρ: factor by which a step shrinks the distance to "
         "consensus, as the geometric mean over a period; 0 means exact consensus after "
         "one period.",
     ),
     "tasks": Kind(
-        lambda: _simple(tasks.TASKS),
+        lambda: _summary_rows(tasks.TASKS),
         caption="For your own data and model, write `task: MODULE:FUNCTION`: see "
         "docs/own_task.md, or `python -m pydoc bagua_jax.experiments.tasks`.",
     ),
     "optimizers": Kind(
-        lambda: _simple(optimizers.OPTIMIZERS),
+        lambda: _summary_rows(optimizers.OPTIMIZERS),
         caption=f"As of optax {optax.__version__}. Those of a newer optax work too.",
     ),
     "schedules": Kind(
-        lambda: _simple(optimizers.SCHEDULES),
+        lambda: _summary_rows(optimizers.SCHEDULES),
         caption="For learning rates; optax:NAME names a schedule of optax.",
     ),
     "configs": Kind(lambda: [Listed(*row) for row in stored_lists.claims().items()]),

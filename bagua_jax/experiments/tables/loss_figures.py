@@ -78,7 +78,7 @@ class Figure(NamedTuple):
                 figure.set_layout_engine(None)  # the next format has the same layout
 
 
-_CHILD = "import pickle, sys; pickle.load(sys.stdin.buffer).draw()"
+_CHILD_SCRIPT = "import pickle, sys; pickle.load(sys.stdin.buffer).draw()"
 
 
 def draw_all(first: Figure, others: Sequence[Figure]) -> None:
@@ -89,7 +89,7 @@ def draw_all(first: Figure, others: Sequence[Figure]) -> None:
             with tempfile.TemporaryFile() as file:
                 pickle.dump(figure, file)
                 file.seek(0)
-                command = [sys.executable, "-P", "-c", _CHILD]
+                command = [sys.executable, "-P", "-c", _CHILD_SCRIPT]
                 child = subprocess.Popen(command, stdin=file, stderr=subprocess.DEVNULL)
             children.append(stack.enter_context(child))
         first.draw()

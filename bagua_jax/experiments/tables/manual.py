@@ -20,13 +20,13 @@ from bagua_jax.experiments.tables.formula import readable
 
 __all__ = ["Entry", "look_up"]
 
-_PLACES = {
+_CHAIN_POSITIONS = {
     "gradient": "before the optimizer",
     "weight": "after the optimizer",
     "optimizer": "instead of the optimizer",
     "local optimizer": "instead of the optimizer; workers have different parameters",
 }
-_PAGES = {
+_DOC_PAGES = {
     "algorithms": "docs/algorithms.md",
     "compressors": "docs/compressors.md",
     "configs": "docs/configs.md",
@@ -34,11 +34,11 @@ _PAGES = {
     "schedules": "docs/configs.md",
     "tasks": "docs/own_task.md",
 }
-_WITH_ARGUMENTS = {"by_speed": "by_speed(100, geo)", "cast": "cast(bfloat16)"}
+_EXAMPLE_CALLS = {"by_speed": "by_speed(100, geo)", "cast": "cast(bfloat16)"}
 
 
 class Entry(NamedTuple):
-    """The description of something that configs can name.
+    """The description of an algorithm, compressor, task or other named component.
 
     Attributes:
         kind: its section, such as ``"algorithms"``.
@@ -46,7 +46,7 @@ class Entry(NamedTuple):
         text: paragraphs of its docstring.
         arguments: (name, default, description), in order.
         facts: (name, value), such as its place in the chain, traffic and constants.
-        example: how a config writes it.
+        example: its syntax in a config.
         page: documentation with more information.
         command: a command that tries it out; may be empty.
     """
@@ -62,7 +62,7 @@ class Entry(NamedTuple):
 
 
 def look_up(name: str) -> list[Entry]:
-    """Describe everything with a name; several kinds may have the same name.
+    """Describe each component with this name; several kinds may share a name.
 
     Args:
         name: name of an algorithm, compressor, topology, task, optimizer, schedule,
@@ -77,7 +77,7 @@ def look_up(name: str) -> list[Entry]:
         ('{name: bytegrad}', ['error_feedback', 'bucket_bytes'])
     """
     if names.is_own(name):
-        return [_describe_own(name)]
+        return [_describe_custom(name)]
     known: dict[str, dict[str, Any]] = {
         "algorithms": {k: entry.factory for k, entry in ALGORITHMS.items()},
         "compressors": compressors.REGISTRY | {"by_speed": links.by_speed},
@@ -100,21 +100,21 @@ def look_up(name: str) -> list[Entry]:
 
 
 def _describe(kind: str, name: str, thing: Any) -> Entry:
-    page = _PAGES.get(kind, "docs/configs.md")
+    page = _DOC_PAGES.get(kind, "docs/configs.md")
     if kind == "configs":
         head = re.match(r"(?:#.*\n)*", thing.read_text("utf-8"))
         text = re.sub(r"^# ?", "", head[0] if head else "", flags=re.MULTILINE)
         return Entry(kind, name, text.strip(), [], [], f"bagua-jax run {name}", page)
-    text, arguments = _documentation(thing)
+    text, arguments = _parse_docstring(thing)
     (listed,) = (row for row in lists.describe(kind) if row.name == name)
     facts = [
         (what, fact)
         for what, fact in zip(lists.LISTS[kind].facts, listed.facts, strict=True)
         if fact
     ]
-    example, command = _WITH_ARGUMENTS.get(name, name), ""
+    example, command = _EXAMPLE_CALLS.get(name, name), ""
     if kind == "algorithms":
-        facts.insert(0, ("position", _PLACES[ALGORITHMS[name].placement]))
+        facts.insert(0, ("position", _CHAIN_POSITIONS[ALGORITHMS[name].placement]))
         row = survey.FIRST[name]
         options = "".join(f", {k}: {v}" for k, v in row.options.items())
         example = f"{{name: {name}{options}}}"
@@ -122,46 +122,46 @@ def _describe(kind: str, name: str, thing: Any) -> Entry:
     return Entry(kind, name, text, arguments, facts, example, page, command)
 
 
-def _describe_own(name: str) -> Entry:
+def _describe_custom(name: str) -> Entry:
     """Describe a custom object by its docstring and signature."""
     thing = catalog.registered(names.find(name, {}, "name", "list"))
     kind, facts = "your own", []
     if isinstance(thing, entries.Entry):
-        kind, facts = "algorithms", [("position", _PLACES[thing.placement])]
+        kind, facts = "algorithms", [("position", _CHAIN_POSITIONS[thing.placement])]
         thing = thing.factory
-    text, arguments = _documentation(thing)
+    text, arguments = _parse_docstring(thing)
     return Entry(kind, name, text, arguments, facts, name, "docs/own_algorithm.md")
 
 
-def _documentation(thing: Any) -> tuple[str, list[tuple[str, str, str]]]:
+def _parse_docstring(thing: Any) -> tuple[str, list[tuple[str, str, str]]]:
     """Return the text of a docstring, and the arguments if the object is callable."""
     parsed = docstring_parser.parse(inspect.getdoc(thing) or "")
     paragraphs = (parsed.short_description, parsed.long_description)
-    text = "\n\n".join(_plain(part) for part in paragraphs if part)
-    said = {p.arg_name: _plain(p.description or "") for p in parsed.params}
-    return text, _arguments(thing, said) if callable(thing) else []
+    text = "\n\n".join(_strip_markup(part) for part in paragraphs if part)
+    docs = {p.arg_name: _strip_markup(p.description or "") for p in parsed.params}
+    return text, _argument_rows(thing, docs) if callable(thing) else []
 
 
-def _arguments(thing: Callable[..., Any], said: dict[str, str]):
+def _argument_rows(thing: Callable[..., Any], docs: dict[str, str]):
     supplied = ("axis_name", "steps", "n", "learning_rate")  # the run supplies these
     return [
-        (k, "" if p.default is p.empty else _written(p.default), said.get(k, ""))
+        (k, "" if p.default is p.empty else _format_default(p.default), docs.get(k, ""))
         for k, p in inspect.signature(thing).parameters.items()
         if p.kind not in (p.VAR_KEYWORD, p.VAR_POSITIONAL)
         and not (k in supplied and p.default is p.empty)
     ]
 
 
-def _written(value: Any) -> str:
+def _format_default(value: Any) -> str:
     if hasattr(value, "facts"):
         return value.facts.name
     return getattr(value, "__name__", None) or str(value)
 
 
-def _plain(text: str) -> str:
+def _strip_markup(text: str) -> str:
     """Return the text of a docstring without markup.
 
-    >>> _plain(":func:`~bagua_jax.wire.count` of ``x``, :math:`x_{t+1}^2`")
+    >>> _strip_markup(":func:`~bagua_jax.wire.count` of ``x``, :math:`x_{t+1}^2`")
     'count of x, x_(t+1)^2'
     """
     text = re.sub(r":math:`+([^`]*)`+", lambda found: readable(found[1]), text)

@@ -38,7 +38,7 @@ from bagua_jax.experiments.tables.replicas import (
 
 __all__ = ["sent", "summary", "write"]
 
-_LEADS = ("accuracy", "distance_to_optimum", "loss")
+_MAIN_METRICS = ("accuracy", "distance_to_optimum", "loss")
 """Metrics that summaries use, in order of preference."""
 
 
@@ -56,71 +56,71 @@ def write(runs: Sequence[Finished], path: Path, between: str = "") -> None:
     Raises:
         ConfigError: if there is no such network.
     """
-    most = max((late for run in runs for late in _staleness(run)), default=0)
+    most = max((late for run in runs for late in _staleness_counts(run)), default=0)
     tasks, shown = by_task(runs), []
     parts = dict.fromkeys(["summary", "table", "settings", "environment"], "")
     for task, members in tasks.items():
         groups = grouped(members)
         replicas = {
-            name: [_data(run, name, most, between) for run in own]
+            name: [_chart_data(run, name, most, between) for run in own]
             for name, own in groups.items()
         }
-        lead = _lead(members[0].summary)
+        lead = _main_metric(members[0].summary)
         best = ranking.best_of_each(groups, lead)
         for name, own in replicas.items():
             shown += [run | {"task": task, "best": name in best} for run in own]
         finals = {name: ranking.by_seed(own, lead) for name, own in groups.items()}
-        means = [_mean(own) | {"finals": finals[k]} for k, own in replicas.items()]
+        means = [_seed_mean(own) | {"finals": finals[k]} for k, own in replicas.items()]
         heading = f"<h3>Task {html.escape(task)}</h3>"
-        parts["summary"] += heading + _paragraphs(summary(means))
+        parts["summary"] += heading + _html_paragraph(summary(means))
         heading *= len(tasks) > 1
-        parts["table"] += heading + _table(replicas, ranking.rank(finals, lead))
-        parts["settings"] += heading + _settings(groups)
+        parts["table"] += heading + _results_table(replicas, ranking.rank(finals, lead))
+        parts["settings"] += heading + _settings_tables(groups)
         parts["environment"] += heading + "".join(
-            map(_environment, groups, groups.values())
+            map(_environment_section, groups, groups.values())
         )
     parts |= {
         "title": html.escape(experiments_of(runs)),
-        "claims": _claims(runs),
+        "claims": _claims_table(runs),
         "data": json.dumps(shown, allow_nan=False).replace("<", "\\u003c"),
-        "vega": gzip.decompress(_file("vega.js.gz")).decode(),
+        "vega": gzip.decompress(_read_resource("vega.js.gz")).decode(),
         "version": bagua_jax.__version__,
     }
-    page = _file("page.html").decode()
+    page = _read_resource("page.html").decode()
     for name, part in parts.items():
         page = page.replace(f"<!--{name}-->", part)
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(page, encoding="utf-8")
 
 
-def _file(name: str) -> bytes:
+def _read_resource(name: str) -> bytes:
     return (resources.files("bagua_jax.experiments.tables") / name).read_bytes()
 
 
 # --- data ---
 
 
-def _data(run: Finished, name: str, most: int, between: str) -> dict[str, Any]:
+def _chart_data(run: Finished, name: str, most: int, between: str) -> dict[str, Any]:
     """Return the data of a run for the page's script.
 
     Args:
         run: the run.
         name: name of its setting.
-        most: the largest staleness of all runs.
+        most: the largest staleness in any run.
         between: as in :func:`write`.
     """
-    late = _staleness(run)
+    late = _staleness_counts(run)
     trained = [r for r in run.metrics if r.get("train/loss") is not None]
     losses = np.array([r["train/loss"] for r in trained], float)
     kept = thinned(len(losses))
     steps = np.array([r["step"] for r in trained], int)[kept]
-    judged = [r for r in run.metrics if any(k.startswith("eval/") for k in r)]
-    metrics = dict.fromkeys(k for r in judged for k in r if _is_curve(k))
-    at = np.array([r["step"] for r in judged], int)
+    evals = [r for r in run.metrics if any(k.startswith("eval/") for k in r)]
+    metrics = dict.fromkeys(k for r in evals for k in r if _is_plotted(k))
+    at = np.array([r["step"] for r in evals], int)
     return {
         "name": name,
-        "summary": {k: v for k, v in run.summary.items() if k not in _LARGE},
-        "lead": _lead(run.summary),
+        "summary": {k: v for k, v in run.summary.items() if k not in _LARGE_KEYS},
+        "lead": _main_metric(run.summary),
         "rose": ended_above(run),
         "workers": run.settings.get("workers", 1),
         "simulated": run.settings["where"] == "simulate",
@@ -135,33 +135,32 @@ def _data(run: Finished, name: str, most: int, between: str) -> dict[str, Any]:
         "judged": {
             "step": at.tolist(),
             "seconds": _rounded(seconds(run.timing, at)) if run.timing else None,
-            "metrics": {k: [r.get(k) for r in judged] for k in metrics},
+            "metrics": {k: [r.get(k) for r in evals] for k in metrics},
         },
-        "staleness": _shares(late, most) if late and most else None,
+        "staleness": _staleness_cdf(late, most) if late and most else None,
         "median staleness": float(np.median([*late.elements()])) if late else None,
     }
 
 
-_LARGE = ("wire", "staleness")
+_LARGE_KEYS = ("wire", "staleness")
 
 
-def _staleness(run: Finished) -> Counter[int]:
+def _staleness_counts(run: Finished) -> Counter[int]:
     """Count the exchanges of a run by staleness.
 
     The staleness of a synchronous run is an argument of its algorithm. The result is
     empty if the algorithm has none.
     """
     if "staleness" in run.summary:  # measured for each asynchronous worker
-        late: Counter[int] = Counter()
+        counts: Counter[int] = Counter()
         for own in run.summary["staleness"]:
-            late.update({int(steps): count for steps, count in own.items()})
-        return late
+            counts.update({int(steps): count for steps, count in own.items()})
+        return counts
     stated = run.settings.get("algorithm.staleness")
     return Counter() if stated is None else Counter(np.ravel(stated).tolist())
 
 
-def _shares(late: Counter[int], most: int) -> dict[str, list[float]]:
-    """Return the cumulative distribution of staleness."""
+def _staleness_cdf(late: Counter[int], most: int) -> dict[str, list[float]]:
     steps = thinned(most + 2)
     counts = np.array([late[step] for step in range(most + 2)], float)
     return {
@@ -170,14 +169,14 @@ def _shares(late: Counter[int], most: int) -> dict[str, list[float]]:
     }
 
 
-def _is_curve(key: str) -> bool:
+def _is_plotted(key: str) -> bool:
     of_one_worker = key.endswith(("_worker_min", "_worker_max"))
     return key.startswith(("eval/", "consensus/")) and not of_one_worker
 
 
-def _lead(summary: Mapping[str, Any]) -> str:
-    found = [k for k in summary if k.startswith("eval/") and _is_curve(k)]
-    ranked = [f"eval/{name}" for name in _LEADS if f"eval/{name}" in found]
+def _main_metric(summary: Mapping[str, Any]) -> str:
+    found = [k for k in summary if k.startswith("eval/") and _is_plotted(k)]
+    ranked = [f"eval/{name}" for name in _MAIN_METRICS if f"eval/{name}" in found]
     return [*ranked, *found][0]
 
 
@@ -196,7 +195,7 @@ def sent(summary: Mapping[str, Any]) -> dict[str, float] | None:
 
 
 def _networks(run: Finished, between: str) -> dict[str, dict[str, float]]:
-    """Predict communication time per step on a network and on all presets."""
+    """Predict communication time per step on ``between`` and on all presets."""
     facts = run.summary["wire"]
     if not facts or "collectives" not in facts:
         return {}
@@ -206,16 +205,16 @@ def _networks(run: Finished, between: str) -> dict[str, dict[str, float]]:
     )
     found = {}
     for name in dict.fromkeys([*filter(None, [between]), *network.PRESETS]):
-        there = network_between(name, run.run)
+        net = network_between(name, run.run)
         found[name] = {
-            "steady": network.communication_time(steady, there).seconds,
-            "warmup": network.communication_time(warmup, there).seconds,
+            "steady": network.communication_time(steady, net).seconds,
+            "warmup": network.communication_time(warmup, net).seconds,
             "warmup_steps": facts["warmup_steps"],
         }
     return found
 
 
-def _mean(replicas: Sequence[dict[str, Any]]) -> dict[str, Any]:
+def _seed_mean(replicas: Sequence[dict[str, Any]]) -> dict[str, Any]:
     """Average final metrics and losses of runs that differ only in their seed."""
     every = [run["summary"] for run in replicas]
     rose = next((run["rose"] for run in replicas if run["rose"]), "")
@@ -241,58 +240,64 @@ def summary(shown: Sequence[Mapping[str, Any]]) -> list[str]:
         shown: data of each setting of one task, as in the page. ``finals`` is its final
             metric by seed, if it has several seeds.
     """
-    sound = [run for run in shown if not run["summary"].get("diverged")]
-    if not sound:
+    valid = [run for run in shown if not run["summary"].get("diverged")]
+    if not valid:
         return ["No run ended with finite numbers."]
-    lead = sound[0]["lead"]
+    lead = valid[0]["lead"]
     percent = "accuracy" in lead
 
-    def written(value: float) -> str:
+    def format_value(value: float) -> str:
         return f"{100 * value:.1f} %" if percent else f"{value:.3g}"
 
-    means = {r["name"]: r["summary"][lead] for r in sound if lead in r["summary"]}
-    seeds = {r["name"]: r.get("finals") for r in sound}
+    means = {r["name"]: r["summary"][lead] for r in valid if lead in r["summary"]}
+    seeds = {r["name"]: r.get("finals") for r in valid}
     finals = {name: seeds[name] or {0: mean} for name, mean in means.items()}
     top = ranking.rank(finals, lead)
-    best, count = written(means[top.best]), len(finals[top.best])
-    place = "simulated workers" if sound[0]["simulated"] else "workers"
+    best, count = format_value(means[top.best]), len(finals[top.best])
+    place = "simulated workers" if valid[0]["simulated"] else "workers"
     rose = [
-        f"{_in_prose(run['name'])} {run['rose']}." for run in sound if run.get("rose")
+        f"{_inline_name(run['name'])} {run['rose']}."
+        for run in valid
+        if run.get("rose")
     ]
     if len(shown) == 1:
-        return [f"On {sound[0]['workers']} {place}: {words(lead)} {best}.", *rose]
+        return [f"On {valid[0]['workers']} {place}: {words(lead)} {best}.", *rose]
     winners = [top.best]
     if count == 1:
-        winners = [name for name, mean in means.items() if written(mean) == best]
-    said = [
-        f"Of {len(shown)} settings, {_some(winners)} ended with the best "
+        winners = [name for name, mean in means.items() if format_value(mean) == best]
+    lines = [
+        f"Of {len(shown)} settings, {_join_names(winners)} ended with the best "
         f"{words(lead)}, {best}{f' (mean of {count} seeds)' * (count > 1)}."
     ]
     if count > 1 and top.ties:
-        said.append(f"Compared seed by seed, it ties with {_some(top.ties)}.")
+        lines.append(f"Compared seed by seed, it ties with {_join_names(top.ties)}.")
     if top.unranked:
-        said.append(f"Not ranked, with only one seed: {_some(top.unranked)}.")
-    return [*said, *rose, *_races([r for r in sound if r["name"] not in top.unranked])]
+        lines.append(f"Not ranked, with only one seed: {_join_names(top.unranked)}.")
+    return [
+        *lines,
+        *rose,
+        *_compare_costs([r for r in valid if r["name"] not in top.unranked]),
+    ]
 
 
-def _in_prose(name: str) -> str:
+def _inline_name(name: str) -> str:
     label, _, settings = name.partition(", ")
     return f"{label} ({settings})" if settings else label
 
 
-def _some(names: Sequence[str]) -> str:
+def _join_names(names: Sequence[str]) -> str:
     """List the first few settings in a sentence.
 
-    >>> _some(["a, rate 0.1", "b", "c", "d"])
+    >>> _join_names(["a, rate 0.1", "b", "c", "d"])
     'a (rate 0.1), b and 2 others'
     """
-    shown = [*map(_in_prose, names)]
-    return _listed(
+    shown = [*map(_inline_name, names)]
+    return _join_with_and(
         shown if len(shown) < 4 else [*shown[:2], f"{len(shown) - 2} others"]
     )
 
 
-def _races(runs: Sequence[Mapping[str, Any]]) -> list[str]:
+def _compare_costs(runs: Sequence[Mapping[str, Any]]) -> list[str]:
     """Compare the bytes and predicted times to reach a loss that all runs reach."""
     curves = {r["name"]: r["loss"] for r in runs if r["loss"]["value"]}
     if len(curves) < 2:
@@ -303,55 +308,54 @@ def _races(runs: Sequence[Mapping[str, Any]]) -> list[str]:
         for name, c in curves.items()
     }
 
-    def first(cost: Mapping[str, Mapping[str, float] | None]) -> str | None:
+    def cheapest(cost: Mapping[str, Mapping[str, float] | None]) -> str | None:
         known = {name: facts for name, facts in cost.items() if facts}
         if known.keys() != needed.keys():
             return None
-        return _in_prose(
+        return _inline_name(
             min(known, key=lambda name: cumulative(np.array(needed[name]), known[name]))
         )
 
     compared = [run for run in runs if run["name"] in needed]
-    said = []
-    if fewest := first({run["name"]: run["sent"] for run in compared}):
-        said.append(
+    lines = []
+    if fewest := cheapest({run["name"]: run["sent"] for run in compared}):
+        lines.append(
             f"To a training loss that all reach ({target:.3g}), {fewest} sent the "
             "fewest bytes."
         )
     wins: dict[str, list[str]] = {}
     for place in compared[0]["networks"]:
-        if winner := first({r["name"]: r["networks"].get(place) for r in compared}):
+        if winner := cheapest({r["name"]: r["networks"].get(place) for r in compared}):
             wins.setdefault(winner, []).append(place)
     if wins:
-        won = (f"{name} on {_listed(places)}" for name, places in wins.items())
-        said.append(f"Predicted communication alone is shortest for {'; '.join(won)}.")
-    return said
+        won = (f"{name} on {_join_with_and(places)}" for name, places in wins.items())
+        lines.append(f"Predicted communication alone is shortest for {'; '.join(won)}.")
+    return lines
 
 
-def _listed(words: Sequence[str]) -> str:
+def _join_with_and(words: Sequence[str]) -> str:
     """Join words for a sentence.
 
-    >>> _listed(["a", "b", "c"])
+    >>> _join_with_and(["a", "b", "c"])
     'a, b and c'
     """
     return " and ".join(filter(None, [", ".join(words[:-1]), words[-1]]))
 
 
-def _paragraphs(lines: Iterable[str]) -> str:
+def _html_paragraph(lines: Iterable[str]) -> str:
     return "<p>" + " ".join(html.escape(line) for line in lines) + "</p>"
 
 
 # --- tables ---
 
 
-def _cells(tag: str, cells: Iterable[Any]) -> str:
+def _html_cells(tag: str, cells: Iterable[Any]) -> str:
     return "".join(f"<{tag}>{html.escape(str(cell))}</{tag}>" for cell in cells)
 
 
-def _final(run: Mapping[str, Any]) -> dict[str, float | str | None]:
-    """Return the final metrics of a run by column name."""
+def _final_row(run: Mapping[str, Any]) -> dict[str, float | str | None]:
     summary, sent = run["summary"], run["sent"]
-    found = {words(k): summary[k] for k in summary if _is_curve(k) and "eval/" in k}
+    found = {words(k): summary[k] for k in summary if _is_plotted(k) and "eval/" in k}
     found |= {
         "training loss, last 10 steps": summary.get("train/loss_last_10"),
         "consensus distance²": summary.get("consensus/distance_sq"),
@@ -367,11 +371,11 @@ def _final(run: Mapping[str, Any]) -> dict[str, float | str | None]:
     }
 
 
-def _table(
+def _results_table(
     replicas: Mapping[str, Sequence[Mapping[str, Any]]], top: ranking.Ranking
 ) -> str:
     """Tabulate final metrics; ``data-value`` is the sort key of a cell."""
-    finals = {name: [_final(run) for run in own] for name, own in replicas.items()}
+    finals = {name: [_final_row(run) for run in own] for name, own in replicas.items()}
     columns = dict.fromkeys(k for own in finals.values() for f in own for k in f)
     seeds = max(map(len, finals.values())) > 1
     head = "".join(
@@ -384,8 +388,8 @@ def _table(
     marks = {name: top.mark(name) * is_ranked + mark * rose[name] for name in finals}
     rows = (
         f'<tr><th scope="row">{html.escape(name)}{marks[name]}</th>'
-        f"{_number([len(own)]) if seeds else ''}"
-        f"{''.join(_number([final.get(k) for final in own]) for k in columns)}</tr>"
+        f"{_mean_cell([len(own)]) if seeds else ''}"
+        f"{''.join(_mean_cell([final.get(k) for final in own]) for k in columns)}</tr>"
         for name, own in finals.items()
     )
     note = f'<p class="note">*: the best setting. {ranking.TIE}</p>' * is_ranked
@@ -395,7 +399,7 @@ def _table(
     )
 
 
-def _number(values: Sequence[float | str | None]) -> str:
+def _mean_cell(values: Sequence[float | str | None]) -> str:
     """Return a cell with a number, or a mean over seeds with its standard error."""
     odd = [value for value in values if value is None or isinstance(value, str)]
     if odd:
@@ -407,7 +411,7 @@ def _number(values: Sequence[float | str | None]) -> str:
     return f'<td data-value="{mean!r}">{text}</td>'
 
 
-def _settings(groups: Mapping[str, Sequence[Finished]]) -> str:
+def _settings_tables(groups: Mapping[str, Sequence[Finished]]) -> str:
     """Tabulate the settings that all runs share, and those that differ."""
     settings = []
     for runs in groups.values():
@@ -417,19 +421,19 @@ def _settings(groups: Mapping[str, Sequence[Finished]]) -> str:
     found = dict(zip(groups, differences(settings), strict=True))
     differing = {"seed", *(key for own in found.values() for key in own)}
     shared = {k: v for k, v in settings[0].items() if k not in differing}
-    lines = "".join(f"<tr>{_cells('td', pair)}</tr>" for pair in shared.items())
-    said = f"<h3>Shared by all</h3><div class=scroll><table>{lines}</table></div>"
+    lines = "".join(f"<tr>{_html_cells('td', pair)}</tr>" for pair in shared.items())
+    top = f"<h3>Shared by all</h3><div class=scroll><table>{lines}</table></div>"
     if len(groups) == 1:
-        return said
+        return top
     rows = "".join(
-        f'<tr><th scope="row">{html.escape(name)}</th><td>{_listed_settings(own)}</td>'
+        f'<tr><th scope="row">{html.escape(name)}</th><td>{_format_settings(own)}</td>'
         "</tr>"
         for name, own in found.items()
     )
-    return f"{said}<h3>Different</h3><div class=scroll><table>{rows}</table></div>"
+    return f"{top}<h3>Different</h3><div class=scroll><table>{rows}</table></div>"
 
 
-def _listed_settings(settings: Mapping[str, Any]) -> str:
+def _format_settings(settings: Mapping[str, Any]) -> str:
     pairs = (
         (html.escape(key.removeprefix("algorithm.")), html.escape(str(value)))
         for key, value in settings.items()
@@ -437,21 +441,21 @@ def _listed_settings(settings: Mapping[str, Any]) -> str:
     return ", ".join(f"{key} <b>{value}</b>" for key, value in pairs)
 
 
-def _read(path: Path) -> dict[str, Any]:
+def _read_json(path: Path) -> dict[str, Any]:
     try:
         return json.loads(path.read_text("utf-8"))
     except (OSError, ValueError):
         return {}
 
 
-def _environment(name: str, runs: Sequence[Finished]) -> str:
+def _environment_section(name: str, runs: Sequence[Finished]) -> str:
     """Describe the commands and machines of a setting, and how to repeat it."""
     if runs[0].settings["where"] == FROM_FILE:
         files = ", ".join(html.escape(run.folder.name) for run in runs)
         return f"<p>{html.escape(name)}: read from {files}.</p>"
     rows: dict[str, list[Any]] = {}  # the different values of all seeds
     for run in runs:
-        found = _read(run.folder / "environment.json")
+        found = _read_json(run.folder / "environment.json")
         command = shlex.join(["bagua-jax", *found.pop("command", [])[1:]])
         versions = found.pop("versions", {})
         for key, value in ({"command": command} | found | versions).items():
@@ -459,7 +463,7 @@ def _environment(name: str, runs: Sequence[Finished]) -> str:
             values += [value] if value not in values else []
     made = "".join(f"<code>{html.escape(line)}</code> " for line in rows.pop("command"))
     cells = ((key, ", ".join(map(str, values))) for key, values in rows.items())
-    table = "".join(f"<tr>{_cells('td', pair)}</tr>" for pair in cells)
+    table = "".join(f"<tr>{_html_cells('td', pair)}</tr>" for pair in cells)
     config = html.escape((runs[0].folder / "config.yaml").read_text("utf-8"))
     verb = "async" if runs[0].settings["where"] == "async" else "run"
     others = ", ".join(str(run.settings["seed"]) for run in runs[1:])
@@ -472,16 +476,17 @@ def _environment(name: str, runs: Sequence[Finished]) -> str:
     )
 
 
-def _claims(runs: Sequence[Finished]) -> str:
-    """Tabulate the claims of the runs' experiments, and whether they hold."""
+def _claims_table(runs: Sequence[Finished]) -> str:
     folders = dict.fromkeys(run.folder.parent for run in runs)
-    verdicts = [v for f in folders for v in _read(f / "results.json").get("claims", [])]
+    verdicts = [
+        v for f in folders for v in _read_json(f / "results.json").get("claims", [])
+    ]
     if not verdicts:
         return ""
     lines = (
         (v["claim"], v["measured"], "yes" if v["holds"] else "NO") for v in verdicts
     )
-    rows = "".join(f"<tr>{_cells('td', line)}</tr>" for line in lines)
+    rows = "".join(f"<tr>{_html_cells('td', line)}</tr>" for line in lines)
     return (
         "<h2>Claims</h2><div class=scroll><table><tr><th>claim</th><th>measured</th>"
         f"<th>holds</th></tr>{rows}</table></div>"

@@ -29,7 +29,7 @@ class Planned(NamedTuple):
 
 
 Say = Callable[[str, bool], None]
-"""Called with a message, and whether a plan is finished."""
+"""Progress callback: takes a message, and whether a plan is finished."""
 
 
 def make(
@@ -94,7 +94,7 @@ def table(rows: Sequence[Planned], cluster: Cluster) -> Table:
     columns += ["XLA: step ms", "XLA: exposed", "network: step ms"] * timed
     columns += ["network: ms", "async"] * (not timed)
     shown = []
-    best = {(r.network, m): r for m in _MODELS for r in _fastest(rows, m)}
+    best = {(r.network, m): r for m in _TIMING_MODELS for r in _fastest(rows, m)}
     last = ""
     for row in rows:
         plan, facts = row.plan, row.plan.facts()
@@ -103,9 +103,9 @@ def table(rows: Sequence[Planned], cluster: Cluster) -> Table:
         cells = own if row.label != last else [""] * 3
         for model in ("xla", "network") if timed else ("communication",):
             star = "*" if best.get((row.network, model)) is row else " "
-            cells.append(f"{_ms(_MODELS[model](plan))}{star}")
+            cells.append(f"{_format_ms(_TIMING_MODELS[model](plan))}{star}")
             if model == "xla":
-                cells.append(_ms(facts["xla_exposed_seconds"]))
+                cells.append(_format_ms(facts["xla_exposed_seconds"]))
         if not timed:
             sent = [c.asynchronous for c in plan.wire.collectives if c.weight]
             cells.append(f"{sum(sent)} of {len(sent)}")
@@ -146,7 +146,7 @@ def draw(rows: Sequence[Planned], cluster: Cluster, title: str, path: Path) -> N
             1, len(models), figsize=size, sharey=True, squeeze=False
         )
         for panel, (model, name) in zip(panels[0], models.items(), strict=True):
-            at = {(r.label, r.network): _MODELS[model](r.plan) for r in rows}
+            at = {(r.label, r.network): _TIMING_MODELS[model](r.plan) for r in rows}
             seconds = np.array(
                 [[at.get((a, b)) or np.nan for b in networks] for a in labels]
             )
@@ -157,7 +157,7 @@ def draw(rows: Sequence[Planned], cluster: Cluster, title: str, path: Path) -> N
                 if not np.isfinite(value):
                     continue
                 first = slower[i, j] == 1
-                text = f"{_ms(value)}*" if first else _ms(value)
+                text = f"{_format_ms(value)}*" if first else _format_ms(value)
                 ink = "white" if shade[i, j] > 3 else "black"
                 weight = "bold" if first else "normal"
                 panel.text(
@@ -176,7 +176,7 @@ def draw(rows: Sequence[Planned], cluster: Cluster, title: str, path: Path) -> N
         figure.savefig(path)
 
 
-_MODELS: dict[str, Callable[[Plan], float | None]] = {
+_TIMING_MODELS: dict[str, Callable[[Plan], float | None]] = {
     "xla": lambda plan: plan.xla_seconds,
     "network": lambda plan: plan.network_seconds and plan.network_seconds[1],
     "communication": lambda plan: plan.communication and plan.communication.seconds,
@@ -188,19 +188,19 @@ def _fastest(rows: Sequence[Planned], model: str) -> list[Planned]:
     """Return the fastest algorithm on each network."""
     found: dict[str, Planned] = {}
     for row in rows:
-        seconds = _MODELS[model](row.plan)
+        seconds = _TIMING_MODELS[model](row.plan)
         best = found.get(row.network)
         if seconds is not None and (
-            best is None or seconds < (_MODELS[model](best.plan) or 0)
+            best is None or seconds < (_TIMING_MODELS[model](best.plan) or 0)
         ):
             found[row.network] = row
     return list(found.values())
 
 
-def _ms(seconds: float | None) -> str:
+def _format_ms(seconds: float | None) -> str:
     """Format seconds as milliseconds with three digits.
 
-    >>> _ms(0.0123456), _ms(1.5e-6), _ms(2.0), _ms(None)
+    >>> _format_ms(0.0123456), _format_ms(1.5e-6), _format_ms(2.0), _format_ms(None)
     ('12.3', '0.0015', '2,000', '-')
     """
     if seconds is None:

@@ -13,15 +13,15 @@ from bagua_jax.experiments.tables.replicas import over_seeds
 __all__ = ["TIE", "Ranking", "best_of_each", "by_seed", "is_tie", "rank"]
 
 TIE = "=: ties with it, compared seed by seed (paired t-test, 95%)."
-"""Explains the mark of ties below a table."""
+"""Footnote that explains the marker of ties in a table."""
 
 
 class Ranking(NamedTuple):
-    """The top of a comparison.
+    """The best setting of a comparison, and its ties.
 
     Attributes:
         best: name of the best setting; empty if all diverged.
-        ties: settings that cannot be told apart from it.
+        ties: settings that do not differ significantly from it.
         unranked: settings with a single run, if others have several seeds.
     """
 
@@ -35,7 +35,7 @@ class Ranking(NamedTuple):
 
 
 def by_seed(runs: Sequence[Finished], metric: str) -> dict[int, float]:
-    """Return the final metric of a setting by seed; nothing if a run diverged."""
+    """Return the final metric of a setting by seed; empty if a run diverged."""
     if any(run.summary.get("diverged") or metric not in run.summary for run in runs):
         return {}
     return {run.settings["seed"]: run.summary[metric] for run in runs}
@@ -78,8 +78,8 @@ def rank(finals: Mapping[str, Mapping[int, float]], metric: str) -> Ranking:
         >>> rank({"a": {0: 2, 1: 4}, "b": {0: 3, 1: 3.5}, "lucky": {0: 1}}, "loss")
         Ranking(best='a', ties=['b'], unranked=['lucky'])
     """
-    sound = {name: own for name, own in finals.items() if own}
-    ranked = {name: own for name, own in sound.items() if len(own) > 1} or sound
+    valid = {name: own for name, own in finals.items() if own}
+    ranked = {name: own for name, own in valid.items() if len(own) > 1} or valid
     if not ranked:
         return Ranking("", [], [])
     common = set.intersection(*map(set, ranked.values()))
@@ -89,7 +89,7 @@ def rank(finals: Mapping[str, Mapping[int, float]], metric: str) -> Ranking:
     }
     best, *others = sorted(means, key=means.__getitem__, reverse="accuracy" in metric)
     ties = [name for name in others if is_tie(ranked[best], ranked[name])]
-    return Ranking(best, ties, [name for name in sound if name not in ranked])
+    return Ranking(best, ties, [name for name in valid if name not in ranked])
 
 
 def best_of_each(groups: Mapping[str, Sequence[Finished]], metric: str) -> set[str]:

@@ -24,7 +24,7 @@ __all__ = [
     "written",
 ]
 
-_SWEPT = "algorithm.may_diverge"  # a sweep sets it for all its runs
+_SET_BY_SWEEP = "algorithm.may_diverge"  # a sweep sets it for all its runs
 
 
 def by_task(runs: Sequence[Finished]) -> dict[str, list[Finished]]:
@@ -67,23 +67,23 @@ def grouped(runs: Sequence[Finished]) -> dict[str, list[Finished]]:
     for run in runs:
         settings = used_settings(run)
         same = repr((run.label, settings))
-        is_swept = bool(run.settings.get(_SWEPT))
+        is_swept = bool(run.settings.get(_SET_BY_SWEEP))
         if swept.setdefault(same, is_swept) != is_swept:
             continue
         settings = {k: v for k, v in settings.items() if k != "seed"}
         alike = repr((run.label, settings, times[same]))
         groups.setdefault(alike, []).append(run)
         times[same] += 1
-    names = _names([own[0] for own in groups.values()])
+    names = _distinct_names([own[0] for own in groups.values()])
     found = dict(zip(names, groups.values(), strict=True))
     labels = list(dict.fromkeys(run.label for run in runs))
 
-    def place(name: str) -> tuple[Any, ...]:
+    def sort_key(name: str) -> tuple[Any, ...]:
         words = re.split(r"(\d+(?:\.\d+)?(?:e-?\d+)?)", name)
         words[1::2] = map(float, words[1::2])
         return labels.index(found[name][0].label), words
 
-    return {name: found[name] for name in sorted(found, key=place)}
+    return {name: found[name] for name in sorted(found, key=sort_key)}
 
 
 def used_settings(run: Finished) -> dict[str, Any]:
@@ -99,7 +99,7 @@ def used_settings(run: Finished) -> dict[str, Any]:
     return {
         k: v
         for k, v in run.settings.items()
-        if k not in ("algorithm.seed", _SWEPT)
+        if k not in ("algorithm.seed", _SET_BY_SWEEP)
         and not (ignores and k.startswith("optimizer."))
     }
 
@@ -121,39 +121,39 @@ def differences(settings: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
     return [{k: own[k] for k in changing if k in own} for own in settings]
 
 
-_WHERE = ("in", "folder")
-_MINOR = ("where", "eval_every")
-_GROUPS: tuple[Callable[[str], bool], ...] = (
-    lambda key: "." not in key and key not in (*_MINOR, *_WHERE),
+_PATH_KEYS = ("in", "folder")
+_MINOR_KEYS = ("where", "eval_every")
+_NAME_KEY_FILTERS: tuple[Callable[[str], bool], ...] = (
+    lambda key: "." not in key and key not in (*_MINOR_KEYS, *_PATH_KEYS),
     lambda key: "." in key,
-    lambda key: key in _MINOR,
+    lambda key: key in _MINOR_KEYS,
     lambda key: key == "in",
     lambda key: key == "folder",
 )
-"""Groups of settings for names; a group is used if earlier ones leave equal names."""
+"""Select the settings shown in names; each filter applies only if names still clash."""
 
 
-def _names(runs: Sequence[Finished]) -> list[str]:
+def _distinct_names(runs: Sequence[Finished]) -> list[str]:
     settings = []
     for run in runs:
         place = str(run.folder.parent), run.folder.name
-        settings.append(used_settings(run) | dict(zip(_WHERE, place, strict=True)))
+        settings.append(used_settings(run) | dict(zip(_PATH_KEYS, place, strict=True)))
     names = [run.label for run in runs]
     alike = [[*range(len(runs))]]
-    for is_used in _GROUPS:
+    for is_used in _NAME_KEY_FILTERS:
         for places in alike:
             differing = differences([settings[i] for i in places])
             for i, own in zip(places, differing, strict=True):
                 parts = (said(key, x) for key, x in own.items() if is_used(key))
                 names[i] = ", ".join([names[i], *parts])
-        twice = {name for name, count in Counter(names).items() if count > 1}
+        clashes = {name for name, count in Counter(names).items() if count > 1}
         by = names
-        if is_used is _GROUPS[0]:  # all runs of a label get the same settings
+        if is_used is _NAME_KEY_FILTERS[0]:  # all runs of a label get the same settings
             by = [run.label for run in runs]
-            twice = {
-                label for label, name in zip(by, names, strict=True) if name in twice
+            clashes = {
+                label for label, name in zip(by, names, strict=True) if name in clashes
             }
-        alike = [[i for i, own in enumerate(by) if own == again] for again in twice]
+        alike = [[i for i, own in enumerate(by) if own == clash] for clash in clashes]
     return names
 
 

@@ -51,14 +51,14 @@ def write(
     """
     if compared.results:
         headline = headline or f"{config.experiment}: {title}"
-        _write(config, title, compared, failures, console, clock, headline, figures)
+        _write_all(config, title, compared, failures, console, clock, headline, figures)
     if compared.unjudged:
         console.print(
             f"{compared.unjudged} claims are not judged: their runs are missing."
         )
 
 
-def _write(
+def _write_all(
     config: ExperimentConfig,
     title: str,
     compared: Comparison,
@@ -71,24 +71,24 @@ def _write(
     folder, results = Path(config.output) / config.experiment, compared.results
     console.print(f"\n{headline}", style="bold")
     console.print(_table(results, console.width))
-    console.print(_caption(config, _metric(results)), style="dim")
+    console.print(_caption(config, _first_metric(results)), style="dim")
     seconds = {r.label: clock.seconds(r.found.summary, r.run) for r in results if clock}
     if clock:
         console.print(clocks.table(clock, seconds, compared.results))
     if any(result.earlier for result in results):
         console.print("* from an earlier command with the same settings.")
-    for line in _left_out(compared):
+    for line in _describe_left_out(compared):
         console.print(line)
     for failure in failures:
         console.print(f"failed: {failure}", soft_wrap=True)
     if compared.verdicts:
-        console.print(_claims(compared.verdicts))
+        console.print(_claims_table(compared.verdicts))
     own = [
         {"folder": r.run.folder.name, "earlier": r.earlier, **r.found.summary}
         for r in results
     ]
     before = integrity.glance(folder / "results.json")
-    others = _not_compared(before, own, compared.left_out)
+    others = _other_results(before, own, compared.left_out)
     shown = {result["folder"] for result in before.get("results", [])}
     if shown - {result["folder"] for result in own}:  # the figures show other runs
         moved = [folders.put_aside(path) for path in folder.glob("loss_vs_*.*")]
@@ -124,7 +124,7 @@ def _write(
     console.print(f"In {folder}: {', '.join(names)}", soft_wrap=True)
 
 
-def _not_compared(
+def _other_results(
     before: Mapping[str, Any],
     compared: Sequence[Mapping[str, Any]],
     left_out: Sequence[LeftOut],
@@ -149,7 +149,7 @@ def _not_compared(
 # --- the tables ---
 
 
-def _claims(verdicts: Sequence[claims.Verdict]) -> Table:
+def _claims_table(verdicts: Sequence[claims.Verdict]) -> Table:
     rows = (
         (claim, measured, Text("yes") if holds else Text("no", "bold red"))
         for claim, measured, holds in verdicts
@@ -170,8 +170,7 @@ def human_bytes(number: float) -> str:
     return f"{number:.3g} {('B', 'kB', 'MB', 'GB', 'TB')[thousands]}"
 
 
-def _metric(results: Sequence[Result]) -> str:
-    """Return the name of the task's first metric."""
+def _first_metric(results: Sequence[Result]) -> str:
     return next(
         key.removeprefix("eval/")
         for key in results[0].found.summary
@@ -179,22 +178,24 @@ def _metric(results: Sequence[Result]) -> str:
     )
 
 
-def _number(metric: str, value: float) -> str:
+def _format_metric(metric: str, value: float) -> str:
     return f"{100 * value:.1f}%" if "accuracy" in metric else f"{value:.3g}"
 
 
-_TRAINED = ("training loss", "train loss")  # ends of the header, wide and narrow
+_TRAIN_LOSS_HEADERS = ("training loss", "train loss")  # wide and narrow suffix
 
 
 def _table(results: Sequence[Result], width: int) -> Table:
-    metric = _metric(results)
+    metric = _first_metric(results)
     is_wide = width >= 98
     columns = {  # header: cell for a summary
-        words(metric): lambda s: _number(metric, s[f"eval/{metric}"]),
-        "workers' own models": lambda s: _spread(metric, s),
+        words(metric): lambda s: _format_metric(metric, s[f"eval/{metric}"]),
+        "workers' own models": lambda s: _format_worker_range(metric, s),
         "workers' training loss": lambda s: f"{s['train/loss_last_10']:.3g}",
-        "bytes /step": lambda s: _sent(s, "bytes_per_worker", human_bytes),
-        "messages /step": lambda s: _sent(s, "messages_per_worker", "{:.3g}".format),
+        "bytes /step": lambda s: _wire_cell(s, "bytes_per_worker", human_bytes),
+        "messages /step": lambda s: _wire_cell(
+            s, "messages_per_worker", "{:.3g}".format
+        ),
         "consensus distance²": lambda s: f"{s['consensus/distance_sq']:.2g}",
         "steps /s": lambda s: written(float(f"{s['time/steps_per_s']:.3g}")),
     }
@@ -203,35 +204,35 @@ def _table(results: Sequence[Result], width: int) -> Table:
         short = {"messages /step": "msgs /step", "consensus distance²": "cons. dist.²"}
         short["workers' training loss"] = "train loss"
         columns = {short.get(name, name): show for name, show in columns.items()}
-    lasting = ("/step", "/s")  # columns that are valid for diverged runs
+    always_valid = ("/step", "/s")  # columns shown for diverged runs, too
     rows = []
     for result in results:
         summary = result.found.summary
-        gone = summary.get("diverged")
+        diverged = summary.get("diverged")
         rose = "rose to " if ended_above(result.found) else ""
         cells = (
             "diverged"
-            if gone and not name.endswith(lasting)
-            else rose * name.endswith(_TRAINED) + show(summary)
+            if diverged and not name.endswith(always_valid)
+            else rose * name.endswith(_TRAIN_LOSS_HEADERS) + show(summary)
             for name, show in columns.items()
         )
         rows.append([Text(result.label, "bold"), *cells])
     return Table(["algorithm", *columns], rows)
 
 
-def _sent(summary: dict[str, Any], key: str, show: Callable[[float], str]) -> str:
+def _wire_cell(summary: dict[str, Any], key: str, show: Callable[[float], str]) -> str:
     return show(summary["wire"][key]) if summary["wire"] else "not counted"
 
 
-def _sends(summary: dict[str, Any]) -> bool:
+def _has_traffic(summary: dict[str, Any]) -> bool:
     return bool(summary["wire"] and summary["wire"]["bytes_per_worker"])
 
 
-def _spread(metric: str, summary: dict[str, Any]) -> str:
+def _format_worker_range(metric: str, summary: dict[str, Any]) -> str:
     if f"eval/{metric}_worker_min" not in summary:
         return "same"
     low, high = (
-        _number(metric, summary[f"eval/{metric}_worker_{end}"])
+        _format_metric(metric, summary[f"eval/{metric}_worker_{end}"])
         for end in ("min", "max")
     )
     return f"{low.removesuffix('%')}–{high}"
@@ -249,7 +250,7 @@ def _caption(config: ExperimentConfig, metric: str) -> str:
     )
 
 
-def _left_out(compared: Comparison) -> Iterable[str]:
+def _describe_left_out(compared: Comparison) -> Iterable[str]:
     """List runs of earlier commands that are not compared, by reason."""
     reasons: dict[str, list[str]] = {}
     for left in compared.left_out:
@@ -269,7 +270,7 @@ def _figures(
     folder: Path,
     seconds: Mapping[str, np.ndarray | None],
 ) -> list[Path]:
-    metric = _metric(results)
+    metric = _first_metric(results)
     sent = "would have sent" if config.where == "simulate" else "sent"
     axes = {
         "steps": "optimizer steps",
@@ -279,10 +280,10 @@ def _figures(
     title, found = f"{config.experiment}: {title}", []
     for axis, name in axes.items():
         curves = [
-            _curve(result, i, axis, metric, seconds.get(result.label))
+            _make_curve(result, i, axis, metric, seconds.get(result.label))
             for i, result in enumerate(results)
             if axis == "steps"
-            or (axis == "bytes" and _sends(result.found.summary))
+            or (axis == "bytes" and _has_traffic(result.found.summary))
             or (axis == "seconds" and seconds.get(result.label) is not None)
         ]
         if curves:
@@ -292,25 +293,25 @@ def _figures(
     return [path for figure in found for path in figure.paths]
 
 
-def _curve(
+def _make_curve(
     result: Result, style: int, axis: str, metric: str, seconds: np.ndarray | None
 ) -> Curve:
     summary, lines = result.found.summary, result.found.metrics
     trained = [line for line in lines if "train/loss" in line]
-    judged = [line for line in lines if f"eval/{metric}" in line]
+    evals = [line for line in lines if f"eval/{metric}" in line]
     losses = np.array([line["train/loss"] for line in trained])
-    values = [line[f"eval/{metric}"] for line in judged]
-    steps, at = (np.array([x["step"] for x in part]) for part in (trained, judged))
+    values = [line[f"eval/{metric}"] for line in evals]
+    steps, at = (np.array([x["step"] for x in part]) for part in (trained, evals))
     if summary.get("diverged"):  # large values would hide the other curves
-        soon = np.logical_and.accumulate(np.abs(losses) <= 10 * np.abs(losses[:1]))
-        losses, steps = losses[soon], steps[soon]
+        bounded = np.logical_and.accumulate(np.abs(losses) <= 10 * np.abs(losses[:1]))
+        losses, steps = losses[bounded], steps[bounded]
     if axis == "bytes":
         sent = page.sent(summary)
         assert sent  # else the run is not in this figure
         steps, at = (cumulative(x, sent) for x in (steps, at))
     elif axis == "seconds" and seconds is not None:
         steps, at = seconds[steps], seconds[at]
-    # Skip the start if its 0 bytes do not fit a logarithmic axis, and for accuracies.
+    # Skip step 0 for bytes, because a logarithmic axis has no 0, and for accuracies.
     first = int(axis == "bytes" or metric == "accuracy")
     points = np.array([steps, losses, trailing_median(losses)])
     return Curve(result.label, style, points, np.array([at, values], float)[:, first:])

@@ -51,9 +51,9 @@ __all__ = [
     "workforce",
 ]
 
-_GAIN = 0.01  # smallest relative speedup for which a setting is changed
+_MIN_SPEEDUP = 0.01  # smallest relative speedup for which a setting is changed
 _FINALISTS = 3
-_SHORTEST = 5  # minimum number of steps of a trial
+_MIN_TRIAL_STEPS = 5
 
 
 class Priced(NamedTuple):
@@ -154,20 +154,20 @@ def measured(task: Task, data: Data, count: Count) -> Price:
 
     def price(run: Run) -> Priced:
         if run.key not in known:
-            known[run.key] = _time_steps(run, task, data)
+            known[run.key] = _measure_step_seconds(run, task, data)
         ends = np.arange(run.steps + 1) * known[run.key]
         return Priced(ends, count(run)["bytes_per_worker"])
 
     return price
 
 
-def _time_steps(run: Run, task: Task, data: Data, stretches: int = 7) -> float:
+def _measure_step_seconds(run: Run, task: Task, data: Data, repeats: int = 7) -> float:
     shards = Shards.deal(data, run.workers, run.sharding, run.samples, run.seed)
     workers = Workers.devices(run.shape)
     batch = workers.stack(shards.batch(0, workers.own))
     program = build(run, task, workers, shards.batch(0, workers.own))
     state, seconds, steps = program.state, [], 1
-    while len(seconds) < stretches:
+    while len(seconds) < repeats:
         begin = time.perf_counter()
         for _ in range(steps):
             state, report = program.step(state, batch)
@@ -182,11 +182,11 @@ def time_gradient(run: Run, task: Task, data: Data, repeats: int = 20) -> float:
     """Measure the time of one worker's gradient on this machine, in seconds."""
     shards = Shards.deal(data, run.workers, run.sharding, run.samples, run.seed)
     batch = jax.tree.map(lambda x: x[0], shards.batch(0))
-    take = jax.jit(gradient(run, task, jax.value_and_grad))
+    grad_fn = jax.jit(gradient(run, task, jax.value_and_grad))
     params, seconds = jax.jit(task.init)(jax.random.key(run.seed)), []
     for _ in range(1 + repeats):
         begin = time.perf_counter()
-        jax.block_until_ready(take(params, batch))
+        jax.block_until_ready(grad_fn(params, batch))
         seconds.append(time.perf_counter() - begin)
     return statistics.median(seconds[1:])
 
@@ -215,29 +215,29 @@ def how(
         Values by path.
     """
     (algorithm,) = config.algorithms
-    known, at = catalog.parameters(algorithm.name), f"algorithms.{algorithm.label}"
-    opened: dict[str, list[Any]] = {}
+    known, prefix = catalog.parameters(algorithm.name), f"algorithms.{algorithm.label}"
+    options: dict[str, list[Any]] = {}
     leaves = jax.tree.leaves(jax.eval_shape(task.init, jax.random.key(0)))
     size = sum(x.size * x.dtype.itemsize for x in leaves)
     if there is not None and not config.placement and per_node == 1:
         seconds = there.seconds(size)[~np.eye(there.num_devices, dtype=bool)]
-        if seconds.size and seconds.max() > (1 + _GAIN) * seconds.min():
+        if seconds.size and seconds.max() > (1 + _MIN_SPEEDUP) * seconds.min():
             best = network.embed(there, topologies.ring(config.workers), size)
-            opened["placement"] = ["", ",".join(map(str, best.device_of))]
+            options["placement"] = ["", ",".join(map(str, best.device_of))]
     if on_cpus and not config.overlap:
-        opened["overlap"] = [False, True]
+        options["overlap"] = [False, True]
     if per_node > 1 and config.per_node == 1:
-        opened["per_node"] = [1, per_node]
+        options["per_node"] = [1, per_node]
     if "plan" in known:
-        opened[f"{at}.plan"] = list(typing.get_args(Plan))
+        options[f"{prefix}.plan"] = list(typing.get_args(Plan))
     if "bucket_bytes" in known:
         most = math.ceil(math.log(size / 2**20, 4))  # one bucket holds everything
-        opened[f"{at}.bucket_bytes"] = [2**20 * 4**k for k in range(most + 1)]
-    given = {f"{at}.{name}" for name in algorithm.arguments}
-    return {path: v for path, v in opened.items() if v and path not in given}
+        options[f"{prefix}.bucket_bytes"] = [2**20 * 4**k for k in range(most + 1)]
+    given = {f"{prefix}.{name}" for name in algorithm.arguments}
+    return {path: v for path, v in options.items() if v and path not in given}
 
 
-_WHAT: Mapping[str, Sequence[Any]] = {
+_LEARNING_GRID: Mapping[str, Sequence[Any]] = {
     "local_steps": (4, 16),
     "compressor": ("minmax_uint8", "blockwise(4)", "sign(l1)", "topk(0.01)"),
     "ratio": (0.001, 0.01, 0.1),
@@ -254,14 +254,14 @@ def what(config: ExperimentConfig) -> dict[str, list[Any]]:
         changed.
     """
     (algorithm,) = config.algorithms
-    known, at = catalog.parameters(algorithm.name), f"algorithms.{algorithm.label}"
-    opened = {}
-    for name in (_WHAT.keys() & known.keys()) - algorithm.arguments.keys():
+    known, prefix = catalog.parameters(algorithm.name), f"algorithms.{algorithm.label}"
+    options = {}
+    for name in (_LEARNING_GRID.keys() & known.keys()) - algorithm.arguments.keys():
         own = known[name].default
         own = own.facts.name if isinstance(own, Compressor) else own
         values = [] if own is inspect.Parameter.empty else [own]
-        opened[f"{at}.{name}"] = [*dict.fromkeys([*values, *_WHAT[name]])]
-    return dict(sorted(opened.items()))
+        options[f"{prefix}.{name}"] = [*dict.fromkeys([*values, *_LEARNING_GRID[name]])]
+    return dict(sorted(options.items()))
 
 
 # --- the search ---
@@ -298,7 +298,7 @@ def descend(
             except ConfigError:
                 continue  # the algorithm rejects this combination
             seen(own)
-            if own.priced.step < (1 - _GAIN) * best.priced.step:
+            if own.priced.step < (1 - _MIN_SPEEDUP) * best.priced.step:
                 best, improves = own, True
     return best
 
@@ -352,36 +352,41 @@ def race(
     Returns:
         All candidates, the fastest first.
     """
-    left, out = list(candidates), []
-    later = math.ceil(math.log(max(1.0, len(left) / _FINALISTS), 3) - 1e-9)
-    for share in (3.0**-k for k in range(later, 0, -1)):
+    left, eliminated = list(candidates), []
+    rounds = math.ceil(math.log(max(1.0, len(left) / _FINALISTS), 3) - 1e-9)
+    for share in (3.0**-k for k in range(rounds, 0, -1)):
         budget = share * statistics.median(float(own.priced.ends[-1]) for own in left)
         tried = []
         for own in left:
             fit = int(np.searchsorted(own.priced.ends, budget, "right")) - 1
-            tried.append(_until(own, _trials(own, fit, 1, train), target))
-        tried.sort(key=lambda own: _merit(own, budget))
+            tried.append(_score_trials(own, _run_trials(own, fit, 1, train), target))
+        tried.sort(key=lambda own: _ranking_key(own, budget))
         kept = max(_FINALISTS, math.ceil(len(left) / 3))
-        out[:0] = tried[kept:]
+        eliminated[:0] = tried[kept:]
         left = [own.candidate for own in tried[:kept]]
     steps = max(own.run.steps for own in left)
-    last = [_until(own, _trials(own, steps, seeds, train), target) for own in left]
-    return [*sorted(last, key=_merit), *out]
+    last = [
+        _score_trials(own, _run_trials(own, steps, seeds, train), target)
+        for own in left
+    ]
+    return [*sorted(last, key=_ranking_key), *eliminated]
 
 
-def _merit(own: Scored, budget: float = math.inf) -> tuple[float, float]:
+def _ranking_key(scored: Scored, budget: float = math.inf) -> tuple[float, float]:
     """Return a sort key: time to the target, else the best metric within the budget."""
-    if own.mean <= budget and math.isfinite(own.mean):
-        return own.mean, 0.0
-    trial, after = own.trials[0], own.candidate.seconds
+    if scored.mean <= budget and math.isfinite(scored.mean):
+        return scored.mean, 0.0
+    trial, time_at = scored.trials[0], scored.candidate.seconds
     metric = metric_of(trial)
-    there = [r for r in trial.metrics if metric in r and after(r["step"]) <= budget]
-    return math.inf, -max((_signed(trial, r[metric]) for r in there), default=-math.inf)
+    evals = [r for r in trial.metrics if metric in r and time_at(r["step"]) <= budget]
+    return math.inf, -max(
+        (_as_score(trial, r[metric]) for r in evals), default=-math.inf
+    )
 
 
-def _trials(own: Candidate, steps: int, seeds: int, train: Train) -> list[Finished]:
-    """Train for a number of steps with some seeds, with about 40 evaluations."""
-    steps = min(own.run.steps, max(_SHORTEST, steps))
+def _run_trials(own: Candidate, steps: int, seeds: int, train: Train) -> list[Finished]:
+    """Train a candidate once per seed, with about 40 evaluations in each run."""
+    steps = min(own.run.steps, max(_MIN_TRIAL_STEPS, steps))
     (algorithm,) = own.config.algorithms
     algorithm = dataclasses.replace(algorithm, may_diverge=True)
     changes: dict[str, Any] = {"steps": steps, "eval_every": max(1, steps // 40)}
@@ -402,12 +407,12 @@ def metric_of(trial: Finished) -> str:
     return next(key for key in trial.summary if key.startswith("eval/"))
 
 
-def _signed(trial: Finished, value: float) -> float:
+def _as_score(trial: Finished, value: float) -> float:
     """Return the value with the sign that makes larger values better."""
     return value if "accuracy" in metric_of(trial) else -value
 
 
-def _until(own: Candidate, trials: list[Finished], target: float) -> Scored:
+def _score_trials(own: Candidate, trials: list[Finished], target: float) -> Scored:
     """Return when each trial reaches the target, in steps and in seconds."""
     found = [reached([trial], metric_of(trial), target)[1][0] for trial in trials]
     steps = np.nan_to_num(np.array(found), nan=math.inf)
@@ -423,8 +428,8 @@ class Workforce(NamedTuple):
 
     Attributes:
         best: the number of workers.
-        low: the smallest number that is best for a single seed.
-        high: the largest number that is best for a single seed.
+        low: the smallest of the best numbers of the individual seeds.
+        high: the largest of them.
         seconds: predicted time to the target by number of workers.
     """
 
@@ -459,8 +464,8 @@ def workforce(
             config = _with_workers(own.candidate.config, n)
             (run,) = catalog.resolve(config)
             other = own.candidate._replace(run=run, config=config)
-            trials = _trials(other, run.steps, seeds, train)
-            at[n] = _until(own.candidate, trials, target).steps
+            trials = _run_trials(other, run.steps, seeds, train)
+            at[n] = _score_trials(own.candidate, trials, target).steps
     got = {n: steps for n, steps in at.items() if np.isfinite(steps).all()}
     if len(got) < 2:
         return None
@@ -477,6 +482,6 @@ def workforce(
         )
 
     found = choose(steps.mean(1))
-    alone = [choose(own)[0].workers for own in steps.T]
+    by_seed = [choose(own)[0].workers for own in steps.T]
     seconds = {choice.workers: choice.seconds for choice in sorted(found)}
-    return Workforce(found[0].workers, min(alone), max(alone), seconds)
+    return Workforce(found[0].workers, min(by_seed), max(by_seed), seconds)

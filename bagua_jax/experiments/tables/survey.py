@@ -54,7 +54,7 @@ _RESULTS = Path("benchmarks/results")
 
 
 class Surveyed(NamedTuple):
-    """A configuration of an algorithm that pages show; see ``entries.Example``."""
+    """A documented configuration of an algorithm; see ``entries.Example``."""
 
     algorithm: str
     options: Mapping[str, Any]
@@ -80,7 +80,7 @@ _ROWS = {
 SURVEY = tuple(row for rows in _ROWS.values() for row in rows)
 """Every algorithm of the registry, in the configurations of ``tables/examples.py``."""
 FIRST = {name: rows[0] for name, rows in _ROWS.items()}
-"""The configuration of each algorithm that lists show."""
+"""The first configuration of each algorithm; ``bagua-jax list`` shows it."""
 
 
 def label(row: Surveyed) -> str:
@@ -272,12 +272,12 @@ class Costs(NamedTuple):
     growth: float = math.nan
     """Bytes sent with 1,024 workers, relative to those with 8."""
     crossing: float = math.inf
-    """Number of workers from which it sends more than an all-reduce."""
+    """Number of workers above which it sends more than an all-reduce."""
     seconds: float = math.nan
     """Predicted communication time with 1,024 workers."""
 
 
-_FEW, _MANY = "8x32768", "1024x32768"  # workers x width of the matrix, in growth.json
+_KEY_8, _KEY_1024 = "8x32768", "1024x32768"  # workers x matrix width, in growth.json
 _LEAVES = "300"  # leaves of the model in compile.json
 ADAM = "optax.adam after lax.pmean"
 
@@ -304,7 +304,7 @@ def costs(results: Path = _RESULTS) -> dict[str, Costs]:
         own = compiling.get(name, {}).get(how, {}).get(_LEAVES)
         if not own:
             return math.nan
-        # Older results have no time of Adam that was measured alternately with them.
+        # Older results lack their own Adam timing, so they use the shared one.
         adam = own.get("adam") or compiling[ADAM]["effort"][_LEAVES]["seconds"]
         return own["seconds"] / adam
 
@@ -312,12 +312,12 @@ def costs(results: Path = _RESULTS) -> dict[str, Costs]:
     for name in map(label, SURVEY):
         sent = growth.get(name, {})
         more: dict[str, float] = {}
-        if {_FEW, _MANY} <= sent.keys():
+        if {_KEY_8, _KEY_1024} <= sent.keys():
             first, last = (
-                sent[at]["bytes"] / mean[at]["bytes"] for at in (_FEW, _MANY)
+                sent[at]["bytes"] / mean[at]["bytes"] for at in (_KEY_8, _KEY_1024)
             )
-            more["growth"] = sent[_MANY]["bytes"] / sent[_FEW]["bytes"]
-            more["seconds"] = sent[_MANY]["seconds"]
+            more["growth"] = sent[_KEY_1024]["bytes"] / sent[_KEY_8]["bytes"]
+            more["seconds"] = sent[_KEY_1024]["seconds"]
             if last > 1.5 * first:  # the ratio is a power of the number of workers
                 power = math.log(last / first) / math.log(1024 / 8)
                 more["crossing"] = 1024 * last ** (-1 / power)
@@ -437,10 +437,10 @@ def to_markdown(
             row.known_as,
             row.entry.placement,
             *sent,
-            _cell(own.growth, ".3g"),
-            _cell(own.memory, ".1f"),
-            _cell(own.compiling, ".1f"),
-            _cell(own.compiling_flattened, ".1f"),
+            _format_cell(own.growth, ".3g"),
+            _format_cell(own.memory, ".1f"),
+            _format_cell(own.compiling, ".1f"),
+            _format_cell(own.compiling_flattened, ".1f"),
             row.peers,
         )
         lines.append(f"| {' | '.join(cells)} |")
@@ -464,7 +464,7 @@ def to_markdown(
     )
 
 
-def _cell(number: float, form: str) -> str:
+def _format_cell(number: float, form: str) -> str:
     return "" if math.isnan(number) else format(number, form)
 
 

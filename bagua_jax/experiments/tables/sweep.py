@@ -96,14 +96,14 @@ def settings(found: Iterable[Finished], fields: Collection[str]) -> list[Setting
         groups.setdefault(repr((run.label, values)), setting).runs.append(run)
     order = list(dict.fromkeys(own.label for own in groups.values()))
     return sorted(
-        groups.values(), key=lambda own: (order.index(own.label), *_sortable(own))
+        groups.values(), key=lambda own: (order.index(own.label), *_sort_key(own))
     )
 
 
-def _sortable(own: Setting) -> list[tuple[float, str]]:
+def _sort_key(setting: Setting) -> list[tuple[float, str]]:
     return [
         (value, "") if isinstance(value, int | float) else (math.inf, str(value))
-        for value in own.values.values()
+        for value in setting.values.values()
     ]
 
 
@@ -146,11 +146,11 @@ def write(
     found = settings([own for place in done for own in load(place)], grid)
     chosen = best(found)
     fields = [field for field in grid if field != "seed"]
-    console.print(_table(found, chosen, fields))
+    console.print(_settings_table(found, chosen, fields))
     rule = "highest" if "accuracy" in found[0].metric else "lowest"
     console.print(
         "± is the standard error over seeds. *: the best setting of its algorithm, "
-        f"with the {rule} mean {_words(found[0].metric)} and no diverged run. "
+        f"with the {rule} mean {_metric_name(found[0].metric)} and no diverged run. "
         f"{ranking.TIE}",
         style="dim",
     )
@@ -159,11 +159,11 @@ def write(
             "algorithm": own.label,
             "settings": own.values,
             "best": chosen.get(own.label) is own,
-            "tie": _mark(own, chosen) == " =",
+            "tie": _rank_marker(own, chosen) == " =",
             "diverged": own.diverged,
             "metric": own.metric,
-            "mean": _finite(own.over_seeds(own.metric)[0]),
-            "standard_error": _finite(own.over_seeds(own.metric)[1]),
+            "mean": _finite_or_none(own.over_seeds(own.metric)[0]),
+            "standard_error": _finite_or_none(own.over_seeds(own.metric)[1]),
             "runs": [run.folder.name for run in own.runs],
         }
         for own in found
@@ -182,25 +182,27 @@ def write(
     written = ["sweep.json", "report.html"]
     if chosen:
         console.print("Drawing the figure ...", style="dim")
-        _draw(found, chosen, folder / "sweep.png", config.experiment)
+        _draw_figure(found, chosen, folder / "sweep.png", config.experiment)
         written.append("sweep.png")
     names = ", ".join(written)
     console.print(f"In {folder}: {names}", soft_wrap=True)
 
 
-def _finite(value: float) -> float | None:
+def _finite_or_none(value: float) -> float | None:
     return value if math.isfinite(value) else None
 
 
-def _words(metric: str) -> str:
+def _metric_name(metric: str) -> str:
     return metric.removeprefix("eval/").replace("_", " ")
 
 
-def _number(metric: str, mean: float, error: float) -> str:
+def _format_metric(metric: str, mean: float, error: float) -> str:
     """Format a mean with its error; empty if the mean is not finite.
 
-    >>> _number("eval/accuracy", 0.97123, 0.0021), _number("eval/loss", 0.5, math.nan)
-    ('97.12 ± 0.21%', '0.5')
+    >>> _format_metric("eval/accuracy", 0.97123, 0.0021)
+    '97.12 ± 0.21%'
+    >>> _format_metric("eval/loss", 0.5, math.nan)
+    '0.5'
     """
     if not math.isfinite(mean):
         return ""
@@ -209,29 +211,29 @@ def _number(metric: str, mean: float, error: float) -> str:
     return written(mean, error)
 
 
-def _diverged_note(own: Setting) -> str:
+def _diverged_note(setting: Setting) -> str:
     """Return how many of a setting's runs diverged."""
-    count = len(own.runs)
-    return "diverged" + f" ({own.diverged} of {count})" * (own.diverged < count)
+    count = len(setting.runs)
+    return "diverged" + f" ({setting.diverged} of {count})" * (setting.diverged < count)
 
 
-def _mark(own: Setting, chosen: Mapping[str, Setting]) -> str:
+def _rank_marker(setting: Setting, chosen: Mapping[str, Setting]) -> str:
     """Mark the best setting of an algorithm, and those that tie with it."""
-    if own.diverged:
+    if setting.diverged:
         return ""
-    top = chosen[own.label]
-    finals = (ranking.by_seed(each.runs, own.metric) for each in (own, top))
-    return " *" if own is top else " =" * ranking.is_tie(*finals)
+    top = chosen[setting.label]
+    finals = (ranking.by_seed(each.runs, setting.metric) for each in (setting, top))
+    return " *" if setting is top else " =" * ranking.is_tie(*finals)
 
 
-def _table(
+def _settings_table(
     found: Sequence[Setting], chosen: Mapping[str, Setting], fields: Sequence[str]
 ) -> Table:
     metric = found[0].metric
     headers = [_short(field) for field in fields]
     rows = []
     for own in found:
-        label = Text(own.label + _mark(own, chosen), "bold")
+        label = Text(own.label + _rank_marker(own, chosen), "bold")
         values = (own.values.get(field, "") for field in fields)
         cells = [f"{v:g}" if isinstance(v, float) else str(v) for v in values]
         sent = own.runs[0].summary["wire"]
@@ -240,12 +242,13 @@ def _table(
                 label,
                 *cells,
                 str(len(own.runs)),
-                _number(metric, *own.over_seeds(own.metric)) or _diverged_note(own),
-                _number("", *own.over_seeds("train/loss_last_10")),
+                _format_metric(metric, *own.over_seeds(own.metric))
+                or _diverged_note(own),
+                _format_metric("", *own.over_seeds("train/loss_last_10")),
                 human_bytes(sent["bytes_per_worker"]) if sent else "not counted",
             ]
         )
-    numbers = ["seeds", _words(metric), "training loss", "bytes /step"]
+    numbers = ["seeds", _metric_name(metric), "training loss", "bytes /step"]
     return Table(
         ["algorithm", *headers, *numbers], rows, optional=["training loss", "seeds"]
     )
@@ -254,12 +257,12 @@ def _table(
 # --- the figure ---
 
 
-def _draw(
+def _draw_figure(
     found: Sequence[Setting], chosen: Mapping[str, Setting], path: Path, title: str
 ) -> None:
     """Plot the best settings, and the final metric against the field that varies."""
     metric = found[0].metric
-    varies = _numeric([own for own in found if not own.diverged])
+    varies = _varying_numeric_field([own for own in found if not own.diverged])
     with drawing() as plt:
         figure, panels = plt.subplots(1, 2 + bool(varies), squeeze=False)
         panels = panels[0]
@@ -268,14 +271,16 @@ def _draw(
         looks = {label: line_style(i) for i, label in enumerate(labels)}
         for own in chosen.values():
             for panel, key in zip(panels, ("train/loss", metric), strict=False):
-                _band(panel, own, key, looks[own.label])
-        for panel, name in zip(panels, ("training loss", _words(metric)), strict=False):
+                _plot_mean(panel, own, key, looks[own.label])
+        for panel, name in zip(
+            panels, ("training loss", _metric_name(metric)), strict=False
+        ):
             panel.set_xlabel("optimizer steps")
             panel.set_title(f"{name}, best settings")
             if "accuracy" not in name:
                 scale_losses(panel)
         if varies:
-            _against(panels[2], found, varies, metric, looks)
+            _plot_metric_vs_field(panels[2], found, varies, metric, looks)
         figure.suptitle(f"{title}: mean over seeds, ± one standard error", fontsize=10)
         handles, labels = panels[0].get_legend_handles_labels()
         columns = legend_columns(labels, figure)
@@ -283,7 +288,7 @@ def _draw(
         figure.savefig(path)
 
 
-def _band(panel: Any, own: Setting, key: str, look: Mapping[str, Any]) -> None:
+def _plot_mean(panel: Any, own: Setting, key: str, look: Mapping[str, Any]) -> None:
     """Plot the mean of a curve over seeds with its standard error."""
     curves = [{r["step"]: r[key] for r in run.metrics if key in r} for run in own.runs]
     steps = sorted(set.intersection(*map(set, curves)))
@@ -299,8 +304,8 @@ def _short(field: str) -> str:
     return field.rpartition(".")[2].replace("_", " ")
 
 
-def _numeric(found: Sequence[Setting]) -> str:
-    """Return the only field with varying numbers; empty if there is not exactly one."""
+def _varying_numeric_field(found: Sequence[Setting]) -> str:
+    """Return the numeric field that varies; empty unless there is exactly one."""
     fields = dict.fromkeys(field for own in found for field in own.values)
     numeric = []
     for field in fields:
@@ -310,14 +315,13 @@ def _numeric(found: Sequence[Setting]) -> str:
     return numeric[0] if len(numeric) == 1 else ""
 
 
-def _against(
+def _plot_metric_vs_field(
     panel: Any,
     found: Sequence[Setting],
     field: str,
     metric: str,
     looks: Mapping[str, Mapping[str, Any]],
 ) -> None:
-    """Plot the final metric against the field that varies."""
     everything = []
     for label, look in looks.items():
         rows = sorted(
@@ -338,4 +342,4 @@ def _against(
     if len(at) == 1 or np.diff(along).min() > (along[-1] - along[0]) / 8:
         panel.set_xticks(at, [f"{x:g}" for x in at])  # room for every value
     panel.set_xlabel(_short(field))
-    panel.set_title(f"final {_words(metric)}")
+    panel.set_title(f"final {_metric_name(metric)}")

@@ -1,4 +1,4 @@
-"""Tables of the command line, drawn by rich: no number is cut on a narrow terminal."""
+"""Command-line tables, drawn by rich, that never truncate a number."""
 
 from collections.abc import Collection, Iterable, Sequence
 
@@ -20,14 +20,14 @@ _TEXT_WIDTH = 30  # smallest width of a column of text
 class Table:
     """A table that fits any terminal.
 
-    Headers are wrapped to the width of their cells, and cells if there is no room. If
+    Headers wrap to the width of their cells; cells wrap only if there is no room. If
     the columns still do not fit, each row is printed as a list of ``header: cell``.
 
     Args:
         headers: headers of the columns.
         rows: cells as plain text (no markup), or styled. Missing last cells are empty.
         title: printed above the table.
-        keys: number of first columns that name a row.
+        keys: number of leading columns that identify a row.
         words: headers of columns with text.
         left: headers of further columns that are aligned to the left, as names and text
             are; others are aligned to the right.
@@ -63,40 +63,42 @@ class Table:
         ]
         for row in self.rows:
             row += [Text()] * (len(self.headers) - len(row))
-        self._keys, self._words = keys, words
-        self._left = {*self.headers[:keys], *words, *left}
+        self._num_keys, self._text_columns = keys, words
+        self._left_aligned = {*self.headers[:keys], *words, *left}
         self._optional = [header for header in optional if header in self.headers]
 
     def __rich_console__(
         self, console: Console, options: ConsoleOptions
     ) -> RenderResult:
         """Yield the title, and the table or the list."""
-        if hidden := self._hidden(options.max_width):
+        if hidden := self._hidden_columns(options.max_width):
             kept = [i for i, header in enumerate(self.headers) if header not in hidden]
             yield Table(
                 [self.headers[i] for i in kept],
                 ([row[i] for i in kept] for row in self.rows),
                 title=self.title,
-                keys=self._keys,
-                words=self._words,
-                left=self._left,
+                keys=self._num_keys,
+                words=self._text_columns,
+                left=self._left_aligned,
             )
             yield Text(f"A wider terminal also shows: {', '.join(hidden)}.", "dim")
             return
         if self.title:
             yield Text(self.title, "italic")
-        if widths := self._widths(console, options):
+        if widths := self._column_widths(console, options):
             rule = box.Box(str(box.SIMPLE_HEAD).replace("─", "-"), ascii=True)
-            yield self._grid(widths, rule if options.ascii_only else box.SIMPLE_HEAD)
+            yield self._to_rich(widths, rule if options.ascii_only else box.SIMPLE_HEAD)
             return
         for row in self.rows:
-            yield Text("  ").join(row[: self._keys])
-            for header, cell in list(zip(self.headers, row, strict=True))[self._keys :]:
+            yield Text("  ").join(row[: self._num_keys])
+            for header, cell in list(zip(self.headers, row, strict=True))[
+                self._num_keys :
+            ]:
                 if cell:
                     name = Text(" ".join(header.split()), "bold")
                     yield Text.assemble("  ", name, ": ", cell)
 
-    def _hidden(self, width: int) -> list[str]:
+    def _hidden_columns(self, width: int) -> list[str]:
         """Return the optional columns for which there is no room."""
         needed = [
             _GAP
@@ -112,7 +114,7 @@ class Table:
                 excess -= needed[self.headers.index(header)]
         return hidden
 
-    def _grid(self, widths: Sequence[int], rule: box.Box) -> RichTable:
+    def _to_rich(self, widths: Sequence[int], rule: box.Box) -> RichTable:
         grid = RichTable(
             box=rule,
             show_edge=False,
@@ -121,15 +123,15 @@ class Table:
             padding=(0, _GAP - 1, 0, 0),
         )
         for header, width in zip(self.headers, widths, strict=True):
-            side = "left" if header in self._left else "right"
+            side = "left" if header in self._left_aligned else "right"
             head = Align(Text(header, "bold", justify=side), side, vertical="bottom")
             grid.add_column(head, justify=side, overflow="fold", width=width)
         for row in self.rows:
             grid.add_row(*row)
         return grid
 
-    def _widths(self, console: Console, options: ConsoleOptions) -> list[int]:
-        """Return the width of each column; nothing if a number would be cut.
+    def _column_widths(self, console: Console, options: ConsoleOptions) -> list[int]:
+        """Return the width of each column; empty if a number would be truncated.
 
         Columns get the width of their longest word first. The remaining width goes to
         names and numbers, and then to text.
@@ -141,18 +143,18 @@ class Table:
             low, high = Measurement.get(console, unlimited, cells)
             low = max([low, *map(cell_len, header.split())])
             high = max(low, high)
-            if header in self._words:
+            if header in self._text_columns:
                 low = max(low, min(high, _TEXT_WIDTH))
             least.append(low)
             whole.append(high)
         room = options.max_width - sum(least) - _GAP * (len(least) - 1)
-        for i in range(self._keys if room < 0 else 0):
+        for i in range(self._num_keys if room < 0 else 0):
             folded = min(least[i], max(_NAME_WIDTH, least[i] + room))
             least[i], room = folded, room + least[i] - folded
         if room < 0:
             return []
         wanted = [high - low for low, high in zip(least, whole, strict=True)]
-        is_text = [header in self._words for header in self.headers]
+        is_text = [header in self._text_columns for header in self.headers]
         for kind in (False, True):
             chosen = [i for i, each in enumerate(is_text) if each is kind]
             share = min(1.0, room / max(1, sum(wanted[i] for i in chosen)))

@@ -71,21 +71,21 @@ def table(rows: Sequence[Row], target: float | None) -> Table:
         headers.append("best number of workers")
     shown = []
     for row in rows:
-        own, scored, people = row
+        own, scored, scale = row
         cells = [own.run.label, settings(own.chosen) or "as written"]
         cells += [f"{1e3 * own.priced.step:.4g}", human_bytes(own.priced.sent)]
         if scored:
             last = [trial.summary[metric_of(trial)] for trial in scored.trials]
             cells += [str(scored.trials[0].summary["steps"]), f"{np.mean(last):.4g}"]
-            cells += _reached(scored)
-        if people:
-            span = f" ({people.low} to {people.high})" * (people.low < people.high)
-            cells.append(f"{people.best}{span}")
+            cells += _target_cells(scored)
+        if scale:
+            span = f" ({scale.low} to {scale.high})" * (scale.low < scale.high)
+            cells.append(f"{scale.best}{span}")
         shown.append(cells)
     return Table(headers, shown, words=["settings"])
 
 
-def _reached(scored: Scored) -> list[str]:
+def _target_cells(scored: Scored) -> list[str]:
     if not math.isfinite(scored.mean):
         return ["not reached", ""]
     error = "" if math.isnan(scored.error) else f" ± {scored.error:.2g}"
@@ -94,7 +94,7 @@ def _reached(scored: Scored) -> list[str]:
 
 def facts(row: Row) -> dict[str, Any]:
     """Return the numbers of a row, for JSON."""
-    own, scored, people = row
+    own, scored, scale = row
     found: dict[str, Any] = {
         "algorithm": own.run.label,
         "settings": own.chosen,
@@ -108,7 +108,7 @@ def facts(row: Row) -> dict[str, Any]:
             "steps_to_target": scored.steps.tolist() if reached else None,
             "seconds_to_target": scored.seconds.tolist() if reached else None,
         }
-    return found | ({"workers": people._asdict()} if people else {})
+    return found | ({"workers": scale._asdict()} if scale else {})
 
 
 def draw(

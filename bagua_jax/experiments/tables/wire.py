@@ -46,9 +46,9 @@ def make(
     rows: list[Sent] = []
 
     def compare(run: Run, lowered: jax.stages.Lowered) -> None:
-        meant, sent = lowered.as_text(debug_info=True), _compile(lowered, place)
-        steady = wire.compare(meant, sent)
-        first = wire.compare(wire.in_warmup(meant), wire.in_warmup(sent))
+        before, sent = lowered.as_text(debug_info=True), _compile_hlo(lowered, place)
+        steady = wire.compare(before, sent)
+        first = wire.compare(wire.in_warmup(before), wire.in_warmup(sent))
         rows.append(Sent(run.label, "in the long run", None, steady))
         steps = warmup_steps(run.algorithm.arguments)
         if steps and first != steady:
@@ -57,7 +57,7 @@ def make(
     return rows, lower_each(config, place, compare, say)
 
 
-def _compile(lowered: jax.stages.Lowered, place: Place) -> str:
+def _compile_hlo(lowered: jax.stages.Lowered, place: Place) -> str:
     """Return optimized HLO for the cluster or for host devices."""
     if place.cluster:
         return planning.compile_lowered(lowered, place.cluster).as_text()
@@ -73,8 +73,8 @@ def table(rows: Sequence[Sent], place: Place) -> Table:
         columns += ["inside a node", "between nodes"]
     shown = []
     for row in rows:
-        meant, sent = row.comparison.intended, row.comparison.compiled
-        numbers = [meant.messages_per_worker, meant.bytes_per_worker]
+        before, sent = row.comparison.intended, row.comparison.compiled
+        numbers = [before.messages_per_worker, before.bytes_per_worker]
         numbers += [sent.messages_per_worker, sent.bytes_per_worker]
         if place.nodes is not None:
             numbers += [sent.bytes_inside(place.nodes), sent.bytes_between(place.nodes)]
@@ -92,7 +92,7 @@ def table(rows: Sequence[Sent], place: Place) -> Table:
 def facts(rows: Sequence[Sent], place: Place) -> list[dict[str, Any]]:
     """Return all numbers of the rows for JSON, with each collective."""
 
-    def side(counted: wire.WireCount) -> dict[str, Any]:
+    def to_json(counted: wire.WireCount) -> dict[str, Any]:
         found: dict[str, Any] = {
             "bytes_per_worker": counted.bytes_per_worker,
             "messages_per_worker": counted.messages_per_worker,
@@ -112,8 +112,8 @@ def facts(rows: Sequence[Sent], place: Place) -> list[dict[str, Any]]:
             "algorithm": row.label,
             "phase": row.phase,
             "steps": row.steps,
-            "intended": side(row.comparison.intended),
-            "compiled": side(row.comparison.compiled),
+            "intended": to_json(row.comparison.intended),
+            "compiled": to_json(row.comparison.compiled),
             "differences_in_bytes": row.comparison.differences,
         }
         for row in rows

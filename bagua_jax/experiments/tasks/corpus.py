@@ -15,9 +15,9 @@ __all__ = ["MAX_BYTES", "Corpus", "read_corpus"]
 
 MAX_BYTES = 512 * 2**20
 """Largest size of all files together, in UTF-8."""
-_SECTIONS = 1_000
+_NUM_SECTIONS = 1_000
 _MIN_SAMPLES = 20
-_BATCH = 2**20  # characters that a tokenizer gets at once
+_BATCH_CHARACTERS = 2**20  # approximate size of each piece that is tokenized
 
 
 class Corpus(NamedTuple):
@@ -52,7 +52,7 @@ def read_corpus(text: str, tokenizer: str, window: int) -> Corpus:
         ConfigError: if there is no such text, it is too short or too long, or the
             tokenizer cannot be loaded.
     """
-    files = _files(text)
+    files = _find_text_files(text)
     texts, size = [], 0
     for path in files:
         try:
@@ -66,7 +66,7 @@ def read_corpus(text: str, tokenizer: str, window: int) -> Corpus:
                 "it, or a custom task that reads its data on demand."
             )
     if tokenizer:
-        encode, vocabulary = _tokenizer(tokenizer)
+        encode, vocabulary = _load_tokenizer(tokenizer)
         parts = [encode(content) for content in texts]
     else:
         vocabulary = 256
@@ -79,19 +79,19 @@ def read_corpus(text: str, tokenizer: str, window: int) -> Corpus:
             f"samples of {window} need {_MIN_SAMPLES * window:,}. Use more text or a "
             "smaller window."
         )
-    length = window * max(1, windows // _SECTIONS)
+    length = window * max(1, windows // _NUM_SECTIONS)
     starts = np.arange(0, windows * window, length)
     ends = np.cumsum([len(part) for part in parts])
-    own = np.searchsorted(ends, starts, side="right")
+    file_index = np.searchsorted(ends, starts, side="right")
     return Corpus(
         [stream[start : start + length] for start in starts],
-        (own if len(files) > 1 else np.arange(len(starts))).tolist(),
+        (file_index if len(files) > 1 else np.arange(len(starts))).tolist(),
         vocabulary,
         size / len(stream),
     )
 
 
-def _files(text: str) -> list[Path]:
+def _find_text_files(text: str) -> list[Path]:
     path = os.path.expanduser(text)
     if os.path.isdir(path):
         path = os.path.join(glob.escape(path), "**", "*.txt")
@@ -105,7 +105,7 @@ def _files(text: str) -> list[Path]:
     return files
 
 
-def _tokenizer(name: str) -> tuple[Any, int]:
+def _load_tokenizer(name: str) -> tuple[Any, int]:
     """Return a function from text to tokens, and the size of its vocabulary."""
     try:
         from tokenizers import Tokenizer
@@ -134,7 +134,7 @@ def _tokenizer(name: str) -> tuple[Any, int]:
         lines, batch, size = text.splitlines(keepends=True), [], 0
         batches = [batch]
         for line in lines:
-            if size > _BATCH:
+            if size > _BATCH_CHARACTERS:
                 batch, size = [], 0
                 batches.append(batch)
             batch.append(line)

@@ -109,11 +109,11 @@ def shard(labels: np.ndarray, workers: int, sharding: str, seed: int) -> np.ndar
     if sharding == "label":
         order = order[np.argsort(labels[order], kind="stable")]
     elif (alpha := dirichlet_alpha(sharding)) is not None:
-        return _by_shares(labels, order, workers, alpha, seed)
+        return _dirichlet_shards(labels, order, workers, alpha, seed)
     return order.reshape(workers, size)
 
 
-def _by_shares(
+def _dirichlet_shards(
     labels: np.ndarray, order: np.ndarray, workers: int, alpha: float, seed: int
 ) -> np.ndarray:
     """Assign samples by label shares that are drawn for each worker."""
@@ -217,11 +217,11 @@ class Shards(NamedTuple):
         cls, train: Any, members: np.ndarray, batch_size: int, seed: int
     ) -> "Shards":
         """Return shards with a random order that depends on the seed."""
-        order = functools.partial(_order, seed, members)
+        order = functools.partial(_shuffled_order, seed, members)
         return cls(train, members, batch_size, functools.lru_cache(2)(order))
 
 
-def _order(seed: int, members: np.ndarray, epoch: int) -> np.ndarray:
+def _shuffled_order(seed: int, members: np.ndarray, epoch: int) -> np.ndarray:
     """Draw the order of each worker's samples in an epoch: [n, m]."""
     return np.stack(
         [

@@ -33,7 +33,7 @@ class GPT(NamedTuple):
         vocabulary: number of different tokens.
         width: width of the residual stream; a multiple of twice ``heads``.
         heads: number of attention heads.
-        layers: number of layers; each has attention and a perceptron with a hidden
+        layers: number of layers; each has attention and an MLP with a hidden
             width of four times ``width``.
         compute: dtype of activations and matrix products; parameters are float32.
 
@@ -55,8 +55,8 @@ class GPT(NamedTuple):
     def init(self, key: jax.Array) -> dict[str, Any]:
         """Draw parameters: matrices from N(0, 1 / fan-in), gains of norms are 1.
 
-        Matrices that write to the residual stream are divided by the root of their
-        number, ``2 * layers``.
+        Matrices that write to the residual stream are divided by the square root of
+        their number, ``2 * layers``.
         """
         n, d = self.layers, self.width
         shapes = {
@@ -95,19 +95,22 @@ class GPT(NamedTuple):
             run: ``run(layer, params["layers"], x)``: :func:`scanned`,
                 :func:`recomputed`, or ``bagua_jax.overlap.scan`` with its options.
         """
-        shape, turns = tokens.shape, _turns(tokens.shape[1], self.width // self.heads)
+        shape, turns = (
+            tokens.shape,
+            _rope_angles(tokens.shape[1], self.width // self.heads),
+        )
 
         def layer(p, x):
             p = jax.tree.map(lambda w: w.astype(self.compute), p)
-            parts = jnp.split(_norm(x, p["before"]) @ p["attend"], 3, axis=-1)
+            parts = jnp.split(_rms_norm(x, p["before"]) @ p["attend"], 3, axis=-1)
             q, k, v = (part.reshape(*shape, self.heads, -1) for part in parts)
-            heard = _attend(_turn(q, turns), _turn(k, turns), v)
-            x = x + heard.reshape(x.shape) @ p["attended"]
-            hidden = jax.nn.gelu(_norm(x, p["between"]) @ p["widen"])
+            context = _causal_attention(_apply_rope(q, turns), _apply_rope(k, turns), v)
+            x = x + context.reshape(x.shape) @ p["attended"]
+            hidden = jax.nn.gelu(_rms_norm(x, p["between"]) @ p["widen"])
             return x + hidden @ p["narrow"]
 
         x = run(layer, params["layers"], params["embed"].astype(self.compute)[tokens])
-        last = _norm(x, params["norm"]) @ params["unembed"].astype(self.compute)
+        last = _rms_norm(x, params["norm"]) @ params["unembed"].astype(self.compute)
         return last.astype(jnp.float32)
 
 
@@ -118,27 +121,27 @@ GPT_7B = GPT(vocabulary=32_768, width=4096, heads=32, layers=32, compute=jnp.bfl
 """6.7 billion parameters."""
 
 
-def _attend(q: jax.Array, k: jax.Array, v: jax.Array) -> jax.Array:
+def _causal_attention(q: jax.Array, k: jax.Array, v: jax.Array) -> jax.Array:
     """Compute causal attention; all arguments are [B, T, heads, width]."""
     scores = jnp.einsum("bqhd,bkhd->bhqk", q, k) / math.sqrt(q.shape[-1])
-    so_far = jnp.tril(jnp.ones(scores.shape[-2:], bool))[None, None]
-    scores = jnp.where(so_far, scores.astype(jnp.float32), -jnp.inf)
+    causal_mask = jnp.tril(jnp.ones(scores.shape[-2:], bool))[None, None]
+    scores = jnp.where(causal_mask, scores.astype(jnp.float32), -jnp.inf)
     return jnp.einsum("bhqk,bkhd->bqhd", jax.nn.softmax(scores).astype(v.dtype), v)
 
 
-def _norm(x: jax.Array, gain: jax.Array) -> jax.Array:
+def _rms_norm(x: jax.Array, gain: jax.Array) -> jax.Array:
     wide = x.astype(jnp.float32)
     wide = wide * lax.rsqrt(jnp.mean(wide * wide, axis=-1, keepdims=True) + 1e-6)
     return wide.astype(x.dtype) * gain.astype(x.dtype)[None, None]
 
 
-def _turns(length: int, width: int) -> jax.Array:
+def _rope_angles(length: int, width: int) -> jax.Array:
     """Return angles of rotary position embeddings, [T, width / 2]."""
-    slower = 10_000 ** -(jnp.arange(0, width, 2) / width)
-    return jnp.arange(length)[:, None] * slower[None]
+    frequencies = 10_000 ** -(jnp.arange(0, width, 2) / width)
+    return jnp.arange(length)[:, None] * frequencies[None]
 
 
-def _turn(x: jax.Array, turns: jax.Array) -> jax.Array:
+def _apply_rope(x: jax.Array, turns: jax.Array) -> jax.Array:
     """Rotate pairs of features [B, T, heads, width] by their angles."""
     first, second = jnp.split(x, 2, axis=-1)
     cos, sin = (f(turns)[None, :, None].astype(x.dtype) for f in (jnp.cos, jnp.sin))

@@ -31,7 +31,7 @@ def read_images(name: Literal["digits", "mnist5k"]) -> tuple[np.ndarray, np.ndar
         return arrays["images"], arrays["labels"].astype(int)
 
 
-def _classifier(title: str, network: networks.Network, read) -> Task:
+def _image_task(title: str, network: networks.Network, read) -> Task:
     """Make a task of a network that returns logits: cross entropy and accuracy."""
 
     def init(key):
@@ -85,7 +85,7 @@ def mnist5k() -> Task:
         Dense_0={"kernel": (7 * 7 * 16, 64), "bias": (64,)},
         Dense_1={"kernel": (64, 10), "bias": (10,)},
     )
-    return _classifier("MNIST-5k", networks.Network(shapes, compute), read)
+    return _image_task("MNIST-5k", networks.Network(shapes, compute), read)
 
 
 def digits() -> Task:
@@ -107,4 +107,4 @@ def digits() -> Task:
         Dense_0={"kernel": (64, 10), "bias": (10,)},
         Dense_1={"kernel": (64, 64), "bias": (64,)},
     )
-    return _classifier("scikit-learn's digits", networks.Network(shapes, compute), read)
+    return _image_task("scikit-learn's digits", networks.Network(shapes, compute), read)

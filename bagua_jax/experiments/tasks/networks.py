@@ -1,7 +1,6 @@
 """Small networks as pure functions, with the parameter names that flax gives.
 
-These names keep checkpoints and results of versions whose networks were flax modules
-valid.
+Earlier versions used flax modules; these names keep their checkpoints and runs valid.
 """
 
 from collections.abc import Callable, Mapping

@@ -75,7 +75,7 @@ def transformer(
         window: longest sequence.
         width: width of the residual stream; a multiple of ``heads``.
         heads: number of attention heads.
-        layers: number of layers. Each has attention and a perceptron, both after a
+        layers: number of layers. Each has attention and an MLP, both after a
             layer norm without parameters.
 
     Returns:
@@ -127,7 +127,7 @@ def kjv(text: str = "", tokenizer: str = "", width: int = 64) -> Task:
     if width < 1 or width % 16:
         raise ValueError(f"kjv: width must be a positive multiple of 16, got {width}")
     window = 64
-    title, corpus = _corpus(text, tokenizer, window)
+    title, corpus = _load_corpus(text, tokenizer, window)
     network = transformer(
         corpus.vocabulary, window=window, width=width, heads=width // 16, layers=2
     )
@@ -138,7 +138,7 @@ def kjv(text: str = "", tokenizer: str = "", width: int = 64) -> Task:
     def logits(params, tokens):
         return network.apply({"params": params}, tokens)
 
-    return _predicting(f"{title}, characters", corpus, window, init, logits)
+    return _next_token_task(f"{title}, characters", corpus, window, init, logits)
 
 
 def kjv_gpt(text: str = "", tokenizer: str = "") -> Task:
@@ -187,10 +187,10 @@ def language(
             "language: width must be a multiple of twice heads, and all sizes at least "
             f"1; got window={window}, width={width}, heads={heads}, layers={layers}"
         )
-    title, corpus = _corpus(text, tokenizer, window)
+    title, corpus = _load_corpus(text, tokenizer, window)
     decoder = GPT(corpus.vocabulary, width, heads, layers)
     title = f"{title}, scanned layers"
-    return _predicting(title, corpus, window, decoder.init, decoder.logits)
+    return _next_token_task(title, corpus, window, decoder.init, decoder.logits)
 
 
 def kjv_gpt_1b() -> Task:
@@ -201,16 +201,16 @@ def kjv_gpt_1b() -> Task:
     Parameters, gradients and Adam's moments take 22 GB; ``bagua-jax plan`` compiles the
     task without such a device.
     """
-    title, corpus = _corpus("", "", 2048)
+    title, corpus = _load_corpus("", "", 2048)
 
     def logits(params, tokens):
         return GPT_1B.logits(params, tokens, recomputed)
 
     title = f"{title}, 1.3 billion parameters"
-    return _predicting(title, corpus, 2048, GPT_1B.init, logits)
+    return _next_token_task(title, corpus, 2048, GPT_1B.init, logits)
 
 
-_EDGES = (64, 128, 192, 256)
+_PADDED_LENGTHS = (64, 128, 192, 256)
 
 
 def verses() -> Task:
@@ -225,14 +225,14 @@ def verses() -> Task:
     transformer is that of ``kjv``, with 122,880 parameters. Use ``where: devices`` or
     ``where: processes``: a simulation computes every batch at all four lengths.
     """
-    text, alphabet = _read()
-    longest = _EDGES[-1]
+    text, alphabet = _chapters_and_alphabet()
+    longest = _PADDED_LENGTHS[-1]
     network = transformer(len(alphabet), window=longest, width=64, heads=4, layers=2)
 
     def init(key):
         return network.init(key)["params"]
 
-    def up_to(edge, params, batch):
+    def truncated_loss(edge, params, batch):
         tokens = batch["text"][:, : edge + 1].astype(jnp.int32)
         logits = network.apply({"params": params}, tokens[:, :-1])
         losses = optax.softmax_cross_entropy_with_integer_labels(logits, tokens[:, 1:])
@@ -241,14 +241,14 @@ def verses() -> Task:
 
     def loss(params, batch):
         # Workers may take different branches, because none has a collective.
-        needed = jnp.searchsorted(jnp.array(_EDGES), batch["length"].max())
-        branches = [functools.partial(up_to, edge) for edge in _EDGES]
+        needed = jnp.searchsorted(jnp.array(_PADDED_LENGTHS), batch["length"].max())
+        branches = [functools.partial(truncated_loss, edge) for edge in _PADDED_LENGTHS]
         return jax.lax.switch(needed, branches, params, batch)
 
     def data(seed, workers):
         del workers
-        code = _codes(alphabet)
-        held_out = _held_out(text, seed)
+        code = _ascii_to_token_table(alphabet)
+        held_out = _test_indices(text, seed)
 
         def read(numbers):
             own = [(text[i].book, verse) for i in numbers for verse in text[i].verses]
@@ -256,8 +256,8 @@ def verses() -> Task:
             for row, (_, verse) in zip(rows, own, strict=True):
                 codes = code[np.frombuffer(verse.encode("ascii"), np.uint8)]
                 row[: len(codes)] = codes[: longest + 1]
-            known = np.array([min(len(verse) - 1, longest) for _, verse in own])
-            found = {"text": rows, "length": known.astype(np.int32)}
+            lengths = np.array([min(len(verse) - 1, longest) for _, verse in own])
+            found = {"text": rows, "length": lengths.astype(np.int32)}
             return found, np.array([book for book, _ in own])
 
         train, labels = read(sorted({*range(len(text))} - {*held_out}))
@@ -270,10 +270,10 @@ def verses() -> Task:
         return batch["length"].sum()
 
     title = "King James Bible, verses"
-    return Task(title, init, loss, data, _in_bits(loss), weight)
+    return Task(title, init, loss, data, _make_evaluate(loss), weight)
 
 
-def _in_bits(
+def _make_evaluate(
     loss: Callable[..., jax.Array], bytes_per_token: float | None = None
 ) -> Callable[..., dict[str, jax.Array]]:
     name = "bits_per_byte" if bytes_per_token else "bits_per_character"
@@ -285,22 +285,22 @@ def _in_bits(
     return evaluate
 
 
-def _codes(alphabet: list[str]) -> np.ndarray:
+def _ascii_to_token_table(alphabet: list[str]) -> np.ndarray:
     code = np.zeros(128, np.uint8)
     code[[ord(character) for character in alphabet]] = np.arange(len(alphabet))
     return code
 
 
-def _held_out(text: Sequence[Any], seed: int) -> list[int]:
+def _test_indices(text: Sequence[Any], seed: int) -> list[int]:
     return generator(seed, "split").permutation(len(text))[: len(text) // 20].tolist()
 
 
-def _read() -> tuple[list[Chapter], list[str]]:
+def _chapters_and_alphabet() -> tuple[list[Chapter], list[str]]:
     text = chapters()
     return text, sorted({character for chapter in text for character in chapter.text})
 
 
-def _corpus(text: str, tokenizer: str, window: int) -> tuple[str, Corpus]:
+def _load_corpus(text: str, tokenizer: str, window: int) -> tuple[str, Corpus]:
     """Read custom text, or the King James Bible with its chapters as sections."""
     if text or tokenizer:
         if not text:
@@ -309,21 +309,20 @@ def _corpus(text: str, tokenizer: str, window: int) -> tuple[str, Corpus]:
                 "books/*.txt`."
             )
         return text, read_corpus(text, tokenizer, window + 1)
-    read, alphabet = _read()
-    code = _codes(alphabet)
+    read, alphabet = _chapters_and_alphabet()
+    code = _ascii_to_token_table(alphabet)
     sections = [code[np.frombuffer(c.text.encode("ascii"), np.uint8)] for c in read]
     labels = [chapter.book for chapter in read]
     return "King James Bible", Corpus(sections, labels, len(alphabet), 0.0)
 
 
-def _predicting(
+def _next_token_task(
     title: str,
     corpus: Corpus,
     window: int,
     init: Callable[[jax.Array], Any],
     logits: Callable[[Any, jax.Array], jax.Array],
 ) -> Task:
-    """Make the task of predicting the next token."""
     num_test = 512
 
     def loss(params, batch):
@@ -335,7 +334,7 @@ def _predicting(
 
     def data(seed, workers):
         del workers
-        held_out = _held_out(corpus.sections, seed)
+        held_out = _test_indices(corpus.sections, seed)
 
         def windows(numbers):
             pieces, labels = [], []
@@ -351,5 +350,5 @@ def _predicting(
         test = test[np.linspace(0, len(test) - 1, num_test).astype(int)]
         return Data({"text": train}, labels, {"text": test})
 
-    evaluate = _in_bits(loss, corpus.bytes_per_token)
+    evaluate = _make_evaluate(loss, corpus.bytes_per_token)
     return Task(title, init, loss, data, evaluate)

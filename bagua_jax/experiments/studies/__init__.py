@@ -51,8 +51,8 @@ __all__ = [
 FAST = os.environ.get("BAGUA_FAST") == "1"
 """Whether studies use fewer workers and steps."""
 
-_HOME = Path(str(resources.files("bagua_jax.experiments")))
-_NOTEBOOKS = _HOME / "studies" / "notebooks"
+_PACKAGE_DIR = Path(str(resources.files("bagua_jax.experiments")))
+_NOTEBOOKS = _PACKAGE_DIR / "studies" / "notebooks"
 
 ORDER = (
     "compression_constants",
@@ -92,7 +92,7 @@ def need_devices(count: int) -> None:
 
     try:
         jax.config.update("jax_num_cpu_devices", count)
-    except RuntimeError:  # it has started
+    except RuntimeError:  # JAX is already initialized
         pass
     found = len(jax.devices())
     if found < count:
@@ -172,11 +172,11 @@ def label_ends(axes: Any, gap: float = 11.0, width: float = 0.3) -> None:
     """
     figure = axes.figure
     low, high = axes.get_xlim()
-    to = axes.transScale.transform
-    left, right = to((low, 1))[0], to((high, 1))[0]
-    wide = axes.transScale.inverted().transform((right + width * (right - left), 0))[0]
+    to_scale = axes.transScale.transform
+    left, right = to_scale((low, 1))[0], to_scale((high, 1))[0]
+    x_max = axes.transScale.inverted().transform((right + width * (right - left), 0))[0]
     ticks = [tick for tick in axes.get_xticks() if low <= tick <= high]
-    axes.set_xlim(low, wide)
+    axes.set_xlim(low, x_max)
     axes.set_xticks(ticks)
     figure.canvas.draw()
     scale = 72 / figure.dpi
@@ -185,12 +185,12 @@ def label_ends(axes: Any, gap: float = 11.0, width: float = 0.3) -> None:
         if line.get_label().startswith("_"):
             continue
         points = axes.transData.transform(np.column_stack(line.get_data(orig=False)))
-        ends.append((_last_seen(points, axes.bbox.y0, axes.bbox.y1), line))
+        ends.append((_last_visible_point(points, axes.bbox.y0, axes.bbox.y1), line))
     ends.sort(key=lambda end: end[0][1])
     floor = axes.bbox.y0 * scale + gap / 2
     ceiling = axes.bbox.y1 * scale - gap / 2
     heights = np.array([point[1] * scale for point, _ in ends])
-    heights = _apart(heights, gap, floor, ceiling)
+    heights = _spread_labels(heights, gap, floor, ceiling)
     for (point, line), height in zip(ends, heights, strict=True):
         axes.annotate(
             line.get_label(),
@@ -203,10 +203,10 @@ def label_ends(axes: Any, gap: float = 11.0, width: float = 0.3) -> None:
         )
 
 
-def _last_seen(points: np.ndarray, low: float, high: float) -> np.ndarray:
+def _last_visible_point(points: np.ndarray, low: float, high: float) -> np.ndarray:
     """Return the point where a polyline ends, or leaves the range between two heights.
 
-    >>> _last_seen(np.array([[0.0, 4.0], [2.0, 0.0]]), 1.0, 5.0).tolist()
+    >>> _last_visible_point(np.array([[0.0, 4.0], [2.0, 0.0]]), 1.0, 5.0).tolist()
     [1.5, 1.0]
     """
     points = points[np.isfinite(points).all(1)]
@@ -218,12 +218,12 @@ def _last_seen(points: np.ndarray, low: float, high: float) -> np.ndarray:
     return np.array([x + (next_x - x) * (edge - y) / (next_y - y), edge])
 
 
-def _apart(
+def _spread_labels(
     heights: np.ndarray, gap: float, floor: float = -np.inf, ceiling: float = np.inf
 ) -> np.ndarray:
     """Move sorted heights as little as possible, so that neighbors have a gap.
 
-    >>> _apart(np.array([0.0, 1.0, 9.0]), 2.0).tolist()
+    >>> _spread_labels(np.array([0.0, 1.0, 9.0]), 2.0).tolist()
     [-0.5, 1.5, 9.0]
     """
     blocks: list[tuple[float, int]] = []  # (center, number of labels)
@@ -279,12 +279,12 @@ def explore(draw: Callable[..., None], **choices: Sequence[Any]) -> None:
     """
     import matplotlib.pyplot as plt
 
-    def drawn(**chosen: Any) -> Any:
+    def make_figure(**chosen: Any) -> Any:
         draw(**chosen)
         return plt.gcf()
 
     middle = {name: values[len(values) // 2] for name, values in choices.items()}
-    figure = drawn(**middle)
+    figure = make_figure(**middle)
     if not _in_jupyter():
         return
     shown = _display(figure)
@@ -293,7 +293,7 @@ def explore(draw: Callable[..., None], **choices: Sequence[Any]) -> None:
     ipywidgets = importlib.import_module("ipywidgets")
 
     def redraw(**chosen: Any) -> None:
-        figure = drawn(**chosen)
+        figure = make_figure(**chosen)
         shown.update(figure)
         plt.close(figure)
 
@@ -326,10 +326,10 @@ def write(figure: Any, path: Path) -> None:
     """Save a figure as a small PNG file for the documentation."""
     from PIL import Image
 
-    drawn = io.BytesIO()
-    figure.savefig(drawn, dpi=120)
-    few = Image.open(drawn).convert("RGB").quantize(128)  # fewer colors
-    few.save(path, optimize=True)
+    buffer = io.BytesIO()
+    figure.savefig(buffer, dpi=120)
+    quantized = Image.open(buffer).convert("RGB").quantize(128)  # fewer colors
+    quantized.save(path, optimize=True)
 
 
 # --- running --------------------------------------------------------------------------
@@ -376,20 +376,18 @@ def _prose(name: str) -> list[str]:
     return [re.sub(r"^# ?", "", b, flags=re.MULTILINE).strip() for b in bodies]
 
 
-def _image(name: str) -> str:
-    """Return Markdown for a study's figure."""
+def _image_tag(name: str) -> str:
     return f"![{name}](figures/{name}.png)"
 
 
-def _section(name: str, ran: "_Ran") -> str:
-    """Return a study's section of the page."""
+def _study_section(name: str, ran: "_Ran") -> str:
     opening = re.sub(r"^# ", "## ", _prose(name)[0])
     file = f"../bagua_jax/experiments/studies/notebooks/{name}.py"
     link = f"[{name}.py]({file}), {ran.seconds:.0f} s"
-    return "\n\n".join((opening, _image(name), ran.table, link)) + "\n"
+    return "\n\n".join((opening, _image_tag(name), ran.table, link)) + "\n"
 
 
-_FINDING = """\
+_FINDING_FOOTER = """\
 ---
 
 *Written by `{command} {name}`, which runs
@@ -400,10 +398,10 @@ _FINDING = """\
 """
 
 
-def _finding(name: str, ran: "_Ran") -> str:
+def _finding_page(name: str, ran: "_Ran") -> str:
     """Return the page of a finding: text, figure and table."""
-    figure = _image(name).replace("(figures/", "(../figures/")
-    about = _FINDING.format(
+    figure = _image_tag(name).replace("(figures/", "(../figures/")
+    about = _FINDING_FOOTER.format(
         command=_COMMAND, name=name, seconds=ran.seconds, machine=processor()
     )
     opening, *rest = _prose(name)
@@ -411,7 +409,7 @@ def _finding(name: str, ran: "_Ran") -> str:
 
 
 _COMMAND = "python -m bagua_jax.experiments.studies"
-_PAGE = """\
+_PAGE_HEADER = """\
 # Studies: predictions and measurements
 
 *Written by `make notebooks`; do not edit it.*
@@ -426,13 +424,13 @@ over replicas, on {machine}. Results that the papers do not state have their own
 """  # noqa: E501
 
 
-def _page(sections: dict[str, str]) -> str:
+def _studies_page(sections: dict[str, str]) -> str:
     """Return the page with the sections of all studies that have run."""
     findings = []
     for name in FINDINGS:
         title = _prose(name)[0].splitlines()[0].removeprefix("# ")
         findings.append(f"[{title}](findings/{name}.md)")
-    head = _PAGE.format(machine=processor(), findings=";\n".join(findings))
+    head = _PAGE_HEADER.format(machine=processor(), findings=";\n".join(findings))
     return "\n".join([head, *(sections[name] for name in ORDER if name in sections)])
 
 
@@ -444,8 +442,7 @@ class _Ran(NamedTuple):
     memory: float
 
 
-def _report(name: str, pipe: Connection) -> None:
-    """Run a study in this process, and send its result."""
+def _run_and_send_result(name: str, pipe: Connection) -> None:
     import resource  # missing on Windows, so not imported at the top
 
     need_devices(8)
@@ -488,19 +485,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
     names = (*ORDER, *FINDINGS)
     parser.add_argument("names", nargs="*", help=f"default: all of {', '.join(names)}")
     given = parser.parse_args(arguments)
-    if strange := set(given.names) - set(names):
-        parser.error(f"no study is called {', '.join(sorted(strange))}")
+    if unknown := set(given.names) - set(names):
+        parser.error(f"no study is called {', '.join(sorted(unknown))}")
     for folder in ("figures", "findings"):
         (given.docs / folder).mkdir(parents=True, exist_ok=True)
     os.environ["BAGUA_FIGURES"] = str(given.docs / "figures")
     page, failed = given.docs / "studies.md", []
     old = page.read_text(encoding="utf-8").split("\n## ") if page.exists() else []
     sections = {
-        name: "## " + part for part in old for name in ORDER if _image(name) in part
+        name: "## " + part for part in old for name in ORDER if _image_tag(name) in part
     }
     for name in given.names or names:
         start = time.perf_counter()
-        ran = _run_in_process(_report, name)
+        ran = _run_in_process(_run_and_send_result, name)
         if isinstance(ran, str):
             failed.append(name)
             print(f"{name} FAILED: {ran}.", file=sys.stderr, flush=True)
@@ -511,11 +508,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
             flush=True,
         )
         if name in FINDINGS:
-            text = _finding(name, ran)
+            text = _finding_page(name, ran)
             (given.docs / "findings" / f"{name}.md").write_text(text, "utf-8")
         else:
-            sections[name] = _section(name, ran)
-            page.write_text(_page(sections), "utf-8")
+            sections[name] = _study_section(name, ran)
+            page.write_text(_studies_page(sections), "utf-8")
     if failed:
         print(f"{len(failed)} failed: {', '.join(failed)}", file=sys.stderr)
     return 1 if failed else 0

@@ -1,4 +1,4 @@
-"""Which compressor fits which algorithm: the page docs/compressors.md.
+"""Compatibility of compressors and algorithms: the page docs/compressors.md.
 
 ``python -m bagua_jax.experiments.studies.fits`` combines every algorithm that takes a
 compressor with a compressor of each class, traces a step, and writes the outcome.
@@ -34,7 +34,7 @@ __all__ = [
     "to_markdown",
 ]
 
-_LENGTH = 2**16  # elements of a vector
+_VECTOR_LENGTH = 2**16  # elements of a vector
 _WORKERS = 4
 
 
@@ -51,7 +51,7 @@ class User(NamedTuple):
         return factory(compressor=compressor, axis_name=axis_name, **self.options)
 
 
-_FEEDBACK = {  # the rules depend on error feedback
+_FEEDBACK_VARIANTS = {  # the rules depend on error feedback
     "compressed_mean": (
         {"plan": "all_gather", "error_feedback": "worker"},
         {"plan": "all_gather", "error_feedback": "none"},
@@ -62,7 +62,7 @@ _FEEDBACK = {  # the rules depend on error feedback
 }
 
 
-def _users() -> tuple[User, ...]:
+def _algorithms_with_compressor() -> tuple[User, ...]:
     users = []
     for name, row in FIRST.items():
         if "compressor" not in inspect.signature(row.entry.factory).parameters:
@@ -72,14 +72,14 @@ def _users() -> tuple[User, ...]:
             for key, value in row.options.items()
             if key not in ("compressor", "plan", "error_feedback")
         }
-        for variant in _FEEDBACK.get(name, ({},)):
+        for variant in _FEEDBACK_VARIANTS.get(name, ({},)):
             feedback = variant.get("error_feedback")
             label = f"{name}(error_feedback={feedback})" if feedback else name
             users.append(User(name, {**required, **variant}, label))
     return tuple(users)
 
 
-USERS = _users()
+USERS = _algorithms_with_compressor()
 """Every algorithm of the registry that takes a compressor."""
 
 
@@ -93,16 +93,16 @@ def claiming(
         error: stated relative error at every length; ``None`` for no statement.
         stateful: whether it keeps state.
     """
-    whole = compressors.identity()
+    lossless = compressors.identity()
     constant = None if error is None else (lambda d: error if unbiased else 1 - error)
-    facts = whole.facts._replace(
+    facts = lossless.facts._replace(
         name="claiming",
         unbiased=unbiased,
         omega=constant if unbiased else None,
         delta=None if unbiased else constant,
     )
-    keep = (lambda x: jnp.zeros(x.shape)) if stateful else whole.init
-    return whole._replace(init=keep, facts=facts)
+    init = (lambda x: jnp.zeros(x.shape)) if stateful else lossless.init
+    return lossless._replace(init=init, facts=facts)
 
 
 CLASSES: dict[str, Compressor] = {
@@ -119,7 +119,7 @@ CLASSES: dict[str, Compressor] = {
 """One compressor for each class that the rules distinguish."""
 
 
-def classify(compressor: Compressor, d: int = _LENGTH) -> str:
+def classify(compressor: Compressor, d: int = _VECTOR_LENGTH) -> str:
     """Return the class of a compressor for vectors of d elements.
 
     Example:
@@ -146,7 +146,7 @@ def registered() -> tuple[Compressor, ...]:
 
 
 def outcome(
-    user: User, compressor: Compressor, d: int = _LENGTH
+    user: User, compressor: Compressor, d: int = _VECTOR_LENGTH
 ) -> Literal["works", "warned", "refused"]:
     """Make an algorithm with a compressor, and trace a step on d elements."""
 
@@ -234,7 +234,7 @@ def to_markdown() -> str:
     ]
     known = []
     for compressor in registered():
-        error = relative_error(compressor, _LENGTH)
+        error = relative_error(compressor, _VECTOR_LENGTH)
         size = "not stated" if error is None else f"{error:.3g}"
         name = compressor.facts.name
         known.append(f"| `{name}` | {size} | {classify(compressor)} |")
@@ -242,7 +242,7 @@ def to_markdown() -> str:
         classes=" | ".join(CLASSES),
         rule="---|" * (len(CLASSES) - 1) + "---",
         rows="\n".join(rows),
-        length=_LENGTH,
+        length=_VECTOR_LENGTH,
         compressors="\n".join(known),
     )
 

@@ -33,7 +33,7 @@ __all__ = ["NETWORKS", "Curve", "main", "race", "step_seconds"]
 SCALE = 10_000
 """Size of the model for predicted times, relative to that of the task ``kjv``."""
 
-_KJV = 110_592  # parameters of the task kjv
+_KJV_PARAMETERS = 110_592
 
 COMPUTE = 0.5
 """Compute time of a step of that model in seconds: 1.1e9 parameters, 30,000 tokens per
@@ -45,13 +45,13 @@ Ratios = dict[str, list[float]]
 """For each network, one number per seed."""
 
 
-_FAR = Link(100e-3, 0.1 * GBIT, goodput=1448 / 1538)  # goodput as in the presets
+_WAN = Link(100e-3, 0.1 * GBIT, goodput=1448 / 1538)  # goodput as in the presets
 
 NETWORKS = {
     "a data center, 400 Gbit/s": network.preset("400gbit", 8),
     "10 Gbit/s": network.preset("10gbit", 8),
     "1 Gbit/s, 30 ms": network.preset("wan", 8),
-    "100 Mbit/s, 100 ms": Network.from_levels(8, 1, inside=_FAR, between=_FAR),
+    "100 Mbit/s, 100 ms": Network.from_levels(8, 1, inside=_WAN, between=_WAN),
 }
 """Networks for predicted times; latencies are one-way, between any two of 8 workers."""
 
@@ -93,15 +93,15 @@ def step_seconds(run: Finished, there: Network) -> dict[str, float]:
     Returns:
         Seconds per step during and after the warm-up, for :func:`curves.cumulative`.
     """
-    facts, mark = run.summary["wire"], "algorithm."
-    scale = SCALE * _KJV / facts.get("parameters", _KJV)
+    facts, prefix = run.summary["wire"], "algorithm."
+    scale = SCALE * _KJV_PARAMETERS / facts.get("parameters", _KJV_PARAMETERS)
     slow = Network(
         there.latency, there.bandwidth / scale, there.nodes, there.ports, there.name
     )
     options = {
-        key.removeprefix(mark): value
+        key.removeprefix(prefix): value
         for key, value in run.settings.items()
-        if key.startswith(mark)
+        if key.startswith(prefix)
     }
     late = catalog.entry(options["name"]).late(options)
     steady, warmup = (
@@ -226,7 +226,6 @@ Measured on {machine}. Other machines and compiler flags round differently.
 def _page(
     rows: Mapping[str, Row], trials: Trials, figure: str, budget: int = BUDGET
 ) -> str:
-    """Return the page."""
     config, facts = trials.config, rows[_REFERENCE].wire
     order = sorted(rows.values(), key=lambda row: row.losses.mean())
     ranked = [row for row in order if not row.unranked]
@@ -238,20 +237,20 @@ def _page(
         task=config.task,
         start=trials.start_steps,
         steps=config.steps,
-        answer=_answer(rows, tokens),
-        losses=_losses(rows, ranked),
+        answer=_diloco_summary(rows, tokens),
+        losses=_loss_table(rows, ranked),
         figure=figure,
-        speedups=_speedups(ranked, facts["tokens"] * config.steps),
+        speedups=_speedup_table(ranked, facts["tokens"] * config.steps),
         compute=COMPUTE,
         budget=budget,
-        tuning=_tuning(rows),
+        tuning=_tuning_table(rows),
         config=config.experiment,
         results=trials.file.name,
         machine="; ".join(sorted(machines)),
     )
 
 
-def _answer(rows: Mapping[str, Row], tokens: int) -> str:
+def _diloco_summary(rows: Mapping[str, Row], tokens: int) -> str:
     """Return the sentence on DiLoCo; its bound holds for every seed."""
     own, exact = rows.get("diloco"), rows[_REFERENCE]
     if own is None or own.unranked:
@@ -266,7 +265,7 @@ def _answer(rows: Mapping[str, Row], tokens: int) -> str:
     )
 
 
-def _losses(rows: Mapping[str, Row], ranked: Sequence[Row]) -> str:
+def _loss_table(rows: Mapping[str, Row], ranked: Sequence[Row]) -> str:
     exact, alone = (rows[label].losses.mean() for label in (_REFERENCE, ALONE))
     head = ["method", "test loss by seed", "against AdamW", "gain kept"]
     head += ["bytes per step", "times fewer", "outer rounds"]
@@ -290,7 +289,7 @@ def _losses(rows: Mapping[str, Row], ranked: Sequence[Row]) -> str:
     return "\n\n".join([articles.table(head, cells), *refused])
 
 
-def _speedups(ranked: Sequence[Row], tokens: int) -> str:
+def _speedup_table(ranked: Sequence[Row], tokens: int) -> str:
     found = race({r.run.label: r.finished() for r in ranked if r.run.label != ALONE})
     never = f"not in {tokens:,} tokens"
     cells = [
@@ -301,7 +300,7 @@ def _speedups(ranked: Sequence[Row], tokens: int) -> str:
     return articles.table(["method", "in tokens", *NETWORKS], cells)
 
 
-def _tuning(rows: Mapping[str, Row]) -> str:
+def _tuning_table(rows: Mapping[str, Row]) -> str:
     head = ["method", "fixed", "peak rate", "second", "runs", "all neighbors tried"]
     shown = "local_steps", "fragments", "compressor", "rank", "topk"
     cells = []
@@ -313,7 +312,7 @@ def _tuning(rows: Mapping[str, Row]) -> str:
     return articles.table(head, cells)
 
 
-def _draw(rows: Mapping[str, Row], path: Path) -> None:
+def _plot_losses(rows: Mapping[str, Row], path: Path) -> None:
     """Plot test loss against tokens, bytes and predicted seconds."""
     from matplotlib import ticker
 
@@ -325,13 +324,13 @@ def _draw(rows: Mapping[str, Row], path: Path) -> None:
             loss = np.mean([trial.losses[1:] for trial in row.seeds], 0)
             tokens = rows[_REFERENCE].wire["tokens"] * steps
             if label == ALONE:
-                said = "alone, on its share of the tokens"
-                panels[0].plot(tokens, loss, ":", color="0.5", label=said)
+                legend = "alone, on its share of the tokens"
+                panels[0].plot(tokens, loss, ":", color="0.5", label=legend)
                 continue
             panels[0].plot(tokens, loss, label=label)
             panels[1].plot(row.sent * steps, loss)
-            for panel, there in zip(panels[2:], NETWORKS.values(), strict=True):
-                cost = step_seconds(row.finished()[0], there)
+            for panel, net in zip(panels[2:], NETWORKS.values(), strict=True):
+                cost = step_seconds(row.finished()[0], net)
                 panel.plot(cumulative(steps, cost), loss)
         panels[0].locator_params(axis="x", nbins=4)
         names = ["tokens after the common start", "bytes that a worker sends"]
@@ -360,7 +359,7 @@ def beyond(tried: Sequence[float], best: float) -> float | None:
     return 2 * best if best == max(tried) else None
 
 
-def _config(source: str, flags: Sequence[str]) -> configs.ExperimentConfig:
+def _load_config(source: str, flags: Sequence[str]) -> configs.ExperimentConfig:
     """Read a config, and set the fields that flags such as ``--steps 60`` name."""
     words = [w for f in flags for w in (f.split("=", 1) if f[:2] == "--" else [f])]
     if len(words) % 2:
@@ -398,7 +397,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--launcher", "-n", help=argparse.SUPPRESS)  # obsolete flag
     given, flags = parser.parse_known_args(argv)
     try:
-        config = _config(given.config, flags)
+        config = _load_config(given.config, flags)
         devices.prepare(config)
         suffix = config.experiment.removeprefix("loss_table")
         page = given.out / "findings" / f"side_by_side{suffix}.md"
@@ -412,7 +411,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 3 if isinstance(error, OutOfTime) else 2
     figure = f"frontier{suffix}.png"
     articles.write(page, _page(rows, trials, figure, given.budget))
-    _draw(rows, given.out / "figures" / figure)
+    _plot_losses(rows, given.out / "figures" / figure)
     return 0
 
 

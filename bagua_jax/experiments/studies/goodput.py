@@ -19,10 +19,10 @@ from bagua_jax.experiments.studies import articles
 __all__ = ["Costs", "Failure", "Recovery", "draw", "expected", "goodput", "main"]
 
 _DAY = 86_400.0
-_LIFETIME = 180 * _DAY  # mean time between failures of one host
-_HOSTS = 64, 256, 1024, 4096, 16_384
-_REPAIRS = {"at once": 0.0, "after 30 minutes": 1800.0}
-_FAILURES = 4000  # expected length of a drawn list
+_HOST_MTBF = 180 * _DAY  # mean time between failures of one host
+_HOST_COUNTS = 64, 256, 1024, 4096, 16_384
+_REPAIR_SECONDS = {"at once": 0.0, "after 30 minutes": 1800.0}
+_NUM_FAILURES = 4000  # per sampled list
 
 
 class Failure(NamedTuple):
@@ -63,7 +63,7 @@ class Costs(NamedTuple):
     round: float = 60.0
 
     def recoveries(self, between: float, islands: int) -> dict[str, Recovery]:
-        """Return the three strategies, for a mean time ``between`` two failures."""
+        """Return the three strategies; ``between`` is the mean time to a failure."""
         interval = math.sqrt(2 * self.checkpoint * between)
         return {
             "restart": Recovery(interval, self.checkpoint, self.restart),
@@ -124,16 +124,16 @@ def expected(between: float, down: float, recovery: Recovery) -> float:
         down: seconds until a host is replaced.
         recovery: a strategy that does not shrink, unless ``down`` is 0.
     """
-    own = between * recovery.groups
-    saves = math.exp(-(down + recovery.pause) / own)
-    saves /= math.expm1((recovery.interval + recovery.save) / own)
-    return saves * recovery.interval / own
+    group_mtbf = between * recovery.groups
+    saves = math.exp(-(down + recovery.pause) / group_mtbf)
+    saves /= math.expm1((recovery.interval + recovery.save) / group_mtbf)
+    return saves * recovery.interval / group_mtbf
 
 
 def draw(hosts: int, seconds: float, down: float, seed: int = 0) -> list[Failure]:
     """Draw independent failures, on average one per host in 180 days."""
     rng = np.random.default_rng(seed)
-    count = rng.poisson(hosts * seconds / _LIFETIME)
+    count = rng.poisson(hosts * seconds / _HOST_MTBF)
     drawn = rng.uniform(0, seconds, count), rng.integers(hosts, size=count)
     return [Failure(float(t), int(i), down) for t, i in zip(*drawn, strict=True)]
 
@@ -183,28 +183,28 @@ time,host,down
 """
 
 
-def _study(costs: Costs, islands: int, out: Path) -> None:
+def _run_study(costs: Costs, islands: int, out: Path) -> None:
     rows, errors = [], []
     with articles.figure(out / "figures" / "goodput.png", 1, 2, (9, 4)) as panels:
-        for panel, (when, down) in zip(panels, _REPAIRS.items(), strict=True):
+        for panel, (when, down) in zip(panels, _REPAIR_SECONDS.items(), strict=True):
             curves: dict[str, list[float]] = {}
-            for hosts in _HOSTS:
-                between = _LIFETIME / hosts
-                failures = draw(hosts, _FAILURES * between, down)
+            for hosts in _HOST_COUNTS:
+                between = _HOST_MTBF / hosts
+                failures = draw(hosts, _NUM_FAILURES * between, down)
                 rows.append([when, f"{hosts:,}", f"{between / 3600:.1f}"])
                 for name, own in costs.recoveries(between, islands).items():
-                    found = goodput(failures, hosts, _FAILURES * between, own)
+                    found = goodput(failures, hosts, _NUM_FAILURES * between, own)
                     curves.setdefault(name, []).append(found)
                     rows[-1].append(f"{found:.1%}")
                     if not (own.shrinks and down):
                         errors.append(abs(found - expected(between, down, own)))
             for name, curve in curves.items():
-                panel.plot([f"{n:,}" for n in _HOSTS], curve, "o-", label=name)
+                panel.plot([f"{n:,}" for n in _HOST_COUNTS], curve, "o-", label=name)
             panel.set(xlabel="hosts", title=f"a host is replaced {when}")
         panels[0].set(ylabel="predicted goodput", ylim=(0, 1.03))
     head = ["replaced", "hosts", "hours between failures", *costs.recoveries(1, 1)]
     page = _PAGE.format(
-        count=_FAILURES,
+        count=_NUM_FAILURES,
         costs=costs,
         islands=islands,
         table=articles.table(head, rows),
@@ -213,7 +213,7 @@ def _study(costs: Costs, islands: int, out: Path) -> None:
     articles.write(out / "findings" / "goodput.md", page)
 
 
-def _read(path: Path) -> list[Failure]:
+def _read_failures(path: Path) -> list[Failure]:
     with path.open(encoding="utf-8-sig", newline="") as file:
         rows = csv.DictReader(file, skipinitialspace=True)
         try:
@@ -245,10 +245,10 @@ def main(argv: Sequence[str] | None = None) -> int:
             parser.error(f"--{name} must be positive and finite, got {value}.")
     costs = Costs(*(getattr(given, name) for name in Costs._fields))
     if given.failures is None:
-        _study(costs, given.islands, given.out)
+        _run_study(costs, given.islands, given.out)
         return 0
     try:
-        failures, seconds = _read(given.failures), given.days * _DAY
+        failures, seconds = _read_failures(given.failures), given.days * _DAY
         between = seconds / max(1, sum(own.time < seconds for own in failures))
         for name, own in costs.recoveries(between, given.islands).items():
             found = goodput(failures, given.hosts, seconds, own)

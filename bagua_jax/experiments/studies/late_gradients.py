@@ -17,7 +17,7 @@ __all__ = ["extrapolated", "main", "measure"]
 
 _DELAYS = 0, 1, 4, 16
 _RATES = {"Adam": 0.005, "Muon": 0.01}
-_START, _STEPS, _BUDGET = 1280, 600, 7
+_START_STEPS, _STEPS, _BUDGET = 1280, 600, 7
 _CONFIG = {
     "experiment": "late_gradients",
     "task": "kjv(width=32)",
@@ -25,7 +25,7 @@ _CONFIG = {
     "batch_size": 8,
     "steps": _STEPS,
     "eval_every": _STEPS,
-    "checkpoint_every": _START,
+    "checkpoint_every": _START_STEPS,
     "optimizer": {"name": "adamw", "learning_rate": 0.005, "b2": 0.99},
     "algorithms": ["delayed_gradients"],
 }
@@ -37,7 +37,7 @@ Results = Mapping[tuple[str, bool], list[Trial]]
 def extrapolated(
     learning_rate: optax.ScalarOrSchedule, muon: bool = False, ahead: int = 0
 ) -> optax.GradientTransformation:
-    r"""Make Adam or Muon with parameters that are some steps ahead.
+    r"""Make Adam or Muon with parameters extrapolated by ``ahead`` steps.
 
     With the optimizer's update u and k = ``ahead``, parameters move by
     :math:`u_t + k (u_t - u_{t-1})`, which keeps them at :math:`x_t + k u_t`. The first
@@ -56,7 +56,7 @@ def measure(trials: Trials) -> Results:
         for delay in _DELAYS:
 
             def trial(point, delay=delay):
-                own = _algorithms(name, delay, delay * extrapolates)
+                own = _algorithm_configs(name, delay, delay * extrapolates)
                 config = dataclasses.replace(trials.config, algorithms=own)
                 return trials.trial(config, 2.0 ** point[0])
 
@@ -67,7 +67,7 @@ def measure(trials: Trials) -> Results:
     return {(name, x): [*series(name, x)] for name in _RATES for x in (False, True)}
 
 
-def _algorithms(name: str, delay: int, ahead: int):
+def _algorithm_configs(name: str, delay: int, ahead: int):
     optimizer = {
         "name": "bagua_jax.experiments.studies.late_gradients:extrapolated",
         "learning_rate": f"cosine({_RATES[name]}, warmup_steps=30)",
@@ -118,16 +118,16 @@ embeddings. The gradients of the last steps never arrive.
 """
 
 
-def _losses(series: list[Trial]) -> np.ndarray:
+def _final_losses(series: list[Trial]) -> np.ndarray:
     return np.array([trial.loss for trial in series])
 
 
-def _page(found: Results) -> str:
+def _format_page(found: Results) -> str:
     def cell(trial):
         return f"{trial.loss:.3f} ({trial.rate:g})"
 
     def costs(*key):
-        loss = _losses(found[key])
+        loss = _final_losses(found[key])
         gaps = (loss[_DELAYS.index(delay)] / loss[0] - 1 for delay in (1, 4, 16))
         return "{:+.1%}, {:+.1%} and {:+.1%}".format(*gaps)
 
@@ -135,7 +135,7 @@ def _page(found: Results) -> str:
     rows = zip(_DELAYS, *(map(cell, own) for own in found.values()), strict=True)
     exact = found["Adam", False][0]
     return _PAGE.format(
-        start=_START,
+        start=_START_STEPS,
         first=exact.losses[0],
         steps=_STEPS,
         answers="\n".join(
@@ -149,12 +149,12 @@ def _page(found: Results) -> str:
     )
 
 
-def _draw(found: Results, path: Path) -> None:
+def _plot_losses(found: Results, path: Path) -> None:
     with articles.figure(path, 1, 1, size=(8, 4.5)) as (panel,):
         for (name, x), series in found.items():
             style = f"C{[*_RATES].index(name)}o{'--' if x else '-'}"
             label = name + ", extrapolated" * x
-            panel.plot([*map(str, _DELAYS)], _losses(series), style, label=label)
+            panel.plot([*map(str, _DELAYS)], _final_losses(series), style, label=label)
         panel.set(xlabel="delay in steps", ylabel="test loss, nats per character")
 
 
@@ -168,13 +168,13 @@ def main(argv: Sequence[str] | None = None) -> int:
     page = given.out / "findings" / "late_gradients.md"
     try:
         found = measure(
-            Trials(config, _START, page.with_suffix(".json"), given.minutes)
+            Trials(config, _START_STEPS, page.with_suffix(".json"), given.minutes)
         )
     except OutOfTime as error:
         print(error, file=sys.stderr)
         return 3
-    articles.write(page, _page(found))
-    _draw(found, given.out / "figures" / "late_gradients.png")
+    articles.write(page, _format_page(found))
+    _plot_losses(found, given.out / "figures" / "late_gradients.png")
     return 0
 
 

@@ -31,7 +31,7 @@ class Row(NamedTuple):
     """A tuned method.
 
     Attributes:
-        run: the run with the best value of the second hyperparameter.
+        run: the best run; a second hyperparameter is tuned besides the learning rate.
         second: name and best value of that hyperparameter.
         tried: number of trials of the search.
         settled: whether all four neighbors of the best setting were tried.
@@ -104,29 +104,29 @@ def measure(trials: Trials, budget: int = BUDGET) -> dict[str, Row]:
     each = [dataclasses.replace(config, algorithms=(a,)) for a in config.algorithms]
     alone = dataclasses.replace(config.algorithms[0], label=ALONE)
     each.insert(1, dataclasses.replace(config, algorithms=(alone,), workers=1))
-    ladders = [_ladder(own) for own in each]  # fail before anything is trained
+    grids = [_second_axis(own) for own in each]  # fail before anything is trained
     return {
-        own.algorithms[0].label: _tune(trials, own, budget, *ladder)
-        for own, ladder in zip(each, ladders, strict=True)
+        own.algorithms[0].label: _tune(trials, own, budget, *grid)
+        for own, grid in zip(each, grids, strict=True)
     }
 
 
-def _ladder(config: ExperimentConfig) -> tuple[str, list[Any], int]:
+def _second_axis(config: ExperimentConfig) -> tuple[str, list[Any], int]:
     """Return the second hyperparameter's path, its values, and the first to try."""
     run = catalog.written_out(config.algorithms[0], config)
-    own, settings = f"algorithms.{run.label}.", flat(run.identity)
+    prefix, settings = f"algorithms.{run.label}.", flat(run.identity)
     for path in (
-        p for x in (own, "optimizer.") for p in config.sweep if p.startswith(x)
+        p for x in (prefix, "optimizer.") for p in config.sweep if p.startswith(x)
     ):
         values = list(sweep.values(config.sweep[path], path))
-        name = path.removeprefix(own)
+        name = path.removeprefix(prefix)
         value = settings.get(name, settings.get(f"algorithm.{name}"))
         if value in values:
             return path, values, values.index(value)
         break
     raise ConfigError(
         f"sweep: must list values of a second hyperparameter of {run.label}, including "
-        f"the one that the config sets, as in `{own}NAME: [0.8, 0.9, 0.95]`."
+        f"the one that the config sets, as in `{prefix}NAME: [0.8, 0.9, 0.95]`."
     )
 
 
@@ -140,23 +140,23 @@ def _tune(
 ) -> Row:
     seeds = sweep.values(config.sweep.get("seed", config.seed), "seed")
 
-    def at(point, seed=seeds[0]):
+    def setting_at(point, seed=seeds[0]):
         own = sweep.expand(config, {path: values[point[1]], "seed": seed})
         return own, 2.0 ** point[0]
 
     tried = climb(
-        lambda point: trials.trial(*at(point)).loss,
+        lambda point: trials.trial(*setting_at(point)).loss,
         (0, first),
         budget,
         lambda point: 0 <= point[1] < len(values),
     )
     best = min(tried, key=tried.__getitem__)
-    chosen, _ = at(best)
+    chosen, _ = setting_at(best)
     return Row(
         catalog.written_out(chosen.algorithms[0], chosen),
         (path.rpartition(".")[2], values[best[1]]),
         len(tried),
         all(point in tried for point in neighbors(best)),
-        [trials.trial(*at(best, seed)) for seed in seeds],
+        [trials.trial(*setting_at(best, seed)) for seed in seeds],
         trials.wire(chosen),
     )

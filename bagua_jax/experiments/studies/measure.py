@@ -21,7 +21,7 @@ __all__ = ["AXIS", "Estimate", "average", "mean_square_rate", "simulate", "with_
 
 AXIS = "workers"
 """Axis name of the simulated workers."""
-_WARM = 8
+_MIN_BURN = 8
 
 
 class Estimate(NamedTuple):
@@ -57,7 +57,7 @@ def with_sgd(
     """Return a function for :func:`simulate` that chains an algorithm with SGD.
 
     Args:
-        name: name of the algorithm in the registry, which knows its place in the chain.
+        name: name of the algorithm in the registry, which gives its chain position.
         rate: learning rate of SGD; if ``None``, it is the first of the ``knobs``, the
             hyperparameters of :func:`simulate`.
         **options: arguments of the algorithm.
@@ -118,31 +118,33 @@ def simulate(
     rng = np.random.default_rng([seed, replicas, steps])
     scale = np.broadcast_to(np.asarray(sigma, np.float32), (replicas,))
     noise = np.zeros((replicas, steps, *shape[1:]), np.float32)
-    loud = scale > 0
-    noise[loud] = rng.standard_normal((loud.sum(), *noise.shape[1:]), np.float32)
+    noisy = scale > 0
+    noise[noisy] = rng.standard_normal((noisy.sum(), *noise.shape[1:]), np.float32)
     noise *= scale[:, None, None, None]
     keys = jax.random.split(jax.random.key(seed), replicas)
-    seen = _run(make, observe or _params, gradient, tuple(each), *whole, noise, keys)
+    seen = _train_all(
+        make, observe or _get_params, gradient, tuple(each), *whole, noise, keys
+    )
     return jax.tree.map(lambda a: np.moveaxis(np.asarray(a), 1, 2), seen)
 
 
-def _params(params, state):
+def _get_params(params, state):
     del state
     return params
 
 
-def _keyed(state, key):
-    """Give a replica's state its own key, if it has one."""
+def _with_key(state, key):
+    """Replace the PRNG key in a replica's state, if the state has one."""
     if optax.tree.get_all_with_path(state, "key"):
         return optax.tree.set(state, key=key)
     return state
 
 
 @functools.partial(jax.jit, static_argnums=(0, 1, 2))
-def _run(make, observe, gradient, knobs, curvature, target, start, noise, keys):
+def _train_all(make, observe, gradient, knobs, curvature, target, start, noise, keys):
     def worker(knobs, h, b, x, noise, key):
         tx = make(*knobs)
-        state = _keyed(tx.init(x), key)
+        state = _with_key(tx.init(x), key)
 
         def step(carry, xi):
             x, state = carry
@@ -154,8 +156,8 @@ def _run(make, observe, gradient, knobs, curvature, target, start, noise, keys):
             lambda p, end: jnp.concatenate([p, end[None]]), path, observe(*last)
         )
 
-    everyone = jax.vmap(worker, in_axes=(None, 0, 0, 0, 1, None), axis_name=AXIS)
-    return jax.vmap(everyone)(knobs, curvature, target, start, noise, keys)
+    all_workers = jax.vmap(worker, in_axes=(None, 0, 0, 0, 1, None), axis_name=AXIS)
+    return jax.vmap(all_workers)(knobs, curvature, target, start, noise, keys)
 
 
 def mean_square_rate(
@@ -172,7 +174,7 @@ def mean_square_rate(
     conserved: bool = False,
     seed: int = 0,
 ) -> Estimate:
-    r"""Measure the factor per step of the second moment of a linear random algorithm.
+    r"""Measure how fast the second moment of a linear random algorithm grows per step.
 
     A plain mean over replicas fails: products of random factors have such heavy tails
     that after some steps rare events, which no sample contains, dominate the mean. But
@@ -212,9 +214,9 @@ def mean_square_rate(
         >>> round(found.value.item(), 6)
         0.25
     """
-    if burn < _WARM:
+    if burn < _MIN_BURN:
         raise ValueError(
-            f"mean_square_rate: burn must be at least {_WARM}, the number of steps "
+            f"mean_square_rate: burn must be at least {_MIN_BURN}, the number of steps "
             f"whose states define the projection; got {burn}."
         )
     settings = np.broadcast_arrays(*[np.atleast_1d(np.float32(k)) for k in knobs])
@@ -222,13 +224,13 @@ def mean_square_rate(
     groups = tuple(np.repeat(k, populations) for k in settings)
     keys = jax.random.split(jax.random.key(seed), (count * populations, replicas + 1))
     sizes = n, d, steps, conserved
-    logs = _grow(make, sizes, groups, np.float32(curvature), keys)
+    logs = _log_growth_factors(make, sizes, groups, np.float32(curvature), keys)
     logs = np.asarray(logs, np.float64)[:, burn:].mean(1).reshape(count, populations)
     return average(np.exp(logs).T)
 
 
 @functools.partial(jax.jit, static_argnums=(0, 1))
-def _grow(make, sizes, knobs, curvature, keys):
+def _log_growth_factors(make, sizes, knobs, curvature, keys):
     n, d, steps, conserved = sizes
 
     def population(knobs, keys):
@@ -236,7 +238,7 @@ def _grow(make, sizes, knobs, curvature, keys):
 
         def init(key):
             x = jnp.ones(d)
-            return x, _keyed(tx.init(x), key)
+            return x, _with_key(tx.init(x), key)
 
         def step(carry, push: Any = 0.0):
             x, state = carry
@@ -263,20 +265,20 @@ def _grow(make, sizes, knobs, curvature, keys):
                 particles -= particles[:, :n].mean(1, keepdims=True)
             particles = particles if span is None else particles @ span.T @ span
             energy = (particles**2).sum(1)
-            upto = jnp.cumsum(energy) / jnp.sum(energy)
+            cdf = jnp.cumsum(energy) / jnp.sum(energy)
             start = jax.random.uniform(jax.random.fold_in(keys[0], t))
             at = (start + jnp.arange(energy.size)) / energy.size
-            drawn = jnp.minimum(jnp.searchsorted(upto, at), energy.size - 1)
-            fresh = particles[drawn] * jax.lax.rsqrt(energy[drawn])[:, None]
-            parts = iter(jnp.split(fresh, fresh.shape[1] // n, 1))
+            drawn = jnp.minimum(jnp.searchsorted(cdf, at), energy.size - 1)
+            sampled = particles[drawn] * jax.lax.rsqrt(energy[drawn])[:, None]
+            parts = iter(jnp.split(sampled, sampled.shape[1] // n, 1))
             leaves = [
                 jnp.swapaxes(next(parts).reshape(-1, d, n), 1, 2) if moves else leaf
                 for leaf, moves in zip(leaves, moving, strict=True)
             ]
             carry = jax.tree.unflatten(structure, leaves)
-            return carry, (jnp.log(jnp.mean(energy)), fresh)
+            return carry, (jnp.log(jnp.mean(energy)), sampled)
 
-        warm, rest = jnp.split(jnp.arange(steps), [_WARM])
+        warm, rest = jnp.split(jnp.arange(steps), [_MIN_BURN])
         carry, (early, seen) = jax.lax.scan(
             functools.partial(advance, None), carry, warm
         )
@@ -284,10 +286,10 @@ def _grow(make, sizes, knobs, curvature, keys):
         _, size, directions = jnp.linalg.svd(seen, full_matrices=False)
         span = jnp.where((size > 1e-5 * size[0])[:, None], directions, 0)
 
-        def late(carry, t):
+        def projected_step(carry, t):
             carry, (log, _) = advance(span, carry, t)
             return carry, log
 
-        return jnp.concatenate([early, jax.lax.scan(late, carry, rest)[1]])
+        return jnp.concatenate([early, jax.lax.scan(projected_step, carry, rest)[1]])
 
     return jax.vmap(population)(knobs, keys)

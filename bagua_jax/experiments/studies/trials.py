@@ -88,10 +88,10 @@ class Trials:
         self, config: ExperimentConfig, start_steps: int, file: Path, minutes: float
     ):
         self.config, self.start_steps, self.file = config, start_steps, file
-        self._known = json.loads(file.read_text("utf-8")) if file.exists() else {}
-        self._end, self._longest = time.monotonic() + 60 * minutes, 0.0
-        self._start = functools.cache(self._start)
-        self._last: tuple[str, Any] = "", None
+        self._results = json.loads(file.read_text("utf-8")) if file.exists() else {}
+        self._deadline, self._longest_seconds = time.monotonic() + 60 * minutes, 0.0
+        self._common_start = functools.cache(self._common_start)
+        self._last_compiled: tuple[str, Any] = "", None
 
     def trial(self, config: ExperimentConfig, factor: float = 1.0) -> Trial:
         """Train the one algorithm of a config, at a multiple of its learning rate.
@@ -100,13 +100,13 @@ class Trials:
             OutOfTime: if the result is not known, and there is no time for it.
         """
         own = functools.partial(self._train, factor=factor)
-        return Trial(**self._once(config, f"rate x {factor:g}", own))
+        return Trial(**self._load_or_compute(config, f"rate x {factor:g}", own))
 
     def wire(self, config: ExperimentConfig) -> dict[str, Any]:
-        """Count the traffic of a step as ``wire_facts`` does, parameters and tokens."""
-        return self._once(config, "wire", self._count)
+        """Return a step's ``wire_facts``, and the numbers of parameters and tokens."""
+        return self._load_or_compute(config, "wire", self._count_traffic)
 
-    def _once(
+    def _load_or_compute(
         self, config: ExperimentConfig, what: str, make: Callable[[Run], Any]
     ) -> Any:
         (algorithm,) = config.algorithms
@@ -116,31 +116,31 @@ class Trials:
         start = self._start_config(config.seed)
         origin = start.run(start.algorithms[0], start.optimizer).key
         name = f"{written.folder.name} from {origin}: {what}"
-        if name not in self._known:
+        if name not in self._results:
             begun = time.monotonic()
-            if begun + self._longest >= self._end:
+            if begun + self._longest_seconds >= self._deadline:
                 raise OutOfTime(
-                    f"Stopped at the time limit, with {len(self._known)} results in "
+                    f"Stopped at the time limit, with {len(self._results)} results in "
                     f"{self.file}. The same command continues."
                 )
-            self._known[name] = make(catalog.written_out(algorithm, config))
-            self._longest = max(self._longest, time.monotonic() - begun)
-            lines = (f'"{k}": {json.dumps(v)}' for k, v in self._known.items())
+            self._results[name] = make(catalog.written_out(algorithm, config))
+            self._longest_seconds = max(self._longest_seconds, time.monotonic() - begun)
+            lines = (f'"{k}": {json.dumps(v)}' for k, v in self._results.items())
             self.file.parent.mkdir(parents=True, exist_ok=True)
             integrity.write_whole(self.file, "{\n" + ",\n".join(lines) + "\n}\n")
-        return self._known[name]
+        return self._results[name]
 
     @functools.cached_property
     def _task(self) -> tasks.Task:
         return tasks.load(self.config.task)
 
     @functools.cached_property
-    def _peak(self) -> float:
+    def _peak_rate(self) -> float:
         config = self.config
         return peak_rate(config.run(AlgorithmConfig("start"), config.optimizer))
 
     def _start_config(self, seed: int) -> ExperimentConfig:
-        peak, steps = self._peak, self.start_steps
+        peak, steps = self._peak_rate, self.start_steps
         rate = f"linear({peak}, warmup_steps={steps // 10}, end={peak})"
         return dataclasses.replace(
             self.config,
@@ -150,7 +150,7 @@ class Trials:
             seed=seed,
         )
 
-    def _start(self, seed: int) -> tuple[ancestry.Ancestor, tasks.Data]:
+    def _common_start(self, seed: int) -> tuple[ancestry.Ancestor, tasks.Data]:
         (run,) = catalog.resolve(self._start_config(seed))
         data = tasks.data_of(self._task, seed, run.workers)
         run = folders.find(run)
@@ -158,24 +158,24 @@ class Trials:
         return ancestry.find(dataclasses.replace(run, start_from=str(run.folder))), data
 
     def _shards(self, run: Run) -> tasks.Shards:
-        _, data = self._start(run.seed)
+        _, data = self._common_start(run.seed)
         own = tasks.Shards.deal(data, run.workers, run.sharding, run.samples, run.seed)
         return own._replace(first=self.start_steps)
 
     def _compile(self, run: Run) -> tuple[Any, Callable[..., Any], tasks.Shards]:
         """Return the first state, ``step(state, batch, factor)``, and the batches."""
         workers, task = Workers.simulate(run.shape), self._task
-        part, schedule = _schedule(run)
+        part, schedule = _rate_schedule(run)
 
         def scaled(factor):
             rate = {(part, "learning_rate"): lambda count: factor * schedule(count)}
             return shared.with_inputs(run, rate)
 
         def step(state, batch, factor):
-            _, own = program.functions(scaled(factor), task, workers.axis_name)
-            return own(state, batch)[0]
+            _, train_step = program.functions(scaled(factor), task, workers.axis_name)
+            return train_step(state, batch)[0]
 
-        state = ancestry.started(self._start(run.seed)[0], scaled(1.0), task)
+        state = ancestry.started(self._common_start(run.seed)[0], scaled(1.0), task)
         init, _ = program.functions(scaled(1.0), task, workers.axis_name)
         specs = workers.specs(init, jax.eval_shape(task.init, jax.random.key(0)))
         mapped = workers.spmd(step, in_specs=(specs, workers.spec, P()))
@@ -184,12 +184,12 @@ class Trials:
         return state, program.compile_once(lowered), shards
 
     def _train(self, run: Run, factor: float) -> dict[str, Any]:
-        _, data = self._start(run.seed)
+        _, data = self._common_start(run.seed)
         begun = time.monotonic()
-        if self._last[0] != run.key:
-            self._last = run.key, self._compile(run)
-        state, step, shards = self._last[1]
-        judge = train.compile_judge(self._task)
+        if self._last_compiled[0] != run.key:
+            self._last_compiled = run.key, self._compile(run)
+        state, step, shards = self._last_compiled[1]
+        evaluate = train.compile_judge(self._task)
         steps, losses, loss = [], [], math.nan
         for end in [*range(0, run.steps, run.eval_every), run.steps]:
             for count in range(steps[-1] if steps else 0, end):
@@ -197,7 +197,7 @@ class Trials:
             params = jax.device_get(train.judged_params(state))
             if catalog.entry(run.algorithm.name).own_params:
                 params = jax.tree.map(lambda x: x.mean(0), params)
-            loss = float(judge(params, data.test)["loss"])
+            loss = float(evaluate(params, data.test)["loss"])
             if not math.isfinite(loss):
                 break
             steps.append(end)
@@ -212,7 +212,7 @@ class Trials:
         diverged = not math.isfinite(loss)
         return Trial(rate, steps, losses, diverged, seconds, where)._asdict()
 
-    def _count(self, run: Run) -> dict[str, Any]:
+    def _count_traffic(self, run: Run) -> dict[str, Any]:
         params = jax.device_get(jax.jit(self._task.init)(jax.random.key(0)))
         batch = self._shards(run).batch(0)
         text = program.host_text(run, self._task, params, batch)
@@ -224,8 +224,8 @@ class Trials:
         }
 
 
-def _schedule(run: Run) -> tuple[str, Callable[[Any], Any]]:
-    """Return the part of a run that has the learning rate, and its schedule."""
+def _rate_schedule(run: Run) -> tuple[str, Callable[[Any], Any]]:
+    """Return the learning rate's owner (algorithm or optimizer) and its schedule."""
     own = run.algorithm.arguments.get("learning_rate")
     written = own or run.optimizer.learning_rate
     rate = optimizers.rate(written, run.steps, "learning_rate")
@@ -235,11 +235,11 @@ def _schedule(run: Run) -> tuple[str, Callable[[Any], Any]]:
 
 def peak_rate(run: Run) -> float:
     """Return the largest learning rate of a run, to four digits."""
-    return float(f"{np.max(_schedule(run)[1](np.arange(run.steps))):.4g}")
+    return float(f"{np.max(_rate_schedule(run)[1](np.arange(run.steps))):.4g}")
 
 
 def neighbors(point: Point) -> list[Point]:
-    """List the points of a grid that are one step away, by axis."""
+    """List the grid points that are one step from ``point``, axis by axis."""
     return [
         (*point[:axis], point[axis] + step, *point[axis + 1 :])
         for axis in range(len(point))

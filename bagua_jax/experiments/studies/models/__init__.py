@@ -106,7 +106,7 @@ WORKLOADS: Mapping[str, Workload] = {
 """Workloads by name."""
 
 
-def _inputs(workload: Workload, batch: int) -> list[jax.ShapeDtypeStruct]:
+def _input_shapes(workload: Workload, batch: int) -> list[jax.ShapeDtypeStruct]:
     import jax
 
     return [jax.ShapeDtypeStruct((batch, *s), dtype) for s, dtype in workload.inputs]
@@ -127,7 +127,7 @@ def parameters(workload: Workload) -> Any:
     import jax
 
     network, key = workload.network(), jax.random.key(0)
-    return jax.eval_shape(network.init, key, *_inputs(workload, 1))["params"]
+    return jax.eval_shape(network.init, key, *_input_shapes(workload, 1))["params"]
 
 
 def flops(workload: Workload) -> float:
@@ -147,6 +147,6 @@ def flops(workload: Workload) -> float:
         output = jnp.asarray(network.apply({"params": params}, *inputs))
         return jnp.mean(output**2)
 
-    lowered = jax.jit(jax.grad(loss)).lower(params, *_inputs(workload, 1))
+    lowered = jax.jit(jax.grad(loss)).lower(params, *_input_shapes(workload, 1))
     cost = lowered.cost_analysis() or {}
     return float(cost["flops"])

@@ -17,7 +17,7 @@ class BERT(nn.Module):
         width: width of the residual stream.
         layers: number of layers.
         heads: number of attention heads.
-        hidden: hidden width of the perceptrons.
+        hidden: hidden width of the MLPs.
         vocabulary: number of different tokens.
         window: longest sequence.
 
@@ -51,8 +51,8 @@ class BERT(nn.Module):
         x = x + nn.Embed(self.window, self.width)(positions)
         x = nn.LayerNorm()(x + nn.Embed(2, self.width)(segments))
         for _ in range(self.layers):
-            heard = nn.MultiHeadDotProductAttention(self.heads)(x)
-            x = nn.LayerNorm()(x + heard)
+            context = nn.MultiHeadDotProductAttention(self.heads)(x)
+            x = nn.LayerNorm()(x + context)
             inner = nn.gelu(nn.Dense(self.hidden)(x))
             x = nn.LayerNorm()(x + nn.Dense(self.width)(inner))
         return nn.Dense(2, use_bias=False)(x)

@@ -21,7 +21,7 @@ class SpeechTransformer(nn.Module):
         encoders: number of encoder layers.
         decoders: number of decoder layers.
         heads: number of attention heads.
-        hidden: hidden width of the perceptrons.
+        hidden: hidden width of the MLPs.
         vocabulary: number of different characters.
 
     Example:
@@ -71,20 +71,20 @@ class SpeechTransformer(nn.Module):
         for _ in range(2):
             x = nn.relu(nn.Conv(64, (3, 3), strides=2)(x))
         x = nn.Dense(self.width)(x.reshape(*x.shape[:2], -1))
-        x = x + _sines(x.shape[1], self.width)
+        x = x + _sinusoidal_positions(x.shape[1], self.width)
         for _ in range(self.encoders):
             x = perceptron(attend(x))
-        heard = nn.LayerNorm()(x)
+        encoded = nn.LayerNorm()(x)
 
         y = nn.Embed(self.vocabulary, self.width)(text)
-        y = y + _sines(y.shape[1], self.width)
-        past = nn.make_causal_mask(text)
+        y = y + _sinusoidal_positions(y.shape[1], self.width)
+        causal_mask = nn.make_causal_mask(text)
         for _ in range(self.decoders):
-            y = perceptron(attend(attend(y, mask=past), to=heard))
+            y = perceptron(attend(attend(y, mask=causal_mask), to=encoded))
         return nn.Dense(self.vocabulary)(nn.LayerNorm()(y))
 
 
-def _sines(length: int, width: int) -> jax.Array:
+def _sinusoidal_positions(length: int, width: int) -> jax.Array:
     """Return sinusoidal position embeddings, [1, length, width]."""
     rates = 10_000.0 ** (-np.arange(0, width, 2) / width)
     angles = np.arange(length)[:, None] * rates

@@ -16,11 +16,11 @@ __all__ = ["main", "report"]
 _COMMAND = "python -m bagua_jax.experiments.studies.predictions"
 
 
-def _number(x: float) -> str:
+def _format_number(x: float) -> str:
     return f"{x:.6g}"
 
 
-def _cells(verdict: Verdict) -> list[str]:
+def _verdict_cells(verdict: Verdict) -> list[str]:
     """Return the cells of a verdict; if it has several numbers, use the worst one."""
     seconds = f"{verdict.seconds:.1f}"
     row, mark = verdict.row, "yes" if verdict.agrees else "**no**"
@@ -28,12 +28,12 @@ def _cells(verdict: Verdict) -> list[str]:
         below, above = verdict.measured
         margin = np.abs(verdict.measured - 1).min()
         error = verdict.error.max()
-        sides = f"{_number(below)} below, {_number(above)} above"
-        how = f"{_number(margin)} from 1" + (f" ± {error:.1e}" if error else "")
+        sides = f"{_format_number(below)} below, {_format_number(above)} above"
+        how = f"{_format_number(margin)} from 1" + (f" ± {error:.1e}" if error else "")
         return [
             row.name,
             row.claim,
-            _number(float(verdict.predicted)),
+            _format_number(float(verdict.predicted)),
             sides,
             how,
             seconds,
@@ -48,8 +48,8 @@ def _cells(verdict: Verdict) -> list[str]:
     return [
         row.name,
         row.claim,
-        sign + _number(predicted),
-        _number(measured) + (f" ± {error:.1e}" if error else ""),
+        sign + _format_number(predicted),
+        _format_number(measured) + (f" ± {error:.1e}" if error else ""),
         how,
         seconds,
         mark,
@@ -97,7 +97,7 @@ def report(verdicts: Sequence[Verdict], effort: int) -> str:
         lines.append("| row | claim | predicted | measured | off | s | agrees |")
         lines.append("|---|---|---|---|---|---|---|")
         for verdict in chosen:
-            cells = [cell.replace("|", "\\|") for cell in _cells(verdict)]
+            cells = [cell.replace("|", "\\|") for cell in _verdict_cells(verdict)]
             lines.append("| " + " | ".join(cells) + " |")
     return "\n".join(lines) + "\n"
 
@@ -119,7 +119,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if re.search(given.only, row.name) and (row.quick or not given.quick):
             verdict = check(row, given.effort)
             verdicts.append(verdict)
-            name, _, predicted, measured, how, seconds, agrees = _cells(verdict)
+            name, _, predicted, measured, how, seconds, agrees = _verdict_cells(verdict)
             line = f"{name}: {predicted} | {measured} | {how} | {seconds} s | {agrees}"
             print(line, file=sys.stderr, flush=True)
     text = report(verdicts, given.effort)

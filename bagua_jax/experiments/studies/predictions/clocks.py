@@ -40,7 +40,7 @@ def draw(times: ShiftedExponential, n: int, jobs: int, seed: int = 0) -> np.ndar
 
 
 def in_blocks(series: np.ndarray, blocks: int = 40) -> Estimate:
-    """Estimate the mean of a series with correlated neighbours."""
+    """Estimate the mean of an autocorrelated series from the means of blocks."""
     size = len(series) // blocks
     return average(series[-size * blocks :].reshape(blocks, size).mean(1))
 
@@ -229,7 +229,7 @@ add_given("quorum of 5 of 8", functools.partial(virtual.quorum, q=5))
 
 
 @functools.cache
-def _paths(n: int, step: float, sigma: float, replicas: int, updates: int):
+def _async_trajectories(n: int, step: float, sigma: float, replicas: int, updates: int):
     """Train with many schedules of exponential times; return times and models."""
     schedules = [
         virtual.asynchronous(draw(EXPONENTIAL, n, 40 + 3 * updates // n, seed))
@@ -245,7 +245,7 @@ def asynchronous_sgd_on_average():
     marks = [4, 19, 59]
 
     def measure(effort):
-        _, x = _paths(8, 0.1, 0.5, 1500 * effort, 60)
+        _, x = _async_trajectories(8, 0.1, 0.5, 1500 * effort, 60)
         return average(x[:, marks] ** 2)
 
     return lambda: asynchrony.Arrivals(8, 0.1, 0.05).energies(60)[1:][marks], measure
@@ -254,7 +254,7 @@ def asynchronous_sgd_on_average():
 @row("D", MONTE_CARLO, lambda: asynchrony.Arrivals(8, 0.1, 0.05).at(3.0))
 def asynchronous_sgd_in_virtual_time(effort):
     """E x^2 after 3 mean job times, n = 8: exp(n t (M - I))."""
-    times, x = _paths(8, 0.1, 0.5, 1500 * effort, 60)
+    times, x = _async_trajectories(8, 0.1, 0.5, 1500 * effort, 60)
     chosen = np.array([np.sum(t <= 3.0) - 1 for t in times])
     return average(x[np.arange(len(x)), chosen] ** 2)
 
@@ -275,7 +275,7 @@ def largest_step_of_asynchronous_sgd():
     def measure(effort):
         found = []
         for side in (0.8, 1.2):
-            _, x = _paths(2, side * threshold, 0.0, 1500 * effort, 24)
+            _, x = _async_trajectories(2, side * threshold, 0.0, 1500 * effort, 24)
             energy = (x**2).mean(0)
             found.append((energy[-8:].sum() / energy[-16:-8].sum()) ** (1 / 8))
         return exact(found)
@@ -307,17 +307,15 @@ def averages_in_pairs():
     start = np.array([3.0, 1.0, 1.0, 1.0])
 
     def predict():
-        meetings = []
+        matrices = []
         for i, j in itertools.permutations(range(n), 2):
-            matrix = np.eye(
-                2 * n
-            )  # models, and the models that running steps started from
+            matrix = np.eye(2 * n)  # n models, then each running step's start model
             matrix[j] = (matrix[i] + matrix[j]) / 2
             matrix[i] = matrix[j]
             matrix[i, n + i] -= step
             matrix[n + i] = matrix[i]
-            meetings.append(matrix)
-        lifted = moments.lift_mixture(meetings, [1 / len(meetings)] * len(meetings))
+            matrices.append(matrix)
+        lifted = moments.lift_mixture(matrices, [1 / len(matrices)] * len(matrices))
         second = lifted.trajectory(np.tile(start, 2), steps)[-1][:n, :n]
         return [second.mean(), np.trace(second) / n - second.mean()]
 
@@ -325,12 +323,12 @@ def averages_in_pairs():
         found = []
         for seed in range(1500 * effort):
             rng = np.random.default_rng(seed)
-            met = virtual.pairs(EXPONENTIAL.sample(rng, (n, 30)), rng)
-            events = np.flatnonzero(met.kind == Kind.STEP)[steps - 1] + 1
-            short = [column[:events] for column in met[:-1]]
-            found.append(virtual.Exchanges._make([*short, met.members[:steps]]))
+            exchanges = virtual.pairs(EXPONENTIAL.sample(rng, (n, 30)), rng)
+            events = np.flatnonzero(exchanges.kind == Kind.STEP)[steps - 1] + 1
+            short = [column[:events] for column in exchanges[:-1]]
+            found.append(virtual.Exchanges._make([*short, exchanges.members[:steps]]))
         stacked = virtual.Exchanges._make(map(np.stack, zip(*found, strict=True)))
-        x = np.asarray(_meet(stacked, jnp.asarray(start, jnp.float32), step))
+        x = np.asarray(_run_ad_psgd(stacked, jnp.asarray(start, jnp.float32), step))
         mean = x.mean(1, keepdims=True)
         return average(np.stack([mean[:, 0] ** 2, ((x - mean) ** 2).mean(1)], 1))
 
@@ -338,7 +336,7 @@ def averages_in_pairs():
 
 
 @jax.jit
-def _meet(exchanges, start, step):
+def _run_ad_psgd(exchanges, start, step):
     def local(x, own, worker, count):
         return -step * x, own
 
@@ -370,5 +368,5 @@ def share_of_a_slow_worker(effort):
     """A worker 3 times slower sends 1/(1 + 3(n - 1)) of the messages, n = 8."""
     jobs = draw(SHIFTED, 8, 4000 * effort)
     jobs[0] *= 3
-    heard = virtual.asynchronous(jobs).worker[:, 0] == 0
-    return in_blocks(heard.astype(float))
+    from_slow = virtual.asynchronous(jobs).worker[:, 0] == 0
+    return in_blocks(from_slow.astype(float))

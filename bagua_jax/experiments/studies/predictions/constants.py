@@ -170,7 +170,7 @@ for _name, (_compressor, _claim, _bits) in SIZES.items():
     add_size(_name, _compressor, _claim, _bits)
 
 
-def _zeros_between(compressor, d=200_000):
+def _error_on_sparse_vector(compressor, d=200_000):
     """Measure the relative squared error of (1, -1, 0, 0, ...)."""
     x = jnp.zeros(d).at[0].set(1.0).at[1].set(-1.0)
     decoded = compressor.decompress(compressor.compress(None, x, ())[0], x)
@@ -180,7 +180,7 @@ def _zeros_between(compressor, d=200_000):
 @row("A", Rule("equal", 1e-2), lambda: (2 / 255) ** 2 / 4)
 def zero_aligned_min_max_is_contractive(effort):
     """BAGUA's grid contains 0: (1, -1, 0, ...) has the relative error (step/2)^2."""
-    return _zeros_between(compressors.minmax_uint8())
+    return _error_on_sparse_vector(compressors.minmax_uint8())
 
 
 @row("A", Rule("equal", 1e-2), quick=False)
@@ -191,7 +191,7 @@ def textbook_min_max_is_not_contractive():
     def predict():
         return error_bound(textbook, 200_000)
 
-    return predict, lambda effort: _zeros_between(textbook)
+    return predict, lambda effort: _error_on_sparse_vector(textbook)
 
 
 # --- B: mixing ------------------------------------------------------------------------

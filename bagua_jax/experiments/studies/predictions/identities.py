@@ -118,7 +118,7 @@ SAME = {
         "compressed_mean", compressor=IDENTITY, aggregator=WIDE_CLIP
     ),
 }
-"""Factories by row name; the end of the name is the key of the reference in ``AS``."""
+"""Factories by row name; the text after the last "=" names the reference in ``AS``."""
 
 AS = {
     "parallel SGD": PARALLEL,

@@ -174,8 +174,8 @@ def energies(x: np.ndarray) -> np.ndarray:
     """Return the squared mean of models [R, T, n, d] and squared distances to it."""
     x = np.asarray(x, np.float64)
     mean = x.mean(2)
-    apart = ((x - mean[:, :, None]) ** 2).sum(-1).mean(2)
-    return np.stack([(mean**2).sum(-1), apart], -1)
+    consensus_error = ((x - mean[:, :, None]) ** 2).sum(-1).mean(2)
+    return np.stack([(mean**2).sum(-1), consensus_error], -1)
 
 
 @functools.cache
@@ -221,7 +221,7 @@ def path_times(case: Case) -> list[int]:
 
 
 def window(case: Case) -> slice:
-    """Return the steps over which a floor is measured."""
+    """Return the steps over which the noise floor is measured."""
     return slice(case.steps // 2, None, stride(case))
 
 
@@ -258,7 +258,7 @@ def add_case(index: int) -> None:
 
     def measure_sides(effort):
         groups = experiment(index, effort)
-        return exact([_late_growth(case, groups[side]) for side in ("below", "above")])
+        return exact([_final_growth(case, groups[side]) for side in ("below", "above")])
 
     kind = "mean square" if case.random else "exact gradients"
     add(
@@ -291,8 +291,8 @@ def add_case(index: int) -> None:
         )
 
 
-def _late_growth(case: Case, x: np.ndarray) -> float:
-    """Return the growth of the squared steps of [1, T, n, d] at the end of a run."""
+def _final_growth(case: Case, x: np.ndarray) -> float:
+    """Return how much squared updates grow at the end of a run; x is [1, T, n, d]."""
     moved = np.diff(x[0, :: stride(case)].astype(np.float64), axis=0)
     square = (moved**2).sum((1, 2))
     last = len(square) // 4

@@ -269,7 +269,7 @@ add(
 )
 
 
-def _one_rate(effort) -> Estimate:
+def _error_feedback_and_ef21_rates(effort) -> Estimate:
     """Measure error feedback and EF21 at the same two learning rates."""
     each = [
         mean_square_rate(
@@ -291,7 +291,7 @@ add(
     "masks are linear: at gamma h = 0.3 and 0.6, of error feedback and of EF21",
     Rule("equal", 1e-5, 1e-3),
     lambda: [[moments.ModeMoments(RATES[1].model(k)).rate for k in (0.3, 0.6)]] * 2,
-    _one_rate,
+    _error_feedback_and_ef21_rates,
     quick=False,
 )
 for _index in range(len(RATES)):

@@ -1,4 +1,4 @@
-"""Robust means: how many hostile workers they tolerate, and how much noise they add."""
+"""Robust means: how many Byzantine workers they tolerate, and the noise they add."""
 
 import functools
 

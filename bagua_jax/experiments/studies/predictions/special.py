@@ -266,10 +266,10 @@ def powersgd_on_a_flat_spectrum(effort):
 
 
 def naive_gossip():
-    return _taking_noise(algorithms.quantized_gossip)
+    return _with_additive_noise(algorithms.quantized_gossip)
 
 
-def _taking_noise(factory):
+def _with_additive_noise(factory):
     """Build a gossip algorithm with noise that does not scale with the vector."""
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", message=".* state no omega")
@@ -305,14 +305,14 @@ def naive_gossip_stalls():
 
     def measure(effort):
         x = run_naive_gossip(effort)[:, 40:]
-        apart = x - x.mean(2, keepdims=True)
-        return average((apart**2).mean((1, 2, 3)))
+        deviation = x - x.mean(2, keepdims=True)
+        return average((deviation**2).mean((1, 2, 3)))
 
     return predict, measure
 
 
 def ecd():
-    return _taking_noise(algorithms.ecd_psgd)
+    return _with_additive_noise(algorithms.ecd_psgd)
 
 
 def model_and_estimates(params, state):
@@ -426,18 +426,18 @@ def relay_sgd_has_no_bias(effort):
 def random_matching_energy(effort):
     """A random perfect matching of 8 keeps (n - 2)/(2 (n - 1)) of the energy."""
     graph = topologies.random_matching(8, period=1000 * effort, seed=11)
-    return _energy_left(graph)
+    return _remaining_energy(graph)
 
 
 @row("C.1", Rule("equal", 0.0), lambda: mixing.pair_energy_factor(8))
 def pair_gossip_energy(effort):
     """One random pair of 8 (an AD-PSGD event) keeps 1 - 1/(n - 1) of the energy."""
     graph = topologies.random_matching(8, period=1000 * effort, seed=12, pairs=1)
-    return _energy_left(graph)
+    return _remaining_energy(graph)
 
 
-def _energy_left(graph):
-    """Measure the share of a vector's energy that each matrix of a period keeps."""
+def _remaining_energy(graph):
+    """Measure the mean fraction of |x|^2 that remains after one mixing step."""
     x = np.array([1.0, -2, 3, -4, 5, -6, 7, -4])
     w = np.stack([graph.mixing_matrix(t) for t in range(graph.period)])
     return average(((w @ x) ** 2).sum(-1) / (x**2).sum())
@@ -508,7 +508,7 @@ def remembering(memory):
     return with_sgd("compressed_mean", 1.0, **options)
 
 
-def _share_that_arrives(memory, effort):
+def _applied_gradient_fraction(memory, effort):
     """Return the mean step along a constant gradient, relative to the gradient."""
     x = simulate(
         remembering(memory),
@@ -528,7 +528,7 @@ def errors_that_fade_lose_a_part():
 
     def measure(effort):
         found = [
-            _share_that_arrives(algorithms.Memory(decay=decay), effort)
+            _applied_gradient_fraction(algorithms.Memory(decay=decay), effort)
             for decay in decays
         ]
         return join(found)
@@ -540,7 +540,7 @@ def errors_that_fade_lose_a_part():
 def errors_in_8_bits_lose_nothing(effort):
     """Errors stored in 8 bits, rounded at random, lose none of a constant gradient."""
     memory = algorithms.Memory(dtype="int8")
-    return _share_that_arrives(memory, effort)
+    return _applied_gradient_fraction(memory, effort)
 
 
 # --- local steps ----------------------------------------------------------------------
@@ -604,8 +604,8 @@ def sparta_energy():
         x = simulate(
             sparta, steps=times[-1], start=start, curvature=0.0, replicas=200 * effort
         ).astype(np.float64)
-        apart = ((x - x.mean(2, keepdims=True)) ** 2).sum((2, 3))
-        return average(apart[:, times] / apart[:, :1])
+        distance_sq = ((x - x.mean(2, keepdims=True)) ** 2).sum((2, 3))
+        return average(distance_sq[:, times] / distance_sq[:, :1])
 
     return lambda: [0.75**t for t in times], measure
 
@@ -632,11 +632,11 @@ def diloco(outer_learning_rate):
     return optax.chain(optax.sgd(0.5), tx)
 
 
-def _outer_threshold(model: Any) -> float:
+def _largest_stable_outer_rate(model: Any) -> float:
     return modes.largest_stable(lambda k: model(k).stable, 10.0)
 
 
-def _outer_sides(make, threshold):
+def _growth_around_threshold(make, threshold):
     x = simulate(
         make,
         steps=240,
@@ -658,9 +658,9 @@ def slowmo_outer_threshold():
         )
 
     def predict():
-        return _outer_threshold(model)
+        return _largest_stable_outer_rate(model)
 
-    return predict, lambda effort: _outer_sides(slowmo, predict())
+    return predict, lambda effort: _growth_around_threshold(slowmo, predict())
 
 
 @row("C.1", SIDES)
@@ -673,9 +673,9 @@ def diloco_outer_threshold():
         )
 
     def predict():
-        return _outer_threshold(model)
+        return _largest_stable_outer_rate(model)
 
-    return predict, lambda effort: _outer_sides(diloco, predict())
+    return predict, lambda effort: _growth_around_threshold(diloco, predict())
 
 
 # --- CHOCO without gradients ----------------------------------------------------------
@@ -711,7 +711,7 @@ def choco_gossip_path():
             knobs=(0.5,),
             replicas=192 * effort,
         )[:, times].astype(np.float64)
-        apart = x - x.mean(2, keepdims=True)
-        return average((apart**2).sum(-1).mean(-1))
+        deviation = x - x.mean(2, keepdims=True)
+        return average((deviation**2).sum(-1).mean(-1))
 
     return predict, measure

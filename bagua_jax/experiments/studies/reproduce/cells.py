@@ -1,4 +1,4 @@
-"""The type of a public table with the model that predicts its cells."""
+"""A published table together with the model that predicts its cells."""
 
 from collections.abc import Callable, Mapping
 from typing import NamedTuple

@@ -154,7 +154,7 @@ def compare(table: Table) -> Comparison:
         found_at = [crossings(x, *values[:, pair].T) for values in (cells, predicted)]
         crossed[f"{a} / {b}"] = (found_at[0], found_at[1])
 
-    def left(values):
+    def errors_of(values):
         return np.where(counted, values / cells - 1, np.nan)
 
     baselines = {
@@ -164,10 +164,12 @@ def compare(table: Table) -> Comparison:
         constants=found.constants,
         predicted=predicted,
         errors=errors,
-        fitted=summarize(left(predicted)),
-        telling=summarize(left(predicted)[telling]),
+        fitted=summarize(errors_of(predicted)),
+        telling=summarize(errors_of(predicted)[telling]),
         by_system={name: summarize(errors[:, i]) for i, name in enumerate(names)},
-        baselines={key: summarize(left(value)) for key, value in baselines.items()},
+        baselines={
+            key: summarize(errors_of(value)) for key, value in baselines.items()
+        },
         baseline_errors={key: value / cells - 1 for key, value in baselines.items()},
         algorithm_out=summarize(np.array(columns)[:, telling]),
         row_out=row_out,

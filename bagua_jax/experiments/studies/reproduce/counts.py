@@ -142,9 +142,9 @@ def between_nodes(count: WireCount, nodes: np.ndarray) -> Sent:
             each, rounds, inner = c.bytes_sent / (c.group_size - 1), 1, 1
         else:
             source, target = groups.ravel(), np.roll(groups, -1, axis=1).ravel()
-            way = (2 if c.kind == "all-reduce" else 1) * (c.group_size - 1)
-            rounds = _crossings(nodes[groups], way)
-            each, inner = c.bytes_sent, way - rounds
+            ring_hops = (2 if c.kind == "all-reduce" else 1) * (c.group_size - 1)
+            rounds = _count_internode_hops(nodes[groups], ring_hops)
+            each, inner = c.bytes_sent, ring_hops - rounds
         crosses = nodes[source] != nodes[target]
         if crosses.any():
             branch = tuple(re.findall(r"branch_\d+", c.path))
@@ -166,10 +166,10 @@ def between_nodes(count: WireCount, nodes: np.ndarray) -> Sent:
     )
 
 
-def _crossings(nodes: np.ndarray, hops: int) -> int:
-    """Count the hops between nodes on the longest path of a part around its ring.
+def _count_internode_hops(nodes: np.ndarray, hops: int) -> int:
+    """Count the most hops between nodes that a chunk takes around its ring.
 
-    >>> _crossings(np.array([[0, 0, 1, 1]]), 6)
+    >>> _count_internode_hops(np.array([[0, 0, 1, 1]]), 6)
     3
     """
     edges = np.cumsum(np.tile(nodes != np.roll(nodes, -1, axis=1), 2), axis=1)
@@ -215,16 +215,16 @@ def measure_planned(program: Program, params: Any, cluster: str) -> Sent:
     from bagua_jax import Workers, planning, wire
     from bagua_jax.experiments.tables import survey
 
-    there = planning.Cluster.parse(cluster)
-    shape = (there.num_nodes, there.per_node)
-    place = Workers.abstract(shape if program.hierarchical else there.num_devices)
+    target = planning.Cluster.parse(cluster)
+    shape = (target.num_nodes, target.per_node)
+    place = Workers.abstract(shape if program.hierarchical else target.num_devices)
     step, args, specs = survey.program(
         program.algorithm, program.options, params, place
     )
     compiled = planning.compile(
-        step, args, there, in_specs=specs, axis_name=place.axis_name
+        step, args, target, in_specs=specs, axis_name=place.axis_name
     )
-    return between_nodes(wire.count(compiled), np.array(there.nodes))
+    return between_nodes(wire.count(compiled), np.array(target.nodes))
 
 
 def in_one_bucket(row: survey.Surveyed) -> Program:
@@ -240,7 +240,7 @@ def in_one_bucket(row: survey.Surveyed) -> Program:
 
 
 def read() -> dict[str, Any]:
-    """Return the stored numbers."""
+    """Return the contents of ``counts.json``."""
     path = resources.files("bagua_jax.experiments.studies.reproduce") / "counts.json"
     return json.loads(path.read_text("utf-8"))
 
@@ -280,8 +280,8 @@ def main() -> int:
         numbers.setdefault("planned", {})[arguments.plan] = found
         arguments.numbers.write_text(json.dumps(numbers, indent=1) + "\n", "utf-8")
         return 0
-    there = arguments.numbers.exists()
-    kept = json.loads(arguments.numbers.read_text("utf-8")) if there else {}
+    exists = arguments.numbers.exists()
+    kept = json.loads(arguments.numbers.read_text("utf-8")) if exists else {}
     old = kept if arguments.algorithms else {}
 
     def count(program: Program, params: Any, *path: str, nodes: int = NODES) -> dict:

@@ -29,16 +29,16 @@ TOPOLOGY = (
 # --- numbers as text ------------------------------------------------------------------
 
 
-def _number(value: float) -> str:
+def _format_number(value: float) -> str:
     return f"{value:.3g}" if value < 1000 else f"{value:.0f}"
 
 
-def _cell(predicted: float, published: float) -> str:
+def _format_cell(predicted: float, published: float) -> str:
     error = round(100 * (predicted / published - 1))
-    return f"{_number(predicted)} / {published:g} ({error:+d})"
+    return f"{_format_number(predicted)} / {published:g} ({error:+d})"
 
 
-def _percent(errors: Errors | None) -> str:
+def _format_errors(errors: Errors | None) -> str:
     if errors is None:
         return "not possible: only these cells determine a constant"
     values = (errors.median, errors.mean, errors.percentile_90, errors.maximum)
@@ -46,22 +46,22 @@ def _percent(errors: Errors | None) -> str:
     return " | ".join(parts) + f" | {errors.cells}"
 
 
-def _flagged(table: Table, system: str, row: float) -> bool:
+def _is_listed_exception(table: Table, system: str, row: float) -> bool:
     return bool({(system, row), (system, None)} & set(table.exceptions))
 
 
-def _constants(table: Table, found: Comparison) -> Iterable[str]:
+def _describe_constants(table: Table, found: Comparison) -> Iterable[str]:
     for name, value in found.constants.items():
         constant = table.constants[name]
         size = f"{value:.3g} {constant.unit}".strip()
         yield f"{constant.symbol} = {size}: {constant.meaning}"
 
 
-def _places(values: Sequence[float], unit: str) -> str:
+def _format_points(values: Sequence[float], unit: str) -> str:
     return ", ".join(f"{value:.3g} {unit}" for value in values) or "never"
 
 
-def _errors(table: Table, found: Comparison) -> list[tuple[str, Errors | None]]:
+def _error_rows(table: Table, found: Comparison) -> list[tuple[str, Errors | None]]:
     number = len(found.constants)
     rows: list[tuple[str, Errors | None]] = [
         (f"{number} constants fitted", found.fitted),
@@ -91,8 +91,8 @@ def show(table: Table, found: Comparison, console: Console) -> None:
     for j, system in enumerate(table.published):
         cells = []
         for i, row in enumerate(table.rows):
-            cell = _cell(found.predicted[i, j], table.cells[i, j])
-            is_flagged = _flagged(table, system, row)
+            cell = _format_cell(found.predicted[i, j], table.cells[i, j])
+            is_flagged = _is_listed_exception(table, system, row)
             cells.append(Text(f"{cell} *", "dim") if is_flagged else cell)
         rows.append([system, *cells])
     console.print(
@@ -101,14 +101,14 @@ def show(table: Table, found: Comparison, console: Console) -> None:
     for (system, row), reason in table.exceptions.items():
         where = "" if row is None else f" at {row:g} {table.row_unit}"
         console.print(f"* {system}{where}: {reason}", style="dim")
-    for line in _constants(table, found):
+    for line in _describe_constants(table, found):
         console.print(f"fitted: {line}")
     for line in table.stated:
         console.print(f"stated: {line}")
 
     rows = []
-    for label, errors in _errors(table, found):
-        parts = _percent(errors).split(" | ")
+    for label, errors in _error_rows(table, found):
+        parts = _format_errors(errors).split(" | ")
         rows.append([label, *parts] if errors else [f"{label}: {parts[0]}"])
     headers = ["relative errors, %", "median", "mean", "90th", "max", "cells"]
     console.print(Grid(headers, rows))
@@ -121,16 +121,16 @@ def show(table: Table, found: Comparison, console: Console) -> None:
         )
     for pair, (public, own) in found.crossovers.items():
         console.print(
-            f"{pair} cross: published {_places(public, table.row_unit)}, predicted "
-            f"{_places(own, table.row_unit)}"
+            f"{pair} cross: published {_format_points(public, table.row_unit)}, "
+            f"predicted {_format_points(own, table.row_unit)}"
         )
 
 
 def overview(found: Mapping[str, Comparison], console: Console) -> None:
     """Print the errors of each table: fitted, out of sample, and without a fit."""
-    rows = ([name, *_summary(tables.load(name), r)] for name, r in found.items())
+    rows = ([name, *_overview_cells(tables.load(name), r)] for name, r in found.items())
     title = "errors in %: fitted; out of sample; without a fit"
-    console.print(Grid(_OVERVIEW, rows, title=title))
+    console.print(Grid(_OVERVIEW_HEADERS, rows, title=title))
 
 
 # --- files ----------------------------------------------------------------------------
@@ -190,9 +190,9 @@ def draw(table: Table, found: Comparison, path: Path) -> None:
     with drawing() as plt:
         figure, (left, right) = plt.subplots(1, 2, figsize=(11, 4.6))
         if len(rows) > 2:
-            _curves(left, table, found, rows, names)
+            _plot_curves(left, table, found, rows, names)
         else:
-            _dots(left, table, found, rows, names)
+            _plot_points(left, table, found, rows, names)
         cells = 100 * found.errors
         height = np.arange(len(names))[::-1]
         for i, row in enumerate(rows):
@@ -210,9 +210,9 @@ def draw(table: Table, found: Comparison, path: Path) -> None:
         studies.write(figure, path)
 
 
-def _curves(axes, table, found, rows, names) -> None:
-    between = np.linspace if rows.min() == 0 else np.geomspace
-    fine = rows if table.row_unit == "GPUs" else between(rows.min(), rows.max(), 200)
+def _plot_curves(axes, table, found, rows, names) -> None:
+    spacing = np.linspace if rows.min() == 0 else np.geomspace
+    fine = rows if table.row_unit == "GPUs" else spacing(rows.min(), rows.max(), 200)
     for j, name in enumerate(names):
         style = {"marker": _MARKERS[j], "markersize": 6}
         (curve,) = axes.plot(
@@ -232,7 +232,7 @@ def _curves(axes, table, found, rows, names) -> None:
     axes.set_title("lines: predicted; marks: published")
 
 
-def _dots(axes, table, found, rows, names) -> None:
+def _plot_points(axes, table, found, rows, names) -> None:
     height = np.arange(len(names))[::-1]
     for i, row in enumerate(rows):
         shift = 0.15 - 0.3 * i / (len(rows) - 1)
@@ -266,7 +266,7 @@ def _dots(axes, table, found, rows, names) -> None:
 
 # --- the page -------------------------------------------------------------------------
 
-_HEAD = """\
+_PAGE_HEADER = """\
 # BAGUA's evaluation, predicted
 
 *Written by `bagua-jax reproduce --docs experiments`; do not edit it.*
@@ -341,7 +341,7 @@ Errors in %.
 {overview}
 """  # noqa: E501
 
-_FORMULAS = {  # bytes relative to the model's size
+_BYTES_BY_FORMULA = {  # bytes relative to the model's size
     "allreduce": 2 * 127 / 128,
     "allreduce, hierarchical": 2 * 15 / 16,
     "ByteGrad": 2 * 15 / 16 / 4,
@@ -360,36 +360,36 @@ def to_markdown() -> str:
     found = {name: tables.compared(name) for name in tables.TABLES}
     flops = {k: w["flops_per_sample"] for k, w in numbers["workloads"].items()}
     bert, vgg = 6 * flops["bert_large"] / 0.526e12, 32 * flops["vgg16"] / 0.142e12
-    head = _HEAD.format(
+    head = _PAGE_HEADER.format(
         source=public["source"],
         reading=public["reading"],
         cluster=public["cluster"],
         topology=TOPOLOGY,
-        sent="\n".join(_sent(numbers)),
-        planned="\n".join(_planned(numbers)),
-        workloads="\n".join(_workloads(numbers)),
+        sent="\n".join(_traffic_rows(numbers)),
+        planned="\n".join(_gpu_traffic_rows(numbers)),
+        workloads="\n".join(_workload_rows(numbers)),
         bert=bert,
         share=bert / 15.7,
         vgg=vgg,
-        heads=" | ".join(_OVERVIEW),
-        overview="\n".join(_overview(found)),
+        heads=" | ".join(_OVERVIEW_HEADERS),
+        overview="\n".join(_overview_rows(found)),
     )
-    parts = (_section(tables.load(name), found[name]) for name in tables.TABLES)
+    parts = (_table_section(tables.load(name), found[name]) for name in tables.TABLES)
     return head + "".join(parts)
 
 
-def _sent(numbers: Mapping[str, Any]) -> Iterable[str]:
+def _traffic_rows(numbers: Mapping[str, Any]) -> Iterable[str]:
     for workload, programs in numbers["programs"].items():
         count = numbers["workloads"][workload]["parameters"]
         for exchange, sent in programs.items():
-            counted, formula = sent["bytes"], _FORMULAS[exchange] * 4 * count
+            counted, formula = sent["bytes"], _BYTES_BY_FORMULA[exchange] * 4 * count
             yield (
                 f"| {workload} | {count:,} | {exchange} | {counted / 1e6:,.1f} | "
                 f"{formula / 1e6:,.1f} | {sent['messages']:g} |"
             )
 
 
-def _planned(numbers: Mapping[str, Any]) -> Iterable[str]:
+def _gpu_traffic_rows(numbers: Mapping[str, Any]) -> Iterable[str]:
     for cluster, programs in numbers["planned"].items():
         for exchange, sent in programs.items():
             share = sent["bytes"] / numbers["programs"]["vgg16"][exchange]["bytes"]
@@ -399,7 +399,7 @@ def _planned(numbers: Mapping[str, Any]) -> Iterable[str]:
             )
 
 
-def _workloads(numbers: Mapping[str, Any]) -> Iterable[str]:
+def _workload_rows(numbers: Mapping[str, Any]) -> Iterable[str]:
     from bagua_jax.experiments.studies.models import WORKLOADS
 
     for name, facts in numbers["workloads"].items():
@@ -410,7 +410,7 @@ def _workloads(numbers: Mapping[str, Any]) -> Iterable[str]:
         )
 
 
-_OVERVIEW = (
+_OVERVIEW_HEADERS = (
     "table",
     "cells",
     "constants",
@@ -424,7 +424,7 @@ _OVERVIEW = (
 )
 
 
-def _summary(table: Table, result: Comparison) -> list[str]:
+def _overview_cells(table: Table, result: Comparison) -> list[str]:
     """Return a row of the overview, without the table's name; errors in %."""
     fitted, out = result.fitted, result.algorithm_out
     free = next(iter(result.baselines.values()))
@@ -440,13 +440,13 @@ def _summary(table: Table, result: Comparison) -> list[str]:
     ]
 
 
-def _overview(found: Mapping[str, Comparison]) -> Iterable[str]:
+def _overview_rows(found: Mapping[str, Comparison]) -> Iterable[str]:
     for name, result in found.items():
-        parts = (f"[{name}](#{name})", *_summary(tables.load(name), result))
+        parts = (f"[{name}](#{name})", *_overview_cells(tables.load(name), result))
         yield f"| {' | '.join(parts)} |"
 
 
-def _section(table: Table, found: Comparison) -> str:
+def _table_section(table: Table, found: Comparison) -> str:
     systems = list(table.published)
     lines = [
         f"\n## {table.name}",
@@ -457,8 +457,8 @@ def _section(table: Table, found: Comparison) -> str:
     ]
     for i, row in enumerate(table.rows):
         cells = (
-            _cell(found.predicted[i, j], table.cells[i, j])
-            + "\\*" * _flagged(table, system, row)
+            _format_cell(found.predicted[i, j], table.cells[i, j])
+            + "\\*" * _is_listed_exception(table, system, row)
             for j, system in enumerate(systems)
         )
         lines.append(f"| {row:g} | {' | '.join(cells)} |")
@@ -472,15 +472,15 @@ def _section(table: Table, found: Comparison) -> str:
     for system, reason in table.left_out.items():
         lines.append(f"- {system} is left out of fits and summaries: {reason}.")
     lines.append("\nFitted here:\n")
-    lines += [f"- {line}." for line in _constants(table, found)]
+    lines += [f"- {line}." for line in _describe_constants(table, found)]
     lines.append("\nStated:\n")
     lines += [f"- {line}." for line in table.stated]
     lines.append(
         "\n| errors in % | median | mean | 90th | max | cells |\n"
         "|---|---:|---:|---:|---:|---:|"
     )
-    for label, errors in _errors(table, found):
-        wide = _percent(errors) + ("" if errors else " | | | |")
+    for label, errors in _error_rows(table, found):
+        wide = _format_errors(errors) + ("" if errors else " | | | |")
         lines.append(f"| {label} | {wide} |")
     right, pairs, wrong = found.orders
     lines.append(
@@ -497,7 +497,10 @@ def _section(table: Table, found: Comparison) -> str:
         head = "curves cross (linear interpolation)"
         lines.append(f"\n| {head} | published | predicted |\n|---|---|---|")
     for pair, (public, own) in found.crossovers.items():
-        places = (_places(public, table.row_unit), _places(own, table.row_unit))
+        places = (
+            _format_points(public, table.row_unit),
+            _format_points(own, table.row_unit),
+        )
         lines.append(f"| {pair} | {places[0]} | {places[1]} |")
     lines.append(
         "\nDecisions after seeing the data (with numbers from an earlier study that "

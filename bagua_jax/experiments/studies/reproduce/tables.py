@@ -47,11 +47,11 @@ def compared(name: str) -> Comparison:
 
 
 @cache
-def _counts() -> dict[str, Any]:
+def _stored_counts() -> dict[str, Any]:
     return counts.read()
 
 
-def _facts(name: str) -> dict[str, Any]:
+def _published_fields(name: str) -> dict[str, Any]:
     facts = published()[name]
     cells = {system: tuple(values) for system, values in facts["values"].items()}
     return {
@@ -68,29 +68,29 @@ def _facts(name: str) -> dict[str, Any]:
 # --- traffic of each system -----------------------------------------------------------
 
 
-def _megabytes(workload: str) -> float:
-    return 4.0 * _counts()["workloads"][workload]["parameters"]
+def _model_bytes(workload: str) -> float:
+    return 4.0 * _stored_counts()["workloads"][workload]["parameters"]
 
 
-def _formula(
+def _by_formula(
     share: float, busiest: float, hops: int, buckets: int | None
 ) -> Callable[[str], Exchange]:
     """Return an exchange with V as a share of the model's size, Vc as a share of V."""
 
     def build(workload: str) -> Exchange:
-        total = share * _megabytes(workload)
+        total = share * _model_bytes(workload)
         return Exchange(total, busiest * total, hops, buckets, counted=False)
 
     return build
 
 
-def _counted(
+def _from_counts(
     program: str, hops: int, buckets: int | None, busiest: float | None = None
 ):
     """Return an exchange counted in our program; Vc is counted, or a share of V."""
 
     def build(workload: str) -> Exchange:
-        sent = _counts()["programs"][workload][program]
+        sent = _stored_counts()["programs"][workload][program]
         total = sent["bytes"]
         most = sent["busiest"] if busiest is None else busiest * total
         return Exchange(total, most, hops, buckets, counted=True)
@@ -98,29 +98,29 @@ def _counted(
     return build
 
 
-_FLAT = 2 * (WORKERS - 1) / WORKERS  # a ring over all GPUs crosses each node once
-_LEADERS = 2 * (NODES - 1) / NODES
+_GPU_RING_FACTOR = 2 * (WORKERS - 1) / WORKERS  # the ring crosses each node once
+_NODE_RING_FACTOR = 2 * (NODES - 1) / NODES
 
-_OTHERS = {  # formulas, because these are not our programs
-    "BytePS": _formula(_LEADERS, 1.0, 2, 1),
-    "DDP": _formula(_FLAT, 0.5, 2 * (NODES - 1), 37),
-    "Horovod": _formula(_FLAT, 0.5, 2 * (NODES - 1) + 2, 25),
+_OTHER_SYSTEMS = {  # formulas, because these are not our programs
+    "BytePS": _by_formula(_NODE_RING_FACTOR, 1.0, 2, 1),
+    "DDP": _by_formula(_GPU_RING_FACTOR, 0.5, 2 * (NODES - 1), 37),
+    "Horovod": _by_formula(_GPU_RING_FACTOR, 0.5, 2 * (NODES - 1) + 2, 25),
 }
-_BERT = {
-    **_OTHERS,
-    "decentralized": _counted("decentralized, shift_one", 1, 1),
-    "LPD": _counted("LPD", 1, None),
-    "ByteGrad": _counted("ByteGrad", NODES, None),
-    "QAdam": _counted("QAdam, 1 bit", NODES, None),
+_BERT_EXCHANGES = {
+    **_OTHER_SYSTEMS,
+    "decentralized": _from_counts("decentralized, shift_one", 1, 1),
+    "LPD": _from_counts("LPD", 1, None),
+    "ByteGrad": _from_counts("ByteGrad", NODES, None),
+    "QAdam": _from_counts("QAdam, 1 bit", NODES, None),
     "async": lambda workload: IDLE,
 }
-_VGG16 = {
-    **_OTHERS,
-    "allreduce": _counted("allreduce", 2 * (NODES - 1), None, busiest=0.5),
-    "decentralized": _counted("decentralized, all", 2 * (NODES - 1), 1),
-    "LPD": _counted("LPD", 1, None),
-    "QAdam": _counted("QAdam, 8 bits", NODES, None),
-    "ByteGrad": _counted("ByteGrad", NODES, None),
+_VGG16_EXCHANGES = {
+    **_OTHER_SYSTEMS,
+    "allreduce": _from_counts("allreduce", 2 * (NODES - 1), None, busiest=0.5),
+    "decentralized": _from_counts("decentralized, all", 2 * (NODES - 1), 1),
+    "LPD": _from_counts("LPD", 1, None),
+    "QAdam": _from_counts("QAdam, 8 bits", NODES, None),
+    "ByteGrad": _from_counts("ByteGrad", NODES, None),
     "async": lambda workload: IDLE,
 }
 
@@ -129,20 +129,20 @@ _OVERLAP_RULE = (
     "is the best of six rules, each tried with three definitions of goodput on the "
     "bandwidth table."
 )
-_ASYNC = "its published value defines the compute time"
+_WHY_ASYNC_IS_LEFT_OUT = "its published value defines the compute time"
 
 
 # --- BERT-Large against bandwidth -----------------------------------------------------
 
 
-def _bandwidth() -> Table:
-    facts = _facts("bandwidth")
+def _bandwidth_table() -> Table:
+    facts = _published_fields("bandwidth")
     compute = facts["published"]["async"][0] / STEPS
 
     def predict(constants: Values, system: str, row: float) -> float:
         goodput = RING if system in RINGS else constants["goodput"]
         step = seconds(
-            _BERT[system]("bert_large"),
+            _BERT_EXCHANGES[system]("bert_large"),
             compute=compute,
             link=Link(0.0, goodput * row * GBIT),  # a fitted goodput may exceed 1
             processing=constants["processing"] * GBIT,
@@ -152,7 +152,7 @@ def _bandwidth() -> Table:
 
     return Table(
         **facts,
-        exchange=lambda system, row: _BERT[system]("bert_large"),
+        exchange=lambda system, row: _BERT_EXCHANGES[system]("bert_large"),
         predict=predict,
         constants={
             "goodput": Constant("g_p", "", 0.85, "goodput of all but NCCL's rings"),
@@ -166,12 +166,9 @@ def _bandwidth() -> Table:
             "float32 on the wire",
         ),
         baselines={"without a fit": {"goodput": RING, "processing": math.inf}},
-        left_out={"async": _ASYNC},
+        left_out={"async": _WHY_ASYNC_IS_LEFT_OUT},
         exceptions={
-            (
-                "QAdam",
-                1,
-            ): "its bytes would take 77 s with the goodput of rings; its "
+            ("QAdam", 1): "its bytes would take 77 s with the goodput of rings; its "
             "minimum of 68 s, compared with 61 s for async, is local work",
             ("ByteGrad", 100): "about 0.1 s per step are not due to bytes, but to "
             "compression, and to reduce and broadcast inside the node",
@@ -202,16 +199,16 @@ def _bandwidth() -> Table:
 # --- BERT-Large against latency -------------------------------------------------------
 
 
-def _latency() -> Table:
-    facts = _facts("latency")
+def _latency_table() -> Table:
+    facts = _published_fields("latency")
     known = compared("bandwidth").constants
     compute = facts["published"]["async"][0] / STEPS
-    own = _counts()["programs"]["bert_large"]["ByteGrad"]["messages"] / 2
+    own = _stored_counts()["programs"]["bert_large"]["ByteGrad"]["messages"] / 2
 
     def predict(constants: Values, system: str, row: float) -> float:
         goodput = RING if system in RINGS else known["goodput"]
         step = seconds(
-            _BERT[system]("bert_large"),
+            _BERT_EXCHANGES[system]("bert_large"),
             compute=compute,
             link=Link(row * 1e-3, 100 * GBIT, goodput),
             processing=known["processing"] * GBIT,
@@ -223,7 +220,7 @@ def _latency() -> Table:
 
     return Table(
         **facts,
-        exchange=lambda system, row: _BERT[system]("bert_large"),
+        exchange=lambda system, row: _BERT_EXCHANGES[system]("bert_large"),
         predict=predict,
         constants={
             "window": Constant("W", "MB", 6.0, "bytes in flight on a connection"),
@@ -244,18 +241,15 @@ def _latency() -> Table:
             f"without a fit: W = 4.19 MB (a default of Linux, from memory), with our "
             f"programs' {own:.0f} buckets": {"window": 4.194304, "buckets": own},
         },
-        left_out={"async": _ASYNC},
+        left_out={"async": _WHY_ASYNC_IS_LEFT_OUT},
         exceptions={
             **{
                 (system, 5): "published curves are concave, and the model is affine in "
                 "latency"
                 for system in ("DDP", "Horovod", "BytePS")
             },
-            (
-                "ByteGrad",
-                None,
-            ): "it has the messages of QAdam and 8 times the bytes, but "
-            "slopes of 81 and 34 s/ms; bytes in flight explain only a part",
+            ("ByteGrad", None): "it has the messages of QAdam and 8 times the bytes, "
+            "but slopes of 81 and 34 s/ms; bytes in flight explain only a part",
             ("QAdam", None): "see ByteGrad; its number of messages is not known",
         },
         telling=(1, 2, 3, 5),
@@ -295,16 +289,16 @@ def _latency() -> Table:
 # --- VGG16 against bandwidth ----------------------------------------------------------
 
 
-def _throughput() -> Table:
-    facts = _facts("throughput")
+def _throughput_table() -> Table:
+    facts = _published_fields("throughput")
     batch = 32 * WORKERS / 1000
     compute = batch / facts["published"]["async"][0]
     from_bert = compared("bandwidth").constants["processing"]
 
     def predict(constants: Values, system: str, row: float) -> float:
-        name = "others" if system in _OTHERS else "bagua"
+        name = "others" if system in _OTHER_SYSTEMS else "bagua"
         step = seconds(
-            _VGG16[system]("vgg16"),
+            _VGG16_EXCHANGES[system]("vgg16"),
             compute=compute,
             link=Link(0.0, row * GBIT, RING),
             processing=constants[name] * GBIT,
@@ -314,7 +308,7 @@ def _throughput() -> Table:
 
     return Table(
         **facts,
-        exchange=lambda system, row: _VGG16[system]("vgg16"),
+        exchange=lambda system, row: _VGG16_EXCHANGES[system]("vgg16"),
         predict=predict,
         constants={
             "others": Constant("C", "Gbit/s", 30.0, "of the three other systems"),
@@ -332,18 +326,13 @@ def _throughput() -> Table:
                 "bagua": from_bert,
             }
         },
-        left_out={"async": _ASYNC},
+        left_out={"async": _WHY_ASYNC_IS_LEFT_OUT},
         exceptions={
-            (
-                "LPD",
-                100,
-            ): "equally fast at 100 and 10 Gbit/s: not the network, but work "
-            "after the optimizer step takes the time",
+            ("LPD", 100): "equally fast at 100 and 10 Gbit/s: not the network, but "
+            "work after the optimizer step takes the time",
             ("QAdam", 100): "sends as many bytes as ByteGrad, but is slower",
-            (
-                "BytePS",
-                None,
-            ): "slower than its bytes explain, probably due to its CPU servers",
+            ("BytePS", None): "slower than its bytes explain, probably due to its "
+            "CPU servers",
         },
         telling=facts["rows"],
         held_out=((10,), (100,)),
@@ -369,17 +358,17 @@ def _throughput() -> Table:
 # --- VGG16 against GPUs ---------------------------------------------------------------
 
 
-def _scaling() -> Table:
-    facts = _facts("scaling")
+def _scaling_table() -> Table:
+    facts = _published_fields("scaling")
     compute = 32 / 229
     from_bert = compared("bandwidth").constants["processing"]
 
     def exchange(system: str, row: float) -> Exchange:
         nodes = round(row / counts.PER_NODE)
         if system == "ByteGrad":
-            sent = _counts()["scaling"]["ByteGrad"][str(nodes)]
+            sent = _stored_counts()["scaling"]["ByteGrad"][str(nodes)]
             return Exchange(sent["bytes"], sent["busiest"], nodes, None, counted=True)
-        return _formula(2 * (nodes - 1) / nodes, 0.5, 2 * (nodes - 1), None)("vgg16")
+        return _by_formula(2 * (nodes - 1) / nodes, 0.5, 2 * (nodes - 1), None)("vgg16")
 
     def predict(constants: Values, system: str, row: float) -> float:
         step = seconds(
@@ -415,10 +404,8 @@ def _scaling() -> Table:
         exceptions={
             ("BytePS", None): "slow even on one node",
             ("Horovod", 128): "the source has three values: 9.7 k, 11.2 k, 11.9 k",
-            (
-                "ByteGrad",
-                128,
-            ): "the model ignores stragglers and synchronization, which grow with n",
+            ("ByteGrad", 128): "the model ignores stragglers and synchronization, "
+            "which grow with n",
         },
         telling=facts["rows"],
         held_out=((8,), (16,), (32,), (64,), (128,)),
@@ -440,9 +427,9 @@ def _scaling() -> Table:
 
 
 TABLES: Mapping[str, Callable[[], Table]] = {
-    "bandwidth": _bandwidth,
-    "latency": _latency,
-    "throughput": _throughput,
-    "scaling": _scaling,
+    "bandwidth": _bandwidth_table,
+    "latency": _latency_table,
+    "throughput": _throughput_table,
+    "scaling": _scaling_table,
 }
 """Tables by name."""

@@ -99,7 +99,7 @@ FAMILIES: Mapping[Family, str] = {
     "gossip": "every step, gossip",
     "local steps": "rarely",
 }
-"""Families of algorithms, which communicate to a different extent."""
+"""Table headings for the families of algorithms."""
 
 
 def lateness(algorithm: str, options: Mapping[str, Any]) -> Late | None:
@@ -185,11 +185,11 @@ def seconds(
     """
     costs = communication(sent, machine, fabric)
     num_late = 0 if late is None else 2 if late.inside else 1
-    hidden, prompt = costs[:num_late], costs[num_late:]
+    hidden, blocking = costs[:num_late], costs[num_late:]
     step = step_time(
         compute(machine) + codec,
-        sum(cost.transfer for cost in prompt),
-        latency=sum(cost.latency for cost in prompt),
+        sum(cost.transfer for cost in blocking),
+        latency=sum(cost.latency for cost in blocking),
         overlap=overlap,
     )
     if late is None:
@@ -323,7 +323,7 @@ def draw(found: Prediction, path: Path) -> None:
         axes.set_yticks(range(len(slow)), found.labels, fontsize=7)
         places = [network for _, network in found.columns]
         axes.set_xticks(range(len(places)), places, rotation=35, ha="right", fontsize=8)
-        edges = [i for i in range(1, len(slow)) if _edge(found.families, i)]
+        edges = [i for i in range(1, len(slow)) if _starts_family(found.families, i)]
         for edge in edges:
             axes.axhline(edge - 0.5, color="black", linewidth=1.2)
         machines = list(MACHINES)
@@ -346,7 +346,7 @@ def draw(found: Prediction, path: Path) -> None:
         studies.write(figure, path)
 
 
-_SHOWN = {
+_OVERVIEW_LABELS = {
     "gradient_allreduce": "exact mean, float32",
     "bytegrad": "8 bits",
     "decentralized(topology=one_peer_exponential)": "gossip, one peer",
@@ -363,7 +363,7 @@ def draw_overview(found: Prediction, path: Path) -> None:
     at = [j for j, (machine, _) in enumerate(found.columns) if machine == "H100"]
     with drawing() as plt:
         figure, axes = plt.subplots(figsize=(8, 3.6))
-        for (name, label), mark in zip(_SHOWN.items(), "osD^vP", strict=True):
+        for (name, label), mark in zip(_OVERVIEW_LABELS.items(), "osD^vP", strict=True):
             slow = found.slowdown[found.labels.index(name)][at]
             axes.semilogy(range(len(at)), slow, marker=mark, label=label)
         places = [found.columns[j][1].replace("s a ", "s\na ") for j in at]
@@ -377,7 +377,7 @@ def draw_overview(found: Prediction, path: Path) -> None:
         studies.write(figure, path)
 
 
-def _edge(families: Sequence[str], i: int) -> bool:
+def _starts_family(families: Sequence[str], i: int) -> bool:
     return families[i] != families[i - 1]
 
 
@@ -461,13 +461,13 @@ def to_markdown() -> str:
         ),
         heads=" | ".join(families),
         rule="---|" * len(families),
-        winners="\n".join(_winners(plain, families)),
-        overlapped="\n".join(_winners(hidden, families)),
-        readings="\n".join(f"- {line}" for line in _readings(plain, hidden)),
+        winners="\n".join(_fastest_rows(plain, families)),
+        overlapped="\n".join(_fastest_rows(hidden, families)),
+        readings="\n".join(f"- {line}" for line in _summary_sentences(plain, hidden)),
     )
 
 
-def _winners(found: Prediction, families: Sequence[str]) -> Iterable[str]:
+def _fastest_rows(found: Prediction, families: Sequence[str]) -> Iterable[str]:
     mean = found.labels.index("gradient_allreduce")
     for j, (machine, place) in enumerate(found.columns):
         cells = [number(found.slowdown[mean, j])]
@@ -484,10 +484,10 @@ def _winners(found: Prediction, families: Sequence[str]) -> Iterable[str]:
         yield f"| {machine} | {place} | {' | '.join(cells)} |"
 
 
-def _readings(plain: Prediction, hidden: Prediction) -> Iterable[str]:
+def _summary_sentences(plain: Prediction, hidden: Prediction) -> Iterable[str]:
     """Return sentences that summarize the numbers."""
 
-    def of(found: Prediction, label: str, column: tuple[str, str]) -> float:
+    def ratio(found: Prediction, label: str, column: tuple[str, str]) -> float:
         row, place = found.labels.index(label), found.columns.index(column)
         return float(found.slowdown[row, place])
 
@@ -496,8 +496,9 @@ def _readings(plain: Prediction, hidden: Prediction) -> Iterable[str]:
         mean, byte = "gradient_allreduce", "bytegrad"
         yield (
             f"{machine}: 8 bits instead of 32 make a step "
-            f"{of(plain, mean, slow) / of(plain, byte, slow):.1f} times faster at 10 "
-            f"Gbit/s a node and {of(plain, mean, fast) / of(plain, byte, fast):.2f} "
+            f"{ratio(plain, mean, slow) / ratio(plain, byte, slow):.1f} times faster "
+            "at 10 Gbit/s a node and "
+            f"{ratio(plain, mean, fast) / ratio(plain, byte, fast):.2f} "
             "times at 400 Gbit/s a GPU, without the time of compression."
         )
     geo = [j for j, (_, place) in enumerate(plain.columns) if "30 ms" in place]
@@ -513,11 +514,11 @@ def _readings(plain: Prediction, hidden: Prediction) -> Iterable[str]:
             "configurations take less than twice their compute time"
             + (f": {', '.join(f'`{label}`' for label in near)}." if near else ".")
         )
-    hides = [
+    near_compute = [
         sum(bool(value < 1.05) for value in hidden.slowdown[:, j])
         for j in range(len(hidden.columns))
     ]
-    for (machine, network), count in zip(hidden.columns, hides, strict=True):
+    for (machine, network), count in zip(hidden.columns, near_compute, strict=True):
         if network == "400 Gbit/s a GPU":
             yield (
                 f"{machine} at {network}: with overlap of transfers, {count} of "

@@ -6,6 +6,7 @@ import os
 import secrets
 import shutil
 import subprocess
+import sys
 import threading
 import time
 
@@ -219,6 +220,28 @@ def test_a_hub_with_another_secret_is_refused_and_named(tmp_path):
         stranger.close()
     assert sum(hub.strangers.values()) >= 1
     assert not (tmp_path / "a").exists()
+
+
+def test_the_hub_command_serves_a_folder_and_reports_another_secret(tmp_path):
+    pytest.importorskip("zmq")
+    from bagua_jax.asynchrony.hub import Remote
+
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    words = [sys.executable, "-m", "bagua_jax.experiments", "hub", tmp_path, address]
+    env = os.environ | {"BAGUA_JAX_SECRET": SECRET.hex()}
+    with subprocess.Popen(words, env=env, stdout=subprocess.PIPE, text=True) as hub:
+        deadline = threading.Timer(60.0, hub.kill)
+        deadline.start()
+        try:
+            assert f"is served at {address}" in hub.stdout.readline()
+            assert Remote(address, SECRET).put("a", b"mine")
+            with pytest.raises(Unreachable):
+                Remote(address, SECRET[::-1], timeout_s=0.5).put("a", b"theirs")
+            assert "another secret, or none" in hub.stdout.readline()
+        finally:
+            deadline.cancel()
+            hub.kill()
+    assert (tmp_path / "a").read_bytes() == b"mine"
 
 
 @pytest.mark.parametrize("size", [10, 1_000_000])

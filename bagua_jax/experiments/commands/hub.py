@@ -1,6 +1,7 @@
 """``bagua-jax hub`` and ``bagua-jax watch``: serve and watch the store of islands."""
 
-import threading
+import collections
+import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated
@@ -12,6 +13,8 @@ from bagua_jax.experiments.config import require_ranges
 from bagua_jax.experiments.config.messages import ConfigError
 
 __all__ = ["HubCommand", "WatchCommand", "main", "watch"]
+
+_REPORT_EVERY_S = 60.0  # a refused learner retries ten times per second
 
 
 @dataclass(frozen=True)
@@ -59,10 +62,24 @@ def main(command: HubCommand) -> int:
             f"{command.folder} is served at {command.address}", soft_wrap=True
         )
         try:
-            threading.Event().wait()
+            reported = collections.Counter[str]()
+            while True:
+                closed = collections.Counter(dict(hub.strangers))
+                new, reported = closed - reported, closed
+                if new:
+                    console.print(_describe_refused(new), soft_wrap=True)
+                time.sleep(_REPORT_EVERY_S if new else 1.0)
         except KeyboardInterrupt:
             console.print("the hub is closed. Its folder contains the whole run.")
     return 0
+
+
+def _describe_refused(counts: dict[str, int]) -> str:
+    reasons = "; ".join(f"{reason}: {count}" for reason, count in counts.items())
+    return (
+        f"connections were closed before they proved the secret ({reasons}). "
+        "Learners need the hub's value of BAGUA_JAX_SECRET."
+    )
 
 
 def watch(command: WatchCommand) -> int:

@@ -139,8 +139,10 @@ def load(
         mixed = sorted(fields.keys() & {*_LEVEL_KEYS} - {"per_node"})
         rule = f"{path}: must have either {', '.join(_PAIR_KEYS)} or levels, not both"
         require(not mixed, rule, mixed)
-        make = _from_tables if fields.keys() & {*_TABLE_KEYS} else _from_matrices
-        network = make(fields, workers, per_node, common)
+    if fields.keys() & {*_TABLE_KEYS}:
+        network = _from_tables(fields, workers, per_node, common, nvlink(gpu))
+    elif fields.keys() & {*_PAIR_KEYS}:
+        network = _from_matrices(fields, workers, per_node, common)
     else:
         network = _from_levels(fields, workers, per_node, common, nvlink(gpu))
     measured = {a: _to_floats(fields[k]) for k, a in _MEASURED.items() if k in fields}
@@ -213,6 +215,7 @@ def _from_tables(
     workers: int | None,
     per_node: int | None,
     common: Mapping[str, Any],
+    inside: Link,
 ) -> Network:
     """Read latencies and bandwidths from tables, or one value for all pairs."""
     path = fields.path
@@ -247,6 +250,7 @@ def _from_tables(
         nodes=fields.get("nodes"),
         workers=workers,
         per_node=per_node,
+        inside=inside,
         **common,
     )
 
@@ -312,8 +316,10 @@ def _read_link(fields: _Fields, name: str) -> Link:
         number = _read_quantity(written, f"{where}.{key}", unit is not None)
         if unit and re.search(r"b(it|ps|/s)", str(written)):
             unit, number = "gbit_per_second", number / GBIT
-        require(unit not in given, f"{where} must have each value once", value)
-        given[unit or key] = number
+        name_with_unit = unit or key
+        rule = f"{where} must have each value once"
+        require(name_with_unit not in given, rule, value)
+        given[name_with_unit] = number
     rates = given.keys() & {"bytes_per_second", "gbit_per_second"}
     rule = f"{where} must have latency_seconds and one of bytes_per_second (payload) "
     rule += "and gbit_per_second (nominal)"

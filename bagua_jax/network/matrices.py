@@ -12,7 +12,7 @@ import numpy as np
 from bagua_jax._internal import tabular
 from bagua_jax._internal.arguments import require
 from bagua_jax._internal.warning import warn
-from bagua_jax.network.base import GBIT, Network
+from bagua_jax.network.base import GBIT, Link, Network
 from bagua_jax.network.presets import NVLINK, TCP
 
 __all__ = [
@@ -178,6 +178,7 @@ def from_pairs(
     nodes: Sequence[Any] | None,
     workers: int | None,
     per_node: int | None,
+    inside: Link = NVLINK,
     **common: Any,
 ) -> Network:
     """Make a network of places, each with one or several devices.
@@ -190,6 +191,7 @@ def from_pairs(
             ``per_node`` devices.
         workers: required number of devices.
         per_node: devices per place, by default 1.
+        inside: the link between two devices of a place.
         common: ports, name and origin of the network.
     """
     if bandwidth is None:
@@ -225,8 +227,8 @@ def from_pairs(
     common.setdefault(
         "origin", f"latency: {latency.origin}; bandwidth: {bandwidth.origin}"
     )
-    latencies = np.where(same, NVLINK.latency, sides[0])
-    rates = np.where(same, NVLINK.rate, sides[1])
+    latencies = np.where(same, inside.latency, sides[0])
+    rates = np.where(same, inside.rate, sides[1])
     try:
         return Network(
             latencies, rates, np.unique(at, return_inverse=True)[1], **common

@@ -128,6 +128,22 @@ def test_a_number_of_workers_that_does_not_fit(tmp_path):
         network.load("10gbt", 4)
 
 
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_value_given_twice_is_refused_in_any_order(order, tmp_path):
+    twice = ", ".join(["latency: 5 ms", "latency_seconds: 1"][::order])
+    (tmp_path / "a.yaml").write_text(f"between: {{{twice}, gbit_per_second: 1}}")
+    with pytest.raises(ValueError, match="must have each value once"):
+        network.load(tmp_path / "a.yaml", 4)
+
+
+@pytest.mark.parametrize("gpu", network.NVLINKS)
+def test_devices_of_a_site_in_a_table_are_linked_by_their_gpus_nvlink(gpu, tmp_path):
+    (path := tmp_path / "a.csv").write_text("ms,A,B\nA,0,10\nB,10,0\n")
+    net = network.load(path, per_node=2, bandwidth="1 Gbit/s", gpu=gpu)
+    assert net.bandwidth[0, 1] == net.bandwidth[2, 3] == network.NVLINKS[gpu].rate
+    assert net.bandwidth[0, 2] <= GBIT
+
+
 def test_presets_need_no_yaml():
     code = (
         "import sys; sys.modules['yaml'] = None\nfrom bagua_jax import network\n"

@@ -45,7 +45,7 @@ _POLL_INTERVAL_S = 0.02
 _USAGE_ERROR = 2  # exit status
 
 
-def _print_to_stderr(text: str) -> None:
+def _say(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
@@ -266,7 +266,7 @@ def supervise(
     logs: Path,
     *,
     env: Mapping[str, str] | None = None,
-    say: Callable[[str], None] = _print_to_stderr,
+    say: Callable[[str], None] = _say,
     look: Callable[[], None] = lambda: None,
     listener: "Listener | None" = None,
     address: str = "127.0.0.1",
@@ -310,7 +310,7 @@ def follow(
     restarts: int,
     limits: Limits,
     env: Mapping[str, str] | None = None,
-    say: Callable[[str], None] = _print_to_stderr,
+    say: Callable[[str], None] = _say,
 ) -> int:
     """Run workers on this host for the supervisor of another host.
 

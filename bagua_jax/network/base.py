@@ -52,7 +52,7 @@ class Link:
         return self.bandwidth * self.goodput
 
 
-class _SecondsOrZero(dict[str, float]):
+class _Seconds(dict[str, float]):  # pickled networks contain this name
     """Seconds by name; 0 for names that were not measured."""
 
     def __missing__(self, name: str) -> float:
@@ -113,7 +113,7 @@ class Network:
     exchanges: Mapping[str, Mapping[float, float]] = dataclasses.field(
         default_factory=dict
     )
-    codecs: Mapping[str, float] = dataclasses.field(default_factory=_SecondsOrZero)
+    codecs: Mapping[str, float] = dataclasses.field(default_factory=_Seconds)
 
     def __post_init__(self) -> None:
         latency = np.array(self.latency, np.float64)
@@ -151,7 +151,7 @@ class Network:
         rule = "Network: codecs must be finite and at least 0 seconds per element"
         require(valid, rule, dict(self.codecs))
         object.__setattr__(self, "exchanges", measured)
-        object.__setattr__(self, "codecs", _SecondsOrZero(self.codecs))
+        object.__setattr__(self, "codecs", _Seconds(self.codecs))
         arrays = {"latency": latency, "bandwidth": bandwidth, "nodes": nodes}
         for key, array in arrays.items():
             array.setflags(write=False)

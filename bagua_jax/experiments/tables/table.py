@@ -63,8 +63,8 @@ class Table:
         ]
         for row in self.rows:
             row += [Text()] * (len(self.headers) - len(row))
-        self._num_keys, self._text_columns = keys, words
-        self._left_aligned = {*self.headers[:keys], *words, *left}
+        self._keys, self._words = keys, words
+        self._left = {*self.headers[:keys], *words, *left}
         self._optional = [header for header in optional if header in self.headers]
 
     def __rich_console__(
@@ -77,9 +77,9 @@ class Table:
                 [self.headers[i] for i in kept],
                 ([row[i] for i in kept] for row in self.rows),
                 title=self.title,
-                keys=self._num_keys,
-                words=self._text_columns,
-                left=self._left_aligned,
+                keys=self._keys,
+                words=self._words,
+                left=self._left,
             )
             yield Text(f"A wider terminal also shows: {', '.join(hidden)}.", "dim")
             return
@@ -90,10 +90,8 @@ class Table:
             yield self._to_rich(widths, rule if options.ascii_only else box.SIMPLE_HEAD)
             return
         for row in self.rows:
-            yield Text("  ").join(row[: self._num_keys])
-            for header, cell in list(zip(self.headers, row, strict=True))[
-                self._num_keys :
-            ]:
+            yield Text("  ").join(row[: self._keys])
+            for header, cell in list(zip(self.headers, row, strict=True))[self._keys :]:
                 if cell:
                     name = Text(" ".join(header.split()), "bold")
                     yield Text.assemble("  ", name, ": ", cell)
@@ -123,7 +121,7 @@ class Table:
             padding=(0, _GAP - 1, 0, 0),
         )
         for header, width in zip(self.headers, widths, strict=True):
-            side = "left" if header in self._left_aligned else "right"
+            side = "left" if header in self._left else "right"
             head = Align(Text(header, "bold", justify=side), side, vertical="bottom")
             grid.add_column(head, justify=side, overflow="fold", width=width)
         for row in self.rows:
@@ -143,18 +141,18 @@ class Table:
             low, high = Measurement.get(console, unlimited, cells)
             low = max([low, *map(cell_len, header.split())])
             high = max(low, high)
-            if header in self._text_columns:
+            if header in self._words:
                 low = max(low, min(high, _TEXT_WIDTH))
             least.append(low)
             whole.append(high)
         room = options.max_width - sum(least) - _GAP * (len(least) - 1)
-        for i in range(self._num_keys if room < 0 else 0):
+        for i in range(self._keys if room < 0 else 0):
             folded = min(least[i], max(_NAME_WIDTH, least[i] + room))
             least[i], room = folded, room + least[i] - folded
         if room < 0:
             return []
         wanted = [high - low for low, high in zip(least, whole, strict=True)]
-        is_text = [header in self._text_columns for header in self.headers]
+        is_text = [header in self._words for header in self.headers]
         for kind in (False, True):
             chosen = [i for i, each in enumerate(is_text) if each is kind]
             share = min(1.0, room / max(1, sum(wanted[i] for i in chosen)))

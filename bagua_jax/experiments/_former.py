@@ -76,19 +76,19 @@ def optimizer(config: OneRun) -> Any:
     return catalog.optimizer(_as_run(config))
 
 
-@replaced_by(f"{_CONFIG}.config.Run.identity")
+@replaced_by(f"{_CONFIG}.Run.identity")
 def identity(config: OneRun) -> dict[str, Any]:
     """Collect the settings that determine the results of a run."""
     return _as_run(config).identity
 
 
-@replaced_by(f"{_CONFIG}.config.Run.folder")
+@replaced_by(f"{_CONFIG}.Run.folder")
 def run_name(config: OneRun) -> str:
     """Return the name of a run's folder."""
     return _as_run(config).folder.name
 
 
-@replaced_by(f"{_CONFIG}.config.Run.folder")
+@replaced_by(f"{_CONFIG}.Run.folder")
 def path_of(config: OneRun) -> Path:
     """Return the folder of a run."""
     return _as_run(config).folder

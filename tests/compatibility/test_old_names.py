@@ -2,6 +2,7 @@
 
 import importlib
 import pickle
+import pkgutil
 import subprocess
 import sys
 import warnings
@@ -124,3 +125,14 @@ def test_the_table_leads_to_what_there_is():
     for new in renamed.NAMES.values():
         module, _, name = new.partition(":")
         assert hasattr(importlib.import_module(f"bagua_jax.{module}"), name), new
+
+
+def test_warnings_name_replacements_that_exist():
+    former = {new.partition(":")[0] for new in renamed.NAMES.values()}
+    modules = (importlib.import_module(f"bagua_jax.{name}") for name in former)
+    things = [x for module in modules for x in vars(module).values()]
+    texts = {x.replaced_by for x in things if hasattr(x, "replaced_by")}
+    names = {x for text in texts for x in text.split() if x.startswith("bagua_jax.")}
+    assert len(names) > 30
+    for name in names:
+        assert pkgutil.resolve_name(name), name

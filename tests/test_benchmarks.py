@@ -4,7 +4,10 @@ import importlib
 import io
 import json
 import math
+import os
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import numpy as np
@@ -70,6 +73,28 @@ def test_a_case_in_one_program_must_train_alike(versus_ddp, losses, found):
         "qadam": curve([3.0]),
     }
     assert len(versus_ddp.differing(curves)) == found
+
+
+@pytest.mark.slow
+def test_a_step_of_several_programs_is_predicted():
+    """The benchmark wraps private parts of `programs.split`."""
+    program = """
+from benchmarks.network import alone, problem
+problem.SIZES = 784, 16, 10
+alone._lower(alone._copy)
+one = alone.trainer(alone.CASES["local_sgd"], problem.Images())
+one.steps(8), one.steps(8)
+print(one.predict(8, {"slow": "geo"}, "geo")["slow"]["compute"])
+"""
+    env = os.environ | {
+        "WORKER": "0",
+        "WORKERS": "1",
+        "NETWORK": "slow",
+        "XLA_FLAGS": "",
+    }
+    env["JAX_NUM_CPU_DEVICES"] = "1"
+    words, root = [sys.executable, "-c", program], Path(__file__).parents[1]
+    assert float(subprocess.check_output(words, env=env, cwd=root)) > 0
 
 
 def test_a_predicted_step_follows_the_order_of_its_programs(versus_ddp):

@@ -149,7 +149,7 @@ class Split:
     def __call__(self, *args: Any) -> Any:
         """Run the step, and wait for its result."""
         leaves = jax.tree.leaves(args)
-        planner = self._plan(args)
+        planner = self._planner_for(args)
         programs, step = planner.plan(leaves)
         values: dict[int, Any] = dict(step.constants)
         values.update(zip(step.inputs, leaves, strict=True))
@@ -180,7 +180,7 @@ class Split:
 
     def programs(self, *args: Any) -> tuple[Program, ...]:
         """Return the programs that run for these arguments, in order."""
-        return self._plan(args).plan(jax.tree.leaves(args))[0]
+        return self._planner_for(args).plan(jax.tree.leaves(args))[0]
 
     def parts(self, *args: Any) -> tuple[Part, ...]:
         """Return :meth:`programs` in the form of earlier versions."""
@@ -195,7 +195,7 @@ class Split:
         ]
         return WireCount(tuple(c for p in programs for c in count(p).collectives))
 
-    def _plan(self, args: tuple) -> "_Planner":
+    def _planner_for(self, args: tuple) -> "_Planner":
         leaves, structure = jax.tree.flatten(args)
         types = tuple((np.shape(x), jax.numpy.result_type(x)) for x in leaves)
         if (structure, types) not in self._planners:

@@ -11,6 +11,7 @@ import os
 import statistics
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from benchmarks.network import ours, problem, process
@@ -87,15 +88,8 @@ class Alone(ours.Lockstep):
         step: Any = self._step
         self._since = 0.0
         if case.split:
-            plan, step._thread = step._plan, None
-
-            def planned(*args):
-                programs, *rest = plan(*args)
-                self._calls.append([])
-                self._since = time.process_time()
-                return tuple(map(self._noted, programs)), *rest
-
-            step._plan = planned
+            planner_for, step._thread = step._planner_for, None
+            step._planner_for = lambda args: self._noting(planner_for(args))
             return
 
         def whole(*args):
@@ -121,6 +115,17 @@ class Alone(ours.Lockstep):
         """Return the processor's seconds since the last call, whatever else runs."""
         before, self._since = self._since, time.process_time()
         return self._since - before
+
+    def _noting(self, planner: Any) -> Any:
+        """Return a planner whose programs note their runs."""
+
+        def plan(leaves):
+            programs, step = planner.plan(leaves)
+            self._calls.append([])
+            self._since = time.process_time()
+            return tuple(map(self._noted, programs)), step
+
+        return SimpleNamespace(plan=plan, traced=planner.traced)
 
     def _noted(self, program: Any) -> Any:
         """Let a program of several note its runs."""

@@ -42,6 +42,7 @@ def work(case: str) -> None:
 
     import bagua_jax
     from bagua_jax import algorithms, elastic
+    from bagua_jax.elastic.compiled import is_busy
     from bagua_jax.experiments.tasks.gpt import GPT
     from bagua_jax.experiments.tasks.images import read_images
 
@@ -117,7 +118,7 @@ def work(case: str) -> None:
                 world.keep(state)
                 if world.rank == 0:
                     kept, value = time.time() - done, workers.rows(loss)[0]
-                    file.write(f"{began} {k} {done} {kept} {value}\n")
+                    file.write(f"{began} {k} {done} {kept} {value} {is_busy():d}\n")
 
     elastic.run(train)
 
@@ -130,6 +131,7 @@ class Step(NamedTuple):
     time: float
     keep: float
     loss: float
+    is_compiling: float  # 1 while the step for one worker fewer is being compiled
 
 
 class Run:
@@ -197,7 +199,7 @@ def recovery(cases: list[str]) -> dict[str, dict[str, float]]:
     for case in cases:
         print(f"{case} ...", flush=True)
         with launched(case, "--elastic 3:4 --spares 1") as run:
-            time.sleep(25 if "transformer" in case else 4)  # it compiles for three
+            run.first(lambda step: not step.is_compiling)
             for then in ("a spare", "three go on"):
                 time.sleep(3)
                 rows[f"{case}, {then}"] = row = cost_of_death(run)

@@ -70,7 +70,7 @@ class World:
         self.rank, self.count = jax.process_index(), jax.process_count()
         self.step = line.entry.origin.step if line and line.entry.origin else 0
         self.lost: tuple[int, ...] = ()
-        self._line = line
+        self._supervisor = line
         self._copies: Copies | None = None
         self._ahead_args: tuple[Loop, Callable[[int], tuple[Any, ...]]] | None = None
         self._step_timer = _StepTimer()
@@ -98,7 +98,7 @@ class World:
             ValueError: if the number of workers may change, and
                 :func:`bagua_jax.resize` cannot take the state.
         """
-        line = self._line
+        line = self._supervisor
         if line and line.entry.least < line.entry.most:
             _require_resizable(loop)
         if line and line.entry.origin:
@@ -127,16 +127,16 @@ class World:
             RuntimeError: if :meth:`keep` was not called after a step.
         """
         while (step := self.step) < total:
-            if self._line:
-                self._line.report(step)
+            if self._supervisor:
+                self._supervisor.report(step)
             yield step
             if self.step == step:
                 raise RuntimeError(
                     f"World.steps: step {step} was not counted. Call world.keep(state) "
                     "after every step."
                 )
-        if self._line:
-            self._line.report(None)
+        if self._supervisor:
+            self._supervisor.report(None)
 
     def keep(self, state: Any) -> None:
         """Count a step, and copy its state every few steps. Call it after each step.
@@ -145,26 +145,26 @@ class World:
             state: the state after the step, before the next step donates it.
         """
         self.step += 1
-        if self._line:
-            if self._ahead_args and self.count not in self._line.prepared:
-                self._line.prepared.add(self.count)
-                self._line.report(None)
+        if self._supervisor:
+            if self._ahead_args and self.count not in self._supervisor.prepared:
+                self._supervisor.prepared.add(self.count)
+                self._supervisor.report(None)
                 _compile_for_fewer(*self._ahead_args)
             self._step_timer.step()
-            if self._line.pace.is_due(self.step):
+            if self._supervisor.pace.is_due(self.step):
                 jax.block_until_ready(state)
                 self._step_timer.pause()
                 self._copy_state(state)
                 self._step_timer.resume()
 
     def _copy_state(self, state: Any) -> None:
-        assert self._line and self._copies
-        took_s = self._copies.write(self.step, state, whole=self._line.whole)
+        assert self._supervisor and self._copies
+        took_s = self._copies.write(self.step, state, whole=self._supervisor.whole)
         self._copy_durations.append(took_s)
         if self._step_timer.seconds:
             seconds = statistics.median_low(self._copy_durations)
-            self._line.tell(cost=seconds / self._step_timer.seconds)
-        self._line.wait_for_others(self.step)
+            self._supervisor.tell(cost=seconds / self._step_timer.seconds)
+        self._supervisor.wait_for_others(self.step)
 
 
 def _compile_for_fewer(loop: Loop, inputs: Callable[[int], tuple[Any, ...]]) -> None:
@@ -266,6 +266,8 @@ def serve(
         jax.config.update("jax_enable_compilation_cache", False)
         compiled.share(line.folder / "compiled")
     facts = {**processes.environment(), "NPROC": os.getenv("NPROC"), **(facts or {})}
+    gc.collect()
+    gc.freeze()  # collections between worlds then skip the imported modules
     line.tell(ready="", facts={name: repr(value) for name, value in facts.items()})
     while True:
         line.next_world()
@@ -373,7 +375,7 @@ class Line(threading.Thread):
             with self._message_arrived:
                 if "leave" in message:
                     self._must_leave = True
-                    _hang_up(self.peers)
+                    _close_connections(self.peers)
                 if "world" in message:
                     self._must_leave = False
                     first = message["origin"][1] if message["origin"] else 0
@@ -528,7 +530,7 @@ def _tcp_connections() -> set[tuple[int, Any]]:
     return found
 
 
-def _hang_up(peers: set[tuple[int, Any]]) -> None:
+def _close_connections(peers: set[tuple[int, Any]]) -> None:
     """Close connections, so that a collective that waits on one fails at once."""
     for fd, _ in _tcp_connections() & peers:
         with contextlib.suppress(OSError), socket.socket(fileno=os.dup(fd)) as end:

@@ -73,14 +73,14 @@ def train(world):
         time.sleep(0.05)
     ahead = lambda count: (np.zeros((1, BATCH // count, 50), np.float32),)  # noqa: E731
     state = world.begin(loop, key, restore=restore, ahead=ahead)
-    number = world._line.entry.world if world._line else 0
+    number = world._supervisor.entry.world if world._supervisor else 0
     if name == "marked" and number == 2:
         marks = np.full((1, 300_000), 10.0**world.rank, np.float32)
         state = (*state[:2], workers.stack(marks), state[3])
     first = world.step
     for k in world.steps(steps):
         if asked("cut"):
-            worker._hang_up(world._line.peers)
+            worker._close_connections(world._supervisor.peers)
         if asked("hang"):
             time.sleep(3600)
         if asked("fail"):
@@ -90,7 +90,7 @@ def train(world):
         if len(sys.argv) > 2:
             continue
         time.sleep(0.03)
-        if world._line.whole > (number, first):  # this world's progress is safe
+        if world._supervisor.whole > (number, first):  # this world's progress is safe
             facts = {"first": first, "lost": world.lost}
             facts["marks"] = np.unique(workers.rows(state[2])).tolist()
             Path(f"part.{os.getpid()}").write_text(json.dumps(facts))

@@ -287,7 +287,7 @@ def muon_axes(params: Any, layers: Names | None = None) -> Any:
 
 
 def find_layers(tree: Any) -> tuple[str, ...]:
-    """Return whether the leaves below ``"layers"`` look like stacked layers.
+    """Name the key ``"layers"`` if the leaves below it look like stacked layers.
 
     That is, all have at least two dimensions and first axes of equal length, and one
     has at least three. The elements of a list of layers are not stacked.

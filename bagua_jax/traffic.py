@@ -1,8 +1,8 @@
 """Formulas for the bytes and messages that an algorithm sends.
 
 Each function returns a formula. It maps the number of workers and the elements of each
-bucket to the bytes and messages that a worker sends per step in the long run. A
-registry entry states one for each configuration; tests compare it with the numbers that
+bucket to the bytes and messages that a worker sends per step in the long run. Each
+test case of an algorithm states one, which is compared with the numbers that
 :func:`bagua_jax.wire.count` reads from the compiled program.
 """
 

@@ -61,7 +61,8 @@ def from_matrix(
         _require_weights(matrix, step, stochastic, name, tolerance)
         if tolerance > TOLERANCE:
             matrices[step] = _renormalize(matrix, stochastic)
-    return Topology(name, matrices.shape[1], tuple(map(mixing_step, matrices)))
+    steps = tuple(mixing_step(w, name) for w in matrices)
+    return Topology(name, matrices.shape[1], steps)
 
 
 def _parse_matrices(w: Any, name: str) -> tuple[np.ndarray, float]:

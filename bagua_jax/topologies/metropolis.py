@@ -244,7 +244,8 @@ def erdos_renyi(n: int, p: float | None = None, seed: int = 0) -> Topology:
         eigenvalues have no closed form.
 
     Raises:
-        ValueError: if n < 1, p is outside (0, 1], or none of 1000 draws is connected.
+        ValueError: if n < 1, p is outside (0, 1], or no connected graph is found in
+            up to 1,000 draws (fewer for large n).
 
     References:
         Erdős, Rényi, `On Random Graphs I`, 1959.
@@ -268,7 +269,7 @@ def erdos_renyi(n: int, p: float | None = None, seed: int = 0) -> Topology:
             edges = zip(*np.nonzero(linked), strict=True)
             return from_edges(n, edges, name="erdos_renyi")
     raise ValueError(
-        f"erdos_renyi: none of {draws} graphs with n={n} and p={p} is connected. Use a "
+        f"erdos_renyi: found no connected graph with n={n} and p={p}. Use a "
         f"larger p: above ln(n)/n = {math.log(n) / n:.3g}, most are connected."
     )
 

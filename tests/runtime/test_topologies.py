@@ -995,7 +995,9 @@ def test_erdos_renyi_refuses_p(p):
 
 
 def test_erdos_renyi_gives_up_on_hopeless_p():
-    with pytest.raises(ValueError, match="none of 1000 .*n=8 and p=0.01.*above ln"):
+    with pytest.raises(
+        ValueError, match="no connected graph .*n=8 and p=0.01.*above ln"
+    ):
         topologies.erdos_renyi(8, 0.01)
 
 

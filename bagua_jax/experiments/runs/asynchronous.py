@@ -444,7 +444,7 @@ def work(
 
     Returns:
         The number of steps taken, and the number of messages that pairs refused, by
-        reason.
+        reason; with islands, instead, the number of moves that were too late.
 
     Raises:
         Diverged: if the loss is not finite.

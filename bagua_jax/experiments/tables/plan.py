@@ -66,10 +66,7 @@ def make(
             took = f"compiled in {time.perf_counter() - begin:.1f} s"
             if found.compiled.from_cache:
                 took = "compiled before"
-            say(
-                f"{name}: {'compiled before' if found.compiled.from_cache else took}",
-                True,
-            )
+            say(f"{name}: {took}", True)
             rows.append(Planned(run.label, network.name, found))
 
     failures = lower_each(

@@ -184,7 +184,7 @@ def experiment(index: int, effort: int) -> dict[str, np.ndarray]:
 
     Groups of replicas: ``path`` has exact gradients, ``noisy`` has noise of variance 1,
     ``below`` and ``above`` have learning rates 2 % from the threshold. Random
-    compressors have a threshold in mean square, which :data:`RATES` measures.
+    compressors have a threshold in mean square, which ``mean_square.RATES`` measures.
     """
     case = CASES[index]
     count = {"path": 96 * effort if case.random else 1}

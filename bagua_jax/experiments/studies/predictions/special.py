@@ -95,8 +95,7 @@ def marina_path():
         now, path = np.array([32.0, 0.0, 0.0]), []
         for _ in range(times[-1] + 1):
             path.append(now[0])
-            y, now = now[0], step @ now
-            del y
+            now = step @ now
         return [path[t] for t in times]
 
     def measure(effort):

@@ -409,7 +409,7 @@ progress per step.
   overlap. The last table assumes overlap of transfers for all algorithms.
 - **Left out** are compression, stragglers, congestion, and optimizer work. The time of our
   compressors on these GPUs has not been measured; pass yours as `codec` to
-  `experiments.reproduce.what_if.seconds`. It reduces the advantage of strong compression on fast
+  `studies.reproduce.what_if.seconds`. It reduces the advantage of strong compression on fast
   networks.
 
 ![step time over compute, all algorithms](figures/what_if.png)

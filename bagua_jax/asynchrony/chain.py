@@ -57,9 +57,11 @@ __all__ = ["Chain", "Listing", "Move", "Record", "Rules", "read_records"]
 
 _log = logging.getLogger(__name__)
 _PAUSE_S = 0.02  # delay before a retry, if a blob was deleted or a request failed
-_SEEDING_S = 10.0  # longest wait for the first learner to write the initial state
-_APART = 1 << 20  # a state's arrays of at least this many bytes are separate blobs
-_LONGEST_LOOK_S = 1.0  # longest wait for a listing, so that a stop is noticed
+_FIRST_STATE_S = 10.0  # longest wait for the first learner to write the initial state
+_SEPARATE_BYTES = (
+    1 << 20
+)  # a state's arrays of at least this many bytes are separate blobs
+_LONGEST_WAIT_S = 1.0  # longest wait for a listing, so that a stop is noticed
 
 
 class Rules(NamedTuple):
@@ -191,38 +193,46 @@ class Chain:
         self._facts, self._members, self._rules = facts, members, rules
         self.outer, self.version = steps.start(part), 0
         self.merged: list[Move] = []
-        self._heard: dict[str, int] = {}  # learner -> count of its last merged move
-        self._before = "start"  # digest of the last record
+        self._merged_counts: dict[
+            str, int
+        ] = {}  # learner -> count of its last merged move
+        self._last_digest = "start"  # digest of the last record
         self._count = 0
         # The last move, unless it was written again: then it may outlive its record.
-        self._sent: Move | None = None
-        self._enough_since: float | None = None
+        self._last_move: Move | None = None
+        self._quorum_since: float | None = None
         self._messages: dict[Move, bytes] = {}  # fetched while waiting
         self._differs_at: int | None = None  # version at which the digests differed
-        self._run = b""  # ID of the store's content; it changes if the store is reset
-        self._is_sure = False  # whether that ID was checked since the last error
+        self._run_id = (
+            b""  # ID of the store's content; it changes if the store is reset
+        )
+        self._is_synced = False  # whether that ID was checked since the last error
         self._saving: threading.Thread | None = None
         self._stopped, self._leaves_at_once = threading.Event(), False
         self._names: list[str] = []  # the last listing
-        self._is_news = False  # whether it came with a write and is still unprocessed
+        self._has_new_listing = (
+            False  # whether it came with a write and is still unprocessed
+        )
         self._blobs: dict[str, bytes] = {}  # received with this exchange's listings
         self._layout = Layout(
             _shapes(self.outer), steps.message, 1 << 16, facts.tobytes()
         )
-        self._room = _nbytes(_shapes(self.outer.model))  # for moves that are read early
-        self._ends_exactly = getattr(steps, "is_linear", False)
+        self._prefetch_bytes = _nbytes(
+            _shapes(self.outer.model)
+        )  # for moves that are read early
+        self._is_last_move_exact = getattr(steps, "is_linear", False)
         self._on_host = getattr(steps, "arrays", on_host)
 
     # --- methods that a learner calls ---
 
     def join(self) -> None:
         """Load the newest version, or start a new run with this learner's model."""
-        self._patiently(self._meet)
-        self._patiently(self._follow)
-        self._names = self._patiently(lambda: self._store.names(self._place))
+        self._retry(self._sync_with_store)
+        self._retry(self._follow)
+        self._names = self._retry(lambda: self._store.names(self._place))
         moves = Listing.of(self._names).moves
         own = [move.count for move in moves if move.learner == self._number]
-        self._count = max([self._heard.get(str(self._number), 0), *own])
+        self._count = max([self._merged_counts.get(str(self._number), 0), *own])
 
     def send(self, message: list[Any], base: int, size: int, is_last: bool) -> bool:
         """Write a move to the store.
@@ -250,15 +260,15 @@ class Chain:
         except Unreachable:  # the move may have arrived, or may still arrive
             is_written, is_unknown, self._count = False, True, move.count
         if not is_written:
-            self._is_sure = False
-            self._patiently(self._meet)
-            found = self._patiently(self._look)
+            self._is_synced = False
+            self._retry(self._sync_with_store)
+            found = self._retry(self._list)
             if found.newest < base + self._rules.most_late:
-                self._patiently(lambda: self._ask_news(write=Write(move.name, data)))
+                self._retry(lambda: self._fetch_news(write=Write(move.name, data)))
             elif not (is_unknown and self._has_arrived(move, found)):
                 return False
         self._count, self._messages[move] = move.count, data
-        self._sent = move if self._is_sure and not is_unknown else None
+        self._last_move = move if self._is_synced and not is_unknown else None
         return True
 
     def follow(self, was_sent: bool) -> None:
@@ -269,9 +279,9 @@ class Chain:
         """
         if was_sent:
             me = str(self._number)
-            self._follow_until(lambda: self._heard.get(me, 0) >= self._count)
+            self._follow_until(lambda: self._merged_counts.get(me, 0) >= self._count)
         else:
-            self._patiently(self._follow)
+            self._retry(self._follow)
 
     def finish_saving(self) -> None:
         """Wait until a state that is being written is in the store."""
@@ -290,7 +300,7 @@ class Chain:
         return self._members.number
 
     def _layout_of(self, move: Move) -> Layout:
-        if move.is_last and self._ends_exactly:
+        if move.is_last and self._is_last_move_exact:
             return self._layout._replace(compressed=_shapes(self.outer.model))
         return self._layout
 
@@ -300,51 +310,51 @@ class Chain:
     def _get(self, name: str) -> bytes | None:
         return self._blobs.pop(name, None) or self._store.get(f"{self._place}/{name}")
 
-    def _look(self) -> Listing:
+    def _list(self) -> Listing:
         return Listing.of(self._store.names(self._place))
 
     def _send_at_once(self, move: Move, data: bytes) -> bool:
         """Write a move in one round trip, unless it is too late or the store is new."""
-        if not (self._is_sure and self._sent):
+        if not (self._is_synced and self._last_move):
             return False
         # While the previous move is there, no later record has been dropped.
         too_late = f"round.{move.base + self._rules.most_late - 1}"
-        write = Write(move.name, data, needs=self._sent.name, unless=too_late)
+        write = Write(move.name, data, needs=self._last_move.name, unless=too_late)
         waiting = self._unmerged([*Listing.of(self._names).moves, move])
         waits = not (move.is_last or self._has_quorum(waiting))
-        return self._ask_news(_PAUSE_S if waits else 0.0, write)
+        return self._fetch_news(_PAUSE_S if waits else 0.0, write)
 
     def _has_arrived(self, move: Move, found: Listing) -> bool:
         """Whether a move was written, although the store did not confirm it."""
-        self._patiently(self._follow)
-        is_merged = self._heard.get(str(move.learner), 0) >= move.count
+        self._retry(self._follow)
+        is_merged = self._merged_counts.get(str(move.learner), 0) >= move.count
         return is_merged or move in found.moves
 
-    def _ask_news(self, wait_s: float = 0.0, write: Write | None = None) -> bool:
+    def _fetch_news(self, wait_s: float = 0.0, write: Write | None = None) -> bool:
         """Update the listing, after a write if one is given; return its result."""
         found = news(self._store, self._place, self._names, wait_s, write)
-        self._names, self._is_news = found.names, write is not None
+        self._names, self._has_new_listing = found.names, write is not None
         self._blobs |= found.blobs
         return found.is_written
 
-    def _patiently(self, act: Callable[[], Any]) -> Any:
+    def _retry(self, act: Callable[[], Any]) -> Any:
         """Retry until the store answers; it may be a new hub with another history."""
 
         def attempt() -> Any:
             try:
                 return act()
             except Unreachable:
-                self._is_sure = False
+                self._is_synced = False
                 raise
 
         return patiently(attempt, self._stopped)
 
-    def _meet(self) -> None:
+    def _sync_with_store(self) -> None:
         """Make sure that the store and this learner have the same history.
 
         A hub may have been restarted with an empty folder.
         """
-        if self._is_sure:
+        if self._is_synced:
             return
         run = self._store.get("run")
         if run is None:
@@ -352,27 +362,27 @@ class Chain:
             self._store.put("facts", self._facts.tobytes(), once=True)
             self._store.put("run", mine, once=True)
             run = self._store.get("run") or b""
-        self._is_news = False
-        if run != self._run:
-            self._blobs, self._sent = {}, None
+        self._has_new_listing = False
+        if run != self._run_id:
+            self._blobs, self._last_move = {}, None
             if not run.startswith(b"%d." % self._number):  # wait for the run's creator
-                self._store.names(self._place, [], _SEEDING_S)
-            found, is_own = self._look(), False
+                self._store.names(self._place, [], _FIRST_STATE_S)
+            found, is_own = self._list(), False
             if found.newest < self.version or found.newest < 0:  # the store is behind
                 is_own = self._save(*self._state())
-                found = self._look()
+                found = self._list()
             if not (is_own and found.states == [self.version]):
-                self._take_over(found)
+                self._load_newest_state(found)
             for move, data in list(self._messages.items()):
                 if move.learner == self._number:  # it was sent to the previous store
                     self._put(move.name, data)
-        self._run, self._is_sure = run, True
+        self._run_id, self._is_synced = run, True
 
     # --- following the chain ---
 
     def _follow(self) -> None:
         """Merge all records that are in the store."""
-        newest = self._look().newest
+        newest = self._list().newest
         self._follow_until(lambda: self.version >= newest)
 
     def _follow_until(self, done: Callable[[], bool]) -> None:
@@ -381,36 +391,36 @@ class Chain:
         while not done():
             if self._leaves_at_once:
                 raise Unreachable("this learner has left")
-            self._patiently(self._meet)
+            self._retry(self._sync_with_store)
             try:
-                if not self._is_news:
-                    self._ask_news(wait_s)
-                self._is_news = False
-                wait_s = self._go_on(Listing.of(self._names))
+                if not self._has_new_listing:
+                    self._fetch_news(wait_s)
+                self._has_new_listing = False
+                wait_s = self._advance(Listing.of(self._names))
             except Unreachable:
-                self._is_sure, wait_s = False, 0.0
+                self._is_synced, wait_s = False, 0.0
                 if self._stopped.wait(_PAUSE_S):
                     raise
 
-    def _go_on(self, found: Listing) -> float:
+    def _advance(self, found: Listing) -> float:
         """Make all possible progress; return the longest next wait, in seconds."""
-        if self._must_take_over(found):
-            self._take_over(found)
+        if self._must_load_state(found):
+            self._load_newest_state(found)
             return 0.0
         before = self.version
         while self.version in found.rounds:
             record = self._get(f"round.{self.version}")
             if record is None or not self._merge(record):
-                self._take_over(self._look())
+                self._load_newest_state(self._list())
                 return 0.0
         if self.version != before:
             return 0.0
         if not found.states:  # the store was emptied
-            self._is_sure = False
+            self._is_synced = False
             return 0.0
         return self._propose(found)
 
-    def _must_take_over(self, found: Listing) -> bool:
+    def _must_load_state(self, found: Listing) -> bool:
         """Whether this learner cannot continue from its own version."""
         if not found.states:
             return False
@@ -421,7 +431,7 @@ class Chain:
         return is_left_behind or drifted
 
     def _unmerged(self, moves: Iterable[Move]) -> list[Move]:
-        heard = {int(learner): count for learner, count in self._heard.items()}
+        heard = {int(learner): count for learner, count in self._merged_counts.items()}
         return [move for move in moves if move.count > heard.get(move.learner, 0)]
 
     def _has_quorum(self, waiting: Sequence[Move]) -> bool:
@@ -436,32 +446,32 @@ class Chain:
         """Write the next record if enough moves have arrived."""
         waiting = self._unmerged(found.moves)
         if not self._has_quorum(waiting):
-            self._enough_since = None
-            return self._prefetch(waiting, _LONGEST_LOOK_S)
+            self._quorum_since = None
+            return self._prefetch(waiting, _LONGEST_WAIT_S)
         now = time.monotonic()
-        self._enough_since = self._enough_since or now
-        left_s = self._enough_since + self._rules.grace_s - now
+        self._quorum_since = self._quorum_since or now
+        left_s = self._quorum_since + self._rules.grace_s - now
         senders = {move.learner for move in waiting if not move.is_last}
         if left_s > 0 and self._members.training() - senders:
-            return self._prefetch(waiting, min(left_s, _LONGEST_LOOK_S))
+            return self._prefetch(waiting, min(left_s, _LONGEST_WAIT_S))
         counts = {str(move.learner): move.count for move in waiting}  # the last counts
         record = {
             "moves": [move.name for move in sorted(waiting, key=lambda m: m.is_last)],
-            "heard": self._heard | counts,
-            "before": self._before,
+            "heard": self._merged_counts | counts,
+            "before": self._last_digest,
             "by": self._number,
             "seconds": time.time(),
         }
         if self._is_saved(self.version):
             record["state"] = self._steps.digest(self.outer)
         name, data = f"round.{self.version}", json.dumps(record).encode()
-        if self._ask_news(write=Write(name, data, once=True)):
+        if self._fetch_news(write=Write(name, data, once=True)):
             self._blobs[name] = data  # the listing tells whether the place was tidied
         return 0.0
 
     def _prefetch(self, moves: Sequence[Move], wait_s: float) -> float:
         """Read a move early if memory allows; return the seconds to wait after it."""
-        room = self._room - sum(map(len, self._messages.values()))
+        room = self._prefetch_bytes - sum(map(len, self._messages.values()))
         for move in moves:
             if move in self._messages or move.name in self._blobs:
                 continue
@@ -474,24 +484,24 @@ class Chain:
     def _merge(self, data: bytes) -> bool:
         """Merge the moves of a record; return whether that was possible."""
         record = json.loads(data)
-        if record["before"] != self._before:  # the store has another history
+        if record["before"] != self._last_digest:  # the store has another history
             return False
         if "state" in record:
-            self._compare(record)
+            self._save_or_check_state(record)
         moves = [Move.of(name) for name in record["moves"]]
         sizes = [
             m.size * self._rules.discount ** (self.version - m.base) for m in moves
         ]
         weights = [len(moves) * size / sum(sizes) for size in sizes]  # 1 if equal
         last = sum(move.is_last for move in moves)
-        exact = {"exact": last} if self._ends_exactly else {}
+        exact = {"exact": last} if self._is_last_move_exact else {}
         try:
             outer = self._steps.merge(self.outer, self._read(moves), weights, **exact)
         except _Dropped:
             return False
         self.outer, self.merged = outer, moves
-        self.version, self._heard = self.version + 1, record["heard"]
-        self._before, self._enough_since = _digest(data), None
+        self.version, self._merged_counts = self.version + 1, record["heard"]
+        self._last_digest, self._quorum_since = _digest(data), None
         self._forget_merged()
         for move in moves:
             if not move.is_last:
@@ -508,7 +518,7 @@ class Chain:
 
     def _forget_merged(self) -> None:
         for move in list(self._messages):
-            if move.count <= self._heard.get(str(move.learner), 0):
+            if move.count <= self._merged_counts.get(str(move.learner), 0):
                 del self._messages[move]
 
     # --- states ---
@@ -516,7 +526,7 @@ class Chain:
     def _is_saved(self, version: int) -> bool:
         return version > 0 and version % self._rules.save_every == 0
 
-    def _compare(self, record: dict[str, Any]) -> None:
+    def _save_or_check_state(self, record: dict[str, Any]) -> None:
         """Save the state before a record, or notice that this learner's differs.
 
         Processors of different kinds round differently. Without this check their outer
@@ -532,7 +542,7 @@ class Chain:
             self._differs_at = self.version
 
     def _state(self) -> tuple[int, dict[str, Any], Iterable[np.ndarray]]:
-        head = {"heard": self._heard, "before": self._before}
+        head = {"heard": self._merged_counts, "before": self._last_digest}
         return self.version, head, self._on_host(self.outer)
 
     def _save(self, version: int, head: dict, arrays: Iterable[np.ndarray]) -> bool:
@@ -544,7 +554,7 @@ class Chain:
         for k, array in enumerate(arrays):
             if self._leaves_at_once:
                 raise Unreachable("this learner has left")
-            if array.nbytes < _APART:
+            if array.nbytes < _SEPARATE_BYTES:
                 small.append(array)
             else:
                 apart[k] = f"arrays/{version}.{token}.{k}"
@@ -604,7 +614,7 @@ class Chain:
         done = (x for k, one in records.items() for x in (*one["moves"], f"round.{k}"))
         drop_all(self._store, [f"{place}/{name}" for name in done])
 
-    def _take_over(self, found: Listing) -> None:
+    def _load_newest_state(self, found: Listing) -> None:
         """Load the newest state that is consistent with the record after it."""
         for version in reversed(found.states):
             state = self._get(f"state.{version}")
@@ -619,8 +629,8 @@ class Chain:
                 self.outer = self._steps.place(self.outer, self._load(head, data))
             except _Dropped:
                 continue
-            self.version, self._heard = version, head["heard"]
-            self._before, self._enough_since = head["before"], None
+            self.version, self._merged_counts = version, head["heard"]
+            self._last_digest, self._quorum_since = head["before"], None
             self._differs_at, self._blobs = None, {}
             self._forget_merged()
             return

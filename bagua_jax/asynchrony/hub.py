@@ -50,15 +50,15 @@ SECRET = "BAGUA_JAX_SECRET"
 PART = 1 << 19
 """Bytes of a part: small enough to arrive within the timeout on a slow link."""
 
-_AT_ONCE = 8  # requests in flight; ZeroMQ queues at most 16 replies per peer
-_LOOK_S = 0.02  # polling interval, for files that local programs write directly
+_IN_FLIGHT = 8  # requests in flight; ZeroMQ queues at most 16 replies per peer
+_POLL_S = 0.02  # polling interval, for files that local programs write directly
 _CONNECTIONS = 256
 _ADDRESS = re.compile(r"([^/\\:]+|\[[0-9a-fA-F:.]+\]):\d+")
 _SMALL = 1 << 16  # below this many bytes, copying is faster than a zero-copy send
 _MORE = 2  # ZMQ_SNDMORE
 _UNKNOWN_VERB = "KeyError: b'news'"  # the reply of a hub of version 0.3.0
-_DROPS = 1000  # names in one request
-_FORGOTTEN_S = 600.0  # an upload that is idle for this long is deleted
+_DROPS_PER_REQUEST = 1000  # names in one request
+_IDLE_UPLOAD_S = 600.0  # an upload that is idle for this long is deleted
 _LONGEST_WAIT_S = 60.0
 _YES, _NO, _NONE = b"yes", b"no", b"none"
 _AGAIN, _FAILED, _REFUSED = b"again", b"failed", b"refused"
@@ -158,7 +158,7 @@ class Hub:
         import zmq
 
         socket, look_at = self._server.socket, 0.0
-        socket.rcvtimeo = round(1000 * _LOOK_S)
+        socket.rcvtimeo = round(1000 * _POLL_S)
         try:
             while not self._end.is_set():
                 self._lists.clear()
@@ -170,8 +170,8 @@ class Hub:
                     if question and question[0].bytes in (b"put", b"finish", b"news"):
                         look_at = 0.0
                 if time.monotonic() > look_at:
-                    self._tell_changes()
-                    look_at = time.monotonic() + _LOOK_S / 2
+                    self._answer_waiting()
+                    look_at = time.monotonic() + _POLL_S / 2
         finally:
             for upload in self._uploads.values():
                 upload.path.unlink(missing_ok=True)
@@ -196,7 +196,7 @@ class Hub:
             self._lists[place] = self._folder.names(place)
         return self._lists[place]
 
-    def _when_changed(self, asked, place: str, known: str, wait_s: float, answer):
+    def _reply_on_change(self, asked, place: str, known: str, wait_s: float, answer):
         """Reply now if the listing differs from the client's; otherwise later."""
         if wait_s <= 0 or _digest(self._list(place)) != known:
             return answer(self._list(place))
@@ -204,7 +204,7 @@ class Hub:
         self._waiting[asked] = _Waiting(place, known, until, answer)
         return None
 
-    def _tell_changes(self) -> None:
+    def _answer_waiting(self) -> None:
         for asked, waiting in list(self._waiting.items()):
             with contextlib.suppress(OSError):
                 found = self._list(waiting.place)
@@ -232,7 +232,7 @@ class Hub:
     def _part(self, asked, name: str, start: int, data: Any):
         """Store a part of an upload; the client chose its name at random."""
         now = time.monotonic()
-        for old in [k for k, v in self._uploads.items() if v.at < now - _FORGOTTEN_S]:
+        for old in [k for k, v in self._uploads.items() if v.at < now - _IDLE_UPLOAD_S]:
             self._uploads.pop(old).path.unlink(missing_ok=True)
         found = self._uploads.get(name) or _Upload(self._folder.unfinished(), 0, now)
         with open(found.path, "r+b" if found.size else "wb") as file:
@@ -263,7 +263,7 @@ class Hub:
         def answer(found: list[str]) -> tuple[bytes, bytes]:
             return _YES, "\n".join(found).encode()
 
-        return self._when_changed(asked, place, known, wait_s, answer)
+        return self._reply_on_change(asked, place, known, wait_s, answer)
 
     def _news(self, asked, place: str, known: list, wait_s: float, how: list, data):
         """Write the blob, if named; reply with a line of JSON, then small blobs."""
@@ -282,7 +282,7 @@ class Hub:
             head = json.dumps([found, {k: len(x) for k, x in blobs.items()}]).encode()
             return _YES if is_written else _NO, b"".join([head, b"\n", *blobs.values()])
 
-        return self._when_changed(asked, place, _digest(sorted(has)), wait_s, answer)
+        return self._reply_on_change(asked, place, _digest(sorted(has)), wait_s, answer)
 
     def _drop(self, asked, name: str, data: Any):
         self._folder.drop(name)
@@ -390,7 +390,10 @@ class Remote:
 
     def drop_all(self, names: Sequence[str]) -> None:
         """Delete blobs in one round trip; see :func:`~.stores.drop_all`."""
-        groups = (names[at : at + _DROPS] for at in range(0, len(names), _DROPS))
+        groups = (
+            names[at : at + _DROPS_PER_REQUEST]
+            for at in range(0, len(names), _DROPS_PER_REQUEST)
+        )
         self._ask([("drop_all", "", (group,), b"") for group in groups])
 
     def _ask(
@@ -418,7 +421,7 @@ class Remote:
         except IndexError:
             client = connect(self._context, self._where, self._secret, PART + 4096)
         try:
-            answers = self._converse(client, questions, self._timeout_s + wait_s, keep)
+            answers = self._exchange(client, questions, self._timeout_s + wait_s, keep)
         except BaseException:
             client.close()  # otherwise the next request would get late replies
             raise
@@ -430,7 +433,7 @@ class Remote:
                 raise ValueError(f"the hub at {self._where} refused: {data.decode()}")
         return answers
 
-    def _converse(
+    def _exchange(
         self, client: Any, questions: Sequence[tuple], timeout_s: float, keep: Callable
     ) -> list[tuple]:
         """Send requests and collect the replies, a few at a time."""
@@ -441,7 +444,7 @@ class Remote:
         client.set(zmq.RCVTIMEO, round(1000 * timeout_s))
         try:
             while len(answers) < len(questions):
-                while sent < min(len(questions), len(answers) + _AT_ONCE):
+                while sent < min(len(questions), len(answers) + _IN_FLIGHT):
                     verb, name, arguments, data = questions[sent]
                     words = b"%d" % sent, verb.encode(), name.encode()
                     _send(client, *words, json.dumps(arguments).encode(), data)

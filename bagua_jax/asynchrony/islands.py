@@ -286,7 +286,7 @@ class Island:
         self._local_steps, self._staleness = local_steps, staleness
         self._wait_s, self._last_move, self._log = wait_s, last_move, log
         self._mixing = (0.5 if staleness else 0.0) if mixing is None else mixing
-        self._born, self._left = time.monotonic(), threading.Event()
+        self._started_at, self._left = time.monotonic(), threading.Event()
         state = jax.eval_shape(outer_optimizer.init, leaves[::fragments])
         stated = {
             "the model": ", ".join(f"{x.dtype}{list(x.shape)}" for x in leaves),
@@ -310,7 +310,7 @@ class Island:
 
         def connect() -> None:
             self._store = open_store(store, secret)
-            self._facts = _require_same(self._store, written)
+            self._facts = _require_same_facts(self._store, written)
 
         self._team.run(connect)
         for p in range(fragments):
@@ -341,7 +341,7 @@ class Island:
         for p, fragment in enumerate(self._fragments):
             fragment.arrive_at(versions[p])
             fragment.unsent = fragment.steps.nothing(fragment.outer)
-            self.params = self._take_over(p, self.params, mixing=0.0)
+            self.params = self._blend_fragment(p, self.params, mixing=0.0)
 
     @property
     def version(self) -> int:
@@ -375,14 +375,14 @@ class Island:
             fragment.size += size
             is_due = (self.steps - fragment.turn) % self._local_steps == 0
             if is_due and fragment.exchange is None:
-                self._begin(p, self._part(p, self.params))
+                self._begin_exchange(p, self._fragment_leaves(p, self.params))
             if fragment.exchange and self.steps >= fragment.begun + self._staleness:
                 since = time.monotonic()
                 ended = self._team.wait(fragment.exchange, self._wait_s, self.params)
                 self.waited_s += time.monotonic() - since
                 if ended:
-                    self._write_event(p, self._end(fragment))
-                    self.params = self._take_over(p, self.params, self._mixing)
+                    self._write_event(p, self._end_exchange(fragment))
+                    self.params = self._blend_fragment(p, self.params, self._mixing)
         return self.params
 
     @_without_mesh
@@ -397,7 +397,7 @@ class Island:
         """
         params = self.params
         for p in range(len(self._fragments)):
-            params = self._take_over(p, params, mixing=0.0)
+            params = self._blend_fragment(p, params, mixing=0.0)
         return params
 
     def blocks(self, count: int) -> Iterator[int]:
@@ -467,10 +467,10 @@ class Island:
 
     # --- exchanges ---
 
-    def _part(self, p: int, params: Any) -> list[Any]:
+    def _fragment_leaves(self, p: int, params: Any) -> list[Any]:
         return jax.tree.leaves(params)[p :: len(self._fragments)]
 
-    def _begin(self, p: int, own: list[Any], is_last: bool = False) -> Future:
+    def _begin_exchange(self, p: int, own: list[Any], is_last: bool = False) -> Future:
         """Compress the move, and send it in a thread."""
         fragment, now = self._fragments[p], self.steps
         steps, start = fragment.steps, (fragment.outer, own, fragment.unsent)
@@ -523,7 +523,7 @@ class Island:
         fragment.begun, fragment.began_s, fragment.size = self.steps, time.time(), 0
         return max(round(size), 1)
 
-    def _end(self, fragment: _Fragment) -> list[int]:
+    def _end_exchange(self, fragment: _Fragment) -> list[int]:
         """Take an exchange's result, or raise its error; return its learners."""
         assert fragment.exchange is not None
         is_sent, norm, version, who, took_s = fragment.exchange.result()
@@ -542,9 +542,9 @@ class Island:
         for p, fragment in enumerate(self._fragments):
             if fragment.exchange is not None:
                 self._team.wait(fragment.exchange, after=params)
-                self._end(fragment)
+                self._end_exchange(fragment)
                 if not is_donated and self._last_move:
-                    params = self._take_over(p, params, self._mixing)
+                    params = self._blend_fragment(p, params, self._mixing)
         if is_donated and self._last_move:
             _log.warning(
                 "learner %d sends no last move, because its parameters were donated: "
@@ -556,10 +556,14 @@ class Island:
             for p, fragment in enumerate(self._fragments):
                 has_residual = fragment.residual > 0 and fragment.steps.is_linear
                 if self.steps > fragment.begun or has_residual:
-                    self._team.wait(self._begin(p, self._part(p, params), is_last=True))
-                    self._end(fragment)
+                    self._team.wait(
+                        self._begin_exchange(
+                            p, self._fragment_leaves(p, params), is_last=True
+                        )
+                    )
+                    self._end_exchange(fragment)
 
-    def _take_over(self, p: int, params: Any, mixing: float) -> Any:
+    def _blend_fragment(self, p: int, params: Any, mixing: float) -> Any:
         fragment, (leaves, structure) = self._fragments[p], jax.tree.flatten(params)
         part = slice(p, None, len(self._fragments))
         leaves[part] = fragment.steps.blend(leaves[part], fragment.merged, mixing)
@@ -586,7 +590,7 @@ class Island:
         return {
             "steps": self.steps,
             "waited_s": round(self.waited_s, 2),
-            "age_s": round(time.monotonic() - self._born, 3),
+            "age_s": round(time.monotonic() - self._started_at, 3),
             "unsent_steps": self.steps - self._sent,
             "residual": math.hypot(*(one.residual for one in self._fragments)),
         }
@@ -612,7 +616,7 @@ def _require_leaves(params: Any, fragments: int) -> list[Any]:
     return leaves
 
 
-def _require_same(store: Store, facts: np.ndarray) -> np.ndarray:
+def _require_same_facts(store: Store, facts: np.ndarray) -> np.ndarray:
     """Return the run's facts; raise and list the differences if ours differ."""
     found, never = store.get("facts"), threading.Event()  # raises if there is no store
     while not found:

@@ -73,7 +73,7 @@ class Members:
         if not self._is_counted:
             self._is_counted = True
             with contextlib.suppress(Unreachable):  # the next heartbeat retries
-                self._write()  # a round may end before the next heartbeat
+                self._write_heartbeat()  # a round may end before the next heartbeat
 
     def stable_s(self) -> float:
         """Return the seconds after which :meth:`training` may have lost a learner."""
@@ -117,7 +117,7 @@ class Members:
                 f"Island: learner {self.number} was silent for so long that another "
                 "program took its number. Start it again with an unused number."
             )
-        self._write()
+        self._write_heartbeat()
         terms.pop(self.number, None)
         read = {who: _read_beat(self._store, who, term) for who, term in terms.items()}
         others = {who: beat for who, beat in read.items() if beat is not None}
@@ -134,7 +134,7 @@ class Members:
                 del self._progress[who]
         self._update_gone(others)
 
-    def _write(self) -> None:
+    def _write_heartbeat(self) -> None:
         with self._write_lock:
             self._beats += 1
             beat = self._identity | {"beats": self._beats, "counts": self._is_counted}

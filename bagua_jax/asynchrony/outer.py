@@ -112,7 +112,7 @@ class OuterSteps:
         )
         self._init = exchange.init
         self._is_large = sum(x.nbytes for x in jax.tree.leaves(part)) > _LARGE
-        part, number = _auto(part), jax.ShapeDtypeStruct((), np.int32)
+        part, number = _with_auto_axes(part), jax.ShapeDtypeStruct((), np.int32)
         model = jax.eval_shape(start, part).model
         unsent = jax.eval_shape(exchange.init, model)
         args = model, part, unsent, number, number, number
@@ -122,7 +122,7 @@ class OuterSteps:
 
     def start(self, part: Any) -> Outer:
         """Make the first outer model, and the state of its optimizer."""
-        return self._start(_auto(part))
+        return self._start(_with_auto_axes(part))
 
     def compile(self, part: Any, mixing: float) -> None:
         """Run one exchange locally, so that no later step waits for compilation."""
@@ -166,13 +166,13 @@ class OuterSteps:
             The arrays to send, and the new ``Unsent`` state.
         """
         message, unsent = self._offer(
-            outer.model, _auto(own), unsent[:2], step, exchanges, learner
+            outer.model, _with_auto_axes(own), unsent[:2], step, exchanges, learner
         )
         return jax.tree.leaves(message), unsent
 
     def rest(self, outer: Outer, own: Any, unsent: Unsent) -> tuple[list, Unsent]:
         """Return the exact move plus the residual, and an empty ``Unsent`` state."""
-        move, norm = self._rest(outer.model, _auto(own), unsent.errors)
+        move, norm = self._rest(outer.model, _with_auto_axes(own), unsent.errors)
         return jax.tree.leaves(move), Unsent(None, (), norm)
 
     def merge(
@@ -206,12 +206,12 @@ class OuterSteps:
 
         The result has new buffers, so the next local step may donate them.
         """
-        like = _auto(own)
+        like = _with_auto_axes(own)
         if mixing:
             new = self._blend(like, outer.model, mixing)
         else:  # also works if the learner's own parameters are no longer finite
             new = self._take(like, outer.model)
-        return jax.device_put(new, _places(own))
+        return jax.device_put(new, _shardings(own))
 
     def place(self, like: Outer, arrays: Iterable[np.ndarray]) -> Outer:
         """Build an outer state from host arrays, with the shardings of ``like``."""
@@ -223,7 +223,7 @@ class OuterSteps:
             return made.block_until_ready()
 
         leaves, structure = jax.tree.flatten(like)
-        return structure.unflatten(map(one, arrays, _places(leaves)))
+        return structure.unflatten(map(one, arrays, _shardings(leaves)))
 
     def digest(self, outer: Outer) -> str:
         """Return a digest that is equal for equal bits."""
@@ -261,7 +261,7 @@ def _is_finite(tree: Any) -> jax.Array:
     return jnp.stack([numerics.is_finite(x).all() for x in jax.tree.leaves(tree)]).all()
 
 
-def _places(tree: Any) -> Any:
+def _shardings(tree: Any) -> Any:
     """Return the sharding of each leaf; unplaced ones follow the mesh of the others."""
 
     def place(x: Any) -> Any:
@@ -273,7 +273,7 @@ def _places(tree: Any) -> Any:
     return jax.tree.map(lambda x: place(x) or whole, tree)
 
 
-def _auto(tree: Any) -> Any:
+def _with_auto_axes(tree: Any) -> Any:
     """Make mesh axes automatic, because codecs slice vectors that are sharded."""
 
     def one(x):

@@ -355,9 +355,9 @@ class PairGossip:
         self._granted: _Grant | None = None
         self._last_applied: dict[int, int] = {}  # peer -> exchange number
         self._references: dict[int, tuple[int, Vectors]] = {}
-        self._rest_until = 0.0
+        self._pause_until = 0.0
         self._avoid_until: dict[int, float] = {}  # peer -> time of the next attempt
-        self._seen: dict[int, float] = {}  # time of each peer's last message
+        self._last_heard_at: dict[int, float] = {}  # time of each peer's last message
         self._unanswered_since: dict[int, float] = {}  # the peers that owe an answer
         self.unreachable: set[int] = set()
         self._min_steps: dict[int, int] = {}  # fewest steps that each peer reported
@@ -404,7 +404,7 @@ class PairGossip:
             while not self._may_leave():
                 # Wake exactly when the pause ends. Otherwise two workers whose requests
                 # collided would wake together, despite their random pauses.
-                rest_s = self._rest_until - time.monotonic()
+                rest_s = self._pause_until - time.monotonic()
                 self._handle_messages(min(rest_s, 0.02) if rest_s > 0 else 0.02)
                 self._handle_timers()
                 if self._requested is None and self._granted is None:
@@ -466,7 +466,7 @@ class PairGossip:
                     self.refused["not one frame"] += 1
                 elif message := self._parse_and_record(frames[0]):
                     if message.worker == peer and message.kind is Kind.FACTS:
-                        self._compare(message)
+                        self._report_mismatch(message)
                     elif message.worker == peer:
                         self._handle_reply(message)
                     else:
@@ -490,7 +490,7 @@ class PairGossip:
                 reply = self._make_message(Kind.FACTS, 0, arrays=(self._facts,))
                 self._send_reply(sender, reply)
             return None
-        self._seen[message.worker] = time.monotonic()
+        self._last_heard_at[message.worker] = time.monotonic()
         min_steps = self._min_steps.get(message.worker, message.steps)
         self._min_steps[message.worker] = min(min_steps, message.steps)
         if message.finished:
@@ -499,7 +499,7 @@ class PairGossip:
             self._finished_peers.discard(message.worker)
         return message
 
-    def _compare(self, message: Message) -> None:
+    def _report_mismatch(self, message: Message) -> None:
         """Report how a peer differs; fail if this worker has not started training."""
         peer = message.worker
         try:
@@ -631,10 +631,10 @@ class PairGossip:
             pair = (self.worker, asked.peer)
             self._requested = None
             self._apply_correction(asked.exchange, asked.peer, pair, asked)
-            self._rest_until = time.monotonic() + self._interval_s
+            self._pause_until = time.monotonic() + self._interval_s
         elif message.kind is Kind.BUSY:
             self._requested = None
-            self._rest_until = time.monotonic() + self._random.uniform(0.001, 0.02)
+            self._pause_until = time.monotonic() + self._random.uniform(0.001, 0.02)
         elif message.kind is Kind.EXPIRED:
             self._requested = None
         else:
@@ -716,14 +716,14 @@ class PairGossip:
                 self._send_to_peer(asked.peer, asked.give)
                 self._send_commit()
             return
-        if granted is not None or now < self._rest_until:
+        if granted is not None or now < self._pause_until:
             return
         if self._replica.finished:
             self._finished_since = self._finished_since or now
             for peer in self._peers:
                 self._send_request(peer, Kind.PING)  # announces that it has finished
             # Ping often enough that no peer considers this worker dead.
-            self._rest_until = now + min(0.1, self._timeout_s / 4)
+            self._pause_until = now + min(0.1, self._timeout_s / 4)
             return
         free = [p for p in self._neighbours if self._avoid_until.get(p, 0.0) < now]
         if not free:
@@ -732,7 +732,7 @@ class PairGossip:
         ref_id, _ = self._reference_of(peer)
         number = self._send_request(peer, Kind.ASK, reference=ref_id)
         if number is None:
-            self._rest_until = now + 0.01
+            self._pause_until = now + 0.01
         else:
             self._requested = _Request(peer, number, now + self._timeout_s)
 
@@ -755,7 +755,8 @@ class PairGossip:
         silent_since = time.monotonic() - self._timeout_s
         return all(
             peer in self._finished_peers
-            or max(self._seen.get(peer, 0.0), self._finished_since) < silent_since
+            or max(self._last_heard_at.get(peer, 0.0), self._finished_since)
+            < silent_since
             for peer in self._peers
         )
 

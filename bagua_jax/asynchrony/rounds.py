@@ -164,7 +164,7 @@ class Rounds:
         exchange = make_exchange(tx, workers, params)
         self._carry = exchange.init(self._stack_over_workers(params))
         self._step = exchange.step
-        _, correction, _ = self._round(params, finished=False)
+        _, correction, _ = self._run_round(params, finished=False)
         jax.block_until_ready(replica.add(params, correction))
         self._thread = threading.Thread(target=self._run, name="rounds", daemon=True)
 
@@ -213,7 +213,9 @@ class Rounds:
             while not self._abandoned:
                 finished = replica.finished  # read first: then the snapshot is final
                 snapshot, taken = replica.send()
-                self._carry, correction, all_finished = self._round(snapshot, finished)
+                self._carry, correction, all_finished = self._run_round(
+                    snapshot, finished
+                )
                 moment = replica.apply(correction)
                 if self._log is not None:
                     everyone = tuple(range(self._workers.num_workers))
@@ -231,7 +233,7 @@ class Rounds:
         finally:
             self._stopped.set()
 
-    def _round(self, snapshot: Any, finished: bool) -> tuple[Any, Any, bool]:
+    def _run_round(self, snapshot: Any, finished: bool) -> tuple[Any, Any, bool]:
         flag = jnp.asarray(float(finished))
         models, flags = (
             self._stack_over_workers(snapshot),

@@ -48,10 +48,10 @@ _log = logging.getLogger(__name__)
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*(/[A-Za-z0-9][A-Za-z0-9_.-]*)*")
 _PAUSES_S = 0.0003, 0.05  # between two listings of a folder
-_AGAIN_S = 0.2  # delay before a retry, if the store did not answer
-_LEFT_S = 3600.0  # age after which an unfinished file counts as abandoned
+_RETRY_S = 0.2  # delay before a retry, if the store did not answer
+_ABANDONED_S = 3600.0  # age after which an unfinished file counts as abandoned
 # Temporary errors: a full disk, or a network file system that is unavailable.
-_MAY_PASS = {
+_TEMPORARY_ERRORS = {
     errno.ENOSPC,
     errno.EDQUOT,
     errno.EIO,
@@ -87,7 +87,7 @@ def patiently(act: Callable[[], _Found], stopped: threading.Event) -> _Found:
             if fails_since is None:
                 fails_since = time.monotonic()
                 _log.warning("the store does not answer; retrying: %s", error)
-            if stopped.wait(_AGAIN_S):
+            if stopped.wait(_RETRY_S):
                 raise
         else:
             if fails_since is not None:
@@ -253,7 +253,7 @@ class Folder:
         self.path.mkdir(parents=True, exist_ok=True)
         for part in self.path.rglob(".*.part"):  # left by a program that was killed
             with contextlib.suppress(OSError):
-                if part.stat().st_mtime < time.time() - _LEFT_S:
+                if part.stat().st_mtime < time.time() - _ABANDONED_S:
                     part.unlink()
 
     def put(self, name: str, data: bytes, once: bool = False) -> bool:
@@ -261,9 +261,11 @@ class Folder:
         with explained():
             part, target = self._unfinished(), self._file(name)
             try:
-                with _in_folder(part, lambda: open(part, "wb")) as file:
+                with _with_parent_folder(part, lambda: open(part, "wb")) as file:
                     file.write(data)
-                return _in_folder(target, lambda: self._rename(part, target, once))
+                return _with_parent_folder(
+                    target, lambda: self._rename(part, target, once)
+                )
             finally:
                 _remove(part)
 
@@ -275,7 +277,9 @@ class Folder:
     def finish(self, part: Path, name: str, once: bool) -> bool:
         """Give a file its final name, atomically."""
         target = self._file(name)
-        return _in_folder(target, lambda: self._rename(str(part), target, once))
+        return _with_parent_folder(
+            target, lambda: self._rename(str(part), target, once)
+        )
 
     def _rename(self, part: str, target: str, once: bool) -> bool:
         if not once:
@@ -284,7 +288,7 @@ class Folder:
         try:
             os.link(part, target)
         except FileExistsError:
-            return _equal(part, target)
+            return _have_same_bytes(part, target)
         except OSError as error:
             if error.errno not in (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS):
                 raise
@@ -373,12 +377,12 @@ def explained() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        if error.errno in _MAY_PASS:
+        if error.errno in _TEMPORARY_ERRORS:
             raise Unreachable(*error.args) from error
         raise
 
 
-def _in_folder(file: str, make: Callable[[], _Found]) -> _Found:
+def _with_parent_folder(file: str, make: Callable[[], _Found]) -> _Found:
     """Call a function that makes a file; create its folder if that is missing."""
     try:
         return make()
@@ -392,7 +396,7 @@ def _remove(file: str) -> None:
         os.unlink(file)
 
 
-def _equal(one: str, other: str) -> bool:
+def _have_same_bytes(one: str, other: str) -> bool:
     """Compare two files; return ``False`` if one was deleted meanwhile."""
     try:
         if os.path.getsize(one) != os.path.getsize(other):

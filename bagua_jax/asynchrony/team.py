@@ -26,7 +26,7 @@ from bagua_jax.asynchrony.stores import Unreachable
 __all__ = ["Alone", "Team", "team_of"]
 
 # While it waits, the first process broadcasts this often, so that no other times out.
-_SIGN_S = 1.0
+_HEARTBEAT_S = 1.0
 _ERRORS = Unreachable, FloatingPointError, ValueError, RuntimeError
 
 
@@ -80,7 +80,7 @@ class Team(Alone):
     def __init__(self, threads: int):
         super().__init__(threads + 1)  # one for `run`
         self.talks = processes.is_first()
-        self._shared: list[_Shared] = []
+        self._shared: list[_SharedSteps] = []
         self._requests = queue.SimpleQueue[Any]()  # None only wakes the reader
         self._closed = Future[None]()
 
@@ -97,7 +97,7 @@ class Team(Alone):
                 raise Unreachable("this learner has left")
             return answer.result()
 
-        self._shared.append(_Shared(steps, part, ask))
+        self._shared.append(_SharedSteps(steps, part, ask))
         return self._shared[p]
 
     def gather(self, tree: Any) -> Any:
@@ -117,7 +117,9 @@ class Team(Alone):
                 leaf.block_until_ready()
         until = time.monotonic() + limit_s
         while True:
-            news, data, answer = self._next(work, until) if self.talks else [None] * 3
+            news, data, answer = (
+                self._next_announcement(work, until) if self.talks else [None] * 3
+            )
             match processes.from_first(lambda news=news: news):
                 case ["late"]:
                     return False
@@ -134,16 +136,18 @@ class Team(Alone):
                     if answer is not None:
                         answer.set_result(result)
 
-    def _next(self, work: Future, until: float) -> tuple[Any, Any, Future | None]:
+    def _next_announcement(
+        self, work: Future, until: float
+    ) -> tuple[Any, Any, Future | None]:
         """Return the next announcement, with the data and the answer of a request."""
-        sign_at = min(time.monotonic() + _SIGN_S, until)
+        heartbeat_at = min(time.monotonic() + _HEARTBEAT_S, until)
         with contextlib.suppress(queue.Empty):
             while not work.done():
-                left_s = max(sign_at - time.monotonic(), 0)
+                left_s = max(heartbeat_at - time.monotonic(), 0)
                 if request := self._requests.get(timeout=left_s):
                     return request
         if not work.done():
-            news = ["late" if sign_at == until else "waiting"]
+            news = ["late" if heartbeat_at == until else "waiting"]
         elif (error := work.exception()) is None:
             news = ["ended", work.result()]
         else:
@@ -162,7 +166,7 @@ class Team(Alone):
         super().close()
 
 
-class _Shared:
+class _SharedSteps:
     """The methods of :class:`OuterSteps` that a chain calls, done by all processes.
 
     A chain only computes with its newest outer state, which every process keeps here.
@@ -196,12 +200,12 @@ class _Shared:
 
     def all_merge(self, data: Any, weights: Sequence[float], exact: int) -> Outer:
         likes = [self.message] * (len(weights) - exact) + [self.outer.model] * exact
-        messages = (list(_spread(data and data[k], x)) for k, x in enumerate(likes))
+        messages = (list(_broadcast(data and data[k], x)) for k, x in enumerate(likes))
         self.outer = self._steps.merge(self.outer, messages, weights, exact)
         return self.outer
 
     def all_place(self, data: Any) -> Outer:
-        self.outer = self._steps.place(self.outer, _spread(data, self.outer))
+        self.outer = self._steps.place(self.outer, _broadcast(data, self.outer))
         return self.outer
 
     def all_arrays(self, data: None) -> list[np.ndarray]:
@@ -209,7 +213,7 @@ class _Shared:
         return [x for x in arrays if processes.is_first()]
 
 
-def _spread(arrays: Sequence[np.ndarray] | None, like: Any) -> Iterable[np.ndarray]:
+def _broadcast(arrays: Sequence[np.ndarray] | None, like: Any) -> Iterable[np.ndarray]:
     """Broadcast arrays as bytes: a broadcast is a sum, which would change -0.0."""
     for k, leaf in enumerate(jax.tree.leaves(like)):
         x = np.zeros(leaf.shape, leaf.dtype) if arrays is None else arrays[k]

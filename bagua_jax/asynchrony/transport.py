@@ -24,7 +24,7 @@ from bagua_jax.processes import addresses
 __all__ = ["Server", "connect", "endpoint", "require_secret", "require_zmq"]
 
 _FOLDER = "bagua-jax-"  # in the system's folder of temporary files
-_LEAST_SECRET = 16
+_MIN_SECRET_BYTES = 16
 _ENVELOPE = 256  # upper bound on the bytes that CURVE adds to a message
 
 
@@ -39,10 +39,10 @@ def require_zmq(caller: str = "PairGossip") -> Any:
 
 def require_secret(secret: bytes, caller: str = "PairGossip") -> None:
     """Refuse a secret that could be guessed."""
-    if not isinstance(secret, bytes) or len(secret) < _LEAST_SECRET:
+    if not isinstance(secret, bytes) or len(secret) < _MIN_SECRET_BYTES:
         found = f"{len(secret)} bytes" if isinstance(secret, bytes) else type(secret)
         raise ValueError(
-            f"{caller}: secret must be at least {_LEAST_SECRET} random bytes, got "
+            f"{caller}: secret must be at least {_MIN_SECRET_BYTES} random bytes, got "
             f"{found}. `python -c 'import secrets; print(secrets.token_hex(32))'` "
             "makes one; give every worker the same secret."
         )
@@ -90,7 +90,7 @@ or set BAGUA_JAX_NETWORK=closed if a firewall closes it to others.
     return f"tcp://[{ip}]:{port}" if ip.version == 6 else f"tcp://{ip}:{port}"
 
 
-class _Only:
+class _KeyCheck:
     """Admits clients that hold one public key."""
 
     def __init__(self, public: bytes):
@@ -134,13 +134,13 @@ class Server:
         self._secret, self._largest = secret, largest
         self._authenticator = ThreadAuthenticator(self.context)
         self._authenticator.start()
-        self._authenticator.configure_curve_callback("*", _Only(public))
-        self.socket = _make(zmq, self.context, zmq.ROUTER, largest)
+        self._authenticator.configure_curve_callback("*", _KeyCheck(public))
+        self.socket = _make_socket(zmq, self.context, zmq.ROUTER, largest)
         self.socket.curve_server = True
         self.socket.curve_publickey = public
         self.socket.curve_secretkey = private
         # Only this user can open the files in the folder.
-        self._folder, self._lock = _own_folder()
+        self._folder, self._lock = _make_locked_folder()
         inner = os.path.join(self._folder, "pairs")
         self.socket.handshake_ivl = round(1000 * PROOF_S)
         self.socket.bind(f"ipc://{inner}")
@@ -169,7 +169,7 @@ def connect(context: Any, where: str, secret: bytes, largest: int) -> Any:
         largest: bytes of the largest message.
     """
     zmq = require_zmq()
-    client = _make(zmq, context, zmq.DEALER, largest)
+    client = _make_socket(zmq, context, zmq.DEALER, largest)
     public, private = _keys(secret)
     client.immediate = True  # messages queue for live servers only
     client.reconnect_ivl = 100
@@ -180,7 +180,7 @@ def connect(context: Any, where: str, secret: bytes, largest: int) -> Any:
     return client
 
 
-def _own_folder() -> tuple[str, IO[str]]:
+def _make_locked_folder() -> tuple[str, IO[str]]:
     """Make a folder that is locked as long as this process lives.
 
     Folders of killed processes are removed. A folder counts as abandoned if it is a
@@ -214,7 +214,7 @@ def _listener(where: str, caller: str) -> socket.socket:
     return made
 
 
-def _make(zmq: Any, context: Any, kind: int, largest: int) -> Any:
+def _make_socket(zmq: Any, context: Any, kind: int, largest: int) -> Any:
     made = context.socket(kind)
     made.linger = 0
     made.ipv6 = True

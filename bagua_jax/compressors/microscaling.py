@@ -57,8 +57,8 @@ class _Format(NamedTuple):
         return jnp.float8_e4m3fn if self.mantissa == 3 else jnp.float8_e5m2
 
 
-_BYTES = {"e4m3": _Format(3, -6, 8, 448.0), "e5m2": _Format(2, -14, 15, 57344.0)}
-_NIBBLE = _Format(1, 0, 2, 6.0)  # e2m1: 0, 0.5, 1, 1.5, 2, 3, 4, 6
+_FP8_FORMATS = {"e4m3": _Format(3, -6, 8, 448.0), "e5m2": _Format(2, -14, 15, 57344.0)}
+_FP4_FORMAT = _Format(1, 0, 2, 6.0)  # e2m1: 0, 0.5, 1, 1.5, 2, 3, 4, 6
 
 
 # --- elements ------------------------------------------------------------------------
@@ -95,7 +95,7 @@ def _restore_ties(x: jax.Array) -> jax.Array:
 
 def _encode(x: jax.Array, element: _Format) -> jax.Array:
     """Encode values of a format: one per byte, or two if they have four bits."""
-    if element is not _NIBBLE:
+    if element is not _FP4_FORMAT:
         return lax.bitcast_convert_type(x.astype(element.dtype), jnp.uint8)
     size = jnp.abs(x)
     code = jnp.where(size < 2, 2 * size, jnp.where(size < 4, size + 2, size / 2 + 4))
@@ -104,7 +104,7 @@ def _encode(x: jax.Array, element: _Format) -> jax.Array:
 
 def _decode(codes: jax.Array, element: _Format, count: int) -> jax.Array:
     """Invert :func:`_encode`; returns [count] float32."""
-    if element is not _NIBBLE:
+    if element is not _FP4_FORMAT:
         return lax.bitcast_convert_type(codes, element.dtype).astype(jnp.float32)
     signed = unpack(codes, 16, count)
     code = (signed % 8).astype(jnp.float32)
@@ -113,7 +113,7 @@ def _decode(codes: jax.Array, element: _Format, count: int) -> jax.Array:
 
 
 def _encoded_bytes(element: _Format, count: int) -> int:
-    return packed_bytes(16, count) if element is _NIBBLE else count
+    return packed_bytes(16, count) if element is _FP4_FORMAT else count
 
 
 # --- scales that are powers of two ---------------------------------------------------
@@ -189,7 +189,7 @@ def fp8(
             2**31 - 1,
             "None uses one scale for the whole vector.",
         )
-    format = _BYTES[element]
+    format = _FP8_FORMATS[element]
     tie = 2.0**format.power * (1 + 2.0 ** -(format.mantissa + 1))  # rounds down
     tie_error = tie - 2.0**format.power
 
@@ -265,7 +265,7 @@ def mxfp8(element: Byte = "e4m3", rounding: Rounding = "nearest") -> Compressor:
         "mxfp8", "element", element, get_args(Byte), "e4m3 is the more precise one."
     )
     name = f"mxfp8({element}, rounding={rounding})"
-    return _mx_compressor(name, _BYTES[element], rounding)
+    return _mx_compressor(name, _FP8_FORMATS[element], rounding)
 
 
 def mxfp4(rounding: Rounding = "nearest") -> Compressor:
@@ -303,7 +303,7 @@ def mxfp4(rounding: Rounding = "nearest") -> Compressor:
         >>> c.decompress(c.compress(None, x, ())[0], x).tolist()
         [6.0, 3.0, -0.5, 0.0]
     """
-    return _mx_compressor(f"mxfp4(rounding={rounding})", _NIBBLE, rounding)
+    return _mx_compressor(f"mxfp4(rounding={rounding})", _FP4_FORMAT, rounding)
 
 
 def _mx_compressor(name: str, element: _Format, rounding: Rounding) -> Compressor:
@@ -443,7 +443,7 @@ def nvfp4(rounding: Rounding = "nearest") -> Compressor:
         >>> [f"{value:.1f}" for value in back]
         ['6.0', '3.0', '-0.5', '0.0']
     """
-    name, block, byte = f"nvfp4(rounding={rounding})", 16, _BYTES["e4m3"]
+    name, block, byte = f"nvfp4(rounding={rounding})", 16, _FP8_FORMATS["e4m3"]
     require_choice(
         "nvfp4",
         "rounding",
@@ -472,16 +472,16 @@ def nvfp4(rounding: Rounding = "nearest") -> Compressor:
             scales = jnp.minimum(scales, byte.largest)
         quotient = divide(unit, safe * scales)
         quotient = quotient if stochastic else _restore_ties(quotient)
-        values = _rounded(quotient, _NIBBLE, key)
+        values = _rounded(quotient, _FP4_FORMAT, key)
         return ScaledPayload(
-            _encode(joined(values, x.shape[0]), _NIBBLE),
+            _encode(joined(values, x.shape[0]), _FP4_FORMAT),
             _encode(scales.reshape(-1), byte),
             (overall * power)[None],
         ), state
 
     def decompress(payload, like):
         count = math.prod(like.shape)
-        values = as_rows(_decode(payload.codes, _NIBBLE, count), block)
+        values = as_rows(_decode(payload.codes, _FP4_FORMAT, count), block)
         scales = _decode(payload.scales, byte, payload.scales.shape[0])
         rows = values * scales[:, None] * payload.overall[0]
         return joined(saturate(rows, like.dtype), count)

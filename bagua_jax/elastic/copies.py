@@ -113,11 +113,11 @@ class Copies:
         header += b" " * (-(len(header) + 8) % _ALIGNMENT)
         name = name_of(Mark(self._world, step), self._rank, self._count)
         temporary = self._folder / f"{self._rank}.writing"
-        free = self._prune_old_files(whole or newest(self._folder))
-        if free:
-            free.path.rename(temporary)
+        old = self._prune_old_files(whole or newest(self._folder))
+        if old:
+            old.path.rename(temporary)
         try:
-            with open(temporary, "r+b") if free else open(temporary, "wb") as file:
+            with open(temporary, "r+b") if old else open(temporary, "wb") as file:
                 file.write(len(header).to_bytes(8, "little") + header)
                 for _, _, part in parts:
                     data = np.ascontiguousarray(part.data).reshape(-1).view(np.uint8)
@@ -128,9 +128,9 @@ class Copies:
             temporary.unlink(missing_ok=True)
             if error.errno != errno.ENOSPC:
                 raise
-            free = shutil.disk_usage(self._folder).total
+            size = shutil.disk_usage(self._folder).total
             raise OSError(
-                f"elastic: {self._folder.parent} has {free / 1e6:.0f} MB in all, which "
+                f"elastic: {self._folder.parent} has {size / 1e6:.0f} MB in all, which "
                 "is too little for copies of the training state. Give a container more "
                 f"shared memory with --shm-size, or name another folder in {FOLDER}."
             ) from error

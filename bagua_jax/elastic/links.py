@@ -20,7 +20,7 @@ __all__ = ["Link", "Listener"]
 _CALLER = "launch"
 _MAX_SIZE = 2**26  # bytes of a message
 _MAX_HOSTS = 512
-_REPEAT = 1.0  # seconds after which a request is sent again
+_RESEND_AFTER_S = 1.0  # seconds after which a request is sent again
 
 
 @dataclass
@@ -119,7 +119,7 @@ class Link:
         if now >= self._send_at:
             with contextlib.suppress(self._zmq.Again):  # not connected
                 self._socket.send(self._request, self._zmq.NOBLOCK)
-                self._send_at = now + _REPEAT
+                self._send_at = now + _RESEND_AFTER_S
         return found
 
     def silence(self) -> float:
@@ -128,7 +128,7 @@ class Link:
 
     def close(self) -> None:
         """Tell the supervisor that this host leaves, if it answers within a second."""
-        last_request, deadline = self.answered + 2, time.monotonic() + _REPEAT
+        last_request, deadline = self.answered + 2, time.monotonic() + _RESEND_AFTER_S
         self.exchange([{"bye": True}])
         while 0 < self.answered < last_request and time.monotonic() < deadline:
             self._socket.poll(10)

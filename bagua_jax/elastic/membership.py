@@ -246,7 +246,7 @@ class Membership:
         self.add_host(HERE, (here or most) + spares, restarts)
         self._failed_worlds = 0
         self._copy_interval = 1  # steps between two copies
-        self._patience = math.inf  # seconds to wait for a worker that starts
+        self._startup_wait_s = math.inf  # seconds to wait for a worker that starts
         self._idle_since: float | None = None  # since when no worker has been training
         self._failure_status = 1  # exit status if too many workers have died
         self._is_ending = self.is_done = False
@@ -287,7 +287,10 @@ class Membership:
             worker.steps = 0 if message["step"] is None else worker.steps + 1
             worker.moved = now
             if worker.steps > 1 and not self.world.has_stepped:
-                self.world.has_stepped, self._patience = True, now - self.world.formed
+                self.world.has_stepped, self._startup_wait_s = (
+                    True,
+                    now - self.world.formed,
+                )
         elif "cost" in message:
             self.world.cost[name] = message["cost"]
         elif "done" in message:
@@ -459,7 +462,7 @@ class Membership:
         starting = any(w.phase == "starting" for w in self.workers.values())
         assert self._idle_since is not None
         if len(ready) < self.most and starting:
-            if len(ready) < self.least or now - self._idle_since < self._patience:
+            if len(ready) < self.least or now - self._idle_since < self._startup_wait_s:
                 return []
         if len(ready) < self.least:
             if len(self.workers) > len(ready):  # killed ones will be replaced
@@ -475,7 +478,7 @@ class Membership:
             why = f"{_MAX_FAILURES} worlds in a row made no progress: {last.broken}"
             return self._abort(CRASHED, why)
         before = self._past_members.get(newest[0], ()) if newest else ()
-        members, number = self._seat(before, ready), last.number + 1
+        members, number = self._assign_ranks(before, ready), last.number + 1
         self._past_members = {number: members} | ({newest[0]: before} if newest else {})
         self.world = _CurrentWorld(number, members, formed=now, first=first)
         self._idle_since = None
@@ -486,7 +489,9 @@ class Membership:
         why = last.broken or ("a worker joins" if last.number else "")
         return [World(number, members, newest, self._copy_interval, moved, why)]
 
-    def _seat(self, before: tuple[int, ...], ready: list[int]) -> tuple[int, ...]:
+    def _assign_ranks(
+        self, before: tuple[int, ...], ready: list[int]
+    ) -> tuple[int, ...]:
         """Order the members: survivors keep their order, and their ranks if possible.
 
         A dead worker is best replaced on its own host, which has its copies.

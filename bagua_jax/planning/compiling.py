@@ -278,7 +278,8 @@ def compile_lowered(
     program = _SOURCE_LOCATION.sub("unknown", lowered.as_text(debug_info=True))
     request = {
         "topology": cluster.topology(),
-        "options": (_NCCL if cluster.has_timeline else {}) | dict(options or {}),
+        "options": (_FORCE_NCCL_OPTIONS if cluster.has_timeline else {})
+        | dict(options or {}),
         "flags": _xla_flags(cluster, constants),
         "versions": _versions(cluster),
     }
@@ -301,7 +302,7 @@ def compile_lowered(
 
 # Since jax 0.12 XLA replaces small all-reduces by its own kernels, which its link model
 # cannot time. NCCL's collectives can be timed.
-_NCCL = (
+_FORCE_NCCL_OPTIONS = (
     {"xla_gpu_experimental_use_collective_kernels": ""}
     if jax.__version_info__ >= (0, 12)
     else {}
@@ -370,13 +371,16 @@ def _run(request: Mapping[str, Any], program: str) -> dict[str, Any]:
                 f"--xla_gpu_kernel_cache_file={kernels}",
                 "--xla_gpu_enable_llvm_module_compilation_parallelism=true",  # required
             )
-            flags = [*flags, *(f for f in speed if _name_of(f) not in _unknown)]
+            flags = [
+                *flags,
+                *(f for f in speed if _name_of(f) not in _unsupported_flags),
+            ]
         done = _run_child(name, flags)
         output = _UNKNOWN_FLAGS_ERROR.search(done.stdout)
         if output:  # versions of XLA have different flags
             lacking = {_name_of(f) for f in output[1].split()} & {*map(_name_of, speed)}
             if lacking:
-                _unknown.update(lacking)
+                _unsupported_flags.update(lacking)
                 flags = [flag for flag in flags if _name_of(flag) not in lacking]
                 done = _run_child(name, flags)
         try:
@@ -399,7 +403,7 @@ def _run(request: Mapping[str, Any], program: str) -> dict[str, Any]:
 
 
 _UNKNOWN_FLAGS_ERROR = re.compile(r"Unknown flags? in XLA_FLAGS: (.*)")
-_unknown: set[str] = set()
+_unsupported_flags: set[str] = set()
 """Optional flags, for faster compilation, that this version of XLA does not know."""
 
 

@@ -217,7 +217,7 @@ def initialize(*, facts: Mapping[str, Any] | None = None, **options: Any) -> Non
     """
     global _has_started_joining
     if "cluster_detection_method" not in options:
-        options = _detected(options)
+        options = _with_detected_options(options)
     address = options.get("coordinator_address")
     bind = options.get("coordinator_bind_address")
     for given in (address, bind):
@@ -251,7 +251,7 @@ def initialize(*, facts: Mapping[str, Any] | None = None, **options: Any) -> Non
         jax.config.update("jax_enable_compilation_cache", False)
 
 
-def _detected(options: dict[str, Any]) -> dict[str, Any]:
+def _with_detected_options(options: dict[str, Any]) -> dict[str, Any]:
     """Add options that the caller left out, from the launcher's variables."""
     names = ("coordinator_address", "num_processes", "process_id")
     given = {name: value for name, value in options.items() if value is not None}

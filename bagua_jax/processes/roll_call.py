@@ -19,7 +19,7 @@ from bagua_jax.processes import addresses
 
 __all__ = ["Missing", "call", "listen", "meet"]
 
-_PATIENCE = 5.0
+_FIRST_WARNING_S = 5.0
 """Seconds until the first warning about missing processes; the time then doubles."""
 _MAX_MESSAGE_BYTES = 1024
 """Maximum bytes of a message; longer ones come from other programs."""
@@ -89,7 +89,7 @@ def call(server: socket.socket, count: int, seconds: float, where: str) -> None:
     Raises:
         Missing: if some processes are missing; the connected ones raise it too.
     """
-    start, next_warning = time.monotonic(), _PATIENCE
+    start, next_warning = time.monotonic(), _FIRST_WARNING_S
     present: dict[int, tuple[socket.socket, str]] = {}  # connection and host, by number
     with selectors.DefaultSelector() as selector, contextlib.ExitStack() as stack:
         stack.enter_context(server)
@@ -150,7 +150,7 @@ def meet(address: str, index: int, count: int, seconds: float) -> None:
         ValueError: if another process has the same number, or another count.
     """
     host, port = addresses.split(address)
-    start, next_warning = time.monotonic(), _PATIENCE
+    start, next_warning = time.monotonic(), _FIRST_WARNING_S
     hello = {"process": index, "count": count, "host": socket.gethostname()}
     while True:
         remaining = start + seconds - time.monotonic()

@@ -38,7 +38,7 @@ __all__ = [
 ]
 __dir__ = __all__.copy  # tab completion shows public names only
 
-_DENSE = 40  # up to this many states the operator's matrix is formed
+_MAX_DENSE_STATES = 40  # up to this many states the operator's matrix is formed
 
 
 # --- any network ----------------------------------------------------------------------
@@ -101,7 +101,7 @@ class Lifted(NamedTuple):
 
     def rate(self) -> float:
         """Return the mean-square factor per step: the operator's spectral radius."""
-        if len(self.mean) <= _DENSE:
+        if len(self.mean) <= _MAX_DENSE_STATES:
             return float(np.abs(np.linalg.eigvals(self._dense_matrix())).max())
         return _spectral_radius(self.apply, np.eye(len(self.mean)))
 
@@ -120,7 +120,7 @@ class Lifted(NamedTuple):
                 f"{self.rate():.6g}. Use a smaller step, or project out conserved "
                 "directions with `without`."
             )
-        if len(self.mean) <= _DENSE:
+        if len(self.mean) <= _MAX_DENSE_STATES:
             rows, columns = np.tril_indices(len(self.mean))
             matrix = np.eye(len(rows)) - self._dense_matrix()
             found = np.zeros_like(self.mean)

@@ -73,7 +73,7 @@ def test_blocks_whose_steps_were_not_sent_are_offered_again(tmp_path, fragments,
 def test_the_block_of_a_silent_learner_is_taken_and_its_loss_named(tmp_path, caplog):
     with learner(tmp_path) as silent:  # its next report is due after the test
         train(silent, [next(silent.blocks(3))], steps=3)
-        silent._members._write()
+        silent._members._write_heartbeat()
         with learner(tmp_path) as patient:
             assert train(patient, patient.blocks(3)) == [1, 2]
         with learner(tmp_path, lease_s=0.2) as island:

@@ -296,7 +296,7 @@ def test_a_dead_learner_is_waited_for_one_lease_and_only_once(tmp_path, monkeypa
     options = {"local_steps": 1, "lease_s": 100.0, "arithmetic": Plain}
     with Island(store, START, **options) as dead:
         dead.step(START)
-        dead._members._write()
+        dead._members._write_heartbeat()
         with Island(store, START, **options) as island:
             island.step(START)
             waited_s = store.now

@@ -184,7 +184,7 @@ def test_status_is_read_from_the_store(tmp_path, monkeypatch):
 
         def meanwhile(seconds):
             [trains.step(start) for _ in range(3)]
-            trains._members._write(), waits._members._write()
+            trains._members._write_heartbeat(), waits._members._write_heartbeat()
 
         with monkeypatch.context() as patch:
             clock = {"sleep": meanwhile, "time": time.time, "monotonic": time.monotonic}

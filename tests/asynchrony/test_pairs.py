@@ -237,7 +237,7 @@ def test_who_rests_wakes_when_the_rest_is_over(listening, monkeypatch):
 
     def watched(wait_s):
         waits.append(wait_s)
-        gossip._rest_until = now + 0.005
+        gossip._pause_until = now + 0.005
         if len(waits) == 20:
             rested.set()
         attend(0.0)
@@ -376,11 +376,13 @@ def test_one_that_comes_later_and_differs_is_left_alone(caplog):
         patience_s=0.0,
     )
     with first:
-        first._compare(
+        first._report_mismatch(
             Message(Kind.FACTS, 1, 0, arrays=(write_facts({"workers": "3"}),))
         )
-        first._compare(Message(Kind.FACTS, 1, 0, arrays=(np.zeros(8192, np.uint8),)))
-        first._compare(Message(Kind.FACTS, 1, 0, arrays=(first._facts,)))
+        first._report_mismatch(
+            Message(Kind.FACTS, 1, 0, arrays=(np.zeros(8192, np.uint8),))
+        )
+        first._report_mismatch(Message(Kind.FACTS, 1, 0, arrays=(first._facts,)))
     assert "workers is 2 in worker 0 and 3 in worker 1" in caplog.text
     assert first.refused == {"no facts": 1, "facts that are the same": 1}
 
@@ -449,7 +451,7 @@ def test_who_does_not_know_the_secret_is_not_heard(listening):
         client.connect(f"tcp://{host}:{port}")
         assert not client.poll(300, zmq.POLLOUT)  # no handshake without CURVE
     plain.term()
-    assert not gossip.refused and not gossip._seen
+    assert not gossip.refused and not gossip._last_heard_at
     assert gossip.strangers["another secret, or none"] >= 2
 
 

@@ -160,7 +160,7 @@ def test_a_single_thread_of_xla_is_refused(monkeypatch):
 def test_a_round_that_does_not_end_is_reported_with_its_number():
     never = threading.Event()
     replica, rounds = alone(timeout_s=0.2)
-    rounds._round = lambda snapshot, finished: never.wait()
+    rounds._run_round = lambda snapshot, finished: never.wait()
     with pytest.raises(TimeoutError, match=r"worker 0 has waited .* for round 0"):
         with rounds:
             replica.step(no_step)
@@ -170,7 +170,7 @@ def test_a_round_that_does_not_end_is_reported_with_its_number():
 def test_a_round_that_does_not_end_stops_the_local_steps():
     never = threading.Event()
     replica, rounds = alone(timeout_s=0.2)
-    rounds._round = lambda snapshot, finished: never.wait()
+    rounds._run_round = lambda snapshot, finished: never.wait()
     with pytest.raises(TimeoutError, match=r"Another worker .* hangs.* link is cut"):
         with rounds:
             while not never.is_set():

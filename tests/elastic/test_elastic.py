@@ -316,7 +316,7 @@ TRACKER = """
 import contextlib, os, pathlib
 from bagua_jax.experiments.tables import report
 
-report._figures = lambda *args: []
+report._draw_figures = lambda *args: []
 
 @contextlib.contextmanager
 def deadly(run):

@@ -12,7 +12,7 @@ pytest.importorskip("zmq")
 
 
 def test_repeated_requests_count_once_and_another_secret_never(monkeypatch):
-    monkeypatch.setattr(links, "_REPEAT", 0)
+    monkeypatch.setattr(links, "_RESEND_AFTER_S", 0)
     (address,) = free_addresses(1)
     with (
         contextlib.closing(links.Listener(address, b"a" * 16)) as listener,

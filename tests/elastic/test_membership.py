@@ -210,7 +210,7 @@ def test_fewer_go_on_and_a_restarted_one_joins_without_repeating_a_step():
     fleet = Fleet(2, least=2, most=3, restarts=1)
     while fleet.newest() is None or fleet.newest()[1] < 8:
         fleet.tick()
-    fleet.membership._patience = 0.0  # compiling is quicker than starting
+    fleet.membership._startup_wait_s = 0.0  # compiling is quicker than starting
     fleet.end(0)
     fleet.run()
     assert fleet.status == 0
@@ -300,7 +300,7 @@ def test_too_few_wait_for_another_host_and_a_spare_of_the_same_host_is_preferred
     fleet.run()
     found = [(world.members, world.moved) for world in fleet.worlds.values()]
     assert found == [((0, 1), False), ((0, 2), False), ((0, 3), True)]
-    assert fleet.membership._seat((0, 1), [0, 3, 2]) == (0, 2)
+    assert fleet.membership._assign_ranks((0, 1), [0, 3, 2]) == (0, 2)
 
 
 KINDS = ["dies", "hangs", "sticks", "aborts", "crashes", "loses", "comes", "goes"]

@@ -84,8 +84,10 @@ class Lab:
 @pytest.fixture
 def lab(tmp_path, capsys, monkeypatch, devices) -> Lab:
     del devices  # started: a command in this process does not choose their number
-    own, figures = Lab(tmp_path, capsys), report._figures
+    own, figures = Lab(tmp_path, capsys), report._draw_figures
     monkeypatch.setenv("COLUMNS", "120")  # tables do not depend on who runs the tests
-    monkeypatch.setattr(train, "_STRETCH", 1e9)  # nor records on how fast it runs
-    monkeypatch.setattr(report, "_figures", lambda *a: figures(*a) if own.draws else [])
+    monkeypatch.setattr(train, "_WRITE_EVERY_S", 1e9)  # nor records on how fast it runs
+    monkeypatch.setattr(
+        report, "_draw_figures", lambda *a: figures(*a) if own.draws else []
+    )
     return own

@@ -61,7 +61,7 @@ def test_commands_on_parts_of_a_config_add_up(lab):
 def test_figures_show_earlier_runs(lab, monkeypatch):
     drawn = []
     monkeypatch.setattr(
-        report, "_figures", lambda *a: drawn.append([r.label for r in a[2]]) or []
+        report, "_draw_figures", lambda *a: drawn.append([r.label for r in a[2]]) or []
     )
     lab.run("--algorithms", "byte", **MORE)
     lab.run("--algorithms", "late", **MORE)

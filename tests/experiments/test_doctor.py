@@ -146,7 +146,7 @@ def test_a_clock_that_is_ahead_is_noticed():
         send = staticmethod(lambda **message: None)
         receive = staticmethod(lambda: {"now": 0, "trip": 0.01, "ahead": -90.0})
 
-    _, wrong = connectivity._clocks(Peer, "a", "b", connected=False)
+    _, wrong = connectivity._compare_clocks(Peer, "a", "b", connected=False)
     assert (
         wrong.kind == "WRONG"
         and "the clock of a is 90 s ahead of the clock of b" in wrong.text

@@ -124,7 +124,7 @@ def test_records_of_format_2_keep_their_marks_when_they_are_written_again(path):
     """Else a checkpoint before them would be of no use after another interruption."""
     before, lines = path.name, []
     for record in RECORDS:
-        line, before = integrity._line(record, "run", before, None)
+        line, before = integrity._encode_record(record, "run", before, None)
         lines.append(line)
     path.write_text("".join(lines))
     copy_of(path).unlink()

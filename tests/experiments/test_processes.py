@@ -92,7 +92,7 @@ def test_all_six_are_the_same_in_two_processes(lab):
 def test_whoever_waits_for_the_report_does_not_hang(lab, monkeypatch):
     """It may take as long as compiling, not only as long as a step."""
     read, write = os.pipe()
-    monkeypatch.setenv(supervise._BEAT, str(write))
+    monkeypatch.setenv(supervise._HEARTBEAT_ENV, str(write))
     assert lab.run()[0] == 0
     os.close(write)
     with open(read) as pipe:

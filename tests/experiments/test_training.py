@@ -94,7 +94,7 @@ def test_advice_on_a_lost_run_names_a_rate_near_zero():
     for rate in (0.1, ends):
         algorithm = {"name": "slowmo", "learning_rate": rate, "local_steps": 2}
         run = resolved([algorithm], {"learning_rate": rate})
-        advice[rate] = [train._advice(run, step) for step in (15, 23)]
+        advice[rate] = [train._divergence_advice(run, step) for step in (15, 23)]
     plain = "Lower the learning rate, or compress less."
     assert advice[0.1] == [plain, plain]
     assert advice[ends][0] == plain

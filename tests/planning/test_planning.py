@@ -305,7 +305,7 @@ def test_flags_that_only_save_time_may_be_unknown_to_xla(monkeypatch, tmp_path):
 
     monkeypatch.setenv("BAGUA_JAX_CACHE", str(tmp_path))
     monkeypatch.setattr(compiling, "_versions", lambda cluster: {})
-    monkeypatch.setattr(compiling, "_unknown", set())
+    monkeypatch.setattr(compiling, "_unsupported_flags", set())
     monkeypatch.setattr(compiling, "_run_child", start)
     compile_("2:a100")
     assert len(asked) == 2 and asked[-1] == [known]
@@ -422,7 +422,7 @@ devices = topologies.get_topology_desc(**cluster.topology()).devices
 workers = Workers.devices(8, devices=devices)
 program = workers.spmd(step, P("workers"), donate_argnums=0)
 compiled = program.lower(*workers.placed((x,), P("workers"))).compile(
-    compiler_options=planning.compiling._NCCL or None
+    compiler_options=planning.compiling._FORCE_NCCL_OPTIONS or None
 )
 memory = compiled.memory_analysis()
 print([getattr(memory, name) for name in planning.Memory._fields])

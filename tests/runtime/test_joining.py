@@ -129,13 +129,15 @@ def test_jax_is_told_what_the_caller_leaves_out(monkeypatch, line):
         monkeypatch.setenv(name, value)
     ours = {"coordinator_address": meeting, "num_processes": process.count}
     ours |= {"process_id": process.index}
-    told = joining._detected({"process_id": None, "heartbeat_timeout_seconds": 9})
+    told = joining._with_detected_options(
+        {"process_id": None, "heartbeat_timeout_seconds": 9}
+    )
     assert told.items() >= {**ours, "heartbeat_timeout_seconds": 9}.items()
     assert told["cluster_detection_method"] == "deactivate"
     by_hand = "RANK=1" in line  # a process a host: JAX has all that it sees
     assert told["local_device_ids"] == (None if by_hand else gpus)
     own = {"coordinator_address": "a:1", "num_processes": 9, "process_id": 3}
-    told = joining._detected(own)
+    told = joining._with_detected_options(own)
     assert told.items() >= own.items()
     assert told["local_device_ids"] == (gpus if "SLURM_LOCALID" in variables else None)
 
@@ -393,7 +395,7 @@ def test_two_with_one_number_are_told(monkeypatch):
 def test_who_is_awaited_is_said_early(monkeypatch):
     said = []
     monkeypatch.setattr(roll_call, "warn", said.append)
-    monkeypatch.setattr(roll_call, "_PATIENCE", 0.2)
+    monkeypatch.setattr(roll_call, "_FIRST_WARNING_S", 0.2)
     meet_all(2, [0], seconds=0.5)
     assert said and "process 1 of 2 has not connected to 127.0.0.1:" in said[0]
     del said[:]

@@ -17,7 +17,7 @@ DTYPES = {
     "e5m2": ml_dtypes.float8_e5m2,
     "e2m1": ml_dtypes.float4_e2m1fn,
 }
-ELEMENTS = {**microscaling._BYTES, "e2m1": microscaling._NIBBLE}
+ELEMENTS = {**microscaling._FP8_FORMATS, "e2m1": microscaling._FP4_FORMAT}
 
 
 @functools.cache

@@ -101,7 +101,7 @@ def test_iteration_agrees_with_the_formed_operator(monkeypatch):
     fixed, random, q = choco(topologies.ring(5).mixing_matrix(), 0.4, 0.5, 0.2)
     lifted = moments.lift(fixed, random, q)
     rate, steady = lifted.rate(), lifted.steady(np.eye(10))
-    monkeypatch.setattr(moments, "_DENSE", 0)
+    monkeypatch.setattr(moments, "_MAX_DENSE_STATES", 0)
     assert lifted.rate() == pytest.approx(rate, rel=1e-10)
     np.testing.assert_allclose(lifted.steady(np.eye(10)), steady, rtol=1e-9)
 

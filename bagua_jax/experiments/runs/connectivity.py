@@ -279,7 +279,7 @@ def _check_pair(
             a, b = f"{a} (listening)", f"{b} (connecting)"
         yield from _compare_versions(first, a, second, b)
         stage = "comparing the clocks"
-        yield from _clocks(peer, a, b, connected)
+        yield from _compare_clocks(peer, a, b, connected)
         for server, name, client, serves in (
             (first, a, b, not connected),
             (second, b, a, connected),
@@ -315,7 +315,7 @@ def _compare_versions(
         yield Finding("ok", f"{a} and {b} have the same source code and versions")
 
 
-def _clocks(peer: _Peer, a: str, b: str, connected: bool) -> Iterator[Finding]:
+def _compare_clocks(peer: _Peer, a: str, b: str, connected: bool) -> Iterator[Finding]:
     """Measure round-trip time and clock difference, from the best of ten tries."""
     if connected:
         samples = []

@@ -232,7 +232,7 @@ def _copy_path(path: Path) -> Path:
     return path.parent / COPIES / path.name
 
 
-def _line(
+def _encode_record(
     record: Mapping[str, Any],
     run: str,
     before: str,
@@ -289,7 +289,7 @@ def _decode_line(line: bytes, run: str, before: str) -> tuple[dict[str, Any], st
     try:
         known = [None, *range(3, formats.FORMAT + 1)]
         number = record.get("format")
-        expected = _line(own, run, before, number)[0].encode()
+        expected = _encode_record(own, run, before, number)[0].encode()
     except ValueError:  # a number that is not finite
         return record, "is damaged"
     if line + b"\n" != expected or number not in known:
@@ -347,7 +347,7 @@ class Journal:
         count, check = mark
         lines = []
         for record in records:
-            line, check = _line(record, self._run, check)
+            line, check = _encode_record(record, self._run, check)
             lines.append(line)
         return "".join(lines), (count + len(lines), check)
 

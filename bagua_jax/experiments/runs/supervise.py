@@ -48,7 +48,7 @@ ATTEMPT = "BAGUA_JAX_ATTEMPT"
 """Environment variable: the number of the attempt, and the folder of state copies."""
 
 _PROCESS_ENV = "BAGUA_JAX_PROCESS"  # also in bagua_jax.processes
-_BEAT = "BAGUA_JAX_BEAT"
+_HEARTBEAT_ENV = "BAGUA_JAX_BEAT"
 _SUPERVISOR_ENV = "BAGUA_JAX_SUPERVISOR"
 _POLL_SECONDS = 0.05
 _SHORT_PHASES = ("step", "evaluating", "saving")
@@ -85,7 +85,7 @@ def tie() -> None:
             f"{_PROCESS_ENV}={os.environ[_PROCESS_ENV]!r} is set, but no supervisor "
             "started this process. Unset the variables that `bagua-jax launch` and "
             f"`bagua-jax async` set for their processes: {_PROCESS_ENV}, "
-            f"{_SUPERVISOR_ENV} and {_BEAT}."
+            f"{_SUPERVISOR_ENV} and {_HEARTBEAT_ENV}."
         )
 
 
@@ -99,7 +99,7 @@ def beat(phase: str, label: str = "", step: int = 0) -> None:
     """
     for listener in _heartbeat_listeners:
         listener(step if phase in _SHORT_PHASES else None)
-    pipe = os.environ.get(_BEAT)
+    pipe = os.environ.get(_HEARTBEAT_ENV)
     if pipe is None:
         return
     try:
@@ -375,7 +375,7 @@ def _start_team(team: _Team, count: int, folder: Path, log: str, shown: bool) ->
         try:
             os.set_blocking(read, False)
             os.set_blocking(write, False)
-            own = {_PROCESS_ENV: f"{index}/{count}", _BEAT: str(write)}
+            own = {_PROCESS_ENV: f"{index}/{count}", _HEARTBEAT_ENV: str(write)}
             own[_SUPERVISOR_ENV] = str(os.getpid())
             with open(path, "ab" if team.attempts else "wb") as file:
                 begins = file.tell()

@@ -63,7 +63,7 @@ _MAX_SKIPS = 10
 """Consecutive skipped steps after which the run fails."""
 _MAX_PENDING = 256
 """Maximum number of per-step reports kept on device before they are written out."""
-_STRETCH = 0.2
+_WRITE_EVERY_S = 0.2
 """Approximate seconds between two writes of metrics."""
 
 
@@ -430,7 +430,7 @@ def train(members: Sequence[Member], task: Task, console: Console) -> None:
             show(step, loss, len(pending) / seconds, note)
             if stop and not last:
                 raise KeyboardInterrupt
-            wanted = _STRETCH * len(members) * len(pending) / seconds
+            wanted = _WRITE_EVERY_S * len(members) * len(pending) / seconds
             stride = max(1, min(_MAX_PENDING, round(wanted)))
             pending, since = [], time.perf_counter()
         for member in members:
@@ -596,12 +596,12 @@ def _step_metrics(
         first = "" if finite.all() else f", first on {_name_workers(workers, ~finite)}"
         raise Diverged(
             f"the training loss is {loss:.6g} on step {step}{first}. "
-            f"{_advice(run, step)}"
+            f"{_divergence_advice(run, step)}"
         )
     return {"step": step, "train/loss": loss}
 
 
-def _advice(run: Run, step: int) -> str:
+def _divergence_advice(run: Run, step: int) -> str:
     """Suggest a fix for a loss that is not finite."""
     general = "Lower the learning rate, or compress less."
     chosen = run.algorithm.arguments.get("learning_rate", run.optimizer.learning_rate)

@@ -125,7 +125,7 @@ def _chart_data(run: Finished, name: str, most: int, between: str) -> dict[str, 
         "workers": run.settings.get("workers", 1),
         "simulated": run.settings["where"] == "simulate",
         "sent": sent(run.summary),
-        "networks": _networks(run, between),
+        "networks": _seconds_by_network(run, between),
         "loss": {
             "step": steps.tolist(),
             "seconds": _rounded(seconds(run.timing, steps)) if run.timing else None,
@@ -194,7 +194,7 @@ def sent(summary: Mapping[str, Any]) -> dict[str, float] | None:
     }
 
 
-def _networks(run: Finished, between: str) -> dict[str, dict[str, float]]:
+def _seconds_by_network(run: Finished, between: str) -> dict[str, dict[str, float]]:
     """Predict communication time per step on ``between`` and on all presets."""
     facts = run.summary["wire"]
     if not facts or "collectives" not in facts:

@@ -120,7 +120,9 @@ def _write_all(
     names = ["results.json", "report.html"]
     if figures:
         console.print("Drawing figures (--no-figures skips them) ...", style="dim")
-        names += [p.name for p in _figures(config, title, results, folder, seconds)]
+        names += [
+            p.name for p in _draw_figures(config, title, results, folder, seconds)
+        ]
     console.print(f"In {folder}: {', '.join(names)}", soft_wrap=True)
 
 
@@ -263,7 +265,7 @@ def _describe_left_out(compared: Comparison) -> Iterable[str]:
 # --- the figures ---
 
 
-def _figures(
+def _draw_figures(
     config: ExperimentConfig,
     title: str,
     results: Sequence[Result],

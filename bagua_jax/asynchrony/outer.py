@@ -211,7 +211,8 @@ class OuterSteps:
             new = self._blend(like, outer.model, mixing)
         else:  # also works if the learner's own parameters are no longer finite
             new = self._take(like, outer.model)
-        return jax.device_put(new, _shardings(own))
+        shardings = _shardings(own)
+        return jax.device_put(new, shardings) if jax.tree.leaves(shardings) else new
 
     def place(self, like: Outer, arrays: Iterable[np.ndarray]) -> Outer:
         """Build an outer state from host arrays, with the shardings of ``like``."""

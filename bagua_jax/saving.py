@@ -350,7 +350,8 @@ def assemble(
         caller: named in errors.
         shape: ``Workers.shape`` of the workers that stored the state.
         read: ``read(like)`` returns the stored arrays by path, with the shardings of
-            ``like``; NumPy arrays if ``like`` has these.
+            ``like``; NumPy arrays if ``like`` has these. They may become the state's
+            memory, and must not be changed later.
         loop: the loop that continues.
         *init_args: arguments of ``loop.init``.
         gone: workers whose rows are lost, as in :func:`bagua_jax.resize`.
@@ -379,6 +380,8 @@ def assemble(
         arrays = arrays or read(local)
         if set(arrays) != set(local):  # an earlier version: new fields need values
             before = old.init(*init_args)
+    else:
+        arrays = jax.device_put(arrays)  # unlike jnp.asarray, it need not copy
     state = _restore_tree(caller, arrays, before)
     nodes = shape[0] if len(shape) == 2 else None
     convert = partial(

@@ -9,6 +9,7 @@ tensorstore.
 import errno
 import functools
 import json
+import math
 import os
 import shutil
 import zipfile
@@ -27,6 +28,7 @@ from bagua_jax._internal import extras
 __all__ = ["Shard", "Stored", "find", "join", "place_like", "read", "write"]
 
 Index = tuple[slice, ...]
+_ALIGNMENT = 64  # bytes, as XLA aligns buffers on a CPU
 
 
 class Stored(NamedTuple):
@@ -182,7 +184,7 @@ def join(shape: tuple[int, ...], dtype: np.dtype, shards: list[Shard]) -> Stored
 
     def part(index: Index) -> np.ndarray:
         bounds = [s.indices(size)[:2] for s, size in zip(index, shape, strict=True)]
-        found = np.zeros([stop - start for start, stop in bounds], dtype)
+        found = _aligned_zeros([stop - start for start, stop in bounds], dtype)
         for start, size, load in shards:
             overlap = [
                 (max(low, at), min(high, at + length))
@@ -195,6 +197,13 @@ def join(shape: tuple[int, ...], dtype: np.dtype, shards: list[Shard]) -> Stored
         return found
 
     return Stored(shape, dtype, part)
+
+
+def _aligned_zeros(shape: Sequence[int], dtype: np.dtype) -> np.ndarray:
+    """Return zeros that ``jax.device_put`` can use on a CPU without copying them."""
+    size = math.prod(shape) * np.dtype(dtype).itemsize
+    buffer = np.zeros(size + _ALIGNMENT, np.uint8)
+    return np.ndarray(shape, dtype, buffer, -buffer.ctypes.data % _ALIGNMENT)
 
 
 def _relative_slices(bounds: Sequence[tuple[int, int]], origin: Sequence[int]) -> Index:

@@ -21,7 +21,7 @@ class NoLoCoState(NamedTuple):
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
     anchor: optax.Params  # phi, this worker's outer model
-    outer_velocity: optax.Updates  # m
+    outer_velocity: optax.Updates  # m, this worker's outer momentum
 
 
 @algorithm("weight", "local steps")

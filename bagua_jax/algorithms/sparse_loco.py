@@ -72,8 +72,8 @@ def sparse_loco(
         and gains, which have their own buckets, 1,024 bytes and a table of 16 bytes.
 
     State:
-        That of ``diloco``: the outer model and the errors, of which
-        ``bagua_jax.resize`` keeps the mean.
+        That of ``diloco``: the outer model and the errors.
+        ``bagua_jax.resize`` keeps the mean of the errors.
         Lost with a worker (``gone=``): its unsent steps; the outer model is exact.
 
     Theory:

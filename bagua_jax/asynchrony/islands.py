@@ -133,7 +133,7 @@ class Island:
         most_late: a move that is this many versions late is not sent, and the learner
             continues from the newest outer model.
         lease_s: seconds without a step after which a learner counts as gone. The others
-            wait no longer than that, and only once.
+            wait at most this long, and not again until it makes progress.
         wait_s: the longest that :meth:`step` may wait for an exchange; with 0 it never
             does, and merges a late result at a later step.
         save_every: versions between two states that are saved for learners that join.
@@ -617,7 +617,7 @@ def _require_leaves(params: Any, fragments: int) -> list[Any]:
 
 
 def _require_same_facts(store: Store, facts: np.ndarray) -> np.ndarray:
-    """Return the run's facts; raise and list the differences if ours differ."""
+    """Return the run's settings, or store ours as the first; raise if ours differ."""
     found, never = store.get("facts"), threading.Event()  # raises if there is no store
     while not found:
         patiently(lambda: store.put("facts", facts.tobytes(), once=True), never)

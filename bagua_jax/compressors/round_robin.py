@@ -21,7 +21,7 @@ class RoundRobinPayload(NamedTuple):
     """The payload that :func:`round_robin` sends."""
 
     values: jax.Array  # [k] float32
-    turn: jax.Array  # [5] float32: 1 and the four bytes of the turn, below s
+    turn: jax.Array  # [5] float32: the turn (0 to s - 1), as `packing.summable`
 
 
 def round_robin(

@@ -214,7 +214,7 @@ def distribute(folder: Path, mark: Mark, *, writes: bool) -> None:
                 chunk = multihost_utils.broadcast_one_to_all(chunk, sends)
                 if target:
                     target.write(np.asarray(chunk).tobytes()[: size - offset])
-        gather([0])  # no process has died meanwhile, so the bytes are correct
+        gather([0])  # fails if a process died, which could have corrupted the bytes
         if receives:
             part.rename(path)
     gather([0])  # barrier: every host has all files

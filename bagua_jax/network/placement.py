@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 __all__ = ["Placement", "embed"]
 
 EXACT = 8  # up to this many devices every placement is tried
-SHUFFLES = 4  # random starts of the search for more devices
+SHUFFLES = 4  # random starting points of the local search, above EXACT devices
 
 
 class Placement(NamedTuple):

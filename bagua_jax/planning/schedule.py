@@ -106,7 +106,10 @@ def read_schedule(text: str) -> Schedule:
             start = by_id[i["operands"][0]]
             return opcode(start).replace("-start", "-done")
         if i["opcode"] == "async-update":
-            raise ValueError(f"read_schedule: {i['name']} has an unknown form.")
+            raise ValueError(
+                f"read_schedule: instruction {i['name']} is an async-update, "
+                "which is not supported."
+            )
         return i["opcode"]
 
     def cost(i: dict[str, Any]) -> float:

@@ -60,7 +60,7 @@ def load(path: str | Path) -> Topology:
     """
     path = Path(path)
     if not path.is_file():
-        raise ValueError(f"topologies.load: must be a file that exists; got {path}.")
+        raise ValueError(f"topologies.load: path must be an existing file; got {path}.")
     if reader := _NETWORKX_READERS.get(path.suffix.lower()):
         try:
             import networkx

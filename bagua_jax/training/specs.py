@@ -132,8 +132,8 @@ def input_specs(
 ) -> tuple:
     """Return a spec, or tree of specs, for each input of a training step.
 
-    By default each array is a batch; numbers and keys are replicated. Without ``flat``
-    every input has one row per worker instead.
+    By default each array is a batch; numbers and keys are replicated. If ``flat`` is
+    false, every input has one row per worker instead.
     """
     if in_specs is not None:
         return (in_specs,) * len(inputs) if is_spec(in_specs) else tuple(in_specs)

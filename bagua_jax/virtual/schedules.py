@@ -136,9 +136,9 @@ def bounded(trip: Trip, staleness: float) -> Schedule:
 
     Each message is one update.
 
-    A worker starts job t when all workers have finished job t - 1 - s. 0 is a barrier
-    after every job; ``math.inf`` is :func:`asynchronous`. The bound is on jobs: up to
-    (2 s + 1)(n - 1) updates may come between a read and its use.
+    A worker starts job t when all workers have finished job t - 1 - s. With s = 0 there
+    is a barrier after every job; ``math.inf`` gives :func:`asynchronous`. The bound is
+    on jobs: up to (2 s + 1)(n - 1) updates may come between a read and its use.
 
     Args:
         trip: as in :func:`asynchronous`.

@@ -80,7 +80,7 @@ def collective(
         arrays: dtype and elements of each operand of one worker.
         groups: groups of devices; for a permute, pairs (source, target).
         devices: number of devices that run the program.
-        path: scopes and primitive in the source.
+        path: the enclosing JAX name scopes and the primitive, joined by ``/``.
         name: name of the instruction.
     """
     size = sum(num_bytes(dtype, elements) for dtype, elements in arrays)

@@ -18,8 +18,8 @@ _FILE = Path(__file__).with_suffix(".json")
 def read() -> dict[str, dict[str, Any]]:
     """Return ``facts`` (headers), ``caption`` and ``rows`` of each table, by kind.
 
-    Rows map a name to its facts and, last, its summary. The result is empty if an
-    algorithm has been added since the tables were stored.
+    ``rows`` maps a name to one cell per header, then a summary. The result is empty if
+    an algorithm has been added since the tables were stored.
     """
     stored = json.loads(_FILE.read_text("utf-8"))
     if stored["files"] != _algorithm_files():

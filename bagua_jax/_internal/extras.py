@@ -7,9 +7,11 @@ __all__ = ["EXTRAS", "missing"]
 EXTRAS: Mapping[str, tuple[str, ...]] = {
     "plan": ("platformdirs",),  # first, because planning also needs its compilers
     "experiments": (
+        "docstring_parser",
         "matplotlib",
         "platformdirs",
         "rich",
+        "scipy",
         "tensorstore",
         "tyro",
         "yaml",

@@ -4,6 +4,7 @@ Everything is built from a copy of the sources, without leftovers of earlier bui
 without the network: build tools and dependencies are those of this environment.
 """
 
+import ast
 import importlib.metadata
 import os
 import re
@@ -237,6 +238,7 @@ def test_the_core_alone_runs_the_first_example(wheel: Path, tmp_path: Path):
     python = make_environment(tmp_path / "env", only=project()["dependencies"])
     install(python, wheel, cwd=tmp_path)
     absent = {m for modules in extras.EXTRAS.values() for m in modules}
+    absent -= {"scipy"}  # jax 0.10 requires it
     run(python, "-c", IN_THE_CORE, *absent, cwd=tmp_path)
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     code, printed = re.findall(r"```(?:python|text)\n(.*?)```", readme, re.DOTALL)[:2]
@@ -279,6 +281,18 @@ def test_messages_name_the_extra_that_brings_a_module():
         assert set().union(*brought.values()) >= set(modules), extra
         unnamed = [name for name, own in brought.items() if not own & {*modules}]
         assert not unnamed, f"{extra} brings {unnamed}, which extras.EXTRAS misses"
+
+
+def test_every_package_that_a_module_needs_is_declared():
+    """Another package may stop requiring it: jax 0.12 does not install scipy."""
+    declared = {m for modules in extras.EXTRAS.values() for m in modules}
+    declared |= {Requirement(x).name for x in project()["dependencies"]}
+    declared |= {"bagua_jax", "jaxlib", *sys.stdlib_module_names}
+    for file in (ROOT / "bagua_jax").rglob("*.py"):
+        body = ast.parse(file.read_text(encoding="utf-8")).body
+        names = [x.module or "" for x in body if isinstance(x, ast.ImportFrom)]
+        names += [a.name for x in body if isinstance(x, ast.Import) for a in x.names]
+        assert not {name.partition(".")[0] for name in names} - declared, file
 
 
 # --- the sdist ---

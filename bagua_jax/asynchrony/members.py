@@ -202,7 +202,7 @@ class Members:
 def describe_unsent(said: dict[str, Any]) -> str:
     """Describe the work that is lost with a learner, from its last report."""
     return (
-        f"At its last report it had not sent {said.get('unsent_steps', 0)} steps and a "
+        f"At its last report it had {said.get('unsent_steps', 0)} unsent steps and a "
         f"residual of norm {said.get('residual', 0.0):.3g}."
     )
 

@@ -82,7 +82,7 @@ def test_the_block_of_a_silent_learner_is_taken_and_its_loss_named(tmp_path, cap
                 assert time.monotonic() < until
                 time.sleep(0.05)
     assert taken == [0]
-    assert "learner 0 is silent. At its last report it had not sent 3 st" in caplog.text
+    assert "learner 0 is silent. At its last report it had 3 unsent" in caplog.text
 
 
 def test_blocks_of_a_move_that_is_too_late_are_trained_on_again(tmp_path):

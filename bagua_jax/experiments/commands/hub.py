@@ -75,10 +75,10 @@ def main(command: HubCommand) -> int:
 
 
 def _describe_refused(counts: dict[str, int]) -> str:
-    reasons = "; ".join(f"{reason}: {count}" for reason, count in counts.items())
+    reasons = "; ".join(f"{count} x {reason}" for reason, count in counts.items())
     return (
-        f"connections were closed before they proved the secret ({reasons}). "
-        "Learners need the hub's value of BAGUA_JAX_SECRET."
+        f"refused attempts to connect: {reasons}. Learners need the hub's value of "
+        "BAGUA_JAX_SECRET, and keep trying."
     )
 
 
@@ -112,5 +112,11 @@ def watch(command: WatchCommand) -> int:
         f"version {found.version}, {found.age_s:.0f} s old; a new version every "
         f"{found.every_s:.3g} s"
     )
-    base.console().print(Table(headers, rows, title=title))
+    console = base.console()
+    console.print(Table(headers, rows, title=title))
+    console.print(
+        f"moves, largest delay: in the last {found.recent} versions. residual: norm of "
+        "the compression error that is not sent yet.",
+        style="dim",
+    )
     return 0

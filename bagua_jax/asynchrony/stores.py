@@ -319,7 +319,9 @@ class Folder:
     def _list(self, place: str) -> list[str]:
         with explained():
             try:
-                return _file_names(self._file(place) if place else str(self.path))
+                with os.scandir(self._file(place) if place else self.path) as entries:
+                    names = [entry.name for entry in entries if not entry.is_dir()]
+                return sorted([name for name in names if name[0] != "."])
             except FileNotFoundError:
                 return []
 
@@ -389,15 +391,6 @@ def _with_parent_folder(file: str, make: Callable[[], _Found]) -> _Found:
     except FileNotFoundError:
         os.makedirs(os.path.dirname(file), exist_ok=True)
         return make()
-
-
-def _file_names(folder: str) -> list[str]:
-    """List the files of a folder that are not hidden, sorted."""
-    names = os.listdir(folder)  # takes half the time of scandir
-    if os.stat(folder).st_nlink != 2:  # with two links, it has no subfolders
-        with os.scandir(folder) as entries:
-            names = [entry.name for entry in entries if not entry.is_dir()]
-    return sorted([name for name in names if name[0] != "."])
 
 
 def _remove(file: str) -> None:

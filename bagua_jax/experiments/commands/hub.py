@@ -78,7 +78,7 @@ def _describe_refused(counts: dict[str, int]) -> str:
     reasons = "; ".join(f"{count} x {reason}" for reason, count in counts.items())
     return (
         f"refused attempts to connect: {reasons}. Learners need the hub's value of "
-        "BAGUA_JAX_SECRET, and keep trying."
+        "BAGUA_JAX_SECRET."
     )
 
 

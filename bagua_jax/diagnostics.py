@@ -74,8 +74,8 @@ def differing_replicas(tree: Any) -> tuple[str, ...]:
         tree: a tree of concrete arrays, outside of ``jax.jit``.
 
     Returns:
-        Names of leaves for which two devices have different bits in the same part. Each
-        process only checks its own devices.
+        Names of leaves for which two devices hold the same shard with different bits.
+        Each process only checks its own devices.
 
     Communication:
         None; the copies are read by the host.
@@ -153,7 +153,7 @@ def compression_error(
     payload, _ = compressor.compress(key, x, compressor.init(x))
     wide = x.astype(jnp.promote_types(x.dtype, jnp.float32))
     decoded = compressor.decompress(payload, x).astype(wide.dtype)
-    largest = largest_magnitude(wide, axis=None)  # scale, so that squares fit the range
+    largest = largest_magnitude(wide, axis=None)  # scaling keeps the squares in range
     scale = jnp.where(largest > 0, largest, 1.0)
     error = jnp.sum((decoded / scale - wide / scale) ** 2)
     size = jnp.sum((wide / scale) ** 2)

@@ -34,13 +34,13 @@ neighbours, or exchanges on some steps only."""
 
 
 class Late(NamedTuple):
-    """How long an exchange may take before a step has to wait for it.
+    """How long an exchange (one round of communication) may take before a step waits.
 
     Attributes:
         period: steps between exchanges.
         steps: steps of compute between the start of an exchange and the first use of
             its result.
-        inside: whether this also holds for the traffic inside a node.
+        inside: whether this delay is also allowed for the traffic inside a node.
     """
 
     period: float
@@ -73,7 +73,8 @@ class Example(NamedTuple):
     Attributes:
         options: its arguments, as a config file writes them.
         known_as: its name in the literature, if that is not the algorithm's.
-        peers: other software that has it; in brackets, software that has a part of it.
+        peers: other software that implements it. Software that implements only a part
+            of it is in brackets.
         invariant: a property that holds on every step, up to rounding.
     """
 
@@ -88,11 +89,12 @@ class Contract(NamedTuple):
 
     Attributes:
         options: keyword arguments of the factory.
-        floor: largest distance to the optimum after training. Above 1 it bounds the
-            workers' spread, and their mean is closer.
+        floor: largest distance to the optimum after training. A value above 1 bounds
+            the spread of the workers; their mean is closer to the optimum.
         sends: (n, sizes of buckets) -> bytes and messages that a worker sends per step.
-        plain: options that switch compression and outer optimizers off. With them one
-            worker does the same as its inner optimizer. ``None`` if there are none.
+        plain: options that switch compression and outer optimizers off. With these
+            options, a single worker behaves like its inner optimizer. ``None`` if there
+            are no such options.
     """
 
     options: Mapping[str, Any] = {}
@@ -102,9 +104,10 @@ class Contract(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """An algorithm, as configs and lists find it.
+    """The registry entry of an algorithm, used by configs and ``bagua-jax list``.
 
-    :func:`algorithm` makes them. To make one directly, two arguments are enough::
+    :func:`algorithm` creates entries. To create one directly, two arguments are
+    enough::
 
         entry = Entry(my_relaxation, "gradient")
 
@@ -113,8 +116,9 @@ class Entry(NamedTuple):
         placement: place of the transform in a chain.
         family: how workers communicate.
         invariant, oracle, examples, contracts: used by earlier versions.
-        late: a function of all arguments that returns how long an exchange may take;
-            ``None`` if the same step needs its result.
+        late: a function that takes all arguments of the factory, and returns how long
+            an exchange may take. It returns ``None`` if the result is needed in the
+            same step.
         by_leaf: whether the update depends on leaf boundaries, as a norm or a
             product of matrices does. Other algorithms may get buckets instead of leaves
             (:func:`bagua_jax.flattened`).
@@ -151,7 +155,7 @@ class _LibraryEntry(Entry):
 
     def __getattribute__(self, name: str) -> Any:
         if name in ("invariant", "oracle", "examples", "contracts"):
-            find = getattr(sys.modules[__name__], f"Entry.{name}")  # with a warning
+            find = getattr(sys.modules[__name__], f"Entry.{name}")  # emits a warning
             return find(self.factory.__name__)
         return super().__getattribute__(name)
 
@@ -171,8 +175,8 @@ def algorithm(
 ) -> Callable[[Factory], Factory]:
     """Add the decorated function to :data:`REGISTRY`.
 
-    Algorithms of this library are registered by name, all others as a config names
-    them: ``module:name``.
+    Algorithms of this library are registered under their function name. All others are
+    registered as ``module:name``, which is how a config refers to them.
 
     Args:
         placement: place of the transform in a chain.

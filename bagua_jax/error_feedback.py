@@ -24,11 +24,11 @@ __all__ = [
     "scatter_reduce",
 ]
 
-_INT8_MAX = 127  # largest code of 8 bits
+_INT8_MAX = 127  # largest int8 code
 
 
 def init_errors(params: Any, where: ErrorFeedback, axis_name: AxisName) -> Errors:
-    """Return zero errors like a tree, in float32 or wider, worker-local."""
+    """Return worker-local zero errors shaped like ``params``, in float32 or wider."""
 
     def zeros(wanted: bool):
         if not wanted:
@@ -49,7 +49,7 @@ def scatter_reduce(
     key: jax.Array | None = None,
     check: Callable[[int], None] = lambda d: None,
 ) -> tuple[Any, Errors]:
-    """Average every bucket of a tree by C_LP_S, with error feedback.
+    """Average every bucket of a tree with ``primitives.c_lp_s`` and error feedback.
 
     Args:
         tree: this worker's tree.
@@ -61,10 +61,11 @@ def scatter_reduce(
         check: raises for lengths of vectors that the compressor cannot be used for.
 
     Returns:
-        The mean, invariant, and the new errors, varying.
+        The mean, which is equal on all workers, and the new errors, which vary between
+        workers.
 
     Communication:
-        For each bucket that of :func:`bagua_jax.primitives.c_lp_s`.
+        For each bucket, the same as :func:`bagua_jax.primitives.c_lp_s`.
     """
 
     def exchange(x, worker, owner, key=None):
@@ -88,15 +89,15 @@ class Memory:
 
     The defaults are classic error feedback, :math:`e' = h - q`. Other values drop a
     part of the errors, so that the updates no longer add up to the gradients. This
-    helps if errors stay unsent, because of few bits or many local steps: old errors
-    no longer fit the model.
+    helps if errors stay unsent for long, with few bits or many local steps, because old
+    errors no longer match the current model.
 
     Attributes:
         decay: rho, the share of an error that is kept, in (0, 1]; 0.95 in SparseLoCo,
-            0.9 in MuLoCo. For compressors that leave out elements.
+            0.9 in MuLoCo. Use it with compressors that drop elements.
         smoothing: beta, the decay of a moving average of errors, in [0, 1); 0.8 in
-            LoCo. Only for compressors that round every element. With others an element
-            that was sent would stay in the error.
+            LoCo. Use it only with compressors that round every element. With other
+            compressors, an element that was sent would stay in the error.
         reset: number of exchanges after which errors are set to zero; 0 for never.
         dtype: dtype of the stored errors: ``"float32"``, ``"bfloat16"``, or ``"int8"``
             with a scale for each leaf and stochastic rounding. ``"int8"`` needs a
@@ -147,7 +148,7 @@ class Memory:
         checks.require_choice("Memory", "dtype", self.dtype, choices)
 
     def require_owners(self, caller: str, axis_name: AxisName) -> None:
-        """Raise if ``owners`` is not the number of workers, or in a hierarchy."""
+        """Raise unless there is one axis of workers, and ``owners`` is its size."""
         n = primitives.axis_size(axis_name, caller)
         if not isinstance(axis_name, str) or n != self.owners:
             raise ValueError(
@@ -183,7 +184,8 @@ class Memory:
             old: e, as :meth:`recall` returned it.
             unsent: h - q.
             exchanges: [] int32, the number of exchanges before this one.
-            key: equal on all workers; each derives its own.
+            key: PRNG key, equal on all workers; each worker derives its own key from
+                it.
             axis_name: the workers' axis; ``None`` if the key is this worker's own.
         """
         new = unsent
@@ -195,7 +197,7 @@ class Memory:
             new = jax.tree.map(lambda e, u: self.smoothing * e + kept * u, old, unsent)
         if self.reset:
             is_kept = branches.increment(exchanges) % self.reset != 0
-            # Not a product, which would turn an infinite error into NaN.
+            # Use `where`: multiplying by zero would turn an infinite error into NaN.
             new = jax.tree.map(lambda e: jnp.where(is_kept, e, jnp.zeros_like(e)), new)
         if self.dtype == "int8" and axis_name is not None:
             key = primitives.worker_key(key, axis_name)

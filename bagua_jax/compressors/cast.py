@@ -36,8 +36,8 @@ def cast(dtype: DTypeLike) -> Compressor:
     Notes:
         Values beyond the format's range become infinite (NaN in e4m3fn, which has no
         infinity), so that overflows are visible instead of clipped. Values below half
-        its smallest one become zero, because nothing is scaled. ``facts.range`` has
-        both limits, from :func:`jax.numpy.finfo`:
+        the format's smallest value become zero, because nothing is scaled.
+        ``facts.range`` has both limits, from :func:`jax.numpy.finfo`:
 
         =============  ========  =======
         format         smallest  largest

@@ -31,14 +31,15 @@ def chain(
     with S x the values that the sparsifier sends.
 
     Args:
-        sparsifier: one whose payload has ``values``: ``topk``, ``block_topk``,
+        sparsifier: a compressor whose payload has ``values``: ``topk``, ``block_topk``,
             ``threshold``, ``randk`` or ``dct_topk``.
         quantizer: any compressor; it sees the values as one vector.
 
     Returns:
-        A compressor, unbiased if both are. It needs a key if one of them does, and
-        splits it. Payload: the quantizer's for the number of values, and the
-        sparsifier's without its 4 bytes per value. Linear if both are.
+        A compressor that is unbiased if both stages are, and linear if both are. It
+        needs a key if either stage does, and splits the key between them. Payload: the
+        quantizer's payload for the kept values, plus the sparsifier's payload without
+        its 4 bytes per value.
 
     Raises:
         ValueError: if the sparsifier's payload has no values.
@@ -49,8 +50,8 @@ def chain(
         the quantizer's relative error is at most e = omega_Q(k) or 1 - delta_Q(k), then
         delta = delta_S (1 - e) if e < 1. Otherwise delta = 1 - e, which is not a
         contraction: give the quantizer more levels or smaller buckets. An unbiased
-        sparsifier before a biased quantizer is in neither class. The bounds are not
-        tight.
+        sparsifier before a biased quantizer gives a compressor that has neither omega
+        nor delta. The bounds are not tight.
 
     References:
         Basu et al., `Qsparse-local-SGD`, 2019 (arXiv 1906.02367), scales the result
@@ -127,7 +128,7 @@ def chain(
         return delta
 
     omega2, delta2 = second.omega, second.delta
-    if omega2 is not None:  # also a bound on the relative error
+    if omega2 is not None:  # omega also bounds the relative error
         delta2 = lambda k: 1 - omega2(k)  # noqa: E731
     lacks_delta = first.delta is None or delta2 is None
     facts = CompressorFacts(

@@ -7,22 +7,26 @@ on how the algorithm uses the compressed vector:
 
 - as a fresh estimate: unbiased errors average out, biased ones are lost;
 - with its error added to the next message (error feedback, difference coding): each
-  error is up to e times the last one, so that e must be below 1, a *contraction*;
+  error is up to e times the previous one, so e must be below 1 (the compressor is then
+  a *contraction*);
 - in the momentum or the model, from which the next message is computed.
 
-The variance of an unbiased compressor is usually close to its bound. It is checked for
-the length of every compressed vector, and rejected if errors would grow without limit.
-The bound of a biased compressor is that for the worst vector, which may never occur. It
-is checked once, for 65,536 elements, and usually only leads to a warning.
+The variance of an unbiased compressor is usually close to its bound. Such a compressor
+is therefore checked for the length of every compressed vector, and rejected if errors
+would grow without limit. The bound of a biased compressor describes the worst vector,
+which may never occur. That bound is checked once, for 65,536 elements, and usually only
+leads to a warning.
 
-A missing constant counts as too large. A traced constant is not checked.
+If omega or delta is missing, the error counts as too large. If the constant is a JAX
+tracer, it is not checked.
 
 A cast to 8 bits has no scale. Let s be its smallest value: an entry g below s/2 becomes
-zero. With feedback it remains in the error until that reaches s/2, and s is sent. The
-error is thus at most s/2 and nothing is lost, but every entry of the iterate is off by
-up to rate * s/2 and changes by rate * s at once, and these numbers do not shrink with
-the gradient. An error beyond the largest value never becomes finite again. Such codes
-give a warning without feedback, and an error with it.
+zero. With error feedback the entry accumulates in the error until the error reaches
+s/2; then s is sent. The error is thus at most s/2 and nothing is lost, but every entry
+of the iterate is off by up to rate * s/2 and changes by rate * s at once, and these
+numbers do not shrink with the gradient. An error beyond the largest value never becomes
+finite again. Such casts cause a warning without error feedback, and an exception with
+it.
 """
 
 import functools
@@ -59,9 +63,13 @@ __all__ = [
     "require_compressor",
 ]
 
-_TYPICAL_LENGTH = 2**16  # elements of a vector, if its length is not yet known
-_MIN_DYNAMIC_RANGE = 2.0**32  # max / min value; between float8_e5m2 and float16
-_PROBE_LENGTHS = (2, 64, _TYPICAL_LENGTH)  # failing at all of them raises at once
+_TYPICAL_LENGTH = 2**16  # assumed length of a vector whose length is not yet known
+# A format needs a scale if its largest value divided by its smallest is below this
+# limit. The limit is between the ratios of float8_e5m2 and float16.
+_MIN_DYNAMIC_RANGE = 2.0**32
+# A compressor that is refused at all of these lengths is rejected immediately, before
+# the real lengths are known.
+_PROBE_LENGTHS = (2, 64, _TYPICAL_LENGTH)
 
 
 Plan = Literal["scatter_reduce", "all_gather", "linear_sum", "ring"]
@@ -75,7 +83,7 @@ ErrorFeedback = Literal["none", "worker", "owner", "both"]
 class Limit(NamedTuple):
     """A bound on the relative error, and the verdict if it is exceeded."""
 
-    error: float = math.inf  # the relative error must be below it
+    error: float = math.inf  # the relative error must be below this bound
     beyond: Literal["refused", "warned"] = "refused"
 
 
@@ -117,7 +125,7 @@ LEARNED = Needs(
     unbiased=Limit(),
     biased=None,
 )
-"""Learned shifts need an unbiased compressor."""
+"""Algorithms that learn a shift, such as DIANA, need an unbiased compressor."""
 
 WEIGHED = Needs(
     "estimates average noise out and would keep a bias, and messages grow with time",
@@ -130,11 +138,12 @@ WEIGHED = Needs(
 REPLICATED = Needs(
     "its error drives the replicas apart, and the graph tolerates only a limited error",
     "Use choco_sgd, which accepts every contraction, or use more levels.",
-    # 1 is allowed: a ring tolerates 4/3, other graphs 3/4 to 2 (dcd_largest_variance).
+    # A relative error of exactly 1 is allowed, because a ring tolerates 4/3. Other
+    # graphs tolerate 3/4 to 2 (see dcd_largest_variance).
     unbiased=Limit(math.nextafter(1.0, 2.0), "warned"),
     biased=Limit(1.0, "warned"),
 )
-"""Differences to replicas without a consensus step need roughly a contraction."""
+"""Gossip of differences without a consensus step needs an error of about 1 at most."""
 
 CARRIED = Needs(
     "its error stays in the next input",
@@ -174,14 +183,14 @@ class Verdict(NamedTuple):
 
     kind: Literal["works", "warned", "refused"]
     reason: str = ""
-    cure: str = ""  # if empty, that of the algorithm
+    cure: str = ""  # suggested fix; if empty, the algorithm's own is used
 
 
 def relative_error(compressor: Compressor, d: int) -> float | None:
     r"""Bound :math:`E\|C(x) - x\|^2 / \|x\|^2` for vectors of d elements.
 
-    The smaller one of the bounds in the Euclidean and the maximum norm: feedback needs
-    a contraction in one norm only.
+    The result is the smaller of the bounds in the Euclidean and the maximum norm,
+    because error feedback needs a contraction in only one norm.
 
     Args:
         compressor: any.
@@ -207,7 +216,7 @@ def relative_error(compressor: Compressor, d: int) -> float | None:
 
 
 def has_no_scale(compressor: Compressor) -> bool:
-    """Return whether ordinary magnitudes may be outside the range of the code.
+    """Return whether ordinary magnitudes may be outside the compressor's range.
 
     Example:
         >>> from bagua_jax.compressors import cast
@@ -233,7 +242,8 @@ def judge(compressor: Compressor, needs: Needs, d: int) -> Verdict:
         d: elements, at least 1.
 
     Returns:
-        The verdict; if it is not "works", with a clause that states rule and value.
+        The verdict. Unless it is "works", its reason states the rule and the value that
+        breaks it.
 
     Example:
         >>> from bagua_jax.compressors import randk
@@ -294,7 +304,7 @@ def require_compressor(
 
     Args:
         caller: the algorithm, for messages.
-        compressor: the argument of the algorithm.
+        compressor: the compressor that was passed to the algorithm.
         needs: the algorithm's requirements; ``None`` for those in ``NEEDS``.
         stateful: whether the algorithm keeps a compressor's state.
         cure: alternatives for messages, instead of those of ``needs``.
@@ -429,7 +439,7 @@ def _needs_no_feedback(compressor: Compressor) -> bool:
 
 
 def _require_plan(caller, compressor, plan, error_feedback, axis_name) -> None:
-    """Raise if the arithmetic of a plan does not allow the compressor or feedback."""
+    """Raise if the plan cannot work with this compressor or error feedback."""
     name = compressor.facts.name
     if plan == "linear_sum" and not compressor.facts.linear:
         raise ValueError(

@@ -54,7 +54,7 @@ def block_sides(shape: tuple[int, ...], chunk: int) -> tuple[int, int]:
     Args:
         shape: shape of the array. Its last two dimensions are divided into blocks; a
             vector is a matrix of one row.
-        chunk: the limit of height and width, at least 1.
+        chunk: maximum height and width of a block, at least 1.
 
     Example:
         >>> block_sides((3, 96, 10), 64), block_sides((90,), 64), block_sides((), 64)
@@ -90,7 +90,7 @@ def join_blocks(blocks: jax.Array, shape: tuple[int, ...], chunk: int) -> jax.Ar
 
 
 def block_dct(x: jax.Array, chunk: int, *, inverse: bool = False) -> jax.Array:
-    r"""Transform every block of an array by itself: :math:`T_h B T_w^\top`.
+    r"""Transform every block of an array separately: :math:`T_h B T_w^\top`.
 
     T is :func:`dct_matrix`, which preserves norms.
 
@@ -100,7 +100,8 @@ def block_dct(x: jax.Array, chunk: int, *, inverse: bool = False) -> jax.Array:
         inverse: apply the inverse transform, :math:`T_h^\top B T_w`; static.
 
     Returns:
-        The coefficients, with the shape of x; each block is replaced by its own.
+        The coefficients, with the shape of x; each block is replaced by its
+        coefficients.
 
     Example:
         >>> x = jnp.arange(24.0).reshape(4, 6)

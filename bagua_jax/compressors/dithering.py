@@ -35,7 +35,7 @@ Norm = Literal["l2", "max"]
 class DitheredPayload(NamedTuple):
     """The payload that ``qsgd``, ``terngrad`` and ``natural_dithering`` send."""
 
-    codes: jax.Array  # packed uint8, or [d] uint16: signed level + top
+    codes: jax.Array  # packed uint8, or [d] uint16: signed level + Grid.top
     scales: jax.Array  # [buckets] float32, largest magnitude or root mean square
 
 
@@ -128,7 +128,7 @@ def dithering(
         rows = codes.astype(jnp.float32) - top
         factor = math.sqrt(rows.shape[1]) if norm == "l2" else 1.0
         value = jnp.sign(rows) * grid.value(jnp.abs(rows)) * factor
-        # The select keeps XLA from multiplying the factors first, which may overflow.
+        # jnp.where keeps XLA from multiplying the factors first, which may overflow.
         rows = jnp.where(rows == 0, 0, value) * payload.scales[:, None]
         return joined(saturate(rows, like.dtype), count)
 

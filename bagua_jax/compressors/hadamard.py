@@ -42,7 +42,7 @@ def hadamard(
     ``sign`` and ``blockwise``, but not sparsifiers.
 
     Args:
-        inner: any compressor; its input is one vector of whole chunks.
+        inner: any compressor; it receives all rotated chunks as one vector.
         randomized: draw D from the key in each call, and send its seed. Static.
         chunk: p, a power of two up to 2^20; static. A shorter vector is padded with
             zeros to one chunk of the next power of two, a longer one to whole chunks.
@@ -50,7 +50,7 @@ def hadamard(
     Returns:
         A compressor, unbiased if ``inner`` is. It needs a key if randomized, or if
         ``inner`` does. Payload: that of ``inner`` for the padded length, and 8 bytes if
-        randomized. Linear if ``inner`` is and it is not randomized.
+        randomized. It is linear if ``inner`` is linear and ``randomized`` is false.
 
     Raises:
         ValueError: for an argument out of range; when compressing without a key if

@@ -12,7 +12,8 @@ __all__ = ["identity"]
 def identity() -> Compressor:
     r"""Send the vector unchanged: :math:`C(x) = x`.
 
-    With it a low-precision algorithm is its full-precision version, which tests use.
+    With this compressor, a low-precision algorithm equals its full-precision version.
+    Tests rely on this.
 
     Returns:
         A compressor with omega = 0 whose payload is the vector itself, in its dtype.

@@ -47,7 +47,7 @@ class _Format(NamedTuple):
     """A format of 4 or 8 bits: values are +-(1 + fraction) 2^power, and subnormals."""
 
     mantissa: int  # bits
-    smallest: int  # power of the smallest normal value
+    smallest: int  # exponent of the smallest normal value
     power: int  # exponent of the largest value
     largest: float
 
@@ -122,8 +122,9 @@ def _encoded_bytes(element: _Format, count: int) -> int:
 def _encode_scales(largest: jax.Array, element: _Format, no_clip: bool) -> jax.Array:
     """Return the scale of each block as a byte, its exponent + 127; 255 is NaN.
 
-    Scaled, the largest element is in [2^p, 2^(p+1)), p the largest power of the format,
-    and may exceed its largest value. ``no_clip`` doubles the scale in this case.
+    After scaling, the largest element is in [2^p, 2^(p+1)), where p is the format's
+    largest exponent. That element may exceed the format's largest value. ``no_clip``
+    doubles the scale in this case.
     """
     exponent = lax.bitcast_convert_type(largest, jnp.uint32) >> 23
     byte = jnp.maximum(exponent.astype(jnp.int32) - element.power, 1)
@@ -150,7 +151,7 @@ def fp8(
     Args:
         element: ``"e4m3"``, with 3 bits of fraction and magnitudes over 18 powers of
             two, or ``"e5m2"``, with 2 bits and 32 powers; static.
-        block: elements that share a scale; ``None``: all of the vector; static.
+        block: elements that share a scale; ``None`` for the whole vector; static.
         rounding: ``"nearest"`` (ties to even), or ``"stochastic"``, which is unbiased
             and needs a key.
 
@@ -202,7 +203,7 @@ def fp8(
         return quotient, relative * power
 
     def error(d: int) -> float:
-        """Assume an exact largest element, and all others midway between values."""
+        """Return the worst error: one exact maximum, and all other elements at ties."""
         others = min(d, block or d) - 1
         return others * tie_error**2 / (format.largest**2 + others * tie**2)
 
@@ -246,10 +247,10 @@ def mxfp8(element: Byte = "e4m3", rounding: Rounding = "nearest") -> Compressor:
             rounding is stochastic.
 
     Notes:
-        The largest element of a block may exceed the largest value by up to an eighth,
-        and is then clipped, as the specification says. This is the largest relative
-        error. With stochastic rounding the scale is doubled instead. A NaN or infinity
-        makes its block NaN.
+        After scaling, the largest element of a block may exceed the format's largest
+        value by up to an eighth. It is then clipped, as the specification says, which
+        causes the largest relative error. With stochastic rounding the scale is doubled
+        instead. A NaN or infinity makes its block NaN.
 
     References:
         Open Compute Project, `OCP Microscaling Formats (MX) Specification`, 2023.
@@ -319,7 +320,7 @@ def _mx_compressor(name: str, element: _Format, rounding: Rounding) -> Compresso
         return over_power(rows, _decode_scales(byte)), byte
 
     def worst_case(d: int) -> tuple[float, float]:
-        """Return the largest relative error, and the largest element that has it."""
+        """Return the worst relative error, and the maximum of a block that has it."""
         others = (min(d, block) - 1) * underflow**2
         ends = [(tie, tie - top), (scaled_max, scaled_max - element.largest)]
         return max(((e**2 + others) / (x**2 + others), x) for x, e in ends)
@@ -355,8 +356,8 @@ def _scaled_compressor(
         scale: ([blocks, b], key) -> scaled elements, and scales [blocks, 1] as sent.
         decode_scales: scales as sent -> float32.
         scale_bytes: bytes of a scale.
-        error: d -> 1 - delta of rounding to the nearest.
-        attained: d -> x with this error.
+        error: d -> relative error (1 - delta) with nearest rounding.
+        attained: d -> a vector that has exactly this error.
     """
     require_choice(
         name.split("(")[0],
@@ -367,8 +368,9 @@ def _scaled_compressor(
         "and needs a key.",
     )
     stochastic = rounding == "stochastic"
-    # The largest relative variance of normal values, and that of subnormal values over
-    # the square of the smallest possible maximum of a block.
+    # `between` is the largest relative variance of a normal value. `below` is the
+    # largest variance of a subnormal value, divided by the square of the smallest
+    # possible maximum of a block.
     between = 4.0**-element.mantissa / (4 + 4 * 2.0**-element.mantissa)
     below = (
         4.0 ** (element.smallest - element.mantissa) / 4 / (element.largest / 2) ** 2
@@ -454,7 +456,9 @@ def nvfp4(rounding: Rounding = "nearest") -> Compressor:
     )
     stochastic = rounding == "stochastic"
     least = 2.0**byte.smallest
-    lost = (0.25 * least / (6 * byte.largest)) ** 2  # at the smallest scale
+    # Bound on the relative error that one element adds in a block with the smallest
+    # scale.
+    lost = (0.25 * least / (6 * byte.largest)) ** 2
 
     def compress(key, x, state):
         key = require_key(name, key) if stochastic else None
@@ -493,7 +497,8 @@ def nvfp4(rounding: Rounding = "nearest") -> Compressor:
     facts = CompressorFacts(
         name=name,
         unbiased=stochastic,
-        # Variance of at most 1/16 below 1, over at least 3 squared; and zeroed blocks.
+        # Scaled values below 1 have a variance of at most 1/16, relative to a squared
+        # block maximum of at least 3^2. The last term covers blocks that become zero.
         omega=(lambda d: 1 / 24 + 15 / 16 / 9 + d * lost) if stochastic else None,
         delta=None if stochastic else (lambda d: 1 - 1 / 25 - 15 / 16 / 30 - d * lost),
         payload_bytes=payload_bytes,

@@ -27,7 +27,7 @@ class _Grid(NamedTuple):
     scale: jax.Array  # [] float32, levels per unit
     upper: jax.Array  # [] float32, index of the highest level
     half_low: jax.Array  # [] float32, half the smallest element
-    half_range: jax.Array  # [] float32; halves cannot overflow
+    half_range: jax.Array  # [] float32, half the range, which cannot overflow
     finite: jax.Array  # [] bool
 
 
@@ -36,8 +36,9 @@ def _make_grid(low: jax.Array, high: jax.Array) -> _Grid:
     scale = 255.0 / (high - low + 1e-7)
     largest_index = jnp.maximum(jnp.abs(low), jnp.abs(high)) * scale
     return _Grid(
-        # Beyond 2^24 float32 does not hold all integers, and multiples are inexact. If
-        # the range overflows, the scale is 0. In both cases the levels start at `low`.
+        # Beyond 2^24 float32 does not hold all integers, and multiples of 1/scale are
+        # inexact. If the range overflows, the scale is 0. In both cases the levels
+        # start at `low`.
         aligned=(largest_index <= 2.0**24) & (scale > 0),
         scale=scale,
         upper=jnp.rint(high * scale),
@@ -63,7 +64,8 @@ def _decode(codes: jax.Array, grid: _Grid, dtype: jnp.dtype) -> jax.Array:
     fraction = grid.half_range * (level / 255)
     offset = (grid.half_low + fraction) + (grid.half_low + fraction)
     value = jnp.where(grid.aligned, multiple, offset)
-    # The highest level may exceed the largest element, and so the range of the dtype.
+    # The highest level may exceed the largest element, and therefore also the range of
+    # the dtype.
     limit = float(jnp.finfo(dtype).max)
     value = jnp.clip(value, -limit, limit).astype(dtype)
     return jnp.where(grid.finite, value, jnp.nan).astype(dtype)
@@ -102,8 +104,8 @@ def minmax_uint8() -> Compressor:
         Gan et al., `BAGUA: Scaling up Distributed Learning with System Relaxations`,
         2021 (arXiv 2107.01499); its MinMaxUInt8 codec. delta: each error is at most
         min(\|x_j\|, D/2) with D = range/255, and two elements span the range, hence
-        1 - delta <= d/(d - 2 + 2*255^2). This holds for ranges well above 1e-7; below,
-        all elements are decoded to multiples of 1e-7/255.
+        1 - delta <= d/(d - 2 + 2*255^2). This holds for ranges well above 1e-7; for
+        smaller ranges, all elements are decoded to multiples of 1e-7/255.
 
     Example:
         >>> import jax.numpy as jnp

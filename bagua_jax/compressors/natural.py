@@ -110,10 +110,11 @@ def natural_dithering(
               v_j \in \{0, 2^{1-s}, 2^{2-s}, \dots, \tfrac12, 1\},\quad
               \mathbb E\, v_j = |x_j| / \|x\|
 
-    Most levels are small, like most elements; those of ``qsgd`` are equidistant.
+    Most levels are near zero, where most elements are. In contrast, the levels of
+    ``qsgd`` are equally spaced.
 
     Args:
-        levels: s, 1 .. 126; static. A code is one of 2s + 1.
+        levels: s, 1 .. 126; static. There are 2s + 1 different codes.
         norm: ``"l2"``, or ``"max"`` for the largest magnitude; computed for each
             bucket.
         bucket: elements that share a norm; ``None`` for the whole vector.
@@ -207,7 +208,10 @@ def natural_dithering(
 
 
 def _chord_endpoints(levels: int) -> tuple[float, float]:
-    """Return both u where the concave envelope's chord meets the variance; s > 1."""
+    """Return the two u at which the variance touches the chord of its concave envelope.
+
+    This requires more than one level.
+    """
     least = 2.0 ** (1 - levels)
     return 4 * least / (9 - 4 * least**2), 6 / (9 - 4 * least**2)
 
@@ -223,7 +227,7 @@ def _omega_l2(levels: int, d: int) -> float:
 
 
 def _omega_max(levels: int, d: int) -> tuple[float, float]:
-    """Return omega, and the magnitude of the elements that attain it next to a 1."""
+    """Return omega, and the t for which the vector (1, t, ..., t) attains it."""
     least, others = 2.0 ** (1 - levels), d - 1
     lowest = (math.sqrt(1 + others * least**2) - 1) / 2
     below = (lowest, least / (2 * (1 + lowest)))

@@ -1,10 +1,10 @@
 """Arithmetic that compressors share: extrema, scales, random rounding, blocks.
 
 Only this module tests whether values are finite, and reduces floats by max or min.
-XLA's CPU compiler ignores NaN in such reductions (from 4,096 elements on, and from far
-fewer in fused ones): the maximum of ones and a NaN is 1. Reductions here therefore also
-compute the maximum of the bits as integers, in the same pass over the data, which is
-exact on every compiler.
+XLA's CPU compiler ignores NaN in such reductions (with 4,096 elements or more, and with
+far fewer if the reduction is fused): the maximum of ones and a NaN is 1. Reductions
+here therefore also compute the maximum of the bits as integers, in the same pass over
+the data, which is exact on every compiler.
 """
 
 import math
@@ -52,11 +52,11 @@ _FLOAT32_MAX = float(jnp.finfo(jnp.float32).max)
 
 
 def magnitude_bits(x: jax.Array) -> tuple[jax.Array, jax.Array, Any]:
-    """View magnitudes as integers of the same order.
+    """View magnitudes as integers that sort in the same order.
 
     Returns:
         x, in float32 if it was narrower; its bits without the sign; and the bits of
-        infinity, which only those of NaN exceed.
+        infinity. Only the bits of NaN are larger than those of infinity.
     """
     x = x.astype(jnp.promote_types(x.dtype, jnp.float32))
     kind = np.dtype(f"int{8 * x.dtype.itemsize}").type
@@ -188,7 +188,8 @@ def joined(rows: jax.Array, count: int) -> jax.Array:
         >>> joined(as_rows(jnp.arange(5.0), 2), 5).tolist()
         [0.0, 1.0, 2.0, 3.0, 4.0]
     """
-    if rows.shape[0] > 1 and rows.dtype.itemsize < 4:  # codes: fusing them is slower
+    # Rows of a narrow dtype are codes, which are slower if XLA fuses them.
+    if rows.shape[0] > 1 and rows.dtype.itemsize < 4:
         rows = materialize(rows)
     return rows.reshape(-1)[:count]
 
@@ -214,7 +215,7 @@ def unit_scale(
 
     Args:
         x: [..., d] float32.
-        largest: [..., 1] its :func:`largest_magnitude`, if already known.
+        largest: [..., 1], the :func:`largest_magnitude` of x, if already known.
 
     Returns:
         The quotient y, and the divisor s [..., 1]: x = s y exactly, and the largest
@@ -282,10 +283,11 @@ def length(x: jax.Array, axis: int | None = None) -> jax.Array:
 
 
 def divide(x: jax.Array, by: jax.Array) -> jax.Array:
-    """Return x / by, correctly rounded, so that every program has the same bits.
+    """Return x / by, correctly rounded, so that all programs give identical bits.
 
-    XLA multiplies by the reciprocal if it knows that ``by`` is one number, as on
-    devices but not under ``vmap``, and rewrites x / (b / c) as x * c / b.
+    XLA multiplies by the reciprocal if it knows that ``by`` is a single number, which
+    is the case on devices but not under ``vmap``. It also rewrites x / (b / c) as
+    x * c / b.
 
     Args:
         x: [...] floating.
@@ -303,10 +305,11 @@ def divide(x: jax.Array, by: jax.Array) -> jax.Array:
 
 
 def over_power(x: jax.Array, power: jax.Array) -> jax.Array:
-    """Divide by the divisor of :func:`unit_scale`; return zero if it is zero.
+    """Divide by the divisor of :func:`unit_scale`; return zero if the divisor is zero.
 
-    The inverse of a power of two is exact. XLA's CPU compiler fuses a product into the
-    sum that reads it, but writes a quotient to memory first.
+    This multiplies by the inverse, which is exact for a power of two. The reason is
+    that XLA's CPU compiler fuses a product into the sum that reads it, but writes a
+    quotient to memory first.
     """
     return x * jnp.where(power == 0, 0, 1 / jnp.where(power == 0, 1, power))
 
@@ -320,8 +323,9 @@ def saturate(x: jax.Array, dtype: DTypeLike) -> jax.Array:
 def whole_bytes(x: jax.Array) -> jax.Array:
     """Convert integers 0 .. 255 in float32 to uint8.
 
-    After adding 2^23 they are the last bits of the sum. On CPU a pass that computes
-    codes takes a third less time than with XLA's conversion, which checks the range.
+    After adding 2^23, the integer is in the lowest bits of the float32 sum. On CPU a
+    pass that computes codes takes a third less time than with XLA's conversion, which
+    checks the range.
 
     Example:
         >>> whole_bytes(jnp.array([0.0, 1.0, 127.0, 255.0])).tolist()

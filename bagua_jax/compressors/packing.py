@@ -44,8 +44,8 @@ def _digits_per_byte(radix: int) -> int:
 def _radices(alphabet: int) -> tuple[int, ...]:
     """Choose the digits into which codes are split, so that they take the fewest bytes.
 
-    Either fields of 8, 4, 2 and 1 bits, or the whole code as one digit: a byte holds
-    five digits of radix 3.
+    A code is either split into fields of 8, 4, 2 and 1 bits, or kept as a single digit.
+    For example, a byte holds five digits of radix 3.
     """
     bits = max(1, (alphabet - 1).bit_length())
     fields = tuple(1 << width for width in (8, 4, 2, 1) if bits & width)
@@ -68,18 +68,19 @@ def packed_bytes(alphabet: int, count: int) -> int:
 def pack(codes: jax.Array, alphabet: int) -> jax.Array:
     """Pack codes into bytes.
 
-    A code is split into fields of 8, 4, 2 and 1 bits (7 bits: the last three; 12 bits:
-    the first two). Each field of all codes is packed separately, with one, two, four or
-    eight to a byte. For alphabets of 3, 5 and 6 it takes fewer bytes to pack codes as
-    digits of that radix: five, three and three to a byte. Byte i of a field holds the
-    elements i, i + b, i + 2b, ... of b bytes.
+    A code is split into fields of 8, 4, 2 and 1 bits (7 bits as 4 + 2 + 1; 12 bits as
+    8 + 4). Each field of all codes is packed separately, with one, two, four or eight
+    to a byte. For alphabets of 3, 5 and 6 it takes fewer bytes to pack codes as digits
+    of that radix: five, three and three to a byte. If a field takes b bytes, its byte i
+    holds the elements i, i + b, i + 2b, ...
 
     Args:
         codes: [d] unsigned, each below ``alphabet``.
         alphabet: 2 .. 65536, static.
 
     Returns:
-        [``packed_bytes(alphabet, d)``] uint8; above 32768 the codes as [d] uint16.
+        [``packed_bytes(alphabet, d)``] uint8. For alphabets above 32768, the unpacked
+        codes as [d] uint16.
 
     Example:
         >>> codes = jnp.array([1, 0, 1, 1, 0, 0, 1, 0, 1], jnp.uint8)
@@ -94,7 +95,7 @@ def pack(codes: jax.Array, alphabet: int) -> jax.Array:
     for radix in _radices(alphabet):
         per_byte = _digits_per_byte(radix)
         if radix == 256:
-            fields.append(codes.astype(jnp.uint8))  # the last 8 bits
+            fields.append(codes.astype(jnp.uint8))  # the lowest 8 bits
             codes = codes >> 8 if alphabet > 256 else codes
             continue
         digits, codes = (codes % dtype(radix)).astype(jnp.uint8), codes // dtype(radix)
@@ -161,13 +162,14 @@ def _extract_digit(packed: jax.Array, radix: int, place: Any) -> jax.Array:
 
 
 def summable(word: jax.Array) -> jax.Array:
-    """Encode a 32-bit integer so that sums and means of equal ones can be decoded.
+    """Encode a 32-bit integer so that it survives a sum or mean over workers.
 
     Args:
         word: [] uint32 or int32, equal on all workers.
 
     Returns:
-        [5] float32: a one, and four bytes. Sums of up to 65536 are exact.
+        [5] float32: the constant 1, then the four bytes of the word. Sums of up to
+        65536 such encodings are exact.
 
     Example:
         >>> int(summed_word(sum(summable(jnp.uint32(123_456_789)) for _ in range(7))))
@@ -178,6 +180,6 @@ def summable(word: jax.Array) -> jax.Array:
 
 
 def summed_word(total: jax.Array) -> jax.Array:
-    """Invert :func:`summable` for any positive combination: [] uint32."""
+    """Decode a sum of :func:`summable` encodings with positive weights: [] uint32."""
     byte_values = jnp.rint(total[1:] / total[0]).astype(jnp.uint8)
     return lax.bitcast_convert_type(byte_values, jnp.uint32)

@@ -39,8 +39,8 @@ def powersgd(rank: int = 2, seed: int = 0) -> Compressor:
 
     Returns:
         A biased compressor without a key. State: Q [c, r] float32 with columns of
-        length 1. Payload: P and Q', 4 r (m + c) bytes. If these are not fewer than the
-        vector's 4 d bytes, the vector itself is sent, and there is no state.
+        length 1. Payload: P and Q', 4 r (m + c) bytes. If that is at least the vector's
+        4 d bytes, the vector itself is sent, and there is no state.
 
     Raises:
         ValueError: for a rank or a seed out of range.
@@ -60,9 +60,9 @@ def powersgd(rank: int = 2, seed: int = 0) -> Compressor:
 
     References:
         Vogels et al., `PowerSGD: Practical Low-Rank Gradient Compression for
-        Distributed Optimization`, 2019 (arXiv 1905.13727). delta is derived here: a
-        random subspace holds at least as much of the larger singular directions as of
-        the smaller ones, and r of m dimensions in all.
+        Distributed Optimization`, 2019 (arXiv 1905.13727). delta is derived here: the
+        random subspace has r of the m dimensions, and captures at least as much of the
+        larger singular directions as of the smaller ones.
 
     Example:
         >>> import jax.numpy as jnp
@@ -98,7 +98,7 @@ def powersgd(rank: int = 2, seed: int = 0) -> Compressor:
         left, _ = jnp.linalg.qr(matmul(matrix, state))
         right = transposed_matmul(matrix, left / math.sqrt(rows))
         length = numerics.length(right, axis=0)
-        # Keep columns whose new value is zero or not finite.
+        # Keep the old column of Q if the new one is zero or not finite.
         state = jnp.where(length > 0, right / jnp.where(length > 0, length, 1), state)
         return PowerSGDPayload(left, right * scale[0]), state
 

@@ -23,7 +23,7 @@ def qsgd(levels: int = 127, norm: Norm = "l2", bucket: int | None = None) -> Com
     in float32. Probabilities are exact to 2^-32.
 
     Args:
-        levels: s, 1 .. 32767; static. A code is one of 2s + 1.
+        levels: s, 1 .. 32767; static. There are 2s + 1 different codes.
         norm: ``"l2"``, or ``"max"`` for the largest magnitude; computed for each
             bucket.
         bucket: elements that share a norm; ``None`` for the whole vector.
@@ -112,10 +112,11 @@ def qsgd(levels: int = 127, norm: Norm = "l2", bucket: int | None = None) -> Com
 
 
 def _midway_vector(d: int, levels: int) -> np.ndarray | None:
-    """Find d odd numbers whose squares add up to 4 s^2; half of each is midway.
+    """Find d odd numbers whose squares add up to 4 s^2.
 
-    They are 2a + 1 for d triangular numbers a(a+1)/2 that add up to (4 s^2 - d)/8;
-    by Gauss's theorem three are enough.
+    Half of each number is midway between two levels. The numbers are 2a + 1 for d
+    triangular numbers a(a+1)/2 that add up to (4 s^2 - d)/8. By Gauss's theorem, three
+    nonzero triangular numbers are enough.
     """
     total, rest = divmod(4 * levels**2 - d, 8)
     if rest:

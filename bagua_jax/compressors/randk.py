@@ -27,7 +27,7 @@ class RandKPayload(NamedTuple):
     """The payload that :func:`randk` sends."""
 
     values: jax.Array  # [k] float32, not scaled
-    seed: jax.Array  # private: [2] uint32; shared: [5] float32, 1 and four bytes
+    seed: jax.Array  # private: [2] uint32; shared: [5] float32, see `summable`
 
 
 def randk(
@@ -53,8 +53,8 @@ def randk(
     Returns:
         A compressor, unbiased if scaled; needs a key. Payload: k values (float32), and
         a seed of 8 bytes (private) or 20 bytes (shared): 4 k + 8 or 4 k + 20 bytes. A
-        shared seed is sent as five float32, a one and its four bytes, so that it can be
-        decoded from sums and means of up to 65536 equal ones.
+        shared seed is sent as five float32 (the constant 1 and the seed's four bytes),
+        so that it can be decoded from the sum or mean of up to 65536 equal seeds.
 
     Raises:
         ValueError: for an argument out of range; when compressing without a key.

@@ -1,4 +1,4 @@
-"""Sparsification in turns: s messages send every element once."""
+"""Round-robin sparsification: every element is sent once in s messages."""
 
 import math
 from typing import Literal, NamedTuple
@@ -34,8 +34,9 @@ def round_robin(
               S_t = \{t, t + s, t + 2 s, \dots\} \text{ or }
               \{t k, \dots, t k + k - 1\}
 
-    with s turns of k = ceil(d/s) elements. All workers send the same part, so that
-    payloads may be summed, and neither indices nor masks are sent.
+    The vector has s parts of k = ceil(d/s) elements; the *turn* is the index of the
+    part that is sent. All workers send the same part, so that payloads may be summed,
+    and neither indices nor masks are sent.
 
     Args:
         ratio: rho, the kept fraction, in (0, 1]: s = ceil(d / ceil(rho d)). Static.
@@ -78,7 +79,7 @@ def round_robin(
         return -(-d // kept(ratio, d)) if d else 1
 
     def shape(d: int) -> tuple[int, int]:
-        """Return the shape of the padded vector as a matrix of turns."""
+        """Return the shape of the padded vector with one row or column per turn."""
         s = num_turns(d)
         return (-(-d // s), s) if axis else (s, -(-d // s))
 

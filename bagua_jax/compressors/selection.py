@@ -1,4 +1,4 @@
-"""Choose k of d positions, by magnitude or at random, without sorting all."""
+"""Choose k of d positions, by magnitude or at random, without a full sort."""
 
 import functools
 
@@ -15,14 +15,15 @@ from bagua_jax.compressors.numerics import hashed, magnitude_bits
 __all__ = ["draw_places", "largest_places"]
 
 _TOP_K_MAX_LENGTH = 2**17  # longest row for lax.top_k, which compiles faster
-_TOP_K_MAX_K = 512  # largest k for which lax.top_k is as fast
+_TOP_K_MAX_K = 512  # largest k for which lax.top_k is as fast as counting
 _DIGIT_BITS = 2  # bits that one pass of the radix select finds
 _WORD_BITS = 32
-_WORDS_PER_LEAF = 4  # in the tree of bit counts; more than 1 to save memory
+# Words per leaf in the tree of bit counts. Using more than one saves memory.
+_WORDS_PER_LEAF = 4
 _FEISTEL_ROUNDS = 8  # with 6 or fewer, short permutations are not uniform
 
 
-# --- the largest ---------------------------------------------------------------------
+# --- selection by magnitude ----------------------------------------------------------
 
 
 @traced_once
@@ -34,7 +35,7 @@ def largest_places(x: jax.Array, k: int) -> jax.Array:
         k: 1 .. d.
 
     Returns:
-        [..., k] int32. Of equal elements the first ones are returned; NaN and infinity
+        [..., k] int32. Ties go to the lower position; NaN and infinity
         are equal, and larger than all others. For k up to 512 and d up to 2^17 the
         largest is first. Otherwise positions increase, with those equal to the k-th
         largest last.
@@ -47,14 +48,14 @@ def largest_places(x: jax.Array, k: int) -> jax.Array:
         return jnp.vectorize(
             functools.partial(_count_and_select, k=k), signature="(d)->(k)"
         )(x)
-    # As floats without NaN: XLA:CPU would sort all integers, which takes ten times as
-    # long.
+    # Pass floats without NaN to top_k. With integers, XLA:CPU would sort the whole row,
+    # which takes ten times as long.
     kind = jnp.promote_types(x.dtype, jnp.float32)
     return lax.top_k(lax.bitcast_convert_type(_abs_as_int(x), kind), k)[1]
 
 
 def _abs_as_int(x: jax.Array) -> jax.Array:
-    """View magnitudes as integers of the same order, NaN as infinity."""
+    """View magnitudes as integers that sort in the same order; NaN becomes infinity."""
     if jnp.issubdtype(x.dtype, jnp.integer):
         return x  # already converted
     _, bits, infinity = magnitude_bits(x)
@@ -73,8 +74,8 @@ def _count_and_select(x: jax.Array, k: int) -> jax.Array:
 def _kth_largest(x: jax.Array, k: int) -> jax.Array:
     """Return the magnitude of the k-th largest element, as an integer.
 
-    The k largest elements of a matrix are in the k rows with the largest maxima. So all
-    elements are read once for the maxima, and only those rows are counted.
+    The k largest elements of a matrix are in the k rows with the largest maxima. So one
+    pass over all elements finds the row maxima, and the search reads only those k rows.
     """
     width = min(2 ** ((len(x) // k).bit_length() // 2), 32)  # about sqrt(d / k)
     if len(x) > _TOP_K_MAX_LENGTH and width >= 8:
@@ -90,14 +91,16 @@ def _kth_largest(x: jax.Array, k: int) -> jax.Array:
 def _radix_select(x: jax.Array, k: int) -> jax.Array:
     """Find the k-th largest magnitude digit by digit, the highest first.
 
-    Each digit is the largest for which at least k elements are not smaller.
+    Each digit is chosen as large as possible, such that at least k magnitudes are
+    greater than or equal to the number found so far.
     """
     zero = vary_like(jnp.zeros_like(_abs_as_int(x[0])), x)
     kind = zero.dtype.type
     length = 8 * zero.dtype.itemsize - 1  # without the sign
 
     def find_digit(turn, low):
-        # Depends on low, so that XLA does not store all magnitudes before the loop.
+        # The barrier makes x depend on `low`, so that XLA does not store all magnitudes
+        # before the loop.
         size = _abs_as_int(lax.optimization_barrier((x, low))[0])
         shift = jnp.maximum(length - _DIGIT_BITS * (turn + 1), 0).astype(kind)
         bounds = [low + (kind(j) << shift) for j in range(1, 2**_DIGIT_BITS)]
@@ -176,16 +179,16 @@ def _nth_set_bit(word: jax.Array, n: jax.Array) -> jax.Array:
     return place
 
 
-# --- at random -----------------------------------------------------------------------
+# --- random selection ----------------------------------------------------------------
 
 
 @traced_once
 def draw_places(key: jax.Array, d: int, k: int) -> jax.Array:
     r"""Draw k of d positions in O(k): the first k elements of a random permutation.
 
-    Up to d = 256 the permutation is drawn exactly. Beyond, it is pseudorandom: a
+    Up to d = 256 the permutation is drawn exactly. For larger d it is pseudorandom: a
     Feistel network, keyed by the seeds, on the smallest power of two not below d.
-    Results of d and more are permuted again until they are smaller.
+    Results of d or more are permuted again until they are below d.
 
     .. math:: (a, b) \mapsto (a \oplus h_r(b),\, b) \text{ and }
               (a,\, b \oplus h_r(a)) \text{ alternately}

@@ -48,14 +48,15 @@ def table(bits: int = 2) -> Compressor:
         ValueError: if bits is out of range.
 
     Notes:
-        It is the projection onto vectors that are constant on every bin, so that the
-        error is never longer than x. For (1, -1) the error is as long as x, because
-        both elements are in one bin: delta = 0. For long vectors it is a contraction. A
-        NaN or infinity makes the whole vector NaN.
+        It is the projection onto vectors that are constant on every bin, so the norm of
+        the error never exceeds the norm of x. For (1, -1) the two norms are equal,
+        because both elements are in one bin: delta = 0. For long vectors it is a
+        contraction. A NaN or infinity makes the whole vector NaN.
 
     References:
-        After Sarfi et al., `Communication Efficient LLM Pre-training with SparseLoCo`,
-        2025 (arXiv 2508.15706), whose program sends one byte per code.
+        Based on Sarfi et al., `Communication Efficient LLM Pre-training with
+        SparseLoCo`, 2025 (arXiv 2508.15706), whose implementation sends one byte per
+        code.
 
     Example:
         >>> c = table(2)

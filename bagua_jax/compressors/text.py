@@ -9,7 +9,7 @@ from bagua_jax.compressors.base import Compressor
 
 __all__ = ["from_text"]
 
-_KEYWORDS = {"true": True, "false": False, "null": None}  # as configs spell them
+_KEYWORDS = {"true": True, "false": False, "null": None}  # YAML spellings
 
 
 def from_text(

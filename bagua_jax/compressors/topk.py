@@ -1,4 +1,4 @@
-"""Sparsification by magnitude: top k of a vector or of blocks, and a threshold."""
+"""Sparsification by magnitude: top-k per vector or per block, or by a threshold."""
 
 import math
 from typing import NamedTuple
@@ -43,7 +43,7 @@ class SparsePayload(NamedTuple):
 def largest_of_rows(rows: jax.Array, k: int) -> SparsePayload:
     """Select the k elements of largest magnitude in each row.
 
-    Of equal elements the first ones are selected; a NaN counts as infinite. See
+    Ties go to the lower index; a NaN counts as infinite. See
     :func:`~bagua_jax.compressors.selection.largest_places` for their order.
 
     Args:
@@ -94,8 +94,8 @@ def topk(ratio: float = 0.01) -> Compressor:
 
     Notes:
         delta = k/d, attained by elements of equal magnitude. Kept elements are exact. A
-        NaN counts as the largest magnitude, so that it is always sent. Of equal
-        elements the first ones are kept. ``block_topk`` has smaller indices.
+        NaN counts as the largest magnitude, so that it is always sent. Ties go to the
+        lower index. ``block_topk`` has smaller indices.
 
     References:
         Stich et al., `Sparsified SGD with Memory`, 2018 (arXiv 1809.07599). delta: the
@@ -140,7 +140,7 @@ def block_topk(ratio: float = 0.01, block: int = 4096) -> Compressor:
         is always sent.
 
     References:
-        As ``topk``, for each block.
+        See ``topk``; its bound applies to each block.
 
     Example:
         >>> import jax.numpy as jnp

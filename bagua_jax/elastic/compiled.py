@@ -1,4 +1,7 @@
-"""Compile each CPU program once per host, for all its processes and all later worlds.
+"""Compile each CPU program once per host, and share it between the host's processes.
+
+Programs are also reused in later worlds (a world is one set of workers that train
+together).
 
 JAX's own cache cannot do that: only process 0 writes to it, and its keys differ between
 processes. Here a key omits the devices on which a program runs. The first process that
@@ -10,8 +13,8 @@ different orders. Programs in which that can happen are never stored.
 
 Each program is marked with the number of its world. JAX counts the calls of a program
 for the whole life of a process, and with jaxlib 0.12 gloo matches collectives by that
-count. Without the mark a survivor and a newcomer would have different counts, and
-would wait for each other forever.
+count. Without the mark, a surviving process and a new one would have different counts,
+and would wait for each other forever.
 """
 
 import contextlib
@@ -33,7 +36,8 @@ __all__ = ["IS_SUPPORTED", "ahead", "enter", "is_busy", "keeps_order", "share"]
 
 IS_SUPPORTED = True
 """Whether compiled programs are shared; true for every supported jaxlib."""
-_MARK = "bagua_jax_world_%08d"  # of fixed length, to be replaced in stored programs
+# The mark has a fixed length, so that it can be replaced in stored programs.
+_MARK = "bagua_jax_world_%08d"
 _MARK_PATTERN = re.compile(rb"bagua_jax_world_\d{8}")
 _COLLECTIVE = re.compile(
     r" ((ragged-)?all-[a-z-]+|reduce-scatter[a-z-]*|collective-[a-z-]+|send|recv)\("
@@ -53,7 +57,8 @@ class _CompilationDeferred(BaseException):
 def keeps_order(text: str) -> bool:
     """Return whether this optimized HLO keeps its collectives' order when loaded.
 
-    It does, unless a communicating branch or loop is next to other communication.
+    The order is kept unless a computation has both a branch or loop that communicates
+    and some other communication.
     """
     communicating: set[str] = set()
     computations = _COMPUTATION.findall(text)  # each comes before its callers

@@ -35,8 +35,8 @@ _CHUNK_BYTES = 2**20  # bytes that are sent to other hosts at a time
 class Copies:
     """Writes copies of one process's part of a state.
 
-    A process overwrites its oldest file, which takes a quarter of the time of writing a
-    new one.
+    A process overwrites its oldest file, because that takes a quarter of the time of
+    writing a new file.
 
     Args:
         folder: holds the copies of all processes on this host.
@@ -79,7 +79,8 @@ class Copies:
         Args:
             step: the number of steps taken.
             state: tree of arrays. It can be donated when this returns.
-            about: JSON that is stored with it, such as positions in other files.
+            about: JSON metadata that is stored with the state, such as positions in
+                other files.
             whole: the newest copy that all processes have written; older files are
                 reused. By default it is the newest complete copy in the folder.
 
@@ -140,7 +141,8 @@ class Copies:
     def _prune_old_files(self, whole: Mark | None) -> File | None:
         """Remove this process's obsolete files, except one that is returned for reuse.
 
-        The first process of a host inherits the files of ranks not on this host.
+        The first process of a host is also responsible for the files of ranks that are
+        not on this host.
         """
         old = [
             file
@@ -226,12 +228,14 @@ class Copy:
     Args:
         folder: holds the copies.
         mark: which copy.
-        in_place: whether every process has the rank and the host of one that made the
-            copy. It then needs only the files of its host, and nothing is lost.
+        in_place: whether every process has the same rank and host as a process that
+            wrote the copy. Each process then needs only the files of its own host, and
+            no rows are lost.
 
     Attributes:
         about: the JSON that each process stored with the copy, by its rank.
-        lost: workers whose rows are in no file, if all processes had equally many.
+        lost: workers whose rows are in no file. This assumes that all processes had the
+            same number of workers.
         is_whole: whether all values are available. A state that all workers share is
             complete on each host.
     """
@@ -274,7 +278,7 @@ class Copy:
         return tuple(header["workers"])
 
     def arrays(self, like: Mapping[str, Any]) -> dict[str, Any]:
-        """Return arrays by path, placed as in ``like``; others stay on the host.
+        """Return arrays by path, placed as in ``like``, or on the host if not in it.
 
         Args:
             like: arrays by path, as :func:`bagua_jax.saving.to_arrays` returns them.

@@ -1,4 +1,4 @@
-"""Manage the processes and copies of one host: carry out orders, and report events.
+"""Manage one host's processes and state copies: run orders, and report events.
 
 Orders and events are JSON, so the supervisor treats its own host and others alike.
 """
@@ -25,7 +25,7 @@ LINE = "BAGUA_JAX_ELASTIC"
 Message = dict[str, Any]
 _LOG_NOISE = re.compile(r"\[Gloo\]|connected peer ranks|coordination_service\w*\.cc")
 _MAX_OUTPUT_BYTES = 2**16  # bytes of a log in one event
-_TAIL_LINES = 40  # lines of a log that explain a failure
+_TAIL_LINES = 40  # last lines of a log that are shown after a failure
 
 
 @dataclass
@@ -70,7 +70,7 @@ class Host:
     """Starts, kills and listens to the workers of this host.
 
     Args:
-        words: command of a worker.
+        words: command line that starts a worker.
         logs: existing folder for a log of each worker.
         env: environment of the workers.
     """

@@ -1,8 +1,8 @@
 """The connection between the supervisor and the launchers of other hosts.
 
-Such a launcher sends its events and gets its orders in the reply. Requests are numbered
-and repeated until they are answered, so a brief loss of the connection neither loses
-nor duplicates a message. The sockets are authenticated and encrypted
+The launcher of another host sends its events and gets its orders in the reply. Requests
+are numbered and repeated until they are answered, so a brief loss of the connection
+neither loses nor duplicates a message. The sockets are authenticated and encrypted
 (:mod:`bagua_jax.asynchrony.transport`).
 """
 
@@ -18,7 +18,7 @@ from bagua_jax.elastic.hosts import Message
 __all__ = ["Link", "Listener"]
 
 _CALLER = "launch"
-_MAX_SIZE = 2**26  # bytes of a message
+_MAX_SIZE = 2**26  # maximum bytes of a message
 _MAX_HOSTS = 512
 _RESEND_AFTER_S = 1.0  # seconds after which a request is sent again
 

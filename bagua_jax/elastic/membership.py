@@ -1,4 +1,4 @@
-"""Decide which workers train together, from events and a clock only (no I/O).
+"""Decide which workers train together, using only events and a clock (no I/O).
 
 A *world* is one membership: workers that train together until one of them dies, hangs
 or joins. Then all leave it, and the next world continues from the newest copy of the
@@ -31,13 +31,16 @@ __all__ = [
 CRASHED = 3
 """Exit status of a process whose failure may not recur after a restart."""
 ROOM = 3
-"""Copies that a worker may hold, counting the newest complete one, before it waits."""
+"""Number of state copies that a worker may hold before it waits for the others.
+
+The newest complete copy is included in this number.
+"""
 COST = 0.01
 """Fraction of the training time that copying the state may take."""
 HERE = ""
 """Name of the supervisor's own host."""
 _MAX_FAILURES = 5
-"""Worlds in a row that may fail without progress, and without a death to explain it."""
+"""The run ends after this many worlds in a row fail with no progress and no death."""
 _NETWORK_WORDS = ("gloo", "nccl", "connection", "socket", "unavailable", "deadline")
 """Words in the error message of a collective that has lost a peer."""
 
@@ -50,7 +53,8 @@ class Limits(NamedTuple):
         step: for a step, once the first step of a world is done.
         start: for a process to start, and for a world to take its first step.
         leave: for a process to leave a world, before it is killed.
-        explain: after an error, for the death of another process that would explain it.
+        explain: after a worker reports an error, to see whether another process has
+            died and so caused the error.
     """
 
     silence: float = 10.0
@@ -88,7 +92,7 @@ class World(NamedTuple):
         members: the workers' names, by rank.
         origin: world and step of the copy that it continues from.
         every: steps between two copies.
-        moved: whether members may need files of that copy from other hosts.
+        moved: whether members may need files of the origin copy from other hosts.
         why: the reason why the previous world ended.
     """
 
@@ -137,7 +141,7 @@ class _CurrentWorld:
     first: int = 0  # step at which it began
     copied: int = -1  # step of its newest copy that all members have made
     cost: dict[int, float] = field(default_factory=dict)  # time of a copy, in steps
-    agreed: int = -1  # step at which all leave, or copy at another interval
+    agreed: int = -1  # step at which all members leave or change the copy interval
     broken: str = ""  # why its members must leave it at once
     has_death: bool = False  # a member died, which explains the errors of the others
     has_stepped: bool = False
@@ -168,7 +172,11 @@ class Pace:
         self.leaves = False
 
     def heard(self, message: Mapping[str, Any]) -> None:
-        """Process a supervisor's message: ``all``, or ``at`` with a change."""
+        """Process a message from the supervisor.
+
+        ``{"all": n}`` says that all members have copied step n. ``{"at": n, ...}``
+        announces a change that takes effect at step n.
+        """
         self._complete_step = message.get("all", self._complete_step)
         if "at" in message:
             self._changes[message["at"]] = message
@@ -215,8 +223,8 @@ class Membership:
         least: the minimum number of workers in a world.
         most: the maximum number of workers in a world.
         spares: started processes that wait to replace a worker that dies.
-        restarts: processes that may be started to replace dead ones. Survivors that
-            gloo aborts, or that cannot leave their world, are always replaced.
+        restarts: processes that may be started to replace dead ones. Surviving workers
+            that gloo aborts, or that cannot leave their world, are always replaced.
         limits: how long to wait.
         here: workers on the supervisor's host, if other hosts may join.
 
@@ -239,7 +247,8 @@ class Membership:
         self.limits = limits
         self.workers: dict[int, _Worker] = {}
         self.world = _CurrentWorld()
-        self._past_members: dict[int, tuple[int, ...]] = {}  # of worlds with copies
+        # Members of the worlds whose copies may still be needed, by world number.
+        self._past_members: dict[int, tuple[int, ...]] = {}
         self.host_of: dict[int, str] = {}
         self._hosts: dict[str, _Host] = {}
         self._accepts_hosts = here is not None
@@ -247,7 +256,7 @@ class Membership:
         self._failed_worlds = 0
         self._copy_interval = 1  # steps between two copies
         self._startup_wait_s = math.inf  # seconds to wait for a worker that starts
-        self._idle_since: float | None = None  # since when no worker has been training
+        self._idle_since: float | None = None  # when the last worker stopped training
         self._failure_status = 1  # exit status if too many workers have died
         self._is_ending = self.is_done = False
         self._final_status = 0  # first nonzero exit status after training is done
@@ -268,7 +277,8 @@ class Membership:
     def heard(self, name: int, message: Mapping[str, Any], now: float) -> None:
         """Process a worker's message.
 
-        ``{"ready": error}``: it waits for a world; ``error`` is "" if it had none.
+        ``{"ready": error}``: it waits for a world; ``error`` is "" if it left its last
+        world without an error.
         ``{"step": n}``: it begins the step after n; with ``None``, it begins work
         that may take as long as compiling.
         ``{"cost": c}``: a copy takes as long as c steps.
@@ -422,13 +432,13 @@ class Membership:
                 worker.error = ""
             return []
         for worker in at_fault.values():
-            worker.phase, worker.error = "training", ""  # until it has ended
+            worker.phase, worker.error = "training", ""  # until its process exits
         return [Tell(name, {"raise": True}) for name in at_fault]
 
     def _coordinate_copies(
         self, busy: Mapping[int, _Worker], newest: tuple[int, int] | None
     ) -> list[Order]:
-        """Announce the newest complete copy; agree when to leave or change interval.
+        """Announce the newest complete copy; schedule a join or a new copy interval.
 
         No worker can be more than ``ROOM`` copies ahead of the newest complete one.
         """
@@ -465,10 +475,10 @@ class Membership:
             if len(ready) < self.least or now - self._idle_since < self._startup_wait_s:
                 return []
         if len(ready) < self.least:
-            if len(self.workers) > len(ready):  # killed ones will be replaced
+            if len(self.workers) > len(ready):  # killed workers will be replaced
                 return []
             if self._accepts_hosts and now - self._idle_since < self.limits.start:
-                return []  # another host may come
+                return []  # another host may still join
             reason = f"{len(ready)} workers are left, and {self.least} are needed"
             return self._abort(self._failure_status, reason)
         last, first = self.world, newest[1] if newest else 0

@@ -25,7 +25,7 @@ _FILE_NAME = re.compile(r"(\d+)\.(\d+)\.(\d+)-of-(\d+)")
 
 
 class Mark(NamedTuple):
-    """When a copy was made; a later one is greater.
+    """The point at which a copy was made; later marks compare as greater.
 
     Attributes:
         world: the number of the world (one set of members) that made the copy.
@@ -83,7 +83,7 @@ def newest_of(names: Iterable[str]) -> Mark | None:
 
 
 def make_folder() -> Path:
-    """Make a folder for copies in this host's memory, or for temporary files.
+    """Make a folder for state copies in shared memory, or else in the temp directory.
 
     Folders left behind by dead processes are removed.
     """

@@ -1,7 +1,8 @@
 """The launcher of an elastic program; it carries out the membership's orders.
 
-The first launcher is the supervisor. It runs the coordination service of the workers'
-JAX, so that any worker may die. Launchers of other hosts follow its orders.
+The first launcher is the supervisor. It runs JAX's coordination service for the
+workers, so that the run does not depend on any one worker. Launchers of other hosts
+follow its orders.
 """
 
 import contextlib
@@ -40,7 +41,7 @@ if TYPE_CHECKING:
 __all__ = ["EVENTS", "follow", "supervise"]
 
 EVENTS = "events.jsonl"
-"""File next to the logs with a line for each start, end, host and world."""
+"""File next to the logs, with a line per start, exit, host change and world."""
 _POLL_INTERVAL_S = 0.02
 _USAGE_ERROR = 2  # exit status
 
@@ -63,12 +64,13 @@ class _Supervisor:
         self.listener, self.address = listener, address
         self.launch = secrets.token_hex(8)
         self.events = logs / EVENTS
-        self.host_names = {HERE: socket.gethostname()}  # by launcher
+        self.host_names = {HERE: socket.gethostname()}  # keyed by launcher name
         self.files: dict[str, list[str]] = {}  # file names of copies, by host
         self.newest: memory.Mark | None = None  # kept even if a host is lost
         self.pids: dict[int, int] = {}
         self.causes: dict[int, str] = {}  # why each worker ended
-        self.facts: dict[str, Any] = {}  # the facts of this host's first worker
+        # Versions and settings of this host's first worker; all others must match them.
+        self.facts: dict[str, Any] = {}
         self.service: Any = None
         self._last_members: tuple[int, ...] = ()  # members of the last world
         self.status: int | None = None
@@ -78,7 +80,7 @@ class _Supervisor:
         now = time.monotonic()
         for event in self.host.events():
             self.handle_event(HERE, event, now)
-        if self.facts:  # needed to check the workers of other hosts
+        if self.facts:  # without them, workers of other hosts cannot be checked
             self.poll_hosts(now)
         if self.status is None:
             self.execute(self.membership.decide(now, self.newest))
@@ -153,7 +155,7 @@ class _Supervisor:
             file.write(json.dumps(line | facts) + "\n")
 
     def check_facts(self, host: str, name: int, facts: Mapping[str, Any]) -> None:
-        """Refuse a worker with other code or settings than the first."""
+        """Reject a worker whose code or settings differ from the first worker's."""
         first = self.facts = self.facts or dict(facts)
         different = [
             f"{k} is {facts.get(k)}, not {first.get(k)}"
@@ -189,8 +191,8 @@ class _Supervisor:
         if self.service:
             self.service.shutdown()
         address, count = _free_address(self.address), len(world.members)
-        # Our timeout must expire first: JAX's can end a worker in a way that looks like
-        # a bug.
+        # Our timeout must expire before JAX's heartbeat timeout, because JAX can end a
+        # worker in a way that looks like a bug.
         silence = round(min(3 * self.membership.limits.silence, 86_400))
         self.service = _jax.get_distributed_runtime_service(
             address,
@@ -253,7 +255,7 @@ class _Supervisor:
         for host in self.host_names.keys() - {HERE}:
             assert self.listener
             self.listener.send(host, {"end": self.status, "why": why})
-        while len(self.host_names) > 1:  # until each has left, or is silent
+        while len(self.host_names) > 1:  # until other hosts have left or timed out
             self.poll_hosts(time.monotonic())
             time.sleep(_POLL_INTERVAL_S)
         if self.service:
@@ -276,7 +278,8 @@ def supervise(
     The output of the worker of rank 0 is printed here.
 
     Args:
-        words: the command of the program, which calls :func:`bagua_jax.elastic.run`.
+        words: the command line of the program, which calls
+            :func:`bagua_jax.elastic.run`.
         membership: how many workers, spares and restarts there may be.
         logs: existing folder for a log of each process, and for :data:`EVENTS`.
         env: defaults for the environment of the workers.

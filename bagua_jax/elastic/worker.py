@@ -1,4 +1,4 @@
-"""A worker's side: its training function is called again for each new world.
+"""The worker side of elastic training: call the training function once per world.
 
 Between two worlds the whole backend of JAX is torn down. That works only if nothing
 refers to its arrays any more, which is why the loop over the worlds is here, and not in
@@ -49,7 +49,7 @@ T = TypeVar("T")
 
 
 class _WorldEnded(BaseException):
-    """The world is over. Not an ``Exception``, which the user's program may catch."""
+    """The world has ended. User code that catches ``Exception`` does not see this."""
 
 
 class World:
@@ -96,7 +96,7 @@ class World:
 
         Raises:
             ValueError: if the number of workers may change, and
-                :func:`bagua_jax.resize` cannot take the state.
+                :func:`bagua_jax.resize` does not support the state.
         """
         line = self._supervisor
         if line and line.entry.least < line.entry.most:
@@ -177,7 +177,7 @@ def _compile_for_fewer(loop: Loop, inputs: Callable[[int], tuple[Any, ...]]) -> 
 
 
 def _require_resizable(loop: Loop) -> None:
-    """Raise if the state cannot be resized: now, not when the first worker dies."""
+    """Raise early if the state cannot be resized, instead of when a worker dies."""
     is_shared = all(spec == P() for spec in spec_leaves(loop.specs))
     if not is_shared and not (isinstance(loop.types, tuple) and len(loop.types) > 1):
         raise ValueError(
@@ -250,7 +250,7 @@ def serve(
     workers: int | None = None,
     facts: Mapping[str, Any] | None = None,
 ) -> T:
-    """Enter one world after another, until ``work`` returns in all members of one.
+    """Enter one world after another, until ``work`` returns in all members of a world.
 
     Args:
         work: called in each world.
@@ -267,7 +267,7 @@ def serve(
         compiled.share(line.folder / "compiled")
     facts = {**processes.environment(), "NPROC": os.getenv("NPROC"), **(facts or {})}
     gc.collect()
-    gc.freeze()  # collections between worlds then skip the imported modules
+    gc.freeze()  # garbage collections between worlds then skip imported modules
     line.tell(ready="", facts={name: repr(value) for name, value in facts.items()})
     while True:
         line.next_world()
@@ -346,7 +346,8 @@ class Line(threading.Thread):
         number, folder = os.environ[LINE].split(maxsplit=1)
         self.folder = Path(folder)
         self.peers: set[tuple[int, Any]] = set()
-        self.prepared: set[int] = set()  # world sizes that have compiled ahead
+        # World sizes at which the step for one worker fewer was already compiled.
+        self.prepared: set[int] = set()
         self.pace = Pace(0, 1)
         self._socket = socket.socket(fileno=int(number))
         self._send_lock = threading.Lock()
@@ -358,7 +359,7 @@ class Line(threading.Thread):
 
     def tell(self, **message: Any) -> None:
         """Send a message to the supervisor."""
-        with self._send_lock, contextlib.suppress(OSError):  # run() will exit
+        with self._send_lock, contextlib.suppress(OSError):  # Line.run handles the exit
             self._socket.sendall(json.dumps(message).encode() + b"\n")
 
     def run(self) -> None:
@@ -425,7 +426,7 @@ class Line(threading.Thread):
         raise _WorldEnded
 
     def wait_for_others(self, step: int) -> None:
-        """After a copy, wait while others are far behind; leave if all leave."""
+        """After a copy, wait while others are far behind; leave if the world ends."""
         with self._message_arrived:
             while not (self.pace.may_go_on(step) or self._must_leave):
                 self._message_arrived.wait()
@@ -504,7 +505,7 @@ def _without_stdout() -> Iterator[None]:
 def _tear_down_backend() -> None:
     """Remove the backend, with its threads, connections and compiled programs."""
     gc.collect()
-    with contextlib.suppress(Exception):  # others may be gone
+    with contextlib.suppress(Exception):  # other processes may have died
         jax.distributed.shutdown()
     jax.clear_caches()
     # JAX does not clear these caches, which hold meshes.

@@ -10,7 +10,7 @@ from bagua_jax.experimental.operations import FlatStep, is_exchange
 __all__ = ["Group", "group_operations"]
 
 _CASTS = ("pcast", "pvary")
-_ALIASES = (*_CASTS, "reshape", "squeeze")  # the same values with another type
+_ALIASES = (*_CASTS, "reshape", "squeeze")  # these change only the type
 
 
 class Group(NamedTuple):
@@ -44,8 +44,9 @@ def group_operations(step: FlatStep, wanted: Sequence[Any]) -> list[Group]:
     needed = _ancestors(parents, producers(wanted))
     exchanges = {k for k in needed if is_exchange(ops[k].equation)}
     awaited: dict[int, frozenset[int]] = {}  # exchanges that an operation depends on
-    # These operations run again in each program that needs them: those that need no
-    # input, and aliases of a program's results, which it could only return as copies.
+    # Repeated operations run again in each program that needs them. There are two
+    # kinds: operations that need no input, and aliases of a program's results, because
+    # a program could return an alias only as a copy.
     repeated: set[int] = set()
     aliases: set[int] = set()
     depends: dict[int, set[int]] = {}  # dependencies that are not repeated
@@ -76,7 +77,9 @@ def group_operations(step: FlatStep, wanted: Sequence[Any]) -> list[Group]:
     for k in needed:
         for b in depends[k]:
             used_by.setdefault(b, []).append(k)
-    waited_for = [-1]  # positions of exchanges; all before the last one are finished
+    # Positions of the exchanges waited for so far. All exchanges before the last entry
+    # have finished.
+    waited_for = [-1]
 
     def schedule_compute(ends: Iterable[int]) -> None:
         """Schedule ``ends`` and their inputs, ordered by the exchange they wait for."""
@@ -141,7 +144,7 @@ def group_operations(step: FlatStep, wanted: Sequence[Any]) -> list[Group]:
 def _order_exchanges(
     exchanges: Iterable[int], awaited: dict[int, frozenset[int]]
 ) -> list[int]:
-    """Order the exchanges phase by phase, equally on all workers.
+    """Order the exchanges phase by phase, in the same order on all workers.
 
     A phase starts with the exchange whose inputs are computed first. But if every
     exchange of a phase only depends on exchanges of the previous phase, all inputs
@@ -155,7 +158,8 @@ def _order_exchanges(
         depth[k] = 1 + max(depths, default=0)
         if depths.count(depth[k] - 1) == 1:
             chained.add(k)
-    # Position of the first operation that needs it and another exchange of its phase.
+    # For each exchange: the position of the first operation that needs both this
+    # exchange and another one of the same phase.
     needed = dict.fromkeys(depth, len(awaited))
     for position, k in enumerate(sorted(awaited)):
         for e in awaited[k] & chained:

@@ -16,7 +16,9 @@ from bagua_jax.wire import scoped_trips
 
 __all__ = ["FlatStep", "Operation", "TracedStep", "condition_of", "is_exchange"]
 
-_MAX_UNROLLED = 32  # iterations of a loop with exchanges; each has its own programs
+# A loop with exchanges is unrolled if it has at most this many iterations. Each
+# iteration then has its own programs.
+_MAX_UNROLLED = 32
 _COLLECTIVE = re.compile(
     r"(unreduced_)?(p(sum|max|min|permute|broadcast)|psum_invariant|all_gather|"
     r"all_to_all|ragged_all_to_all|reduce_scatter|psum_scatter|psend|precv)"
@@ -42,11 +44,12 @@ class FlatStep(NamedTuple):
     """A step as one list of operations, after some branches were chosen."""
 
     operations: tuple[Operation, ...]
-    types: tuple[Any, ...]  # of each value
+    types: tuple[Any, ...]  # abstract type of each value
     inputs: tuple[int, ...]
     outputs: tuple[Any, ...]
     constants: dict[int, Any]  # arrays that the step closes over
-    cuts: dict[int, tuple[int, ...]]  # last value of a program -> values cut with it
+    # Maps each value at which a program ends to all values of the same cut.
+    cuts: dict[int, tuple[int, ...]]
     branches: tuple[Operation, ...]  # branches that are not chosen yet
 
 
@@ -88,8 +91,8 @@ class TracedStep:
         constants: dict[int, Any] = {}
         cuts: dict[int, tuple[int, ...]] = {}
 
-        grouped: dict[str, list[Any]] = {}  # values of marks with a group
-        ungrouped: set[Any] = set()  # values of marks without a group
+        grouped: dict[str, list[Any]] = {}  # marked values, by group name
+        ungrouped: set[Any] = set()  # marked values that have no group
 
         def add_cut(values) -> None:
             together = tuple(v for v in values if isinstance(v, int))
@@ -135,8 +138,8 @@ class TracedStep:
                         grouped.setdefault(group, []).extend(made)
                     else:
                         add_cut(made)
-                        # If one operation separates two marks, only the second counts:
-                        # a vector is packed and padded in one program.
+                        # If one operation separates two marks, only the second mark is
+                        # a cut, so that a vector is packed and padded in one program.
                         for op in reversed(operations):
                             if made[0] in op.makes:
                                 for v in ungrouped.intersection(op.numbers):
@@ -165,8 +168,8 @@ class TracedStep:
                 row = inline(take.jaxpr, take.consts, [at, *stacks], here)
                 made = inline(body.jaxpr, body.consts, [*fixed, *carry, *row], here)
                 carry, rows[k] = made[:num_carry], made[num_carry:]
-                # All iterations then have equal programs, and equal rounding. The end
-                # of a branch is cut already.
+                # Cut after each iteration, so that all iterations have equal programs
+                # and equal rounding. Values at the end of a branch are cut already.
                 add_cut([v for v in carry if v not in cuts])
             joined = [v for row in rows for v in row]
             return [*carry, *inline(stack.jaxpr, stack.consts, joined, path)]

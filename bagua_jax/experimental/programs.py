@@ -2,12 +2,12 @@
 
 XLA runs the operations of a CPU program one after the other, so nothing is computed
 during an exchange. It also fuses operations that would be faster in separate programs.
-:func:`split` cuts a step at each exchange, and where the library marked a place, such
-as a packed bucket, or a mean before its compression. The exchanges run on their own
-thread, in the same order on all workers, while other programs compute. The exchange of
-the last layers' gradients overlaps with the rest of the backward pass. In a loop of
-steps, the last messages of a step overlap with the next forward pass. Results do not
-change.
+:func:`split` cuts a step at each exchange (collective), and at each value that the
+library has marked, such as a packed bucket, or a mean before its compression. The
+exchanges run on their own thread, in the same order on all workers, while other
+programs compute. The exchange of the last layers' gradients overlaps with the rest of
+the backward pass. In a loop of steps, the last messages of a step overlap with the next
+forward pass. Results do not change.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -70,7 +70,7 @@ def split(
     other.
 
     Args:
-        workers: on devices, with one device per worker.
+        workers: workers that run on devices, one device each.
         fn: per-worker function of positional arguments, as for ``Workers.spmd``.
         in_specs: as for ``Workers.spmd``.
         message_bytes: maximum bytes that a worker sends to another at once in an
@@ -87,11 +87,11 @@ def split(
     Raises:
         ValueError: if workers are simulated or are groups of devices, or if
             message_bytes is less than 1; when called, if donate_argnums has an invalid
-            index, and as ``Workers.spmd``.
+            index, or for the same reasons as ``Workers.spmd``.
 
     Communication:
-        That of the function. But psums that XLA would combine stay separate messages,
-        and an all-to-all may be split into rounds.
+        The same as in ``fn``, except that psums that XLA would combine stay separate
+        messages, and an all-to-all may be split into rounds.
 
     Differences from one program:
         The operations are the same. Results are equal bit for bit, unless XLA fuses
@@ -287,7 +287,8 @@ class _Planner:
             reads.append([v for v in used if v not in inner])
         alive = {v for r in reads for v in r} | results
         external = {*step.inputs, *step.constants, *results}
-        # An exchange on its thread may still have to read its inputs.
+        # Inputs of exchanges are never donated: the exchange thread may still need
+        # them.
         in_use = {
             v
             for group, r in zip(groups, reads, strict=True)
@@ -371,7 +372,8 @@ class _Planner:
             if v in reused and arguments[k] in unmatched:
                 unmatched.remove(arguments[k])
                 donated.append(k)
-        # Iterations of a loop have the same equations, and mostly equal programs.
+        # Iterations of a loop have the same equations, so most can share a compiled
+        # program. Values are renumbered to give such programs the same cache key.
         numbers: dict[int, int] = {}
 
         def renumbered(values) -> tuple[int, ...]:
@@ -390,7 +392,8 @@ class _Planner:
         )
         if key not in self._jit_cache:
             # With out_shardings JAX writes each result over an argument of equal shape.
-            # XLA alone only compares sizes, and copies those that it mixes up.
+            # Without them, XLA compares only sizes, and copies the arrays that it pairs
+            # wrongly.
             shardings = [x.sharding for x in results]
             self._jit_cache[key] = jax.jit(
                 mapped, donate_argnums=donated, out_shardings=shardings
@@ -415,7 +418,7 @@ def _run_equation(eqn: Any, inputs: list[Any], message_bytes: int | None) -> lis
 
 
 def _send_in_rounds(all_to_all, x: jax.Array, n: int, message_bytes: int) -> jax.Array:
-    """Exchange the rows [n, ...] in rounds of some columns each."""
+    """Run the all-to-all of x [n, ...] in rounds; each round sends some columns."""
     rows = x.reshape(x.shape[0], -1)
     columns = rows.shape[1]
     bytes_to_one = x.size * x.dtype.itemsize // n

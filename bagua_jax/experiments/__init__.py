@@ -11,7 +11,7 @@ __all__ = ["frame", "load"]
 
 
 def __getattr__(name: str) -> Any:
-    """Import ``load`` and ``frame`` on first use: the command line starts faster."""
+    """Import ``load`` and ``frame`` on first use, so that the CLI starts faster."""
     if name in __all__:
         finished = importlib.import_module("bagua_jax.experiments.runs.finished")
         return getattr(finished, name)

@@ -301,7 +301,7 @@ class Shards(tasks.Shards):
     replaced_by = "bagua_jax.experiments.tasks.data.Shards"
 
     def __new__(cls, train: Any, members: np.ndarray, batch_size: int, seed: Any):
-        """Accept an order instead of a seed, because ``deal`` passes one."""
+        """Also accept a data order as ``seed``, because ``deal`` passes an order."""
         order: Any = seed
         if not callable(seed):
             order = tasks.Shards.seeded(train, members, batch_size, seed).order
@@ -381,7 +381,7 @@ def staleness(folder: Path, workers: int) -> list[dict[int, int]]:
 
 @replaced_by(f"{_RUNS}.asynchronous.why_not_replayed")
 def why_not_replayed(folder: Path, workers: int) -> str:
-    """Return why a run cannot be replayed, or an empty text if it can."""
+    """Return why a run cannot be replayed, or an empty string if it can."""
     run = configs.load_run(folder / "config.yaml")
     return asynchronous.why_not_replayed(run, folder)
 

@@ -105,7 +105,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _exit_if_failed(status: int) -> None:
-    """End this process without waiting for others if it failed."""
+    """If this process failed, exit without waiting for the other processes."""
     if "bagua_jax.processes" in sys.modules:  # otherwise this is the only process
         sys.modules["bagua_jax.processes"].leave(status)
 
@@ -187,7 +187,7 @@ def _parse_with_config(where: str, argv: list[str]) -> Any:
     """Parse the arguments, with the values of the config as defaults of its flags.
 
     Args:
-        where: default of the field ``where``, unless empty.
+        where: default of the field ``where``; if empty, the config's value is used.
         argv: the arguments.
     """
     on_config = {k for k, (flags, _) in COMMANDS.items() if issubclass(flags, OnConfig)}
@@ -203,7 +203,8 @@ def _parse_with_config(where: str, argv: list[str]) -> Any:
             )
         loaded, positional = configs.load(argv[1]), argv[1]
         claims.check(map(claims.parse, loaded.claims), loaded)
-        if argv[0] == "sweep" and not loaded.sweep:  # keep its runs apart from `run`
+        # Keep the runs of a sweep separate from those of `bagua-jax run`.
+        if argv[0] == "sweep" and not loaded.sweep:
             name = f"{loaded.experiment}-sweep"
             loaded = dataclasses.replace(loaded, experiment=name)
     if where:
@@ -272,7 +273,7 @@ def _parse_flags(subcommands: Any, argv: list[str]) -> Any:
 
 
 def _similar_flag(word: str, complaint: str) -> str:
-    """Return the flag of a config that is most similar to an unknown one, if any.
+    """Return the config flag that is most similar to an unknown flag, if any.
 
     >>> _similar_flag("--lr", "Unrecognized options: --lr"), _similar_flag("--seed", "")
     ('--optimizer.learning-rate', '')

@@ -55,13 +55,13 @@ class AsyncCommand(base.OnConfig):
     """
 
     exchange: Literal["rounds", "pairs", "islands"] = "rounds"
-    """How workers communicate. `rounds` runs the config's weight-side algorithm over
-    jax.distributed. `pairs` averages two workers at a time. `islands` runs diloco,
-    streaming_diloco, local_sgd or sparse_loco. Pairs and islands do not use
-    jax.distributed."""
+    """How workers communicate. `rounds` runs the config's algorithm, which must
+    exchange models, over jax.distributed. `pairs` averages two workers at a time.
+    `islands` runs diloco, streaming_diloco, local_sgd or sparse_loco. Pairs and islands
+    do not use jax.distributed."""
     quorum: int | None = None
-    """Number of moves that islands need for the next outer model. By default they
-    wait for all workers."""
+    """Number of moves (parameter changes of workers) that islands need for the next
+    outer model. By default they wait for all workers."""
     grace: float = 0.0
     """Seconds that islands wait for more moves after the quorum is reached."""
     store: Annotated[str, tyro.conf.arg(metavar="FOLDER|HOST:PORT")] = ""
@@ -87,9 +87,9 @@ class AsyncCommand(base.OnConfig):
     overwrite: bool = False
     """Start again, and move the earlier run to the folder `replaced` next to it."""
     worker: int | None = None
-    """Run only the worker with this index, on this host. This needs `--addresses`.
-    Pairs also need the same secret on all workers, in the environment variable
-    BAGUA_JAX_SECRET."""
+    """Run only the worker with this index, on this host. Rounds and pairs need
+    `--addresses`, and islands need `--store`. Pairs also need the same secret on all
+    workers, in the environment variable BAGUA_JAX_SECRET."""
     resume: bool = False
     """With `--worker`, continue from this worker's saved state. Without `--worker`,
     an interrupted run continues automatically."""
@@ -172,7 +172,7 @@ def main(command: AsyncCommand) -> int:
 
 
 _State = Literal["new", "interrupted", "finished", "reported"]
-"""State of a run: "finished" once all workers are, "reported" once it has a report."""
+"""State of a run: "finished" when all workers are done, "reported" after its report."""
 
 
 def _open_run(
@@ -193,7 +193,7 @@ def _open_run(
 
 
 def _report_fault(run: Run, folder: Path) -> str | None:
-    """Return the fault of a run's report: "" if it is missing, None if it is intact."""
+    """Describe the damage in a run's report: "" if missing, None if it is intact."""
     from bagua_jax.experiments.runs import integrity
 
     try:
@@ -210,7 +210,7 @@ def _report_fault(run: Run, folder: Path) -> str | None:
 
 
 def _recover_state(run: Run, folder: Path, console) -> _State:
-    """Find a run's state from its workers' files; clear them if it must start again."""
+    """Infer a run's state from the worker files; move them away if it must restart."""
     import jax
 
     from bagua_jax.experiments import tasks

@@ -71,7 +71,7 @@ def console(*, quiet: bool = False) -> "Console":
     )
     found = make()
     if not found.is_terminal and "COLUMNS" not in os.environ:
-        # Log files can have wide tables.
+        # The output goes to a file or pipe, which has room for wide tables.
         found = make(width=120)
     return found
 
@@ -89,7 +89,7 @@ def read_runs(folders: Sequence[Path]) -> "list[Finished]":
     """
     from bagua_jax.experiments.runs import curves_from_files, finished
 
-    names = (SUMMARY, "environment.json")  # unfinished runs have only the second
+    names = (SUMMARY, "environment.json")  # unfinished runs have no summary
     places, found, others = {}, [], []
     for top in folders:
         own = {place.resolve(): place for place in holding(top, *names)}

@@ -25,16 +25,16 @@ _QUICK = tuple(1024 * 16**k for k in range(4))  # up to 4 MiB
 class CalibrateCommand:
     """Measure the network between workers, and save it as a file.
 
-    Other commands accept the file with `--network FILE`. Start it in several processes
-    to measure the network between them: `bagua-jax launch -n 4 -- calibrate`, or with
-    mpiexec or srun. In one process it measures the links between the devices. It times
-    all-reduce, all-gather, all-to-all and permute with 1 KB to 16 MB, and compressors.
-    That takes one or two minutes; do not run other programs meanwhile.
+    Other commands accept the file with `--network FILE`. Start this command in several
+    processes to measure the network between them: `bagua-jax launch -n 4 -- calibrate`,
+    or with mpiexec or srun. In one process it measures the links between the devices.
+    It times all-reduce, all-gather, all-to-all and permute with 1 KB to 16 MB, and
+    compressors. That takes one or two minutes; do not run other programs meanwhile.
 
     Attributes:
         output: File to write; an existing one is replaced.
-        workers: Number of workers. By default one per process, or in a single process
-            one per device.
+        workers: Number of workers. The default is one per process, or one per device if
+            there is only one process.
         quick: Use fewer sizes and repetitions, so that it takes only seconds.
     """
 

@@ -34,8 +34,10 @@ class CompareCommand:
             to ib400, wan, geo, or a file; see docs/planning.md. Unless the file says
             otherwise, each worker is a node.
         compute: Compute time of a step on the predicted machine, in seconds.
-        metric: Metric to compare, such as accuracy. By default the task's first.
-        until: Show the cost of reaching this value instead of the best common one.
+        metric: Metric to compare, such as accuracy. The default is the task's first
+            metric.
+        until: Show the cost of reaching this value of the metric, instead of the best
+            value that all runs reached.
         figure: File for the figure: PNG, SVG or PDF. By default compare.png in the
             first folder. Figures of further tasks are numbered.
         every: Draw every setting. By default, a figure with more than eight settings
@@ -104,7 +106,8 @@ def _compare_task_runs(
     if command.metric and command.metric not in common:
         raise unknown("--metric", command.metric, common, "metric")
     metric = f"eval/{command.metric or common[0]}"
-    runs = sorted(runs, key=lambda run: run.label != "gradient_allreduce")  # in black
+    # Put gradient_allreduce first, so that it is drawn in black.
+    runs = sorted(runs, key=lambda run: run.label != "gradient_allreduce")
     shown = aligned.align(runs, command.network, command.compute)
     known = [axis for axis in aligned.AXES if any(axis in own.axes[0] for own in shown)]
     if not {*command.against} & {*known}:

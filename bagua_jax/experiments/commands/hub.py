@@ -14,7 +14,9 @@ from bagua_jax.experiments.config.messages import ConfigError
 
 __all__ = ["HubCommand", "WatchCommand", "main", "watch"]
 
-_REPORT_EVERY_S = 60.0  # a refused learner retries ten times per second
+# Minimum seconds between two reports of refused connections. The limit is needed
+# because a refused learner retries ten times per second.
+_REPORT_EVERY_S = 60.0
 
 
 @dataclass(frozen=True)
@@ -22,8 +24,8 @@ class HubCommand:
     """Serve a folder to islands on other hosts, until Ctrl-C.
 
     The environment variable BAGUA_JAX_SECRET must have the same value as for the
-    learners. Learners on this host may use the folder directly. A hub may be stopped
-    and restarted at any time.
+    learners (the workers of `async --exchange islands`). Learners on this host may use
+    the folder directly. A hub may be stopped and restarted at any time.
     """
 
     folder: tyro.conf.Positional[Path]
@@ -105,7 +107,7 @@ def watch(command: WatchCommand) -> int:
             str(one.unsent_steps),
             f"{one.residual:.3g}",
         ]
-        if one.state == "left":  # it has deleted its report
+        if one.state == "left":  # a learner deletes its report when it leaves
             reported = ["-"] * len(reported)
         rows.append([str(one.learner), one.state, *moves, *reported])
     title = (

@@ -46,14 +46,15 @@ class LaunchCommand:
         processes: Number of processes on this host. Without `--elastic` it must divide
             the number of workers.
         elastic: Minimum and maximum number of processes that train, such as 2:4.
-        spares: Number of further processes on this host that wait to replace one.
+        spares: Number of further processes on this host that wait to replace a process
+            that dies.
         policy: When to restart the processes.
         listen: Private HOST:PORT of this host, at which other hosts can join.
         join: HOST:PORT on which the first host listens.
         silent_after: Seconds without an answer after which a process or a host of an
             elastic run counts as dead.
-        leave_within: Seconds that survivors of an elastic run have to leave their step,
-            before they are killed and replaced.
+        leave_within: Seconds that the surviving processes of an elastic run get to
+            abandon their current step. After that they are killed and replaced.
     """
 
     processes: Annotated[int, tyro.conf.arg(aliases=["-n"])] = 0

@@ -39,8 +39,8 @@ class PlanCommand(base.OnConfig):
             v5e:4x4. Each device is a worker.
         network: Networks between the nodes, separated by commas: presets or YAML files.
             By default 10gbit,25gbit,100gbit.
-        ports: Network cards per node, each with the bandwidth of the network. By
-            default 1, or the number in the file.
+        ports: Network cards per node, each with the bandwidth of the network. The
+            default is the number in the network's YAML file, or 1.
         hierarchy: Communicate in full precision inside a node, and use the algorithm
             only between nodes.
     """

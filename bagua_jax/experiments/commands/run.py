@@ -28,9 +28,9 @@ class RunCommand(base.OnConfig):
         check: Check the config and all flags, list the run folders, and stop.
         clock: Also predict the training time on a network, as NETWORK:SECONDS with the
             compute time of a step, such as 10gbit:0.01 or lab.yaml:0.01. For random
-            compute times write NETWORK:A+B: A seconds, plus exponentially distributed
-            ones with mean B.
-        figures: Draw the curves as PNG and SVG files, after the page is written.
+            compute times write NETWORK:A+B: A seconds plus an exponentially distributed
+            time with mean B.
+        figures: Draw the curves as PNG and SVG files, after the HTML report is written.
     """
 
     overwrite: bool = False

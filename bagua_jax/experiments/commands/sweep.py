@@ -44,7 +44,7 @@ class SweepCommand(base.OnConfig):
         grid: Fields and their values, such as seed=0..4
             optimizer.learning_rate=0.1,0.03 algorithms=bytegrad,qadam
             algorithms.LABEL.ARGUMENT=a,b. Random values are written uniform(0, 1) and
-            log(1e-4, 1). They are added to the config's `sweep`.
+            log(1e-4, 1). These fields are added to the config's `sweep`.
         draws: Number of random samples for uniform(...) and log(...).
         launcher: Run in this process (`here`), in several processes of this host, or as
             a SLURM job array.
@@ -101,7 +101,7 @@ def main(command: SweepCommand) -> int:
             # In a sweep, divergence is a result and not an error.
             own = dataclasses.replace(run.algorithm, may_diverge=True)
             run = dataclasses.replace(run, algorithm=own)
-            found.setdefault(run.folder, run)  # a field may have no effect
+            found.setdefault(run.folder, run)  # two settings may give the same run
     # Runs that differ only in their seed share a compiled program: keep them together.
     runs = sorted(
         map(folders.find, found.values()),
@@ -157,7 +157,9 @@ def _merge_grid(command: SweepCommand) -> tuple[ExperimentConfig, dict[str, Any]
         config = dataclasses.replace(config, algorithms=chosen)
     known = {own.label for own in (*command.listed, *command.experiment.algorithms)}
     left_out = known - {own.label for own in config.algorithms}
-    for field in config.sweep.keys() - flags.keys():  # unknown ones in flags are errors
+    # Drop the fields of algorithms that were left out. Fields from flags are kept, so
+    # that an unknown label in a flag is reported as an error.
+    for field in config.sweep.keys() - flags.keys():
         if sweep.algorithm_of(field, known) in left_out:
             del grid[field]
     if "task" in grid:
@@ -219,7 +221,7 @@ def _train_runs(runs: Sequence[Run], console) -> list[str]:
     from bagua_jax.experiments.runs import shared
     from bagua_jax.experiments.runs.progress import duration
 
-    load = functools.lru_cache(tasks.load)  # one task object: it compiles once
+    load = functools.lru_cache(tasks.load)  # reuse task objects to compile only once
     kinds: dict[str, list[Run]] = {}
     failures, finished = [], 0
     for run in runs:

@@ -8,7 +8,7 @@ import codecs
 import os
 import signal
 
-TYPE_CHECKING = False  # without importing typing
+TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from typing import TextIO
 
@@ -24,7 +24,7 @@ _ASCII_SUBSTITUTES = str.maketrans("ωδρτγ²·×–—−…•→←‘’�
 
 
 def _replace_with_ascii(error: UnicodeError) -> tuple[str, int]:
-    """Replace a character that the encoding lacks with a similar one or an escape."""
+    """Replace an unencodable character with a similar one, or with an escape code."""
     if not isinstance(error, UnicodeEncodeError):
         raise error
     text = error.object[error.start : error.end].translate(_ASCII_SUBSTITUTES)

@@ -34,11 +34,11 @@ __all__ = ["TuneCommand", "main"]
 class TuneCommand(base.OnConfig):
     """Find the fastest way to communicate on a network, and write it as a config.
 
-    Arguments that the config gives to its algorithms are kept. The others are searched
-    for the shortest predicted step: bucket sizes, communication plans, overlap (on
-    CPUs) and hierarchies (with --cluster). With --target, compressors and intervals are
-    searched as well, for the shortest predicted time to reach the target; short trials
-    measure the steps that this takes. See docs/sweeps.md.
+    Arguments that the config gives to its algorithms are kept. The other arguments are
+    tuned for the shortest predicted step: bucket sizes, communication plans, overlap
+    (on CPUs) and hierarchies (with --cluster). With --target, compressors and intervals
+    are searched as well, for the shortest predicted time to reach the target; short
+    trials measure the steps that this takes. See docs/sweeps.md.
 
     Attributes:
         network: Network between the nodes: 10gbit to 400gbit, ib100 to ib400, wan, geo,
@@ -46,11 +46,11 @@ class TuneCommand(base.OnConfig):
         cluster: NODESxWORKERS such as 2x8, or NODESxGPUS:CHIP such as 16x8:h100. By
             default each worker is a node.
         gradient_seconds: Seconds that a worker computes per step: A, or A+B for A
-            seconds plus exponentially distributed ones with mean B. By default
-            predicted for the chip of the cluster, or measured on this machine.
+            seconds plus an exponentially distributed time with mean B. By default the
+            time is predicted for the chip of the cluster, or measured on this machine.
         target: Value that the task's first metric must reach: a minimum for an
             accuracy, and a maximum for any other metric.
-        seeds: Number of seeds in the last trials.
+        seeds: Number of seeds in the final round of trials.
         grid: More fields to search, with their values, as in `bagua-jax sweep`. They
             are added to the config's `sweep`.
         numbers: Numbers of workers to choose from, such as 1,2,4,8,16; needs --target.
@@ -72,7 +72,7 @@ class TuneCommand(base.OnConfig):
 
 
 def main(command: TuneCommand) -> int:
-    """Search, print the table, and write config, numbers and figure."""
+    """Run the search, print the table, and write the config, JSON file and figure."""
     config, numbers = command.experiment, _parse_worker_counts(command)
     per_node, chip = None, None
     if command.cluster:
@@ -291,7 +291,7 @@ def _parse_worker_counts(command: TuneCommand) -> list[int]:
 def _build_grid(
     command: TuneCommand, algorithm: AlgorithmConfig, tunable: dict[str, Any]
 ) -> dict[str, Any]:
-    """Combine an algorithm's unset arguments with the sweep of config and flags."""
+    """Combine an algorithm's tunable arguments with the config's sweep and --grid."""
     grid = dict(command.experiment.sweep) | sweep.parse_grid(command.grid)
     if {"seed", "algorithms", "workers"} & grid.keys():
         raise ConfigError(

@@ -19,8 +19,8 @@ class WhatIfCommand:
     the compute time, and writes a JSON file and a heat map.
 
     Attributes:
-        overlap: Communication that overlaps with compute: `none`, or `transfer` for the
-            time that the bytes take, without latencies.
+        overlap: Communication that overlaps with compute: `none`, or `transfer` to
+            overlap the transfer time but not the latencies.
         output: Folder for the JSON file and the figure.
         docs: Also write the page what_if.md and its figure, without overlap, to this
             folder.

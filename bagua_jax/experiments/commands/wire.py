@@ -33,7 +33,7 @@ class WireCommand(base.OnConfig):
             cluster.
         hierarchy: Communicate in full precision inside a node, and use the algorithm
             only between nodes.
-        json: File for the numbers.
+        json: JSON file to which the counts are written.
         verbose: List all collectives.
     """
 

@@ -73,7 +73,8 @@ _MAX_FLOAT = 3.4e38  # float32
 _MIN_POSITIVE = math.ulp(0.0)
 _MAX_ALGORITHMS = 100
 _MAX_WORKERS = 4_096  # a complete graph of n workers has n^2 messages
-_MAX_NAME_BYTES = 100  # a folder's name adds hash and seed; its limit is 255 bytes
+# A folder name may have 255 bytes, and also contains a hash and the seed.
+_MAX_NAME_BYTES = 100
 
 _COUNT_FIELDS = (
     *("steps", "batch_size", "accumulate", "eval_every", "checkpoint_every"),
@@ -244,7 +245,7 @@ class OptimizerConfig:
 
 
 def without_former(now: OptimizerConfig, before: OptimizerConfig) -> OptimizerConfig:
-    """Drop the arguments of a config's optimizer if a flag has chosen another one.
+    """Drop the config's optimizer arguments if a flag selects a different optimizer.
 
     Example:
         >>> sgd = OptimizerConfig("sgd", momentum=0.9)
@@ -579,7 +580,7 @@ class Run(Conditions):
     def folder(self) -> Path:
         """Folder of the run: ``<output>/<experiment>/<label>-<hash>-s<seed>``.
 
-        The hash does not include the seed, so runs that differ only in it sort
+        The hash does not include the seed, so runs that differ only in their seed sort
         together.
         """
         facts = {k: v for k, v in self.identity.items() if k != "seed"}
@@ -783,7 +784,7 @@ def _parse_dataclass(cls: type, raw: Any, path: str) -> Any:
         return cls(**values)
     except ConfigError:
         raise
-    except ValueError as error:  # from a class of the library
+    except ValueError as error:  # raised by a library dataclass, such as Memory
         raise ConfigError(f"{where}: {error}") from None
 
 

@@ -137,7 +137,7 @@ def try_out(run: Run) -> None:
 
 
 def uses_optimizer(algorithm: AlgorithmConfig) -> bool:
-    """Return whether an algorithm is chained with an optimizer, or includes one."""
+    """Return whether an algorithm needs a separate optimizer in its chain."""
     return not entry(algorithm.name).is_optimizer
 
 
@@ -224,7 +224,7 @@ def transform(
 def clipped(
     tx: optax.GradientTransformation, norm: float | None
 ) -> optax.GradientTransformationExtraArgs:
-    """Clip all gradients that a transform receives to a norm, unless that is ``None``.
+    """Clip all gradients that a transform receives to ``norm``; ``None`` disables it.
 
     Gradients that an algorithm computes with ``gradient_fn`` are clipped, too.
     """
@@ -253,7 +253,7 @@ def relaxation(
     """Build the algorithm of one run without its optimizer.
 
     Arguments and errors are those of :func:`transform`. If there is a ``factory``, it
-    is called with the same arguments instead of the algorithm's own.
+    is called with the same arguments, instead of the algorithm's own factory.
     """
     algorithm, where = run.algorithm, f"algorithms.{run.label}"
     arguments = dict(algorithm.arguments)
@@ -289,7 +289,8 @@ def relaxation(
     if "topology" in arguments:
         graph = topology(arguments["topology"], run.peers, f"{where}.topology")
         is_mean = all(step.is_mean for step in graph.steps)
-        if "compressor" in arguments or not is_mean:  # otherwise one all-reduce
+        # An uncompressed mean is a single all-reduce, so it has no rounds to limit.
+        if "compressor" in arguments or not is_mean:
             _check_round_limit(graph, f"{where}.topology")
         arguments["topology"] = graph._replace(steps=graph.steps[:turns])
     try:

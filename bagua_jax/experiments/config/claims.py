@@ -9,8 +9,9 @@ which can be chained::
 
 A name is LABEL.METRIC, or LABEL.METRIC@STEP for the value on one step. Labels can
 contain - and /, so write spaces around these operators. METRIC is a metric of the run's
-summary, such as ``eval/loss`` or ``wire/bytes_per_worker``, or with @STEP one of its
-``metrics.jsonl``. Times are excluded, because they depend on the machine.
+summary, such as ``eval/loss`` or ``wire/bytes_per_worker``, or, with @STEP, a metric
+from the run's ``metrics.jsonl``. Times are excluded, because they depend on the
+machine.
 """
 
 import ast
@@ -44,7 +45,7 @@ _COMPARISONS = {
     ast.GtE: (">=", operator.ge),
     ast.Eq: ("==", operator.eq),
 }
-_FUNCTIONS = {  # each with its possible numbers of arguments
+_FUNCTIONS = {  # name -> (function, allowed numbers of arguments)
     "min": (min, range(2, 100)),
     "max": (max, range(2, 100)),
     "abs": (abs, range(1, 2)),
@@ -316,7 +317,7 @@ def judge(
             summary, metric = summary["wire"], metric.removeprefix("wire/")
         if summary.get("diverged") and metric not in _DIVERGED_RUN_METRICS:
             raise _MissingMetric(f"{label} diverged")
-        if metric not in summary:  # added to the task after this run
+        if metric not in summary:  # the task gained this metric after the run
             raise _MissingMetric(f"{label} has no {metric}")
         return summary[metric]
 

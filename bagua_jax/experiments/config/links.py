@@ -28,8 +28,8 @@ def by_speed(ratio: float, network: str) -> BySpeed:
 
     ``network.by_speed`` chooses the ratios so that no link takes longer than the
     slowest one. There is one gossip step per kind of link. The ``consensus_step_size``
-    of the config applies to the slowest links. For links that send r times as much it
-    is sqrt(r) times larger, at most 1.
+    of the config applies to the slowest links. For links that send r times as much, the
+    step size is sqrt(r) times larger, but at most 1.
 
     Args:
         ratio: factor by which the slowest link sends fewer bytes; at least 1.

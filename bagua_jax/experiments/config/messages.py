@@ -27,7 +27,7 @@ AGAIN = (
     "folder to `replaced` next to it."
 )
 """Advice on how to fix a damaged run folder."""
-_MAX_MESSAGE_BYTES = 1_500  # bytes
+_MAX_MESSAGE_BYTES = 1_500
 _MAX_VALUE_CHARS = 200  # characters of a value in a message
 
 
@@ -48,7 +48,7 @@ class RunError(RuntimeError):
 class Diverged(RunError):
     """A loss or an evaluation metric is not finite."""
 
-    status = 4  # exit status of an asynchronous worker; it stops the others
+    status = 4  # if an asynchronous worker exits with this, the others are stopped
 
 
 _ALIASES = {  # names in other libraries

@@ -63,7 +63,7 @@ def find(name: str, registry: Mapping[str, Any], what: str, where: str) -> Any:
         raise ConfigError(f"{error} Write your own as package.module:name.")
     module_name, _, attribute = name.partition(":")
     if module_name.partition(".")[0] in sys.stdlib_module_names:
-        raise ConfigError(  # do not import os:system
+        raise ConfigError(  # a config must not call, say, os:system
             f"{where}: {quote(name)} is in Python's standard library. Name a module "
             "of your own."
         )

@@ -28,7 +28,8 @@ __all__ = [
 
 def _find_optax_optimizers() -> dict[str, Callable[..., Any]]:
     """Return all functions of optax whose first argument is a learning rate."""
-    # These also need the loss of a step, per-sample gradients, or a key.
+    # These optimizers are left out, because they also need the loss of a step,
+    # per-sample gradients, or a key.
     unfit = ("lbfgs", "momo", "momo_adam", "sophia", "dpsgd", "noisy_sgd")
     found = {}
     for module in (optax.contrib, optax):
@@ -116,7 +117,7 @@ def wsd(
 def _with_warmup(
     peak: float, warmup_steps: int, rest: optax.Schedule
 ) -> optax.Schedule:
-    """Add a linear warm-up to a schedule; its first rate is above 0."""
+    """Add a linear warm-up to a schedule; the first learning rate is above 0."""
     if not warmup_steps:
         return rest
     rise = optax.linear_schedule(peak / (warmup_steps + 1), peak, warmup_steps)
@@ -181,7 +182,7 @@ MASKS = {
 
 
 def _galore_axes(params: optax.Params, layers: stacking.Names | None = None) -> Any:
-    """Select matrices, and treat those of stacked layers as one tall matrix."""
+    """Select matrices, and treat a stack of layer matrices as one tall matrix."""
     together = optax.contrib.GaLoreDimensionNumbers((0, 1), 2)
     axes = {2: optax.contrib.GaLoreDimensionNumbers(), 3: together}
     counts = stacking.dimensions(params, layers, "stacking.dimensions")
@@ -227,7 +228,8 @@ def build(
         if name not in known:
             own, what = ["learning_rate", *known], f"parameter of {chosen.name}"
             raise unknown(f"{where}.{name} = {quote(value)}", name, own, what)
-    # If several runs share a program, its inputs were already checked as numbers.
+    # If several runs share a program, some arguments are arrays (inputs of that
+    # program). Their values were already checked as numbers.
     inputs = {k: v for k, v in given.items() if isinstance(v, jax.Array)}
     written = {k: v for k, v in given.items() if k not in inputs}
     arguments = names.bind(chosen.name, known, written, where) | inputs

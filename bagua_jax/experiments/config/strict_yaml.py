@@ -25,7 +25,7 @@ __all__ = [
 ]
 
 MAX_BYTES = 65_536
-"""Maximum size of a document; the largest config of the package has 2,000 bytes."""
+"""Maximum size of a document; the package's largest config has about 2,400 bytes."""
 _MAX_VALUES = 5_000  # counted after aliases are expanded
 _MAX_STRING_CHARS = 4_096
 _MAX_DEPTH = 20
@@ -62,7 +62,8 @@ def write_yaml(value: Any) -> str:
 def read_yaml(text: str, source: str = "config") -> Any:
     """Read YAML in which 1e-3 is a number, None is null and a repeated key an error.
 
-    Integers with leading zeros, such as 010, are read as strings, and so are times.
+    Integers with leading zeros, such as 010, are read as strings, and so are times such
+    as 1:30.
 
     Args:
         text: one document.

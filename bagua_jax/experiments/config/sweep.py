@@ -90,7 +90,7 @@ def values(written: Any, where: str) -> list[Any] | tuple[str, float, float]:
 
 
 def algorithm_of(path: str, labels: Iterable[str]) -> str:
-    """Return the label of the algorithm that a path names, or an empty text.
+    """Return the label of the algorithm that a path names, or an empty string.
 
     Example:
         >>> labels = ["diloco-8-0", "diloco-8-0.5"]  # labels can contain dots

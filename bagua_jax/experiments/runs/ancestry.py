@@ -4,8 +4,9 @@
 takes parameters and moments of a run of any algorithm, and continues with that run's
 next batch.
 
-``ancestry.json`` in the new run's folder and its summary name the earlier run, its
-step, and its number of workers. The new run counts its steps from 0.
+The earlier run, its step and its number of workers are recorded in the new run's
+summary, and in ``ancestry.json`` in the new run's folder. The new run counts its steps
+from 0.
 """
 
 from pathlib import Path
@@ -104,7 +105,7 @@ def _resize_state(ancestor: Ancestor, run: Run, task: Task, like: TrainState) ->
 
 
 def started(ancestor: Ancestor, run: Run, task: Task) -> TrainState:
-    """Initialize a run at the parameters of another, whatever their algorithms.
+    """Initialize a run from another run's parameters; their algorithms may differ.
 
     If both runs use an optimizer of the same name, its state is kept, except for the
     step of its schedule. Every worker gets the mean over the earlier workers. The state

@@ -14,8 +14,9 @@ By default, the store of islands is the subfolder ``store``.
 
 Steps and events are journals with copies (:mod:`bagua_jax.experiments.runs.integrity`).
 A mark is a journal's record count and last checksum. Each step record has the mark of
-the events before it, and a checkpoint the marks of both journals. Records up to these
-marks must exist. If a power failure loses later ones, the run continues without them.
+the events before it, and a checkpoint has the marks of both journals. Records up to
+these marks must exist. If a power failure loses later records, the run continues
+without them.
 """
 
 import contextlib
@@ -84,8 +85,8 @@ class Setting(NamedTuple):
         timeout_s: how long to wait for an answer.
         pace_s: minimum seconds per step for each worker; empty for no minimum.
         most_s: seconds after which a worker stops, however many steps it has taken.
-        staleness: maximum number of steps between a snapshot and its correction. A
-            worker waits rather than exceed it.
+        staleness: maximum number of steps between sending the parameters and applying
+            the result of the exchange. At this bound the worker waits.
         store: storage that islands share; empty for the run's folder.
         quorum: number of moves (parameter changes of workers) that islands wait for;
             ``None`` to wait for all workers.
@@ -488,7 +489,7 @@ def work(
             if returns and not replica.steps and saved is not None:
                 params, train.state = saved.state((params, train.state))
                 replica.adopt(params, saved.steps)
-            del saved  # as large as the model and its optimizer
+            del saved  # free memory: it holds the model and the optimizer state
             train.steps = replica.steps
             recorder.start(replica.steps)
             until = time.monotonic() + setting.most_s
@@ -704,9 +705,9 @@ def averaged(
 ) -> Iterator[dict[str, float]]:
     """Evaluate the average of the workers' models over time.
 
-    It is evaluated at each record of the worker with the most records, and at the end.
-    The average uses the newest model of each worker at that time, or the initial model
-    if the worker has no record yet.
+    The average is evaluated at each record of the worker with the most records, and at
+    the end. The average uses the newest model of each worker at that time, or the
+    initial model if the worker has no record yet.
 
     Args:
         run: the run.
@@ -774,7 +775,7 @@ def waited(run: Run, folder: Path) -> list[float]:
 
 
 def why_not_replayed(run: Run, folder: Path) -> str:
-    """Return why a run cannot be replayed, or an empty text if it can."""
+    """Return why a run cannot be replayed, or an empty string if it can."""
     for worker in range(run.workers):
         lines = integrity.read(folder / _journal_names(worker)[0], run.key).records
         if [line["starts"] for line in lines if "starts" in line] != [0]:

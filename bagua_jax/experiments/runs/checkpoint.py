@@ -172,7 +172,7 @@ def restore(
         like: tree of arrays with the structure, dtypes and placement of the state.
         identity: identity of the run. A checkpoint must have the same identity or key.
         trouble: returns why the run's records do not match the marks of a checkpoint,
-            or an empty text.
+            or an empty string if they match.
         say: prints a message about each checkpoint that is skipped.
         run: the run's key.
 
@@ -180,8 +180,8 @@ def restore(
         Step, state and marks; ``(0, like, {})`` if there is no complete checkpoint.
 
     Raises:
-        RunError: if a checkpoint belongs to another run, or there are complete ones and
-            none is usable. Nothing is deleted then.
+        RunError: if a checkpoint belongs to another run, or if there are complete
+            checkpoints and none is usable. Nothing is deleted then.
     """
     step, marks = processes.from_first(
         lambda: _select_checkpoint(folder, identity, trouble, say, run), RunError
@@ -206,7 +206,7 @@ def restore(
 
 
 def _read_arrays(get: Callable[..., Any], *args: Any) -> Any:
-    """Read stored arrays; if an old checkpoint needs a missing package, name it."""
+    """Read stored arrays; raise RunError if their format needs a missing package."""
     try:
         return get(*args)
     except ModuleNotFoundError as error:
@@ -255,7 +255,8 @@ def _delete_skipped(
 
 
 def _delete_checkpoint(place: Path) -> None:
-    (place / _SEAL).unlink(missing_ok=True)  # first, so that it counts as incomplete
+    # Delete the seal first, so that a partly deleted checkpoint counts as incomplete.
+    (place / _SEAL).unlink(missing_ok=True)
     shutil.rmtree(place)
 
 

@@ -2,7 +2,8 @@
 
 Later commands add runs to an experiment, and its report covers all run folders. A run
 of an earlier command is compared if the config would still produce the same run. A run
-with other steps, another seed or another task is listed with the differences.
+with a different number of steps, seed or task is left out, and listed with its
+differences.
 """
 
 import dataclasses
@@ -62,7 +63,8 @@ class Comparison(NamedTuple):
         left_out: runs of earlier commands with other settings.
         verdicts: results of the claims about the compared runs, and about runs that
             failed.
-        unjudged: number of claims about other runs.
+        unjudged: number of claims that were not checked, because they refer to other
+            runs.
         holds: whether all claims about runs of this command hold.
     """
 

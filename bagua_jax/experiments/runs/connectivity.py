@@ -99,7 +99,7 @@ def listen(port: int, wait: float) -> Iterator[Finding]:
     """
     usable = [a for a in addresses.interfaces().values() if addresses.is_private(a)]
     usable = [a for a in usable if not addresses.is_loopback(a)] or usable
-    mine = _describe_host()  # slow, so it comes before the connection
+    mine = _describe_host()  # slow, so do it before connecting
     try:
         server = socket.create_server(("", port))
     except OSError as error:
@@ -156,7 +156,7 @@ def connect(address: str, port: int, wait: float) -> Iterator[Finding]:
             address, port = addresses.split(address)
         except ValueError as error:
             raise ConfigError(f"--connect: {error}") from None
-    mine = _describe_host()  # slow, so it comes before the connection
+    mine = _describe_host()  # slow, so do it before connecting
     until, reported = time.monotonic() + wait, ""
     while True:
         try:
@@ -235,7 +235,7 @@ class _Peer:
 
 
 def _describe_host() -> dict[str, Any]:
-    """Collect the facts about this host that the other one compares with its own."""
+    """Collect the facts about this host that the other host compares with its own."""
     mine: dict[str, Any] = {"doctor": 1, "host": socket.gethostname(), "fault": ""}
     mine["facts"] = {k: str(v) for k, v in processes.environment().items()}
     own = (addresses.INTERFACE, addresses.CLOSED)
@@ -244,7 +244,8 @@ def _describe_host() -> dict[str, Any]:
         mine["address"] = addresses.listening(2)
     except ValueError as error:
         mine["address"], mine["fault"] = "", str(error)
-        with contextlib.suppress(ValueError):  # enough if both ends are on one host
+        # Fall back to a local address, which is enough if both ends are on one host.
+        with contextlib.suppress(ValueError):
             mine["address"] = addresses.listening()
     return mine
 
@@ -264,7 +265,7 @@ def _check_pair(
         mine: facts about this host.
         other: facts about the other host, if it has sent them already.
         where: address of the other host, for messages.
-        connected: whether this host opened the connection. It then starts each check.
+        connected: whether this host opened the connection, and so starts each check.
     """
     stage = "exchanging facts"
     try:

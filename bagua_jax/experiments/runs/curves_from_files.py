@@ -87,7 +87,7 @@ def read_curve(path: Path) -> Finished:
 
 
 def _metric_name(name: str) -> str:
-    """Return our metric name for the name of a column or tag, or an empty text.
+    """Return our metric name for the name of a column or tag, or an empty string.
 
     >>> [*map(_metric_name, ("val_loss", "loss", "run 3 - test/acc", "epoch_time"))]
     ['eval/loss', 'train/loss', 'eval/accuracy', '']

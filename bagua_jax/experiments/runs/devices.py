@@ -27,7 +27,7 @@ __all__ = [
 ]
 
 _MAX_SIMULATED = 256
-"""Maximum number of simulated workers that get host devices; more take minutes."""
+"""Largest simulation that gets a host device per worker; more would take minutes."""
 
 
 class NotJoined(RunError):
@@ -105,8 +105,8 @@ def facts_of(config: ExperimentConfig) -> dict[str, Any]:
 def prepare_host_devices(config: ExperimentConfig) -> None:
     """Make a host device for each worker, and cache compiled programs on disk.
 
-    A simulation needs them too, because its step is also compiled for separate devices
-    to count its traffic.
+    A simulation needs host devices too, because its step is also compiled for separate
+    devices to count its traffic.
     """
     if config.where != "simulate":
         request_host_devices(config.workers)

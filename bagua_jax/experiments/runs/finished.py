@@ -34,7 +34,8 @@ class Finished(NamedTuple):
         settings: all settings that determine the run's results, flattened:
             ``{"workers": 8, "seed": 0, "optimizer.learning_rate": 0.1,
             "algorithm.name": "bytegrad", ...}``. Runs of ``bagua-jax async`` have
-            ``where`` "async" and its flags, such as ``async.exchange``.
+            ``where`` set to "async", and also have the flags of that command, such as
+            ``async.exchange``.
         summary: the final numbers, from ``summary.json``.
         metrics: one record per step, from ``metrics.jsonl``: ``step``, ``train/loss``
             and, on evaluated steps, ``eval/...`` and ``consensus/...``. With
@@ -67,8 +68,8 @@ def load(folder: str | Path) -> list[Finished]:
         The runs, sorted by folder. Unfinished runs are left out.
 
     Raises:
-        RunError: if there is no finished run, or a file of one is damaged. The message
-            names the file.
+        RunError: if there is no finished run, or a file of a finished run is damaged.
+            The message names the file.
 
     Example::
 

@@ -34,7 +34,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-import bagua_jax  # processes is imported on first use, so help needs no jax
+import bagua_jax  # loads `processes` on first use, so --help needs no jax
 from bagua_jax._internal import formats, warning
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments.config import Run
@@ -185,7 +185,7 @@ def find(run: Run, folder: Path | None = None) -> Run:
     Two configs describe the same run if they are equal after all arguments are filled
     in, with the names of this version. So a run is found even if a later version added
     or renamed arguments of its algorithm. If a default has changed, the run continues
-    with the old one.
+    with the old default.
 
     Args:
         run: the run.
@@ -272,7 +272,7 @@ def require_writable(folder: Path) -> None:
     """Make a folder, and check that files can be written to it.
 
     Raises:
-        RunError: if they cannot.
+        RunError: if the folder cannot be created or written to.
     """
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -295,7 +295,7 @@ def opened(
     """Open or make the folder of a run, to write to it.
 
     A folder of format 1 is converted to the current format. A damaged config is written
-    again, because all other files state which run they belong to.
+    again, which is safe because all other files state which run they belong to.
 
     Args:
         run: the run, as returned by :func:`find`.
@@ -353,8 +353,8 @@ def open_run(run: Run, *, overwrite: bool, folder: Path | None = None) -> Path:
 def as_begun(task: "Task", folder: Path) -> "Task":
     """Return a task as it was defined in the version that started the run.
 
-    Formats 1 and 2 had neither sample weights nor stacked layers. Their runs continue
-    without both, because the stored optimizer state has no place for them.
+    Formats 1 and 2 had neither sample weights nor stacked layers. Runs in these formats
+    continue without either, because the stored optimizer state has no place for them.
 
     Args:
         task: task of the run.
@@ -482,7 +482,7 @@ class RunFolder:
         return {k: integrity.read(self.path / k, self.run.key) for k in names}
 
     def differ_from(self, marks: Mapping[str, Mark]) -> str:
-        """Return why the records do not match the marks, or an empty text."""
+        """Return why the records do not match the marks, or an empty string."""
         faults = (
             self._old_records[name].differ_from(mark) for name, mark in marks.items()
         )
@@ -493,7 +493,8 @@ class RunFolder:
         """Open the records for writing, by file name.
 
         Args:
-            marks: later records are dropped. Without marks all records are dropped.
+            marks: records after these marks are dropped. Without marks all records are
+                dropped.
         """
         with contextlib.ExitStack() as files:
             journals = {}

@@ -1,8 +1,8 @@
 """Files with checksums: journals of records, JSON documents and texts.
 
 Journals
-    A :class:`Journal` is a JSON Lines file. Each line has three keys after those of the
-    record: ``run``, the key of the run; ``format``, the number of
+    A :class:`Journal` is a JSON Lines file. Each line has three extra keys after the
+    record's own: ``run``, the key of the run; ``format``, the format number from
     :mod:`bagua_jax._internal.formats`; and ``check``, the beginning of the SHA-256 of
     the previous line's check and this line. This identifies the first line that was
     altered, lost, repeated, or copied from another file or run. Every record is written
@@ -176,7 +176,7 @@ class Records(NamedTuple):
     newer: bool = False
 
     def differ_from(self, mark: Mark) -> str:
-        """Return why the records do not match a mark, or an empty text."""
+        """Return why the records do not match a mark, or an empty string."""
         count, check = mark
         if count > len(self.records):
             short = f"{self.path} ends after line {len(self.records)}, of {count}"
@@ -300,7 +300,8 @@ def _decode_line(line: bytes, run: str, before: str) -> tuple[dict[str, Any], st
 class Journal:
     """A file to which records are appended.
 
-    It can be the text file to which :func:`bagua_jax.asynchrony.PairGossip` logs.
+    A journal can be passed as the ``log`` file of
+    :func:`bagua_jax.asynchrony.PairGossip`.
 
     Args:
         path: path of the file; an existing one is replaced.
@@ -352,7 +353,7 @@ class Journal:
         return "".join(lines), (count + len(lines), check)
 
     def append(self, records: Iterable[Mapping[str, Any]]) -> None:
-        """Append all records to the file and its copy, or none.
+        """Append records to the file and its copy; on failure, none are appended.
 
         Raises:
             OSError: if they cannot be written.

@@ -25,7 +25,7 @@ algorithms:
 claims:
   - dcd-half.eval/distance_to_optimum < 2 * exact.eval/distance_to_optimum
   - dcd-tenth.diverged
-  # It gets no closer to the optimum than the initial point, 0.
+  # Naive gossip gets hardly closer to the optimum than the initial point, 0.
   - min(naive-half.eval/distance_to_optimum, naive-sign.eval/distance_to_optimum) > 0.8 * exact.eval/distance_to_optimum@0
   - max(choco-tenth.eval/distance_to_optimum, choco-sign.eval/distance_to_optimum) < 0.1 * exact.eval/distance_to_optimum@0
   - choco-tenth.wire/bytes_per_worker < 0.15 * exact.wire/bytes_per_worker

@@ -20,10 +20,10 @@ algorithms:
   # One bucket per leaf, because the three problems need different scales.
   - {name: compressed_mean, label: feedback, compressor: sign(l1), plan: all_gather, bucket_bytes: 4}
 claims:
-  # x/4: signs move x by +0.01/2 per step, gradients by -0.01/4.
+  # The linear loss is x/4. Per step, signs move x by +0.01/2, and gradients by -0.01/4.
   - abs(sign.eval/linear_loss / (0.01 / 8 * sign.steps) - 1) < 1e-4
   - abs(feedback.eval/linear_loss / (-0.01 / 16 * feedback.steps) - 1) < 1e-4
-  # x_1 + x_2 does not change.
+  # With signs, x_1 + x_2 never changes, so the other two losses stay at 1.
   - sign.eval/kink_loss > 0.999
   - sign.eval/least_squares_loss > 0.999
   - max(sgd.eval/kink_loss, feedback.eval/kink_loss) < 0.05

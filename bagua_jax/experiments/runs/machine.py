@@ -45,14 +45,14 @@ def environment() -> dict[str, Any]:
 
 
 _ACCELERATOR_GLOBS = ("nvidia[0-9]*", "nvhost*", "dxg", "kfd", "accel*", "vfio/[0-9]*")
-"""Names of GPUs and TPUs in /dev on Linux."""
+"""Glob patterns for the device files of GPUs and TPUs in /dev on Linux."""
 
 
 def expect_no_accelerator() -> None:
     """Suppress JAX's warnings about missing GPUs and TPUs on machines without them.
 
-    The extra ``plan`` installs the plugins of both everywhere. Call this before jax is
-    imported.
+    The ``plan`` extra installs the GPU and TPU plugins on every machine. Call this
+    before jax is imported.
     """
     none = not any(any(Path("/dev").glob(name)) for name in _ACCELERATOR_GLOBS)
     if none and sys.platform.startswith("linux") and find_spec("libtpu"):
@@ -72,8 +72,8 @@ def keep_freed_memory() -> None:
     """Make glibc keep freed memory for reuse, instead of returning it to the system.
 
     On CPUs XLA frees the results of a step, and the system would have to allocate and
-    clear the same pages for the next step, which can take half of its time. The process
-    keeps the largest size that it ever had.
+    clear the same pages for the next step, which can take half of the step time. As a
+    result, the memory use of the process stays at its peak.
     """
     trim_threshold, top_pad, mmap_max, arena_max = -1, -2, -4, -8  # from malloc.h
     with contextlib.suppress(AttributeError, OSError, TypeError):
@@ -94,7 +94,8 @@ def _package_versions() -> dict[str, str]:
     return versions
 
 
-@functools.cache  # the commit of the loaded modules, even if it changes later
+# Cached, so that later runs report the loaded code even if the checkout changes.
+@functools.cache
 def _git_commit() -> str | None:
     """Return the commit of this package's checkout, with a + if files were changed."""
     here = Path(__file__).resolve().parent

@@ -1,7 +1,8 @@
 """Read and convert run folders of format 1, which commit 2ad59cb wrote.
 
-Its files have no checksums, keys or format numbers, and records of asynchronous runs
-have other names. :func:`read` converts a finished run without changing its files.
+Files of format 1 have no checksums, run keys or format numbers, and the records of
+asynchronous runs use different field names. :func:`read` converts a finished run in
+memory, without changing its files.
 :func:`seal` rewrites a folder in the current format before a command continues the run.
 """
 
@@ -53,8 +54,8 @@ def is_older(folder: Path) -> bool:
 def today(path: Path) -> tuple[Run, Run, Run]:
     """Read the config of a run of any version.
 
-    New arguments get their defaults. If this version does not have the algorithm, or it
-    no longer accepts the arguments, they stay as written.
+    New arguments get their defaults. If this version does not have the algorithm, or
+    the algorithm no longer accepts the arguments, the run is returned as written.
 
     Returns:
         Three runs: the run with all arguments, named as in this version; the run that
@@ -62,7 +63,7 @@ def today(path: Path) -> tuple[Run, Run, Run]:
         changed; and the run as written.
 
     Raises:
-        ConfigError: if it is not the config of a run.
+        ConfigError: if the file is not the config of a single run.
     """
     config = configs.load(path)
     raw = configs.only_run(config, path)
@@ -137,8 +138,8 @@ def read(run: Run, folder: Path) -> Contents:
 
 
 def _read_records(path: Path) -> list[dict[str, Any]]:
-    """Read JSON Lines up to the first incomplete one."""
-    added = ("format", "run", "check")  # left by an interrupted conversion
+    """Read the records of a JSON Lines file, up to the first incomplete line."""
+    added = ("format", "run", "check")  # fields left by an interrupted conversion
     found = integrity.peek(path)
     return [{k: v for k, v in each.items() if k not in added} for each in found]
 
@@ -231,11 +232,11 @@ def seal(run: Run, folder: Path) -> None:
 def _seal_checkpoints(
     run: Run, folder: Path, journals: Mapping[str, list[dict[str, Any]]]
 ) -> None:
-    """Add the marks of earlier records to each checkpoint."""
+    """Store in each checkpoint the count and checksum of the records up to its step."""
     checks = {name: integrity.read(folder / name, run.key).checks for name in journals}
     for path in folder.glob("checkpoints/*/seal.json"):
         if not (value := integrity.glance(path)):
-            continue  # a damaged one is reported when it is read
+            continue  # a damaged checkpoint is reported when it is restored
         step, marks = int(path.parent.name), {}
         for name, records in journals.items():
             count = sum(record["step"] <= step for record in records)
@@ -251,10 +252,10 @@ def seal_worker(run: Run, folder: Path, worker: int) -> None:
     Args:
         run: the run, with the key for its files.
         folder: folder of the run.
-        worker: its index.
+        worker: index of the worker.
 
     Raises:
-        RunError: if its checkpoint cannot be read.
+        RunError: if the worker's checkpoint cannot be read.
         OSError: if a file cannot be written.
     """
     steps, events = (f"{name}-{worker}.jsonl" for name in ("steps", "events"))
@@ -284,7 +285,8 @@ def _checksum_models(
     for record in records:
         if "step" not in record:
             yield record
-        elif (model := next(models, None)) is not None:  # None after a crash
+        # After a crash, the models of the last records may be missing.
+        elif (model := next(models, None)) is not None:
             yield record | {"model": integrity.check_of(model.tobytes())}
 
 

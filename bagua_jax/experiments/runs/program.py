@@ -55,8 +55,8 @@ _WIRE_METRICS = (
 class TrainState(NamedTuple):
     """Everything that the next step needs, apart from the data."""
 
-    params: optax.Params  # has a worker axis if workers have their own
-    opt_state: optax.OptState  # worker-local leaves have that axis, too
+    params: optax.Params  # has a worker axis if each worker has its own model
+    opt_state: optax.OptState  # worker-local leaves have a worker axis
 
 
 class Program(NamedTuple):
@@ -87,7 +87,7 @@ class Program(NamedTuple):
     own: Any = None
 
     def feed(self, batches: Sequence[Any]) -> Any:
-        """Join the batches of all runs, each with leaves [own, B, ...], for a step."""
+        """Join the runs' batches (leaves [local workers, B, ...]) for one step."""
         if self.own is None:
             return self.workers.stack(batches[0])
         return jax.tree.map(lambda *rows: np.stack(rows), *batches)
@@ -131,7 +131,7 @@ def gradient(
         return loss_and_grad
 
     def weights_and_divisor(parts):
-        """Return the weight of each part, and the divisor of their weighted sum."""
+        """Return each micro-batch's weight, and the divisor of the weighted sum."""
         if weight is None:
             return None, run.accumulate
         weights = jax.vmap(weight)(parts).astype(jnp.float32)
@@ -151,7 +151,7 @@ def gradient(
             means = loss_and_grad(params, part)
             if weight is None:
                 return means
-            # Parts with weight 0 may be NaN.
+            # The loss and gradient of a micro-batch with weight 0 may be NaN.
             scale = lambda x: jnp.where(weight > 0, x * weight, 0)  # noqa: E731
             return jax.tree.map(lambda x: scale(x).astype(x.dtype), means)
 
@@ -219,7 +219,8 @@ def functions(
         loss, grads = loss_and_grad(state.params, batch)
         is_finite, in_a_row = jnp.ones([], bool), jnp.zeros([], jnp.int32)
         if skips:
-            # The gradient of a loss that is not finite can be finite.
+            # A NaN or infinite loss can have a finite gradient. Set the gradient to
+            # NaN in that case, so that the step is skipped.
             grads = jax.tree.map(
                 lambda g: jnp.where(numerics.is_finite(loss), g, jnp.nan), grads
             )
@@ -252,7 +253,7 @@ def build(run: Run, task: Task, workers: Workers, batch: Any) -> Program:
         run: the run.
         task: the task to train.
         workers: the workers.
-        batch: one batch of this process's workers, with leaves [own, B, ...].
+        batch: one batch of this process's workers, with leaves [local workers, B, ...].
 
     Raises:
         ConfigError: if ``overlap`` is set and the devices are not CPUs.
@@ -326,7 +327,8 @@ def compile_once(
 
     Args:
         lowered: the program.
-        devices: the devices on which it runs, in order; its text does not include them.
+        devices: the devices on which the program runs, in order. They are part of the
+            cache key, because the program text does not include them.
     """
     facts = (lowered.as_text(), str(lowered.in_tree), str(lowered.out_tree))
     facts += tuple(map(str, devices))
@@ -339,7 +341,7 @@ def compile_once(
 
 
 def forget_compiled() -> None:
-    """Drop the programs of :func:`compile_once`, which keep their backend alive."""
+    """Clear the cache of :func:`compile_once`, whose programs keep a backend alive."""
     _compiled_cache.clear()
 
 
@@ -380,8 +382,9 @@ def metric_names(run: Run, judged: Sequence[str]) -> dict[bool, list[str]]:
         judged: metrics of the task's evaluation.
 
     Returns:
-        The key ``False`` has the metrics of the summary, without times; those under
-        ``wire`` are named ``wire/...``. The key ``True`` has the metrics of a step.
+        Two lists of names. The key ``False`` maps to the metrics of the summary,
+        without timings; traffic metrics are named ``wire/...``. The key ``True`` maps
+        to the metrics that are recorded per step.
     """
     names = [f"eval/{name}" for name in judged]
     if catalog.entry(run.algorithm.name).own_params:
@@ -436,5 +439,5 @@ def wire_facts(
 
 
 def warmup_steps(arguments: Mapping[str, Any]) -> int:
-    """Return the length of an algorithm's warm-up."""
+    """Return the number of warm-up steps from an algorithm's arguments."""
     return arguments.get("warmup_steps", 0)

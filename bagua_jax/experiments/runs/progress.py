@@ -16,7 +16,7 @@ Show = Callable[[int, float, float, str], None]
 
 
 class Series:
-    """Runs that are trained one after the other, and the time left for all.
+    """Tracks runs that are trained one after the other, to estimate the time left.
 
     Args:
         pending: for each run, whether it has yet to be trained.
@@ -38,7 +38,7 @@ class Series:
 
     @property
     def place(self) -> str:
-        """The current run, such as ``2 of 6``."""
+        """The position of the current run in the series, such as ``2 of 6``."""
         return f"{self.index + 1} of {len(self.pending)}"
 
     def left(self, seconds: float) -> str:
@@ -72,7 +72,7 @@ def progress(console: Console, label: str, done: int, steps: int) -> Iterator[Sh
         yield _make_line_printer(console, label, done, steps)
         return
     counts = len(f"{steps}/{steps}")
-    columns = (  # a narrow terminal cuts the last one
+    columns = (  # a narrow terminal truncates the last column
         TextColumn("[bold]{task.description}", table_column=Column(min_width=27)),
         BarColumn(bar_width=16, table_column=Column(min_width=8)),
         MofNCompleteColumn(table_column=Column(min_width=counts, no_wrap=True)),

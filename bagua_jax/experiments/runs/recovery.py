@@ -3,7 +3,8 @@
 With ``--restarts`` or ``--elastic`` the state is copied to the host's memory between
 checkpoints. A run keeps the workers of its config, whatever the number of processes.
 Its data order, metrics and claims are therefore the same as without a failure. A world
-is the set of processes that train together in an elastic run.
+is the set of processes that train together in an elastic run. A mark is the number of
+records in a metrics or timing file, together with the checksum of the last record.
 """
 
 import contextlib
@@ -27,7 +28,7 @@ from bagua_jax.experiments.runs.integrity import Mark
 __all__ = ["Recovery", "current", "in_world", "worlds"]
 
 _WORLDS_FILE = "worlds.json"
-_LAUNCH_FILE = ".launch"  # names the last launch that opened a run's folder
+_LAUNCH_FILE = ".launch"  # names the last launch that overwrote a run's folder
 _elastic_recovery: "Recovery | None" = None
 
 
@@ -44,7 +45,8 @@ class Recovery:
     def __init__(self, folder: Path, world: int, launch: str, line: Line | None = None):
         self.folder, self.line = folder, line
         self._world, self._launch = world, launch
-        self._steps_before = self._total_steps = 0  # all runs, without/with this one
+        # Steps summed over the runs of the command, without and with the current run.
+        self._steps_before = self._total_steps = 0
         self._copy_seconds = 0.0
         self._has_copied = False  # the first copy may compile, and is not timed
         self._seconds_since_copy = 0.0  # training time only
@@ -52,7 +54,7 @@ class Recovery:
     def open(
         self, folder: RunFolder, stack: contextlib.ExitStack, *, overwrite: bool
     ) -> dict[str, Any] | None:
-        """Enter the folder of the next run; overwrite it only once per command."""
+        """Lock and open the next run's folder; overwrite it only once per command."""
         self._steps_before, self._total_steps = (
             self._total_steps,
             self._total_steps + folder.run.steps,
@@ -74,8 +76,8 @@ class Recovery:
     ) -> tuple[int, Any, dict[str, Mark]]:
         """Replace the step, state and marks of a checkpoint with those of a newer copy.
 
-        A copy that lacks the rows of a lost host is not used, because the checkpoint
-        keeps the run exact.
+        A copy that lacks the worker states of a lost host is not used. The run then
+        continues from the checkpoint, so that its results stay exactly the same.
         """
         mark = self.line.entry.origin if self.line else memory.newest(self.folder)
         if mark and self._steps_before + step < mark.step <= self._total_steps:
@@ -96,7 +98,7 @@ class Recovery:
         return step, state, marks
 
     def votes(self) -> tuple[float, float]:
-        """Return the seconds that a copy takes, and 1 if a process wants to join."""
+        """Return the seconds per state copy, and 1 if a process is joining, else 0."""
         return self._copy_seconds, float(bool(self.line and self.line.pace.is_joined))
 
     def keep(
@@ -116,8 +118,9 @@ class Recovery:
             step: steps taken.
             state: the state after these steps.
             marks: marks of the records up to that step.
-            agreed: the seconds of the steps since the last call, and :meth:`votes`;
-                each is the maximum over all processes, so that all decide alike.
+            agreed: the seconds of the steps since the last call, and the two values of
+                :meth:`votes`. Each is the maximum over all processes, so that all
+                processes make the same decision.
         """
         seconds, cost, leaves = agreed
         self._seconds_since_copy += seconds

@@ -2,8 +2,8 @@
 
 The program is that of one run under ``jax.vmap``, with an axis of R runs around the
 axis of workers. That saves tracing, compilation, and the fixed cost of each call and
-operation, but no arithmetic: every run has its own parameters. On a CPU small steps get
-faster, and large ones a little slower (``python -m benchmarks.shared_runs``).
+operation, but no arithmetic: every run has its own parameters. On a CPU, cheap steps
+get faster, and expensive ones a little slower (``python -m benchmarks.shared_runs``).
 """
 
 import contextlib
@@ -42,14 +42,14 @@ __all__ = [
 _MAX_PARAMETERS = 10_000
 """Maximum number of parameters of a model whose runs are batched."""
 _MAX_STEP_FLOPS = 1e7
-"""FLOPs per step above which batching does not make it faster on a CPU."""
+"""FLOPs per step above which batching runs gives no speedup on a CPU."""
 _MAX_RUN_FLOPS = 4e11
-"""FLOPs per run (about 20 s) above which slower steps cost more time than
-shared tracing saves."""
+"""FLOPs per run (about 20 s) above which batching loses more time through slower steps
+than it saves by tracing only once."""
 _MAX_WORKERS = 1_024
-"""Maximum number of workers of all runs of a batch."""
+"""Maximum number of workers, summed over all runs that are batched together."""
 
-_ArgumentKey = tuple[str, str]  # "algorithm" or "optimizer", and a name
+_ArgumentKey = tuple[str, str]  # ("algorithm" or "optimizer", argument name)
 
 
 def _traceable_arguments(run: Run) -> dict[_ArgumentKey, int | float]:
@@ -72,7 +72,7 @@ def kind(run: Run) -> str:
 
 
 def cannot_batch_reason(run: Run, task: Task) -> str:
-    """Return why a run cannot share a program with others, or an empty text."""
+    """Return why a run cannot share a program with others, or "" if it can."""
     if run.where != "simulate":
         return f"where is {run.where}"
     for name in ("track", "resume_from", "start_from"):
@@ -82,7 +82,8 @@ def cannot_batch_reason(run: Run, task: Task) -> str:
     size = sum(math.prod(x.shape) for x in jax.tree.leaves(like))
     if size > _MAX_PARAMETERS:
         return f"a model of {size:,} parameters trains just as fast in its own program"
-    with contextlib.suppress(Exception):  # the run itself reports a fault of its task
+    # Ignore errors in the task here: they are reported when the run is trained.
+    with contextlib.suppress(Exception):
         work = flops(run, task) if jax.default_backend() == "cpu" else 0
         if work > max(_MAX_STEP_FLOPS, _MAX_RUN_FLOPS / run.steps):
             return (
@@ -93,7 +94,7 @@ def cannot_batch_reason(run: Run, task: Task) -> str:
 
 
 def flops(run: Run, task: Task) -> float:
-    """Return XLA's estimate of the FLOPs for all gradients of a step, or 0."""
+    """Return XLA's estimate of the FLOPs of a step's gradients, or 0 if unknown."""
     params = jax.eval_shape(task.init, jax.random.key(0))
     batch = jax.tree.map(
         lambda x: jax.ShapeDtypeStruct((run.batch_size, *x.shape[1:]), x.dtype),
@@ -104,7 +105,7 @@ def flops(run: Run, task: Task) -> float:
 
 
 def batches(runs: Sequence[Run]) -> Iterator[Sequence[Run]]:
-    """Divide runs of one kind into batches of similar size."""
+    """Divide runs with the same :func:`kind` into batches of similar size."""
     each = max(1, _MAX_WORKERS // runs[0].workers)
     each = math.ceil(len(runs) / math.ceil(len(runs) / each))
     for first in range(0, len(runs), each):
@@ -112,7 +113,11 @@ def batches(runs: Sequence[Run]) -> Iterator[Sequence[Run]]:
 
 
 def splits(runs: Sequence[Run]) -> list[Sequence[Run]]:
-    """Split runs that cannot share a program: by setting, or else into single runs."""
+    """Split runs that cannot share a program into smaller groups.
+
+    Runs that differ only in their seed stay together. If that leaves a single group,
+    each run gets its own group.
+    """
     found: dict[str, list[Run]] = {}
     for run in runs:
         own = {k: v for k, v in _traceable_arguments(run).items() if k[1] != "seed"}
@@ -123,7 +128,7 @@ def splits(runs: Sequence[Run]) -> list[Sequence[Run]]:
 def build(
     runs: Sequence[Run], task: Task, workers: Workers, batches: Sequence[Any]
 ) -> Program:
-    """Compile several runs of one kind as one program.
+    """Compile several runs with the same :func:`kind` as one program.
 
     Args:
         runs: the runs.
@@ -132,8 +137,8 @@ def build(
         batches: for each run a batch of one step, with leaves [n, B, ...].
 
     Raises:
-        Exception: if the algorithm needs the value of an argument that is an input
-            here, for example to check its range.
+        Exception: if the algorithm needs the concrete value of an argument that is
+            traced here, for example to check its range.
     """
     run, listed = runs[0], [_traceable_arguments(run) for run in runs]
     differ = [k for k in listed[0] if len({own[k] for own in listed}) > 1]
@@ -183,8 +188,8 @@ def build(
 def with_inputs(run: Run, numbers: dict[_ArgumentKey, Any]) -> Run:
     """Replace numeric arguments of a run with traced values.
 
-    This skips the checks of ranges, which are impossible for traced values. The numbers
-    themselves were checked when the runs were made.
+    This skips the range checks, which are impossible for traced values. The concrete
+    values were checked when the runs were created.
     """
     run = copy.copy(run)
     for part in ("algorithm", "optimizer"):
@@ -208,8 +213,8 @@ def _per_run_leaves(
 ) -> Any:
     """Find the leaves of the state that differ between runs.
 
-    The others are stored once. That matters for counters: under ``vmap``, a branch on a
-    counter with an axis of runs computes both sides in every step.
+    The other leaves are stored once for all runs. That matters for counters: under
+    ``vmap``, a conditional on a batched counter computes both branches in every step.
     """
 
     def differ(first, *others):
@@ -239,7 +244,7 @@ def _unwrap_key(x: jax.Array) -> Any:
 
 
 def _mapped_leaves(fn: Callable[..., Any], in_axes: Any, *args: Any) -> Any:
-    """Find which outputs of a function get an axis under ``vmap``."""
+    """Find which outputs of a function get a batch axis under ``vmap``."""
     found: list[Any] = []
 
     @jax.custom_batching.custom_vmap

@@ -59,7 +59,7 @@ _MAX_BACKOFF = 60.0
 _heartbeat_listeners: list[Callable[[int | None], None]] = []
 
 
-# --- in a process ---
+# --- functions that a supervised process calls ---
 
 
 def is_launched() -> bool:
@@ -73,14 +73,15 @@ def tie() -> None:
     On Linux the kernel does that. On other systems the next heartbeat fails.
 
     Raises:
-        ConfigError: if this process has the variables of a supervisor, and its parent
-            is another process.
+        ConfigError: if the environment variables that a supervisor sets are present,
+            but the parent of this process is not that supervisor.
     """
     faulthandler.register(signal.SIGUSR1)  # writes a stack trace to the log
     if sys.platform.startswith("linux"):
         pr_set_pdeathsig = 1
         ctypes.CDLL(None).prctl(pr_set_pdeathsig, signal.SIGKILL)
-    if os.environ.get(_SUPERVISOR_ENV) != str(os.getppid()):  # or it has exited
+    # The parent also differs if the supervisor has already exited.
+    if os.environ.get(_SUPERVISOR_ENV) != str(os.getppid()):
         raise ConfigError(
             f"{_PROCESS_ENV}={os.environ[_PROCESS_ENV]!r} is set, but no supervisor "
             "started this process. Unset the variables that `bagua-jax launch` and "
@@ -112,7 +113,11 @@ def beat(phase: str, label: str = "", step: int = 0) -> None:
 
 @contextlib.contextmanager
 def beating(listener: Callable[[int | None], None]) -> Iterator[None]:
-    """Pass heartbeats to a function: the step, or ``None`` in a slow phase."""
+    """Call ``listener`` on every heartbeat while the context is active.
+
+    The argument is the step number while the process trains, evaluates or saves, and
+    ``None`` in other phases, such as compilation.
+    """
     _heartbeat_listeners.append(listener)
     try:
         yield
@@ -206,8 +211,8 @@ class _Team:
     processes: list[_Process] = field(default_factory=list)
     attempts: int = 0
     start_at: float = 0.0
-    ended: float = 0.0  # time of the last stop
-    furthest: tuple[int, int] = (-1, -1)  # run and step
+    ended: float = 0.0  # time at which the processes were last stopped
+    furthest: tuple[int, int] = (-1, -1)  # furthest (run index, step) reached so far
     stalls: int = 0  # consecutive restarts without a new step
     status: int | None = None  # exit status, once the team has ended
 
@@ -258,7 +263,8 @@ def supervise(
         workers: number of workers of all processes.
         policy: when to restart processes.
         log: file name of a process's log.
-        shown: whether the first process prints to this one's stdout instead of its log.
+        shown: whether the first process prints to the supervisor's stdout instead of
+            its own log.
         fatal: exit statuses that end all teams.
         look: a function that is called regularly.
 
@@ -362,7 +368,8 @@ def exit_on_sigterm() -> Iterator[None]:
 
 def _start_team(team: _Team, count: int, folder: Path, log: str, shown: bool) -> None:
     """Start the processes of a team."""
-    shared = {  # one process compiles; others and restarted ones read the result
+    # The compilation cache lets other and restarted processes reuse compiled programs.
+    shared = {
         "JAX_COMPILATION_CACHE_DIR": str((folder / "compiled").absolute()),
         "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0",
         "JAX_PERSISTENT_CACHE_MIN_ENTRY_SIZE_BYTES": "-1",
@@ -433,7 +440,8 @@ def _detect_hang(
         since, limit = process.since, policy.start_within
         if process.phase in _SHORT_PHASES:
             limit = policy.stuck_after
-        elif process.phase == _WAITING_PHASE:  # until no other process makes progress
+        # A waiting process times out only if no other process makes progress either.
+        elif process.phase == _WAITING_PHASE:
             since = max(p.since for each in groups for p in each.processes)
             since = max(since, *(each.ended for each in groups))
         if time.monotonic() - since > limit:
@@ -473,5 +481,6 @@ def _report_failure(
     lines = process.log.read_text(encoding="utf-8", errors="replace").splitlines()
     lines = [x for x in lines if x.strip() and not x.startswith("[Gloo]")][-8:]
     for line in lines:
-        if not process.shown or not line.startswith("bagua-jax: "):  # already shown
+        # Skip the lines that listen() has already shown to the user.
+        if not process.shown or not line.startswith("bagua-jax: "):
             print(f"    {line:.1000}", file=sys.stderr, flush=True)

@@ -11,8 +11,8 @@ records, and name it in the config: ``track: my_package.my_module:my_tracker``::
 
         yield log
 
-It receives all records of the run in order, from step 0. A run that continues sends its
-earlier records again.
+The tracker receives all records of the run in order, from step 0. A resumed run sends
+its earlier records again.
 """
 
 import contextlib
@@ -112,7 +112,7 @@ def mlflow(run: Run) -> Iterator[Log]:
             for record in records
             for key, value in _without_step(record).items()
         ]
-        for start in range(0, len(numbers), 1000):  # the maximum of one request
+        for start in range(0, len(numbers), 1000):  # at most 1,000 per request
             client.log_batch(run_id, metrics=numbers[start : start + 1000])
 
     status = "FAILED"
@@ -133,10 +133,10 @@ def track(run: Run, earlier: Sequence[Mapping[str, Any]]) -> Iterator[Log]:
 
     Args:
         run: the run.
-        earlier: its records so far.
+        earlier: the records that the run has written so far.
 
     Yields:
-        A function that sends further records to all of them.
+        A function that sends further records to all trackers.
 
     Raises:
         ConfigError: if there is no such tracker, or its package is not installed.

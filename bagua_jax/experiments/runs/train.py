@@ -77,7 +77,7 @@ class Crashed(Stopped):
     status = supervise.CRASHED
 
 
-# --- one run, or several at once ---
+# --- training one run, or several runs as one program ---
 
 
 def execute(
@@ -90,7 +90,7 @@ def execute(
         task: the task to train.
         data: data of the task.
         console: shows progress and messages.
-        overwrite: start again, and move the earlier run to ``replaced``.
+        overwrite: start again, and move the earlier run to the ``replaced`` folder.
 
     Returns:
         The summary.
@@ -136,7 +136,7 @@ def execute(
     except OSError as error:
         folder.failed(str(error))
         raise (Stopped if several else RunError)(str(error)) from error
-    except Exception as error:  # in the code of the task or the algorithm
+    except Exception as error:  # raised by the code of the task or the algorithm
         if copies and copies.line:  # elastic: the supervisor checks for dead peers
             raise
         folder.failed(traceback.format_exc())
@@ -154,15 +154,17 @@ def execute_together(
     continues a run that the other has started.
 
     Args:
-        runs: unfinished runs of one :func:`.shared.kind`.
+        runs: unfinished runs with the same :func:`.shared.kind`.
         task: the task to train.
         console: shows progress.
 
     Returns:
-        For each run its summary, or why it failed. The others continue.
+        For each run its summary, or the error that ended it. A failed run does not
+        stop the other runs.
 
     Raises:
-        Exception: if the runs cannot share a program. They may still train alone.
+        Exception: if the runs cannot share a program. They can still be trained
+            separately.
     """
     with contextlib.ExitStack() as stack:
         members = []
@@ -192,8 +194,9 @@ class Member:
         folder: folder of the run.
 
     Attributes:
-        end: ``None`` during training; then its summary with the marks of its records,
-            or why it failed. Only the first process has the summary.
+        end: ``None`` during training; afterwards the run's summary with its
+            :attr:`marks`, or the error that ended the run. Only the first process has
+            the summary.
     """
 
     def __init__(self, run: Run, data: Data, folder: RunFolder):
@@ -209,7 +212,7 @@ class Member:
         return self.folder.path / "checkpoints"
 
     def restore(self, task: Task, state: TrainState) -> tuple[int, TrainState]:
-        """Read the newest checkpoint or copy; return its step and its state."""
+        """Return the step and state of the newest checkpoint or in-memory copy."""
         start, state, self._marks = checkpoint.restore(
             self._checkpoint_folder,
             state,
@@ -231,7 +234,7 @@ class Member:
         return start, state
 
     def open(self, files: contextlib.ExitStack) -> None:
-        """Open the records, to continue after those of the checkpoint."""
+        """Open the metrics and timing files, to append from the checkpoint's step."""
         self._journals = files.enter_context(self.folder.journals(self._marks))
         before = self._journals[METRICS].reread() if processes.is_first() else []
         self._log_to_trackers = files.enter_context(track(self.run, before))
@@ -265,10 +268,10 @@ class Member:
             step: the last step of the group.
             table: reports of the workers, [steps, n, 3].
             model: parameters to evaluate, or ``None``.
-            stretch: the number of steps and their seconds.
+            stretch: the number of steps in the group, and the seconds they took.
 
         Returns:
-            The last record, or an empty one if the run has ended.
+            The last record, or an empty dict if the run has ended.
         """
         may_diverge, records, end = self.run.algorithm.may_diverge, [], ""
         try:
@@ -302,7 +305,7 @@ class Member:
 
     @property
     def marks(self) -> dict[str, Mark]:
-        """The marks of the records so far, by file name."""
+        """The number of records so far and their last checksum, by file name."""
         return {name: journal.mark for name, journal in self._journals.items()}
 
     def save(self, step: int, state: TrainState) -> None:
@@ -319,7 +322,7 @@ class Member:
         )
 
     def finish(self, program: Program, *, diverged: bool) -> None:
-        """Make the summary."""
+        """End the run, and store its summary in ``end``."""
         self.end = _make_summary(
             self.run, program, self.shards, self._journals, diverged=diverged
         )
@@ -329,7 +332,7 @@ def train(members: Sequence[Member], task: Task, console: Console) -> None:
     """Train one run, or several as one program, from the newest checkpoint to the end.
 
     Args:
-        members: the runs; each has an ``end`` when this returns. Several must be of one
+        members: the runs; each has an ``end`` when this returns. All must have the same
             :func:`bagua_jax.experiments.runs.shared.kind`.
         task: the task to train.
         console: shows progress.
@@ -390,7 +393,9 @@ def train(members: Sequence[Member], task: Task, console: Console) -> None:
         for step in range(start + 1, run.steps + 1):
             beat("step", run.label, step)
             state, reports = program.step(state, program.feed(feed(step - 1)))
-            if on_cpu:  # with more host devices than cores, two steps at once deadlock
+            # On CPU, wait for each step to finish: with more host devices than cores,
+            # two concurrent steps deadlock.
+            if on_cpu:
                 jax.block_until_ready((state, reports))
             pending.append(reports)
             if run.where != "simulate" and step % run.check_replicas_every == 0:
@@ -440,7 +445,7 @@ def train(members: Sequence[Member], task: Task, console: Console) -> None:
 
 @contextlib.contextmanager
 def _defer_interrupt() -> Iterator[Callable[[], bool]]:
-    """Delay the first Ctrl-C until the step is saved; a second one acts at once.
+    """Delay the first Ctrl-C until a checkpoint is saved; a second one acts at once.
 
     With several processes Ctrl-C always acts at once, because they would not stop at
     the same step.
@@ -478,7 +483,7 @@ def compile_judge(task: Task) -> Callable[[Any, Any], dict]:
     @jax.jit
     def metric_values(params, test):
         found = task.evaluate(params, test)
-        names[:] = found  # jax would sort them
+        names[:] = found  # jit would sort the keys of a returned dict
         return list(found.values())
 
     def judge(params, test):
@@ -490,7 +495,8 @@ def compile_judge(task: Task) -> Callable[[Any, Any], dict]:
 def judged_params(state: TrainState) -> Any:
     """Return the parameters to evaluate.
 
-    Schedule-free optimizers take gradients at other parameters than those of the model.
+    With a schedule-free optimizer, ``state.params`` is the point at which gradients are
+    computed, and differs from the model to evaluate.
     """
     is_free = lambda x: isinstance(x, ScheduleFreeState)  # noqa: E731
     for own in jax.tree.leaves(state.opt_state, is_leaf=is_free):
@@ -507,7 +513,7 @@ def evaluate(
     Args:
         program: states whether each worker has its own parameters.
         judge: the task's ``evaluate``, compiled.
-        params: parameters, with a leading axis of workers if each worker has its own.
+        params: parameters, with a leading worker axis if each worker has its own model.
         test: test data of the task.
 
     Returns:
@@ -642,7 +648,7 @@ def _name_workers(workers: Workers, which: np.ndarray) -> str:
 
 def _require_equal_replicas(step: int, program: Program, state: TrainState) -> None:
     """Raise if leaves that all workers share differ between workers."""
-    assert program.checksums is not None  # a program of one run has them
+    assert program.checksums is not None  # None only if several runs share a program
     sums = processes.fetch(program.checksums(state))
     values, counts = np.unique(sums, return_counts=True)
     if len(values) > 1:
@@ -669,7 +675,7 @@ def _make_summary(
 ) -> tuple[dict[str, Any], dict[str, Mark]]:
     """Collect the final numbers of a run, or the last finite ones if it diverged.
 
-    Only the first process has them.
+    All processes except the first return empty dicts.
     """
     if not processes.is_first():
         return {}, {}

@@ -241,7 +241,7 @@ def _spread_labels(
 
 
 def use_style() -> None:
-    """Use our style for figures; in Jupyter, only :func:`show` displays them.
+    """Use the package's plot style; in Jupyter, only :func:`show` displays figures.
 
     Otherwise Jupyter would display an unfinished figure at the end of the first cell
     that uses it.
@@ -342,7 +342,7 @@ def run(name: str) -> dict[str, Any]:
         name: a name in :data:`ORDER` or :data:`FINDINGS`.
 
     Returns:
-        Its global variables; ``rows`` is its table.
+        The study's global variables; ``rows`` is its table of results.
     """
     import matplotlib
 

@@ -1,4 +1,4 @@
-"""Flags, tables and figures of studies that write an article."""
+"""Helpers for studies that write a Markdown article: flags, tables and figures."""
 
 import argparse
 import contextlib
@@ -16,7 +16,7 @@ __all__ = ["figure", "paragraph", "parser", "table", "write"]
 
 
 def parser(description: str) -> argparse.ArgumentParser:
-    """Make a command line with the flag ``--out``."""
+    """Create an argument parser with the flag ``--out``."""
     made = argparse.ArgumentParser(description=description, allow_abbrev=False)
     where = "folder for findings/ and figures/"
     made.add_argument("--out", type=Path, default=Path("experiments"), help=where)
@@ -24,12 +24,12 @@ def parser(description: str) -> argparse.ArgumentParser:
 
 
 def paragraph(text: str) -> str:
-    """Wrap a text like the rest of an article."""
+    """Wrap a text at 88 columns, like the rest of an article."""
     return textwrap.fill(text, 88, break_on_hyphens=False)
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[Any]]) -> str:
-    """Write a Markdown table; all columns but the first are aligned right."""
+    """Return a Markdown table; all columns but the first are aligned right."""
     rule = ["---", *["---:"] * (len(head) - 1)]
     return "\n".join(f"| {' | '.join(map(str, row))} |" for row in (head, rule, *rows))
 

@@ -34,7 +34,7 @@ __all__ = [
     "to_markdown",
 ]
 
-_VECTOR_LENGTH = 2**16  # elements of a vector
+_VECTOR_LENGTH = 2**16  # default length of a compressed vector
 _WORKERS = 4
 
 
@@ -51,7 +51,7 @@ class User(NamedTuple):
         return factory(compressor=compressor, axis_name=axis_name, **self.options)
 
 
-_FEEDBACK_VARIANTS = {  # the rules depend on error feedback
+_FEEDBACK_VARIANTS = {  # the compatibility rules depend on error feedback
     "compressed_mean": (
         {"plan": "all_gather", "error_feedback": "worker"},
         {"plan": "all_gather", "error_feedback": "none"},
@@ -90,7 +90,7 @@ def claiming(
 
     Args:
         unbiased: whether the facts state that it is unbiased.
-        error: stated relative error at every length; ``None`` for no statement.
+        error: stated relative error at every length; ``None`` to state no error.
         stateful: whether it keeps state.
     """
     lossless = compressors.identity()
@@ -116,7 +116,7 @@ CLASSES: dict[str, Compressor] = {
     "no delta": claiming(unbiased=False, error=None),
     "keeps state": claiming(unbiased=False, error=0.75, stateful=True),
 }
-"""One compressor for each class that the rules distinguish."""
+"""One compressor for each class that the compatibility rules distinguish."""
 
 
 def classify(compressor: Compressor, d: int = _VECTOR_LENGTH) -> str:

@@ -2,8 +2,8 @@
 
 ``python -m bagua_jax.experiments.studies.frontier`` trains the first quarter of the
 steps synchronously, tunes each method of the config ``loss_table`` from there
-(:mod:`.loss_table`), and writes the page. It stops after 40 minutes at most; the same
-command continues.
+(:mod:`.loss_table`), and writes the page. It stops after 40 minutes at most; run the
+same command again to continue.
 """
 
 import argparse
@@ -36,8 +36,8 @@ SCALE = 10_000
 _KJV_PARAMETERS = 110_592
 
 COMPUTE = 0.5
-"""Compute time of a step of that model in seconds: 1.1e9 parameters, 30,000 tokens per
-worker, 400 TFLOP/s."""
+"""Seconds of compute per step of the scaled-up model: 1.1e9 parameters, 30,000 tokens
+per worker, 400 TFLOP/s."""
 
 _REFERENCE = "adamw"
 
@@ -57,7 +57,7 @@ NETWORKS = {
 
 
 class Curve(NamedTuple):
-    """Test loss of one run: [k] evaluations after ``steps``."""
+    """Test loss of one run: ``loss[i]`` was evaluated after ``steps[i]`` steps."""
 
     steps: np.ndarray
     loss: np.ndarray
@@ -117,7 +117,7 @@ def step_seconds(run: Finished, there: Network) -> dict[str, float]:
 
 
 def race(chosen: Mapping[str, Sequence[Finished]]) -> dict[str, Ratios]:
-    """Compare how fast each algorithm reaches AdamW's loss after half of its steps.
+    """Compare how fast each algorithm reaches the loss that AdamW has halfway through.
 
     Args:
         chosen: runs by label, one for each seed; they must include ``adamw``.
@@ -251,7 +251,7 @@ def _page(
 
 
 def _diloco_summary(rows: Mapping[str, Row], tokens: int) -> str:
-    """Return the sentence on DiLoCo; its bound holds for every seed."""
+    """Summarize DiLoCo in one sentence; the loss gap is the largest over all seeds."""
     own, exact = rows.get("diloco"), rows[_REFERENCE]
     if own is None or own.unranked:
         return ""
@@ -391,9 +391,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         "Tune and compare methods after a common start. Other flags set fields of the "
         "config, such as --text corpus."
     )
-    parser.add_argument("--config", default="loss_table", help="or loss_table_gpu")
+    parser.add_argument("--config", default="loss_table", help="such as loss_table_gpu")
     parser.add_argument("--minutes", type=float, default=40, help="time limit")
-    parser.add_argument("--budget", type=int, default=BUDGET, help="runs to tune with")
+    parser.add_argument(
+        "--budget", type=int, default=BUDGET, help="tuning runs per method"
+    )
     parser.add_argument("--launcher", "-n", help=argparse.SUPPRESS)  # obsolete flag
     given, flags = parser.parse_known_args(argv)
     try:

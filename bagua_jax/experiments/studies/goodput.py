@@ -43,7 +43,8 @@ class Recovery(NamedTuple):
         pause: time from a change of hosts to the next step. Another change restarts the
             pause.
         shrinks: whether the other hosts continue while one is down, or wait for it.
-        groups: number of groups that fail independently; host i is in i mod groups.
+        groups: number of groups that fail independently; host i belongs to group
+            ``i % groups``.
     """
 
     interval: float
@@ -78,7 +79,7 @@ def goodput(
     """Replay failures, and return the share of time whose work is kept.
 
     Args:
-        failures: the failures, in any order; those after the end are ignored.
+        failures: the failures, in any order; those after ``seconds`` are ignored.
         hosts: number of hosts.
         seconds: length of the run. Work that is still unsaved at the end counts as
             kept.
@@ -117,7 +118,7 @@ def goodput(
 
 
 def expected(between: float, down: float, recovery: Recovery) -> float:
-    """Return the long-run goodput of hosts that wait, under Poisson failures.
+    """Return the long-run goodput under Poisson failures if hosts wait for repairs.
 
     Args:
         between: mean seconds between two failures of any hosts.
@@ -236,7 +237,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--failures", type=Path, help="CSV with time,host,down")
     parser.add_argument("--hosts", type=int, default=64, help="with --failures")
     parser.add_argument("--days", type=float, default=30, help="with --failures")
-    parser.add_argument("--islands", type=int, default=8, help="their number")
+    parser.add_argument("--islands", type=int, default=8, help="number of islands")
     for name, value in Costs()._asdict().items():
         parser.add_argument(f"--{name}", type=float, default=value, help="seconds")
     given = parser.parse_args(argv)

@@ -31,12 +31,13 @@ class Row(NamedTuple):
     """A tuned method.
 
     Attributes:
-        run: the best run; a second hyperparameter is tuned besides the learning rate.
-        second: name and best value of that hyperparameter.
+        run: the run with the best setting.
+        second: name and best value of the hyperparameter that is tuned in addition to
+            the learning rate.
         tried: number of trials of the search.
         settled: whether all four neighbors of the best setting were tried.
         seeds: the trial of the best setting for each seed.
-        wire: its traffic, from :meth:`.Trials.wire`.
+        wire: the traffic of the best setting, from :meth:`.Trials.wire`.
     """
 
     run: Run
@@ -91,7 +92,8 @@ def measure(trials: Trials, budget: int = BUDGET) -> dict[str, Row]:
     """Tune each algorithm of a config, and the first one also on a single worker.
 
     The learning rate is doubled and halved. The config's ``sweep`` lists the seeds, and
-    the values of a second hyperparameter: the algorithm's own, or else a common one.
+    the values of a second hyperparameter. That is a hyperparameter of the algorithm if
+    the sweep lists one, and otherwise a hyperparameter of the shared optimizer.
 
     Returns:
         Rows by label. The first one is the baseline.
@@ -112,7 +114,7 @@ def measure(trials: Trials, budget: int = BUDGET) -> dict[str, Row]:
 
 
 def _second_axis(config: ExperimentConfig) -> tuple[str, list[Any], int]:
-    """Return the second hyperparameter's path, its values, and the first to try."""
+    """Return the second hyperparameter's path, values, and index of the start value."""
     run = catalog.written_out(config.algorithms[0], config)
     prefix, settings = f"algorithms.{run.label}.", flat(run.identity)
     for path in (

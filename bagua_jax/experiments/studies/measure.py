@@ -93,7 +93,8 @@ def simulate(
 
     Args:
         make: knobs -> transform for the axis ``AXIS``, with the optimizer. Compiled
-            programs are cached by this object, so reuse it instead of a new lambda.
+            programs are cached per function object, so reuse the same function
+            instead of creating a new lambda.
         steps: T.
         start: x_0, [n, d] or [R, n, d].
         curvature: h; broadcast to the shape of ``start``.
@@ -198,8 +199,8 @@ def mean_square_rate(
         replicas: number of replicas in a population.
         populations: number of independent populations, for the standard error.
         steps: number of steps per population.
-        burn: number of first steps to skip, at least 8, until the slowest part of the
-            state dominates.
+        burn: number of initial steps to discard, at least 8. After them, the slowest
+            mode of the state should dominate.
         conserved: whether the mean model does not change, as in gossip without
             gradients. It is then subtracted from all models and their copies.
         seed: seed of the keys.
@@ -260,7 +261,8 @@ def _log_growth_factors(make, sizes, knobs, curvature, keys):
                 for leaf, moves in zip(leaves, moving, strict=True)
                 if moves
             ]
-            particles = jnp.concatenate(particles, 1)  # models first
+            # The first n columns are the models.
+            particles = jnp.concatenate(particles, 1)
             if conserved:
                 particles -= particles[:, :n].mean(1, keepdims=True)
             particles = particles if span is None else particles @ span.T @ span

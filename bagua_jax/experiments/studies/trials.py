@@ -80,8 +80,8 @@ class Trials:
             learning rate after a warm-up.
         start_steps: length of the common start.
         file: JSON with the results.
-        minutes: no trial starts unless the longest one so far would end within this
-            time. With 0 nothing is trained.
+        minutes: time limit. A trial starts only if the remaining time exceeds the
+            duration of the longest trial so far. With 0 nothing is trained.
     """
 
     def __init__(
@@ -94,10 +94,10 @@ class Trials:
         self._last_compiled: tuple[str, Any] = "", None
 
     def trial(self, config: ExperimentConfig, factor: float = 1.0) -> Trial:
-        """Train the one algorithm of a config, at a multiple of its learning rate.
+        """Train a config's only algorithm, at a multiple of its learning rate.
 
         Raises:
-            OutOfTime: if the result is not known, and there is no time for it.
+            OutOfTime: if the result is not stored, and too little time is left.
         """
         own = functools.partial(self._train, factor=factor)
         return Trial(**self._load_or_compute(config, f"rate x {factor:g}", own))
@@ -163,7 +163,7 @@ class Trials:
         return own._replace(first=self.start_steps)
 
     def _compile(self, run: Run) -> tuple[Any, Callable[..., Any], tasks.Shards]:
-        """Return the first state, ``step(state, batch, factor)``, and the batches."""
+        """Return the initial state, ``step(state, batch, factor)``, and the batches."""
         workers, task = Workers.simulate(run.shape), self._task
         part, schedule = _rate_schedule(run)
 

@@ -40,7 +40,8 @@ def contracts(algorithm: str) -> tuple[Contract, ...]:
     """Return configurations of an algorithm that can be tested.
 
     These are the configurations that the documentation shows; the tests have their own.
-    They allow any distance to the optimum, and count the bytes of the compiled program.
+    The returned contracts allow any distance to the optimum, and take their expected
+    traffic from the compiled program.
     """
     from bagua_jax.experiments.config import catalog
 

@@ -145,7 +145,8 @@ def table(
         aligned: the settings of one task.
         metric: as in :func:`reached`.
         target: as in :func:`reached`.
-        errors: whether costs have standard errors, too, which doubles their width.
+        errors: whether to show standard errors of the costs, too, which doubles the
+            width of their columns.
 
     Returns:
         The table, and lines that explain it.
@@ -262,7 +263,7 @@ def draw(
         figure.legend(handles, labels, loc="outside lower center", ncols=columns)
         figure.suptitle(title)
         path.parent.mkdir(parents=True, exist_ok=True)
-        figure.savefig(path, bbox_inches="tight")  # fits long names
+        figure.savefig(path, bbox_inches="tight")  # makes room for long names
 
 
 def _curves_by_seed(own: Aligned, key: str) -> tuple[np.ndarray, np.ndarray]:

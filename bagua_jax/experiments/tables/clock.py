@@ -28,7 +28,7 @@ class Clock(NamedTuple):
     Attributes:
         network: a preset or a file, as for :func:`bagua_jax.network.load`.
         compute: seconds of a worker's step without communication.
-        per_node: workers per node; by default those of the run or the network.
+        per_node: workers per node; by default taken from the run or the network.
     """
 
     network: str
@@ -40,7 +40,7 @@ class Clock(NamedTuple):
         return f"{self.network}:{self.compute.shift:g}+{self.compute.scale:g}"
 
     def seconds(self, summary: Mapping[str, Any], run: Run) -> np.ndarray | None:
-        """Predict the time at the end of each step, from 0 on, [steps + 1].
+        """Predict the elapsed time after 0, 1, 2, ... steps, [steps + 1].
 
         Workers wait for each other at every exchange: at each step, or after the
         ``local_steps`` of the algorithm. All runs use the same random compute times. If
@@ -120,6 +120,8 @@ _NUMBER = r"(\d+\.?\d*(?:e-?\d+)?)"
 
 def duration(text: str, flag: str) -> ShiftedExponential:
     """Parse the seconds of a worker's step, ``A`` or ``A+B``.
+
+    A is a constant time, and B is the mean of an additional exponential time.
 
     Raises:
         ConfigError: if the text has another form; the message names the flag.

@@ -103,9 +103,9 @@ def words(metric: str) -> str:
 def ended_above(run: Finished) -> str:
     """Describe a run whose loss is higher at the end than at the beginning.
 
-    The mean of the last ten training losses is compared with the first one. Because
-    batches are noisy, the loss or distance of the evaluation must have grown as well,
-    if there is one.
+    The mean of the last ten training losses is compared with the first loss. Batches
+    are noisy, so if the run has an evaluation loss or distance, that metric must have
+    grown as well.
 
     Args:
         run: a finished run.

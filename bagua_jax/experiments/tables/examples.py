@@ -1,6 +1,6 @@
-"""Configurations of each algorithm for the docs, and other software that has it.
+"""Configurations of each algorithm for the docs, and other libraries that implement it.
 
-An algorithm without a row is listed with its defaults.
+An algorithm without an entry in ``EXAMPLES`` is listed with its default arguments.
 """
 
 from collections.abc import Mapping

@@ -49,7 +49,8 @@ def line_style(index: int) -> dict[str, Any]:
     return {
         "color": _color(index),
         "linestyle": dashes[index % len(dashes)],
-        "linewidth": 1 + 2 * 0.75**index,  # later lines cover earlier ones
+        # Later lines are drawn on top, so they are thinner.
+        "linewidth": 1 + 2 * 0.75**index,
     }
 
 
@@ -70,7 +71,7 @@ def legend_columns(labels: Sequence[str], figure: Any) -> int:
 def band(
     panel: Any, at: np.ndarray, values: np.ndarray, look: Mapping[str, Any], name: str
 ) -> None:
-    """Plot the mean of curves [seeds, k] at [k] with a band of one standard error."""
+    """Plot the mean of ``values`` [seeds, k] against ``at`` [k], ± 1 standard error."""
     mean = values.mean(0)
     panel.plot(at, mean, **look, label=name)
     if len(values) > 1:
@@ -123,7 +124,7 @@ def _set_log_ticks(axis, formatter, is_short: bool) -> None:
 
 
 def _decades(curves: Sequence[np.ndarray]) -> float:
-    """Return how many decades the values span; 0 if one is not positive."""
+    """Return how many decades the values span; 0 unless all are positive."""
     values = np.concatenate([[], *curves])
     if not (values.size and values.min() > 0):
         return 0.0

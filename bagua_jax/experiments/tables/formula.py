@@ -10,7 +10,8 @@ _GREEK = (
     "alpha beta gamma delta epsilon zeta eta theta iota kappa lambda mu nu xi pi rho "
     "sigma tau phi chi psi omega"
 ).split()
-_QUAD = "\u2003"  # a wide space, which formulas do not contain
+# Placeholder for \quad: a wide space, which does not otherwise occur in formulas.
+_QUAD = "\u2003"
 _SYMBOLS = {
     name: unicodedata.lookup(f"GREEK SMALL LETTER {name.replace('lambda', 'lamda')}")
     for name in _GREEK

@@ -170,7 +170,7 @@ def describe(what: str) -> list[Listed]:
 
 
 def compute() -> dict[str, dict[str, Any]]:
-    """Compute all tables, in the form of :func:`.stored_lists.read`."""
+    """Compute all tables, in the format that :func:`.stored_lists.read` returns."""
     return {
         name: {
             "facts": [*kind.facts],

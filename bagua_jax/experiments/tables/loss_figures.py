@@ -18,13 +18,13 @@ __all__ = ["Curve", "Figure", "draw_all"]
 
 
 class Curve(NamedTuple):
-    """A run in a figure.
+    """The data of one run in a figure.
 
     Attributes:
         label: label in the legend.
         style: number of its line style, the same in all figures.
-        trained: [3, k] positions, training losses, and smoothed training losses.
-        judged: [2, m] positions and values of the metric.
+        trained: [3, k] x values, training losses, and smoothed training losses.
+        judged: [2, m] x values, and values of the evaluation metric.
     """
 
     label: str
@@ -75,7 +75,8 @@ class Figure(NamedTuple):
             figure.legend(loc="outside lower center", ncols=columns)
             for path in self.paths:
                 figure.savefig(path)
-                figure.set_layout_engine(None)  # the next format has the same layout
+                # Reuse this layout for the next file format.
+                figure.set_layout_engine(None)
 
 
 _CHILD_SCRIPT = "import pickle, sys; pickle.load(sys.stdin.buffer).draw()"

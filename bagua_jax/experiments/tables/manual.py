@@ -46,7 +46,7 @@ class Entry(NamedTuple):
         text: paragraphs of its docstring.
         arguments: (name, default, description), in order.
         facts: (name, value), such as its place in the chain, traffic and constants.
-        example: its syntax in a config.
+        example: how to write it in a config.
         page: documentation with more information.
         command: a command that tries it out; may be empty.
     """
@@ -173,7 +173,8 @@ def _strip_markup(text: str) -> str:
         in_formula = bool(found) or (in_formula and is_indented)
         if in_formula:
             formula = part[found.end() if found else 0 :].strip()
-            formula = re.sub(r"(?<!quad)\s*\n", " ", formula)  # keep ends of equations
+            # Join the lines, but keep a line break after \quad, which ends an equation.
+            formula = re.sub(r"(?<!quad)\s*\n", " ", formula)
             part = textwrap.indent(readable(formula), "  ")
         elif part.startswith("==="):  # a table; its lines are rows
             part = "\n".join(x for x in part.splitlines() if not x.startswith("==="))

@@ -453,7 +453,7 @@ def _environment_section(name: str, runs: Sequence[Finished]) -> str:
     if runs[0].settings["where"] == FROM_FILE:
         files = ", ".join(html.escape(run.folder.name) for run in runs)
         return f"<p>{html.escape(name)}: read from {files}.</p>"
-    rows: dict[str, list[Any]] = {}  # the different values of all seeds
+    rows: dict[str, list[Any]] = {}  # distinct values of each field over all seeds
     for run in runs:
         found = _read_json(run.folder / "environment.json")
         command = shlex.join(["bagua-jax", *found.pop("command", [])[1:]])

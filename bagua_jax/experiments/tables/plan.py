@@ -112,7 +112,7 @@ def table(rows: Sequence[Planned], cluster: Cluster) -> Table:
 
 
 def facts(rows: Sequence[Planned]) -> list[dict[str, Any]]:
-    """Return every number of every row, for JSON."""
+    """Return all numbers of all rows as JSON-serializable dicts."""
     return [
         {"algorithm": row.label, "network_name": row.network} | row.plan.facts()
         for row in rows

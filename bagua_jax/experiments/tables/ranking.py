@@ -30,7 +30,7 @@ class Ranking(NamedTuple):
     unranked: list[str]
 
     def mark(self, name: str) -> str:
-        """Return the suffix of a name in tables."""
+        """Return the marker of a setting in tables: * for the best, = for a tie."""
         return " *" if name == self.best else " =" * (name in self.ties)
 
 
@@ -68,7 +68,7 @@ def is_tie(first: Mapping[int, float], second: Mapping[int, float]) -> bool:
 
 
 def rank(finals: Mapping[str, Mapping[int, float]], metric: str) -> Ranking:
-    """Rank settings by their mean; use only common seeds if there are several.
+    """Rank settings by their mean; use only shared seeds if at least two exist.
 
     Args:
         finals: the result of :func:`by_seed` for each setting of one task.

@@ -30,7 +30,8 @@ _SET_BY_SWEEP = "algorithm.may_diverge"  # a sweep sets it for all its runs
 def by_task(runs: Sequence[Finished]) -> dict[str, list[Finished]]:
     """Split runs by task and text, because only runs of one task can be ranked.
 
-    Learning curves from files name no task. They join the task if there is only one.
+    Learning curves from files name no task. If all other runs have the same task, the
+    curves are grouped with those runs.
     """
     keys = ("task", "text", "tokenizer")
     names = [", ".join(filter(None, map(run.settings.get, keys))) for run in runs]
@@ -55,7 +56,8 @@ def grouped(runs: Sequence[Finished]) -> dict[str, list[Finished]]:
     A name has the label and the settings that differ between runs, such as ``bytegrad,
     steps 100``. If two groups would have the same name, further differences are added:
     first of the optimizer and the algorithm, then the folder. Two runs with equal
-    settings and equal seeds belong to two groups, unless a sweep has repeated a run.
+    settings and equal seeds belong to two groups. If only one of them is part of a
+    sweep, the later one in ``runs`` is dropped as a duplicate.
 
     Returns:
         The runs of each group, by name. Labels keep the order of their first runs;
@@ -148,7 +150,9 @@ def _distinct_names(runs: Sequence[Finished]) -> list[str]:
                 names[i] = ", ".join([names[i], *parts])
         clashes = {name for name, count in Counter(names).items() if count > 1}
         by = names
-        if is_used is _NAME_KEY_FILTERS[0]:  # all runs of a label get the same settings
+        # If any names of a label clash, extend the names of all its runs, so that they
+        # show the same fields.
+        if is_used is _NAME_KEY_FILTERS[0]:
             by = [run.label for run in runs]
             clashes = {
                 label for label, name in zip(by, names, strict=True) if name in clashes

@@ -184,7 +184,7 @@ def _format_metric(metric: str, value: float) -> str:
     return f"{100 * value:.1f}%" if "accuracy" in metric else f"{value:.3g}"
 
 
-_TRAIN_LOSS_HEADERS = ("training loss", "train loss")  # wide and narrow suffix
+_TRAIN_LOSS_HEADERS = ("training loss", "train loss")  # in wide and narrow tables
 
 
 def _table(results: Sequence[Result], width: int) -> Table:
@@ -309,11 +309,13 @@ def _make_curve(
         losses, steps = losses[bounded], steps[bounded]
     if axis == "bytes":
         sent = page.sent(summary)
-        assert sent  # else the run is not in this figure
+        # Runs without counted traffic are not plotted against bytes.
+        assert sent
         steps, at = (cumulative(x, sent) for x in (steps, at))
     elif axis == "seconds" and seconds is not None:
         steps, at = seconds[steps], seconds[at]
-    # Skip step 0 for bytes, because a logarithmic axis has no 0, and for accuracies.
+    # Skip the evaluation at step 0 on the bytes axis, which is logarithmic and has no
+    # 0. Also skip it if the metric is accuracy.
     first = int(axis == "bytes" or metric == "accuracy")
     points = np.array([steps, losses, trailing_median(losses)])
     return Curve(result.label, style, points, np.array([at, values], float)[:, first:])

@@ -1,9 +1,9 @@
 """The search of ``bagua-jax tune``.
 
-Settings that only change the speed of a step (buckets, plans, hierarchy) are chosen by
-its predicted or measured time, one after the other. Settings that also change how much
-a step learns (algorithms, compressors, periods) are compared in short training trials,
-most of which end early.
+Settings that only change the speed of a step (buckets, plans, hierarchy) are chosen one
+after the other, by predicted or measured step time. Settings that also change the
+training result (algorithms, compressors, periods) are compared in short training
+trials, most of which end early.
 """
 
 import dataclasses
@@ -82,7 +82,7 @@ class Candidate(NamedTuple):
     Attributes:
         run: the run.
         config: an experiment with only this algorithm.
-        chosen: values of the settings that the search may change, by path.
+        chosen: values of the settings that the search may change, by config path.
         priced: its time and traffic.
     """
 
@@ -205,14 +205,14 @@ def how(
     """List settings that change how an algorithm communicates, but not what it learns.
 
     Args:
-        config: an experiment of one algorithm; settings in it are not changed.
+        config: an experiment of one algorithm; settings that it specifies are skipped.
         task: determines the size of the parameters.
         per_node: workers per node; if above 1, a hierarchy is tried.
         there: the network; if its links differ, a better placement of a ring is tried.
         on_cpus: whether workers are CPUs, where exchanges may overlap with compute.
 
     Returns:
-        Values by path.
+        The values to try, by config path.
     """
     (algorithm,) = config.algorithms
     known, prefix = catalog.parameters(algorithm.name), f"algorithms.{algorithm.label}"
@@ -231,7 +231,8 @@ def how(
     if "plan" in known:
         options[f"{prefix}.plan"] = list(typing.get_args(Plan))
     if "bucket_bytes" in known:
-        most = math.ceil(math.log(size / 2**20, 4))  # one bucket holds everything
+        # The largest size that is tried fits all parameters into one bucket.
+        most = math.ceil(math.log(size / 2**20, 4))
         options[f"{prefix}.bucket_bytes"] = [2**20 * 4**k for k in range(most + 1)]
     given = {f"{prefix}.{name}" for name in algorithm.arguments}
     return {path: v for path, v in options.items() if v and path not in given}
@@ -250,8 +251,8 @@ def what(config: ExperimentConfig) -> dict[str, list[Any]]:
     """List settings of an algorithm that change what it learns.
 
     Returns:
-        Values by path, the algorithm's default first. Settings in ``config`` are not
-        changed.
+        The values to try, by config path, with the algorithm's default first. Settings
+        that ``config`` specifies are skipped.
     """
     (algorithm,) = config.algorithms
     known, prefix = catalog.parameters(algorithm.name), f"algorithms.{algorithm.label}"
@@ -420,7 +421,7 @@ def _score_trials(own: Candidate, trials: list[Finished], target: float) -> Scor
     return Scored(own, trials, steps, np.array(seconds))
 
 
-# --- how many workers ---
+# --- choosing the number of workers ---
 
 
 class Workforce(NamedTuple):
@@ -428,8 +429,8 @@ class Workforce(NamedTuple):
 
     Attributes:
         best: the number of workers.
-        low: the smallest of the best numbers of the individual seeds.
-        high: the largest of them.
+        low: the smallest result if each seed is evaluated separately.
+        high: the largest result if each seed is evaluated separately.
         seconds: predicted time to the target by number of workers.
     """
 
@@ -440,7 +441,7 @@ class Workforce(NamedTuple):
 
 
 def _with_workers(config: ExperimentConfig, n: int) -> ExperimentConfig:
-    """Change the number of workers; drop a placement that is for another number."""
+    """Change the number of workers; if it differs, reset the placement."""
     if n == config.workers:
         return config
     return dataclasses.replace(config, workers=n, placement="")

@@ -1,6 +1,6 @@
 """The tables of ``bagua-jax list``, stored so that the command needs no jax.
 
-``python -m bagua_jax.experiments.tables.lists`` writes them again.
+``python -m bagua_jax.experiments.tables.lists`` regenerates the stored tables.
 """
 
 import json
@@ -38,7 +38,7 @@ def claims() -> dict[str, str]:
 
 
 def write(tables: dict[str, dict[str, Any]]) -> None:
-    """Store the tables, except that of configs, which needs no jax."""
+    """Store all tables except the configs table, which can be built without jax."""
     kept = {kind: table for kind, table in tables.items() if kind != "configs"}
     content = {"files": _algorithm_files(), "tables": kept}
     _FILE.write_text(json.dumps(content, indent=1, ensure_ascii=False) + "\n", "utf-8")

@@ -215,7 +215,7 @@ def program(
 
     Returns:
         A per-worker function of (parameters, state) and gradients, the shapes of its
-        arguments at the boundary, and their specs.
+        arguments as passed to ``Workers.spmd``, and their specs.
     """
     import jax
     import jax.numpy as jnp
@@ -268,11 +268,11 @@ class Costs(NamedTuple):
     compiling: float = math.nan
     """Compile time, relative to Adam on averaged gradients."""
     compiling_flattened: float = math.nan
-    """The same inside :func:`bagua_jax.flattened`."""
+    """Relative compile time when wrapped in :func:`bagua_jax.flattened`."""
     growth: float = math.nan
     """Bytes sent with 1,024 workers, relative to those with 8."""
     crossing: float = math.inf
-    """Number of workers above which it sends more than an all-reduce."""
+    """Number of workers above which the algorithm sends more than an all-reduce."""
     seconds: float = math.nan
     """Predicted communication time with 1,024 workers."""
 
@@ -304,7 +304,7 @@ def costs(results: Path = _RESULTS) -> dict[str, Costs]:
         own = compiling.get(name, {}).get(how, {}).get(_LEAVES)
         if not own:
             return math.nan
-        # Older results lack their own Adam timing, so they use the shared one.
+        # Older results have no Adam timing of their own; use the entry ADAM for them.
         adam = own.get("adam") or compiling[ADAM]["effort"][_LEAVES]["seconds"]
         return own["seconds"] / adam
 
@@ -318,7 +318,9 @@ def costs(results: Path = _RESULTS) -> dict[str, Costs]:
             )
             more["growth"] = sent[_KEY_1024]["bytes"] / sent[_KEY_8]["bytes"]
             more["seconds"] = sent[_KEY_1024]["seconds"]
-            if last > 1.5 * first:  # the ratio is a power of the number of workers
+            # If the bytes grow faster than those of an all-reduce, model their ratio as
+            # a power of the number of workers, and find where it equals 1.
+            if last > 1.5 * first:
                 power = math.log(last / first) / math.log(1024 / 8)
                 more["crossing"] = 1024 * last ** (-1 / power)
         found[name] = Costs(
@@ -505,7 +507,7 @@ def main() -> int:
     numbers = Path("bagua_jax/experiments/tables/survey.json")
     parser.add_argument("--numbers", type=Path, default=numbers)
     parser.add_argument("--all", action="store_true", help="count everything again")
-    parser.add_argument("algorithms", nargs="*", help="count these again")
+    parser.add_argument("algorithms", nargs="*", help="recount these algorithms")
     arguments = parser.parse_args()
 
     import jax

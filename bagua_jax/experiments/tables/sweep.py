@@ -340,6 +340,7 @@ def _plot_metric_vs_field(
         panel.minorticks_off()
     along = np.log(at) if panel.get_xscale() == "log" else at
     if len(at) == 1 or np.diff(along).min() > (along[-1] - along[0]) / 8:
-        panel.set_xticks(at, [f"{x:g}" for x in at])  # room for every value
+        # The values are far enough apart to label each one.
+        panel.set_xticks(at, [f"{x:g}" for x in at])
     panel.set_xlabel(_short(field))
     panel.set_title(f"final {_metric_name(metric)}")

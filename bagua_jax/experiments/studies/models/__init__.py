@@ -22,10 +22,10 @@ class Workload(NamedTuple):
 
     Attributes:
         title: shown in tables.
-        network: makes the module at full size.
+        network: a function that creates the flax module at full size.
         inputs: shape and dtype of each argument, without the batch dimension.
         batch: samples per worker and step.
-        sizes: source of these sizes.
+        sizes: a note on which sizes are confirmed and which are our choice.
     """
 
     title: str

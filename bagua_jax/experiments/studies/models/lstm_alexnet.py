@@ -14,13 +14,13 @@ class LSTMAlexNet(nn.Module):
 
     **All sizes are our choice**: the only public fact about BAGUA's fifth task is that
     it is an LSTM with an AlexNet on private data. Images go through AlexNet without its
-    last layer (five convolutions, in one column, for 224x224 pixels). Text goes through
+    last layer (five convolutions, single tower, for 224x224 pixels). Text goes through
     an embedding of 30,000 words of width 512 and two LSTMs of 1,024 units. A dense
     layer joins both: 92,173,096 parameters.
 
     Attributes:
-        convolutions: (channels, size, stride) of each; a 3x3 max pooling with stride 2
-            follows the first, the second and the last.
+        convolutions: (channels, size, stride) of each convolution; a 3x3 max pooling
+            with stride 2 follows the first, the second and the last.
         hidden: width of the two dense layers after the convolutions.
         units: number of units of each LSTM.
         vocabulary: number of different words.
@@ -40,8 +40,8 @@ class LSTMAlexNet(nn.Module):
     References:
         Krizhevsky et al., `ImageNet Classification with Deep Convolutional Neural
         Networks`, 2012, and `One weird trick for parallelizing convolutional neural
-        networks`, 2014, for the column. Hochreiter and Schmidhuber, `Long Short-Term
-        Memory`, 1997.
+        networks`, 2014, for the single-tower variant. Hochreiter and Schmidhuber,
+        `Long Short-Term Memory`, 1997.
     """
 
     convolutions: Sequence[tuple[int, int, int]] = (

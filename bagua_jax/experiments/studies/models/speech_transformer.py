@@ -14,7 +14,7 @@ class SpeechTransformer(nn.Module):
     **All sizes are our choice**: the only public fact is that BAGUA trained a
     transformer on AISHELL-2. We use common sizes: twelve encoder layers and six decoder
     layers of width 512, 80 mel filters, and 5,000 characters, 68,873,288 parameters.
-    Norms come before each layer, and positions are sines without parameters.
+    Layers are pre-norm, and position embeddings are sinusoidal, without parameters.
 
     Attributes:
         width: width of the residual stream.
@@ -36,7 +36,7 @@ class SpeechTransformer(nn.Module):
 
     References:
         Dong et al., `Speech-Transformer: A No-Recurrence Sequence-to-Sequence Model for
-        Speech Recognition`, 2018, for the form.
+        Speech Recognition`, 2018, for the architecture.
     """
 
     width: int = 512

@@ -19,7 +19,7 @@ from bagua_jax.experiments.studies.measure import AXIS, average, simulate
 from bagua_jax.theory import problems
 
 n, steps = 16, 60
-problem = problems.quadratic(n, [1.0], zeta=1.0, sigma=1.0)  # different data, noise
+problem = problems.quadratic(n, [1.0], zeta=1.0, sigma=1.0)  # heterogeneous, noisy
 given = {"learning_rate": 0.2, "start": 3.0}
 
 # %% [markdown]

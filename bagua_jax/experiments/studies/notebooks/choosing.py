@@ -90,7 +90,7 @@ cases |= {
 if studies.FAST:
     few = ("all-reduce", f"local SGD, H = {H}", "D-PSGD, one peer")
     cases = {name: cases[name] for name in few}
-own = [name for name in cases if "SGD" in name or "DiLoCo" in name]  # parameters
+own = [name for name in cases if "SGD" in name or "DiLoCo" in name]  # local models
 
 # %% [markdown]
 # **Measuring the steps.** One program trains n simulated workers for all seeds; the

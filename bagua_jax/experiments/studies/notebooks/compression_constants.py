@@ -161,7 +161,7 @@ studies.tell(rows)
 
 # %%
 assert all(studies.agree(row) for row in rows)
-for name, (value, error) in found.items():  # many vectors: 5 standard errors
+for name, (value, error) in found.items():  # allow 5 s.e., as many vectors are tested
     assert (value <= predicted[name] * 1.0001 + 5 * error).all(), name
 assert predicted["sign, root mean square"] > 1
 assert lost_bagua < lost_textbook / 1000

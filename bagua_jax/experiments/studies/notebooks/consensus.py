@@ -52,7 +52,7 @@ predicted = {name: disagreement(graph, steps) for name, graph in graphs.items()}
 
 # %%
 def measure(graph, steps, replicas=32, d=32, seed=0):
-    """Run gossip alone; return the same quantity for each replica, [R, steps + 1]."""
+    """Run gossip alone; return each replica's relative disagreement, [R, steps + 1]."""
     start = np.random.default_rng(seed).standard_normal((replicas, graph.n, d))
     x = simulate(
         lambda: decentralized(axis_name=AXIS, topology=graph),
@@ -93,7 +93,7 @@ figure, (left, right) = plt.subplots(1, 2)
 for name in names:
     path = np.maximum(predicted[name][: shown + 1], 1e-16)
     label = name.replace("_", " ")
-    own = "_" if name == "one_peer_exponential" else ""  # labelled by hand
+    own = "_" if name == "one_peer_exponential" else ""  # left.text labels this line
     (line,) = left.semilogy(np.sqrt(path), label=own + label)
     color = line.get_color()
     mean, error = measured[name]

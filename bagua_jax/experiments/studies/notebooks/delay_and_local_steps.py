@@ -87,7 +87,7 @@ largest = {b: {"DiLoCo": (2 + 2 * b) / (1 + 2 * b), "SlowMo": 2 + 2 * b} for b i
 
 
 def curvatures(eta, products):
-    """Return h for chosen products of eta and s."""
+    """Return the curvatures h at which eta * s equals the given products."""
     return (1 - (1 - np.asarray(products) / eta) ** (1 / H)) / gamma
 
 
@@ -191,7 +191,7 @@ studies.explore(paths, staleness=range(9), learning_rate=rates)
 
 # %%
 def crossing(make, threshold, to_curvature, rounds=1):
-    """Return the product at which the measured factor passes 1, by interpolation."""
+    """Interpolate the gamma h or eta s at which the measured growth factor is 1."""
     sides = threshold * np.array([0.98, 1.02])
     below, above = growth(make, to_curvature(sides), rounds)
     assert below < 1 < above, (threshold, below, above)

@@ -63,11 +63,11 @@ def largest_consensus_step(q):
 
 
 ratio = (1 - w[1:]) / (1 + w[1:])
-omega_star = n / ratio.sum()  # of gossip alone
+omega_star = n / ratio.sum()  # largest stable omega without gradients
 idle = modes.low_precision_decentralized(w, 0.0, 0.0).without_mean()
 lifted_omega = moments.ModeMoments(idle).largest_variance()
 q_star = modes.largest_stable(lambda x: dcd(1 - x).stable, 0.999)
-q_star = 1 - q_star  # with gradients, at this learning rate
+q_star = 1 - q_star  # smallest stable q with gradients, at this learning rate
 
 # %% [markdown]
 # **Measurement.** We measure the growth factor per step of the second moments of all
@@ -183,7 +183,7 @@ rows += [
         choco(q, gamma_c).rate,
         v,
         e,
-        3e-3,  # remaining effect of the initial state
+        3e-3,  # tolerance for the remaining effect of the initial state
     )
     for q, part, gamma_c, v, e in zip(
         q_grid, part_grid, step_grid, *found_choco, strict=True

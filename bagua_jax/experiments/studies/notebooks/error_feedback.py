@@ -223,7 +223,7 @@ studies.tell(rows)
 
 # %%
 assert all(studies.agree(row) for row in rows)
-for name, feedback in kinds.items():  # exact values are the closed forms
+for name, feedback in kinds.items():  # the recursions must match the closed forms
     tuned = {"unbiased": q, "error feedback": (1 - np.sqrt(1 - q)) ** 2 / q}[name]
     assert np.isclose(model(tuned, feedback).rate, best[name], atol=1e-6)
     assert model(0.999 * edge[name], feedback).stable

@@ -52,7 +52,7 @@ def energy_left(n, times):
 
 
 def multiplied(graph, steps):
-    """Compute the same energy from the algorithm's mixing matrices."""
+    """Compute the energy left after each step by multiplying the mixing matrices."""
     product, path = np.eye(graph.n), []
     for step in range(steps + 1):
         path.append(((product - 1 / graph.n) ** 2).sum() / (graph.n - 1))
@@ -214,4 +214,4 @@ assert all(studies.agree(row) for row in rows)
 times = np.arange(1, steps + 1)
 assert np.allclose(energy_left(n, times), predicted["shift_one"][1:], atol=1e-12)
 assert other["ring of n/2, weights 1/3"] ** 0.5 < same < other["ring of n, weights 1/3"]
-assert size < np.cos(2 * np.pi / 24) ** 3  # one step beats three of shift_one
+assert size < np.cos(2 * np.pi / 24) ** 3  # one step mixes more than 3 of shift_one

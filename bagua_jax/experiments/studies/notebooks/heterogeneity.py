@@ -68,7 +68,7 @@ def distances(tree):
 
 # %%
 def relay_system(tree):
-    """Return the matrix of the state (x, last half steps) and of new half steps."""
+    """Return the transition and input matrices of the state (x, last half steps)."""
     age = np.maximum(distances(tree) - 1, 0)
     use = [(age == k) / tree.n for k in range(age.max() + 1)]  # weights by age
     move = (1 - gamma) * np.eye(tree.n)

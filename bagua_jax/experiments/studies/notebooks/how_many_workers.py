@@ -101,7 +101,7 @@ def seconds_to_target(n, runs):
 choices = {choice.workers: choice for choice in predict()}
 measured = {n: seconds_to_target(n, runs=8) for n in sizes}
 few, many = min(best), max(best)
-# Two runs determine s (1 + B/n) for all other n.
+# Fit steps(n) = s (1 + B/n) to the runs with the fewest and the most workers.
 least = (many * best[many][0] - few * best[few][0]) / (many - few)
 scale = few * (best[few][0] / least - 1)
 

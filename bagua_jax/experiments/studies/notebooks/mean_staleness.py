@@ -59,7 +59,7 @@ kinds = {"all exponential": 0.0, "half constant": 0.5, "nine tenths constant": 0
 
 # %%
 def schedules(shift, n, jobs, replicas):
-    """Draw runs of n workers; each begins somewhere in its first job."""
+    """Draw runs of n workers; each worker starts at a random point of its first job."""
     times = ShiftedExponential(shift, 1 - shift)
     for seed in range(replicas):
         rng = np.random.default_rng(seed)
@@ -95,7 +95,7 @@ def energies(shift, n, steps, jobs=12, replicas=replicas):
     paths = []
     for schedule in schedules(shift, n, jobs, replicas):
         table = virtual.turns(schedule, report=n * np.arange(jobs + 1), most=1)
-        table = dataclasses.replace(table, slots=n + 1)  # one program for all
+        table = dataclasses.replace(table, slots=n + 1)  # same shape: compiles once
         paths.append(train(table, jnp.asarray(steps, jnp.float32)))
     return np.stack(paths).astype(np.float64) ** 2
 

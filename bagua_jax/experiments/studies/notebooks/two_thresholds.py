@@ -221,4 +221,4 @@ assert all(studies.agree(row) for row in rows)
 assert np.array_equal(found_dcd.value > 1, kept < q_star)
 assert np.array_equal(found_choco.value > 1, part_grid > 1)
 assert all(b.value < largest_step(q) for q, b in zip(grid, bound, strict=True))
-assert not any(b.confirmed for b in bound)  # hence "recalled"
+assert not any(b.confirmed for b in bound)  # so the figure labels it "recalled"

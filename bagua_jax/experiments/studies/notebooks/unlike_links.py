@@ -32,7 +32,7 @@ studies.use_style()
 n, steps = 20, studies.choose(600, 150)
 size, ratio = 25_000_000, 50  # parameters; compression ratio of the slowest link
 net, ring = network.preset("geo", num_nodes=n), topologies.ring(n)
-sparse = 4 * size / ratio  # bytes, values and indices
+sparse = 4 * size / ratio  # bytes of a sparse message: values and indices
 shuffled = tuple(np.random.default_rng(0).permutation(n).tolist())
 placed = network.embed(net, ring, sparse).device_of
 

@@ -162,7 +162,7 @@ def stray(compressor, d, steps=200):
 
 # %%
 strays = {name: stray(compressor, d) for name, compressor in names.items()}
-D, at = 2.001 / 255, 255 * 1.001 / 2.001  # a level, and where between them 0 lies
+D, at = 2.001 / 255, 255 * 1.001 / 2.001  # level spacing; maximum, in units of D
 r = (d - 2) * (D * (np.rint(at) - at)) ** 2 / (1.001**2 + 1)
 rows += [
     Row(

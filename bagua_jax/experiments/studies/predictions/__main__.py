@@ -71,7 +71,7 @@ def report(verdicts: Sequence[Verdict], effort: int) -> str:
 
     Args:
         verdicts: results of :func:`check`.
-        effort: the one given to :func:`check`.
+        effort: the value of ``effort`` that was passed to :func:`check`.
     """
     agree = sum(v.agrees for v in verdicts)
     lines = [

@@ -170,7 +170,7 @@ def train(
     sigma: float,
     draws: int = 1,
 ) -> np.ndarray:
-    """Minimize x^2/2 from x = 1 with each schedule; all schedules have one shape.
+    """Minimize x^2/2 from x = 1 with each schedule; all must have the same shape.
 
     Returns:
         x after each update, [schedules, updates, draws].
@@ -309,7 +309,7 @@ def averages_in_pairs():
     def predict():
         matrices = []
         for i, j in itertools.permutations(range(n), 2):
-            matrix = np.eye(2 * n)  # n models, then each running step's start model
+            matrix = np.eye(2 * n)  # state: n models, then n stale copies of them
             matrix[j] = (matrix[i] + matrix[j]) / 2
             matrix[i] = matrix[j]
             matrix[i, n + i] -= step

@@ -209,7 +209,7 @@ def run_gossip(topology, start, steps):
 
 
 def slowest(topology) -> np.ndarray:
-    """Return the eigenvector of W that decays slowest, [n, 2]: real and imaginary."""
+    """Return W's slowest-decaying eigenvector as real and imaginary parts, [n, 2]."""
     spectrum = theory.mixing.spectrum(topology)
     k = 1 + int(np.argmax(np.abs(spectrum.eigenvalues[1:])))
     vector = spectrum.basis[:, k]

@@ -11,8 +11,8 @@ from bagua_jax.experiments.studies.predictions.rows import AT_MOST, exact, ident
 
 __all__: list[str] = []
 
-QUARTILE = -0.6744897501960817  # of the standard normal distribution
-SKEW = 0.5  # eps of the kink and of least squares
+QUARTILE = -0.6744897501960817  # lower quartile of the standard normal distribution
+SKEW = 0.5  # eps in the functions kink and least_squares
 BEZNOSIKOV = np.array([[-3, 2, 2], [2, -3, 2], [2, 2, -3]], np.float32)
 
 

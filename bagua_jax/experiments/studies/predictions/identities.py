@@ -35,7 +35,7 @@ def chain(name, **options):
 
 PARALLEL = chain("gradient_allreduce")
 HEAVY_BALL = optax.sgd(0.7, momentum=0.5)
-"""The outer optimizer that equals NoLoCo's default if all workers are partners."""
+"""With this outer optimizer, DiLoCo equals default NoLoCo on a complete graph."""
 
 
 @functools.cache
@@ -269,7 +269,7 @@ def virtual_iterate(make, owner):
     """Measure how far x - gamma (mean e + E) is from exact gradient steps."""
     x, errors = run(make, model_and_error, 0.0)
     virtual = x[:, 0] - GAMMA * errors[0].mean(1)
-    if owner:  # each owner holds one part; the rest is zero
+    if owner:  # each worker has the error E of the part that it owns, zero elsewhere
         virtual = virtual - GAMMA * errors[1].sum(1)
     gradient = np.stack([PROBLEM.gradient(now) for now in x[:-1]]).mean(1)
     return exact(np.abs(np.diff(virtual, axis=0) + GAMMA * gradient).max())

@@ -41,7 +41,10 @@ class Case(NamedTuple):
         return self.algorithm + (f" ({self.note})" if self.note else "")
 
     def problem(self, zeta: float = 2.0, sigma: float = 0.0) -> theory.Quadratic:
-        """Return a quadratic; random masks get one curvature, to reduce the noise."""
+        """Return the case's quadratic problem.
+
+        With a random compressor all curvatures are equal, to reduce the noise.
+        """
         spectrum = [1.0] * 32 if self.random else [1.0] * 8 + [0.5] * 8
         return theory.quadratic(self.n, spectrum, zeta=zeta, sigma=sigma, seed=1)
 
@@ -183,8 +186,9 @@ def experiment(index: int, effort: int) -> dict[str, np.ndarray]:
     """Run everything that a case's rows measure, as one program.
 
     Groups of replicas: ``path`` has exact gradients, ``noisy`` has noise of variance 1,
-    ``below`` and ``above`` have learning rates 2 % from the threshold. Random
-    compressors have a threshold in mean square, which ``mean_square.RATES`` measures.
+    ``below`` and ``above`` have learning rates 2 % from the stability threshold.
+    Cases with random compressors lack these two groups: their threshold is one of
+    mean-square stability, which ``mean_square.RATES`` measures.
     """
     case = CASES[index]
     count = {"path": 96 * effort if case.random else 1}
@@ -211,12 +215,12 @@ def experiment(index: int, effort: int) -> dict[str, np.ndarray]:
 
 
 def stride(case: Case) -> int:
-    """Return the number of steps between averages."""
+    """Return the number of steps between two synchronizations of the workers."""
     return 2 if case.algorithm == "acco" else case.options.get("local_steps", 1)
 
 
 def path_times(case: Case) -> list[int]:
-    """Return the steps at which a path is compared: early ones if masks are random."""
+    """Return the steps at which a path is checked; only early steps if it is random."""
     return [stride(case) * k for k in ((1, 3, 8) if case.random else (1, 2, 5, 12, 40))]
 
 

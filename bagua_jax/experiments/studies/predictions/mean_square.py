@@ -51,7 +51,7 @@ class Setting(NamedTuple):
 
 @functools.cache
 def threshold(index: int) -> float:
-    """Return the knob above which the second moments of a setting grow."""
+    """Return the hyperparameter value above which a setting's second moments grow."""
     setting = RATES[index]
 
     def is_stable(knob):
@@ -66,7 +66,7 @@ def masked(keep: float, scaled: bool) -> Message:
 
 
 def ring(n: int = 8) -> np.ndarray:
-    """Return the eigenvalues of a ring."""
+    """Return the eigenvalues of the mixing matrix of a ring."""
     return mixing.spectrum(topologies.ring(n)).eigenvalues
 
 

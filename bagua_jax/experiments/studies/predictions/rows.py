@@ -1,4 +1,4 @@
-"""Rows of the table, and the rules for when a measurement agrees with a prediction."""
+"""Rows of the predictions table, and rules that compare a measurement with theory."""
 
 import math
 import time
@@ -33,7 +33,7 @@ in 100,000. Seeds are fixed, so each run gives the same verdict."""
 
 
 class Rule(NamedTuple):
-    """When a measurement agrees with its prediction.
+    """The rule that decides whether a measurement agrees with its prediction.
 
     Attributes:
         kind: ``"equal"``: within the tolerance. ``"at most"``: not larger by more than
@@ -54,7 +54,7 @@ SIDES = Rule("sides")
 
 
 def identity(absolute: float) -> Rule:
-    """Return the rule of an identity in float32, for numbers of order 1."""
+    """Return the rule for values of order 1 that are equal up to float32 rounding."""
     return Rule("equal", 1e-6, absolute)
 
 
@@ -87,8 +87,8 @@ class Verdict(NamedTuple):
     Attributes:
         row: the row.
         agrees: whether prediction and measurement agree.
-        predicted: [...].
-        measured: [...].
+        predicted: predicted values, [...].
+        measured: measured values, [...].
         error: standard error of the measurement, [...].
         tolerance: allowed difference, [...].
         seconds: CPU time of the measurement.
@@ -163,9 +163,10 @@ def row(
     predict: Callable[[], Any] | None = None,
     quick: bool = True,
 ):
-    """Register a measuring function as a row of that name; its docstring is the claim.
+    """Return a decorator that registers a measuring function as a row.
 
-    If ``predict`` is ``None``, the function takes no arguments and returns both
+    The function's name becomes the row's name, and its docstring becomes the claim. If
+    ``predict`` is ``None``, the decorated function takes no arguments and returns both
     functions of the row, ``(predict, measure)``.
     """
 
@@ -184,7 +185,7 @@ def exact(value: Any) -> Estimate:
 
 
 def ratio(above: np.ndarray, below: np.ndarray) -> Estimate:
-    """Estimate a ratio of means from replicas [R, ...] of both."""
+    """Estimate mean(above) / mean(below) from R replicas of each, [R, ...]."""
     above, below = np.asarray(above, np.float64), np.asarray(below, np.float64)
     value = above.mean(0) / below.mean(0)
     error = (above - value * below).std(0, ddof=1) / math.sqrt(len(above))

@@ -212,7 +212,7 @@ def power_iterations(matrix, rank):
 
     def worker(_) -> Any:
         def step(state, _):
-            # Reset the error: no feedback.
+            # Reset the error after each step, to turn error feedback off.
             found, state = tx.update(matrix, state)
             return optax.tree.set(state, error=jnp.zeros_like(matrix)), found
 
@@ -491,7 +491,7 @@ def choco_sgd_has_the_rate_of_parallel_sgd():
     return lambda: [1 / (N * t) for t in times], measure
 
 
-# --- errors that decay ----------------------------------------------------------------
+# --- error feedback with decayed or rounded errors ------------------------------------
 
 
 def constant(x, curvature, target, noise):

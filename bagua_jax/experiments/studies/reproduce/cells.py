@@ -26,11 +26,11 @@ class Table(NamedTuple):
 
     Attributes:
         name: name in the command line.
-        title: description.
+        title: description of the table.
         unit: unit of the cells.
-        row_unit: unit of the rows' numbers.
+        row_unit: unit of the values in ``rows``.
         note: the source's remarks on the measurement.
-        rows: number of each row.
+        rows: the value that labels each row, such as a bandwidth.
         published: cells of each system, in the order of the rows.
         exchange: (system, row) -> its traffic.
         predict: (constants, system, row) -> predicted cell.
@@ -38,11 +38,11 @@ class Table(NamedTuple):
         stated: constants that are not fitted, with reasons.
         baselines: constants of models without a fit.
         left_out: systems that are not fitted and not summarized, with reasons.
-        exceptions: (system, row, or None for all rows) -> reason for the error.
+        exceptions: (system, row, or None for all rows) -> why the prediction is off.
         telling: rows on which the constants have an effect.
         held_out: groups of rows for cross-validation.
         crossovers: pairs of systems whose curves cross.
-        choices: decisions that were made after seeing the data.
+        choices: modelling decisions that were made after seeing the data.
         misses: known errors of the model.
         slower_is_more: whether larger cells mean slower systems.
     """

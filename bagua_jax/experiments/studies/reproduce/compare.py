@@ -11,7 +11,8 @@ from bagua_jax.experiments.studies.reproduce.model import fit
 
 __all__ = ["Comparison", "Errors", "Orders", "compare", "crossings", "orders"]
 
-CLOSE = 1.05  # the order of published values within this ratio is ignored
+# Two published values within this ratio count as a tie, so their order is not checked.
+CLOSE = 1.05
 
 
 class Errors(NamedTuple):
@@ -25,11 +26,15 @@ class Errors(NamedTuple):
 
 
 class Orders(NamedTuple):
-    """Pairs of systems in one row whose published values differ by more than 5 %."""
+    """How many pairs of systems the predictions put in the published order.
+
+    Only pairs in the same row whose published values differ by more than 5 % count.
+    """
 
     right: int
     pairs: int
-    wrong: tuple[tuple[float, str, str], ...]  # row, lower and higher published system
+    # Each entry is (row, system with the lower published value, other system).
+    wrong: tuple[tuple[float, str, str], ...]
 
 
 class Comparison(NamedTuple):
@@ -40,7 +45,8 @@ class Comparison(NamedTuple):
         predicted: [rows, systems].
         errors: predicted / published - 1, [rows, systems].
         fitted: errors of all fitted cells.
-        telling: errors of fitted cells in the table's ``telling`` rows.
+        telling: errors of fitted cells in the rows on which the constants have an
+            effect (``Table.telling``).
         by_system: errors of each system.
         baselines: errors of models without a fit.
         baseline_errors: predicted / published - 1 of each baseline, [rows, systems].
@@ -123,7 +129,7 @@ def compare(table: Table) -> Comparison:
     start = {key: constant.start for key, constant in table.constants.items()}
 
     def refit(hidden: np.ndarray) -> np.ndarray | None:
-        """Return the errors of hidden cells after a fit to the others."""
+        """Return the errors of the held-out cells after a fit to all other cells."""
         found = fit(table.predictions, np.where(hidden, np.nan, used), start)
         if not found.identified:
             return None

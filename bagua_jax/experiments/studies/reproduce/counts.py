@@ -46,7 +46,7 @@ __all__ = [
 
 NODES, PER_NODE = 16, 8
 SCALES = (1, 2, 4, 8, 16)  # numbers of nodes in the scaling table
-LIBRARY = "bert_large"  # the workload for counting all algorithms
+LIBRARY = "bert_large"  # the workload on which all algorithms are counted
 
 
 class Program(NamedTuple):
@@ -56,7 +56,7 @@ class Program(NamedTuple):
         algorithm: name in the registry.
         options: arguments, as in a config.
         hierarchical: whether each node is one worker; otherwise each of the 128 devices
-            is.
+            is one worker.
     """
 
     algorithm: str
@@ -90,7 +90,7 @@ class Sent(NamedTuple):
         bytes: bytes of the node that sends most.
         busiest: bytes between the busiest pair of nodes. Each branch of a schedule
             counts as a separate step, as does everything outside of branches.
-        messages: number of collectives of a device that cross nodes.
+        messages: number of collectives of a device that span several nodes.
         hops: number of sequential hops between nodes without overlap: 1 for a permute
             or all-to-all, and the longest path around a ring for others.
         inside: bytes that one device sends to others in its node.
@@ -167,7 +167,7 @@ def between_nodes(count: WireCount, nodes: np.ndarray) -> Sent:
 
 
 def _count_internode_hops(nodes: np.ndarray, hops: int) -> int:
-    """Count the most hops between nodes that a chunk takes around its ring.
+    """Return the largest number of inter-node hops of any chunk around its ring.
 
     >>> _count_internode_hops(np.array([[0, 0, 1, 1]]), 6)
     3
@@ -257,7 +257,7 @@ def main() -> int:
         "16x8:h100",
     )
     parser.add_argument(
-        "algorithms", nargs="*", help="count only these again (default: all)"
+        "algorithms", nargs="*", help="recount only these algorithms (default: all)"
     )
     arguments = parser.parse_args()
 
@@ -325,7 +325,8 @@ def main() -> int:
             for row in survey.SURVEY
         },
     }
-    numbers["planned"] = kept.get("planned", {})  # only --plan changes these
+    # Keep the counts for GPU clusters, which only --plan updates.
+    numbers["planned"] = kept.get("planned", {})
     arguments.numbers.write_text(json.dumps(numbers, indent=1) + "\n", "utf-8")
     print(arguments.numbers)
     return 0

@@ -133,11 +133,11 @@ def overview(found: Mapping[str, Comparison], console: Console) -> None:
     console.print(Grid(_OVERVIEW_HEADERS, rows, title=title))
 
 
-# --- files ----------------------------------------------------------------------------
+# --- JSON and figures -----------------------------------------------------------------
 
 
 def to_json(table: Table, found: Comparison) -> dict[str, Any]:
-    """Return all numbers of a comparison for JSON."""
+    """Return all numbers of a comparison as a JSON-serializable dict."""
     exceptions = [
         {"system": system, "row": row, "reason": reason}
         for (system, row), reason in table.exceptions.items()

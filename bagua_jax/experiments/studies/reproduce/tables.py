@@ -23,7 +23,8 @@ STEPS = 116  # steps per BERT epoch: ceil(ceil(88,524 windows / 128 workers) / 6
 CODEC: Mapping[str, float] = {}
 """Seconds per step for compression on a V100, by system. They have not been measured
 for our compressors; enter measured values, not fitted ones."""
-IDLE = Exchange(0.0, 0.0, 0, 0, counted=False)  # no communication to wait for
+# The exchange of a system whose steps never wait for communication.
+IDLE = Exchange(0.0, 0.0, 0, 0, counted=False)
 RINGS = ("DDP", "Horovod", "allreduce")
 
 
@@ -75,7 +76,11 @@ def _model_bytes(workload: str) -> float:
 def _by_formula(
     share: float, busiest: float, hops: int, buckets: int | None
 ) -> Callable[[str], Exchange]:
-    """Return an exchange with V as a share of the model's size, Vc as a share of V."""
+    """Return a function from a workload to its traffic, computed by a formula.
+
+    A node sends ``share`` times the model's size, and the fraction ``busiest`` of these
+    bytes goes through its busiest connection.
+    """
 
     def build(workload: str) -> Exchange:
         total = share * _model_bytes(workload)
@@ -87,7 +92,11 @@ def _by_formula(
 def _from_counts(
     program: str, hops: int, buckets: int | None, busiest: float | None = None
 ):
-    """Return an exchange counted in our program; Vc is counted, or a share of V."""
+    """Return a function from a workload to its traffic, counted in our program.
+
+    ``busiest`` is the fraction of a node's bytes that goes through its busiest
+    connection. If it is ``None``, those bytes are counted, too.
+    """
 
     def build(workload: str) -> Exchange:
         sent = _stored_counts()["programs"][workload][program]
@@ -101,7 +110,8 @@ def _from_counts(
 _GPU_RING_FACTOR = 2 * (WORKERS - 1) / WORKERS  # the ring crosses each node once
 _NODE_RING_FACTOR = 2 * (NODES - 1) / NODES
 
-_OTHER_SYSTEMS = {  # formulas, because these are not our programs
+# These systems are not part of this package, so formulas give their traffic.
+_OTHER_SYSTEMS = {
     "BytePS": _by_formula(_NODE_RING_FACTOR, 1.0, 2, 1),
     "DDP": _by_formula(_GPU_RING_FACTOR, 0.5, 2 * (NODES - 1), 37),
     "Horovod": _by_formula(_GPU_RING_FACTOR, 0.5, 2 * (NODES - 1) + 2, 25),

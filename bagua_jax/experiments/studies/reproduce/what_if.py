@@ -43,7 +43,7 @@ __all__ = [
 Overlap = Literal["none", "transfer"]
 
 BATCH = 32  # sequences of 384 tokens per GPU and step; our choice
-UTILISATION = 0.4  # share of the peak; our choice, not measured
+UTILISATION = 0.4  # share of the peak FLOP/s; our choice, not measured
 TCP = 1448 / 1538
 RDMA = 4096 / 4178
 
@@ -254,7 +254,7 @@ def predict(overlap: Overlap = "none") -> Prediction:
     )
 
 
-# --- files ----------------------------------------------------------------------------
+# --- output: JSON, figures and the page -----------------------------------------------
 
 _CAVEAT = (
     "These are step times only: an algorithm with faster steps may need more of them."

@@ -18,7 +18,8 @@ import sys
 
 from bagua_jax._version import __version__ as __version__
 
-TYPE_CHECKING = False  # avoids importing typing, which is slower than this module
+# Avoids importing typing, which takes longer than importing this module.
+TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
@@ -142,11 +143,12 @@ class _OldNameFinder:
         return renamed.find_spec(name, path, target)
 
 
-sys.meta_path.insert(0, _OldNameFinder)  # before Python looks for files
+# Insert this finder first, so that it runs before Python looks for files.
+sys.meta_path.insert(0, _OldNameFinder)
 
 
 def __getattr__(name: str) -> "Any":
-    """Import on first use: the command line shows its help before jax is imported."""
+    """Import names lazily, so that ``--help`` does not have to import jax."""
     if name not in __all__:
         renamed = importlib.import_module(_FINDER_MODULES[1])
         if name in renamed.MODULES:

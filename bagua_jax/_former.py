@@ -34,9 +34,10 @@ def every(
         due: [] bool, equal on all workers; true once every ``period`` steps.
         period: at least 1; with 1 the program has no branch.
         act: function of ``operands`` that runs when due.
-        rest: function of ``operands`` that runs otherwise; or a tree of arrays, the
-            only operand, which is returned unchanged if not due.
-        *operands: arguments of both.
+        rest: function of ``operands`` that runs otherwise. It may also be a tree of
+            arrays, which is then the only operand and is returned unchanged if ``due``
+            is false.
+        *operands: arguments of ``act`` and ``rest``.
         has_warmup: as for :func:`bagua_jax.branches.update_every`.
 
     Returns:
@@ -57,7 +58,7 @@ class Part(NamedTuple):
     """One program of a step, as ``Split.parts`` returns it."""
 
     kind: Literal["compute", "exchange"]
-    program: Any  # jitted, of global arrays
+    program: Any  # a jitted function of global arrays
     reads: tuple[int, ...]  # indices of its arguments among all values
     makes: tuple[int, ...]  # indices of its results
     frees: tuple[int, ...]  # indices of values that no later program reads

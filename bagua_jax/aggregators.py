@@ -53,7 +53,7 @@ class Rows(NamedTuple):
 
     @classmethod
     def of(cls, rows: "jax.Array | Rows") -> "Rows":
-        """Convert an array [n, d]; return rows unchanged."""
+        """Wrap an array [n, d] as ``Rows``; return a ``Rows`` object unchanged."""
         if isinstance(rows, Rows):
             return rows
         rows = jnp.asarray(rows)
@@ -61,7 +61,7 @@ class Rows(NamedTuple):
         return cls(rows.shape[0], like, rows, lambda rows, k: rows[k])
 
     def each(self, fn: Callable[[jax.Array], jax.Array]) -> jax.Array:
-        """Apply a function to one row after the other: [n, ...]."""
+        """Apply a function to each row in turn, and stack the results: [n, ...]."""
         return lax.map(
             lambda k: fn(self.decode(self.source, k)), jnp.arange(self.number)
         )
@@ -94,7 +94,8 @@ class Rows(NamedTuple):
             return block(0)
 
         def write(k, out):
-            start = jnp.minimum(k * width, length - width)  # the last one overlaps
+            # The last block overlaps the previous one.
+            start = jnp.minimum(k * width, length - width)
             return lax.dynamic_update_slice(out, block(start), (start,))
 
         after = jax.tree.leaves(self.source)[0]
@@ -120,9 +121,9 @@ class Aggregator(NamedTuple):
 def median() -> Aggregator:
     """Take the median of every coordinate; for even n, the mean of the middle two.
 
-    It tolerates arbitrary values of less than half of the workers. Values that are not
-    finite count as extreme. If workers' data differ, a median is biased, and training
-    converges to another point.
+    It tolerates arbitrary values from fewer than half of the workers. Values that are
+    not finite count as extreme. If workers' data differ, a median is biased, and
+    training converges to another point.
 
     References:
         Yin et al., `Byzantine-Robust Distributed Learning: Towards Optimal Statistical
@@ -147,7 +148,7 @@ def median() -> Aggregator:
 def trimmed_mean(trim: float = 0.25) -> Aggregator:
     """Average every coordinate without its largest and smallest values.
 
-    It tolerates arbitrary values of as many workers as it removes at each end.
+    It tolerates arbitrary values from as many workers as it removes at each end.
 
     Args:
         trim: share of workers to remove at each end, rounded down, in [0, 0.5).
@@ -183,12 +184,13 @@ def trimmed_mean(trim: float = 0.25) -> Aggregator:
 
 
 def centered_clip(radius: float = 10.0, rounds: int = 3) -> Aggregator:
-    r"""Move from the median towards the rows, by at most a radius for each.
+    r"""Move from the median towards the rows, clipping each row's pull to a radius.
 
     .. math:: v \leftarrow v + \tfrac1n \sum_i (x_i - v) \min(1, \tau / \|x_i - v\|)
 
     Args:
-        radius: tau > 0, absolute: about the distance of honest rows from their mean.
+        radius: tau > 0, an absolute distance. Choose about the distance of honest rows
+            from their mean.
         rounds: number of iterations, at least 1; static.
 
     Raises:
@@ -240,8 +242,8 @@ def median_norm_clip(senders: bool = False) -> Aggregator:
     .. math:: \tfrac1n \sum_i x_i \min(1, \mathrm{median}_j \|x_j\| / \|x_i\|)
 
     Args:
-        senders: average every coordinate over the rows in which it is not zero, for
-            sparse messages, as SparseLoCo does.
+        senders: if true, average every coordinate only over the rows in which it is not
+            zero. SparseLoCo does this for its sparse messages.
 
     For an even number of rows the median is the smaller one of the middle two.
     Arbitrary rows are not removed, but they weigh no more than others. If fewer than

@@ -56,16 +56,18 @@ __all__ = [
     "merge",
 ]
 
-_WAIT_BYTES = 1 << 20  # for a smaller sum, waiting takes longer than adding
+# Only wait for sums above this size; for smaller ones, waiting takes longer than
+# adding.
+_WAIT_BYTES = 1 << 20
 
 
 class Averaging(NamedTuple):
     """How trees are averaged over workers.
 
-    In all functions ``errors`` is the worker's unsent remainder, ``codec`` the state of
-    a stateful compressor for each bucket, ``key`` a PRNG key that is equal on all
-    workers and new for every exchange, and ``exchanges`` the number of exchanges before
-    this one.
+    In all functions, ``errors`` is the worker's residual (its unsent compression
+    errors), and ``codec`` is the state of a stateful compressor for each bucket.
+    ``key`` is a PRNG key that is equal on all workers and new for every exchange, and
+    ``exchanges`` is the number of earlier exchanges.
 
     Attributes:
         init: tree -> (errors, codec), worker-local.
@@ -118,7 +120,7 @@ def averaging(
     published: str = "",
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
 ) -> Averaging:
-    """Check and combine the choices that ``compressed_mean`` documents.
+    """Check the options that ``compressed_mean`` documents, and build an ``Averaging``.
 
     Args:
         caller: the algorithm, named in errors.
@@ -145,7 +147,8 @@ def averaging(
         exact = _Exchange(caller, identity(), axis_name, "all_gather", bucket_bytes)
         return Averaging(exact.init, exact.average_exactly, exact.offer, exact.mean)
     compressor = identity() if compressor is None else compressor
-    compatibility.require_compressor(  # only its type; its facts are checked below
+    # Check only the type of the compressor here; its facts are checked below.
+    compatibility.require_compressor(
         caller, compressor, compatibility.FRESH, stateful=True, unsafe=True
     )
     if plan is None and aggregator is not None:
@@ -325,7 +328,8 @@ class _Exchange:
             if x.size == 0:
                 return (), error, owner, codec
             self.check_length(x.size)
-            own_key = jax.random.fold_in(key, worker)  # as in a compiled step
+            # Derive the same key as in a compiled step.
+            own_key = jax.random.fold_in(key, worker)
             payload, error, codec = self._compress(x, error, codec, own_key)
             return payload, error, owner, codec
 
@@ -351,7 +355,8 @@ class _Exchange:
         for message, weight in zip(messages, weights, strict=True):
             total = self._add(total, message, weight)
             if sum(x.nbytes for x in total) > _WAIT_BYTES:
-                jax.block_until_ready(total)  # or messages would pile up in memory
+                # Wait for the addition, or messages would pile up in memory.
+                jax.block_until_ready(total)
         return self._divide(total, sum(weights), like)
 
     @functools.cached_property

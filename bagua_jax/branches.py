@@ -26,9 +26,10 @@ def switch(
 ) -> Any:
     """Run one of the branches, and record in the program how often each runs.
 
-    It is ``lax.switch`` in the name scope ``branch_shares(...)``, which the compiled
-    program keeps as metadata of the conditional. :mod:`bagua_jax.wire` reads it: the
-    traffic of a branch that runs every fourth step is weighted by 1/4.
+    This is ``lax.switch`` inside the name scope ``branch_shares(...)``, which the
+    compiled program keeps as metadata of the conditional. :mod:`bagua_jax.wire` reads
+    the shares from there: the traffic of a branch that runs every fourth step is
+    weighted by 1/4.
 
     Args:
         index: [] int, equal on all workers. If workers ran different branches around a
@@ -77,12 +78,12 @@ def update_if(
 ) -> Any:
     """Update a tree if ``due``; otherwise return it without a copy.
 
-    It is a loop of one iteration or none, because XLA updates the state of a loop in
-    place. A conditional would copy the tree to return it unchanged.
+    It uses a loop that runs once or not at all, because XLA updates the state of a loop
+    in place. A conditional would copy the tree to return it unchanged.
 
     Args:
         due: [] bool, equal on all workers.
-        act: returns a tree of equal shapes and dtypes.
+        act: the update; it returns a tree with the shapes and dtypes of ``carry``.
         carry: the argument of ``act``.
         shares: the shares of steps without and with an update, as for :func:`switch`.
             An optional third share is for a warm-up, which also updates.
@@ -132,10 +133,10 @@ def update_every(
     Args:
         due: [] bool, equal on all workers; true once every ``period`` steps.
         period: at least 1; with 1 the program has no loop.
-        act: returns a tree of equal shapes and dtypes.
+        act: the update; it returns a tree with the shapes and dtypes of ``carry``.
         carry: the argument of ``act``.
-        has_warmup: whether ``due`` is true on every step at first. The warm-up does not
-            count in the long run.
+        has_warmup: whether ``due`` is true on every step at first. The warm-up is not
+            counted in the long-run traffic.
 
     Returns:
         The result of ``act``, or the carry.
@@ -158,8 +159,8 @@ def update_one_of(
     Args:
         index: [] int, equal on all workers; if it is not an index of ``acts``, nothing
             changes.
-        acts: return a tree of equal shapes and dtypes.
-        carry: their argument.
+        acts: the updates; each returns a tree with the shapes and dtypes of ``carry``.
+        carry: the argument of the selected update.
         shares: for each function, the share of steps that run it; the remaining share
             is for steps without an update.
 
@@ -194,12 +195,12 @@ def _require_shares(caller: str, shares: Sequence[float], count: int) -> None:
 def _annotate_shares(shares: Sequence[float]) -> AbstractContextManager:
     """Return a name scope that records how often branches run."""
     if jax.config.values["jax_compilation_cache_dir"]:
-        # Otherwise the cache returns programs that differ in their shares only.
+        # Otherwise the cache would mix up programs that differ only in their shares.
         jax.config.update("jax_compilation_cache_include_metadata_in_key", True)
     written = ",".join(repr(float(share)) for share in shares)
     return jax.named_scope(f"branch_shares({written})")
 
 
 def increment(count: jax.Array) -> jax.Array:
-    """Add one to a step counter; it stays at the largest int32, as in optax."""
+    """Add one to a step counter; it saturates at the largest int32, as in optax."""
     return jnp.asarray(optax.safe_increment(count))

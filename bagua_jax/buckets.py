@@ -24,7 +24,9 @@ __dir__ = __all__.copy  # tab completion shows public names only
 
 DEFAULT_BUCKET_BYTES = 10 * 2**20
 """Target size of a bucket: 10 MiB, as in BAGUA."""
-_LARGE_PART_SIZE = 2**18  # elements, on average; at most ten such parts fit a bucket
+# Parts count as large if they have at least this many elements on average. At most ten
+# such parts fit into a bucket.
+_LARGE_PART_SIZE = 2**18
 
 
 class _Leaf(NamedTuple):
@@ -56,8 +58,8 @@ class Layout(NamedTuple):
         """Concatenate the leaves of each bucket.
 
         Args:
-            tree: a tree of this structure and shapes, or ``None``. All leaves of a
-                bucket may have another dtype.
+            tree: a tree with this structure and these shapes, or ``None``. The dtype
+                may differ from the layout's, if all leaves of a bucket share it.
 
         Returns:
             One vector [N] for each bucket; ``None`` for each if the tree is ``None``.
@@ -93,7 +95,8 @@ class Layout(NamedTuple):
             parts = delay_until(parts, after)
         if len(parts) == 1:
             return mark(parts[0])
-        if not are_buckets_ordered():  # several programs, which are split at the mark
+        # The step is split into several programs at this mark.
+        if not are_buckets_ordered():
             return mark(jnp.concatenate(parts))
         # XLA's CPU compiler makes fewer kernels if it joins arrays that are already in
         # memory.
@@ -187,10 +190,11 @@ class Layout(NamedTuple):
 def _split_vector(vector: jax.Array, sizes: Sequence[int]) -> Sequence[jax.Array]:
     """Split a vector into parts of these sizes.
 
-    Large parts are computed by their readers, without an intermediate vector, because a
-    pass over memory costs more than compiling a kernel for each part. Small parts are
-    numerous. XLA's CPU compiler makes a kernel for every slice, but only one for all
-    parts of equal size if it does not know their offsets.
+    Large parts are computed inside their consumers, without an intermediate vector,
+    because a pass over memory costs more than compiling a kernel for each part. Small
+    parts are numerous, so compile time matters more. XLA's CPU compiler makes a kernel
+    for every slice, but only one for all parts of equal size if it does not know their
+    offsets.
     """
     if sum(sizes) >= _LARGE_PART_SIZE * len(sizes):
         return [*lax.split(vector, sizes)]
@@ -222,10 +226,11 @@ def plan(
             nodes and empty leaves.
         bucket_bytes: target size of a bucket in bytes, at least 1; static. Infinity
             makes one bucket of each kind.
-        axis_name: the workers' axis, or axes. If the mesh has others, such as one of
-            experts, and JAX does not track types (``shard_map`` with
-            ``check_vma=False``), each leaf is a bucket.
-        kinds: one for each leaf in flattening order; leaves of a bucket have one kind.
+        axis_name: the workers' axis, or axes. If the mesh has other axes, such as an
+            expert axis, and JAX does not track types (``shard_map`` with
+            ``check_vma=False``), each leaf is its own bucket.
+        kinds: a label for each leaf, in flattening order. Only leaves with equal labels
+            share a bucket.
 
     Returns:
         The layout, whose ``pack`` and ``unpack`` are exact inverses.

@@ -1,7 +1,7 @@
 """Checks of arguments. Each error names the function, rule, value and fix.
 
-These checks are for numbers and strings, and do not import jax. For algorithms,
-:mod:`bagua_jax._internal.checks` also has checks of trees.
+These checks are for numbers and strings, and do not import jax.
+:mod:`bagua_jax._internal.checks` adds the checks of trees that algorithms need.
 """
 
 import functools
@@ -184,7 +184,7 @@ def require_one_under_way(caller: str, staleness: int, local_steps: int) -> None
 
 
 def read_delays(staleness: Any) -> np.ndarray:
-    """Return the delays as integers [period] or [period, n]."""
+    """Parse ``staleness`` into an integer array [period] or [period, n]."""
     try:
         trace = np.atleast_1d(np.asarray(staleness))
     except ValueError:  # rows of different lengths
@@ -193,7 +193,7 @@ def read_delays(staleness: Any) -> np.ndarray:
     if not (is_integer and trace.size and trace.ndim <= 2 and trace.min() >= 0):
         raise ValueError(
             f"delayed_gradients: staleness must be integers >= 0, got {staleness!r}. "
-            "Pass one, a sequence with one for each step, or rows with one for each "
-            "worker."
+            "Pass one, the same delay for all steps; or a sequence with one delay per "
+            "step; or rows with one delay per worker."
         )
     return trace

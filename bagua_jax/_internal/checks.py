@@ -43,7 +43,7 @@ def _require_nonempty(tree: Any, caller: str) -> None:
 
 
 def _require_same_structure(updates: Any, params: Any, caller: str) -> None:
-    # Never compare mapped trees: a user's class may have no __eq__.
+    # Compare structures, not trees of shapes: a user's class may have no __eq__.
     found, wanted = map(_structure_and_shapes, (updates, params))
     if found != wanted:
         raise ValueError(
@@ -83,7 +83,7 @@ def _reject_local_decisions(axis_name: AxisName, caller: str) -> None:
 
 
 def _reject_multi_steps(scope, is_varying, axis_name, caller) -> None:
-    """Reject ``optax.MultiSteps`` if it cannot work; ``scope`` has its variables."""
+    """Reject ``optax.MultiSteps`` if it cannot work; ``scope`` holds its locals."""
     skip = scope["self"]._should_skip_update_fn
     name = getattr(skip, "__qualname__", repr(skip))
     if not name.startswith("MultiSteps."):  # its default never skips
@@ -127,7 +127,7 @@ def require_gradients(
 def require_one_type(
     tree: Any, axis_name: AxisName, caller: str, what: str, cure: str
 ) -> None:
-    """Raise if leaves that share one computed number vary over different axes.
+    """Raise if leaves vary over different axes, but one number is computed from all.
 
     Raises:
         ValueError: if JAX types the leaves differently, or does not track types over an

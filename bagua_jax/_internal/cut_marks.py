@@ -11,17 +11,18 @@ _MARK_PREFIX = "bagua_jax.mark"
 
 
 def mark(x: jax.Array, group: str = "") -> jax.Array:
-    """Mark an array: on CPU it is faster to compute its readers in another program.
+    """Mark an array whose consumers, on CPU, are faster in a separate program.
 
-    XLA fuses the computation of a vector into each of its readers, and so repeats it.
-    Only :func:`bagua_jax.experimental.programs.split` uses marks; otherwise this is the
-    identity, and compiled programs do not contain it. If two ungrouped marks are
-    separated by a single operation, only the second one splits.
+    XLA fuses the computation of a vector into each of its consumers, and so repeats it.
+    Only :func:`bagua_jax.experimental.programs.split` uses marks. Otherwise this
+    function is the identity, and compiled programs do not contain it. If two marks
+    without a group are separated by a single operation, the step is split only at the
+    second mark.
 
     Args:
         x: any array.
         group: arrays of the same group that are needed together are computed by one
-            program; without a group, each by its own.
+            program. Without a group, each array is computed by a separate program.
     """
     return checkpoint_name(x, _MARK_PREFIX + group)
 

@@ -60,8 +60,9 @@ def complete(factory: Callable[..., Any], placement: str) -> None:
     """Add the shared text to an algorithm's docstring.
 
     This adds the paragraph "Placement", arguments that many algorithms have, and the
-    sections "Returns", "Raises" and "Warns". The docstring's own text of an argument
-    replaces the shared one; its own lines of a section are added to the shared ones.
+    sections "Returns", "Raises" and "Warns". If the docstring describes an argument
+    itself, that text replaces the shared one. Its own lines in the other sections are
+    added to the shared lines.
 
     Args:
         factory: the algorithm. Its docstring is in Google style, and has a section
@@ -121,7 +122,11 @@ def complete(factory: Callable[..., Any], placement: str) -> None:
 
 
 def _extract_sections(text: str) -> tuple[str, dict[str, list[str]]]:
-    """Return a docstring without Args, Returns, Raises, Warns; and their entries."""
+    """Remove the sections Args, Returns, Raises and Warns from a docstring.
+
+    Returns:
+        The remaining text, and the entries by section title.
+    """
     own = {}
     for title in ("Args", "Returns", "Raises", "Warns"):
         section = re.search(rf"^{title}:\n((?:    .*\n|\n)*)", text, re.MULTILINE)

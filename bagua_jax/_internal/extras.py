@@ -1,11 +1,12 @@
-"""Extras of the package and their modules. The core needs jax, optax and numpy only."""
+"""Optional dependencies (extras). The core needs only jax, optax and numpy."""
 
 from collections.abc import Mapping
 
 __all__ = ["EXTRAS", "missing"]
 
 EXTRAS: Mapping[str, tuple[str, ...]] = {
-    "plan": ("platformdirs",),  # first, because planning also needs its compilers
+    # Listed first, so that a missing platformdirs suggests this smaller extra.
+    "plan": ("platformdirs",),
     "experiments": (
         "docstring_parser",
         "matplotlib",
@@ -25,7 +26,7 @@ EXTRAS: Mapping[str, tuple[str, ...]] = {
     "mpi": ("mpi4py",),
     "text": ("tokenizers",),
 }
-"""For each extra the modules that it installs, by their import names."""
+"""The import names of the modules that each extra installs."""
 
 
 def missing(error: ImportError, who: str) -> str:

@@ -12,7 +12,10 @@ from bagua_jax._version import __version__
 __all__ = ["FORMAT", "newer", "stamp"]
 
 FORMAT = 4
-"""The format that this version writes. Commit 2ad59cb wrote 1, b324867 2, 88d66c4 3."""
+"""The format that this version writes.
+
+Commit 2ad59cb wrote format 1, b324867 wrote format 2, and 88d66c4 wrote format 3.
+"""
 
 
 def stamp() -> dict[str, Any]:

@@ -32,13 +32,17 @@ __all__ = [
     "zeros_after",
 ]
 
-_LARGE_SIZE = 2**16  # elements; for fewer, a pass over memory is faster than a call
+# In elements; for smaller arrays a copy is faster than an extra call.
+_LARGE_SIZE = 2**16
 _BUCKETS_ORDERED: ContextVar[bool] = ContextVar("ordered", default=True)
 
 
 @contextlib.contextmanager
 def unordered_buckets() -> Iterator[None]:
-    """Trace without ordering buckets; a step of several programs orders them itself."""
+    """Trace without ordering buckets, for a step that is split into programs.
+
+    Such a step determines the order of its buckets itself.
+    """
     token = _BUCKETS_ORDERED.set(False)
     try:
         yield
@@ -53,7 +57,7 @@ def are_buckets_ordered() -> bool:
 
 @traced_once
 def no_fuse(x: Any) -> Any:
-    """Do not fuse the computation of arrays into their readers.
+    """Prevent XLA from fusing the computation of arrays into their consumers.
 
     Otherwise XLA compiles the decoding of a message again for each leaf that reads it.
 
@@ -69,10 +73,10 @@ def no_fuse(x: Any) -> Any:
 
 @traced_once
 def materialize(x: Any) -> Any:
-    """Compute an array before its readers, on CPU only.
+    """Compute arrays into memory before their consumers run; on CPU only.
 
-    If parts are joined and then split differently, XLA's CPU compiler computes each
-    element in each reader, which is up to 40 times as slow.
+    If parts are concatenated and then split differently, XLA's CPU compiler computes
+    each element again in each consumer, which is up to 40 times as slow.
 
     Args:
         x: any arrays.
@@ -88,7 +92,7 @@ def delay_until(x: Any, after: Any) -> Any:
     """Delay computing ``x`` until ``after`` is available, on CPU.
 
     XLA's CPU compiler schedules everything as early as possible, and so would keep the
-    vectors of all buckets in memory. ``x`` can still be fused with its readers.
+    vectors of all buckets in memory. ``x`` can still be fused with its consumers.
 
     Args:
         x: any arrays.
@@ -108,18 +112,18 @@ def delay_until(x: Any, after: Any) -> Any:
 
 
 def compile_separately(fn: Callable[..., Any], *args: Any) -> Any:
-    """Compile a function separately on CPU, so that all calls round equally.
+    """Compile a function separately on CPU, so that all calls round the same way.
 
     If XLA's CPU compiler compiles a product together with the sum that reads it, it
     rounds once; otherwise it rounds twice. Copies of one vector on several workers
     would then diverge.
 
     Args:
-        fn: called inside of ``jit``.
+        fn: the function to compile; it is called inside ``jit``.
         args: arrays.
     """
 
-    def inlined(*args):  # functions that fn calls
+    def inlined(*args):  # the functions that fn calls may still be inlined
         with set_xla_metadata(inlineable="true"):
             return fn(*args)
 
@@ -131,8 +135,9 @@ def compile_separately(fn: Callable[..., Any], *args: Any) -> Any:
 def in_place(x: jax.Array) -> jax.Array:
     """Let XLA's CPU compiler update an array [1, ...] in place.
 
-    If it fuses the removal of the leading axis with a reader, it copies the array. The
-    state of a worker has such an axis in the arguments and results of a program.
+    If the compiler fuses the removal of the leading axis with a consumer, it copies the
+    array. The state of a worker has such an axis in the arguments and results of a
+    program.
 
     Args:
         x: an argument or a result of a program, of any shape; it is returned unchanged.
@@ -179,13 +184,14 @@ def _barrier_after(x: Any, after: Any) -> Any:
 def hide_constants(numbers: Sequence[int] | np.ndarray) -> list[jax.Array]:
     """Hide the values of integers from XLA's CPU compiler.
 
-    It then compiles one kernel for all operations that differ in these numbers only.
+    The compiler then makes one kernel for all operations that differ only in these
+    numbers.
 
     Args:
         numbers: within int32; static.
 
     Returns:
-        Each as an array [] int32; constants on other platforms.
+        One scalar int32 array per number. On other platforms they are plain constants.
     """
     numbers = tuple(map(int, numbers))
     return lax.platform_dependent(

@@ -29,7 +29,8 @@ __all__ = [
     "run_varying",
 ]
 
-_LOCAL = {"axis_index", "pvary", "pcast", "shard_map"}  # have an axis, send nothing
+# Primitives that name an axis but do not communicate.
+_LOCAL = {"axis_index", "pvary", "pcast", "shard_map"}
 
 
 def exchanges(jaxpr: Any, axes: Sequence[str]) -> bool:
@@ -46,8 +47,8 @@ def pointless_collective(
 ) -> str | None:
     """Find a collective over values that are equal on all workers.
 
-    The inputs of the jaxpr are equal on all workers, so that a value differs between
-    them only if it depends on ``axis_index``.
+    The inputs of the jaxpr are equal on all workers, so a value can differ between
+    workers only if it depends on ``axis_index``.
 
     Args:
         jaxpr: a per-worker jaxpr from ``jax.make_jaxpr``.
@@ -103,7 +104,7 @@ def _axes_of(params: dict[str, Any]) -> set[str]:
 
 
 def called(equation: Any) -> list[Any]:
-    """Return the jaxprs of an equation: of loops, branches and functions."""
+    """Return the jaxprs inside an equation: loop bodies, branches and callees."""
     found = []
     for value in equation.params.values():
         for item in value if isinstance(value, tuple | list) else (value,):
@@ -116,11 +117,11 @@ def called(equation: Any) -> list[Any]:
 def replacing(
     function: Callable[..., Any], primitive: Any, rule: Callable[..., Any]
 ) -> Callable[..., Any]:
-    """Return a function of arrays in which a rule computes one primitive.
+    """Return a copy of ``function`` in which ``rule`` replaces one primitive.
 
     Args:
         function: a function of arrays; its loops, branches and calls are searched, too.
-        primitive: the one to replace.
+        primitive: the primitive to replace.
         rule: ``rule(*inputs, **params)``, with results of the primitive's types.
     """
 
@@ -156,7 +157,8 @@ def replacing(
 
 def loop_sizes(equation: Any) -> tuple[int, int]:
     """Count the constants and the carried values of a ``lax.scan``."""
-    if "ft_in" in equation.params:  # in jax 0.12 they are trees
+    # jax 0.12 describes the inputs as trees, not by counts.
+    if "ft_in" in equation.params:
         constants, carried, _ = equation.params["ft_in"].unpack()
         return len(constants), len(carried)
     return equation.params["num_consts"], equation.params["num_carry"]
@@ -173,7 +175,7 @@ def outlives(x: Any) -> bool:
 
 @contextlib.contextmanager
 def as_traced(equation: Any) -> Iterator[Callable[..., Any]]:
-    """Return the function of an equation, in the context in which it was traced."""
+    """Yield a function that runs an equation in the context where it was traced."""
     params = equation.primitive.get_bind_params(equation.params)
     names = str(equation.source_info.name_stack)
     with jax.named_scope(names), equation.ctx.manager:
@@ -181,7 +183,7 @@ def as_traced(equation: Any) -> Iterator[Callable[..., Any]]:
 
 
 CALLS = ("jit", "pjit", "closed_call", "core_call")
-"""Equations that call one function."""
+"""Names of the primitives that call a single function."""
 
 
 def callee(equation: Any) -> Any:
@@ -200,9 +202,10 @@ def apply(equation: Any, *xs: Any) -> list[Any]:
 
 
 def as_result(x: Any) -> Any:
-    """Make a constant the result of an operation, for a backward pass that saves it.
+    """Turn a constant into the result of an operation, before a backward pass saves it.
 
-    JAX passes constants to it as NumPy arrays, which a tracer cannot index.
+    JAX passes constants to a backward pass as NumPy arrays, which a tracer cannot
+    index.
     """
     return x if isinstance(x, Tracer) else lax.optimization_barrier(jnp.asarray(x))
 
@@ -232,9 +235,10 @@ _INLINED |= {"custom_jvp_call", "custom_vjp_call", "custom_vjp_call_jaxpr"}
 def run_varying(function: Callable[..., Any], args: Any, axes: Sequence[str]) -> Any:
     """Call a function with all values, constants included, typed as varying.
 
-    Inside ``shard_map`` both results of a ``lax.cond``, and the carry of a loop before
-    and after an iteration, need equal types. In functions for one worker some of them
-    are constants, which are equal on all workers.
+    Inside ``shard_map`` both results of a ``lax.cond`` need equal types, and so does
+    the carry of a loop before and after an iteration. In a function written for a
+    single worker, some of these values are constants, which JAX types as invariant
+    while the others are varying.
 
     Args:
         function: a function of ``args``, without collectives and captured tracers.

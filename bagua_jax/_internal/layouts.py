@@ -25,10 +25,9 @@ def older_fields(
 ) -> Callable[[T], T]:
     """Let a state class read states that an earlier version stored.
 
-    For a ``NamedTuple`` whose fields changed after a release. Fields of the same name
-    are kept. New fields are results of ``convert``, or else those of ``init``. If the
-    class has properties with the names of earlier fields, ``optax.tree.get`` finds
-    them.
+    Use it for a ``NamedTuple`` whose fields changed after a release. Fields of the same
+    name are kept. New fields come from ``convert``, or else from ``init``. If the class
+    has properties with the names of earlier fields, ``optax.tree.get`` finds them.
 
     Args:
         fields: names of all fields of the earlier version, in order. Pickles store
@@ -70,7 +69,7 @@ def older_fields(
 
 
 def hidden_fields(*names: str) -> Callable[[T], T]:
-    """Hide fields from ``optax.tree.get``, because the whole state has them merged."""
+    """Hide fields from ``optax.tree.get``, because the parent state merges them."""
 
     def declare(cls: T) -> T:
         cls._fields = _FieldNames(cls._fields, hidden=names)
@@ -106,7 +105,7 @@ def _accept_old_fields(cls: Any, fields: tuple[str, ...]) -> None:
 class _FieldNames(tuple):
     """Field names with a custom ``in`` operator, which ``optax.tree.get`` uses.
 
-    It finds names of earlier versions, and ignores hidden ones.
+    The operator also finds field names of earlier versions, and ignores hidden names.
     """
 
     earlier: set[str]
@@ -140,7 +139,8 @@ def to_current(
         leaf: converts a leaf of ``like`` to an array as stored.
 
     Returns:
-        Arrays by their names in ``like``. Others keep their names.
+        The arrays by their names in ``like``. Arrays that need no conversion keep their
+        names.
     """
     found = dict(found)
     for place, state in _find_states(like):

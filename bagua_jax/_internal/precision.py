@@ -1,7 +1,7 @@
 """Cast trees to at least float32, the precision of algorithms and their states.
 
-"float32" in the docstrings of algorithms means this: for parameters in float64 it is
-float64.
+In the docstrings of algorithms, "float32" means "at least float32": if the parameters
+are float64, so is the state.
 """
 
 from typing import Any
@@ -13,7 +13,7 @@ __all__ = ["copy", "wide", "wide_dtype", "zeros"]
 
 
 def wide_dtype(*trees: Any) -> jnp.dtype:
-    """Return the narrowest dtype for all leaves, at least float32.
+    """Return the narrowest dtype that holds all leaves and is at least float32.
 
     Example:
         >>> wide_dtype({"a": jnp.zeros(2, jnp.bfloat16)}).name
@@ -29,14 +29,14 @@ def wide(tree: Any) -> Any:
 
 
 def zeros(tree: Any) -> Any:
-    """Return zeros like a tree, in at least float32, which vary over the same axes."""
+    """Return zeros like a tree, in at least float32 and with the same varying axes."""
     return jax.tree.map(lambda x: jnp.zeros_like(x, wide_dtype(x)), tree)
 
 
 def copy(tree: Any) -> Any:
     """Copy a tree to new buffers, in at least float32.
 
-    For states that start as the parameters. A program that donates both must not donate
-    the same buffer twice.
+    Use it for states that start as the parameters. A program may donate both the state
+    and the parameters, and must not donate the same buffer twice.
     """
     return jax.tree.map(lambda x: jnp.array(x, wide_dtype(x), copy=True), tree)

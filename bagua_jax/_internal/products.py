@@ -10,7 +10,7 @@ __all__ = ["matmul", "transposed_matmul"]
 
 
 def matmul(a: jax.Array, b: jax.Array) -> jax.Array:
-    """Return A B; by default GPUs and TPUs would round float32 first.
+    """Return A B; at default precision, GPUs and TPUs would round float32 inputs.
 
     Args:
         a: [..., m, n].
@@ -40,6 +40,7 @@ def transposed_matmul(a: jax.Array, b: jax.Array) -> jax.Array:
         >>> transposed_matmul(jnp.ones((3, 16)), jnp.ones((3, 1))).shape
         (16, 1)
     """
-    if 8 * b.shape[-1] > a.shape[-1]:  # then the transpose is faster than the product
+    # B has many columns, so transposing A costs less than the product.
+    if 8 * b.shape[-1] > a.shape[-1]:
         return matmul(a.mT, b)
     return no_fuse(matmul(b.mT, a)).mT

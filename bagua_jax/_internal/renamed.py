@@ -10,7 +10,8 @@ from __future__ import annotations
 import importlib
 import sys
 
-TYPE_CHECKING = False  # typing takes longer to import than all of this
+# Avoids importing typing, which takes longer than importing this module.
+TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from importlib.machinery import ModuleSpec
@@ -87,7 +88,7 @@ MODULES: Mapping[str, str] = {
     "workers": "training.workers",
     "wrappers": "training.wrappers",
 }
-"""Old and new paths of modules and packages, below ``bagua_jax``."""
+"""Maps old paths of modules and packages to new ones, relative to ``bagua_jax``."""
 
 NAMES: Mapping[str, str] = {
     "algorithms.averaging:in_rounds": "averaging:average_batched",
@@ -226,7 +227,7 @@ NAMES: Mapping[str, str] = {
     "schedules:every": "_former:every",
     "topologies.base:is_connected": "_former:is_connected",
 }
-"""Old and new names in modules, as ``module:name``."""
+"""Maps old names of module attributes to new ones, both as ``module:name``."""
 
 ARGUMENTS: Mapping[str, Mapping[str, str]] = {
     "async_model_average": {"period": "local_steps"},
@@ -323,8 +324,9 @@ def find_spec(name: str, path: Any = None, target: Any = None) -> ModuleSpec | N
 class _Redirect:
     """Loader for the old path of a module.
 
-    It returns the module of the new path. If the table has old names for the old path,
-    it returns a module with these names, which takes all others from the new one.
+    It returns the module at the new path. If ``NAMES`` lists old names for the old
+    path, it returns a proxy module instead. The proxy has these names, and looks up all
+    other names in the new module.
     """
 
     def __init__(self, real: ModuleSpec, names: Mapping[str, str]):
@@ -337,7 +339,8 @@ class _Redirect:
 
     def exec_module(self, module: ModuleType) -> None:
         if not self._names:
-            module.__spec__ = self._real  # importlib has set it to that of the old path
+            # importlib has overwritten the spec with that of the old path.
+            module.__spec__ = self._real
             return
         real = importlib.import_module(self._real.name)
         if "__getattr__" in vars(module):
@@ -365,7 +368,8 @@ def _with_old_names(spec: ModuleSpec, names: Mapping[str, str]) -> ModuleSpec:
         raise AttributeError(f"module {spec.name!r} has no attribute {name!r}")
 
     def exec_module(module: ModuleType) -> None:
-        vars(module).pop("__getattr__", None)  # when it is loaded again
+        # Remove the hook of an earlier load, in case of a reload.
+        vars(module).pop("__getattr__", None)
         execute(module)
         fallback = vars(module).get("__getattr__", raise_missing)
         vars(module)["__getattr__"] = _make_getattr(spec.name, names, fallback)

@@ -58,7 +58,7 @@ def axis_size(axis_name: AxisName, caller: str = "axis_size") -> int:
     """Return the number of workers on an axis, as a Python int.
 
     Args:
-        axis_name: one name, or several; then the product.
+        axis_name: one name, or several, whose sizes are then multiplied.
         caller: function to name in the error.
 
     Returns:
@@ -97,7 +97,7 @@ def axis_index(axis_name: AxisName, caller: str = "axis_index") -> jax.Array:
 
 
 def num_peers(axis_name: AxisName, caller: str) -> int:
-    """Return the number of workers, or of nodes in a hierarchy, that exchange."""
+    """Return the number of peers: workers, or nodes if the axis is a hierarchy."""
     return axis_size(peer_axis(axis_name), caller)
 
 
@@ -107,7 +107,7 @@ def worker_key(key: jax.Array, axis_name: AxisName) -> jax.Array:
 
 
 def manual_axes() -> tuple[str, ...]:
-    """Return the axes that ``shard_map`` maps here, over which gradients vary."""
+    """Return the axes that ``shard_map`` maps here; gradients vary over them."""
     return tuple(jax.sharding.get_abstract_mesh().manual_axes)
 
 
@@ -117,7 +117,7 @@ def inside_shard_map(axis: str) -> bool:
 
 
 def varying_axes(x: Any) -> frozenset[str]:
-    """Return the axes over which a value varies by its type.
+    """Return the axes over which a value is typed as varying.
 
     There are none outside ``shard_map``.
     """
@@ -141,7 +141,7 @@ def is_invariant(x: Any, axis_name: AxisName) -> bool:
 
 
 def leaf_types(tree: Any, axis_name: AxisName) -> list[Any]:
-    """Group leaves that may share a bucket: those of equal type.
+    """Return a key for each leaf; only leaves with equal keys may share a bucket.
 
     A bucket varies over every axis over which one of its leaves varies, and compressors
     mix its elements. Suppose that one leaf is equal along an axis of experts, and
@@ -152,9 +152,9 @@ def leaf_types(tree: Any, axis_name: AxisName) -> list[Any]:
         axis_name: the axis, or axes, of the workers.
 
     Returns:
-        For each leaf in flattening order the axes over which it varies; or its index,
-        if JAX does not track types over axes other than the workers' (``shard_map``
-        with ``check_vma=False``).
+        For each leaf, in flattening order, the axes over which it varies. If JAX does
+        not track types over axes other than the workers' (``shard_map`` with
+        ``check_vma=False``), the key is the index of the leaf instead.
     """
     leaves, mesh = jax.tree.leaves(tree), jax.sharding.get_abstract_mesh()
     others = tuple(
@@ -211,7 +211,7 @@ def worker_local(tree: Any, axis_name: AxisName) -> Any:
 def vary_like(tree: Any, like: Any) -> Any:
     """Type the leaves of a tree as varying over the axes of another tree's leaves.
 
-    For branches, whose results need equal types. Values do not change.
+    Use it in branches, whose results need equal types. Values do not change.
 
     Args:
         tree: a tree of arrays.
@@ -231,9 +231,11 @@ def refuse_graphs(tree: Any, caller: str) -> None:
     """Raise if a tree has modules of ``flax.nnx``, which ``jax.tree.map`` would copy.
 
     Raises:
-        ValueError: naming the class. States and variables of ``flax.nnx`` are accepted.
+        ValueError: if it has one; the message names the class. States and variables of
+            ``flax.nnx`` are accepted.
     """
-    nnx = sys.modules.get("flax.nnx")  # no modules, if it is not imported
+    # If flax.nnx is not imported, the tree cannot contain its modules.
+    nnx = sys.modules.get("flax.nnx")
     kinds = getattr(nnx, "Pytree", None) or getattr(nnx, "Module", None)
     if kinds is None:
         return

@@ -38,7 +38,7 @@ __all__ = [
 ]
 
 MAX_BYTES = 128 * 2**20
-"""Maximum file size: twice a matrix of 2,000 devices with 16 digits per number."""
+"""Maximum file size: twice that of a 2,000 x 2,000 matrix with 16-digit numbers."""
 MAX_SIDE = 4_096
 """Maximum number of rows of a matrix, and of workers in an experiment."""
 
@@ -56,7 +56,7 @@ _LETTERS = r"[A-Za-z\u00b5\u03bc/]+"
 _CELL = re.compile(
     r"([-+]?(?:\d[\d.,'\u2019\s]*|[.,]\d+)(?:[eE][-+]?\d+)?)\s*(" + _LETTERS + ")?"
 )
-_MAX_CHARS = 60  # characters of a number with its unit
+_MAX_CHARS = 60  # maximum length of a number with its unit
 
 
 class Quantity(NamedTuple):
@@ -75,8 +75,8 @@ class Rows(NamedTuple):
     """Cells of a file as text.
 
     Attributes:
-        cells: the cells of each row, without empty rows and cells after the last
-            column.
+        cells: the cells of each row. Empty rows, and cells after the last column, are
+            left out.
         lines: line numbers in the file, one for each row.
         title: text above the table, and comments.
     """
@@ -93,7 +93,7 @@ class Matrix(NamedTuple):
         cells: [n][n] text.
         names: names of rows and columns; 0, 1, ... if the table has none.
         lines: line numbers in the file, one for each row.
-        title: text around it, which may hold the unit.
+        title: the text around the table, which may state the unit.
     """
 
     cells: list[list[str]]
@@ -148,7 +148,8 @@ def read_rows(text: str, path: str | Path) -> Rows:
         path: path of the file, for errors.
 
     Raises:
-        ValueError: if no separator gives rows of equal length; the line is named.
+        ValueError: if no separator gives rows of equal length; the message names the
+            line.
 
     Example:
         >>> rows = read_rows("Latency (ms)\n\n;a;b\na;;3,5\nb;3,5;\n", "lab.csv")
@@ -274,8 +275,8 @@ def numbers(
         skip_diagonal: ignore the diagonal, which may have any text.
 
     Returns:
-        [rows, columns] float64, and their kind: ``TIME`` in seconds, ``RATE`` in bytes
-        per second, or an empty text for plain numbers.
+        The values, [rows, columns] float64, and their kind: ``TIME`` (in seconds),
+        ``RATE`` (in bytes per second), or an empty string for plain numbers.
 
     Raises:
         ValueError: naming the first cell that is not a number, has another kind of unit
@@ -319,7 +320,7 @@ def numbers(
 
 
 def _read_cell(text: str, decimal: str) -> tuple[float, str, str]:
-    """Parse a number; return it, its kind, and an error."""
+    """Parse a cell; return its number, its kind, and an error message or ``""``."""
     text = text.strip()
     if text in _EMPTY_CELLS:
         return np.nan, "", ""
@@ -360,7 +361,8 @@ def _read_cell(text: str, decimal: str) -> tuple[float, str, str]:
 
 def scaled(number: Any, unit: Quantity) -> Any:
     """Convert a number or an array to seconds, or to bytes per second."""
-    if unit.scale < 1:  # 68.2 ms is 0.0682 s, and 68.2 * 1e-3 is not
+    # Divide, because 68.2 / 1000 is 0.0682 in floating point, but 68.2 * 1e-3 is not.
+    if unit.scale < 1:
         return number / round(1 / unit.scale)
     return number * unit.scale
 
@@ -380,7 +382,7 @@ def _decimal_separator(texts: Iterable[str]) -> str:
         thousands = re.fullmatch(r"[1-9]\d{0,2}([.,]\d{3})+", digits)
         if len({*signs}) == 2 or not thousands:
             certain.add(signs[-1])
-        elif len(signs) > 1:  # 1.234.567
+        elif len(signs) > 1:  # a repeated sign separates thousands, as in 1.234.567
             certain.add(",."[signs[0] == ","])
         else:
             unclear = unclear or signs == [","]
@@ -407,8 +409,8 @@ def natural(name: object) -> tuple:
 def as_matrix(rows: Rows, path: str | Path) -> Matrix:
     r"""Separate the names and cells of a square table.
 
-    Names may be in a header row, in the first column, or in both, in any order. The
-    upper or lower half of a table may lack its empty row and column.
+    Names may be in a header row, in the first column, or in both, in any order. A
+    triangular table may omit the row and the column that would be empty.
 
     Raises:
         ValueError: if the table is not square, or its names do not match.
@@ -425,7 +427,8 @@ def as_matrix(rows: Rows, path: str | Path) -> Matrix:
         return as_matrix(rows._replace(cells=cells), path)
     height, width = len(cells), len(cells[0])
     if height == width and cells[0][-1] == "" and _are_names(cells[0][:-1]):
-        cells = [["", *cells[0][:-1]], *cells[1:]]  # R omits the corner
+        # R writes the header row without the top left cell.
+        cells = [["", *cells[0][:-1]], *cells[1:]]
     top, side = cells[0][1:], [row[0] for row in cells]
     if not _is_number(cells[0][0]) and _are_names(top) and _are_names(side[1:]):
         return _by_name(top, side[1:], rows._replace(cells=cells), path)
@@ -445,7 +448,7 @@ def as_matrix(rows: Rows, path: str | Path) -> Matrix:
 
 
 def _by_name(top: list[str], side: list[str], rows: Rows, path: str | Path) -> Matrix:
-    """Sort columns like rows; add the name that only one of them has."""
+    """Order the columns like the rows; complete the names of a triangular table."""
     for names, what in ((top, "column"), (side, "row")):
         count = collections.Counter(name.casefold() for name in names)
         if duplicates := [name for name in names if count[name.casefold()] > 1]:
@@ -480,7 +483,7 @@ def _by_name(top: list[str], side: list[str], rows: Rows, path: str | Path) -> M
 
 
 def has_names(cells: Sequence[Sequence[str]]) -> bool:
-    """Return whether a table has a header row and column, and numbers between them."""
+    """Return whether a table has a header row and column, and numbers elsewhere."""
     names = _are_names(cells[0][1:]) and _are_names([row[0] for row in cells[1:]])
     inner = (cell for row in cells[1:] for cell in row[1:])
     return names and all(cell in _EMPTY_CELLS or _is_number(cell) for cell in inner)
@@ -509,8 +512,8 @@ def _are_names(cells: Sequence[str]) -> bool:
 def mirrored(values: np.ndarray) -> tuple[np.ndarray, str]:
     """Fill missing cells of a matrix from the opposite half.
 
-    If all cells of a half are empty or zero, all of them are filled; otherwise only
-    empty ones.
+    If one triangle has only empty or zero cells, all of them are filled. Otherwise only
+    the empty cells are filled.
 
     Args:
         values: [n, n], NaN for empty cells. The diagonal is ignored.

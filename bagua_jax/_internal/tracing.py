@@ -10,7 +10,7 @@ from jax.core import Tracer
 __all__ = ["traced_once"]
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
-_ARRAY_PLACEHOLDER = object()  # stands for an array in static arguments
+_ARRAY_PLACEHOLDER = object()  # takes the place of an array among the static arguments
 
 
 def traced_once(function: _Function) -> _Function:
@@ -42,8 +42,10 @@ def traced_once(function: _Function) -> _Function:
         leaves, structure = jax.tree.flatten((args, keywords))
         arrays = [x for x in leaves if isinstance(x, jax.Array)]
         others = (_ARRAY_PLACEHOLDER if isinstance(x, jax.Array) else x for x in leaves)
-        others = tuple((type(x), x) for x in others)  # 1 and 1.0 are different
-        is_hashable = all(kind.__hash__ for kind, _ in others)  # NumPy arrays are not
+        # Include the types, so that 1 and 1.0 are different cache keys.
+        others = tuple((type(x), x) for x in others)
+        # NumPy arrays are not hashable.
+        is_hashable = all(kind.__hash__ for kind, _ in others)
         if is_hashable and any(isinstance(x, Tracer) for x in arrays):
             return inlined(structure, others, arrays)
         return function(*args, **keywords)

@@ -32,7 +32,7 @@ def compressed_average(
 
     Args:
         x: this worker's tree.
-        errors: unsent parts of earlier messages, trees like x or ``None``.
+        errors: the residuals of earlier messages, as trees like x or ``None``.
         plan: the bucket layout of x.
         compressor: stateless; ``None`` averages exactly.
         key: equal on all workers.
@@ -83,7 +83,7 @@ def transform_late(
     axis_name: AxisName,
     bucket_bytes: int = DEFAULT_BUCKET_BYTES,
 ) -> optax.GradientTransformationExtraArgs:
-    """Make a transform like ``weights.transform``, of a step that calls ``x()``."""
+    """Like ``weights.transform``, for a step that gets its model by calling ``x()``."""
 
     def update(updates, state, params, plan):
         x = functools.partial(weights.adapt, params, updates, axis_name)

@@ -21,7 +21,7 @@ class ACCOState(NamedTuple):
 
     count: jax.Array  # [] int32, half-batches seen
     committed: optax.Params  # theta
-    inner_state: optax.OptState  # of the optimizer after the last commit
+    inner_state: optax.OptState  # the optimizer's state after the last commit
     first: optax.Updates  # mean gradient of the half-batch before the last
     second: optax.Updates  # mean gradient of the last half-batch
 
@@ -46,8 +46,9 @@ def acco(
         \tilde\theta' = \mathrm{Opt}(\theta, g_1),\quad
         \theta' = \mathrm{Opt}\big(\theta, \tfrac12 (g_1 + g_2)\big)
 
-    The estimate does not change the optimizer's state. A mean is needed one step after
-    its exchange begins, so that the exchange may take as long as a half-batch.
+    The estimate does not change the optimizer's state. A mean is needed only one step
+    after its exchange begins, so the exchange may take as long as computing a
+    half-batch.
 
     Args:
         learning_rate: the optimizer's rate; a number, or a schedule that counts
@@ -56,8 +57,8 @@ def acco(
             AdamW with ``learning_rate``.
 
     Returns:
-        ``update`` needs ``params``. The parameters of a run are usable after every
-        step; those after even steps are committed.
+        ``update`` needs ``params``. The parameters are usable after every step. After
+        even steps they are the committed parameters, and after odd steps an estimate.
 
     Communication:
         For each bucket and half-batch one all-reduce of the gradient, needed one step
@@ -66,7 +67,7 @@ def acco(
     State:
         Three trees like params and the optimizer's state, equal on all workers;
         ``bagua_jax.resize`` keeps them.
-        Lost with a worker (``gone=``): nothing.
+        If a worker fails (``gone=``), nothing is lost.
 
     Theory:
         Half of every commit is a gradient at the committed parameters. It therefore
@@ -74,9 +75,9 @@ def acco(
         estimate of a commit is exact, it is the step of the whole batch.
 
     Differences from the original:
-        Workers take equal shares of a batch by default; for unequal ones pass
-        ``bagua_jax.value_and_grad`` a ``weight``. The original's first estimate leaves
-        its moments in the optimizer; here no estimate does.
+        By default workers take equal shares of a batch. For unequal shares, pass a
+        ``weight`` to ``bagua_jax.value_and_grad``. In the original, the first estimate
+        changes the optimizer's moments; here no estimate does.
 
     References:
         Nabli et al., `ACCO: Accumulate While You Communicate for
@@ -111,11 +112,13 @@ def acco(
                 f"{caller}: it moves the parameters to an estimate and back, and "
                 "params is None. Call tx.update(updates, state, params)."
             )
-        count, committed, inner_state, first, second = state  # means of earlier steps
+        # first and second are mean gradients of earlier steps.
+        count, committed, inner_state, first, second = state
         mean = primitives.exact_mean(precision.wide(grads), plan, axis_name=axis_name)
 
         def apply_inner(x, inner_state, gradient):
-            with jax.numpy_dtype_promotion("standard"):  # optax counts in integers
+            # optax mixes its integer step count with floats.
+            with jax.numpy_dtype_promotion("standard"):
                 update, stepped = inner.update(gradient, inner_state, x)
             return optax.tree.add(x, update), stepped
 

@@ -39,23 +39,24 @@ def adasum(
     gradients, which is possible because the rule commutes with a change of sign.
 
     Args:
-        scope: defines a and b. ``"leaf"`` combines every leaf by its own angle,
-            ``"whole"`` the gradient as one vector; static.
+        scope: defines a and b. With ``"leaf"`` every leaf is combined separately, by
+            its own angle. With ``"whole"`` the gradient is one vector. Static.
         bucket_bytes: target message size in bytes, without effect on results; static.
 
     Raises:
         ValueError: if there are not 2^k workers.
 
     Communication:
-        The bytes of an all-reduce: every worker owns an n-th of each leaf, and combines
-        all workers' versions of it. For each bucket one all-to-all and one all-gather
-        of N/n elements (each leaf padded to whole n-ths, plus one element for its
-        largest magnitude). On each of the log2 n levels one all-reduce of three
-        products for each pair and leaf: 3 (n-1) numbers per leaf.
+        It sends as many bytes as an all-reduce. Every worker owns 1/n of each leaf, and
+        combines all workers' versions of that part. Each bucket needs one all-to-all
+        and one all-gather of N/n elements (each leaf is padded to a multiple of n, and
+        has one more element for its largest magnitude). Each of the log2 n levels needs
+        one all-reduce of three dot products per pair and leaf: 3 (n-1) numbers per leaf
+        in total.
 
     State:
         None.
-        Lost with a worker (``gone=``): nothing.
+        If a worker fails (``gone=``), nothing is lost.
 
     Theory:
         Parallel vectors are averaged, and orthogonal ones are added, both exactly. For
@@ -102,7 +103,8 @@ def adasum(
         peers = primitives.peer_axis(axis_name)
         n = _require_power_of_two(primitives.num_peers(axis_name, caller))
 
-        # One row of every leaf for each device: an owner has a slice of each leaf.
+        # Split every leaf into one row per device, so that each device owns a slice of
+        # each leaf.
         rows = jax.tree.map(lambda g: _split_into_rows(g, devices), grads)
         one_row = jax.tree.map(lambda x: x[0], rows)
         plan = buckets.plan(one_row, max(1, bucket_bytes // devices), axis_name)
@@ -146,10 +148,10 @@ def adasum(
 def _combine_pairs(
     versions: Any, exponents: list[jax.Array], scope: str, axis_name: AxisName
 ) -> tuple[Any, list[jax.Array]]:
-    """Combine versions 0 and 1, 2 and 3, ... of a part: [k, m] leaves to [k/2, m].
+    """Combine versions 0 and 1, 2 and 3, ... of a part: leaves [k, m] become [k/2, m].
 
     Args:
-        versions: each divided by a power of two.
+        versions: the workers' versions, each divided by a power of two.
         exponents: the exponents of these powers, [L, k] for the L leaves of each
             varying type.
         scope: as in :func:`adasum`.
@@ -164,7 +166,8 @@ def _combine_pairs(
     def to_weights(products, leaf_exp):
         """Turn the products of all leaves into weights: [4 k/2 L] to [2 k/2 L]."""
         leaf_exp = leaf_exp.reshape(-1, count, 2)
-        # Exponents of a and b: of the leaf, or of the whole vector, which is larger.
+        # Exponents of a and b: the leaf's own, or the largest over all leaves if the
+        # scope is "whole".
         vector_exp = (
             leaf_exp if scope == "leaf" else jnp.max(leaf_exp, axis=0, keepdims=True)
         )

@@ -20,11 +20,12 @@ class AsyncModelAverageState(NamedTuple):
     """State of :func:`async_model_average`."""
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
-    correction: optax.Params | None  # mean - snapshot in flight, like params in float32
-    # and worker-local; None if staleness is 0
+    # mean - snapshot, not yet applied; like params in float32, worker-local. None if
+    # staleness is 0.
+    correction: optax.Params | None
 
     def resized(self, like, params, workers):
-        """Set the corrections, whose mean is 0, to 0."""
+        """Reset the corrections to 0, which is their mean."""
         (count,) = resizing.mean((self.count,), workers)
         zeros = jax.tree.map(jnp.zeros_like, like.correction)
         return AsyncModelAverageState(count, zeros)
@@ -54,23 +55,23 @@ def async_model_average(
     arrives on the step of a snapshot is added before the snapshot.
 
     This is the arithmetic of asynchronous training inside one compiled program. Every
-    worker is equally late, so that runs are reproducible and can be analysed. Like any
-    XLA program it waits for slow workers.
+    worker has the same delay, so runs are reproducible and can be analysed. Like any
+    XLA program, it waits for slow workers.
 
     Args:
         local_steps: H, the steps between snapshots, at least 1; static.
         staleness: steps from a snapshot to its use, 0 .. H; static.
-        warmup_steps: first steps, on which the models are averaged at every step, at
-            least 0; static.
+        warmup_steps: number of initial steps after each of which the models are
+            averaged, at least 0; static.
 
     Communication:
         Every H steps, and on every step of the warm-up, one all-reduce of the
         parameters for each bucket.
 
     State:
-        With staleness one tree like params, worker-local: the correction in flight.
+        With staleness, one worker-local tree like params: the correction in flight.
         ``bagua_jax.resize`` sets it to 0, which is its mean.
-        Lost with a worker (``gone=``): its steps since the last exchange.
+        If a worker fails (``gone=``), its steps since the last exchange are lost.
 
     Theory:
         The corrections of all workers add up to zero: the mean model moves by the mean

@@ -18,7 +18,7 @@ __all__ = ["ByteGradState", "bytegrad"]
 class ByteGradState(NamedTuple):
     """State of :func:`bytegrad`."""
 
-    error: Errors  # each None, or like params in float32 and worker-local
+    error: Errors  # each field is None, or like params in float32 and worker-local
 
 
 @algorithm("gradient")
@@ -52,17 +52,17 @@ def bytegrad(
     State:
         With error feedback one or two trees like params. Checkpoint them, or their
         unsent gradients are lost. ``bagua_jax.resize`` keeps the mean of the workers'
-        errors and the sum of the owners'.
-        Lost with a worker (``gone=``): its unsent errors; the model is exact.
+        errors and the sum of the owners' errors.
+        If a worker fails (``gone=``), its unsent errors are lost; the model is exact.
 
     Theory:
         With both errors nothing is lost: the sum of all updates is the sum of all mean
         gradients, minus the errors at the end.
 
     Differences from the original:
-        Error feedback is an addition. Padding does not enter the range, and the codec
-        is also right for inputs on which the original's fails (see ``minmax_uint8``). A
-        hierarchy is opt-in, and has no leaders.
+        Error feedback is an addition. Padding does not affect the range, and the codec
+        also handles inputs on which the original codec fails (see ``minmax_uint8``). A
+        hierarchy is opt-in, and has no leader workers.
 
     References:
         Gan et al., BAGUA, 2021 (arXiv 2107.01499), C_LP_S and algorithm ``bytegrad``.

@@ -25,7 +25,7 @@ class ChocoSGDState(NamedTuple):
     aggregate: optax.Params  # s, the mixed public copies of the neighbours; 0 at first
 
     def resized(self, like, params, workers):
-        """Make all public copies, and therefore their mixture, the mean."""
+        """Set all public copies, and therefore their mixture, to the mean copy."""
         public = resizing.whole(self.public)
         count, key, public = resizing.mean((self.count, self.key, public), workers)
         return ChocoSGDState(count, key, public, public)
@@ -67,7 +67,7 @@ def choco_sgd(
     State:
         Two trees like params, worker-local, for any number of neighbours. Checkpoint
         them for every worker. ``bagua_jax.resize`` keeps the mean of the public copies.
-        Lost with a worker (``gone=``): its share of the mean model.
+        If a worker fails (``gone=``), its share of the mean model is lost.
 
     Theory:
         The mean over workers moves by the mean update alone, for any C. It converges

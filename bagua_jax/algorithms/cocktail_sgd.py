@@ -27,7 +27,7 @@ class CocktailSGDState(NamedTuple):
     count: jax.Array  # [] int32, steps taken; equal on all workers
     key: jax.Array  # [] typed PRNG key; equal on all workers
     shared: optax.Params  # x_hat, the shared copy of the model; equal on all workers
-    error: Errors  # residuals of this worker (e_i) and of it as an owner (E)
+    error: Errors  # this worker's residuals as a sender (e_i) and as an owner (E)
     pending: optax.Updates | None  # the move in flight; None if staleness is 0
 
 
@@ -57,9 +57,10 @@ def cocktail_sgd(
 
         \text{all}:\quad & \hat x \leftarrow \hat x + c,\quad x_i \leftarrow \hat x
 
-    With ``staleness=1`` the last line waits: c is added to :math:`\hat x` at the
+    With ``staleness=1`` the last line is delayed: c is added to :math:`\hat x` at the
     beginning of the next step, so that its exchange may overlap with that step's
-    computation, and gradients are taken at :math:`\hat x + u_i` without it.
+    computation. Gradients are then taken at :math:`\hat x + u_i`, which does not
+    include c yet.
 
     Args:
         compressor: C for the elements inside the mask, stateless, a contraction. Every
@@ -77,11 +78,11 @@ def cocktail_sgd(
         ``ratio`` N/n elements. The mask is not sent.
 
     State:
-        Three trees like params: the shared copy, equal on all workers, and two of
-        errors, worker-local. With staleness a fourth. Checkpoint them all.
+        Three trees like params: the shared copy, equal on all workers, and two
+        worker-local trees of errors. Staleness adds a fourth tree. Checkpoint them all.
         ``bagua_jax.resize`` keeps the mean of the workers' errors and the sum of the
-        owners'.
-        Lost with a worker (``gone=``): its unsent steps and errors.
+        owners' errors.
+        If a worker fails (``gone=``), its unsent steps and errors are lost.
 
     Theory:
         Nothing is lost: x_hat - x_0, the workers' mean error, the sum of the owners'
@@ -89,8 +90,9 @@ def cocktail_sgd(
         mask, compression and staleness it is ``local_sgd(local_steps=1)``.
 
     Differences from the paper:
-        Any compressor inside the mask, and a new mask on every step. A value that is
-        not finite makes its bucket's message not finite, also outside the mask.
+        Any compressor can be used inside the mask, and every step draws a new mask. A
+        value that is not finite makes its bucket's message not finite, even if the
+        value is outside the mask.
 
     References:
         Wang et al., `CocktailSGD: Fine-tuning Foundation Models over 500Mbps Networks`,
@@ -139,10 +141,10 @@ def cocktail_sgd(
             mask = draw_places(mask_key, length, kept(ratio, length))
             check_length(mask.shape[0])
 
-            def to_parts(x):  # one row for each owner, with the same mask
+            def to_parts(x):  # one row per owner; all rows use the same mask
                 return jnp.pad(x, (0, n * length - size)).reshape(n, length)
 
-            def set_masked(x, values):  # inside the mask
+            def set_masked(x, values):  # replaces the elements inside the mask
                 rows = to_parts(x).at[:, mask].set(values.reshape(n, -1))
                 return rows.reshape(-1)[:size]
 

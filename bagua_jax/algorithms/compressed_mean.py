@@ -24,13 +24,15 @@ class CompressedMeanState(NamedTuple):
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
     key: jax.Array  # [] typed PRNG key; equal on all workers
-    error: Errors  # each None, or like params in float32 and worker-local
-    codec: tuple[
-        Any, ...
-    ]  # a stateful compressor's state for each bucket; worker-local
+    error: Errors  # each field is None, or like params in float32 and worker-local
+    # A stateful compressor's state for each bucket; worker-local.
+    codec: tuple[Any, ...]
 
     def resized(self, like, params, workers):
-        """Keep the errors' mean and sum; reset compressor states that differ."""
+        """Keep the workers' mean error and the sum of the owners' errors.
+
+        Compressor states that differ between workers are reset.
+        """
         count, key = resizing.mean((self.count, self.key), workers)
         error = self.error.resized(like.error, params, workers)
         codec = resizing.agreed(self.codec, like.codec, workers)
@@ -100,8 +102,9 @@ def compressed_mean(
             ``all_gather``: n - 1 payloads are sent, also with ``identity()``, where a
             mean sends about two. Norms are computed per bucket, or in a hierarchy per
             shard of a bucket.
-        unsafe: accept a compressor whose bias would be lost, or whose error would grow
-            with error feedback. It is for baselines that show why others are refused.
+        unsafe: accept a compressor whose bias is not corrected, or whose error would
+            grow with error feedback. Use it for baselines that show why such
+            combinations are refused.
 
     Raises:
         ValueError: if arithmetic or theory forbids the combination: adding payloads
@@ -117,16 +120,17 @@ def compressed_mean(
             bits, which loses gradients below its range.
 
     Communication:
-        For each bucket. linear_sum: one all-reduce of the payload. scatter_reduce: one
-        all-to-all and one all-gather of payloads of N/n elements. all_gather: one
-        all-gather of the payload, n-1 payloads sent per worker. ring: n-1 messages to
-        the next worker and one all-gather, of payloads of N/n elements.
+        These are the messages for each bucket. linear_sum: one all-reduce of the
+        payload. scatter_reduce: one all-to-all and one all-gather of payloads of N/n
+        elements. all_gather: one all-gather of the payload, so each worker sends n-1
+        payloads. ring: n-1 messages to the next worker and one all-gather, all with
+        payloads of N/n elements.
 
     State:
         The errors, trees like params, and the compressor's own state.
         ``bagua_jax.resize`` keeps the mean of the workers' errors and the sum of the
-        owners'. A compressor's state that differs between workers starts again.
-        Lost with a worker (``gone=``): its unsent errors; the model is exact.
+        owners' errors. A compressor's state that differs between workers is reset.
+        If a worker fails (``gone=``), its unsent errors are lost; the model is exact.
 
     Theory:
         If every compression has error feedback, nothing is lost: the sum of all updates

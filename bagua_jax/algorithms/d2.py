@@ -16,8 +16,8 @@ __all__ = ["D2State", "d2"]
 class D2State(NamedTuple):
     """State of :func:`d2`."""
 
-    adapted: optax.Params  # x_{t-1} + u_{t-1}, x_0 at first; like params in float32,
-    # worker-local
+    # x_{t-1} + u_{t-1}, x_0 at first; like params in float32, worker-local.
+    adapted: optax.Params
 
 
 @algorithm("weight", "gossip")
@@ -32,7 +32,8 @@ def d2(
     .. math::
         x_{t+1} = W (2 x_t - x_{t-1} + u_t - u_{t-1}),\qquad x_1 = W (x_0 + u_0)
 
-    It is ``exact_diffusion`` with W instead of (I + W)/2, and faster if W allows it.
+    It is ``exact_diffusion`` with W instead of (I + W)/2. It converges faster, but only
+    for some W (see ``topology``).
 
     Args:
         topology: W, symmetric, doubly stochastic and the same on all steps, with all
@@ -49,7 +50,7 @@ def d2(
     State:
         One tree like params, worker-local; ``bagua_jax.resize`` keeps its mean, so that
         the correction starts again.
-        Lost with a worker (``gone=``): its share of the mean model.
+        If a worker fails (``gone=``), its share of the mean model is lost.
 
     Theory:
         The mean over workers moves by the mean update. With a constant step size and

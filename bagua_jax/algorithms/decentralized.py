@@ -49,9 +49,9 @@ def decentralized(
     gradient at x_i, before mixing.
 
     Args:
-        topology: W, a name or a ``Topology``. ``"complete"`` is the original's ``all``,
-            ``"shift_one"`` its pairs. A W that changes with time does so at each
-            exchange, not at each step.
+        topology: W, a name or a ``Topology``. ``"complete"`` and ``"shift_one"`` are
+            the original's ``all`` and its pairwise mode. A time-varying W changes at
+            each exchange, not at each step.
         combine: mix before the update, as in the original, or after it; static.
 
     Communication:
@@ -60,15 +60,15 @@ def decentralized(
 
     State:
         A counter, equal on all workers.
-        Lost with a worker (``gone=``): its share of the mean model.
+        If a worker fails (``gone=``), its share of the mean model is lost.
 
     Theory:
         The mean over workers moves by the mean update, for any doubly stochastic W. The
         workers' disagreement shrinks by ``topology.contraction`` at each exchange.
 
     Differences from the original:
-        Any doubly stochastic topology, and mixing after the update. Steps are optimizer
-        steps (the original counts forward passes). A hierarchy is opt-in.
+        It accepts any doubly stochastic topology, and can mix after the update. Steps
+        are optimizer steps (the original counts forward passes). A hierarchy is opt-in.
 
     References:
         Lian et al., `Can Decentralized Algorithms Outperform Centralized Algorithms?`,

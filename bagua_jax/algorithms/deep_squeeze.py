@@ -22,8 +22,8 @@ class DeepSqueezeState(NamedTuple):
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
     key: jax.Array  # [] typed PRNG key; equal on all workers
-    error: optax.Params  # d, the compression error; like params in float32,
-    # worker-local
+    # d, the compression error; like params in float32, worker-local.
+    error: optax.Params
 
     def resized(self, like, params, workers):
         """Give every worker the mean error."""
@@ -62,7 +62,7 @@ def deep_squeeze(
         One tree like params, worker-local. As it holds no copy of a neighbour, a worker
         that loses it only loses the compression error. ``bagua_jax.resize`` keeps the
         mean of the errors.
-        Lost with a worker (``gone=``): its share of the mean model.
+        If a worker fails (``gone=``), its share of the mean model is lost.
 
     Theory:
         The mean over workers moves by the mean update alone, for any C. Models are

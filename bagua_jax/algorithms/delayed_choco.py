@@ -24,7 +24,8 @@ class DelayedChocoState(NamedTuple):
     key: jax.Array  # [] typed PRNG key; equal on all workers
     public: optax.Params  # x_hat, the sum of this worker's messages; 0 at first
     disagreement: optax.Params  # (W x_hat - x_hat)_i of arrived messages; 0 at first
-    in_flight: tuple[optax.Params, ...]  # its changes in flight, oldest first
+    # Changes of disagreement in flight, oldest first.
+    in_flight: tuple[optax.Params, ...]
 
     def resized(self, like, params, workers):
         """Set all public copies to their mean, so that the disagreement is zero."""
@@ -60,9 +61,9 @@ def delayed_choco(
         x_{i,t} &\leftarrow x_i + \gamma \Big( \sum_j W_{ij} \hat x_{j,t-\tau}
         - \hat x_{i,t-\tau} \Big)
 
-    Both terms are equally late. Therefore the mean over workers moves by the mean
-    update alone. Every worker is equally late, so that runs are reproducible and can be
-    analysed.
+    Both terms have the same delay. Therefore the mean over workers moves by the mean
+    update alone. Every worker also has the same delay, so runs are reproducible and can
+    be analysed.
 
     Args:
         compressor: C, stateless; a contraction, biased or not.
@@ -79,7 +80,7 @@ def delayed_choco(
         2 + tau trees like params, worker-local, for any number of neighbours.
         Checkpoint them for every worker: the messages in flight are part of the mean.
         ``bagua_jax.resize`` keeps the mean of the public copies and of the messages.
-        Lost with a worker (``gone=``): its share of the mean model.
+        If a worker fails (``gone=``), its share of the mean model is lost.
 
     Theory:
         Without compression and for symmetric W of eigenvalues lambda, consensus is

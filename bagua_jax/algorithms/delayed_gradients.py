@@ -22,8 +22,10 @@ class DelayedGradientsState(NamedTuple):
     """State of :func:`delayed_gradients`."""
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
-    pending: tuple[optax.Updates, ...]  # the last gradients, oldest first, float32:
-    # means, equal on all workers; each worker's own if their delays differ
+    # The most recent gradients, oldest first, in float32. They are means, equal on all
+    # workers, unless the workers' delays differ: then each worker keeps its own
+    # gradients.
+    pending: tuple[optax.Updates, ...]
 
 
 @algorithm("gradient")
@@ -62,7 +64,7 @@ def delayed_gradients(
         One tree like params for each step of the largest delay. The trees are equal on
         all workers, unless their delays differ. Checkpoint them: they are gradients
         that have not been used. ``bagua_jax.resize`` keeps them, or their means.
-        Lost with a worker (``gone=``): its waiting gradients, if delays differ.
+        If a worker fails (``gone=``) and delays differ, its waiting gradients are lost.
 
     Theory:
         A trace may use a gradient twice, or never. For one fixed tau, on a quadratic
@@ -109,7 +111,7 @@ def delayed_gradients(
         def mean(grads):
             return primitives.exact_mean(grads, plan, axis_name=axis_name)
 
-        def due(history):  # the latest first
+        def due(history):  # history has the newest gradient first
             if (trace == longest).all():
                 return history[longest]
             delay = jnp.asarray(trace, jnp.int32)[state.count % len(trace)]

@@ -29,14 +29,15 @@ from bagua_jax.primitives import AxisName, Errors
 __all__ = ["DeMoState", "demo"]
 
 
-@older_fields("count momentum")  # 2ad59cb
+@older_fields("count momentum")  # fields as of commit 2ad59cb
 class DeMoState(NamedTuple):
     """State of :func:`demo`."""
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
     key: jax.Array  # key for a random compressor; equal on all workers
-    momentum: optax.Updates  # not sent yet, like params, float32, worker-local; without
-    # a compressor, it holds the cosine coefficients, block by block
+    # The momentum that is not sent yet; like params, float32, worker-local. Without a
+    # compressor, it holds the cosine coefficients, block by block.
+    momentum: optax.Updates
     codec: tuple[Any, ...]  # states of a stateful compressor; worker-local
 
 
@@ -68,12 +69,13 @@ def demo(
     where each coefficient of :math:`\bar q` is the mean over the workers that sent it,
     and zero if none did. Here sign(0) = 0.
 
-    A compressor C replaces the coefficients: :math:`q_i = C(\delta_i)`, T is the
-    identity, and :math:`\bar q` the mean over all workers. The replicators of
-    DeToNATION are ``randk(0.1, scaled=False)``, which draws elements, and
-    ``round_robin(0.1)``, in strides or slices: all workers send the same elements, in
-    one all-reduce without indices. ``identity()`` leaves no momentum, and gives the
-    signs of the mean gradient.
+    If a compressor C is given, it replaces the cosine coefficients:
+    :math:`q_i = C(\delta_i)`, T is the identity, and :math:`\bar q` is the mean over
+    all workers. The replicators of DeToNATION correspond to
+    ``randk(0.1, scaled=False)``, which selects random elements, and
+    ``round_robin(0.1)``, which selects strides or slices. With both, all workers send
+    the same elements, in one all-reduce without indices. ``identity()`` leaves no
+    momentum, and gives the signs of the mean gradient.
 
     If a worker is a group of devices that share parameters (FlexDeMo), wrap it in
     :func:`bagua_jax.sharded`.
@@ -85,29 +87,30 @@ def demo(
         topk: k, the coefficients sent for each block, at least 1; static. A block with
             fewer elements is sent whole.
         chunk: largest side of a block, at least 1; static. The sides are the largest
-            divisors of a leaf's last two dimensions (of a vector's length) up to it. A
-            large dimension without such divisors makes many small blocks, whose
-            messages are large: pad it.
+            divisors of a leaf's last two dimensions (or of a vector's length) that do
+            not exceed ``chunk``. A large dimension without such divisors gives many
+            small blocks and therefore large messages, so pad it.
         signs: send the sign of each coefficient instead of its value, like DisTrO; the
             value is subtracted from the momentum.
 
     Communication:
-        For each bucket, whose blocks have equal sides, one all-gather of their
-        coefficients: k float32 values and k indices for each block (uint8 in blocks of
-        up to 256 elements, uint16 of up to 65536); with ``signs`` one bit for each
-        value, and a byte. In a hierarchy each device sends its part of the node's
-        message. With a compressor one all-reduce of payloads that may be added, or an
-        all-gather of others.
+        The blocks of a bucket have the same shape. Each bucket needs one all-gather of
+        their coefficients: k float32 values and k indices per block (uint8 in blocks of
+        up to 256 elements, uint16 up to 65536). With ``signs`` each value takes one
+        bit, and the message has one more byte. In a hierarchy each device sends its
+        part of the node's message. With a compressor it is one all-reduce if payloads
+        can be added, and an all-gather otherwise.
 
     State:
         One tree like params, worker-local; ``bagua_jax.resize`` keeps its mean.
-        Lost with a worker (``gone=``): its momentum; the model is exact.
+        If a worker fails (``gone=``), its momentum is lost; the model is exact.
 
     Theory:
-        T keeps norms, so that the remaining block has at most the share 1 - k/(number
-        of elements) of its squared norm. Messages are added one after the other, in the
-        same order on all workers: replicas stay equal bit for bit. If k is the whole
-        block, no momentum remains, and it is the sign of the mean gradient.
+        T preserves norms, so a block keeps at most the fraction 1 - k/(number of
+        elements) of its squared norm after sending. Messages are added one after the
+        other, in the same order on all workers, so replicas stay equal bit for bit. If
+        k is the whole block, no momentum remains, and the step is the sign of the mean
+        gradient.
 
     Differences from the original:
         The momentum is stored as coefficients, which is equivalent because T is
@@ -193,7 +196,7 @@ def _dct_averaging(
         return primitives.worker_local(Errors(worker=tree), axis_name), ()
 
     def exchange(sides, gradient, momentum):
-        """Exchange two vectors that consist of blocks with these sides."""
+        """Exchange one bucket; both vectors consist of blocks of shape ``sides``."""
         if gradient.size == 0:
             return primitives.c_fp_s(gradient, axis_name=axis_name), momentum
         node = primitives.node_shard(gradient, axis_name, "demo")

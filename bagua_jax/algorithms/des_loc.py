@@ -1,4 +1,4 @@
-"""DES-LOC: Adam on each worker; parameters and moments are averaged at own periods."""
+"""DES-LOC: local Adam; parameters and moments are averaged at separate periods."""
 
 from typing import NamedTuple
 
@@ -52,8 +52,8 @@ def des_loc(
         local_steps: K_x, at least 1; static.
         mu_steps: K_u, at least 1; ``None`` for three times K_x; static.
         nu_steps: K_v, at least 1; ``None`` for six times K_x; static.
-        warmup_steps: first steps, after each of which x, m and v are averaged, at least
-            0; static. The periods count from its end.
+        warmup_steps: number of initial steps after each of which x, m and v are
+            averaged, at least 0; static. The periods count from the end of the warm-up.
 
     Communication:
         For each bucket one all-reduce of float32 every K_x steps, one every K_u and one
@@ -61,7 +61,7 @@ def des_loc(
 
     State:
         Two trees like params, worker-local; ``bagua_jax.resize`` keeps their means.
-        Lost with a worker (``gone=``): its steps since the last exchange.
+        If a worker fails (``gone=``), its steps since the last exchange are lost.
 
     Theory:
         With equal periods it is Local Adam. The mean of the first moments moves like

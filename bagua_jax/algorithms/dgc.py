@@ -55,12 +55,13 @@ def dgc(
     continue in the direction of old gradients.
 
     Args:
-        ratio: k over the number of elements of a bucket, in (0, 1]; at least one
+        ratio: k divided by the number of elements of a bucket, in (0, 1]; at least one
             element is sent. Static.
         momentum: m, in [0, 1).
         clip: largest norm of the whole gradient, > 0. Every worker clips its own
             gradient at clip/sqrt(n) before accumulating it. ``None`` for no clipping.
-        bucket_bytes: target bucket size in bytes, static. 1 selects in every leaf.
+        bucket_bytes: target bucket size in bytes; static. With 1, the largest entries
+            are selected in each leaf separately.
 
     Communication:
         For each bucket one all-gather of k values (float32) and k indices.
@@ -68,7 +69,7 @@ def dgc(
     State:
         Two trees like params, worker-local. Checkpoint both: v has unsent gradients.
         ``bagua_jax.resize`` keeps their means.
-        Lost with a worker (``gone=``): its momentum and unsent gradients.
+        If a worker fails (``gone=``), its momentum and unsent gradients are lost.
 
     Theory:
         Nothing is lost: the sum of all messages plus v is the sum of all u. With m = 0

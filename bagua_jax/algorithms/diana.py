@@ -23,7 +23,8 @@ class TrackerState(NamedTuple):
     count: jax.Array  # [] int32, steps taken; equal on all workers
     key: jax.Array  # [] typed PRNG key; equal on all workers
     tracker: optax.Updates  # h_i, like params, float32, worker-local
-    mean_tracker: optax.Updates  # h, like params, float32, equal; the mean of trackers
+    # h, the mean of the trackers; like params, float32, equal on all workers.
+    mean_tracker: optax.Updates
 
     def resized(self, like, params, workers):
         """Set every tracker to the mean tracker, which does not change."""
@@ -58,21 +59,22 @@ def diana(
 
     Args:
         compressor: C, unbiased and stateless.
-        alpha: step of the shifts, in (0, 1]. ``None`` for 1/(1 + omega), with the
-            compressor's omega for a vector of the bucket's length, which must then be
-            in its ``facts``.
+        alpha: step size of the shifts, in (0, 1]. ``None`` uses 1/(1 + omega), with the
+            compressor's omega for a vector of the bucket's length. The compressor's
+            ``facts`` must then state omega.
 
     Communication:
         For each bucket one all-gather of the payload, or one all-reduce if payloads may
         be added. A worker receives n - 1 payloads, though it only needs their mean.
-        From n = 8 N / (payload bytes) on, which is 16 for 4-bit codes, that is more
-        than an exact mean: use a sparse compressor there.
+        For n of at least 8 N / (payload bytes), which is 16 for 4-bit codes, that is
+        more than an exact mean needs. Use a sparse compressor for so many workers.
 
     State:
         One tree like params for the worker's shift, worker-local, and one for the mean
         shift, equal on all workers. Checkpoint both. ``bagua_jax.resize`` keeps the
         mean shift, from which every worker continues.
-        Lost with a worker (``gone=``): nothing; every worker has the mean tracker.
+        If a worker fails (``gone=``), nothing is lost; every worker has the mean
+        tracker.
 
     Theory:
         Updates are unbiased at every step. On strongly convex f with exact local
@@ -124,12 +126,13 @@ def difference_coding(
     Args:
         caller: the algorithm, named in errors.
         compressor: stateless.
-        rate: d -> the share of the sent difference by which trackers of d elements
-            move.
+        rate: maps the length d of a vector to the fraction of the sent difference that
+            is added to its tracker.
         axis_name: the workers' axis, or ``("node", "local")``.
         bucket_bytes: target bucket size in bytes.
         seed: random seed of the compressor.
-        check: raises for lengths of vectors that the compressor cannot be used for.
+        check: called with a vector length; raises if the compressor cannot be used for
+            it.
     """
 
     def init(params):

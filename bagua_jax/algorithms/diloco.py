@@ -26,15 +26,16 @@ def _migrate_velocity(old, like):
     return {"outer_state": [{"trace": old["outer_velocity"]}]}
 
 
-@older_fields("count key anchor outer_velocity error", _migrate_velocity)  # 2ad59cb
+# Fields as of commit 2ad59cb.
+@older_fields("count key anchor outer_velocity error", _migrate_velocity)
 class DiLoCoState(NamedTuple):
     """State of :func:`diloco`; trees like params in float32, typed varying."""
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
     key: jax.Array  # [] typed PRNG key; equal on all workers
     anchor: optax.Params  # theta, the outer model; equal on all workers
-    outer_state: optax.OptState  # of the outer optimizer; equal on all workers
-    error: Errors  # each None, or the unsent part of the moves; worker-local
+    outer_state: optax.OptState  # the outer optimizer's state; equal on all workers
+    error: Errors  # each field is None, or the unsent part of the moves; worker-local
     codec: tuple[Any, ...]  # a stateful compressor's state for each bucket
 
     @property
@@ -62,7 +63,7 @@ def diloco(
 ) -> optax.GradientTransformationExtraArgs:
     r"""Step on the mean move of H local steps with an outer optimizer (DiLoCo).
 
-    Every step :math:`\theta_i \leftarrow \theta_i + u_i`. After every H-th:
+    Each step sets :math:`\theta_i \leftarrow \theta_i + u_i`. After every H-th step:
 
     .. math::
         D = \tfrac1n \sum_i (\theta - \theta_i);\qquad
@@ -91,9 +92,10 @@ def diloco(
     Args:
         compressor: compresses the moves; ``None`` averages them exactly.
         local_steps: H, at least 1; 500 in the paper; static.
-        warmup_steps: first steps, after each of which the models are averaged, at least
-            0; static. The outer optimizer observes their mean move without changing the
-            model, so that its momentum is built up when the warm-up ends.
+        warmup_steps: number of initial steps after each of which the models are
+            averaged, at least 0; static. The outer optimizer observes their mean move
+            without changing the model, so that its momentum is built up when the
+            warm-up ends.
         plan, error_feedback, memory, aggregator: as in ``compressed_mean``.
 
     Returns:
@@ -107,8 +109,9 @@ def diloco(
     State:
         The outer model and the outer optimizer's state, equal on all workers. With a
         compressor also one or two trees of errors, worker-local: ``bagua_jax.resize``
-        keeps the mean of the workers' errors and the sum of the owners'.
-        Lost with a worker (``gone=``): its unsent steps; the outer model is exact.
+        keeps the mean of the workers' errors and the sum of the owners' errors.
+        If a worker fails (``gone=``), its unsent steps are lost; the outer model is
+        exact.
 
     Theory:
         ``outer_momentum=0, outer_learning_rate=1`` is ``local_sgd``. On a quadratic of
@@ -205,7 +208,7 @@ def outer_steps(
         step = _with_warmup(step, warmup_steps, local_steps, outer, axis_name)
 
     def update(updates, state, params, plan):
-        # A function, because a captured model would stay in memory in every step.
+        # Pass a function, because a captured array would stay in memory in every step.
         theta_i = functools.partial(weights.adapt, params, updates, axis_name)
         new, state = step(theta_i, state, plan)
         return new, state._replace(count=branches.increment(state.count))

@@ -26,7 +26,7 @@ class DionState(NamedTuple):
     count: jax.Array  # [] int32, steps taken; equal on all workers
     momentum: optax.Updates  # M [..., m, n] float32; worker-local if it is factored
     basis: optax.Updates  # Q [..., min(m, n), r] float32; equal on all workers
-    others: optax.OptState  # optimizer state of all other leaves; equal
+    others: optax.OptState  # optimizer state of all other leaves; equal on all workers
 
 
 @algorithm("optimizer", by_leaf=True)
@@ -44,8 +44,8 @@ def dion(
 ) -> optax.GradientTransformationExtraArgs:
     r"""Step along the orthonormalized momentum of matrices, at a low rank (Dion).
 
-    For each matrix, m rows and n columns with m >= n (its transpose otherwise), with r
-    columns in P and Q:
+    For each matrix of m rows and n columns with m >= n (a wider matrix is transposed),
+    where P and Q have r columns:
 
     .. math::
         M^i \leftarrow M^i + G^i,\quad
@@ -67,8 +67,8 @@ def dion(
         momentum: mu, in [0, 1).
         eps: epsilon > 0.
         matrices: params -> a tree of booleans, true for the leaves that this method
-            updates. ``None`` for all leaves of two or more dimensions; in stacked
-            layers the dimensions of a layer count, as in
+            updates. ``None`` selects all leaves of two or more dimensions; for stacked
+            layers, only the dimensions of one layer count, as in
             :func:`bagua_jax.stacking.matrices`. Embeddings and the last layer of a
             language model should be left out:
             ``matrices=bagua_jax.stacking.layer_matrices``.
@@ -82,15 +82,16 @@ def dion(
             of scanned layers.
 
     Communication:
-        Two all-reduces of float32: of all P with the gradients that are not factored,
-        then of all R: (m + n) r elements for a matrix. If that is not less than m n, or
-        the fraction is 1, the matrix's gradient is averaged exactly.
+        Two all-reduces of float32. The first sends all P and the gradients that are not
+        factored, and the second sends all R. That is (m + n) r elements per matrix. If
+        this is not less than m n, or the fraction is 1, the matrix's gradient is
+        averaged exactly.
 
     State:
-        For each matrix M, worker-local if it is factored, and Q; and the state of
-        ``others``. ``bagua_jax.resize`` keeps the mean momentum, because the next step
-        depends only on this mean. Lost with a worker (``gone=``): its momentum; the
-        model is exact.
+        For each matrix, M (worker-local if the matrix is factored) and Q; and the state
+        of ``others``. ``bagua_jax.resize`` keeps the mean momentum, because the next
+        step depends only on this mean.
+        If a worker fails (``gone=``), its momentum is lost; the model is exact.
 
     Theory:
         Parameters and the mean momentum move like those of one worker with the mean
@@ -127,7 +128,7 @@ def dion(
     elif others is None:
         others = optax.adam(learning_rate, 0.9, 0.95)
 
-    def normalized(r):  # each column
+    def normalized(r):  # scales each column to unit length
         return r / (numerics.length(r, axis=-2) + eps)
 
     return orthonormal_steps(
@@ -168,7 +169,8 @@ def orthonormal_steps(
         others: optimizer of all leaves that are not matrices.
         axis_name: the workers' axis, or ``("node", "local")``.
         rank: function from the shorter side of a matrix to r.
-        scale: function from inputs and outputs of a matrix to a factor of its steps.
+        scale: function from the numbers of inputs and outputs of a matrix to a factor
+            for its steps.
         momentum: the share of P R^T that stays in the momentum.
         weight_decay: as in :func:`dion`.
         matrices: as in :func:`dion`.
@@ -249,7 +251,7 @@ def orthonormal_steps(
             *average_batched(steps, axis_name), strict=True
         )
 
-        def non_matrix_leaves(tree: Any) -> Any:  # None for matrices
+        def non_matrix_leaves(tree: Any) -> Any:  # replaces the matrices by None
             if tree is None:
                 return None
             pairs = zip(jax.tree.leaves(tree), momenta, strict=True)
@@ -257,7 +259,8 @@ def orthonormal_steps(
 
         means = structure.unflatten(directions)
         wide = None if params is None else precision.wide(params)
-        with jax.numpy_dtype_promotion("standard"):  # optax counts in integers
+        # optax mixes its integer step count with floats.
+        with jax.numpy_dtype_promotion("standard"):
             moves, others_state = others.update(
                 non_matrix_leaves(means), state.others, non_matrix_leaves(wide)
             )

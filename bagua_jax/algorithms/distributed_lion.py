@@ -60,18 +60,20 @@ def distributed_lion(
             noise.
 
     Communication:
-        Packed signs, eight in a byte, and for each message a byte that says whether all
-        of it was finite. For a majority one all-to-all to the owner of each part, which
-        counts them, and one all-gather of the votes: about 2(n-1)/n bits per element
-        and worker. For the mean one all-gather of all signs: n - 1 bits.
+        Signs are packed, eight per byte, and each message has one more byte that says
+        whether all its values were finite. A majority vote needs one all-to-all to the
+        owner of each part, which counts the signs, and one all-gather of the votes:
+        about 2(n-1)/n bits per element and worker. The mean needs one all-gather of all
+        signs: n - 1 bits.
 
     State:
         One tree like params, worker-local; ``bagua_jax.resize`` keeps its mean.
-        Lost with a worker (``gone=``): its momentum; the model is exact.
+        If a worker fails (``gone=``), its momentum is lost; the model is exact.
 
     Theory:
-        One worker is Lion. As with ``signum``, every element moves by gamma, also back
-        and forth without a gradient: exclude unused parameters with ``optax.masked``.
+        With one worker it is Lion. As with ``signum``, every element moves by gamma in
+        every step, and oscillates if it has no gradient. Exclude unused parameters with
+        ``optax.masked``.
 
     Differences from the original:
         In the original, ties and elements without a gradient always vote -1. It gathers

@@ -18,8 +18,8 @@ __all__ = ["UnderWay", "eager_diloco"]
 class UnderWay(NamedTuple):
     """The last round's moves; trees like params in float32, worker-local."""
 
-    move: optax.Updates  # D_i, of this worker
-    mean: optax.Updates  # D, which arrives now; equal on all workers
+    move: optax.Updates  # D_i, this worker's move
+    mean: optax.Updates  # D, the mean move, which arrives now; equal on all workers
 
 
 @algorithm(
@@ -37,8 +37,8 @@ def eager_diloco(
 ) -> optax.GradientTransformationExtraArgs:
     r"""Step on a worker's new move and the others' previous moves (eager DiLoCo).
 
-    Every step :math:`x_i \leftarrow x_i + u_i`. After every H-th, with this round's
-    move :math:`D_i = \theta_i - x_i` and the last one's :math:`D_i'`:
+    Each step sets :math:`x_i \leftarrow x_i + u_i`. After every H-th step, with this
+    round's move :math:`D_i = \theta_i - x_i` and the last round's move :math:`D_i'`:
 
     .. math::
         G_i = \tfrac1n \sum_j D_j' + \tfrac1n (D_i - D_i'); \qquad
@@ -54,13 +54,14 @@ def eager_diloco(
     State:
         That of :func:`diloco`, and two trees like params; ``bagua_jax.resize`` keeps
         their means.
-        Lost with a worker (``gone=``): its share of the mean model.
+        If a worker fails (``gone=``), its share of the mean model is lost.
 
     Theory:
         With plain SGD as the outer optimizer and equal starts, two workers' models
         differ by :math:`\eta/n` times the difference of their last moves, regardless of
-        earlier rounds. One worker is :func:`diloco`. Late means tolerate smaller steps
-        than ``diloco``: on a quadratic, many workers with long rounds are stable if
+        earlier rounds. With one worker it is :func:`diloco`. Because the means arrive
+        late, it needs smaller steps than ``diloco``: on a quadratic, many workers with
+        long rounds are stable if
         :math:`\eta^2 \beta^2 + \eta (1 - \beta^2) < 1 - \beta`.
 
     Differences from the paper:

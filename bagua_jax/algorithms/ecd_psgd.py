@@ -21,8 +21,8 @@ class EcdPsgdState(NamedTuple):
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
     key: jax.Array  # [] typed PRNG key; equal on all workers
-    mixed_estimates: optax.Params  # sum_j W_ij y_j, x_0 at first; like params in
-    # float32, worker-local
+    # sum_j W_ij y_j, x_0 at first; like params in float32, worker-local.
+    mixed_estimates: optax.Params
 
     def resized(self, like, params, workers):
         """Give every worker the mean estimate."""
@@ -70,7 +70,7 @@ def ecd_psgd(
     State:
         One tree like params, worker-local, for any number of neighbours. Checkpoint it
         for every worker. ``bagua_jax.resize`` keeps the mean of the estimates.
-        Lost with a worker (``gone=``): its share of the mean model.
+        If a worker fails (``gone=``), its share of the mean model is lost.
 
     Theory:
         If each message adds noise of variance v, the error of an estimate has the

@@ -36,9 +36,9 @@ def edit(
 ) -> optax.GradientTransformationExtraArgs:
     r"""Step on a weighted mean of H steps' moves that leaves outliers out (EDiT).
 
-    Every step :math:`x_i \leftarrow x_i + u_i`. After every H-th, for each leaf, with
-    the move :math:`D_i = \theta - x_i`, and the mean :math:`\mu_i` and standard
-    deviation :math:`\sigma_i` of the norms of this worker's earlier moves:
+    Each step sets :math:`x_i \leftarrow x_i + u_i`. After every H-th step, for each
+    leaf, with the move :math:`D_i = \theta - x_i`, and the mean :math:`\mu_i` and
+    standard deviation :math:`\sigma_i` of the norms of this worker's earlier moves:
 
     .. math::
         w_i = \frac{[\,\|D_i\| \le \mu_i + z \sigma_i\,]\; e^{-\|D_i\|}}
@@ -55,19 +55,20 @@ def edit(
             Moves that are left out do not enter the statistics. After a sharp rise of
             the inner learning rate, such as a warm restart, all moves may therefore be
             left out permanently: use ``math.inf`` with such schedules.
-        watch_rounds: exchanges before the first one that may leave a move out, at least
-            2.
+        watch_rounds: number of initial exchanges that only collect statistics and leave
+            no move out, at least 2.
         outer_optimizer: any optax transform, instead of SGD with eta and beta. The
             paper clips by ``optax.clip_by_global_norm(10.0)`` in a chain before it.
 
     Communication:
-        Every H steps one all-reduce of float32 for each bucket, and before it two of
-        one number per leaf.
+        Every H steps one all-reduce of float32 for each bucket, preceded by two
+        all-reduces of one number per leaf.
 
     State:
         That of :func:`diloco`, and two numbers per leaf; ``bagua_jax.resize`` keeps
         their means.
-        Lost with a worker (``gone=``): its unsent steps; the outer model is exact.
+        If a worker fails (``gone=``), its unsent steps are lost; the outer model is
+        exact.
 
     Theory:
         It tolerates workers that fail by accident, one after the other. A malicious
@@ -102,12 +103,13 @@ def edit(
     exchange = averaging(caller, None, axis_name, bucket_bytes=bucket_bytes)
 
     def init(tree):
-        # For each leaf the moving averages of its moves' norms, and of their squared
-        # deviations: [2], because one array compiles faster than two.
+        # Each leaf has moving averages of its moves' norms and of their squared
+        # deviations. They are one array [2], because that compiles faster than two
+        # scalars.
         return (), jax.tree.map(lambda x: jnp.zeros_like(x, jnp.float32, shape=2), tree)
 
     def average(moves, errors, statistics, key, exchanges):
-        def weigh(norms, statistics):  # [L] and [2 L] of L leaves
+        def weigh(norms, statistics):  # shapes [L] and [2 L], for L leaves
             may_leave_out = exchanges >= watch_rounds
             rate = jnp.maximum(_EMA_RATE, 1 / (exchanges + 1))  # plain mean at first
             return _weigh_moves(
@@ -139,7 +141,7 @@ def _weigh_moves(norm, statistics, may_leave_out, threshold, rate, axis_name):
     is_outlier = deviation / threshold > jnp.sqrt(variance)
     is_outlier &= may_leave_out & numerics.is_finite(norm)
 
-    # exp(-norm) relative to that of the mean norm, so that not all of them underflow.
+    # Compute exp(-norm) relative to the mean norm, so that not all weights underflow.
     mean_norm = primitives.c_fp_s(jnp.where(is_outlier, 0, norm), axis_name=axis_name)
     share = jnp.exp(jnp.minimum(mean_norm - norm, _LARGEST_EXPONENT))
     share = jnp.where(is_outlier, 0, share)

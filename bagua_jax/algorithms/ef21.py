@@ -36,7 +36,8 @@ def ef21(
         That of ``diana``: ``tracker`` is the worker's h^i, ``mean_tracker`` their mean.
         It is updated by increments, so that a resumed run needs both.
         ``bagua_jax.resize`` keeps the mean, from which every worker continues.
-        Lost with a worker (``gone=``): nothing; every worker has the mean tracker.
+        If a worker fails (``gone=``), nothing is lost; every worker has the mean
+        tracker.
 
     Theory:
         With theta = 1 - sqrt(1 - delta), beta = (1 - delta)/theta and a step size gamma

@@ -22,7 +22,8 @@ class EF21MomentumState(NamedTuple):
     count: jax.Array  # [] int32, steps taken; equal on all workers
     key: jax.Array  # [] typed PRNG key; equal on all workers
     tracker: optax.Updates  # h_i, like params, float32, worker-local
-    mean_tracker: optax.Updates  # h, like params, float32, equal; the mean of trackers
+    # h, the mean of the trackers; like params, float32, equal on all workers.
+    mean_tracker: optax.Updates
     momentum: optax.Updates  # v_i, like params, float32; worker-local
 
     def resized(self, like, params, workers):
@@ -62,7 +63,7 @@ def ef21_sgdm(
     State:
         That of ``ef21``, and another tree for the momentum. ``bagua_jax.resize`` keeps
         the mean tracker, from which every worker continues, and the mean momentum.
-        Lost with a worker (``gone=``): its momentum; the mean tracker is exact.
+        If a worker fails (``gone=``), its momentum is lost; the mean tracker is exact.
 
     Theory:
         A compressor such as ``topk`` may turn noise of mean zero into messages with

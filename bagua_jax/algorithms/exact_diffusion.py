@@ -17,8 +17,8 @@ __all__ = ["ExactDiffusionState", "exact_diffusion"]
 class ExactDiffusionState(NamedTuple):
     """State of :func:`exact_diffusion`."""
 
-    adapted: optax.Params  # psi of the last step, x_0 at first; like params in float32,
-    # worker-local
+    # psi of the last step, x_0 at first; like params in float32, worker-local.
+    adapted: optax.Params
 
 
 @algorithm("weight", "gossip")
@@ -50,7 +50,7 @@ def exact_diffusion(
     State:
         One tree like params, worker-local; ``bagua_jax.resize`` keeps its mean, so that
         the correction starts again.
-        Lost with a worker (``gone=``): its share of the mean model.
+        If a worker fails (``gone=``), its share of the mean model is lost.
 
     Theory:
         The mean over workers moves by the mean update. At a fixed point all workers

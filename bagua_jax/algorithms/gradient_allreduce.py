@@ -21,13 +21,14 @@ def gradient_allreduce(
     For half precision, like PyTorch's ``fp16_compress_hook`` and Horovod's
     ``Compression.fp16``, put this transform between two casts (see the example):
     messages have half the size, and their sums are rounded to float16.
-    ``compressed_mean`` sends as many bytes and adds in float32. On CPU XLA adds float16
-    slowly, so that this only helps on slow networks, and sends bfloat16 as float32;
-    there ``compressed_mean`` with ``plan="ring"`` is faster.
+    ``compressed_mean`` sends as many bytes and adds in float32. On CPU, XLA sends
+    bfloat16 as float32 and adds float16 slowly, so the casts help only on slow
+    networks. On CPU, ``compressed_mean`` with ``plan="ring"`` is faster.
 
     Args:
-        bucket_bytes: target message size in bytes in a hierarchy and between processes
-            on CPU; elsewhere XLA joins the messages of leaves. Static.
+        bucket_bytes: target message size in bytes; static. It is used in a hierarchy
+            and between processes on CPU. Otherwise XLA combines the messages of the
+            leaves itself.
 
     Communication:
         One all-reduce, or one for each bucket: 2(n-1)/n of the gradient's bytes per
@@ -36,7 +37,7 @@ def gradient_allreduce(
 
     State:
         None.
-        Lost with a worker (``gone=``): nothing.
+        If a worker fails (``gone=``), nothing is lost.
 
     References:
         Gan et al., BAGUA, 2021 (arXiv 2107.01499), algorithm ``gradient_allreduce``.

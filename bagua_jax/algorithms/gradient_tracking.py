@@ -20,11 +20,12 @@ class GradientTrackingState(NamedTuple):
     """State of :func:`gradient_tracking`."""
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
-    correction: optax.Updates  # W y - g of the last step, 0 at first: the difference
-    # between the tracked and the local gradient; like params, float32, worker-local
+    # W y - g of the last step, 0 at first: the difference between the tracked and the
+    # local gradient. Like params, float32, worker-local.
+    correction: optax.Updates
 
     def resized(self, like, params, workers):
-        """Set the corrections, whose mean is 0, to 0."""
+        """Reset the corrections to 0, which is their mean."""
         (count,) = resizing.mean((self.count,), workers)
         zeros = jax.tree.map(jnp.zeros_like, like.correction)
         return GradientTrackingState(count, zeros)
@@ -62,7 +63,7 @@ def gradient_tracking(
     State:
         One tree like params, worker-local; ``bagua_jax.resize`` sets it to 0, which is
         its mean.
-        Lost with a worker (``gone=``): its share of the mean model.
+        If a worker fails (``gone=``), its share of the mean model is lost.
 
     Theory:
         The mean of y is the mean of the current gradients, and the mean of x moves by

@@ -1,4 +1,4 @@
-"""Shared by algorithms that exchange gradients: their optax transform."""
+"""Build the optax transform of an algorithm that exchanges gradients."""
 
 from collections.abc import Callable
 from typing import Any

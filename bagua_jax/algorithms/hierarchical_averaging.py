@@ -54,7 +54,7 @@ def hierarchical_averaging(
 
     State:
         A counter, equal on all workers.
-        Lost with a worker (``gone=``): its steps since the last exchange.
+        If a worker fails (``gone=``), its steps since the last exchange are lost.
 
     Theory:
         The mean model moves by the mean update. ``{H: None}`` is
@@ -136,13 +136,13 @@ def hierarchical_averaging(
 
 
 def _shares(periods: tuple[int, ...]) -> tuple[float, ...]:
-    """Return the share of steps that average each level.
+    """Return, for each level, the fraction of steps on which it averages.
 
     A level averages if its period divides the step and no longer period does.
     """
 
     def share_idle(periods: tuple[int, ...]) -> float:
-        """Share of numbers that no period divides, by inclusion and exclusion."""
+        """Return the fraction of steps that no period divides (inclusion-exclusion)."""
         return math.fsum(
             (-1) ** k / math.lcm(*chosen)
             for k in range(len(periods) + 1)

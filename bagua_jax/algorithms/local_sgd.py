@@ -38,8 +38,9 @@ def local_sgd(
         x_i \leftarrow \tfrac1n \sum_j x_j \ \text{ after every H-th step}
 
     Args:
-        warmup_steps: first steps, after each of which the models are averaged, at least
-            0; static. Post-local SGD ends it at the first fall of the learning rate.
+        warmup_steps: number of initial steps after each of which the models are
+            averaged, at least 0; static. Post-local SGD ends the warm-up at the first
+            drop of the learning rate.
 
     Communication:
         Every H steps, and on every step of the warm-up, one all-reduce of the
@@ -47,7 +48,7 @@ def local_sgd(
 
     State:
         A counter, equal on all workers.
-        Lost with a worker (``gone=``): its steps since the last exchange.
+        If a worker fails (``gone=``), its steps since the last exchange are lost.
 
     Theory:
         The mean model moves by the mean update. On quadratics of curvature h_i with

@@ -23,8 +23,9 @@ class LowPrecisionDecentralizedState(NamedTuple):
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
     key: jax.Array  # [] typed PRNG key; equal on all workers
-    replicas: tuple[optax.Params, ...]  # this worker's public model, then a neighbour's
-    # for each send of the topology; like params in float32, worker-local
+    # This worker's public model, then a neighbour's model for each send of the
+    # topology. Each is like params in float32, and worker-local.
+    replicas: tuple[optax.Params, ...]
 
     def resized(self, like, params, workers):
         """Make every replica the mean of the public models."""
@@ -80,7 +81,7 @@ def low_precision_decentralized(
         1 + (number of neighbours) trees like params, worker-local. Checkpoint them for
         every worker: replicas that differ from their originals do not recover.
         ``bagua_jax.resize`` keeps the mean of the public models.
-        Lost with a worker (``gone=``): its share of the mean model.
+        If a worker fails (``gone=``), its share of the mean model is lost.
 
     Theory:
         The mean over workers moves by the mean update plus the mean compression error.
@@ -88,8 +89,8 @@ def low_precision_decentralized(
         gap. With large errors it diverges for any step size.
 
     Differences from the original:
-        Any symmetric topology and compressor. Replicas are part of the state and
-        survive a restart. A hierarchy is opt-in.
+        It accepts any symmetric topology and any compressor. Replicas are part of the
+        state and survive a restart. A hierarchy is opt-in.
 
     References:
         Tang et al., `Communication Compression for Decentralized Training`, 2018. Gan
@@ -154,7 +155,7 @@ def _num_neighbours(topology: str | Topology, axis_name: AxisName, caller: str) 
         n = primitives.num_peers(axis_name, caller)
     except NameError:
         if topology == "ring":
-            return 2  # for every n
+            return 2  # a ring has two sends for every n
         raise ValueError(
             f"{caller}: outside the axis {axis_name!r} `init` cannot know how many "
             f"neighbours {topology!r} has. Pass the topology itself, such as "

@@ -22,8 +22,10 @@ class MarinaState(NamedTuple):
     count: jax.Array  # [] int32, steps taken; equal on all workers
     key: jax.Array  # [] typed PRNG key; equal on all workers
     estimate: optax.Updates  # u, float32; equal on all workers
-    previous_gradient: optax.Updates  # of this worker, float32; worker-local
-    previous_params: optax.Params  # params of that gradient; equal on all workers
+    # This worker's last gradient, float32; worker-local.
+    previous_gradient: optax.Updates
+    # The parameters at which that gradient was taken; equal on all workers.
+    previous_params: optax.Params
 
 
 @algorithm("gradient")
@@ -45,7 +47,7 @@ def marina(
                 & \text{otherwise}
         \end{cases}
 
-    All workers draw the same case, from a common key and counter.
+    All workers draw the same case, because they use a common key and counter.
 
     Both gradients of a difference must use the same samples. Pass ``update`` a function
     that returns the gradient of this step's batch at other parameters::
@@ -75,7 +77,7 @@ def marina(
         Three trees like params: the estimate, this worker's last gradient, and the
         parameters at which it was taken. Checkpoint them all. ``bagua_jax.resize``
         keeps the estimate, and the mean of the last gradients.
-        Lost with a worker (``gone=``): its last gradient; the estimate is exact.
+        If a worker fails (``gone=``), its last gradient is lost; the estimate is exact.
 
     Theory:
         The noise is that of differences, which vanish as the parameters converge: with

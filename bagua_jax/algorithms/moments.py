@@ -1,4 +1,4 @@
-"""Shared by variants of Adam: a momentum divided by the root of a variance."""
+"""Helpers for variants of Adam: bias correction, preconditioning, weight decay."""
 
 from typing import Any
 
@@ -13,7 +13,7 @@ __all__ = ["decayed", "descend", "precondition", "unbiased"]
 
 
 def unbiased(moment: Any, decay: Any, step: jax.Array) -> Any:
-    r"""Return :math:`m / (1 - \beta^t)`, of a moving average that starts from zero."""
+    r"""Return :math:`m / (1 - \beta^t)`, the bias-corrected moving average."""
     # Strict dtype promotion refuses a Python number with an integer array.
     count = step.astype(jnp.result_type(float))
     return optax.tree.bias_correction(moment, decay, count)

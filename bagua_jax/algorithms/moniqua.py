@@ -70,7 +70,7 @@ def moniqua(
 
     State:
         A counter, equal on all workers.
-        Lost with a worker (``gone=``): its share of the mean model.
+        If a worker fails (``gone=``), its share of the mean model is lost.
 
     Theory:
         Within the bound a model is recovered up to
@@ -82,9 +82,9 @@ def moniqua(
         about :math:`|x|/B \cdot 2^{-24}`: theta must not be tiny compared to x.
 
     Differences from the paper:
-        It allows several quantizers; ours rounds to the nearest point and draws no
-        random numbers. Its slack matrix around W for one bit is a topology with a
-        larger self weight.
+        The paper allows several quantizers; ours rounds to the nearest point and draws
+        no random numbers. For one bit, the paper mixes W with the identity (its slack
+        matrix). Here, use a topology with a larger self weight instead.
 
     References:
         Lu, De Sa, `Moniqua: Modulo Quantized Communication in Decentralized SGD`, 2020

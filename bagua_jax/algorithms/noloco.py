@@ -37,7 +37,7 @@ def noloco(
 ) -> optax.GradientTransformationExtraArgs:
     r"""Step with outer momentum towards the mean of a pair, every H steps (NoLoCo).
 
-    Every step :math:`\theta_i \leftarrow \theta_i + u_i`. After every H-th:
+    Each step sets :math:`\theta_i \leftarrow \theta_i + u_i`. After every H-th step:
 
     .. math::
         m_i \leftarrow \alpha m_i + \beta \Big(\sum_j W_{ij} \theta_j - \phi_i\Big);
@@ -57,7 +57,7 @@ def noloco(
 
     State:
         Two trees like params, worker-local; ``bagua_jax.resize`` keeps their means.
-        Lost with a worker (``gone=``): its share of the mean model.
+        If a worker fails (``gone=``), its share of the mean model is lost.
 
     Theory:
         For any W, the mean of the outer models moves like DiLoCo with heavy-ball

@@ -18,7 +18,7 @@ from bagua_jax.primitives import AxisName, Errors
 __all__ = ["OneBitAdamState", "one_bit_adam"]
 
 
-@older_fields("count mu nu error")  # 2ad59cb
+@older_fields("count mu nu error")  # fields as of commit 2ad59cb
 class OneBitAdamState(NamedTuple):
     """State of :func:`one_bit_adam`."""
 
@@ -26,7 +26,7 @@ class OneBitAdamState(NamedTuple):
     key: jax.Array  # [] typed PRNG key; equal on all workers
     mu: optax.Updates  # like params, float32; mean momentum
     nu: optax.Updates  # like params, float32; second moment, frozen after the warm-up
-    error: Errors  # each like params in float32 and worker-local
+    error: Errors  # both fields are like params in float32, and worker-local
 
 
 @algorithm("optimizer")
@@ -78,10 +78,10 @@ def one_bit_adam(
         per element and worker.
 
     State:
-        Two trees like params, equal on all workers, and two of errors, worker-local.
-        ``bagua_jax.resize`` keeps the mean of the workers' errors and the sum of the
-        owners'.
-        Lost with a worker (``gone=``): its unsent errors; the model is exact.
+        Two trees like params, equal on all workers, and two worker-local trees of
+        errors. ``bagua_jax.resize`` keeps the mean of the workers' errors and the sum
+        of the owners' errors.
+        If a worker fails (``gone=``), its unsent errors are lost; the model is exact.
 
     Theory:
         With C the identity it is the heavy ball with a fixed preconditioner. Error
@@ -92,9 +92,9 @@ def one_bit_adam(
 
     Differences from the paper:
         Entries whose gradient was exactly zero during the whole warm-up (v = 0) are not
-        moved: their momentum is compression error, and eps their denominator.
-        DeepSpeed's program has one scale for a whole buffer, ours has one for each
-        owner's part of a bucket; and it never corrects the moments' bias.
+        moved, because their momentum is only compression error and would be divided by
+        eps. DeepSpeed has one scale for a whole buffer, while we have one for each
+        owner's part of a bucket. DeepSpeed also never corrects the bias of the moments.
 
     References:
         Tang et al., `1-bit Adam: Communication Efficient Large-Scale Training with

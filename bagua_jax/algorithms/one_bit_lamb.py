@@ -27,21 +27,23 @@ def _migrate_layers(old, like):
     return {"layers": jax.tree.unflatten(jax.tree.structure(like.mu), leaves)}
 
 
-@older_fields("count mu nu frozen scale ratio factor error", _migrate_layers)  # 2ad59cb
+# Fields as of commit 2ad59cb.
+@older_fields("count mu nu frozen scale ratio factor error", _migrate_layers)
 class OneBitLambState(NamedTuple):
-    """State of :func:`one_bit_lamb`; all but the errors equal on all workers."""
+    """State of :func:`one_bit_lamb`; equal on all workers, except for the errors."""
 
     count: jax.Array  # [] int32, steps taken
     key: jax.Array  # [] typed PRNG key
     mu: optax.Updates  # like params, float32; mean momentum
-    nu: optax.Updates  # likewise; second moment of the (reconstructed) gradients
-    frozen: optax.Updates  # likewise; its estimate at the end of the warm-up
+    nu: optax.Updates  # like mu; second moment of the (reconstructed) gradients
+    frozen: optax.Updates  # like mu; the bias-corrected nu at the end of the warm-up
     # [3] float32 per leaf: the root mean square of mu at the end of the warm-up, the
-    # moving average of the trust ratio, and its factor of change since then.
+    # moving average of the trust ratio, and the factor r that scales this ratio after
+    # the warm-up.
     layers: optax.Updates
-    error: Errors  # each like params in float32 and worker-local
+    error: Errors  # both fields are like params in float32, and worker-local
 
-    # Each of the three numbers for all leaves, [leaves] float32.
+    # Each property collects one of the three numbers from all leaves: [leaves] float32.
     scale = property(lambda self: _statistic_per_leaf(self.layers, 0))
     ratio = property(lambda self: _statistic_per_leaf(self.layers, 1))
     factor = property(lambda self: _statistic_per_leaf(self.layers, 2))
@@ -125,8 +127,8 @@ def one_bit_lamb(
     State:
         Three trees like params and three numbers per leaf, equal on all workers, and
         two trees of errors, worker-local. ``bagua_jax.resize`` keeps the mean of the
-        workers' errors and the sum of the owners'.
-        Lost with a worker (``gone=``): its unsent errors; the model is exact.
+        workers' errors and the sum of the owners' errors.
+        If a worker fails (``gone=``), its unsent errors are lost; the model is exact.
 
     Theory:
         In the warm-up the update of a layer has the norm of its weights times gamma,

@@ -29,8 +29,8 @@ def orth_dion(
 ) -> optax.GradientTransformationExtraArgs:
     r"""Step along the low-rank polar factor of matrices' momenta (Orth-Dion).
 
-    For each matrix, m rows and n columns with m >= n (its transpose otherwise), of r
-    columns in U and V:
+    For each matrix of m rows and n columns with m >= n (a wider matrix is transposed),
+    where U and V have r columns:
 
     .. math::
         M^i \leftarrow M^i + G^i,\quad
@@ -53,13 +53,13 @@ def orth_dion(
         seed: random seed of the first V, which is drawn from N(0, 1).
 
     Communication:
-        As ``dion`` of the same rank: two all-reduces, (m + n) r float32 numbers for a
-        matrix, or its whole gradient in one if that is less.
+        The same as ``dion`` with the same rank: two all-reduces with (m + n) r float32
+        numbers per matrix, or one all-reduce of the whole gradient if that is smaller.
 
     State:
         As for ``dion``: :class:`~bagua_jax.algorithms.dion.DionState`, with V as its
         basis.
-        Lost with a worker (``gone=``): its momentum; the model is exact.
+        If a worker fails (``gone=``), its momentum is lost; the model is exact.
 
     Differences from the original:
         The defaults are those of the published code, where mu is 1 - beta. That code

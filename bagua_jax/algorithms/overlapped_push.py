@@ -21,7 +21,8 @@ __all__ = ["OverlappedPushState", "Parcel", "overlapped_push"]
 class Parcel(NamedTuple):
     """The sum of the neighbours' messages of one step; worker-local."""
 
-    model: optax.Params  # the sum of W_ij x_j over them; like params in float32
+    # The sum of W_ij x_j over the neighbours; like params in float32.
+    model: optax.Params
     mass: jax.Array  # [] float32, the sum of W_ij w_j
 
 
@@ -39,7 +40,7 @@ class OverlappedPushState(NamedTuple):
         return resizing.by_mass(params, masses, *(p.model for p in parcels))
 
     def resized(self, like, params, workers):
-        """Empty the messages, which the common model includes; set the masses to 1."""
+        """Drop the messages, which the common model includes; set the masses to 1."""
         (count,) = resizing.mean((self.count,), workers)
         empty = jax.tree.map(jnp.zeros_like, like.in_flight)
         return OverlappedPushState(count, jnp.ones_like(like.mass), empty)
@@ -67,8 +68,8 @@ def overlapped_push(
         z_i' = x_i' / w_i'
 
     with the weights of the step in which a share was sent. A share carries its mass, so
-    that z needs no correction for shares in flight. Every message is equally late, so
-    that runs are reproducible and can be analysed.
+    z needs no correction for shares in flight. Every message has the same delay, so
+    runs are reproducible and can be analysed.
 
     Args:
         topology: W, whose columns sum to 1, with self weights > 0; a name or a
@@ -80,11 +81,12 @@ def overlapped_push(
         steps later. The mass adds 4 bytes to the first bucket.
 
     State:
-        A counter, equal on all workers; the mass, a scalar, and tau trees like params
-        with their masses, worker-local. Checkpoint them for every worker: messages in
-        flight are part of the mean. ``bagua_jax.resize`` keeps the mean of the models
-        and messages, weighted by mass, and sets every mass to 1. Lost with a worker
-        (``gone=``): its model, its mass and its messages in flight.
+        A counter, equal on all workers. The mass (a scalar) and tau trees like params
+        with their masses are worker-local. Checkpoint them for every worker, because
+        messages in flight are part of the mean. ``bagua_jax.resize`` keeps the mean of
+        the models and messages, weighted by mass, and sets every mass to 1.
+        If a worker fails (``gone=``), its model, its mass and its messages in flight
+        are lost.
 
     Theory:
         The masses of workers and messages add up to n. The sum of their models is n
@@ -162,7 +164,8 @@ def overlapped_push(
         models, masses = zip(Parcel(x, state.mass), *state.in_flight, strict=True)
         exchanged = weights.exchange_with_numbers(exchange, models, masses, plan)
         (kept, mass), *in_flight = (
-            Parcel(optax.tree.cast_like(model, x), mass)  # the mass may be wider
+            # The mass may have a wider dtype than the model.
+            Parcel(optax.tree.cast_like(model, x), mass)
             for model, mass in exchanged
         )
         z = jax.tree.map(lambda v: v / mass, kept)

@@ -20,15 +20,18 @@ from bagua_jax.primitives import AxisName
 __all__ = ["PowerSGDState", "powersgd"]
 
 _MIN_UNBATCHED_SIZE = 2**18  # elements; smaller matrices are multiplied in batches
-_MIN_SIZE_TO_WARN = 64  # elements; smaller models may stay uncompressed silently
+_MIN_SIZE_TO_WARN = 64  # in elements; no warning if a smaller model stays uncompressed
 
 
 class PowerSGDState(NamedTuple):
     """State of :func:`powersgd`."""
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
-    basis: optax.Updates  # Q [c, r] float32 for a matrix, else [0, r]; equal
-    error: optax.Updates  # like params, float32, worker-local; zero where sent exactly
+    # Q, [c, r] float32 for a compressed matrix and [0, r] otherwise; equal on all
+    # workers.
+    basis: optax.Updates
+    # Like params, float32, worker-local; zero for leaves that are sent exactly.
+    error: optax.Updates
 
 
 @algorithm("gradient", by_leaf=True)
@@ -60,8 +63,8 @@ def powersgd(
 
     Args:
         rank: r, at least 1; static.
-        warmup_steps: first steps, on which gradients are averaged exactly, at least 0;
-            static. Early gradients change fast; 10 % of the run is common.
+        warmup_steps: number of initial steps on which gradients are averaged exactly,
+            at least 0; static. Early gradients change fast; 10 % of the run is common.
         min_compression: how many times smaller than the matrix its factors must be, at
             least 1; static.
         seed: random seed of the first Q, which is drawn from N(0, 1) and equal on all
@@ -72,13 +75,14 @@ def powersgd(
             if a leaf of three dimensions is compressed as one matrix.
 
     Communication:
-        Two all-reduces of float32: of all P and all exact leaves, then of all Q', (m +
-        c) r elements for a matrix. In the warm-up one of all gradients.
+        Two all-reduces of float32. The first sends all P and all uncompressed leaves,
+        and the second sends all Q'. That is (m + c) r elements per matrix. During the
+        warm-up there is one all-reduce of all gradients.
 
     State:
         Q of each matrix, equal on all workers, and a tree of errors like params,
         worker-local. Checkpoint both. ``bagua_jax.resize`` keeps the mean error.
-        Lost with a worker (``gone=``): its unsent errors; the model is exact.
+        If a worker fails (``gone=``), its unsent errors are lost; the model is exact.
 
     Theory:
         u is an orthogonal projection of the mean matrix M: the squared norms of u and
@@ -116,7 +120,8 @@ def powersgd(
         return (rows + columns) * rank * min_compression < rows * columns
 
     warned: list[str] = []
-    compressed_paths: list[Any] = []  # shared by calls: stacked(...) calls init twice
+    # Shared between calls, because stacked(...) calls init twice.
+    compressed_paths: list[Any] = []
 
     def warn_about_shapes(params):
         leaves = jax.tree_util.tree_leaves_with_path(params)

@@ -24,7 +24,7 @@ class QAdamState(NamedTuple):
     key: jax.Array  # [] typed PRNG key; equal on all workers
     mu: optax.Updates  # like params, float32; mean momentum
     nu: optax.Updates  # like params, float32; second moment, then its frozen estimate
-    error: Errors  # each None, or like params in float32 and worker-local
+    error: Errors  # each field is None, or like params in float32 and worker-local
 
 
 @algorithm("optimizer")
@@ -80,8 +80,8 @@ def qadam(
     State:
         Two trees like params, equal on all workers, and the errors, worker-local.
         ``bagua_jax.resize`` keeps the mean of the workers' errors and the sum of the
-        owners'.
-        Lost with a worker (``gone=``): its unsent errors; the model is exact.
+        owners' errors.
+        If a worker fails (``gone=``), its unsent errors are lost; the model is exact.
 
     Differences from the original:
         Exactly W steps update both moments (the original loses the gradient of step W).

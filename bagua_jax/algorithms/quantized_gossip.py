@@ -49,7 +49,7 @@ def quantized_gossip(
 
     State:
         A counter and a key, equal on all workers.
-        Lost with a worker (``gone=``): its share of the mean model.
+        If a worker fails (``gone=``), its share of the mean model is lost.
 
     Theory:
         If every step adds unbiased errors of variance v per element, the variance of

@@ -20,8 +20,8 @@ class QuasiGlobalMomentumState(NamedTuple):
     """State of :func:`quasi_global_momentum`."""
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
-    direction: optax.Updates  # m_hat, in units of gradients, 0 at first; like params in
-    # float32, worker-local
+    # m_hat, in units of gradients, 0 at first; like params in float32, worker-local.
+    direction: optax.Updates
 
 
 @algorithm("weight", "gossip")
@@ -47,7 +47,7 @@ def quasi_global_momentum(
         \hat m_i &\leftarrow \mu\, \hat m_i + (1 - \mu)\, \frac{x_i - x_i'}{\gamma}
 
     Args:
-        learning_rate: gamma of the optimizer before it, a number or a schedule of the
+        learning_rate: gamma of the preceding optimizer, a number or a schedule of the
             steps already taken. As m is in units of gradients, it stays valid when the
             rate falls. Pass the schedule itself: if a number is changed between steps,
             as by ``optax.inject_hyperparams``, its earlier values are unknown.
@@ -63,7 +63,7 @@ def quasi_global_momentum(
     State:
         A counter, and one tree like params, worker-local; ``bagua_jax.resize`` keeps
         its mean.
-        Lost with a worker (``gone=``): its share of the mean model.
+        If a worker fails (``gone=``), its share of the mean model is lost.
 
     Theory:
         One worker has :math:`\hat m \leftarrow (\mu + \beta - \mu \beta) \hat m +

@@ -16,14 +16,16 @@ from bagua_jax.topologies import Topology
 
 __all__ = ["RelaySGDState", "relay_sgd"]
 
-_MAX_DEGREES = {"path": 2, "binary_tree": 3}  # for every n
+# The largest number of neighbours, for any number of workers.
+_MAX_DEGREES = {"path": 2, "binary_tree": 3}
 
 
 class RelaySGDState(NamedTuple):
     """State of :func:`relay_sgd`."""
 
-    heard: tuple[optax.Params, ...]  # for each neighbour the mean model of all workers
-    # on its side, x_0 at first; like params in float32, worker-local
+    # For each neighbour, the mean model of all workers on that neighbour's side of the
+    # tree, x_0 at first. Each is like params in float32, and worker-local.
+    heard: tuple[optax.Params, ...]
 
     def resized(self, like, params, workers):
         """Replace all messages by the new model, as at the start."""
@@ -69,10 +71,10 @@ def relay_sgd(
         average.
 
     State:
-        For each neighbour of the worker with the most neighbours one tree like params,
-        worker-local. Checkpoint them for every worker. ``bagua_jax.resize`` replaces
-        them by the mean model.
-        Lost with a worker (``gone=``): its share of the mean model.
+        As many worker-local trees like params as the largest number of neighbours of
+        any worker. Checkpoint them for every worker. ``bagua_jax.resize`` replaces them
+        by the mean model.
+        If a worker fails (``gone=``), its share of the mean model is lost.
 
     Theory:
         A worker's model is the mean of all models, each delayed by the length of its
@@ -191,7 +193,7 @@ def _relay_weights(tree: Topology) -> np.ndarray:
                 sizes[k] = subtree_size[by[i]] if is_child else n - subtree_size[i]
         shares[i, -1] = sizes / n
         for k, to in enumerate(sent_to):
-            if i in to:  # without the receiver's own message
+            if i in to:  # a message leaves out what its receiver has sent
                 others = [by.get(i) != to[i] for by in received_from]
                 side_sizes = np.where([True, *others], sizes, 0)
                 shares[i, k] = side_sizes / side_sizes.sum()

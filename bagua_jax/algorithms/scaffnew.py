@@ -47,7 +47,7 @@ def scaffnew(
     State:
         One tree like params, worker-local; ``bagua_jax.resize`` sets it to 0, which is
         its mean.
-        Lost with a worker (``gone=``): its share of the mean model.
+        If a worker fails (``gone=``), its share of the mean model is lost.
 
     Theory:
         The corrections add up to zero, so that the mean model moves by the mean update.

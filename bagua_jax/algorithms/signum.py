@@ -66,13 +66,13 @@ def signum(
 
     State:
         One tree like params, worker-local; ``bagua_jax.resize`` keeps its mean.
-        Lost with a worker (``gone=``): its momentum; the model is exact.
+        If a worker fails (``gone=``), its momentum is lost; the model is exact.
 
     Theory:
-        Every element moves by exactly gamma, also back and forth if all gradients are
-        zero: exclude unused parameters with ``optax.masked``. The vote is biased. It
-        descends if the noise is symmetric, and may not otherwise. If workers have
-        different data, it converges to a median of their gradients, not the mean.
+        Every element moves by exactly gamma in every step, and oscillates if all its
+        gradients are zero. Exclude unused parameters with ``optax.masked``. The vote is
+        biased. It descends if the noise is symmetric, and may not otherwise. If workers
+        have different data, it converges to a median of their gradients, not the mean.
 
     References:
         Bernstein et al., `signSGD: Compressed Optimisation for Non-Convex Problems`,
@@ -115,10 +115,11 @@ def signum(
 def lean(like: Any, count: jax.Array, ties: Ties) -> Any:
     """Return sign(0) for every element of a tree: +1 or -1, equal on all workers.
 
-    One bit cannot represent zero, and :func:`signs` sends 0 as +1. Multiply x by these
-    numbers before a vote, and the vote by them after it: then 0 counts as the sign of
-    these numbers. The numbers of an element alternate like the Thue-Morse sequence,
-    which has no period that data could share.
+    One bit cannot represent zero, and :func:`signs` sends 0 as +1. Multiply x by the
+    returned signs before a vote, and multiply the result by them afterwards. Then a 0
+    counts as the returned sign. Over time, the signs of an element follow the
+    Thue-Morse sequence. It has no period, so it cannot coincide with a period in the
+    data.
 
     Args:
         like: a tree.
@@ -144,7 +145,10 @@ class _SignsPayload(NamedTuple):
 
 
 def signs() -> Compressor:
-    """Send x as +1 or -1, without a scale; all as NaN if any x is not finite."""
+    """Send each element as +1 or -1, without a scale.
+
+    If any element is not finite, all elements decode to NaN.
+    """
 
     def compress(key, x, state):
         finite = all_finite(x)[None].astype(jnp.uint8)

@@ -38,15 +38,15 @@ def slowmo(
 ) -> optax.GradientTransformationExtraArgs:
     r"""Average every H steps, with momentum on the averaged move (SlowMo).
 
-    Every step :math:`x_i \leftarrow x_i + u_i`. After every H-th, with :math:`\hat x`
-    the model after the last averaging (at first x_0):
+    Each step sets :math:`x_i \leftarrow x_i + u_i`. After every H-th step, with
+    :math:`\hat x` the model after the last averaging (at first x_0):
 
     .. math::
         v \leftarrow \beta v + \frac{\hat x - \tfrac1n \sum_j x_j}{\gamma};\qquad
         x_i, \hat x \leftarrow \hat x - \alpha \gamma v
 
     Args:
-        learning_rate: gamma of the optimizer before it, a number or a schedule of the
+        learning_rate: gamma of the preceding optimizer, a number or a schedule of the
             steps already taken. As v is in units of gradients, it stays valid when the
             rate falls. Pass the schedule itself: if a number is changed between steps,
             as by ``optax.inject_hyperparams``, its earlier values are unknown.
@@ -61,7 +61,7 @@ def slowmo(
 
     State:
         Two trees like params, equal on all workers.
-        Lost with a worker (``gone=``): its steps since the last exchange.
+        If a worker fails (``gone=``), its steps since the last exchange are lost.
 
     Theory:
         ``outer_momentum=0, outer_learning_rate=1`` is ``local_sgd``. On a quadratic of

@@ -32,7 +32,7 @@ def sparse_loco(
 ) -> optax.GradientTransformationExtraArgs:
     r"""Step on a sparse mean of the moves of H local steps (SparseLoCo).
 
-    Every step :math:`\theta_i \leftarrow \theta_i + u_i`. After every H-th:
+    Each step sets :math:`\theta_i \leftarrow \theta_i + u_i`. After every H-th step:
 
     .. math::
         e_i \leftarrow \beta e_i + (\theta - \theta_i),\quad
@@ -74,7 +74,8 @@ def sparse_loco(
     State:
         That of ``diloco``: the outer model and the errors.
         ``bagua_jax.resize`` keeps the mean of the errors.
-        Lost with a worker (``gone=``): its unsent steps; the outer model is exact.
+        If a worker fails (``gone=``), its unsent steps are lost; the outer model is
+        exact.
 
     Theory:
         The errors are the sum of all moves minus all messages, both discounted by beta.
@@ -123,7 +124,7 @@ def sparse_exchange(
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     sparse_vectors: bool = False,
 ) -> Averaging:
-    """Return how :func:`sparse_loco` averages moves; its arguments are the same."""
+    """Return the ``Averaging`` of :func:`sparse_loco`; see its arguments there."""
     caller = "sparse_loco"
     published = chain(block_topk(64 / 4096), table(2))
     compressor = published if compressor is None else compressor
@@ -159,7 +160,8 @@ def _split_by_ndim(matrices: Averaging, vectors: Averaging, caller: str) -> Aver
         vector_indices = [i for i, ndim in enumerate(ndims) if ndim < 2]
         if matrix_indices and vector_indices:
             return [(matrices, matrix_indices), (vectors, vector_indices)]
-        return [(matrices, range(len(ndims)))]  # such as one flat vector
+        # Only one kind of leaf, for example a single flat vector.
+        return [(matrices, range(len(ndims)))]
 
     def select(tree, positions):
         leaves = jax.tree.leaves(tree)

@@ -40,10 +40,10 @@ def sparta(
         x_i \leftarrow x_i + u_i;\qquad
         x_{i,S} \leftarrow \tfrac1n \sum_j x_{j,S}
 
-    with a new random S in every bucket and step, the same on all workers. With a
-    staleness of tau, the change by the mean of step t is added after step t + tau, so
-    that the message has that long to arrive. Before ``diloco`` in a chain, the whole
-    model is also averaged from time to time.
+    where S is a new random set in every bucket and step, the same on all workers. With
+    a staleness of tau, the change that the mean of step t causes is added after step
+    t + tau, so the message has tau steps to arrive. If you chain it before ``diloco``,
+    the whole model is also averaged from time to time.
 
     Args:
         ratio: share of the parameters in S, in (0, 1]; static.
@@ -55,9 +55,9 @@ def sparta(
         because all workers draw the same ones.
 
     State:
-        A counter and a key; with a staleness tau trees like params, worker-local, of
-        which ``bagua_jax.resize`` keeps the mean, which is zero.
-        Lost with a worker (``gone=``): its steps since the last exchange.
+        A counter and a key. A staleness of tau adds tau worker-local trees like params.
+        ``bagua_jax.resize`` keeps their mean, which is zero.
+        If a worker fails (``gone=``), its steps since the last exchange are lost.
 
     Theory:
         The mean model moves by the mean update. On average a parameter is averaged

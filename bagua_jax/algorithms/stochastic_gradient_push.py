@@ -61,7 +61,7 @@ def stochastic_gradient_push(
         A counter, equal on all workers, and the mass, a scalar, worker-local.
         ``bagua_jax.resize`` keeps the mean of the models, weighted by mass, and sets
         every mass to 1.
-        Lost with a worker (``gone=``): its model and its mass.
+        If a worker fails (``gone=``), its model and its mass are lost.
 
     Theory:
         The masses add up to n, and the mean of z, weighted by mass, moves by the mean

@@ -26,8 +26,8 @@ __all__ = ["Fragment", "StreamingDiLoCoState", "streaming_diloco"]
 class Fragment(NamedTuple):
     """State of one fragment; trees like params, with ``None`` for other leaves."""
 
-    outer_state: optax.OptState  # of the outer optimizer; equal on all workers
-    error: Errors  # each None, or the unsent part of the moves; worker-local
+    outer_state: optax.OptState  # the outer optimizer's state; equal on all workers
+    error: Errors  # each field is None, or the unsent part of the moves; worker-local
     codec: tuple[Any, ...]  # a stateful compressor's state for each bucket
 
 
@@ -38,7 +38,8 @@ def _migrate_to_fragments(old, like):
     return {"fragments": [fragment] * len(like.fragments)}
 
 
-@older_fields("count key anchor outer_velocity error", _migrate_to_fragments)  # 2ad59cb
+# Fields as of commit 2ad59cb.
+@older_fields("count key anchor outer_velocity error", _migrate_to_fragments)
 class StreamingDiLoCoState(NamedTuple):
     """State of :func:`streaming_diloco`."""
 
@@ -87,7 +88,7 @@ def streaming_diloco(
 ) -> optax.GradientTransformationExtraArgs:
     r"""Exchange one fragment of the model at a time, and mix it in later.
 
-    Every step :math:`\theta_i \leftarrow \theta_i + u_i`. Leaf l of the parameters
+    Each step sets :math:`\theta_i \leftarrow \theta_i + u_i`. Leaf l of the parameters
     belongs to fragment :math:`p = l \bmod P`, and so does layer l of a stacked leaf
     [L, ...] (see ``layers``). Fragment p is exchanged after the steps t with
     :math:`t \equiv \lfloor (p + 1) H / P \rfloor \pmod H`:
@@ -137,8 +138,9 @@ def streaming_diloco(
     State:
         The outer model and the outer optimizers' states, equal on all workers. With a
         compressor also one or two trees of errors, worker-local: ``bagua_jax.resize``
-        keeps the mean of the workers' errors and the sum of the owners'.
-        Lost with a worker (``gone=``): its unsent steps; the outer model is exact.
+        keeps the mean of the workers' errors and the sum of the owners' errors.
+        If a worker fails (``gone=``), its unsent steps are lost; the outer model is
+        exact.
 
     Theory:
         Each fragment follows DiLoCo: ``fragments=1, staleness=0, mixing=0`` is
@@ -146,10 +148,11 @@ def streaming_diloco(
         Therefore it is updated at the exchange, and no message is kept in the state.
 
     Differences from the paper:
-        Moves are measured from the outer model. Without ``layers`` fragments are
-        leaves. Exchanges are evenly spaced. The delay is simulated: in one compiled
-        program the exchange ends within its step, and its result is merged later. A
-        compressor with error feedback replaces the 4-bit float without it.
+        Moves are measured from the outer model. Without ``layers``, fragments consist
+        of whole leaves. Exchanges are evenly spaced. The delay is simulated: in one
+        compiled program the exchange ends within its step, and its result is merged
+        later. The paper sends 4-bit floats without error feedback; here a compressor
+        with error feedback is used instead.
 
         torchft and MaxText take the same steps, with two exceptions. In torchft a
         message leaves tau steps before the exchange and is merged at it, so that the
@@ -175,7 +178,7 @@ def streaming_diloco(
     """
     caller = "streaming_diloco"
     checks.require_options(caller, local_steps=local_steps, staleness=staleness)
-    checks.require_at_least(caller, "fragments", fragments, 1, "It is P.")
+    checks.require_at_least(caller, "fragments", fragments, 1, "It is a count.")
     if fragments > local_steps:
         raise ValueError(
             f"{caller}: fragments must be at most local_steps={local_steps}, got "
@@ -237,7 +240,8 @@ def streaming_diloco(
             return model, Fragment(outer_state, error, codec)
 
         for p in range(1 + max(int(owner.max()) for owner in owners)):
-            # Pass only leaves that have a part in p: the others would be copied, too.
+            # Pass only the leaves that have a part in fragment p, because the others
+            # would be copied too.
             touched = [
                 leaf if p in owner else None
                 for leaf, owner in zip(model, owners, strict=True)
@@ -254,7 +258,8 @@ def streaming_diloco(
             ]
 
         since = count - offsets - staleness
-        merges = (since >= 0) & (since % local_steps == 0)  # of each fragment
+        # Whether each fragment is merged in this step.
+        merges = (since >= 0) & (since % local_steps == 0)
 
         def mix(own, outer, owner):
             mixed = mixing * own + (1 - mixing) * outer
@@ -272,7 +277,7 @@ def streaming_diloco(
 def _assign_fragments(
     tree: Any, fragments: int, layers, caller: str
 ) -> list[np.ndarray]:
-    """Return the fragment of each leaf, [], or of each layer of a stacked one, [L]."""
+    """Return the fragment index of each leaf: a scalar, or [L] for L stacked layers."""
     owners, unstacked = [], 0
     names = layers_of(tree, layers, caller)
     for leaf, name in zip(jax.tree.leaves(tree), names, strict=True):

@@ -47,7 +47,7 @@ __all__ = [
 ]
 
 
-# --- a transform from an algorithm's functions ---
+# --- building a transform from an algorithm's functions ---
 
 
 def transform(
@@ -67,9 +67,10 @@ def transform(
             its own optimizer step, see :func:`adapt`; ``plan`` is its bucket layout.
         axis_name: the workers' axis.
         bucket_bytes: target bucket size in bytes.
-        warmup_steps: first steps, in which the models are averaged instead. The state
-            needs a field ``count``, which ``step`` sees without these steps. If it has
-            a field ``anchor``, that is set to the mean model.
+        warmup_steps: number of initial steps in which the models are averaged instead
+            of calling ``step``. The state needs a field ``count``; the value that
+            ``step`` sees excludes the warm-up. If the state has a field ``anchor``, the
+            warm-up sets it to the mean model.
     """
 
     def step_from_updates(updates, state, params, plan):
@@ -134,7 +135,7 @@ def _with_warmup(step: Callable[..., Any], warmup_steps: int, axis_name: AxisNam
 
 
 def worker_copy(params: Any, axis_name: AxisName) -> Any:
-    """Copy a tree in float32 or wider, typed as worker-local; for states."""
+    """Copy a tree for use in a state: float32 or wider, typed as worker-local."""
     return primitives.worker_local(precision.copy(params), axis_name)
 
 
@@ -231,16 +232,16 @@ def graph_of(
         topology: a name, or a ``Topology``.
         axis_name: the workers' axis, or ``("node", "local")``.
         caller: the algorithm, named in errors.
-        require: raises for a topology that the algorithm cannot use. ``None`` for the
-            rule of the caller in ``bagua_jax.topologies.needs``.
+        require: raises for a topology that the algorithm cannot use. ``None`` uses the
+            rule for ``caller`` in ``bagua_jax.topologies.needs``.
 
     Returns:
         A function to call in ``update``. It returns the topology for the axis's size.
 
     Raises:
-        ValueError: if the topology is unknown or refused. The function raises it if
-            the topology is made for another number of workers, or cannot be built for
-            this one.
+        ValueError: if the topology is unknown or refused. The returned function raises
+            it if the topology is made for another number of workers, or cannot be built
+            for this number.
     """
     require = require or needs.NEEDS.get(caller, lambda topology, caller: None)
     topologies.require_known(topology, caller)
@@ -279,8 +280,8 @@ def exchange(
 ) -> tuple[Any, ...]:
     """Apply a function that communicates to each bucket of some trees.
 
-    In a hierarchy the devices of a node first average ``x``, each calls the function
-    for its shard, and the node gathers the new ``x``.
+    In a hierarchy the devices of a node first average ``x``. Each device then calls the
+    function for its shard, and the node gathers the new ``x``.
 
     Args:
         fn: (vector of x, vectors of memories) -> (new x, new memories). It is called
@@ -394,8 +395,9 @@ def exchange_with_numbers(
 ) -> list[tuple[Any, jax.Array]]:
     """Apply a function to each bucket of some trees, and to one number for each tree.
 
-    The numbers are appended to the first bucket that does not vary over further mesh
-    axes, such as one of experts. If every bucket does, they are exchanged alone.
+    The numbers are appended to the first bucket that does not vary over other mesh
+    axes, such as an expert axis. If every bucket does, the numbers are exchanged in a
+    separate message.
 
     Args:
         fn: takes a vector of each tree, returns a tuple of vectors of the same length.

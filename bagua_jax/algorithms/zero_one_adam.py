@@ -21,7 +21,7 @@ from bagua_jax.primitives import AxisName, Errors
 __all__ = ["ZeroOneAdamState", "zero_one_adam"]
 
 
-@older_fields("count mu nu moved rates anchor error")  # 2ad59cb
+@older_fields("count mu nu moved rates anchor error")  # fields as of commit 2ad59cb
 class ZeroOneAdamState(NamedTuple):
     """State of :func:`zero_one_adam`; trees like params in float32."""
 
@@ -29,10 +29,13 @@ class ZeroOneAdamState(NamedTuple):
     key: jax.Array  # [] typed PRNG key; equal on all workers
     mu: optax.Updates  # momentum; worker-local, equal after a synchronization
     nu: optax.Updates  # second moment; equal on all workers
-    moved: optax.Updates  # u, the sum of gamma m since then; worker-local
-    rates: jax.Array  # [] float32, s, the sum of gamma since then; equal on all workers
+    # u, the sum of gamma m since the last synchronization; worker-local.
+    moved: optax.Updates
+    # s, the sum of gamma since the last synchronization; [] float32, equal on all
+    # workers.
+    rates: jax.Array
     anchor: optax.Params  # last synchronized model; equal on all workers, typed varying
-    error: Errors  # each worker-local
+    error: Errors  # both fields are worker-local
 
 
 @algorithm("local optimizer", "local steps")
@@ -105,10 +108,10 @@ def zero_one_adam(
 
     State:
         Six trees like params, of which the variance and the anchor are equal on all
-        workers. Evaluate the model right after a synchronization, or the anchor.
+        workers. Evaluate either the anchor, or the model right after a synchronization.
         ``bagua_jax.resize`` keeps the mean of the workers' errors and the sum of the
-        owners'.
-        Lost with a worker (``gone=``): its unsent steps and errors.
+        owners' errors.
+        If a worker fails (``gone=``), its unsent steps and errors are lost.
 
     Theory:
         With both updates on every step and C the identity it is Adam without bias
@@ -214,7 +217,8 @@ def zero_one_adam(
             synchronize,
             (mu, moved, state.rates + rate, state.anchor, state.error),
         )
-        # The variance is unchanged since the anchor, so the steps are scaled as a sum.
+        # The variance has not changed since the anchor was set, so the sum of the steps
+        # can be preconditioned at once.
         x = optax.tree.sub(anchor, precondition(moved))
 
         def update_variance(nu):
@@ -233,7 +237,10 @@ def zero_one_adam(
 
 
 def _is_sync(count: jax.Array, start: int, scaler: int, clipper: int) -> jax.Array:
-    """Whether step ``count`` is in T_u: every H-th is, with H = 1 before ``start``."""
+    """Return whether step ``count`` is in T_u, the synchronization steps.
+
+    Every H-th step is in T_u, and H is 1 before step ``start``.
+    """
     doublings = jnp.clip((count - start) // scaler, 0, (clipper - 1).bit_length())
     interval = jnp.minimum(2**doublings, clipper)
     return (count + 1) % interval == 0
@@ -248,8 +255,9 @@ def _error_rescale_factor(
 ) -> Any:
     """Return the factor that scales errors to the learning rate of this interval.
 
-    It is 1 unless the mean rate has changed by more than the factor b1 since the last
-    interval with a rate above 0. It is 0 if none of the last seven had one.
+    The factor is 1 unless the mean rate has changed by more than the factor b1 since
+    the last interval with a positive rate. It is 0 if none of the last seven intervals
+    had a positive rate.
     """
     if not callable(learning_rate):
         return 1.0

@@ -3,9 +3,10 @@
 ::
 
     blocks/B.TERM    written once, with the token of the learner that claims block B
-    blocks/B.done    the moves (model updates) with all steps on B are in the store
+    blocks/B.done    all steps on block B are in moves (model updates) in the store
 
-A block that is not done when its learner is gone is claimed again, with the next term.
+If a learner dies or leaves before its block is done, the block is claimed again with
+the next TERM.
 """
 
 import collections
@@ -30,11 +31,13 @@ class Blocks:
     def __init__(self, store: Store, members: Members):
         self._store, self._members = store, members
         self._next_block = 0  # all blocks before it are claimed
-        self._known_gone: frozenset[str] | None = None  # as of the last scan
+        # The learners that were gone at the last scan.
+        self._known_gone: frozenset[str] | None = None
         self._claimable = collections.deque[tuple[int, int]]()  # (block, term)
         self._lock = threading.Lock()  # guards the fields below; exchanges use threads
         self._current: int | None = None
-        self._end_steps: dict[int, int] = {}  # by block, until that step is sent
+        # Block -> its last step, kept until that step is sent.
+        self._end_steps: dict[int, int] = {}
         self._redo: list[int] = []  # own blocks whose steps were lost
 
     def claim(self, count: int) -> int | None:
@@ -42,7 +45,8 @@ class Blocks:
         with self._lock:
             if self._current is None and self._redo:
                 self._current = self._redo.pop(0)
-            if self._current is not None:  # also one that a loop left unfinished
+            # The block may also be one that an earlier loop left unfinished.
+            if self._current is not None:
                 return self._current
         if self._known_gone != self._members.gone:
             self._scan_claims(count)
@@ -59,7 +63,7 @@ class Blocks:
                 self._end_steps[self._current], self._current = step, None
 
     def sent(self, step: int) -> None:
-        """Mark the blocks that ended by this step as done; the step is in the store."""
+        """Mark blocks as done if they ended by ``step``, which is in the store."""
         with self._lock:
             done = [block for block, end in self._end_steps.items() if end <= step]
         for block in done:
@@ -89,7 +93,7 @@ class Blocks:
         return None
 
     def _scan_claims(self, count: int) -> None:
-        """Find the first unclaimed block, and the open blocks of learners now gone."""
+        """Find the first unclaimed block, and blocks that learners abandoned."""
         gone = self._members.gone
         pairs = [name.split(".") for name in self._store.names(_PREFIX)]
         terms = dict(sorted((int(b), int(term)) for b, term in pairs if term != "done"))

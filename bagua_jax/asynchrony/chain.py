@@ -1,4 +1,4 @@
-"""A chain of records decides which moves make the next version of an outer model.
+"""A chain of records decides which moves form the next version of an outer model.
 
 A *move* is the difference between the outer model and a learner's parameters. Every
 learner holds the outer model and its optimizer, and merges the same moves in the same
@@ -58,22 +58,21 @@ __all__ = ["Chain", "Listing", "Move", "Record", "Rules", "read_records"]
 _log = logging.getLogger(__name__)
 _PAUSE_S = 0.02  # delay before a retry, if a blob was deleted or a request failed
 _FIRST_STATE_S = 10.0  # longest wait for the first learner to write the initial state
-_SEPARATE_BYTES = (
-    1 << 20
-)  # a state's arrays of at least this many bytes are separate blobs
+# Arrays of a state with at least this many bytes are stored as separate blobs.
+_SEPARATE_BYTES = 1 << 20
 _LONGEST_WAIT_S = 1.0  # longest wait for a listing, so that a stop is noticed
 
 
 class Rules(NamedTuple):
-    """When a version is made, and from which moves.
+    """The rules that decide when a new version is made, and from which moves.
 
     Attributes:
-        quorum: learners to wait for; ``None`` for all that train.
-        grace_s: seconds to wait for more moves after that.
-        first_quorum: learners that the first version waits for.
+        quorum: number of learners to wait for; ``None`` for all that are training.
+        grace_s: seconds to wait for more moves once the quorum is reached.
+        first_quorum: number of learners that the first version waits for.
         discount: factor on a move's weight for each version that it is late.
-        most_late: versions after which a move is not sent any more.
-        save_every: versions between two states.
+        most_late: a move that is this many versions late is not sent.
+        save_every: number of versions between two saved states.
     """
 
     quorum: int | None = None
@@ -96,7 +95,7 @@ class Move(NamedTuple):
     @staticmethod
     @functools.lru_cache(maxsize=1 << 14)  # a listing has the moves of many versions
     def of(name: str) -> "Move":
-        """Read the name of a move."""
+        """Parse the name of a move's blob."""
         learner, count, base, size = map(int, name.split(".")[1:5])
         return Move(learner, count, base, size, name.endswith(".last"))
 
@@ -112,7 +111,7 @@ class Record(NamedTuple):
     version: int  # the version before the moves were merged
     moves: tuple[Move, ...]
     by: int  # the learner that wrote it
-    seconds: float  # since 1970, by that learner's clock
+    seconds: float  # Unix time, by that learner's clock
 
 
 class Listing(NamedTuple):
@@ -124,10 +123,11 @@ class Listing(NamedTuple):
 
     @classmethod
     def of(cls, names: Sequence[str]) -> "Listing":
-        """Sort names by their first word."""
+        """Group blob names by their first word."""
         names = sorted(names)
 
-        def of_kind(word: str) -> list[str]:  # "/" is the character after "."
+        # "/" follows "." in ASCII, so the slice has all names that start with "word."
+        def of_kind(word: str) -> list[str]:
             return names[bisect(names, f"{word}.") : bisect(names, f"{word}/")]
 
         rounds, states = (map(_version_of, of_kind(x)) for x in ("round", "state"))
@@ -164,8 +164,8 @@ class Chain:
     """One fragment of the outer model, as far as this learner has followed it.
 
     Args:
-        store: where learners meet.
-        place: the place of this fragment's blobs in the store.
+        store: the store that the learners share.
+        place: the directory of this fragment's blobs in the store.
         steps: the computations on the outer model.
         part: this learner's parameters of the fragment; the first learner's become the
             outer model.
@@ -193,33 +193,30 @@ class Chain:
         self._facts, self._members, self._rules = facts, members, rules
         self.outer, self.version = steps.start(part), 0
         self.merged: list[Move] = []
-        self._merged_counts: dict[
-            str, int
-        ] = {}  # learner -> count of its last merged move
+        # Maps each learner to the count of its last merged move.
+        self._merged_counts: dict[str, int] = {}
         self._last_digest = "start"  # digest of the last record
         self._count = 0
-        # The last move, unless it was written again: then it may outlive its record.
+        # This learner's last move. None if its write was repeated, because its blob may
+        # then outlive its record.
         self._last_move: Move | None = None
         self._quorum_since: float | None = None
-        self._messages: dict[Move, bytes] = {}  # fetched while waiting
+        self._messages: dict[Move, bytes] = {}  # moves that were fetched while waiting
         self._differs_at: int | None = None  # version at which the digests differed
-        self._run_id = (
-            b""  # ID of the store's content; it changes if the store is reset
-        )
+        # The ID of the store's content; it changes if the store is reset.
+        self._run_id = b""
         self._is_synced = False  # whether that ID was checked since the last error
         self._saving: threading.Thread | None = None
         self._stopped, self._leaves_at_once = threading.Event(), False
         self._names: list[str] = []  # the last listing
-        self._has_new_listing = (
-            False  # whether it came with a write and is still unprocessed
-        )
+        # Whether the last listing came with a write and has not been processed yet.
+        self._has_new_listing = False
         self._blobs: dict[str, bytes] = {}  # received with this exchange's listings
         self._layout = Layout(
             _shapes(self.outer), steps.message, 1 << 16, facts.tobytes()
         )
-        self._prefetch_bytes = _nbytes(
-            _shapes(self.outer.model)
-        )  # for moves that are read early
+        # The memory budget for moves that are read before their record exists.
+        self._prefetch_bytes = _nbytes(_shapes(self.outer.model))
         self._is_last_move_exact = getattr(steps, "is_linear", False)
         self._on_host = getattr(steps, "arrays", on_host)
 
@@ -272,7 +269,7 @@ class Chain:
         return True
 
     def follow(self, was_sent: bool) -> None:
-        """Merge records up to this learner's move, or all if it sent no move.
+        """Merge records up to the one with this learner's move; all if it sent none.
 
         Raises:
             Unreachable: if the store gives no answer after :meth:`stop`.
@@ -331,14 +328,17 @@ class Chain:
         return is_merged or move in found.moves
 
     def _fetch_news(self, wait_s: float = 0.0, write: Write | None = None) -> bool:
-        """Update the listing, after a write if one is given; return its result."""
+        """Do the write, if any, and update the listing; return whether it wrote."""
         found = news(self._store, self._place, self._names, wait_s, write)
         self._names, self._has_new_listing = found.names, write is not None
         self._blobs |= found.blobs
         return found.is_written
 
     def _retry(self, act: Callable[[], Any]) -> Any:
-        """Retry until the store answers; it may be a new hub with another history."""
+        """Retry until the store answers; after an error, sync with the store again.
+
+        The store may then be a new hub with a different history.
+        """
 
         def attempt() -> Any:
             try:
@@ -386,7 +386,7 @@ class Chain:
         self._follow_until(lambda: self.version >= newest)
 
     def _follow_until(self, done: Callable[[], bool]) -> None:
-        """Merge records, and write those for which there are enough moves."""
+        """Merge records until ``done``, writing any that have enough moves."""
         wait_s = 0.0
         while not done():
             if self._leaves_at_once:
@@ -454,7 +454,8 @@ class Chain:
         senders = {move.learner for move in waiting if not move.is_last}
         if left_s > 0 and self._members.training() - senders:
             return self._prefetch(waiting, min(left_s, _LONGEST_WAIT_S))
-        counts = {str(move.learner): move.count for move in waiting}  # the last counts
+        # The count of each learner's last move.
+        counts = {str(move.learner): move.count for move in waiting}
         record = {
             "moves": [move.name for move in sorted(waiting, key=lambda m: m.is_last)],
             "heard": self._merged_counts | counts,
@@ -466,7 +467,8 @@ class Chain:
             record["state"] = self._steps.digest(self.outer)
         name, data = f"round.{self.version}", json.dumps(record).encode()
         if self._fetch_news(write=Write(name, data, once=True)):
-            self._blobs[name] = data  # the listing tells whether the place was tidied
+            # The listing shows whether this record has already been archived.
+            self._blobs[name] = data
         return 0.0
 
     def _prefetch(self, moves: Sequence[Move], wait_s: float) -> float:
@@ -527,10 +529,10 @@ class Chain:
         return version > 0 and version % self._rules.save_every == 0
 
     def _save_or_check_state(self, record: dict[str, Any]) -> None:
-        """Save the state before a record, or notice that this learner's differs.
+        """Save the state before a record, or check this learner's state against it.
 
-        Processors of different kinds round differently. Without this check their outer
-        models would never become equal again.
+        Different kinds of processors round differently. Without this check, the outer
+        models of such learners would never become equal again.
         """
         if record["by"] == self._number:
             if self._saving is None or not self._saving.is_alive():
@@ -656,7 +658,8 @@ def read_records(
         return int(name.split(".")[1])
 
     names = store.names(str(fragment))
-    # The oldest history first: a record that was written again later does not count.
+    # Read the oldest history first, so that a record that was written again later is
+    # ignored.
     for name in sorted((x for x in names if x.startswith("history.")), key=number):
         records = json.loads(store.get(f"{fragment}/{name}") or b"{}")
         for version, record in records.items():

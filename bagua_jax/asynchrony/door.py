@@ -5,7 +5,7 @@ few hundred connections that never finish the handshake use all file descriptors
 process. Then peers cannot connect and files cannot be opened. This module therefore
 listens on the worker's address, and forwards bytes to ZeroMQ over a local socket. A
 connection is called a *stranger* until ZeroMQ has accepted its key. The number of
-strangers, their time, and the bytes that they send are limited.
+strangers, how long they stay, and the bytes that they send are limited.
 """
 
 import asyncio
@@ -28,7 +28,8 @@ RESERVE = 64
 """File descriptors kept free; at most a quarter of the process's limit."""
 
 _PAUSE_S = 0.01  # pause between two connections, so that a flood costs little CPU time
-_BACKLOG = 128  # connections that wait in the kernel, where they take no descriptor
+# Number of connections that wait in the kernel, where they use no descriptor.
+_BACKLOG = 128
 # A connection of ZMTP 3.1 begins with 10 bytes, of which the first and the last are
 # fixed. The server sends a greeting (64 bytes) and WELCOME (170) to every client, and
 # READY once the client has shown the right key. Until then a client sends about 600
@@ -49,14 +50,14 @@ class Door:
             connection that has been silent for longest.
 
     Attributes:
-        closed: how many connections were closed before authentication, by
-            reason.
+        closed: how many connections were closed before authentication, by reason.
     """
 
     def __init__(self, listener: socket.socket, inner: str, most: int):
         self.closed = collections.Counter[str]()
         self._listener, self._inner, self._most = listener, inner, most
-        # Time of each connection's last data after authentication, or 0; oldest first.
+        # For each connection, the time of its last data after authentication, or 0. The
+        # oldest connection comes first.
         self._strangers: dict[asyncio.Task, float] = {}
         self._peers: dict[asyncio.Task, float] = {}
         self._linger_s = 0.0
@@ -96,7 +97,8 @@ class Door:
             # Clean up in a callback: a task that is cancelled at once never starts.
             task.add_done_callback(functools.partial(self._forget, visitor))
             self._strangers[task] = 0.0
-            # Each stranger may need two more: a local socket, and ZeroMQ's end of it.
+            # Each stranger may need two more descriptors: a local socket and ZeroMQ's
+            # end of it.
             if _free_descriptors() < 2 * len(self._strangers):
                 self._close_one(self._strangers, "no descriptor left")
             elif len(self._strangers) > MOST_STRANGERS:
@@ -122,7 +124,7 @@ class Door:
         try:
             async with proof:
                 reason = await self._connect_client(visitor, proof)
-        except OSError:  # reset by either side; or, as TimeoutError, too slow
+        except OSError:  # either side reset the connection, or the handshake timed out
             if proof.expired():
                 reason = f"no proof within {PROOF_S:g} s"
         if asyncio.current_task() in self._strangers:
@@ -202,10 +204,11 @@ class Door:
         buffer: memoryview,
         speaker: asyncio.Task | None = None,
     ) -> None:
-        """Pass on the bytes of an admitted peer, until a socket is full or has ended.
+        """Forward an admitted peer's bytes, until a socket is full or closed.
 
         This is the fast path: it neither wakes a task nor registers a socket for each
-        message. The caller's loop sees the same end or error again, and handles it.
+        message. After an error or the end of the stream, the caller's loop runs into
+        the same condition and handles it.
         """
         paused, unsent = asyncio.Event(), buffer[:0]
 
@@ -237,6 +240,6 @@ def _free_descriptors() -> float:
         return math.inf
     try:
         used = len(os.listdir("/dev/fd"))
-    except OSError:  # no descriptor is left to count them
+    except OSError:  # listing the directory needs a descriptor, and none is left
         used = limit
     return limit - used - min(RESERVE, limit // 4)

@@ -13,10 +13,11 @@ __all__ = ["Event", "Log", "between", "event", "read", "replay", "staleness", "w
 
 
 class Event(NamedTuple):
-    """One exchange, as one of the workers in it saw it.
+    """One exchange, as seen by one of its workers.
 
-    A worker is in one exchange at a time, so its events, in the order in which they are
-    written, and its steps determine every change of its parameters.
+    A worker takes part in one exchange at a time. Its local steps and its events, in
+    the order in which they were written, therefore determine every change of its
+    parameters.
     """
 
     worker: int
@@ -25,7 +26,7 @@ class Event(NamedTuple):
     snapshot: int  # local steps that had ended when the snapshot was taken
     apply: int  # local steps that had ended when the correction was added
     in_step: bool  # whether the next step was running at that time
-    snapshot_s: float = math.nan  # in seconds since 1970
+    snapshot_s: float = math.nan  # Unix time
     apply_s: float = math.nan
 
 
@@ -95,7 +96,8 @@ def staleness(events: Iterable[Event]) -> dict[int, int]:
         events: the events of one or several workers.
 
     Returns:
-        Steps that ended between snapshot and apply -> number of exchanges, in order.
+        The number of exchanges for each staleness, in ascending order. The staleness is
+        the number of steps that ended between snapshot and apply.
 
     Example:
         >>> late = Event(0, 1, (0, 1), snapshot=3, apply=5, in_step=True)
@@ -134,7 +136,7 @@ def replay(
         ValueError: if an exchange is missing from the log of a participant, for example
             after a fault. Only exchanges that all participants logged can be replayed.
     """
-    running_steps: dict[int, Any] = {}  # by worker: parameters at the step's start
+    running_steps: dict[int, Any] = {}  # worker -> parameters at the start of its step
 
     def advance_to(worker: int, count: int, in_step: bool) -> None:
         replica = replicas[worker]

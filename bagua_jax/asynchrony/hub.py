@@ -1,7 +1,7 @@
 """A hub serves a folder to programs on other hosts, over ZeroMQ.
 
-It knows nothing about models, and its memory holds only unfinished uploads, so it may
-be killed and restarted at any time. Connections are encrypted, and both sides prove
+The hub knows nothing about models, and its memory holds only unfinished uploads, so it
+may be killed and restarted at any time. Connections are encrypted, and both sides prove
 that they know the secret (:mod:`bagua_jax.asynchrony.transport`).
 
 A request is ``[number, verb, name, arguments, data]``, and its reply is ``[number,
@@ -56,7 +56,8 @@ _CONNECTIONS = 256
 _ADDRESS = re.compile(r"([^/\\:]+|\[[0-9a-fA-F:.]+\]):\d+")
 _SMALL = 1 << 16  # below this many bytes, copying is faster than a zero-copy send
 _MORE = 2  # ZMQ_SNDMORE
-_UNKNOWN_VERB = "KeyError: b'news'"  # the reply of a hub of version 0.3.0
+# A hub of version 0.3.0 sends this reply to the verb "news".
+_UNKNOWN_VERB = "KeyError: b'news'"
 _DROPS_PER_REQUEST = 1000  # names in one request
 _IDLE_UPLOAD_S = 600.0  # an upload that is idle for this long is deleted
 _LONGEST_WAIT_S = 60.0
@@ -78,7 +79,8 @@ class _Waiting(NamedTuple):
     place: str
     known: str  # digest of the list that the client has
     until: float
-    answer: Callable[[list[str]], tuple[bytes, bytes]]  # status and data, from the list
+    # Makes the status and data of the reply from the listing.
+    answer: Callable[[list[str]], tuple[bytes, bytes]]
 
 
 def _digest(names: Sequence[str]) -> str:
@@ -133,7 +135,8 @@ class Hub:
         self._folder, self.strangers = Folder(folder), self._server.door.closed
         self._uploads: dict[str, _Upload] = {}
         self._waiting: dict[tuple[bytes, bytes], _Waiting] = {}
-        self._lists: dict[str, list[str]] = {}  # valid during one request
+        # Cache of listings; cleared for each request.
+        self._lists: dict[str, list[str]] = {}
         verbs = self._put, self._part, self._finish, self._get, self._names, self._drop
         verbs += self._news, self._drop_all
         self._verbs: dict[bytes, Callable[..., Any]] = {
@@ -213,7 +216,7 @@ class Hub:
                     del self._waiting[asked]
 
     def _small_blobs(self, place: str, names: Iterable[str]) -> dict[str, bytes]:
-        """Read those blobs that are small, as many as fit into half a part."""
+        """Read the small blobs among ``names``, up to ``PART // 2`` bytes in total."""
         blobs, room = {}, PART // 2
         for name in names:
             # A blob may be gone, and a user's file may have a name that is not valid.
@@ -266,7 +269,7 @@ class Hub:
         return self._reply_on_change(asked, place, known, wait_s, answer)
 
     def _news(self, asked, place: str, known: list, wait_s: float, how: list, data):
-        """Write the blob, if named; reply with a line of JSON, then small blobs."""
+        """Write the blob, if one is named; reply with a JSON line and small blobs."""
         write = Write(how[0], data.bytes, *how[1:])
         is_written = (
             write.name
@@ -381,7 +384,8 @@ class Remote:
         except ValueError as error:
             if _UNKNOWN_VERB not in str(error):
                 raise
-            vars(self).update(news=None, drop_all=None)  # use the four basic calls
+            # This hub is older, so fall back to the four basic calls.
+            vars(self).update(news=None, drop_all=None)
             return news(self, place, known, wait_s, write)
         answer = io.BytesIO(found)
         names, sizes = json.loads(answer.readline())

@@ -48,15 +48,16 @@ class _Fragment:
     def __init__(self, steps: OuterSteps, shared: Any, turn: int):
         self.steps, self.shared, self.turn = steps, shared, turn
         self.version = 0  # the outer version that the parameters continue from
-        self.merged: Any = None  # its model; a running exchange may have a newer one
+        # That version's model; a running exchange may already have a newer one.
+        self.merged: Any = None
         self.unsent: Any = None  # the residual: the part of the moves not yet sent
-        self.offered: Any = None  # the same, once the current move is sent
-        self.residual = 0.0  # its norm
+        self.offered: Any = None  # the residual after the current move is sent
+        self.residual = 0.0  # the norm of the residual
         self.exchange: Future | None = None
         self.begun = 0  # the step after which the exchange began
         self.began_s = 0.0
-        self.size: Any = 0  # total size of the steps since then
-        self.step_size = 1.0  # mean size of the steps before
+        self.size: Any = 0  # total size of the steps since the last exchange began
+        self.step_size = 1.0  # mean size of a step in the previous round
         self.sent = 0  # the step after which the last move in the store was made
 
     @property
@@ -65,13 +66,16 @@ class _Fragment:
         return (self.chain if self.shared is self.steps else self.shared).outer
 
     def arrive_at(self, version: int) -> None:
-        """Note the outer model of a version; no exchange may be running."""
+        """Record a version and its outer model; no exchange may be running."""
         self.version, outer = version, self.outer
         self.merged = outer._replace(state=()) if isinstance(outer, Outer) else outer
 
 
 def _without_mesh(method: _Method) -> _Method:
-    """Hide a mesh that the user has set: codecs cannot slice along explicit axes."""
+    """Run a method without the user's mesh.
+
+    Compressors cannot slice arrays along the explicit axes of such a mesh.
+    """
 
     @functools.wraps(method)
     def call(*args: Any, **options: Any) -> Any:
@@ -95,7 +99,7 @@ class Island:
     delay, the results are equal up to rounding.
 
     If the parameters are sharded over the processes of a ``jax.distributed`` program,
-    these are one learner, and all of them must make the same calls.
+    these processes together are one learner, and all of them must make the same calls.
 
     Args:
         store: a folder that all learners see, ``host:port`` of a hub that serves one
@@ -103,11 +107,12 @@ class Island:
             :class:`~bagua_jax.asynchrony.stores.Store`.
         params: this learner's parameters. The run's first learner provides the first
             outer model; later learners load the model from the store.
-        local_steps: H.
+        local_steps: H, the number of steps between two exchanges of a fragment.
         compressor: a stateless compressor for moves; ``None`` sends them exactly.
-        fragments: parts that are exchanged one after the other within H steps.
-        staleness: local steps that run during an exchange. The outer model is merged
-            exactly this many steps after the fragment's exchange began.
+        fragments: number of parts of the model, which are exchanged one after the other
+            within H steps.
+        staleness: number of local steps that run during an exchange. The outer model is
+            merged exactly this many steps after the fragment's exchange began.
         mixing: share of the learner's own parameters in a merge; by default 0 without
             ``staleness``, and 0.5 with it.
         quorum: moves needed for the next outer model; ``None`` waits for all learners
@@ -128,15 +133,16 @@ class Island:
             aggregator takes no weights.
         bucket_bytes: as in ``diloco``.
         seed: as in ``diloco``.
-        first_quorum: learners that the first outer step waits for.
+        first_quorum: number of learners that the first outer step waits for.
         discount: factor on a move's weight for each version that it is late.
         most_late: a move that is this many versions late is not sent, and the learner
             continues from the newest outer model.
         lease_s: seconds without a step after which a learner counts as gone. The others
             wait at most this long, and not again until it makes progress.
-        wait_s: the longest that :meth:`step` may wait for an exchange; with 0 it never
-            does, and merges a late result at a later step.
-        save_every: versions between two states that are saved for learners that join.
+        wait_s: the longest time that :meth:`step` may wait for an exchange. With 0 it
+            never waits, and merges a late result at a later step.
+        save_every: number of versions between two states that are saved for learners
+            that join.
         secret: the hub's secret; by default it is read from the environment variable
             ``BAGUA_JAX_SECRET``.
         facts: other values that must be equal for all learners, by name.
@@ -144,8 +150,8 @@ class Island:
         arithmetic: makes the :class:`~bagua_jax.asynchrony.outer.OuterSteps` of a
             fragment, for parameters that are not JAX arrays; ``None`` for the default.
         last_move: when the ``with`` block ends without an exception, leave the unsent
-            steps and the residual in the store for the next version. This move is not
-            compressed. With an aggregator it is, and the residual is lost.
+            steps and the residual in the store for the next version. This move is sent
+            uncompressed. With an aggregator it is compressed, and the residual is lost.
 
     Raises:
         ValueError: if an argument is invalid, another learner has that number, or the
@@ -158,8 +164,8 @@ class Island:
         learner: this learner's number.
         steps: local steps that were taken.
         waited_s: seconds that :meth:`step` has waited for exchanges.
-        exchange_s: seconds that exchanges took, most of them during local steps if
-            ``staleness`` allows.
+        exchange_s: total seconds that exchanges took. If ``staleness`` allows, most of
+            this time overlaps with local steps.
         lost: the number of moves that were too late to be sent.
 
     Communication:
@@ -188,7 +194,7 @@ class Island:
         [[2.0, 2.0], [2.0, 2.0]]
     """
 
-    # Only in the process that talks to the store:
+    # These exist only in the process that talks to the store.
     _store: Store
     _facts: np.ndarray
     _members: Members
@@ -392,8 +398,9 @@ class Island:
         Use it to evaluate or save the shared model; it also works after the ``with``
         block. The last result of :meth:`step` must not have been donated yet.
 
-        It is the model that :meth:`step` merged last, whatever an exchange has received
-        since. Fragments take turns, so some of them may be ahead of :attr:`version`.
+        The result is the model that :meth:`step` merged last, even if an exchange has
+        received a newer one since. Fragments are exchanged in turn, so some of them may
+        be ahead of :attr:`version`.
         """
         params = self.params
         for p in range(len(self._fragments)):
@@ -404,15 +411,16 @@ class Island:
         """Claim blocks of data, so that learners share a data set without overlap.
 
         Ask for the next block only after the last :meth:`step` on the current one. A
-        block is done when these steps have been sent. Other blocks of a learner that
-        has died or left are offered again, from their beginning. A claim waits for the
-        store, whatever ``wait_s`` is.
+        block is done when these steps have been sent. Unfinished blocks of a learner
+        that has died or left are offered again, from their beginning. A claim waits for
+        the store, regardless of ``wait_s``.
 
         Args:
             count: number of blocks in the run, such as files times epochs.
 
         Yields:
-            Numbers below ``count``, until every block is done or has a living learner.
+            Block numbers below ``count``, until every block is done or claimed by a
+            live learner.
 
         Example:
             >>> import tempfile
@@ -496,7 +504,8 @@ class Island:
             if not is_last:
                 self._members.count_me()
             if is_sent := chain.send(message, fragment.version, size, is_last):
-                fragment.sent, fragment.unsent = now, None  # `offered` replaces it
+                # _end_exchange replaces `unsent` by `offered`.
+                fragment.sent, fragment.unsent = now, None
                 self._mark_sent_blocks()
             else:
                 self._blocks.lost()
@@ -518,13 +527,15 @@ class Island:
             )
         if self.steps > fragment.begun:
             fragment.step_size = size / (self.steps - fragment.begun)
-        if is_last:  # weight of a full round; a residual alone would have none
+        # Give the last move the weight of a full round, because a move with only a
+        # residual would have no weight.
+        if is_last:
             size = fragment.step_size * self._local_steps
         fragment.begun, fragment.began_s, fragment.size = self.steps, time.time(), 0
         return max(round(size), 1)
 
     def _end_exchange(self, fragment: _Fragment) -> list[int]:
-        """Take an exchange's result, or raise its error; return its learners."""
+        """Store an exchange's result or raise its error; return its learners."""
         assert fragment.exchange is not None
         is_sent, norm, version, who, took_s = fragment.exchange.result()
         fragment.arrive_at(version)
@@ -617,8 +628,9 @@ def _require_leaves(params: Any, fragments: int) -> list[Any]:
 
 
 def _require_same_facts(store: Store, facts: np.ndarray) -> np.ndarray:
-    """Return the run's settings, or store ours as the first; raise if ours differ."""
-    found, never = store.get("facts"), threading.Event()  # raises if there is no store
+    """Return the run's settings, storing ours if it has none; raise if ours differ."""
+    # The first read is not retried, so it raises if the store is unreachable.
+    found, never = store.get("facts"), threading.Event()
     while not found:
         patiently(lambda: store.put("facts", facts.tobytes(), once=True), never)
         found = patiently(lambda: store.get("facts"), never)
@@ -628,7 +640,8 @@ def _require_same_facts(store: Store, facts: np.ndarray) -> np.ndarray:
     versions = theirs.pop(_LIBRARY, None), own.pop(_LIBRARY)
     if differs := processes.differences(own, "this learner", theirs, "the run"):
         raise ValueError(f"Island: {differs}. Use the same values, or another store.")
-    if versions[0] != versions[1]:  # a stored run must open with later versions
+    # Only warn, because later versions must be able to open a stored run.
+    if versions[0] != versions[1]:
         _log.warning(
             "the run began with bagua-jax %s, and this is %s. All learners that train "
             "at the same time should have the same version.",

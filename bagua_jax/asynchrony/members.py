@@ -31,7 +31,7 @@ class Members:
     number, exactly one gets it.
 
     Other learners watch its step count, using their own clocks. A learner that takes no
-    step for a lease counts as gone, even if its process is alive.
+    step for the length of a lease counts as gone, even if its process is alive.
 
     Args:
         store: the store that the learners share.
@@ -43,7 +43,8 @@ class Members:
         ValueError: if another learner trains with that number.
 
     Attributes:
-        token: this program's ID; a program that later takes its number has another.
+        token: this program's ID. A program that later takes over its number has a
+            different token.
         gone: tokens of the programs that have left, or have been silent for a lease.
     """
 
@@ -60,7 +61,7 @@ class Members:
         self._write_lock = threading.Lock()
         self._identity = {"token": self.token, "process": _process_identity()}
         self._beats, self._is_counted = 0, False
-        self._progress: dict[int, tuple[Any, float]] = {}  # (progress, time)
+        self._progress: dict[int, tuple[Any, float]] = {}  # learner -> (progress, time)
         self.failure: BaseException | None = None
         self._stop = threading.Event()
         self.number, self._term = patiently(lambda: self._claim(number), self._stop)
@@ -76,7 +77,7 @@ class Members:
                 self._write_heartbeat()  # a round may end before the next heartbeat
 
     def stable_s(self) -> float:
-        """Return the seconds after which :meth:`training` may have lost a learner."""
+        """Return the seconds until a learner may drop out of :meth:`training`."""
         since = time.monotonic() - self._lease_s * (1 - 1 / _BEATS_PER_LEASE)
         left = [at - since for _, at in self._progress.copy().values() if at > since]
         return min([self._lease_s / _BEATS_PER_LEASE, *left])
@@ -130,7 +131,8 @@ class Members:
         if self._is_counted:
             self._progress[self.number] = self._beats, now
         for who, (_, at) in self._progress.copy().items():
-            if who not in counted and at < begun:  # unless it was heard meanwhile
+            # Keep a learner whose move was merged during this poll.
+            if who not in counted and at < begun:
                 del self._progress[who]
         self._update_gone(others)
 
@@ -142,7 +144,10 @@ class Members:
             self._store.put(f"{_PREFIX}/{self.number}.{self._term}", text)
 
     def _update_gone(self, others: dict[int, dict[str, Any]]) -> None:
-        """Find silent learners. Counts polls, not seconds: the store may be down."""
+        """Find silent learners.
+
+        Silence is counted in polls, not seconds, because the store may be down.
+        """
         living = set()
         for who, said in others.items():
             beat, polls = self._silent_polls.get(said["token"], (-1, 0))
@@ -163,7 +168,8 @@ class Members:
             term = _list_terms(self._store).get(number, -1)
             holder = _read_beat(self._store, number, term) if term >= 0 else None
             if holder and holder["token"] == self._identity["token"]:
-                return number, term  # the reply to an earlier request was lost
+                # The number is already ours: an earlier reply was lost.
+                return number, term
             if term >= 0 and not self._is_free(number, term, wait=wanted is not None):
                 if wanted is None:
                     continue
@@ -208,7 +214,7 @@ def describe_unsent(said: dict[str, Any]) -> str:
 
 
 def _list_terms(store: Store) -> dict[int, int]:
-    """Return the newest term of every number that a learner has."""
+    """Return the newest term of each learner number that is in use."""
     pairs = [name.split(".") for name in store.names(_PREFIX)]
     return dict(sorted((int(number), int(term)) for number, term in pairs))
 

@@ -40,7 +40,7 @@ class Refused(ValueError):
 
 
 class Different(Refused):
-    """A message of a worker with another model, or other facts."""
+    """A message from a worker whose model or facts differ from ours."""
 
 
 class Kind(enum.IntEnum):
@@ -89,7 +89,8 @@ class Layout(NamedTuple):
 
     Attributes:
         full: shapes and dtypes of the parameters as flat vectors.
-        compressed: those of a payload; equal to ``full`` if there is no compressor.
+        compressed: shapes and dtypes of a payload; equal to ``full`` if there is no
+            compressor.
         workers: number of workers.
         facts: other values that must agree, such as the compressor's name; see
             :func:`write_facts`.
@@ -161,7 +162,7 @@ def encode(message: Message, layout: Layout) -> bytes:
 
 
 def _as_bytes(x: np.ndarray) -> np.ndarray:
-    """View as bytes: the buffer protocol does not know bfloat16."""
+    """View an array as bytes, because the buffer protocol lacks bfloat16."""
     return np.ascontiguousarray(x).reshape(-1).view(np.uint8)
 
 
@@ -173,8 +174,8 @@ def decode(data: Any, layout: Layout) -> Message:
         layout: the arrays that are allowed.
 
     Raises:
-        Refused: with the reason, unless the data is a message that :func:`encode`
-            writes with this layout, or a message of facts with any layout.
+        Refused: if the data is neither a message that :func:`encode` writes with this
+            layout, nor a FACTS message with any layout. The error gives the reason.
     """
     if len(data) < _HEADER.size:
         raise Refused("shorter than a header")
@@ -192,7 +193,7 @@ def decode(data: Any, layout: Layout) -> Message:
     exchange, reference, steps = numbers
     expected = layout.carried(kind, reference)
     if len(data) != _HEADER.size + _nbytes(expected):
-        raise Refused("another size than its kind has")
+        raise Refused("the wrong size for its kind")
     arrays, start = [], _HEADER.size
     for like in expected:
         dtype = np.dtype(like.dtype)
@@ -210,7 +211,7 @@ def write_facts(facts: Mapping[str, str]) -> np.ndarray:
     A long value is shortened to its beginning and a hash of the whole value.
 
     Raises:
-        ValueError: if they take more than the bytes of the array.
+        ValueError: if the JSON text does not fit into the array.
 
     Example:
         >>> read_facts(write_facts({"version of jax": "0.10.2"}))
@@ -237,7 +238,7 @@ def read_facts(array: np.ndarray) -> dict[str, str]:
     """Parse the facts that :func:`write_facts` wrote.
 
     Raises:
-        Refused: if there are none in the array.
+        Refused: if the array does not contain a JSON object.
     """
     try:
         found = json.loads(array.tobytes())

@@ -19,7 +19,8 @@ from bagua_jax.error_feedback import ByteErrors
 __all__ = ["Outer", "OuterSteps", "Unsent", "digest_of", "on_host"]
 
 _SMALL = 1 << 16  # arrays up to this many bytes may keep their copy on the host
-_LARGE = 1 << 24  # larger fragments (bytes) return freed memory to the system
+# Fragments with more bytes than this return freed memory to the system.
+_LARGE = 1 << 24
 
 
 class Outer(NamedTuple):
@@ -38,7 +39,7 @@ class Unsent(NamedTuple):
 
 
 class OuterSteps:
-    r"""Offer a move, and merge those that arrive; the same numbers as ``diloco``.
+    r"""Compress a move, and merge arriving moves, exactly as ``diloco`` does.
 
     .. math::
         m_i = C(\theta - \theta_i + e_i),\qquad
@@ -57,7 +58,8 @@ class OuterSteps:
 
     Attributes:
         message: shapes and dtypes of the arrays of a message.
-        is_linear: whether the mean is a weighted sum, so that exact moves can join it.
+        is_linear: whether the mean is a weighted sum, so that uncompressed moves can be
+            added to it.
     """
 
     def __init__(
@@ -184,7 +186,7 @@ class OuterSteps:
     ) -> Outer:
         """Step the outer model on the weighted mean of messages.
 
-        The last ``exact`` of them come from :meth:`rest`, the others from
+        The last ``exact`` messages come from :meth:`rest`, and the others from
         :meth:`offer`.
         """
         self.release()
@@ -227,7 +229,7 @@ class OuterSteps:
         return structure.unflatten(map(one, arrays, _shardings(leaves)))
 
     def digest(self, outer: Outer) -> str:
-        """Return a digest that is equal for equal bits."""
+        """Return a digest of the bytes of an outer state."""
         return digest_of(on_host(outer))
 
 
@@ -235,7 +237,8 @@ def on_host(tree: Any) -> Iterator[np.ndarray]:
     """Copy the leaves to the host, one at a time."""
     for leaf in jax.tree.leaves(tree):
         if isinstance(leaf, jax.Array) and leaf.nbytes > _SMALL:
-            # An array keeps its copy on the host for as long as it lives.
+            # Convert a temporary copy, because a JAX array caches its host copy for as
+            # long as it lives.
             leaf = jax.device_put(leaf, leaf.sharding, may_alias=False)
         yield np.asarray(leaf)
 
@@ -249,7 +252,7 @@ def digest_of(arrays: Iterable[np.ndarray]) -> str:
 
 
 def _residual(errors: Any) -> Any:
-    """Return a tree like the model; ``None`` without error feedback."""
+    """Return the residual as a tree like the model; ``None`` without error feedback."""
     decoded = errors.decoded() if isinstance(errors, ByteErrors) else errors
     return precision.wide(getattr(decoded, "worker", None))
 
@@ -263,7 +266,7 @@ def _is_finite(tree: Any) -> jax.Array:
 
 
 def _shardings(tree: Any) -> Any:
-    """Return the sharding of each leaf; unplaced ones follow the mesh of the others."""
+    """Return each leaf's sharding; uncommitted leaves are replicated over the mesh."""
 
     def place(x: Any) -> Any:
         return x.sharding if getattr(x, "committed", False) else None

@@ -185,17 +185,17 @@ class _Request(NamedTuple):
     peer: int
     exchange: int
     late: float  # time of the next retry or timeout
-    until: float = 0.0  # time to give up, once it is committed
+    until: float = 0.0  # time to give up after the commit was sent
     give: Message | None = None  # the GIVE message with this worker's payload
     give_again: bool = False  # resend the payload once there is a connection
     taken: Moment = Moment(0, False)
     mine: Vectors = ()
-    theirs: Vectors | None = None  # the peer's offer; set when committed
+    theirs: Vectors | None = None  # the peer's offer; set when the commit is sent
     reference: Vectors = ()
 
 
 class _Grant(NamedTuple):
-    """An exchange that a peer asked for, between grant and commitment."""
+    """An exchange that a peer asked for, from the grant until the commit."""
 
     peer: int
     exchange: int
@@ -215,15 +215,16 @@ class PairGossip:
     ``jax.distributed``. Every worker is an ordinary JAX program that knows the others'
     addresses. It may die and restart.
 
-    One exchange is one transaction. The worker that asks is *granted* it (or the
-    other answers BUSY immediately, so that requests cannot deadlock in a cycle). Then
-    both snapshots travel at the same time: one side *gives*, the other *offers*. The
-    side that receives the offer *commits*. When the other side has this commit and the
-    given snapshot, it applies its correction and replies *done*. The first side then
-    applies the negative of that correction. If an answer is lost, the request is
-    repeated, and nothing is applied twice. So only local steps change the mean of the
-    models. The exception is a worker that dies, because its progress is lost. A peer
-    that does not answer for three times ``timeout_s`` is considered dead.
+    Each exchange is a transaction. One worker asks, and its peer *grants* the request
+    or answers BUSY immediately, so that requests cannot deadlock in a cycle. Then both
+    snapshots travel at the same time: the requester *gives* its snapshot, and the peer
+    *offers* its own. When the requester has the offer, it *commits*. When the peer has
+    this commit and the requester's snapshot, it applies its correction and replies
+    *done*. The requester then applies the negative of that correction. If an answer is
+    lost, the request is repeated, and nothing is applied twice. So only local steps
+    change the mean of the models. The exception is a worker that dies, because its
+    progress is lost. A peer that does not answer for three times ``timeout_s`` is
+    considered dead.
 
     A peer that gives no answer for ``timeout_s`` (its worker has died or hangs, or a
     link is cut) is *unreachable* until it answers again. Training and exchanges with
@@ -249,7 +250,7 @@ class PairGossip:
         interval_s: seconds to pause after an exchange that this worker asked for.
         timeout_s: how long to wait for an answer. It must exceed the time to send a
             payload. After a timeout the peer is not asked again for this long.
-        patience_s: how long a first worker waits for the others to start.
+        patience_s: how long a worker that starts early waits for the others to start.
         facts: values that must be equal for all workers, by name. These are always
             compared: the model, the number of workers, the compressor, the versions of
             jax and of this package, and the package's source.
@@ -258,9 +259,10 @@ class PairGossip:
 
     Raises:
         ImportError: if pyzmq is not installed.
-        ValueError: if an argument is invalid; when entered, if a running worker
-            differs. The message has its number, the names and both values.
-        OSError: when entered, if the address is in use.
+        ValueError: if an argument is invalid. On entering the ``with`` block, also if
+            the facts of a running worker differ; the message has that worker's number,
+            the names of the facts and both values.
+        OSError: on entering the ``with`` block, if the address is in use.
 
     Attributes:
         refused: how many messages were refused, by reason.
@@ -350,7 +352,7 @@ class PairGossip:
             n,
             self._facts.tobytes(),
         )
-        self._mismatched_peers: set[int] = set()  # their facts differ
+        self._mismatched_peers: set[int] = set()  # peers whose facts differ from ours
         self._requested: _Request | None = None
         self._granted: _Grant | None = None
         self._last_applied: dict[int, int] = {}  # peer -> exchange number
@@ -391,7 +393,7 @@ class PairGossip:
         """Keep answering requests until all peers have finished or are gone."""
         self._leave_at_once = error is not None
         self._replica.finished = True
-        self._thread.join()  # it ends, because all its waits have timeouts
+        self._thread.join()  # the thread ends, because all its waits have timeouts
         if error is None and self._failure is not None:
             raise self._failure
 
@@ -470,7 +472,7 @@ class PairGossip:
                     elif message.worker == peer:
                         self._handle_reply(message)
                     else:
-                        self.refused["a reply in another's name"] += 1
+                        self.refused["a reply in another worker's name"] += 1
 
     def _send_reply(self, sender: bytes, message: Message) -> None:
         _send(self._server.socket, [sender, encode(message, self._layout)])
@@ -638,7 +640,7 @@ class PairGossip:
         elif message.kind is Kind.EXPIRED:
             self._requested = None
         else:
-            self.refused["a reply to another question"] += 1
+            self.refused["a reply to another request"] += 1
 
     def _send_payload(self, asked: _Request, grant: Message) -> None:
         ref_id, reference = self._reference_of(asked.peer)
@@ -721,7 +723,8 @@ class PairGossip:
         if self._replica.finished:
             self._finished_since = self._finished_since or now
             for peer in self._peers:
-                self._send_request(peer, Kind.PING)  # announces that it has finished
+                # The ping tells the peer that this worker has finished.
+                self._send_request(peer, Kind.PING)
             # Ping often enough that no peer considers this worker dead.
             self._pause_until = now + min(0.1, self._timeout_s / 4)
             return

@@ -21,11 +21,11 @@ class Moment(NamedTuple):
 
     steps: int  # local steps that had ended
     in_step: bool  # whether the next step was running
-    seconds: float = 0.0  # seconds since 1970; 0 if not recorded
+    seconds: float = 0.0  # Unix time; 0 if not recorded
 
 
 class Replica:
-    r"""The parameters of one worker, which two threads change by adding to them.
+    r"""The parameters of one worker, to which two threads add their changes.
 
     The training loop calls :meth:`step`; a thread that talks to other workers calls
     :meth:`snapshot` and, when an answer arrives, :meth:`apply`. Neither waits for the
@@ -36,8 +36,8 @@ class Replica:
         x \leftarrow x + (\mathrm{step}(x_0) - x_0) \quad\text{and}\quad
         x \leftarrow x + (\text{mean} - \text{snapshot})
 
-    where :math:`x_0` is the model at the start of the step. A step during which nothing
-    was applied leaves :math:`\mathrm{step}(x_0)` itself, bit for bit.
+    where :math:`x_0` is the model at the start of the step. If no correction is applied
+    during a step, the result is :math:`\mathrm{step}(x_0)` itself, bit for bit.
 
     Args:
         params: the initial parameters, a tree of floating arrays on this worker's
@@ -76,7 +76,8 @@ class Replica:
         )
         self._lock = threading.Condition()
         self._staleness = staleness
-        self._sent: int | None = None  # steps that had ended at the pending snapshot
+        # The step count at the snapshot whose correction is pending.
+        self._sent: int | None = None
         self.waited_s = 0.0
         self._params = jax.tree.map(jnp.asarray, params)
         self._moment = Moment(steps, False)

@@ -20,7 +20,7 @@ __all__ = ["Exchange", "Rounds", "make_exchange"]
 
 
 class Exchange(NamedTuple):
-    """One round as two programs of all workers; arrays have a leading worker axis."""
+    """The two programs that all workers run; arrays have a leading worker axis."""
 
     init: Callable[[Any], Any]  # models -> carry: the state for the next round
     # (carry, models, finished [n]) -> carry, corrections, whether all have finished []
@@ -91,10 +91,11 @@ def make_exchange(
 class Rounds:
     """Let a weight-side algorithm mix models in the background of training.
 
-    Every process makes one, with one worker on its one device, after
-    :func:`bagua_jax.processes.initialize`. The rounds wait for one another; local steps
-    wait for nothing. While it is open, only its thread may call collectives, because
-    two threads that call them in different orders deadlock.
+    Every process creates one ``Rounds`` after :func:`bagua_jax.processes.initialize`,
+    and has one worker on a single device. The rounds of all workers wait for one
+    another, but local steps never wait. Inside the ``with`` block only the background
+    thread may call collectives, because two threads that call them in different orders
+    deadlock.
 
     Args:
         replica: this worker's replica.
@@ -158,8 +159,8 @@ class Rounds:
         self._abandoned = False
         self.rounds = 0
 
-        # Everything is compiled, and every connection open, before the first step: one
-        # round is run and thrown away.
+        # Run one round and discard its result, so that everything is compiled and all
+        # connections are open before the first step.
         params, _ = replica.snapshot()
         exchange = make_exchange(tx, workers, params)
         self._carry = exchange.init(self._stack_over_workers(params))
@@ -178,7 +179,9 @@ class Rounds:
         """Keep mixing until every worker has finished; return at once on an error."""
         if error is not None:
             self._abandoned = True
-            return  # this process fails; the runtime notifies those that wait for it
+            # This process fails, and the runtime notifies the processes that wait for
+            # it.
+            return
         self._replica.finished = True
         self._wake.set()
         while self._thread.is_alive() and self._failure is None:
@@ -211,7 +214,8 @@ class Rounds:
         replica = self._replica
         try:
             while not self._abandoned:
-                finished = replica.finished  # read first: then the snapshot is final
+                # Read the flag first, so that if it is set, the snapshot is final.
+                finished = replica.finished
                 snapshot, taken = replica.send()
                 self._carry, correction, all_finished = self._run_round(
                     snapshot, finished
@@ -242,7 +246,7 @@ class Rounds:
         try:
             carry, correction, all_finished = self._step(self._carry, models, flags)
             is_last = bool(all_finished.addressable_data(0))
-        except Exception as error:  # of several types, depending on the backend
+        except Exception as error:  # the type of the error depends on the backend
             raise RuntimeError(
                 f"Rounds: round {self.rounds} of worker {self.worker} failed: {error}. "
                 "If this is a connection error, another worker has died (its log says "

@@ -1,4 +1,4 @@
-"""A store in a bucket of S3, or of another server with its protocol."""
+"""A store in a bucket of S3, or of an S3-compatible server."""
 
 import contextlib
 from collections.abc import Iterator, Sequence
@@ -9,7 +9,8 @@ from bagua_jax.asynchrony.stores import Unreachable, checked, until_changed
 
 __all__ = ["S3"]
 
-_POLL_INTERVALS_S = 0.05, 1.0  # providers charge for each listing
+# Shortest and longest pause; they are long because providers charge for each listing.
+_POLL_INTERVALS_S = 0.05, 1.0
 _RETRYABLE = {408, 409, 429, 500, 502, 503, 504, 507}  # 409: concurrent writes
 _PRECONDITION_FAILED = 412
 _PROBE = "written_once"
@@ -18,8 +19,8 @@ _PROBE = "written_once"
 class S3:
     """A store in an S3 bucket. ``If-None-Match`` decides which write came first.
 
-    A blob is one request, so it is limited to 5 GB on Amazon S3. Use ``fragments`` if a
-    move is larger.
+    A blob is written in one request, so it is limited to 5 GB on Amazon S3. Use
+    ``fragments`` if a move is larger.
 
     Args:
         url: ``s3://BUCKET/PREFIX``. The bucket must exist.

@@ -19,16 +19,16 @@ _RECENT_VERSIONS = 20
 
 
 class LearnerStatus(NamedTuple):
-    """One learner.
+    """The status of one learner.
 
     Attributes:
-        learner: its number.
+        learner: the learner's number.
         state: ``"trains"``; ``"waits"``: its process is alive but takes no step;
             ``"silent"``: it has not reported; ``"left"``: it released its number.
         steps: local steps since it joined.
         steps_per_s: its current speed.
         waited_s: seconds that its steps have waited for exchanges.
-        moves: how many of its moves are in the last versions.
+        moves: how many of its moves were merged in the most recent versions.
         latest: the largest delay of these moves, in versions.
         unsent_steps: steps that are not yet part of a move; lost if the learner has
             died.
@@ -47,14 +47,15 @@ class LearnerStatus(NamedTuple):
 
 
 class RunStatus(NamedTuple):
-    """A run.
+    """The status of a run.
 
     Attributes:
         version: the version of the outer model.
         age_s: seconds since this version was decided.
         every_s: mean seconds between the most recent versions.
         recent: number of versions in this mean.
-        learners: all learners that are present, or have moves in the last versions.
+        learners: all learners that are present, or have moves in the most recent
+            versions.
     """
 
     version: int
@@ -71,7 +72,8 @@ def read_status(
 
     Args:
         store: the run's store, as :class:`Island` takes it.
-        wait_s: seconds to watch; longer than a step, and than an eighth of a lease.
+        wait_s: seconds to watch the learners. It should be longer than a step, and
+            longer than an eighth of a lease.
 
     Example:
         >>> import tempfile

@@ -47,7 +47,7 @@ __all__ = [
 _log = logging.getLogger(__name__)
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*(/[A-Za-z0-9][A-Za-z0-9_.-]*)*")
-_PAUSES_S = 0.0003, 0.05  # between two listings of a folder
+_PAUSES_S = 0.0003, 0.05  # shortest and longest pause between two listings of a folder
 _RETRY_S = 0.2  # delay before a retry, if the store did not answer
 _ABANDONED_S = 3600.0  # age after which an unfinished file counts as abandoned
 # Temporary errors: a full disk, or a network file system that is unavailable.
@@ -73,7 +73,7 @@ def patiently(act: Callable[[], _Found], stopped: threading.Event) -> _Found:
     """Call a function that uses a store, and retry until the store answers.
 
     Args:
-        act: the function; it may be called again after it was half done.
+        act: the function. It must be safe to call again after a partial failure.
         stopped: ends the retries when it is set.
 
     Raises:
@@ -131,7 +131,7 @@ class Store(Protocol):
         """List the blobs of a place, sorted, by the last words of their names.
 
         Args:
-            place: such as ``"0"`` for ``"0/round.7"``; empty for names without one.
+            place: such as ``"0"`` for ``"0/round.7"``; empty for names without a ``/``.
             known: an earlier result of this method.
             wait_s: seconds to wait, at most, until the list differs from ``known``.
         """
@@ -143,7 +143,7 @@ class Store(Protocol):
 
 
 class Write(NamedTuple):
-    """A blob that :func:`news` writes; names are those inside its place.
+    """A blob that :func:`news` writes; names are relative to the listed place.
 
     Attributes:
         name: the blob's name.
@@ -170,7 +170,7 @@ class News(NamedTuple):
 
     Attributes:
         names: the blobs of the place, as :meth:`Store.names` lists them.
-        blobs: the data of some new blobs, by these names. Others need a ``get``.
+        blobs: the data of some new blobs, by name. Read the others with ``get``.
         is_written: the result of the write, as :meth:`Store.put` returns it.
     """
 
@@ -344,7 +344,7 @@ class Folder:
 
 
 def checked(name: str) -> str:
-    """Return the name of a blob; raise ``ValueError`` if it could leave its store."""
+    """Return a blob's name, or raise if it could point outside the store."""
     if not _NAME.fullmatch(name):
         raise ValueError(
             f"Store: a name must be words of letters, digits and _.- joined by /, "

@@ -25,7 +25,8 @@ from bagua_jax.asynchrony.stores import Unreachable
 
 __all__ = ["Alone", "Team", "team_of"]
 
-# While it waits, the first process broadcasts this often, so that no other times out.
+# While the first process waits, it broadcasts at this interval, so that the other
+# processes do not time out.
 _HEARTBEAT_S = 1.0
 _ERRORS = Unreachable, FloatingPointError, ValueError, RuntimeError
 
@@ -51,7 +52,7 @@ class Alone:
         return tree
 
     def begin(self, work: Callable[[], Any]) -> Future:
-        """Start background work on the store. Its result must be valid as JSON."""
+        """Start background work on the store. Its result must be JSON-serializable."""
         return self._pool.submit(work) if self.talks else Future()
 
     def wait(self, work: Future, limit_s: float = math.inf, after: Any = ()) -> bool:
@@ -59,7 +60,7 @@ class Alone:
 
         Args:
             work: a result of :meth:`begin`.
-            limit_s: the longest wait.
+            limit_s: the longest wait, in seconds.
             after: results of the user's program, which must end before a collective.
         """
         timeout = None if math.isinf(limit_s) else limit_s
@@ -78,7 +79,7 @@ class Team(Alone):
     """An island of all processes of this program. All must make the same calls."""
 
     def __init__(self, threads: int):
-        super().__init__(threads + 1)  # one for `run`
+        super().__init__(threads + 1)  # one extra thread for `run`
         self.talks = processes.is_first()
         self._shared: list[_SharedSteps] = []
         self._requests = queue.SimpleQueue[Any]()  # None only wakes the reader
@@ -167,7 +168,7 @@ class Team(Alone):
 
 
 class _SharedSteps:
-    """The methods of :class:`OuterSteps` that a chain calls, done by all processes.
+    """The :class:`OuterSteps` methods that a chain calls, run by all processes.
 
     A chain only computes with its newest outer state, which every process keeps here.
     """
@@ -214,7 +215,7 @@ class _SharedSteps:
 
 
 def _broadcast(arrays: Sequence[np.ndarray] | None, like: Any) -> Iterable[np.ndarray]:
-    """Broadcast arrays as bytes: a broadcast is a sum, which would change -0.0."""
+    """Broadcast arrays as bytes, because a broadcast sums and would change -0.0."""
     for k, leaf in enumerate(jax.tree.leaves(like)):
         x = np.zeros(leaf.shape, leaf.dtype) if arrays is None else arrays[k]
         data = multihost_utils.broadcast_one_to_all(x.reshape(-1).view(np.uint8))
@@ -222,10 +223,10 @@ def _broadcast(arrays: Sequence[np.ndarray] | None, like: Any) -> Iterable[np.nd
 
 
 def team_of(leaves: Sequence[Any], threads: int) -> Alone:
-    """Return the processes that hold these parameters.
+    """Return an ``Alone`` or a ``Team`` for the processes that hold the parameters.
 
     Raises:
-        ValueError: if these are several processes, but not all.
+        ValueError: if the parameters are on several processes, but not on all.
     """
     shared = [x for x in leaves if not getattr(x, "is_fully_addressable", True)]
     if not shared:

@@ -23,7 +23,7 @@ from bagua_jax.processes import addresses
 
 __all__ = ["Server", "connect", "endpoint", "require_secret", "require_zmq"]
 
-_FOLDER = "bagua-jax-"  # in the system's folder of temporary files
+_FOLDER = "bagua-jax-"  # prefix of our folders in the system's temporary directory
 _MIN_SECRET_BYTES = 16
 _ENVELOPE = 256  # upper bound on the bytes that CURVE adds to a message
 
@@ -49,10 +49,10 @@ def require_secret(secret: bytes, caller: str = "PairGossip") -> None:
 
 
 def endpoint(address: str, caller: str = "PairGossip") -> str:
-    """Check an address, and write it as ZeroMQ does.
+    """Check an address, and return it as a ZeroMQ endpoint.
 
     Args:
-        address: ``host:port``; a name is looked up here.
+        address: ``host:port``; a host name is resolved here.
         caller: named in errors.
 
     Raises:
@@ -101,7 +101,7 @@ class _KeyCheck:
 
 
 class Server:
-    """The socket on which a worker answers, with the authentication of its peers.
+    """The socket on which a worker answers requests from authenticated peers.
 
     Args:
         address: ``host:port`` to listen on.
@@ -165,13 +165,13 @@ def connect(context: Any, where: str, secret: bytes, largest: int) -> Any:
     Args:
         context: the ZeroMQ context.
         where: an address from :func:`endpoint`.
-        secret: that of the server.
+        secret: the server's secret.
         largest: bytes of the largest message.
     """
     zmq = require_zmq()
     client = _make_socket(zmq, context, zmq.DEALER, largest)
     public, private = _keys(secret)
-    client.immediate = True  # messages queue for live servers only
+    client.immediate = True  # queue messages only while the server is connected
     client.reconnect_ivl = 100
     client.curve_serverkey = public
     client.curve_publickey = public
@@ -187,7 +187,8 @@ def _make_locked_folder() -> tuple[str, IO[str]]:
     minute old and not locked.
     """
     for left in Path(tempfile.gettempdir()).glob(f"{_FOLDER}*"):
-        with contextlib.suppress(OSError):  # another user's, or in use
+        # An error means that the folder belongs to another user, or is in use.
+        with contextlib.suppress(OSError):
             if left.stat().st_mtime < time.time() - 60:
                 with open(left / "lock", "r+") as lock:
                     fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -199,7 +200,7 @@ def _make_locked_folder() -> tuple[str, IO[str]]:
 
 
 def _listener(where: str, caller: str) -> socket.socket:
-    """Bind a socket to an address that :func:`endpoint` wrote."""
+    """Bind a socket to an address that :func:`endpoint` returned."""
     parts = urlsplit(where)
     family = socket.AF_INET6 if where.startswith("tcp://[") else socket.AF_INET
     made = socket.socket(family)

@@ -17,7 +17,7 @@ class CompressorFacts(NamedTuple):
 
     Attributes:
         name: as in ``compressors.REGISTRY``, with its parameters.
-        unbiased: ``E C(x) = x``.
+        unbiased: whether ``E C(x) = x``.
         payload_bytes: ``like -> int``, bytes of the payload of a vector of this shape
             and dtype; equal to the summed bytes of the real payload's leaves.
         source: where the constants come from, and their assumptions.
@@ -26,11 +26,11 @@ class CompressorFacts(NamedTuple):
         delta: for biased compressors, ``d -> delta`` with
             ``E|C(x) - x|^2 <= (1 - delta) |x|^2``; ``None`` if no such bound is known.
             Zero or less: the bound holds, but the compressor is not a contraction.
-        linear: payloads may be summed elementwise and the sum decompressed.
-        padding: how to pad vectors to whole parts without changing the code of a real
-            element: ``"zero"``, or ``"edge"`` (copies of the last element) for codes
-            that depend on a range. Codes that depend on one element each also use
-            ``"edge"``: XLA fuses it into the packing, but makes a copy to add zeros.
+        linear: whether payloads may be summed elementwise and the sum decompressed.
+        padding: how to pad a vector to equal parts without changing the code of any
+            real element: ``"zero"``, or ``"edge"`` (copies of the last element) for
+            codes that depend on a range. Elementwise codes also use ``"edge"``, because
+            XLA fuses this padding into the packing, but copies the vector to add zeros.
         attained: ``d -> x``, a vector of d elements whose relative error equals omega,
             or 1 - delta; ``None`` if no vector of that length attains the bound.
         max_error: a number m with ``max|C(x) - x| <= m max|x|`` for every x and every

@@ -62,9 +62,10 @@ def blockwise(
             with the probability that makes it unbiased, and needs a key.
 
     Returns:
-        A compressor; unbiased if rounding is stochastic. Payload: 8 bytes per block,
-        and packed codes: d bytes for 8 bits, ceil(d/2) for 4, ceil(d/4) for 2,
-        ceil(d/8) for 1; for other ``bits``, the sum of those of its binary digits.
+        A compressor, which is unbiased if rounding is stochastic. The payload has 8
+        bytes per block, and packed codes: d bytes for 8 bits, ceil(d/2) for 4,
+        ceil(d/4) for 2 and ceil(d/8) for 1. Other ``bits`` are split into these widths,
+        such as 5 = 4 + 1, and the sizes add up.
 
     Raises:
         ValueError: for an argument out of range; when compressing without a key if

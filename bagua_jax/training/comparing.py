@@ -25,11 +25,11 @@ def compare(
 
     Args:
         plain_step: ``plain_step(state, batch, *others)``, without this library. Returns
-            any tree that holds the loss: the number with "loss" in its name, or the
-            first one outside of the state. Other metrics are compared, too.
+            any tree that holds the loss: the scalar with "loss" in its name, or else
+            the first scalar outside of the state. Other metrics are compared, too.
         new_step: the new step, with the same arguments. Neither step may donate them.
-        state: the state for both steps; or a pair, the plain step's and the new step's,
-            if the optimizer's states differ.
+        state: the state for both steps. If their optimizer states differ, pass a pair:
+            (state of the plain step, state of the new step).
         batch: tree of arrays [B, ...], sharded as in training.
         *others: further arguments, such as a key.
         rtol: largest relative difference that counts as rounding.
@@ -122,7 +122,7 @@ def _floats_by_path(tree: Any) -> dict[str, np.ndarray]:
 
 
 def _describe_unequal_start(plain: Any, new: Any) -> str:
-    """Name a parameter with different initial values, in two programs or workers."""
+    """Name a parameter whose initial value differs between programs or workers."""
     before, after = _floats_by_path(plain), _floats_by_path(new)
     for path, x in before.items():
         y = after.get(path)
@@ -139,7 +139,7 @@ def _describe_unequal_start(plain: Any, new: Any) -> str:
 
 
 def _diagnose(run, batch, loss, plain, new, rtol) -> str:
-    """Find why losses differ: run both steps with the first worker's rows on all."""
+    """Find why the losses differ, by giving every worker the rows of worker 0."""
     workers = _count_batch_shards(batch)
     ratio = float(new[loss] / plain[loss]) if plain[loss] else 0.0
     if workers > 1 and np.isclose(ratio, workers, rtol=1e-3):

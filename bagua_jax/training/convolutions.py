@@ -1,9 +1,9 @@
 """Convolutions of simulated workers on CPUs: a loop over workers instead of groups.
 
 ``vmap`` turns the convolutions of n workers into one with n groups, which takes twice
-as long on XLA:CPU. Inside a loop, such as a ``scan`` over steps, that compiler also
-needs ten times as long for any layout but NHWC, which gradients never have. Matrix
-products are faster under ``vmap``, and stay as they are.
+as long on XLA:CPU. Inside a loop, such as a ``scan`` over steps, XLA:CPU is also ten
+times slower for any layout other than NHWC, and the convolutions of a backward pass
+never have that layout. Matrix products are faster under ``vmap``, and stay as they are.
 """
 
 import functools
@@ -34,7 +34,7 @@ def looped(fn: Callable[..., Any], n: int) -> Callable[..., Any]:
 
 
 def _convolve(n: int, x: jax.Array, kernel: jax.Array, **params: Any) -> jax.Array:
-    """Convolve one n-th of the groups at a time, if n divides their number."""
+    """Convolve the groups in n sequential parts, if n divides the group count."""
     x_spec, kernel_spec, out_spec = params["dimension_numbers"]
     is_by_batch = params["batch_group_count"] > 1
     groups = "batch_group_count" if is_by_batch else "feature_group_count"

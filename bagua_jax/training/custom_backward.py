@@ -29,8 +29,8 @@ __all__ = ["run"]
 def run(program: Any, eqn: Any, ins: list[Value]) -> list[Value]:
     """Run the derivative of a function that has its own backward pass.
 
-    Only its transpose will run, which returns gradients. So the values that it returns
-    here, tangents, are zeros.
+    Only the transpose of the derivative runs, and it returns the gradients. The
+    tangents that this function returns are therefore only placeholders of zeros.
 
     Args:
         program: the ``_Interpreter`` of :mod:`bagua_jax.training.global_view`.

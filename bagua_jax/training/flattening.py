@@ -20,7 +20,7 @@ def flattened(
     *,
     bucket_bytes: float = buckets.DEFAULT_BUCKET_BYTES,
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Pass the buckets of a tree to a transform, as its leaves.
+    r"""Pack a tree into buckets, and run a transform with the buckets as leaves.
 
     .. math::
         u, s' = \mathrm{tx}\big(\mathrm{pack}(g),\, s,\, \mathrm{pack}(x)\big),\qquad
@@ -41,23 +41,23 @@ def flattened(
             ``streaming_diloco`` (groups of leaves), and masks.
         axis_name: the axis, or axes, of the workers.
         bucket_bytes: target size of a bucket. If the exchange in ``tx`` has the same
-            value, both use the same buckets and send the same messages.
+            ``bucket_bytes``, both use the same buckets and send the same messages.
 
     Returns:
-        A transform with the placement of ``tx``. Updates have the shapes of the
-        parameters, and the dtypes that ``tx`` returns.
+        A transform that belongs at the same position in the chain as ``tx``. Updates
+        have the shapes of the parameters, and the dtypes that ``tx`` returns.
 
     Raises:
         ValueError: if ``bucket_bytes`` < 1; in ``update``, if gradients are not
             floating point, if only some leaves vary over a further axis of the mesh
-            (such as one of experts), if the state was made for other buckets; and as
-            ``tx``.
+            (such as an expert axis), or if the state was made for other buckets; and
+            whenever ``tx`` raises it.
 
     Communication:
         That of ``tx``.
 
     State:
-        That of ``tx``, for a tuple of vectors: one per bucket.
+        The state of ``tx`` for a tuple of vectors, one per bucket.
 
     Theory:
         Values stay the same up to rounding.
@@ -80,7 +80,8 @@ def flattened(
     tx = optax.with_extra_args_support(tx)
 
     def plan_of(tree):
-        # Only shapes and dtypes: init may run where leaves have no varying type yet.
+        # Use only shapes and dtypes, because in init the leaves may not be typed as
+        # varying yet.
         return buckets.plan(jax.tree.map(shape_of, tree), bucket_bytes, axis_name)
 
     def pack(plan, tree) -> Any:

@@ -46,7 +46,7 @@ __all__ = ["parts", "parts_of_models"]
 _UNARY = {"neg", "convert_element_type", "copy", "reduce_precision", "real", "conj"}
 
 # Each element of the output depends on the same elements of both inputs, of which one
-# may be a number.
+# may be a scalar.
 _ELEMENTWISE = {"mul", "div", "add", "sub"}
 
 
@@ -64,8 +64,8 @@ def parts(
         fun: ``fun(params) -> (loss, aux)``, a scalar and any tree.
         params: tree of floating arrays.
         n: number of workers.
-        batch: number of rows B of the batch, of which each worker has B / n consecutive
-            ones; ``None``: infer it from the arrays that the loss reads.
+        batch: number of rows B of the batch; each worker has B / n consecutive rows.
+            ``None`` infers B from the arrays that the loss reads.
         others: arrays [B, ...] that do not hold rows of the batch.
         place: puts row k of an array [n, ...] on worker k.
 
@@ -99,7 +99,7 @@ def parts_of_models(
     others: Sequence[Any],
     place: Callable[[jax.Array], jax.Array],
 ) -> tuple[jax.Array, Any, Any, str]:
-    """Do the same as :func:`parts` if each worker has its own model.
+    """Do the same as :func:`parts`, but with a separate model per worker.
 
     ``fun`` takes one model, and ``models`` is a tree of arrays [n, ...]. Each worker's
     rows of the batch go through the worker's model.
@@ -296,7 +296,7 @@ class _Interpreter:
             eqn: the operation.
             ins: its inputs.
             i: index of an input with rows.
-            k: their axis.
+            k: the axis of that input that holds the rows.
         """
         shape, values = shape_of(ins[i]), []
         is_elementwise = eqn.primitive.name in _ELEMENTWISE
@@ -314,7 +314,7 @@ class _Interpreter:
         return self.on_global(eqn, values)
 
     def _to_global(self, v: PerWorker, k: int, like: tuple[int, ...]) -> Global:
-        """Take each worker's rows from its tangent; the mean if it has no rows."""
+        """Join the workers' tangents by rows, or average them if they have no rows."""
         shape = shape_of(v)
         if len(shape) == len(like) and shape[k] == 1 != like[k]:  # broadcast one row
             dims = tuple(range(len(shape))) if v.shape is None else v.dims
@@ -324,7 +324,7 @@ class _Interpreter:
             return Global(v.mean(), PARAMS)
         return Global(self._merge_rows(v.materialize(k), k), k)
 
-    # --- operations with a body ---
+    # --- operations with a nested jaxpr: remat, cond and scan ---
 
     def _run_remat(self, eqn: Any, ins: list[Value]) -> list[Value]:
         jaxpr, found = eqn.params["jaxpr"], []
@@ -390,7 +390,7 @@ class _Interpreter:
 
         xs = [v.x for v in scanned]
         warned = len(self.averaged)
-        while True:  # until an iteration keeps the kinds of the carried values
+        while True:  # retrace until the kinds of the carried values stop changing
             start = [self._to_kind(v, k) for v, k in zip(carry, kinds, strict=True)]
             one = [jax.ShapeDtypeStruct(x.shape[1:], x.dtype) for x in xs]
             jax.eval_shape(body, start, one)
@@ -398,7 +398,9 @@ class _Interpreter:
             if list(map(kind_of, new)) == list(map(kind_of, kinds)):
                 break
             kinds = new
-            del self.averaged[warned:]  # this trial did not know the carry's rows
+            # Discard the warnings of this trace, because it assumed the wrong kinds for
+            # the carry.
+            del self.averaged[warned:]
         options = {k: params[k] for k in ("length", "reverse", "unroll")}
         last, ys = lax.scan(body, start, xs, **options)
         stacked = [
@@ -410,7 +412,7 @@ class _Interpreter:
         return [*with_arrays(last, kinds), *stacked]
 
     def _to_kind(self, v: Value, kind: Value) -> Any:
-        """Return the array of a value, converted to the kind of a loop or branch."""
+        """Return a value's array, converted to the kind a loop or branch needs."""
         if isinstance(kind, Global):
             if isinstance(v, Global):
                 return v.x
@@ -420,7 +422,7 @@ class _Interpreter:
             return v.materialize()
         return jnp.broadcast_to(v.x, (self.n, *jnp.shape(v.x)))
 
-    # --- rows ---
+    # --- splitting and merging the rows of the batch ---
 
     def split_rows(self, x: jax.Array, k: int) -> jax.Array:
         """[.., B, ..] -> [n, .., B / n, ..], with each worker's rows on the worker."""

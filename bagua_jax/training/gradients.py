@@ -34,9 +34,9 @@ def value_and_grad(
 
     **In a step on the global batch** (under your own ``jax.jit``, ``nnx.jit`` or
     ``eqx.filter_jit``) pass the workers. ``fun`` is your loss of the whole batch, with
-    masks, dropout, batch statistics or anything else. The value is that of
-    ``jax.value_and_grad``, and the mean of the workers' gradients is its gradient. Pass
-    them to the optimizer chain of :func:`bagua_jax.spread`.
+    masks, dropout, batch statistics or anything else. The value and the mean of the
+    workers' gradients equal the results of ``jax.value_and_grad``. Pass the gradients
+    to the optimizer chain of :func:`bagua_jax.spread`.
 
     **In a per-worker program** (``data_parallel``, ``jax.shard_map``, ``jax.vmap``,
     ``jax.pmap``) pass the name of the workers' axis. ``fun`` is then the loss of this
@@ -49,7 +49,8 @@ def value_and_grad(
 
     So ``fun`` may return the loss of this worker's batch, its ``lax.pmean``, or a loss
     with synchronized statistics. ``jax.value_and_grad`` has no such rule: under
-    ``shard_map`` it counts a loss that is equal on all workers once, elsewhere n times.
+    ``shard_map`` it counts a loss that is equal on all workers once, but outside of
+    ``shard_map`` it counts the loss n times.
 
     Args:
         fun: the loss, ``fun(*args, **kwargs)``: a scalar, or ``(scalar, aux)``.
@@ -60,9 +61,9 @@ def value_and_grad(
         weight: this worker's number of samples or tokens, a scalar >= 0, or a function
             of ``fun``'s arguments that returns it. ``fun`` must then return the mean
             over this worker's samples, and means over workers become means over all
-            samples. Values that are not finite in the loss and backward pass of a
-            worker with weight 0 are dropped. Not for steps on the global batch: there
-            the loss itself divides by the right count.
+            samples. On a worker with weight 0, NaNs and infinities in the loss and the
+            gradient are replaced by zero. Do not pass it in a step on the global batch,
+            because there the loss itself divides by the right count.
         batch: number of rows of the global batch, if it cannot be inferred from the
             arguments. Each worker has B / n consecutive rows.
 
@@ -83,14 +84,15 @@ def value_and_grad(
     Warns:
         UserWarning: if an operation mixes the rows of different workers with
             parameters, so that its part of the gradient is equal on all workers; or if
-            the workers do not divide the batch, so that all have the same gradient.
+            the batch cannot be split among the workers, so that all have the same
+            gradient.
 
     Communication:
         None; with ``weight``, one all-reduce of a number. The gradient of a loss that
         ends in ``pmean`` or ``psum`` needs one more all-reduce of a number.
 
     Differences from the one-device program:
-        JAX's types cannot reveal a wrong divisor: this worker's sum divided by the
+        JAX's types cannot reveal a wrong divisor: dividing this worker's sum by the
         ``psum`` of counts makes all gradients n times too small. Return the mean over
         this worker's samples, and pass ``weight``. If ``fun`` synchronizes statistics,
         a division by zero on an empty worker reaches the others: divide by
@@ -100,7 +102,7 @@ def value_and_grad(
         >>> loss = lambda p, x: jax.lax.pmean(jnp.mean((p - x) ** 2), "workers")
         >>> step = lambda x: value_and_grad(loss, "workers")(jnp.float32(0), x)
         >>> value, grads = jax.vmap(step, axis_name="workers")(jnp.array([1.0, 3.0]))
-        >>> value.tolist(), float(grads.mean())  # the mean of 1 and 9; of -2 and -6
+        >>> value.tolist(), float(grads.mean())  # mean of (1, 9), mean of (-2, -6)
         ([5.0, 5.0], -4.0)
 
         One worker has two samples, and the other none:
@@ -149,8 +151,9 @@ def value_and_grad(
             loss, aux = out if has_aux else (out, None)
             if share is not None:
                 loss = _weighted_loss(loss, share)
-            # Typed as varying, a loss that is equal on all workers counts once per
-            # worker, as it does where JAX does not know that it is equal.
+            # Type the loss as varying, so that a loss that is equal on all workers
+            # counts once per worker. It also does so when JAX cannot see that it is
+            # equal.
             return primitives.worker_local(loss, axis_name), aux
 
         grad_fn = jax.value_and_grad(loss_fn, argnums, has_aux=True)
@@ -271,7 +274,7 @@ def _split_nnx_objects(args: tuple, kwargs: dict[str, Any], *kinds: Any) -> tupl
 
 
 def _differentiate_nnx(differentiate, fun, args, kwargs, argnums, has_aux):
-    """Differentiate a loss that updates ``flax.nnx`` objects, and update them."""
+    """Differentiate a loss that mutates ``flax.nnx`` objects; keep its changes."""
     from flax import nnx
 
     if not isinstance(argnums, int):
@@ -336,12 +339,13 @@ def nnx_value_and_grad(
         State that ``fun`` computes from the worker's batch differs between workers,
         such as the running means of a ``BatchNorm`` without ``axis_name``. It is typed
         as varying, so ``out_specs=P()`` of your own ``shard_map`` rejects it.
-        ``Workers.loop`` finds such leaves, if the module's state is part of the loop's.
+        ``Workers.loop`` finds such leaves, if the module's state is part of the loop's
+        state.
 
     Raises:
         ImportError: if flax is not installed.
         ValueError: when called, if the first argument is not a module, or if ``fun``
-            replaces its key.
+            replaces the module's random key.
 
     Communication:
         That of :func:`value_and_grad`.
@@ -371,7 +375,7 @@ def nnx_value_and_grad(
         raise ImportError(extras.missing(error, caller)) from None
     chosen = nnx.filterlib.to_predicate(nnx.Param if wrt is None else wrt)
     kinds = (
-        lambda path, x: path[0] == 0 and chosen(path[1:], x),  # of the first argument
+        lambda path, x: path[0] == 0 and chosen(path[1:], x),  # only in argument 0
         nnx.RngKey,
         ...,
     )
@@ -389,7 +393,7 @@ def nnx_value_and_grad(
         own_keys = jax.tree.map(lambda key: _fold_worker(key, index), keys)
 
         def merged(params, rest, others):
-            """Make a worker's copies, and the arguments with them."""
+            """Return a worker's copies of the objects, and arguments that use them."""
             return merge((params, own_keys, rest), others)
 
         def pure(params, rest, others):
@@ -443,6 +447,6 @@ def _weighted_loss(loss: jax.Array, share: jax.Array) -> jax.Array:
 
 
 def _drop_not_finite(gradient: jax.Array, share: jax.Array) -> jax.Array:
-    """Zero values that are not finite on a worker without samples."""
+    """Replace NaNs and infinities by zero if this worker has no samples."""
     keep = (share != 0) | numerics.is_finite(gradient)
     return jnp.where(keep, gradient, jnp.zeros_like(gradient))

@@ -15,13 +15,15 @@ __all__ = ["SkipNotFiniteState", "skip_not_finite"]
 
 
 class SkipNotFiniteState(NamedTuple):
-    """State of :func:`skip_not_finite`; all but the inner state is invariant."""
+    """State of :func:`skip_not_finite`; only the inner state may vary by worker."""
 
     inner_state: Any  # state of tx after the last step that was not skipped
     last_finite: jax.Array  # [] bool, whether the last step was finite on all workers
     skipped: jax.Array  # [] int32, number of steps that were not finite, since init
-    consecutive: jax.Array  # [] int32, number of the latest ones in a row
-    gave_up: jax.Array  # [] bool, more than max_consecutive in a row: updates are NaN
+    consecutive: jax.Array  # [] int32, current number of skipped steps in a row
+    # [] bool, whether more than max_consecutive steps in a row were skipped; if so, all
+    # later updates are NaN.
+    gave_up: jax.Array
 
 
 def skip_not_finite(
@@ -35,19 +37,20 @@ def skip_not_finite(
         (u_i, s_i) \leftarrow (0, s_i^{old}) \text{ on every } i
         \text{ if any } g_j \text{ or } u_j \text{ is not finite}
 
-    Wrap the whole chain with it. The exchange always runs, because workers that branch
-    differently would deadlock; its result is then discarded. The *whole* state is
-    restored: error feedback, replicas, moments, keys and counters. Training continues
-    as if the step had not happened, bit for bit. A guard before or after the exchange
-    cannot do this: it leaves NaNs in the algorithm's state forever.
+    Wrap the whole optimizer chain with this transform. The exchange always runs,
+    because workers that branch differently would deadlock; its result is then
+    discarded. The *whole* state is restored: error feedback, replicas, moments, keys
+    and counters. Training continues as if the step had not happened, bit for bit. A
+    guard before or after the exchange cannot do this: it leaves NaNs in the algorithm's
+    state forever.
 
-    Gradients and updates are checked, the state is not, because some optimizers keep
-    infinities there on purpose. If only a worker's *loss* is not finite, the step is
-    not skipped.
+    Gradients and updates are checked. The state is not checked, because some optimizers
+    keep infinities there on purpose. If only a worker's *loss* is not finite, the step
+    is not skipped.
 
     Args:
         tx: a chain with our transforms, or any other transform.
-        axis_name: the axis, or axes, of the workers; all of them.
+        axis_name: the axis, or axes, of the workers; it must cover all workers.
         max_consecutive: maximum number of skipped steps in a row. After one more,
             ``gave_up`` is true and all later updates are NaN, so that any loop notices;
             the inner state stays that of the last good step. ``None`` means no limit.
@@ -58,9 +61,10 @@ def skip_not_finite(
 
     Communication:
         That of ``tx``, and one all-reduce of 4 bytes per step. There is none if JAX's
-        types show that gradients and updates are equal on all workers. With
-        micro-batches: around :func:`bagua_jax.accumulate` it drops a bad micro-batch,
-        with one all-reduce for each; inside, it drops the whole step.
+        types show that gradients and updates are equal on all workers. If this
+        transform wraps :func:`bagua_jax.accumulate`, it drops only a bad micro-batch
+        and needs one all-reduce per micro-batch. If ``accumulate`` wraps it, it drops
+        the whole step.
 
     Raises:
         ValueError: if max_consecutive is not an integer >= 0.
@@ -72,7 +76,7 @@ def skip_not_finite(
         ...     _, state = tx.update(gradient, tx.init(0.0))
         ...     update, state = tx.update(jnp.float32(1), state)
         ...     return update, state.skipped
-        >>> gradients = jnp.array([1.0, jnp.nan])  # of two workers, on the first step
+        >>> gradients = jnp.array([1.0, jnp.nan])  # two workers' first gradients
         >>> updates, skipped = jax.vmap(two_steps, axis_name="workers")(gradients)
         >>> updates.tolist(), skipped.tolist()
         ([-0.5, -0.5], [1, 1])
@@ -115,7 +119,8 @@ def skip_not_finite(
                 return jnp.where(taken, u, zero)
             return jnp.where(taken, u, jnp.where(gave_up, jnp.nan, zero))
 
-        # A select instead of a branch: types may differ, and no worker can deadlock.
+        # Use a select instead of a branch, because a select accepts values of different
+        # varying types and cannot deadlock.
         select = lambda new, old: jnp.where(taken, new, old)  # noqa: E731
         skipped = branches.increment(state.skipped)
         return jax.tree.map(guard_update, outcome), SkipNotFiniteState(

@@ -28,7 +28,7 @@ def data_parallel(
 ) -> Callable[[Callable[..., Any]], Any]:
     """Run a jitted training step once for each worker along a mesh axis.
 
-    For programs that shard parameters and global batches [B, ...] with
+    This is for programs that shard parameters and global batches [B, ...] with
     ``NamedSharding``. Under ``jax.jit`` XLA sums the gradients itself, before any optax
     transform sees them. Use this decorator instead of ``@jax.jit``, compute the
     gradient with :func:`bagua_jax.value_and_grad`, and chain a transform: each worker
@@ -38,35 +38,36 @@ def data_parallel(
 
     Args:
         mesh: your own mesh; XLA handles its other axes, as before.
-        axis: the mesh axis over which batches are sharded, or two axes: the workers.
+        axis: the workers' mesh axis (or two axes), over which batches are sharded.
         init: makes the state, such as ``lambda params: (params, tx.init(params))``. The
-            step then has a function ``init``. Only needed if the step is a ``lax.scan``
-            over steps, and some of its state differs between workers (an error asks for
-            it). ``step.init(params, inputs=(x, y))``, with examples of the step's other
-            arguments, returns a state with the structure that it has after a step, to
-            restore a checkpoint.
+            step then has a function ``init``. It is only needed if the step is a
+            ``lax.scan`` over steps and some of its state differs between workers; an
+            error then tells you to pass it. ``step.init(params, inputs=(x, y))``, with
+            examples of the step's other arguments, returns a state with the structure
+            that it has after a step, to restore a checkpoint.
         in_specs: specs of the arguments after the state: one spec, or a tuple with a
             spec or a tree of specs (a prefix) for each. ``P(axis)``: a batch [B, ...],
             of which each worker has B / n rows; ``P()``: equal on all workers;
             ``P(None, axis)``: batches [steps, B, ...], for a scan over steps. By
-            default arrays are batches of one length; numbers and keys are equal on all
-            workers.
+            default all arrays are batches of the same length; numbers and keys are
+            equal on all workers.
         donate: whether a step may overwrite the state that it gets.
-        out: how the workers' numbers are combined: ``"mean"``, the default, or
-            ``"sum"``, for counts; one for all outputs after the state, or a tuple with
-            one or a tree of them (a prefix) for each.
+        out: how scalar outputs are combined over the workers: ``"mean"``, the default,
+            or ``"sum"``, for counts. Pass one string for all outputs after the state,
+            or a tuple with a string or a tree of strings (a prefix) per output.
 
     Returns:
         A decorator of ``step(state, *inputs)``, which returns the new state, or a tuple
-        with it first. State and outputs keep your mesh and shardings. Floating numbers,
-        such as the loss, are averaged over the workers; arrays are concatenated along
-        their first axis. A leaf of the state that differs between workers has a leading
-        worker axis after the first step: ``step.loop.promoted`` names these leaves, and
-        ``step.loop.average(state)`` averages them. The step also has the attributes
-        ``workers`` and ``lower``.
+        with the state first. State and outputs keep your mesh and shardings.
+        Floating-point scalars, such as the loss, are averaged over the workers; arrays
+        are concatenated along their first axis. A leaf of the state that differs
+        between workers has a leading worker axis after the first step:
+        ``step.loop.promoted`` names these leaves, and ``step.loop.average(state)``
+        averages them. The step also has the attributes ``workers`` and ``lower``.
 
     Raises:
-        ValueError: if the axis is not in the mesh; when called, as ``Workers.loop``.
+        ValueError: if the axis is not in the mesh; when the step is called, in the same
+            cases as ``Workers.loop``.
 
     Warns:
         UserWarning: in the first call, if the step communicates nothing, because a
@@ -75,7 +76,7 @@ def data_parallel(
             worker's own count; or if a sum is averaged and ``out`` is not passed.
 
     Communication:
-        That of the step, and an all-reduce for each number that it returns.
+        That of the step, and an all-reduce for each scalar that it returns.
 
     Example:
         >>> import jax, jax.numpy as jnp, optax
@@ -138,7 +139,7 @@ def data_parallel(
             leaves = jax.tree.leaves(state)
             own = [s != loops.SHARED for s in loops.spec_leaves(loop.specs)]
             if len(leaves) != len(own):
-                return state  # the step raises the error
+                return state  # loop.step will report the mismatch
             lacks = any(
                 is_own and np.ndim(leaf) == leaf_type.ndim
                 for is_own, leaf, leaf_type in zip(own, leaves, types, strict=True)

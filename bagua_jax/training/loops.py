@@ -55,7 +55,7 @@ class Loop(NamedTuple):
             the mean of the workers' floating leaves, and worker 0's other leaves.
         stack: ``stack(state) -> state`` adds the worker axes to a state without them,
             such as that of ``tx.init``: all workers start from the same values. Leaves
-            that have their axis stay as they are.
+            that already have a worker axis stay as they are.
         workers: the workers that it runs on.
         on: ``on(workers) -> Loop``: the same loop on other workers with the same axis
             names and the same number of samples per worker. It traces the step and does
@@ -87,8 +87,8 @@ def make(
 ) -> Loop:
     """Compile a loop as :meth:`bagua_jax.Workers.loop` describes it.
 
-    ``out`` is that of :func:`bagua_jax.data_parallel`, and ``caller`` is named in
-    errors.
+    ``out`` has the same meaning as in :func:`bagua_jax.data_parallel`. ``caller`` is
+    the function name that error messages show.
     """
     init_args, inputs = tuple(init_args), tuple(inputs)
     in_specs = input_specs(workers, inputs, in_specs, flat, caller)
@@ -226,7 +226,7 @@ class _LoopState(NamedTuple):
     """The state that a step carries, and the step that was traced with it."""
 
     specs: Any
-    types: Any  # on one worker
+    types: Any  # shapes and dtypes on one worker
     promoted: tuple[str, ...]
     args: tuple  # arguments of the traced step
     arg_specs: list  # specs of their leaves
@@ -236,10 +236,10 @@ class _LoopState(NamedTuple):
 def _infer_state(
     workers, init, step, init_args, inputs, in_specs, caller
 ) -> _LoopState:
-    """Find the specs with which the state goes through a step unchanged.
+    """Find specs for the state that are the same before and after a step.
 
-    They start from those of ``init``. Each leaf that the step makes different on the
-    workers gets a worker axis, and the step is traced again.
+    The search starts from the specs that ``init`` returns. Each leaf that the step
+    makes different on the workers gets a worker axis, and the step is traced again.
     """
     replicated = [P()] * len(jax.tree.leaves(init_args))
     start, types, _ = mapping.trace(workers, init, init_args, replicated)
@@ -282,7 +282,7 @@ def _trace_signature(args: tuple, specs: list) -> tuple:
 
 
 def _find_state(state: Any, out: Any) -> Any:
-    """Return the state in a step's output: all of it, or the first of a tuple."""
+    """Return the state in a step's output: the whole output or its first element."""
     structure = jax.tree.structure(state)
     if jax.tree.structure(out, is_leaf=is_spec) == structure:
         return out
@@ -301,7 +301,7 @@ def _missing_state_error(caller: str, state: Any, out: Any) -> ValueError:
 
 
 def _manual_axes_hint(text: str, axis_name: Any) -> str:
-    """Return a fix for JAX's errors about manual axes, which users did not write."""
+    """Explain JAX's errors about manual axes, which come from our ``shard_map``."""
     if "manual axis types" in text:
         return (
             "a branch or a loop in the step has values that are equal on all workers "
@@ -363,7 +363,7 @@ def _reduce_output(x: jax.Array, kind: Any, axis_name: Any) -> jax.Array:
 
 
 def _compile_step(workers: Any, advance: Callable[..., Any], donate: bool) -> Any:
-    """Compile a step that keeps the placement of the state that it first gets."""
+    """Compile a step that keeps the shardings that the state has in the first call."""
     options = {"donate_argnums": 0} if donate else {}
     mesh = workers.mesh
     if not isinstance(mesh, Mesh) or set(mesh.axis_names) == set(workers.axes):
@@ -397,7 +397,7 @@ def _sharding_on_mesh(x: Any, mesh: Mesh) -> Any:
 
 
 def _pin_shardings(advance: Callable[..., Any], placed: Any) -> Callable[..., Any]:
-    """Constrain the new state to these shardings, which XLA might change."""
+    """Constrain the new state to these shardings, so that XLA cannot change them."""
 
     def run(state, *inputs):
         out = advance(state, *inputs)

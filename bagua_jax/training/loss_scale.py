@@ -28,7 +28,7 @@ def scale_gradient(loss: jax.Array, scale: ArrayLike) -> jax.Array:
 
     Args:
         loss: any shape, floating. Use float32, because its dtype must hold the scale.
-        scale: [], that of :class:`LossScaleState`; no gradient flows into it.
+        scale: [], the ``scale`` of :class:`LossScaleState`; no gradient flows into it.
 
     Returns:
         The loss.
@@ -54,7 +54,7 @@ def _scale_tangent_jvp(primals, tangents):
 
 
 class LossScaleState(NamedTuple):
-    """State of :func:`dynamic_loss_scale`; all but the inner state is invariant."""
+    """State of :func:`dynamic_loss_scale`; only the inner state may vary by worker."""
 
     scale: jax.Array  # [] float32, a power of two, for the next step's gradients
     good_steps: jax.Array  # [] int32, steps since the last change or skipped step
@@ -85,7 +85,7 @@ def dynamic_loss_scale(
 
     Args:
         tx: a chain with our transforms, or any other transform.
-        axis_name: the axis, or axes, of the workers; all of them.
+        axis_name: the axis, or axes, of the workers; it must cover all workers.
         initial: scale of the first step: a power of two, so that division is exact.
         growth_interval: N, number of finite steps in a row before the scale doubles.
         max_consecutive: as in :func:`bagua_jax.skip_not_finite`. The first steps may be

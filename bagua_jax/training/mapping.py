@@ -130,7 +130,8 @@ def _make_body(
 
 def _isolate_argument(x: Any) -> Any:
     """Give an argument a single use, because XLA's partitioner is quadratic in uses."""
-    # Not in `experimental.programs`, where several programs would pass on the copy.
+    # Skip the barrier in `experimental.programs`, because there its copy of the
+    # argument would be passed from program to program.
     return jax.lax.optimization_barrier(x) if are_buckets_ordered() else x
 
 

@@ -32,8 +32,8 @@ def make_mesh(
 ) -> Mesh:
     """Make a mesh with ``AxisType.Auto`` axes.
 
-    ``jax.make_mesh`` makes explicit axes by default. Under these ``shard_map`` rejects
-    arrays that do not have the right sharding yet.
+    ``jax.make_mesh`` makes explicit axes by default. With explicit axes, ``shard_map``
+    rejects arrays that do not have the right sharding yet.
 
     Args:
         shape: number of devices along each axis.
@@ -111,8 +111,8 @@ def device_groups(mesh: Mesh, axes: tuple[str, ...]) -> np.ndarray:
     """Return the devices of each worker, [n, devices per worker].
 
     Args:
-        mesh: with its axes in any order.
-        axes: those of the workers.
+        mesh: the mesh; its axes may be in any order.
+        axes: names of the workers' axes.
     """
     at = [mesh.axis_names.index(axis) for axis in axes]
     grid = np.moveaxis(mesh.devices, at, range(len(at)))
@@ -121,7 +121,7 @@ def device_groups(mesh: Mesh, axes: tuple[str, ...]) -> np.ndarray:
 
 @contextlib.contextmanager
 def tracing_on(mesh: AbstractMesh) -> Iterator[None]:
-    """Trace on this mesh, even if ``jax.set_mesh`` has set one of another size."""
+    """Trace on this mesh, even if ``jax.set_mesh`` set a mesh of another size."""
     with jax.sharding.use_abstract_mesh(AbstractMesh((), ())):
         with jax.sharding.use_abstract_mesh(mesh):
             yield
@@ -142,10 +142,11 @@ class _OtherMeshError(Exception):
 def jit(workers: Any, program: Callable[..., Any], **options: Any) -> Any:
     """Compile a program that also takes arrays of another mesh of the same devices.
 
-    Such a mesh, with explicit axes or of another size, comes from ``jax.set_mesh`` or
-    with the arrays, and JAX would apply it inside the program. The first trace that
-    finds one is aborted; from then on arguments are first moved to automatic axes, on
-    the devices where they are. Other programs have no overhead.
+    ``jax.set_mesh`` or the arguments may bring in a mesh with explicit axes or of
+    another size, and JAX would apply that mesh inside the program. The first trace that
+    finds such a mesh is aborted. From then on, each call first moves its arguments to a
+    mesh with ``Auto`` axes on the same devices. Programs that never see such a mesh
+    have no overhead.
 
     Args:
         workers: the workers that run the program.
@@ -219,7 +220,7 @@ def _uses_other_mesh(ours: Mesh | AbstractMesh | None, args: tuple) -> bool:
 
 
 def _find_caller_mesh(args: tuple) -> Mesh:
-    """Return the mesh of ``jax.set_mesh``, or that of the first array with one."""
+    """Return the mesh of ``jax.set_mesh``, or else the mesh of an argument."""
     mesh = jax.sharding.get_mesh()
     if isinstance(mesh, Mesh) and not mesh.empty:
         return mesh

@@ -47,9 +47,9 @@ def warn(
         args: arguments of the step, the state first.
         flat_specs: specs of their leaves.
         traced: the step, as :func:`bagua_jax.training.mapping.trace` returns it.
-        promoted: leaves of the state that only the step makes different.
+        promoted: state leaves that start equal on all workers and differ after a step.
         caller: named in the warnings.
-        out: that of :func:`bagua_jax.data_parallel`.
+        out: the argument ``out`` of :func:`bagua_jax.data_parallel`.
     """
     if promoted and not jaxprs.exchanges(traced.jaxpr, workers.axes):
         warning.warn(
@@ -107,7 +107,8 @@ def _returned_inputs(args: tuple, traced: Any) -> list[int]:
     return [
         k
         for k, x in enumerate(args[1:], 1)
-        # A single array may be a batch; several are a state, as of an optimizer.
+        # A single array may be a batch. A tree of several arrays is taken to be a
+        # state, such as an optimizer state.
         if len(jax.tree.leaves(x)) > 1 and kind(x) in returned
     ]
 
@@ -213,8 +214,8 @@ class Source(NamedTuple):
 
     Attributes:
         is_own: whether any of them differs between workers.
-        is_drawn: whether any is a random number for the rows of a batch that is equal
-            on all workers.
+        is_drawn: whether any of them is random noise that is drawn per row of a batch,
+            with the same key on all workers.
     """
 
     is_own: bool

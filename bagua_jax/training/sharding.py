@@ -43,7 +43,7 @@ def sharded(
         u^{\mathrm{whole}} = \mathrm{tx}\big(g^{\mathrm{whole}}\big)
 
     ``tx`` sees each shard as a separate tree, and all leaves that are not sharded as
-    another one. If the mesh does not have the axis (in simulation, or without
+    one more tree. If the mesh does not have the axis (in simulation, or without
     sharding), the same shards are processed one after the other, with equal results.
 
     Args:
@@ -63,18 +63,18 @@ def sharded(
             divide a dimension; or if the mesh's axis has another size.
 
     Communication:
-        That of ``tx`` on a tree of 1/m the size, from each device; and that of ``tx``
-        on the leaves that are not sharded, which each device of a worker repeats.
-        Nothing over ``shard_axis``.
+        Each device sends the messages of ``tx`` for a tree of 1/m the size. Each device
+        of a worker also sends the messages of ``tx`` for the leaves that are not
+        sharded. Nothing is sent over ``shard_axis``.
 
     State:
         That of ``tx``, once for each shard and once for the other leaves.
 
     Theory:
-        The same as ``tx`` without sharding if it works element by element
-        (``gradient_allreduce``, ``local_sgd``, gossip in full precision). A compressor
-        gets each shard as a separate vector or matrix, so its constants hold for d/m
-        elements. ``powersgd`` approximates each shard of a matrix; without this
+        The results equal those of ``tx`` without sharding if ``tx`` works element by
+        element (``gradient_allreduce``, ``local_sgd``, gossip in full precision). A
+        compressor gets each shard as a separate vector or matrix, so its constants hold
+        for d/m elements. ``powersgd`` approximates each shard of a matrix; without this
         wrapper, GSPMD computes the same as on one device, and sums the small factors
         over ``shard_axis``.
 
@@ -114,7 +114,7 @@ def sharded(
         return named[0]
 
     def select(tree, wanted: bool):
-        """Keep the leaves that are sharded, or the others; replace the rest by None."""
+        """Keep the sharded (if ``wanted``) or unsharded leaves; others become None."""
         leaves, structure = jax.tree.flatten(tree)
         kept = [
             leaf if (dim is not None) == wanted else None
@@ -201,14 +201,15 @@ def state_specs(
     Args:
         state: one worker's state, without a worker axis: arrays or
             ``jax.ShapeDtypeStruct``, such as ``jax.eval_shape(init)``.
-        params: the parameters, in the same form. Leaves of the state whose path ends
-            like a parameter's, and that have its shape, get its spec, such as moments.
+        params: the parameters, in the same form. A leaf of the state, such as a moment,
+            gets the spec of a parameter if it has the parameter's shape and its path
+            ends with the parameter's path.
         specs: the ``PartitionSpec`` of each parameter, a tree or a prefix of one.
         shard_axis: as for :func:`sharded`.
 
     Returns:
         A spec for each leaf: ``P(shard_axis)`` for the states of shards in
-        :func:`sharded`, and ``P()`` for leaves that are like no parameter. Pass them to
+        :func:`sharded`, and ``P()`` for leaves that match no parameter. Pass them to
         ``planning.lower`` as ``shard_specs``, or to ``jax.device_put`` in a
         ``NamedSharding``.
 

@@ -81,7 +81,7 @@ def broadcast(args: tuple, specs: Any, caller: str, name: str = "in_specs") -> l
         args: the arguments.
         specs: one spec, or a tuple with a spec or a tree of specs (a prefix) for each.
         caller: named in errors.
-        name: name of the argument that has the specs.
+        name: name of the caller's argument that holds the specs, for errors.
     """
     if is_spec(specs):
         specs = (specs,) * len(args)
@@ -166,8 +166,8 @@ def batch_specs(workers: Any, inputs: tuple, in_specs: Any) -> Any:
     """Read ``P(axis)`` as ``jax.jit`` does: a batch [B, ...], B / n rows per worker.
 
     :meth:`bagua_jax.Workers.loop` reads the same spec as one row per worker, and drops
-    the axis. Inputs of exactly n rows are still read in this way, with a warning, since
-    released versions did so.
+    the axis. Here, inputs of exactly n rows are also read as one row per worker, with a
+    warning, for compatibility with released versions.
     """
     if in_specs is None:
         return None

@@ -54,7 +54,8 @@ def remember_stacked(args, flat_specs, out_specs, out_types, spec, n, grown) -> 
 def check_not_restacked(args, flat_specs, grown) -> None:
     """Refuse a leaf with one row per worker that is passed back as replicated.
 
-    Such a call has a new shape and is traced, so the check costs later calls nothing.
+    Such a call has a new shape, so JAX traces it. The check runs only during tracing
+    and costs nothing in compiled calls.
 
     Raises:
         ValueError: with the name of the leaf.

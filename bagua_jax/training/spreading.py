@@ -23,9 +23,9 @@ def spread(
 ) -> optax.GradientTransformationExtraArgs:
     r"""Run an optax chain with one of our transforms for each worker.
 
-    For a training step on the global batch, under your own ``jax.jit``, ``nnx.jit`` or
-    ``eqx.filter_jit``. :func:`bagua_jax.value_and_grad` with the same workers returns
-    the gradients, one for each worker:
+    Use it in a training step on the global batch, under your own ``jax.jit``,
+    ``nnx.jit`` or ``eqx.filter_jit``. :func:`bagua_jax.value_and_grad` with the same
+    workers returns the gradients, one for each worker:
 
     .. math::
         g_i = n \, \frac{\partial L(x_1, \dots, x_n)}{\partial x_i},\qquad
@@ -169,7 +169,7 @@ def each_worker(workers: Workers) -> Callable[[Callable[..., Any]], Callable[...
     the ``update`` of a :func:`spread` chain.
 
     Args:
-        workers: those of ``value_and_grad`` and ``spread``.
+        workers: the workers that are passed to ``value_and_grad`` and ``spread``.
 
     Returns:
         A decorator of the step.
@@ -249,7 +249,8 @@ def _exchange_inside_each_worker(exchange, grads, state, params, extra):
 
     @jax.custom_batching.custom_vmap
     def call(grads, state, params, extra):
-        # Only traced for its types. If it ran, NaNs would show that.
+        # This body is only traced for its types; the vmap rule below runs instead. It
+        # returns NaNs so that a mistaken run would be noticed.
         return jax.tree.map(lambda g: jnp.full_like(g, jnp.nan), grads), state
 
     @call.def_vmap

@@ -1,8 +1,8 @@
 """Carry the weight of a gradient from ``value_and_grad`` to ``accumulate``.
 
 The gradient of a micro-batch is a tree like the parameters, without its number of
-samples. While a step is traced, :func:`bagua_jax.value_and_grad` notes the number here,
-and :func:`bagua_jax.accumulate` finds it, in the same traced function.
+samples. While a step is traced, :func:`bagua_jax.value_and_grad` records that number
+here, and :func:`bagua_jax.accumulate` looks it up within the same traced function.
 """
 
 import weakref
@@ -26,7 +26,7 @@ _MIN_SIZE_TO_WARN = 64  # elements; smaller gradients likely belong to another m
 
 @dataclass
 class _WeightRecord:
-    weight: Callable[[], Any]  # returns the number, or None if there was no weight
+    weight: Callable[[], Any]  # returns the weight, or None if there was none
     leaves: list[weakref.ref]
     shapes: Counter
     place: Any  # the function that was being traced
@@ -46,7 +46,8 @@ def note(gradients: Any, weight: jax.Array | None, is_derived: bool = False) -> 
     """
     leaves = jax.tree.leaves(gradients)
     new = _WeightRecord(
-        # A weak reference does not outlive the trace, as JAX's leak check demands.
+        # Hold a tracer by a weak reference, because JAX's leak check rejects references
+        # that outlive the trace.
         weakref.ref(weight) if outlives(weight) else lambda: weight,
         [weakref.ref(x) for x in leaves],
         Counter(map(jnp.shape, leaves)),

@@ -205,7 +205,7 @@ class Models:
         )
 
     def tree_flatten_with_keys(self) -> tuple[tuple[Any, ...], None]:
-        """Flatten it, for ``jax.tree``."""
+        """Return the children with their keys, for ``jax.tree``."""
         return ((jax.tree_util.GetAttrKey("each"), self.each),), None
 
     @classmethod

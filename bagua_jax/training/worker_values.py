@@ -40,7 +40,8 @@ class PerWorker(NamedTuple):
 
     Attributes:
         x: [n, ...].
-        shape: of each worker's array after the broadcast; ``None``: no broadcast.
+        shape: shape of each worker's array after the broadcast, or ``None`` if there is
+            no broadcast.
         dims: positions in ``shape`` of the axes of ``x``, without the first.
     """
 
@@ -77,7 +78,7 @@ def shape_of(v: Value) -> tuple[int, ...]:
 
 
 def batch_axis(v: Value) -> Axis:
-    """Return the batch axis; tangents depend on parameters alone."""
+    """Return the batch axis; for a tangent, which has no rows, return ``PARAMS``."""
     return v.axis if isinstance(v, Global) else PARAMS
 
 
@@ -99,7 +100,7 @@ def kind_of(v: Value) -> Any:
 
 
 def common_kind(a: Value, b: Value) -> Value:
-    """Return a value without an array, of the kind that both can be converted to."""
+    """Return a placeholder value of the kind that both a and b can convert to."""
     for v in (a, b):
         if isinstance(v, Global) and v.axis is not None and v.axis >= LOST:
             return Global(None, v.axis)

@@ -23,7 +23,7 @@ from bagua_jax.training.specs import BATCH, batch_axis, broadcast, flat_specs
 __all__ = ["Workers", "make_mesh"]
 
 _REPLICATED = P()  # equal on all workers
-_NOT_PASSED: Any = object()  # an argument that was not passed
+_NOT_PASSED: Any = object()  # sentinel for an argument that was not passed
 
 
 @dataclass(frozen=True)
@@ -401,9 +401,9 @@ class Workers:
                 numbers and keys.
             flat: whether inputs and outputs have no worker axis, as in a program for
                 one device. Inputs are then global batches [B, ...]. Of the outputs
-                after the state, floating numbers are averaged over the workers (one
-                all-reduce each), and arrays are concatenated along their first axis.
-                ``None`` means true for workers on your own mesh (:meth:`on`).
+                after the state, floating-point scalars are averaged over the workers
+                (one all-reduce each), and arrays are concatenated along their first
+                axis. ``None`` means true for workers on your own mesh (:meth:`on`).
             donate: whether a step may overwrite the state that it gets.
 
         Returns:
@@ -411,8 +411,8 @@ class Workers:
             ``stack``; see :class:`bagua_jax.training.loops.Loop`.
 
         Raises:
-            ValueError: if ``step`` returns no such state, or changes the dtype or shape
-                of a leaf; and as :meth:`spmd`.
+            ValueError: if ``step`` does not return the state, or changes the dtype or
+                shape of a leaf; and in the same cases as :meth:`spmd`.
 
         Example:
             >>> import jax, jax.numpy as jnp
@@ -446,8 +446,9 @@ class Workers:
             args: arguments of the function of :meth:`spmd`: arrays or
                 ``jax.ShapeDtypeStruct``.
             in_specs: as in :meth:`spmd`.
-            shard_specs: how the devices of one worker shard its arguments: specs in the
-                same form, of leaves without their worker axis. ``P()`` replicates them.
+            shard_specs: how the devices of one worker shard its arguments. The specs
+                have the same form as ``in_specs``, and describe leaves without their
+                worker axis. ``P()`` replicates a leaf.
                 :func:`bagua_jax.training.sharding.state_specs` makes the specs of a
                 training state.
 
@@ -477,9 +478,9 @@ class Workers:
         return jax.tree.unflatten(structure, structs)
 
     def _combine_specs(self, spec: P | str, inner: P) -> P:
-        """Combine a leaf's spec over the workers with that over a worker's devices."""
+        """Combine a leaf's spec over workers with its spec over a worker's devices."""
         at = batch_axis(self, spec)
-        if at is None:  # a leading worker axis, or none
+        if at is None:  # the leaf has one row per worker, or is replicated
             return P(*spec, *inner)
         entries = [*inner, *[None] * (at + 1 - len(inner))]
         own = entries[at] or ()

@@ -22,8 +22,8 @@ def varying(
 
     optax wrappers with ``lax.cond`` inside (``conditionally_transform``,
     ``MultiSteps``) need branches of equal types, but one branch returns the local
-    update and the other our replicated one. With this wrapper both are varying. Values
-    do not change and nothing is communicated.
+    update and the other returns the replicated update of our transform. With this
+    wrapper both are varying. Values do not change and nothing is communicated.
 
     It does not make a per-worker condition safe: workers that branch differently around
     a collective deadlock. Use :func:`bagua_jax.skip_not_finite` to skip steps that are
@@ -58,12 +58,12 @@ def local(
 
     .. math:: (u_i, s_i) \leftarrow \mathrm{tx}(g_i, s_i)
 
-    For transforms with a state before one of ours, such as a momentum
-    (``optax.trace``), ``scale_by_lion`` or ``optax.ema``. Their state starts equal on
-    all workers and becomes different in the first step. Under JAX's types ``lax.scan``,
-    ``lax.cond`` and the ``out_specs`` of ``shard_map`` reject this. With this wrapper
-    the state is worker-local from ``init`` on. ``Workers.loop`` finds such state itself
-    and does not need the wrapper.
+    Use it for stateful transforms that come before one of our transforms in a chain,
+    such as a momentum (``optax.trace``), ``scale_by_lion`` or ``optax.ema``. Their
+    state starts equal on all workers and becomes different in the first step.
+    ``lax.scan``, ``lax.cond`` and the ``out_specs`` of ``shard_map`` reject this change
+    of type. With this wrapper the state is worker-local from ``init`` on.
+    ``Workers.loop`` finds such state itself and does not need the wrapper.
 
     Args:
         tx: any transform without collectives. Its random numbers are the same on all
@@ -79,8 +79,8 @@ def local(
 
     Raises:
         ValueError: in ``update``, if the gradients are equal on all workers: summed by
-            JAX, averaged, or after an exchange. There all workers have the same state,
-            and the wrapper is not needed.
+            JAX, averaged, or after an exchange. In these cases all workers have the
+            same state, and the wrapper is not needed.
         NameError: in ``update``, if the axis is not mapped.
 
     Example:
@@ -91,7 +91,7 @@ def local(
         ...     _, state = tx.update(g, tx.init(g))
         ...     return tx.update(g, state)[0]
         >>> two_steps = jax.vmap(two_steps, axis_name="workers")
-        >>> two_steps(jnp.array([1.0, 3.0])).tolist()  # 2 and 1/2 of 2
+        >>> two_steps(jnp.array([1.0, 3.0])).tolist()  # mean 2, plus 0.5 * 2
         [3.0, 3.0]
     """
     tx = optax.with_extra_args_support(tx)
@@ -132,12 +132,12 @@ def _fill_unknown_weight(old, like):
     return {"weight": jnp.full_like(like.weight, -1)}
 
 
-@older_fields("micro_step accumulated inner_state", _fill_unknown_weight)  # as in 0.2
+@older_fields("micro_step accumulated inner_state", _fill_unknown_weight)  # v0.2 fields
 class AccumulateState(NamedTuple):
     """State of :func:`accumulate`."""
 
     micro_step: jax.Array  # [] int32, micro-batches since the last step
-    accumulated: optax.Updates  # like params, float32; their mean, worker-local
+    accumulated: optax.Updates  # like params, float32, worker-local mean gradient
     inner_state: Any
     weight: Any = -1.0  # [] float32, total weight of these micro-batches; -1: unknown
 
@@ -169,7 +169,8 @@ def accumulate(
         ``update`` takes two more arguments:
 
         - ``weight``: :math:`W_m`, a number that is equal on all workers, such as
-          ``jax.lax.psum(count, "workers")``, for gradients without a noted weight;
+          ``jax.lax.psum(count, "workers")``, for gradients whose weight
+          ``value_and_grad`` did not record;
         - ``flush=True``: take a step with the micro-batches that are left over at the
           end of a run, if there are any. The gradients of this call are ignored.
 
@@ -178,12 +179,12 @@ def accumulate(
 
     Raises:
         ValueError: if every_k < 1; in ``update``, if the weight that is passed differs
-            between workers; and as ``tx``, such as for gradients that are already
-            summed over the workers.
+            between workers; and whenever ``tx`` raises it, such as for gradients that
+            are already summed over the workers.
 
     Warns:
         UserWarning: in ``update``, if the gradients seem to have a weight that was
-            noted in another function under ``jax.jit``.
+            recorded in another function under ``jax.jit``.
 
     Example:
         >>> tx = accumulate(optax.sgd(1.0), every_k=2)
@@ -193,7 +194,8 @@ def accumulate(
         >>> first.tolist(), second.tolist()
         ([0.0], [-2.0])
 
-        Three samples, then one; and a step with the micro-batch that is left over:
+        Micro-batches of three samples and of one sample make a step. Then ``flush``
+        takes a step with the micro-batch that is left over:
 
         >>> first, state = tx.update(jnp.array([1.0]), state, weight=3)
         >>> second, state = tx.update(jnp.array([5.0]), state, weight=1)
@@ -283,7 +285,8 @@ def _weight_of(updates: optax.Updates, given: Any) -> jax.Array:
 
 def _add_gradient(state: AccumulateState, gradient: optax.Updates, weight: jax.Array):
     """Add a micro-batch; return the new weight and mean."""
-    # If an earlier version stored no weight, assume that of this micro-batch.
+    # A state from an earlier version has no weight. Assume that each of its
+    # micro-batches had the same weight as this one.
     before = getattr(state, "weight", -1)
     before = jnp.where(before < 0, state.micro_step * weight, before)
     total, has_weight = before + weight, weight > 0

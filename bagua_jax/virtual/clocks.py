@@ -46,7 +46,7 @@ def round_trips(
             (:class:`~bagua_jax.network.ShiftedExponential`) or recorded.
         up: bytes of a message, such as ``compressor.facts.payload_bytes(like)``.
         down: bytes of a model.
-        server: index of its device.
+        server: index of the server's device.
 
     Raises:
         ValueError: if compute does not have one row for each other device, or if a
@@ -157,7 +157,7 @@ class Clock:
         return now, worker, job
 
     def ended(self, now: float) -> bool:
-        """Return whether the schedule ended before a time."""
+        """Return whether the schedule ended before the time ``now``."""
         return now > self._end_time
 
     def drop(self) -> None:

@@ -20,7 +20,7 @@ __all__ = ["Exchanges", "Kind", "pairs", "recorded", "rounds", "simulate_replica
 
 
 class Kind(enum.IntEnum):
-    """An event of a worker's model."""
+    """The kind of an event that affects a worker's model."""
 
     SNAPSHOT = 0  # a copy of the model is sent to the other workers of an exchange
     MEET = 1  # the last snapshot of an exchange arrives
@@ -33,8 +33,8 @@ class Exchanges(NamedTuple):
 
     Attributes:
         time: [E] virtual seconds, not decreasing.
-        kind: [E] of :class:`Kind`.
-        worker: [E] the worker whose model it affects; -1 for ``MEET``.
+        kind: [E] the :class:`Kind` of each event.
+        worker: [E] the worker whose model the event affects; -1 for ``MEET``.
         number: [E] index of the worker's step, or of the exchange, from 0.
         members: [G, M] the workers of each exchange.
     """
@@ -117,12 +117,13 @@ def pairs(
 
     Args:
         trip: [n, T] seconds of local steps.
-        rng: draws the pairs.
+        rng: the random generator that draws the pairs.
         seconds: duration of an exchange; 0 is the atomic average of the paper.
         rest: mean seconds between the exchanges that a worker starts (exponentially
-            distributed). By default it starts one at the end of each step, and averages
-            before it adds that step, as in the paper.
-        topology: the neighbours, in its first step; by default all workers.
+            distributed). By default a worker starts an exchange at the end of each
+            step, and averages before it adds that step, as in the paper.
+        topology: the graph of its first step defines the neighbours. By default all
+            workers are neighbours.
 
     References:
         Lian et al., `Asynchronous Decentralized Parallel Stochastic Gradient Descent`,
@@ -165,8 +166,9 @@ def pairs(
 def recorded(events: Mapping[int, Sequence[Event]]) -> Exchanges:
     """Replay a run of ``bagua-jax async`` in virtual time, from its events.
 
-    Each worker's steps, snapshots and corrections keep their order, so the staleness is
-    the measured one. Between two events a worker's steps get equal durations.
+    Each worker's steps, snapshots and corrections keep their order, so the replay has
+    the staleness that was measured. Between two events a worker's steps get equal
+    durations.
 
     Args:
         events: the events of each worker, with their times.
@@ -189,7 +191,7 @@ def recorded(events: Mapping[int, Sequence[Event]]) -> Exchanges:
     times = len(logged) - sum(map(len, groups.values()))
     require(not times, rule, times, "An interrupted run logs some exchanges twice.")
     number = {exchange: k for k, exchange in enumerate(groups)}
-    rows: list[tuple[float, int, _EventRow]] = []  # with the order within a worker
+    rows: list[tuple[float, int, _EventRow]] = []  # (time, order in worker, row)
     for exchange, found in groups.items():
         members = next(iter(found.values())).workers
         rule = (
@@ -252,7 +254,8 @@ def _interleave_events(
     for worker, own in enumerate(ends):
         rows += [(t, Kind.STEP, worker, k) for k, t in enumerate(own.tolist())]
     # A step that ends at the same time as an exchange is added after it. Exchanges are
-    # in order of their start, so that one of no duration ends before the next.
+    # in order of their start, so that an exchange of zero duration ends before the next
+    # exchange starts.
     rows = [row for row in rows if row[0] <= last]
     rows.sort(key=lambda row: (row[0], row[1] == Kind.STEP, row[3], row[1]))
     return _from_rows(rows, [members for *_, members in exchanges])
@@ -296,7 +299,7 @@ def simulate_replicas(
         evaluate: models [n, ...] -> a tree of numbers.
 
     Returns:
-        :class:`~bagua_jax.virtual.Trained`; ``params`` has the axis [n].
+        :class:`~bagua_jax.virtual.Trained`; ``params`` has a leading axis [n].
     """
     report = jnp.asarray(report, jnp.int32).reshape(-1)
     measure = evaluate or (lambda models: None)

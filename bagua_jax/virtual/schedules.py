@@ -160,8 +160,9 @@ def bounded(trip: Trip, staleness: float) -> Schedule:
 def bounded_clocks(trip: Trip, staleness: float) -> Schedule:
     """Schedule workers as in :func:`bounded`, with one update per job of all workers.
 
-    Update t is the mean of all workers' t-th messages, and comes with the last of them.
-    So no message is staler than s updates. 0 is BSP.
+    Update t is the mean of all workers' t-th messages, and happens when the last of
+    them arrives. So no message is staler than s updates. A staleness of 0 gives bulk
+    synchronous parallel training (BSP).
 
     Example:
         >>> s = bounded_clocks(np.array([[1.0] * 4, [6.0] * 4]), staleness=1)
@@ -186,16 +187,16 @@ def quorum(
 
     Args:
         trip: as in :func:`asynchronous`.
-        q: number of messages to wait for, 1 to n; n is BSP.
+        q: number of messages to wait for, 1 to n; q = n is synchronous training (BSP).
         grace: seconds to wait for more messages after the q-th.
-        late: the treatment of the other workers. With ``"keep"`` they continue, and
-            their message counts in a later update; with ``"drop"`` they start again
-            from the new model, like all workers (backup workers).
+        late: what happens to the workers that miss the update. With ``"keep"`` they
+            continue, and their message counts in a later update; with ``"drop"`` they
+            start again from the new model, like all workers (backup workers).
 
     References:
         Chen et al., `Revisiting Distributed Synchronous SGD`, 2016, for backup workers.
 
-    Example (two of three):
+    Example (each update waits for two of three workers):
         >>> s = quorum(np.array([[1.0] * 3, [2.0] * 3, [5.0] * 3]), 2)
         >>> s.time.tolist(), s.worker.tolist()
         ([2.0, 4.0, 5.0], [[0, 1], [0, 1], [0, 2]])
@@ -366,7 +367,8 @@ def _simulate_arrivals(trip: Trip, staleness: float) -> tuple[Clock, list[_Job]]
     valid = staleness >= 0
     require(valid, "bounded: staleness must be at least 0 jobs", staleness)
     ended, jobs = [0] * clock.workers, []
-    histogram = [clock.workers] + [0] * clock.jobs  # workers by finished jobs
+    # histogram[k] is the number of workers that have finished exactly k jobs.
+    histogram = [clock.workers] + [0] * clock.jobs
     slowest, waiting = 0, set()
     for worker in range(clock.workers):
         clock.start(worker, 0.0)

@@ -26,7 +26,8 @@ def damped(power: float = 0.5) -> optax.GradientTransformationExtraArgs:
     State: none.
 
     References:
-        Xie et al., `Asynchronous Federated Optimization`, 2019, with a polynomial.
+        Xie et al., `Asynchronous Federated Optimization`, 2019, with the polynomial
+        staleness function.
 
     Example:
         >>> tx = damped(1.0)

@@ -43,7 +43,7 @@ def simulate(
     own: Any = None,
     evaluate: Callable[[Any], Any] | None = None,
 ) -> Trained:
-    r"""Train a server's model by a schedule.
+    r"""Train a server's model according to a schedule.
 
     Update k merges the messages of the workers :math:`i \in S_k`. Each was computed
     from the version that the worker had read:
@@ -215,16 +215,17 @@ def compressed(local: Local, compressor: Compressor, seed: int = 0) -> Local:
     Args:
         local: as for :func:`simulate`.
         compressor: a stateless compressor of this library.
-        seed: for random compressors.
+        seed: the seed of compressors that draw random numbers.
 
     Returns:
-        A ``local`` whose ``own`` is a pair: that of the given function, and the error.
-        The error starts as zeros, one message per worker: ``own=(None,
+        A ``local`` whose ``own`` is a pair: the ``own`` of the given function, and the
+        error. The error starts as zeros, one message per worker: ``own=(None,
         jax.tree.map(lambda x: jnp.zeros((n, *x.shape)), params))``.
 
     Communication:
-        ``compressor.facts.payload_bytes`` of the whole message as one vector: pass it
-        as ``up`` to :func:`~bagua_jax.virtual.round_trips`.
+        Each job sends ``compressor.facts.payload_bytes`` of the whole message,
+        flattened into one vector. Pass this size as ``up`` to
+        :func:`~bagua_jax.virtual.round_trips`.
 
     Raises:
         ValueError: if the compressor has state.

@@ -16,7 +16,7 @@ __all__ = ["Turns", "turns"]
 @jax.tree_util.register_dataclass
 @dataclasses.dataclass(frozen=True)
 class Turns:
-    """A table of P turns, with up to G updates each of up to W messages, padded.
+    """A padded table: P turns, up to G updates per turn, up to W messages per update.
 
     A turn is one iteration of the scan. Its messages are computed at once, because none
     of them reads a version that the turn writes. Versions of the model are kept in a
@@ -32,9 +32,9 @@ class Turns:
         target: [P, G] int32, the slot for the new version; ``slots`` if it is not read
             again.
         updates: [P] int32, number of updates in the turn.
-        done: [P] int32, number of updates after the turn.
+        done: [P] int32, total number of updates done when the turn ends.
         report: [R] int32, numbers of updates after which the loss is evaluated.
-        slots: maximum number of versions at the same time; static.
+        slots: maximum number of versions that are stored at the same time; static.
         passes: maximum number of messages of one worker in an update; static.
         uniform: whether all updates have W messages of equal weight; static.
     """
@@ -62,8 +62,8 @@ def turns(schedule: Schedule, report: ArrayLike = (), most: int = 1) -> Turns:
         report: numbers of updates after which the loss is evaluated, 0 to K, such as
             ``schedule.updates_by(seconds)``.
         most: maximum number of updates in a turn, whose messages are computed at once.
-            It does not change the result. On CPU 1 is fastest, because more do not fit
-            into the caches.
+            It does not change the result. On CPU 1 is fastest, because the messages of
+            several updates do not fit into the caches.
 
     Raises:
         ValueError: if a number in report is not in the schedule.
@@ -118,8 +118,8 @@ def turns(schedule: Schedule, report: ArrayLike = (), most: int = 1) -> Turns:
 def _turn_boundaries(schedule: Schedule, report: set[int], most: int) -> np.ndarray:
     """Group updates greedily, which needs the fewest turns.
 
-    A message may be computed at any time between its read and its use, but after the
-    worker's previous one, because workers have their own state.
+    A message may be computed at any time between its read and its use, but only after
+    the worker's previous message, because workers have their own state.
     """
     present = schedule.worker >= 0
     needs = np.where(present, schedule.read, 0).max(1)  # versions that must exist
@@ -142,12 +142,12 @@ def _assign_slots(schedule: Schedule, turn: np.ndarray) -> tuple[np.ndarray, int
     """Assign a slot to each version that is read, until the last turn that reads it.
 
     Returns:
-        [K + 1] slots, or the number of slots for versions that are not read; and the
-        number of slots.
+        The slot of each version, [K + 1], and the number of slots. A version that is
+        never read gets an index one past the last slot.
     """
     total = len(turn)
     update, lane = np.nonzero(schedule.worker >= 0)
-    last = np.full(total + 1, -1)  # the turn that reads a version last
+    last = np.full(total + 1, -1)  # the last turn that reads each version
     np.maximum.at(last, schedule.read[update, lane], turn[update])
     slot, free, used = np.full(total + 1, -1), [], 0
     ends: dict[int, list[int]] = {}
@@ -164,7 +164,7 @@ def _assign_slots(schedule: Schedule, turn: np.ndarray) -> tuple[np.ndarray, int
 
 
 def _earlier_messages(worker: np.ndarray) -> np.ndarray:
-    """Count the earlier messages of the same worker in an update; they are adjacent."""
+    """Count a worker's earlier messages in an update; they are in adjacent columns."""
     again = np.zeros_like(worker)
     for lane in range(1, worker.shape[1]):
         same = (worker[:, lane] == worker[:, lane - 1]) & (worker[:, lane] >= 0)

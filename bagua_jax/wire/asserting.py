@@ -44,7 +44,8 @@ def assert_bytes(
         dtype: count only collectives of this dtype, such as ``"u8"``.
         link: count only bytes that stay inside a node, or only those between nodes.
         nodes: with ``link``, the node of each device, in the order of the mesh.
-        messages: expected messages per worker, of the same collectives; ``None``: any.
+        messages: expected messages per worker, for the same ``kind`` and ``dtype``.
+            ``None`` skips this check.
         rtol: allowed relative difference of the bytes. 0 is exact, up to the rounding
             of weights such as 1/3. Messages are always exact.
         branch_shares: as in :func:`count`.
@@ -56,7 +57,7 @@ def assert_bytes(
     Raises:
         AssertionError: if the bytes or messages differ from the expected ones; the
             error lists the program's collectives.
-        ValueError: as :func:`count`; or if arguments do not fit together.
+        ValueError: in the same cases as :func:`count`, or if arguments conflict.
 
     Example:
         >>> text = '''HloModule step, replica_count=4

@@ -1,4 +1,4 @@
-"""The bytes that a collective sends, inside nodes and between them, and tables."""
+"""Count and tabulate the bytes that collectives send, inside and between nodes."""
 
 from __future__ import annotations
 
@@ -280,7 +280,8 @@ def _checked_nodes(c: Collective, nodes: Nodes) -> np.ndarray:
 
 def _share_between_nodes(c: Collective, nodes: np.ndarray) -> float:
     """Return the share of a collective's bytes that is sent to other nodes."""
-    if len({*map(len, c.groups)}) > 1:  # only all-reduces: a ring in each group
+    # Only an all-reduce can have groups of unequal size. Each group is a ring.
+    if len({*map(len, c.groups)}) > 1:
         rings = [(len(g), nodes[[*g]]) for g in c.groups if len(g) > 1]
         crossing = sum((n - 1) * np.mean(at != np.roll(at, -1)) for n, at in rings)
         return float(crossing / sum(n - 1 for n, _ in rings))

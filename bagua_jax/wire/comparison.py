@@ -25,7 +25,7 @@ class Change(NamedTuple):
 
 
 class WireComparison(NamedTuple):
-    """Intended and compiled traffic; each collective of both is in one change."""
+    """Intended and compiled traffic; each collective belongs to exactly one change."""
 
     changes: tuple[Change, ...]
 
@@ -110,7 +110,8 @@ def compare(
     """List the changes that a compiler made to a program's communication.
 
     Collectives of :func:`intended` and :func:`count` are paired if kind, groups, dtype,
-    elements, weight and source path are equal; then if only one of these differs:
+    elements, weight and source path are equal. The remaining ones are paired if only
+    one of these differs. The possible changes are:
 
     - *widened*, *narrowed*: another dtype is sent (bfloat16 as float32 on CPU, or a
       conversion that moved to the other side of a collective).
@@ -120,7 +121,7 @@ def compare(
       one operation became several, with the same total number of executions.
     - *combined*: several messages became one. *split*: one became several.
     - *removed*: nothing is sent. The group has one worker, another collective sends the
-      same, or the result is not used.
+      same data, or the result is not used.
     - *added*: the source has no such collective, for example if the partitioner
       reshards an array.
 
@@ -134,7 +135,7 @@ def compare(
         trip_counts: as in :func:`count`, by path; for both programs.
 
     Raises:
-        ValueError: as :func:`intended` and :func:`count`.
+        ValueError: in the same cases as :func:`intended` and :func:`count`.
 
     Example (a sum in bfloat16, and a program like that of XLA for CPU):
         >>> import jax, jax.numpy as jnp
@@ -172,7 +173,9 @@ class _Part(NamedTuple):
     kind: str
     groups: frozenset  # the groups; for a permute, the pairs
     dtype: str
-    elements: int  # for an all-gather: of the gathered array, as in an all-reduce
+    # For an all-gather this is the size of the gathered array, so that it matches an
+    # all-reduce that replaces the all-gather.
+    elements: int
     weight: float
     path: str
     anonymous: bool  # the path may belong to another collective
@@ -304,7 +307,8 @@ class _Pairing:
         return Change(source, result, tuple(dict.fromkeys(words)))
 
 
-_REPEATED_LOOP_SCOPE = re.compile(r"(while/body/\w+/)\1+")  # XLA has it once
+# The source may repeat a loop's scope in a path; XLA's path has the scope only once.
+_REPEATED_LOOP_SCOPE = re.compile(r"(while/body/\w+/)\1+")
 
 
 def _duplicate_key(c: Collective) -> tuple:

@@ -30,14 +30,16 @@ def count(
 ) -> WireCount:
     """Count the bytes and messages of one run of a compiled program.
 
-    The optimized HLO has the communication that really happens: a backend may widen
-    (bfloat16 is sent as float32 on CPU), combine, move and remove collectives. Each is
-    weighted with the trip counts of loops and the shares of branches around it.
+    The optimized HLO shows the communication that really happens: a backend may widen
+    (bfloat16 is sent as float32 on CPU), combine, move and remove collectives. Each
+    collective is weighted with the trip counts of loops and the shares of branches
+    around it.
 
     With S operand bytes in a group of n workers, each worker sends 2S(n-1)/n in an
     all-reduce, S(n-1)/n in a reduce-scatter, all-to-all or broadcast, S(n-1) in an
     all-gather, and S x (pairs with source != target) / devices in a permute. A ragged
-    all-to-all counts as if full. Remote copies inside custom kernels are not counted.
+    all-to-all counts as if it sent its whole operand. Remote copies inside custom
+    kernels are not counted.
 
     Args:
         compiled: a ``jax.stages.Compiled``, or the text of its optimized HLO.

@@ -47,9 +47,9 @@ def intended(
         trip_counts: as in :func:`bagua_jax.wire.count`, by ``path``.
 
     Raises:
-        ValueError: as :func:`bagua_jax.wire.count`; or if a collective runs over some
-            axes of a mesh, and the partitioner still has to divide its operands over
-            the others.
+        ValueError: in the same cases as :func:`bagua_jax.wire.count`; or if a
+            collective runs over some axes of a mesh, and the partitioner still has to
+            divide its operands over the others.
 
     Example:
         >>> import jax, jax.numpy as jnp
@@ -99,7 +99,8 @@ class _Visitor:
     """
 
     def __init__(self, module: Any, weights: Weights):
-        self.weights, self.module = weights, module  # keeps the operations alive
+        # Hold a reference to the module, because it keeps its operations alive.
+        self.weights, self.module = weights, module
         operations = [op.operation for op in module.body.operations]
         named = [op for op in operations if "sym_name" in op.attributes]
         self.symbols = {_string_value(op.attributes["sym_name"]): op for op in named}

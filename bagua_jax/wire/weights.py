@@ -55,7 +55,7 @@ class Weights:
         path: str,
         known: int | None,
     ) -> list[Collective]:
-        """Weight a loop's collectives by its trip count (condition: one more)."""
+        """Weight a loop's collectives by its trip count, plus one in the condition."""
         self._loops.update({name, path} - {""})
         given = self._trips.get(path, self._trips.get(name))
         trips = given if known is None else known

@@ -1,15 +1,15 @@
 """Asynchronous against synchronous training, with one of four workers slowed down.
 
-``python -m benchmarks.asynchrony`` trains ``mnist5k`` with four workers, each a process
-in a network namespace of its own behind links of 100 Mbit/s, one of them slowed
-threefold by sleeping, in these modes:
+``python -m benchmarks.asynchrony`` trains ``mnist5k`` with four workers. Each worker is
+a process in its own network namespace, with a link of 100 Mbit/s. One worker sleeps so
+that it is three times slower. The modes are:
 
 - ``local``: no exchange at all; gives every worker's own rate.
 - ``synchronous``: gradients averaged on every step.
 - ``rounds``, ``rounds-u8``: exact and 8-bit averages in the background.
 - ``pairs``, ``pairs-u8``: pair gossip, in full precision and 8 bits.
 
-and checks three targets:
+The benchmark checks three targets:
 
 1. the three fast workers keep at least 95 % of their local rate;
 2. all workers together take at least 5 times the steps per second of synchronous
@@ -18,11 +18,10 @@ and checks three targets:
    most 1.3 times its steps (steps of all workers, divided by their number).
 
 Every exchange also carries ``--ballast`` parameters that are not trained, to imitate a
-larger model. ``--faults`` kills a worker
-of pairs with SIGKILL, restarts it, and reports the speed of the others and the time to
-recover. Prints a table and writes benchmarks/results/asynchrony.json; ends with status
-1 if a target is missed, and 77 if namespaces are not allowed (``--loopback`` works
-without them).
+larger model. ``--faults`` kills one worker of pair gossip with SIGKILL, restarts it,
+and reports the speed of the others and the time to recover. The command prints a table
+and writes benchmarks/results/asynchrony.json. It exits with status 1 if a target is
+missed, and 77 if namespaces are not allowed (``--loopback`` works without them).
 """
 
 import argparse
@@ -51,7 +50,7 @@ MODES: dict[str, Any] = {
     "synchronous": {"name": "gradient_allreduce"},
     "rounds": {"name": "async_model_average", "local_steps": 1},
     "rounds-u8": {
-        "name": "diloco",  # whose outer step, without momentum, is the mean
+        "name": "diloco",  # without momentum, its outer step is a plain mean
         "local_steps": 1,
         "outer_learning_rate": 1.0,
         "outer_momentum": 0.0,
@@ -68,7 +67,7 @@ PORT = 29600
 
 
 def with_ballast(task, size: int):
-    """Add parameters that no gradient moves, and every exchange carries."""
+    """Add untrained parameters (ballast) that make every exchange larger."""
     import jax
     import jax.numpy as jnp
 
@@ -89,12 +88,12 @@ def with_ballast(task, size: int):
 
 
 def model_of(params):
-    """Leave the ballast out of what is recorded."""
+    """Return the parameters without the ballast, for the records."""
     return params["model"] if "ballast" in params else params
 
 
 def recorder_of(arguments, config, params):
-    """Record what a worker does."""
+    """Make the recorder that logs a worker's steps and models."""
     from bagua_jax.experiments.runs import asynchronous as runs
 
     every, run = config.eval_every, config.key
@@ -103,7 +102,7 @@ def recorder_of(arguments, config, params):
 
 
 def configure(arguments, mode: str):
-    """Write the config of a mode, as `bagua-jax run` would read it."""
+    """Build the config of a mode, as `bagua-jax run` would read it."""
     from bagua_jax.experiments.config import (
         AlgorithmConfig,
         ExperimentConfig,
@@ -130,7 +129,7 @@ def configure(arguments, mode: str):
 
 
 def work(arguments) -> None:
-    """Be one of the workers in one mode; leave records in the folder."""
+    """Run one worker in one mode, and write its records to the folder."""
     worker, folder = arguments.work, arguments.folder
     import jax
 
@@ -175,7 +174,7 @@ def work(arguments) -> None:
 
 
 def train_alone(arguments, config, task, data, worker: int, pace: float) -> None:
-    """Take steps and talk to nobody."""
+    """Train without any communication."""
     from bagua_jax import asynchrony
     from bagua_jax.experiments.runs import asynchronous as runs
     from bagua_jax.experiments.tasks.data import Shards
@@ -195,14 +194,14 @@ def train_alone(arguments, config, task, data, worker: int, pace: float) -> None
 
 
 def meet(arguments, worker: int) -> None:
-    """Wait until every worker has compiled: they share the cores."""
+    """Wait until every worker has compiled, because the workers share CPU cores."""
     (arguments.folder / f"ready-{worker}").touch()
     while len(list(arguments.folder.glob("ready-*"))) < N:
         time.sleep(0.05)
 
 
 def train_together(arguments, config, task, data, worker: int, pace: float) -> None:
-    """Average gradients on every step: all are as slow as the slowest."""
+    """Average gradients on every step, so all workers wait for the slowest one."""
     import jax
     import jax.numpy as jnp
     import numpy as np
@@ -247,7 +246,8 @@ def train_together(arguments, config, task, data, worker: int, pace: float) -> N
     recorder.start(0)
     begun = time.monotonic()
     for t in range(config.steps):
-        # Its computation lasts `pace` as in the other modes; the exchange comes on top.
+        # Sleep so that computing a step takes `pace` seconds, as in the other modes.
+        # The time of the exchange is added to that.
         time.sleep(rest)
         state, losses = jax.block_until_ready(program(state, batch(t)))
         loss = float(jnp.mean(losses.addressable_data(0)))
@@ -256,11 +256,11 @@ def train_together(arguments, config, task, data, worker: int, pace: float) -> N
     recorder.now(config.steps, model_of(own(state)))
 
 
-# --- all of them ----------------------------------------------------------------------
+# --- running all workers --------------------------------------------------------------
 
 
 class Here:
-    """Workers on loopback, unshaped: for trying things out."""
+    """A substitute for the network lab: loopback without a bandwidth limit."""
 
     def __enter__(self):
         return self
@@ -280,14 +280,14 @@ class Here:
 
     @staticmethod
     def verify() -> dict[str, float | str]:
-        """Measure nothing."""
+        """Return no measurements, because loopback has no limits to verify."""
         return {}
 
 
 def run(arguments, network, mode: str, folder: Path, kill: bool = False) -> None:
     """Run one mode to its end."""
     addresses = [f"{network.address(w)}:{arguments.port + w}" for w in range(N)]
-    arguments.port += N  # a port of the mode before may not be free yet
+    arguments.port += N  # the previous mode's ports may still be in use
     words = [sys.executable, "-m", "benchmarks.asynchrony", "--mode", mode]
     words += ["--folder", str(folder), "--addresses", *addresses]
     words += ["--sync-steps", str(arguments.sync_steps), "--pace", str(arguments.pace)]
@@ -336,14 +336,14 @@ def run(arguments, network, mode: str, folder: Path, kill: bool = False) -> None
 
 
 def records(folder: Path, worker: int) -> list[dict]:
-    """Read what a worker wrote down."""
+    """Read the step records of a worker."""
     from bagua_jax.experiments.runs import integrity
 
     return integrity.peek(folder / f"steps-{worker}.jsonl")
 
 
 def seconds_since_start(folder: Path) -> float:
-    """Say for how long all workers have been training."""
+    """Return the seconds since the last worker started training, or 0."""
     starts = [records(folder, w)[:1] for w in range(N)]
     if not all(starts):
         return 0.0
@@ -358,7 +358,7 @@ def rate(folder: Path, worker: int) -> float:
 
 
 def fault(folder: Path) -> dict[str, float]:
-    """Say how a killed worker came back, and how the others fared."""
+    """Measure a killed worker's recovery time, and the others' speed meanwhile."""
     killed = float((folder / "killed").read_text())
     back = [line for line in records(folder, 1) if "starts" in line][-1]
     found = {"back_after_s": back["seconds"] - killed, "at_step": back["starts"]}
@@ -377,20 +377,31 @@ def fault(folder: Path) -> dict[str, float]:
 
 
 def main() -> int:
-    """Run all modes, judge them, write the numbers; 1 if a target is missed."""
+    """Run all modes and save the results; return 1 if a target is missed."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--loopback", action="store_true", help="no shaped network")
     parser.add_argument("--network", choices=lab.NETWORKS, default="100mbit")
     parser.add_argument("--modes", nargs="+", choices=MODES, default=list(MODES))
-    parser.add_argument("--faults", action="store_true", help="kill a worker of pairs")
-    parser.add_argument("--repeats", type=int, default=3, help="interleaved")
-    parser.add_argument("--seconds", type=float, default=40, help="of a mode")
+    parser.add_argument(
+        "--faults", action="store_true", help="kill one worker during pair gossip"
+    )
+    parser.add_argument(
+        "--repeats", type=int, default=3, help="interleaved runs per mode"
+    )
+    parser.add_argument(
+        "--seconds", type=float, default=40, help="duration of each mode"
+    )
     parser.add_argument("--sync-steps", type=int, default=120)
-    parser.add_argument("--pace", type=float, default=0.1, help="seconds of a step")
+    parser.add_argument("--pace", type=float, default=0.1, help="seconds per step")
     parser.add_argument("--task", default="mnist5k")
-    parser.add_argument("--ballast", type=int, default=870_000, help="parameters")
+    parser.add_argument(
+        "--ballast",
+        type=int,
+        default=870_000,
+        help="number of extra, untrained parameters",
+    )
     parser.add_argument("--interval", type=float, default=0.0)
     parser.add_argument("--record-every", type=int, default=5)
     parser.add_argument("--seed", type=int, default=0)
@@ -443,7 +454,7 @@ def main() -> int:
 
     facts = {
         "machine": machine.describe(),
-        "load_average_before": load,  # of processes that are not the benchmark's
+        "load_average_before": load,  # load from other processes on the machine
         "network": measured,
         "workers": N,
         "slowed": {"worker": SLOW, "times": SLOWDOWN},
@@ -482,7 +493,7 @@ def judge(arguments, mode: str, folder: Path) -> dict[str, Any]:
 
 
 def report(console: Console, arguments, facts: dict[str, Any]) -> bool:
-    """Print the table; say whether every target is met."""
+    """Print the table; return whether every target is met."""
     found = facts["runs"]
 
     def of(mode: str) -> list[dict]:

@@ -1,20 +1,20 @@
 """Cost of codecs on a CPU: compressing and decompressing 25 million elements.
 
 ``python benchmarks/codecs.py`` measures every codec on a vector in four parts, as
-exchanges compress it, beside a copy of it. A part is no multiple of 2, 32 or 512, as a
-model's are not:
+exchanges compress it, and compares the codec with a plain copy of the vector. As in
+real models, the length of a part is not a multiple of 2, 32 or 512. It reports:
 
-- CPU time of compress and of decompress, in copies (threads of XLA added up; a loaded
-  machine does not change it much): the least of interleaved repeats, and the median.
-  The process keeps the memory that it frees; where it does not, a copy is several times
-  as long, for its pages are new;
-- bytes that the compiled compress touches, in vectors (XLA's ``cost_analysis``), and
-  its temporary memory (``memory_analysis``);
-- the reductions alone that decide whether values are finite, beside the ``jnp.max`` and
-  ``jnp.min`` that lose NaN on XLA's CPU.
+- CPU time of compress and of decompress, as multiples of the time of a copy: the
+  minimum and the median of interleaved repeats. The time is summed over XLA's threads,
+  so load on the machine changes it little. The process keeps the memory that it frees;
+  otherwise a copy takes several times longer, because it writes to new pages;
+- bytes that the compiled compress accesses, as multiples of the vector's size (XLA's
+  ``cost_analysis``), and its temporary memory (``memory_analysis``);
+- the cost of the reductions that check whether values are finite, compared with
+  ``jnp.max`` and ``jnp.min``, which drop NaNs on XLA:CPU.
 
-``--before PATH`` measures another checkout of the package as well, in turns with this
-one, and adds the ratio of its CPU time to ours::
+``--before PATH`` measures another checkout of the package as well, alternating with
+this one, and adds the ratio of its CPU time to ours::
 
     git worktree add /tmp/before 2ad59cb
     python benchmarks/codecs.py --before /tmp/before
@@ -57,14 +57,15 @@ CODECS: dict[str, tuple[str, tuple]] = {
     "bfloat16": ("cast", ("bfloat16",)),
 }
 PARTS = 4
-SLOW = ("randk 1 %",)  # of tens of seconds: repeated a third as often
+# These codecs take tens of seconds, so they get a third of the repeats.
+SLOW = ("randk 1 %",)
 
 
-# --- one side, in a process of its own ------------------------------------------------
+# --- one checkout, in its own process -------------------------------------------------
 
 
 def serve(size: int, into_new_pages: bool) -> None:
-    """Compile what is named on standard input, run it once, answer with its cost."""
+    """Read program names from standard input; run each once and print its cost."""
     import jax
     import jax.numpy as jnp
 
@@ -73,7 +74,7 @@ def serve(size: int, into_new_pages: bool) -> None:
     from bagua_jax.experiments.runs.machine import keep_freed_memory
 
     if not into_new_pages:
-        keep_freed_memory()  # as commands that train do
+        keep_freed_memory()  # as the training commands do
     x = jax.random.normal(jax.random.key(0), (size,))
     parts = x.reshape(PARTS, -1)
     keys = jax.random.split(jax.random.key(1), PARTS)
@@ -116,7 +117,8 @@ def serve(size: int, into_new_pages: bool) -> None:
         if (name, what) not in programs:
             program, args = make(name, what)
             compiled = program.lower(*args).compile()
-            programs = {(name, what): (compiled, args)}  # the last one only: memory
+            # Keep only the last program, to save memory.
+            programs = {(name, what): (compiled, args)}
             jax.block_until_ready(compiled(*args))
         compiled, args = programs[name, what]
         start = time.process_time()
@@ -133,7 +135,7 @@ def serve(size: int, into_new_pages: bool) -> None:
 
 
 class Side:
-    """A checkout of the package at work in another process."""
+    """A child process that measures programs with one checkout of the package."""
 
     def __init__(self, home: Path, size: int, *options: str):
         environment = {**os.environ, "PYTHONPATH": str(home), "JAX_PLATFORMS": "cpu"}
@@ -162,11 +164,11 @@ class Side:
         self.process.wait()
 
 
-# --- both sides, in turns -------------------------------------------------------------
+# --- both checkouts, alternating ------------------------------------------------------
 
 
 def in_turns(sides: dict[str, Side], name: str, what: str, repeats: int) -> dict:
-    """Measure one program on all sides, one repeat after the other."""
+    """Measure one program with all checkouts, alternating between them."""
     found: dict[str, list[dict[str, float]]] = {side: [] for side in sides}
     for _ in range(repeats):
         for side, process in sides.items():
@@ -185,7 +187,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--size", type=int, default=25_000_012)
     parser.add_argument("--repeats", type=int, default=5)
-    parser.add_argument("--before", type=Path, help="another checkout, in turns")
+    parser.add_argument("--before", type=Path, help="another checkout to compare with")
     parser.add_argument("--only", nargs="*", help="names of codecs, or 'finite'")
     parser.add_argument("--serve", type=int, help=argparse.SUPPRESS)
     parser.add_argument("--into-new-pages", action="store_true", help=argparse.SUPPRESS)

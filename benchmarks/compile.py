@@ -1,15 +1,16 @@
 """Compile time of a step of every algorithm, against Adam on averaged gradients.
 
-``python -m benchmarks.compile`` counts, for every example of the registry, what XLA's
-CPU compiler makes of a step for eight workers: how many instructions, and kernels that
-become machine code, each further leaf adds. ``--leaves 100 300 1000`` also measures
-processor time and memory, each in a separate process, with the state as it is and in
-buckets (`bagua_jax.flattened`). Earlier results are kept; ``--all`` or names of
-algorithms measure again.
+``python -m benchmarks.compile`` compiles a step for eight workers with XLA:CPU, for
+every example of the registry. It counts how many instructions and kernels each
+additional parameter leaf adds. ``--leaves 100 300 1000`` also measures CPU time and
+memory, each in a separate process, with the state per leaf and in buckets
+(`bagua_jax.flattened`). Earlier results are kept; pass ``--all`` or names of algorithms
+to measure again.
 
 Compile time is proportional to the instructions. Kernels are compiled to machine code,
-about 30 ms each, and equal ones once: if a further leaf adds some, a thousand equal
-layers are compiled one by one. The goal is at most three times the time of Adam.
+about 30 ms each, and identical kernels are compiled once. If each additional leaf adds
+new kernels, a thousand identical layers are compiled one by one. The goal is at most
+three times the time of Adam.
 
 Writes benchmarks/results/compile.json and the page docs/algorithms.md.
 """
@@ -35,14 +36,14 @@ PAGE = HOME / "docs" / "algorithms.md"
 WORKERS = 8
 ADAM = survey.ADAM
 ROWS = {survey.label(row): row for row in survey.SURVEY}
-FEW, MORE = 4, 12  # leaves, to tell what grows with them
+FEW, MORE = 4, 12  # two numbers of leaves; the difference gives the cost per leaf
 
 
 class Size(NamedTuple):
     """How large an optimized program is."""
 
     instructions: int
-    kernels: int  # compiled to machine code: equal ones once
+    kernels: int  # distinct kernels that are compiled to machine code
 
 
 def program(
@@ -86,7 +87,7 @@ def program(
 
 
 def size(text: str) -> Size:
-    """Count what stands in the text of an optimized program."""
+    """Count the instructions and distinct kernels in an optimized HLO text."""
     found = re.findall(r"^%(\S+) \(.*?\{$(.*?)^\}", text, re.M | re.S)
     bodies = {name: _without_names(body) for name, body in found}
     fused = re.findall(r" fusion\(.*?kind=k(?!Custom).*?calls=%([\w.-]+)", text)
@@ -101,7 +102,7 @@ def _without_names(body: str) -> str:
 
 
 def count(name: str, leaves: int) -> Size:
-    """Compile a row's step for as many leaves, without optimizing machine code."""
+    """Return the size of a row's step with this many leaves, from a fast compile."""
     quick = {"xla_backend_optimization_level": 0}
     step, args = program(name, leaves)
     compiled = step.lower(*args).compile(compiler_options=quick)
@@ -109,7 +110,7 @@ def count(name: str, leaves: int) -> Size:
 
 
 def growth(name: str) -> dict[str, float]:
-    """Return what each further leaf of a known shape adds to a row's program."""
+    """Return the instructions and kernels that one more leaf of a known shape adds."""
     few, more = count(name, FEW), count(name, MORE)
     each = ((b - a) / (MORE - FEW) for a, b in zip(few, more, strict=True))
     instructions, kernels = (round(number, 2) for number in each)
@@ -117,12 +118,13 @@ def growth(name: str) -> dict[str, float]:
 
 
 def effort(name: str, leaves: int, flat: bool) -> dict[str, float]:
-    """Return processor seconds and MiB of tracing, lowering and compiling a step.
+    """Return CPU seconds and MiB of tracing, lowering and compiling a step.
 
-    And Adam's seconds just after: a shared machine is a third slower at times.
+    Adam's seconds are measured right afterwards, because a shared machine is sometimes
+    a third slower.
     """
     first, args = program(ADAM, 2)
-    first.lower(*args).compile()  # so that nothing is set up on the way
+    first.lower(*args).compile()  # warm up, so that no setup is timed
 
     def seconds(step, args) -> float:
         started = time.process_time()
@@ -151,12 +153,16 @@ def _on_cpu() -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--all", action="store_true", help="measure everything again")
-    parser.add_argument("--leaves", nargs="*", default=[], help="measure time, too")
-    parser.add_argument("--flat", action="store_true", help="only the state in buckets")
+    parser.add_argument(
+        "--leaves", nargs="*", default=[], help="also time these numbers of leaves"
+    )
+    parser.add_argument(
+        "--flat", action="store_true", help="time only with the state in buckets"
+    )
     parser.add_argument("algorithms", nargs="*", help="measure these again")
     arguments = parser.parse_args()
     for name in arguments.algorithms:
-        catalog.entry(name)  # refuses what is none
+        catalog.entry(name)  # raises if the algorithm is unknown
     kept = json.loads(RESULT.read_text()) if RESULT.exists() else {}
     numbers = {}
     for name in (ADAM, *ROWS):

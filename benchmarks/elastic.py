@@ -1,11 +1,12 @@
-"""What the death of one worker of four costs an elastic program.
+"""Measure how much time an elastic program loses when one of four workers dies.
 
 python -m benchmarks.elastic recovery    seconds from a kill to the next step
 python -m benchmarks.elastic soak        a kill every 30 s, against an undisturbed run
 
-The soak fails if a loss differs from that of the undisturbed run. It reports the steps
-as a share of those that its own speed between the deaths would give, because the speed
-of a shared machine changes from one run to the next.
+The soak fails if a loss differs from that of the undisturbed run. It reports the
+completed steps as a share of the steps that the same run would complete without deaths.
+That number is estimated from the run's speed between deaths, because the speed of a
+shared machine changes from one run to the next.
 """
 
 import argparse
@@ -124,7 +125,7 @@ def work(case: str) -> None:
 
 
 class Step(NamedTuple):
-    """A step of rank 0: when its world began, when it ended, and seconds in `keep`."""
+    """A step of rank 0: its world's start time, its end time, and seconds in `keep`."""
 
     world: float
     number: float
@@ -148,7 +149,7 @@ class Run:
         return [Step(*map(float, line.split())) for line in lines]
 
     def first(self, condition) -> Step:
-        """Wait for a step."""
+        """Wait for the first step that satisfies the condition, and return it."""
         while not (found := next(filter(condition, self.steps()), None)):
             time.sleep(0.3)
         return found
@@ -194,7 +195,7 @@ def cost_of_death(run: Run) -> dict[str, float]:
 
 
 def recovery(cases: list[str]) -> dict[str, dict[str, float]]:
-    """Kill twice: a spare replaces the first worker, and nobody the second."""
+    """Kill two workers in turn: a spare replaces the first, but not the second."""
     rows = {}
     for case in cases:
         print(f"{case} ...", flush=True)
@@ -208,7 +209,7 @@ def recovery(cases: list[str]) -> dict[str, dict[str, float]]:
 
 
 def soak(case: str, seconds: float, calm: float, every: float) -> dict[str, dict]:
-    """Kill a random worker at regular times; a spare takes over, and is replaced."""
+    """Kill a random worker periodically; a spare takes over, and a new one starts."""
     flags, deaths = "--elastic 4:4 --spares 1 --restarts 100000", int(seconds // every)
     with launched(case, flags) as run:
         time.sleep(calm)
@@ -248,8 +249,12 @@ def main() -> None:
     )
     parser.add_argument("what", choices=("recovery", "soak", "work"))
     parser.add_argument("--cases", nargs="+", choices=CASES, metavar="MODEL:ALGORITHM")
-    parser.add_argument("--seconds", type=float, default=300, help="of the soak")
-    parser.add_argument("--calm", type=float, default=60, help="seconds undisturbed")
+    parser.add_argument(
+        "--seconds", type=float, default=300, help="duration of the soak"
+    )
+    parser.add_argument(
+        "--calm", type=float, default=60, help="seconds of the run without kills"
+    )
     parser.add_argument("--every", type=float, default=30, help="seconds between kills")
     parser.add_argument("--save", action="store_true", help=f"write {RESULTS.name}")
     args = parser.parse_args()

@@ -1,11 +1,12 @@
 """Search for leaks in a run of 20,000 steps: memory, file descriptors and threads.
 
-``run`` is one process on host devices, ``launch`` are two processes over gloo, and
-``pairs`` two workers of ``bagua-jax async``, all on the ``quadratic`` task, with
+``run`` is one process on host devices, ``launch`` is two processes over gloo, and
+``pairs`` is two workers of ``bagua-jax async``, all on the ``quadratic`` task, with
 checkpoints every 100 steps. The resident memory, open file descriptors and threads of
 each process are sampled from /proc. Between the second and the last quarter of the
-steps, the medians of descriptors and threads must not grow, and that of memory by at
-most ``TOLERANCE_MB``: a leak of a few hundred bytes per step is found.
+steps, the medians of descriptors and threads must not grow, and the median of memory
+may grow by at most ``TOLERANCE_MB``. This detects a leak of a few hundred bytes per
+step.
 
 Run it from the repository's root, on Linux: ``python -m benchmarks.endurance``. The
 table is printed, and written to ``benchmarks/results/endurance.json``.
@@ -38,7 +39,7 @@ TOLERANCE_MB = 2.0
 
 
 def command(mode: str, steps: int, output: Path) -> list[str]:
-    """Write what is run."""
+    """Return the command line of a mode."""
     name, *flags = MODES[mode]
     words = [sys.executable, "-m", "bagua_jax.experiments"]
     words += ["launch", "-n", "2", "--"] if mode == "launch" else []
@@ -48,7 +49,7 @@ def command(mode: str, steps: int, output: Path) -> list[str]:
 
 
 def sample(pid: int) -> dict[str, float]:
-    """Read what a process holds now."""
+    """Read the current memory, file descriptors and threads of a process."""
     status = Path(f"/proc/{pid}/status").read_text()
     held = dict(line.split(":\t", 1) for line in status.splitlines() if ":\t" in line)
     return {
@@ -59,7 +60,7 @@ def sample(pid: int) -> dict[str, float]:
 
 
 def steps_of(output: Path) -> int:
-    """Find how far the run has come."""
+    """Return the last step that the run has logged."""
     last = 0
     for path in [*output.glob("*/*/metrics.jsonl"), *output.glob("*/*/steps-0.jsonl")]:
         with contextlib.suppress(OSError, ValueError, IndexError):
@@ -71,13 +72,13 @@ def steps_of(output: Path) -> int:
 
 
 def children(pid: int) -> list[int]:
-    """Processes that a process has started; itself if there are none."""
+    """Return the ids of a process's children, or its own id if it has none."""
     text = Path(f"/proc/{pid}/task/{pid}/children").read_text()
     return [int(number) for number in text.split()] or [pid]
 
 
 def watch(mode: str, steps: int, every: float, console: Console) -> dict[str, Any]:
-    """Run one mode to its end; return the samples and what they say."""
+    """Run one mode to its end; return its samples and their growth."""
     samples: list[dict[str, Any]] = []
     with tempfile.TemporaryDirectory() as scratch:
         output = Path(scratch) / "runs"
@@ -120,7 +121,7 @@ def watch(mode: str, steps: int, every: float, console: Console) -> dict[str, An
 
 
 def grown(samples: list[dict], steps: int) -> dict[str, float]:
-    """Compare the medians of the last quarter of the steps with the second's."""
+    """Return how much the medians grew from the second to the last quarter."""
     medians = []
     for low, high in ((0.25, 0.5), (0.75, 1.0)):
         own = [s for s in samples if low * steps <= s["step"] < high * steps]
@@ -132,7 +133,7 @@ def grown(samples: list[dict], steps: int) -> dict[str, float]:
 
 
 def is_flat(growth: dict[str, float]) -> bool:
-    """Say whether nothing that grows was held."""
+    """Return whether memory, descriptors and threads stayed within their limits."""
     no_more = growth["descriptors"] <= 0 and growth["threads"] <= 0
     return no_more and growth["rss_mb"] <= TOLERANCE_MB
 
@@ -150,11 +151,13 @@ def thinned(samples: list[dict], steps: int) -> list[dict]:
 
 
 def main() -> None:
-    """Watch the modes one after the other, and write what they held."""
-    parser = argparse.ArgumentParser(description="Take many steps, hold no more")
+    """Run the modes one after the other, and save their resource usage."""
+    parser = argparse.ArgumentParser(description="Search for leaks in a long run")
     parser.add_argument("--modes", nargs="+", choices=MODES, default=list(MODES))
     parser.add_argument("--steps", type=int, default=20_000)
-    parser.add_argument("--every", type=float, default=1.0, help="seconds")
+    parser.add_argument(
+        "--every", type=float, default=1.0, help="seconds between samples"
+    )
     parser.add_argument("--results", type=Path, default=RESULTS)
     arguments = parser.parse_args()
     console = Console(width=100)

@@ -2,8 +2,9 @@
 
     python -m benchmarks.global_view
 
-A decoder with scanned layers and a convolutional network, on four CPU devices, with the
-exact mean. All columns but the bytes are ratios to the plain program in one process.
+It trains a decoder with scanned layers and a convolutional network on four CPU devices,
+with an exact all-reduce. All columns but the bytes are ratios to the plain program in
+one process.
 """
 
 import functools
@@ -22,7 +23,7 @@ from benchmarks.models import convolutions, decoder
 
 
 def measure(make, steps: int = 9) -> None:
-    """Compile both programs, run them in turns, and print a row."""
+    """Compile both programs, run them alternately, and print a row."""
     mesh = jax.make_mesh((4,), ("data",), (AxisType.Auto,))
     workers = bagua_jax.Workers.on(mesh, "data")
     start, loss_fn, batch = make()

@@ -1,18 +1,19 @@
 """Correctness and speed of this package on one GPU, in at most eight minutes.
 
 ``python -m benchmarks.gpu`` has four parts, each in a separate process, so that a
-crash, a full memory or a hang ends only one of them:
+crash, an out-of-memory error or a hang ends only one of them:
 
 - **contracts**: do simulated workers give the same numbers on the GPU and the CPU?
   Every algorithm takes steps on both, from one state.
-- **codecs**: how fast are the compressors beside a copy of their vector?
+- **codecs**: how fast are the compressors compared with a copy of their vector?
 - **updates**: how long does one worker take to encode, decode and apply a gradient of
   a decoder of 1.3 billion parameters?
-- **predictions**: what does XLA's cost model say of these same programs?
+- **predictions**: what times does XLA's cost model predict for the same programs?
 
 Needs the repository with the extras ``cuda``, ``experiments`` and ``testing``. Prints
-tables and writes benchmarks/results/gpu_NAME.json, NAME being the device's. Without a
-GPU the same code runs on the CPU in a smaller size, as a test of the code alone.
+tables and writes benchmarks/results/gpu_NAME.json, where NAME is the device's name.
+Without a GPU the same code runs on the CPU in a smaller size, as a test of the code
+alone.
 """
 
 import argparse
@@ -49,15 +50,16 @@ from benchmarks.large import AXIS, EXCHANGES, placed
 
 HOME = Path(__file__).parents[1]
 RESULTS = HOME / "benchmarks" / "results"
-SLOW = 0.7  # of the copy's rate: below it a kernel of our own may be worth its lines
+# Below this share of the copy's rate, a codec may be worth a custom kernel.
+SLOW = 0.7
 
 
 class Size(NamedTuple):
-    """How much is measured."""
+    """The problem sizes of one run of the benchmark."""
 
-    contracts: int  # every so many-th of the tests'
+    contracts: int  # run every k-th contract of the tests
     steps: int
-    elements: int  # of the codecs' vector
+    elements: int  # length of the vector that the codecs compress
     codecs: int
     model: GPT
     length: int  # tokens of the backward pass
@@ -70,7 +72,8 @@ SIZES = {
     "full": Size(1, 20, 2**28, 99, GPT_1B, 2048, 99),
 }
 BACKWARD = "backward pass"
-# What a step does, without what encodes on one in thirty only, as diloco.
+# The programs of a step. Algorithms that encode only on one step in thirty, such as
+# diloco, are left out.
 PROGRAMS = (
     "gradient_allreduce",
     "bytegrad, feedback",
@@ -86,7 +89,7 @@ PROGRAMS = (
 
 
 def seconds(run: Callable[[], Any]) -> float:
-    """Time a call: the median of five groups, each queued at once."""
+    """Time a call: the median over five groups of calls, each queued without waits."""
     out = jax.block_until_ready(run())
     start = time.perf_counter()
     jax.block_until_ready(run())
@@ -102,7 +105,7 @@ def seconds(run: Callable[[], Any]) -> float:
 
 
 def copy_rate(elements: int) -> float:
-    """Bytes a second that a copy of a vector reads and writes."""
+    """Return the bytes per second that copying a vector reads and writes."""
     x, copy = jnp.ones(elements), jax.jit(jnp.copy)
     return 2 * x.nbytes / seconds(lambda: copy(x))
 
@@ -113,19 +116,19 @@ def size_of(tree: Any) -> int:
 
 
 def tried(name: str, measure: Callable[..., dict], *args: Any) -> dict[str, Any]:
-    """Measure a row; say what failed instead, and go on."""
+    """Measure a row; if that fails, return the error in the row instead."""
     try:
         return {"name": name, **measure(*args)}
-    except Exception as error:  # of XLA, mostly: no memory, no kernel
+    except Exception as error:  # mostly from XLA: out of memory, or no kernel
         said = " ".join(str(error).split())[:300]
         return {"name": name, "failed": f"{type(error).__name__}: {said}"}
 
 
-# --- simulated workers, here and on the CPU -------------------------------------------
+# --- simulated workers, on this device and on the CPU ---------------------------------
 
 
 def contracts(size: Size) -> Iterator[dict[str, Any]]:
-    """Take the steps of the contracts' tests on both, several rows at a time."""
+    """Run the tests' contracts on this device and on the CPU, several in parallel."""
     sys.path.append(str(HOME / "tests"))
     rows = importlib.import_module("table").ROWS[:: size.contracts]
     with ThreadPoolExecutor(os.cpu_count()) as pool:
@@ -138,9 +141,10 @@ def compared(case: Case, size: Size) -> dict[str, Any]:
     """Train eight simulated workers on this device and on the CPU from one state.
 
     Returns:
-        ``differing``, the share of numbers of parameters and state that are not equal
-        bit for bit after one step, and ``where`` the first of them is; ``apart``, the
-        largest difference of a parameter after all steps, and its ``tolerance``.
+        ``differing`` is the share of elements of parameters and state that are not
+        equal bit for bit after one step, and ``where`` names the first such leaf.
+        ``apart`` is the largest difference of a parameter after all steps, and
+        ``tolerance`` is its limit.
     """
     workers, cpu = Workers.simulate(8), jax.devices("cpu")[0]
     loop = checks.training(workers, case, start=checks.long)
@@ -181,7 +185,7 @@ def differing(found: Any, expected: Any) -> tuple[float, str]:
 
 
 def _bits(x: jax.Array) -> np.ndarray:
-    """Return the bits of each element, as whole numbers."""
+    """Return the bits of each element, as unsigned integers."""
     if jnp.issubdtype(x.dtype, jax.dtypes.prng_key):
         x = jax.random.key_data(x)
     found = np.atleast_1d(np.asarray(x))
@@ -199,7 +203,7 @@ def _written(options: Mapping[str, Any]) -> str:
 
 
 def codecs(size: Size) -> Iterator[dict[str, Any]]:
-    """Time every codec of ``benchmarks.codecs`` beside a copy of the same vector."""
+    """Time every codec of ``benchmarks.codecs``, and a copy of the same vector."""
     yield {"name": "copy", "rate": copy_rate(size.elements)}
     x = jax.random.normal(jax.random.key(0), (size.elements,))
     for name in list(CODECS)[: size.codecs]:
@@ -207,7 +211,7 @@ def codecs(size: Size) -> Iterator[dict[str, Any]]:
 
 
 def _coded(name: str, x: jax.Array) -> dict[str, float]:
-    """Bytes a second, of the vector and its payload, that a codec reads and writes."""
+    """Return the bytes per second (vector plus payload) of encoding and decoding."""
     factory, arguments = CODECS[name]
     codec, key = compressors.REGISTRY[factory](*arguments), jax.random.key(1)
     state = codec.init(x)
@@ -226,13 +230,13 @@ def _coded(name: str, x: jax.Array) -> dict[str, float]:
 
 
 class Program(NamedTuple):
-    """A step of one worker, to be measured here and compiled for a described chip."""
+    """A step of one worker, to time on this device and to compile for a named chip."""
 
     step: Callable[[Any, Any], Any]  # per-worker function of a state and an input
     state: Callable[[], Any]
     input: Callable[[], Any]
     specs: tuple[Any, Any]
-    donated: tuple[int, ...]  # (0,) if the step returns the state, in its place
+    donated: tuple[int, ...]  # (0,) if the step updates the state in place
 
 
 WORKER = Workers.abstract(1)
@@ -242,7 +246,7 @@ def program(name: str, size: Size, model: GPT) -> Program:
     """Make an update of ``PROGRAMS``, or the backward pass that comes before it."""
 
     def parameters():
-        key = jax.random.key(0, impl="rbg")  # threefry compiles for seconds
+        key = jax.random.key(0, impl="rbg")  # threefry takes seconds to compile
         return model.init(key)
 
     if name == BACKWARD:
@@ -280,7 +284,7 @@ def program(name: str, size: Size, model: GPT) -> Program:
 
 
 def updates(size: Size) -> Iterator[dict[str, Any]]:
-    """Time the programs, of as many layers as the device has memory for."""
+    """Time the programs, with as many layers as fit into the device's memory."""
     yield {"name": "copy", "rate": copy_rate(size.elements)}
     for name in PROGRAMS[: size.programs]:
         yield tried(name, _timed, name, size)
@@ -321,16 +325,17 @@ def predictions(size: Size) -> Iterator[dict[str, Any]]:
     kind = jax.devices()[0].device_kind.lower()
     chip = next((chip for chip in planning.GPUS if chip in kind), "h100")
     names = PROGRAMS[: size.programs]
-    with ThreadPoolExecutor(min(os.cpu_count() or 1, 4)) as pool:  # of GBs of memory
+    # Use at most four threads, because each compilation needs gigabytes of memory.
+    with ThreadPoolExecutor(min(os.cpu_count() or 1, 4)) as pool:
         yield from pool.map(lambda n: tried(n, _predicted, n, size, chip), names)
 
 
 def _predicted(name: str, size: Size, chip: str) -> dict[str, Any]:
-    """Compile a program for a described chip.
+    """Compile a program ahead of time for a named chip, and predict its time.
 
-    XLA writes down the schedule of programs that communicate. So the worker is a pair
-    of devices that do the same, and share one number; what is waited for that is left
-    out.
+    XLA records a schedule only for programs that communicate. So the worker is a pair
+    of devices that do the same work and all-reduce one number. The time spent waiting
+    for that all-reduce is subtracted.
     """
     it = program(name, size, size.model)
 
@@ -354,12 +359,12 @@ def _predicted(name: str, size: Size, chip: str) -> dict[str, Any]:
     return {"chip": chip, "layers": size.model.layers, "seconds": busy}
 
 
-# --- parts in processes of their own --------------------------------------------------
+# --- running each part in its own process ---------------------------------------------
 
 
 def work(part: str, size: str | None) -> None:
     """Measure a part, and print a line for each row as it comes."""
-    keep_freed_memory()  # on a CPU a copy would be timed with the pages it asks for
+    keep_freed_memory()  # otherwise a copy's time on a CPU includes page faults
     device = jax.devices()[0]
     size = size or ("small" if device.platform == "cpu" else "full")
     about = {"device": device.device_kind, "platform": device.platform, "size": size}
@@ -369,7 +374,7 @@ def work(part: str, size: str | None) -> None:
 
 
 def start(part: str, size: str | None, minutes: float) -> dict[str, Any]:
-    """Run a part in a process; return its rows, and what ended it early."""
+    """Run a part in a process; return its rows, and the reason if it ended early."""
     command = [sys.executable, "-m", "benchmarks.gpu", "--work", part]
     command += ["--size", size] if size else []
     environment = {"XLA_PYTHON_CLIENT_MEM_FRACTION": "0.95", **os.environ}
@@ -399,7 +404,7 @@ def start(part: str, size: str | None, minutes: float) -> dict[str, Any]:
     return {"about": about, "rows": rows, "failed": why, "seconds": spent}
 
 
-# --- what is shown --------------------------------------------------------------------
+# --- printing the results -------------------------------------------------------------
 
 Lines = list[tuple[str, ...]]
 
@@ -457,7 +462,7 @@ def _predictions(rows: list[dict], parts: Mapping) -> tuple[Lines, str]:
             ratio = f"{took['seconds'] / row['seconds']:.2f}"
         predicted = f"{1e3 * row['seconds']:.2f}"
         lines.append((row["name"], row["chip"], predicted, ms, ratio))
-    return lines, "A ratio stands where the chip is the device."
+    return lines, "A ratio is shown only if the predicted chip is this device."
 
 
 def _copy(part: Mapping) -> float:
@@ -465,7 +470,7 @@ def _copy(part: Mapping) -> float:
 
 
 def show(name: str, parts: Mapping[str, Any], console: Console) -> None:
-    """Print the table of a part, and what failed."""
+    """Print the table of a part, and its failures."""
     part = parts[name]
     rows = [r for r in part["rows"] if "failed" not in r and "rate" not in r]
     console.print(f"[bold]{name}[/], {part['seconds']:.0f} s")
@@ -485,7 +490,7 @@ def show(name: str, parts: Mapping[str, Any], console: Console) -> None:
 
 
 class Part(NamedTuple):
-    """A question; it is ended after its share of the time."""
+    """A part of the benchmark; it is stopped after its share of the time limit."""
 
     rows: Callable[[Size], Iterator[dict[str, Any]]]
     table: Callable[[list[dict], Mapping], tuple[Lines, str]]
@@ -501,12 +506,12 @@ PARTS = {
 
 
 def main() -> None:
-    """Run the parts one after the other, and write down what each found."""
+    """Run the parts one after the other, and save their results."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--size", choices=SIZES, help="full on a GPU, small on a CPU")
-    parser.add_argument("--minutes", type=float, default=8.0, help="at most")
+    parser.add_argument("--minutes", type=float, default=8.0, help="total time limit")
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
-    parser.add_argument("--output", type=Path, help="another file")
+    parser.add_argument("--output", type=Path, help="write the results to this file")
     parser.add_argument("--work", choices=PARTS, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.work:

@@ -1,14 +1,15 @@
 """How the costs of a step grow with the workers and the model, for every algorithm.
 
-``python -m benchmarks.growth`` takes a step of each row of docs/algorithms.md: the
-algorithm, its optimizer and the new parameters, of a model that is one square matrix.
-It is lowered for 8 to 1,024 workers and for up to a billion parameters, to count what
-it sends, from which the time on a network is predicted; and compiled for some of them,
-for its temporary memory. Nothing runs. Every number is saved at once, and the next call
-continues from there; ``--all`` or names of algorithms start again.
+``python -m benchmarks.growth`` builds a step for each row of docs/algorithms.md. The
+step runs the algorithm and its optimizer, and updates a model that is one square
+matrix. It is lowered for 8 to 1,024 workers and for up to a billion parameters, to
+count the bytes that it sends and to predict the time on a network. For some of these
+sizes it is also compiled, to measure its temporary memory. Nothing runs. Every number
+is saved at once, and the next call continues from there; pass ``--all`` or names of
+algorithms to start again.
 
 Writes benchmarks/results/growth.json, the page docs/algorithms.md and its figure, and
-ends with status 1 if an algorithm's costs grow faster than the formula of its tests
+exits with status 1 if an algorithm's costs grow faster than the formula of its tests
 says: bytes may grow no faster than N or than the formula, temporary memory no faster
 than the gathered payloads. An index into a vector of more than 65,536 elements takes 32
 bits instead of 16, which the formulas include.
@@ -34,18 +35,21 @@ PAGE = HOME / "docs" / "algorithms.md"
 FIGURE = HOME / "docs" / "figures" / "growth.png"
 
 WORKERS = (8, 32, 128, 512, 1024)
-WIDTHS = (512, 4096, 32768)  # of the matrix: 0.26, 17 and 1,074 million parameters
+# Widths of the matrix: 0.26, 17 and 1,074 million parameters.
+WIDTHS = (512, 4096, 32768)
 FEW, MANY, SMALL, LARGE = WORKERS[0], WORKERS[-1], WIDTHS[0], WIDTHS[-1]
 NETWORK = "100gbit"
-MEMORY = HOME / "benchmarks" / "results" / "memory.json"  # of benchmarks.memory
-PLACES, MODEL = ("8", "32", "128"), 60 * 2**20  # its workers and its bytes
-SLACK = 0.05  # of an exponent, for paddings, headers and (n - 1) / n
+# The results of benchmarks.memory.
+MEMORY = HOME / "benchmarks" / "results" / "memory.json"
+# The numbers of workers, and the bytes of the model, in benchmarks.memory.
+PLACES, MODEL = ("8", "32", "128"), 60 * 2**20
+SLACK = 0.05  # tolerance of an exponent, for padding, headers and (n - 1) / n
 
-Found = dict[str, dict[str, float]]  # by workers x width
+Found = dict[str, dict[str, float]]  # keyed by "{workers}x{width}"
 
 
 def at(workers: int, width: int) -> str:
-    """Name a place in the results."""
+    """Return the key of a number of workers and a width in the results."""
     return f"{workers}x{width}"
 
 
@@ -53,7 +57,7 @@ def at(workers: int, width: int) -> str:
 
 
 def program(row: survey.Surveyed, place: Any, width: int) -> tuple[Any, tuple]:
-    """Return a step of one matrix, to lower, and its arguments."""
+    """Return the jitted step of a model that is one matrix, and its arguments."""
     import jax
     import jax.numpy as jnp
 
@@ -78,7 +82,7 @@ def count(row: survey.Surveyed, workers: int, width: int) -> dict[str, float]:
 
 
 def compile_memory(row: survey.Surveyed, workers: int, width: int) -> dict[str, float]:
-    """Compile a step; return the bytes it needs beside arguments and results."""
+    """Compile a step; return the bytes it needs besides arguments and results."""
     import jax
 
     from bagua_jax import Workers
@@ -90,7 +94,7 @@ def compile_memory(row: survey.Surveyed, workers: int, width: int) -> dict[str, 
 
 
 def tasks() -> Iterator[tuple[Callable[..., dict[str, float]], str, int, int]]:
-    """Yield what is to be found, the ends first: how, its mark, and where."""
+    """Yield (function, result key, workers, width) to measure, extreme sizes first."""
     for workers in (FEW, MANY, *WORKERS[1:-1]):
         yield count, "seconds", workers, LARGE
         if workers == MANY:
@@ -102,7 +106,7 @@ def tasks() -> Iterator[tuple[Callable[..., dict[str, float]], str, int, int]]:
 
 
 def measure(numbers: dict[str, Found], save: Callable[[], object]) -> None:
-    """Find what is missing."""
+    """Run the measurements that are missing in ``numbers``, and save each one."""
     from rich.console import Console
     from rich.progress import track
 
@@ -121,19 +125,19 @@ def measure(numbers: dict[str, Found], save: Callable[[], object]) -> None:
         save()
 
 
-# --- what must grow -------------------------------------------------------------------
+# --- measured against expected growth -------------------------------------------------
 
 
 def exponent(first: float, last: float, grown: float) -> float:
-    """Return p where last = first * grown^p; 0 where there is nothing to grow."""
+    """Return p where last = first * grown^p; return 0 if either value is 0."""
     return math.log(last / first) / math.log(grown) if first and last else 0.0
 
 
 def stated(row: survey.Surveyed) -> Contract:
-    """Return the tested configuration that talks to the same workers as a row.
+    """Return the tested contract with the same communication pattern as a row.
 
-    Who talks to whom is chosen by the plan or the topology; where no contract has the
-    example's, the first stands for all.
+    The plan or the topology determines the pattern. If no contract has the plan and
+    topology of the row's example, the algorithm's first contract is used.
     """
     parameters = inspect.signature(row.entry.factory).parameters
 
@@ -151,18 +155,19 @@ def stated(row: survey.Surveyed) -> Contract:
 class Growth(NamedTuple):
     """Exponents of an algorithm's costs: bytes ~ n^p, and so on."""
 
-    bytes: float  # with n
+    bytes: float  # exponent of bytes in the number of workers n
     messages: float
-    stated_bytes: float  # the same by the tests' formulas
+    stated_bytes: float  # the same exponents, from the tests' formulas
     stated_messages: float
-    with_model: float  # bytes with N
+    with_model: float  # exponent of bytes in the number of parameters N
     stated_with_model: float
 
     @property
     def unstated(self) -> list[str]:
-        """Name what grows faster than the tests' formula.
+        """Name the costs that grow faster than the tests' formula.
 
-        The formulas of some hold for one model, and not for any N: those allow N.
+        Some formulas hold only for one model size. Therefore bytes may always grow
+        linearly with N.
         """
         faster = {
             "bytes with n": self.bytes - self.stated_bytes,
@@ -173,7 +178,7 @@ class Growth(NamedTuple):
 
 
 def grown(row: survey.Surveyed, found: Found) -> Growth:
-    """Fit the exponents of one row between its ends."""
+    """Fit the exponents of one row from its smallest and largest sizes."""
     few, many = found[at(FEW, LARGE)], found[at(MANY, LARGE)]
     small = found[at(FEW, SMALL)]["bytes"]
     formula = stated(row).sends
@@ -193,7 +198,8 @@ def memory_unstated(memory: Found) -> bool:
     """Return whether memory grows by more than the payloads that workers gather.
 
     Args:
-        memory: of one row, as :mod:`benchmarks.memory` has it, by workers.
+        memory: the results of :mod:`benchmarks.memory` for one row, keyed by the number
+            of workers.
     """
     few, many = memory[min(memory, key=int)], memory[max(memory, key=int)]
     grown = many["temporary"] - few["temporary"]
@@ -201,7 +207,7 @@ def memory_unstated(memory: Found) -> bool:
 
 
 def faults(numbers: Mapping[str, Found], memory: Mapping[str, Found]) -> list[str]:
-    """Name everything that grows faster than it must, one line each."""
+    """Return one line per algorithm whose costs grow faster than expected."""
     lines = []
     for row in survey.SURVEY:
         name = survey.label(row)
@@ -216,7 +222,7 @@ def faults(numbers: Mapping[str, Found], memory: Mapping[str, Found]) -> list[st
 
 
 def draw(numbers: Mapping[str, Found], memory: Mapping[str, Found]) -> None:
-    """Draw every algorithm, and name those that grow; the exact mean is black."""
+    """Plot every algorithm's costs, coloured by family; all-reduce is black."""
     from bagua_jax.experiments import studies
     from bagua_jax.experiments.tables.figures import drawing
 
@@ -270,14 +276,16 @@ def draw(numbers: Mapping[str, Found], memory: Mapping[str, Found]) -> None:
 
 
 def main() -> int:
-    """Find what is missing, write the page, and name what grows too fast."""
+    """Run missing measurements, write the page, and list costs that grow too fast."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--all", action="store_true", help="begin again")
-    parser.add_argument("--page-only", action="store_true", help="from what is there")
-    parser.add_argument("algorithms", nargs="*", help="begin these again")
+    parser.add_argument("--all", action="store_true", help="measure everything again")
+    parser.add_argument(
+        "--page-only", action="store_true", help="use the saved results only"
+    )
+    parser.add_argument("algorithms", nargs="*", help="measure these again")
     arguments = parser.parse_args()
     for name in arguments.algorithms:
-        catalog.entry(name)  # refuses what is none
+        catalog.entry(name)  # raises if the algorithm is unknown
 
     import jax
 

@@ -1,11 +1,11 @@
 """Predicted memory and step time of a language model on several nodes of H100s.
 
 ``python -m benchmarks.large`` compiles training steps of a decoder of 1.34 billion
-parameters ahead of time, without the cluster: AdamW, parameters sharded over the eight
-GPUs of a node (fully sharded data parallelism, which XLA's partitioner has), and one of
-our algorithms between the nodes. Needs ``bagua-jax[experiments,plan]`` and 8 GB of
-memory; no GPU. Writes benchmarks/results/large.json after every compilation, and prints
-its table.
+parameters ahead of time, without the cluster. Each step uses AdamW, shards the
+parameters over the eight GPUs of a node (fully sharded data parallelism, by XLA's
+partitioner), and runs one of our algorithms between the nodes. Needs
+``bagua-jax[experiments,plan]`` and 8 GB of memory; no GPU. Writes
+benchmarks/results/large.json after every compilation, and prints its table.
 
 **Every time is a prediction of XLA's cost model. Nothing ran on a GPU.** Compare rows
 of one cluster and one network only. Earlier rows are kept unless they are compiled
@@ -44,8 +44,8 @@ from bagua_jax.training.sharding import state_specs
 RESULTS = Path(__file__).parent / "results" / "large.json"
 AXIS, SHARDS = "workers", "fsdp"
 WHOLE = 2**40  # a bucket that holds any layer
-# sparta draws a bucket's 80,000 places again until all are in range: less than half are
-# not, each time.
+# The trip count of sparta's loop, which redraws a bucket's 80,000 indices until all are
+# in range. Each draw leaves fewer than half of them out of range.
 TRIPS = {
     f"jit(step)/shard_map/{of_shards}while": 17 for of_shards in ("", "shard_map/")
 }
@@ -70,7 +70,7 @@ SIZES = {
 
 
 def _exchanges() -> dict[str, tuple[str, Callable[..., Any]]]:
-    """For each name where it stands to the optimizer, and its factory."""
+    """Map each name to its position relative to the optimizer, and its factory."""
     coded = algorithms.compressed_mean
     outer = {"local_steps": 30, "compressor": compressors.blockwise(4)}
 
@@ -122,12 +122,12 @@ ADAMW = optax.adamw(3e-4, b2=0.95, weight_decay=0.1)
 
 
 def placed(place: str, exchange: Any) -> Any:
-    """Chain an exchange with AdamW, where it stands to it."""
+    """Chain an exchange with AdamW, in the order that ``place`` names."""
     chained = {
         "before": (exchange, ADAMW),
         "after": (ADAMW, exchange),
         "alone": (exchange,),
-        "apart": (exchange,),  # alone, and each worker has parameters of its own
+        "apart": (exchange,),  # like "alone", but with per-worker parameters
     }
     return optax.chain(*chained[place])
 
@@ -136,7 +136,7 @@ def placed(place: str, exchange: Any) -> Any:
 
 
 def specs_of(model: GPT) -> dict[str, Any]:
-    """Shard every matrix; norms stay whole."""
+    """Return specs that shard every matrix and replicate the norms."""
     matrices = dict.fromkeys(("attend", "attended", "widen", "narrow"), P(None, SHARDS))
     norms = {"before": P(), "between": P()}
     rest = {"embed": P(SHARDS), "unembed": P(None, SHARDS), "norm": P()}
@@ -144,12 +144,12 @@ def specs_of(model: GPT) -> dict[str, Any]:
 
 
 def of_one_layer(specs: Any) -> Any:
-    """Leave out the leading axis of layers."""
+    """Return the specs of one layer, without the leading layer axis."""
     return jax.tree.map(lambda s: P(*s[1:]), specs, is_leaf=lambda s: isinstance(s, P))
 
 
 class Training(NamedTuple):
-    """Per-worker functions; ``specs`` of how a worker shards the state of ``init``."""
+    """Per-worker functions, and the specs by which a worker shards its state."""
 
     init: Callable[[jax.Array], Any]
     step: Callable[[Any, jax.Array], Any]
@@ -270,13 +270,13 @@ def lower(size: Size, name: str, cluster: planning.Cluster) -> jax.stages.Lowere
 def predict(
     size: str, name: str, cluster: planning.Cluster, gbits: Sequence[float]
 ) -> Iterator[dict[str, Any]]:
-    """Compile a step for each network; yield what it needs, sends and takes.
+    """Compile a step for each network; yield its memory, bytes sent and time.
 
     Args:
-        size: in ``SIZES``.
-        name: in ``EXCHANGES``.
-        cluster: of GPUs, whose nodes are the workers.
-        gbits: Gbit/s between nodes, of each GPU.
+        size: a key of ``SIZES``.
+        name: a key of ``EXCHANGES``.
+        cluster: a cluster of GPUs; each node is one worker.
+        gbits: bandwidths between nodes, in Gbit/s per GPU.
     """
     program = lower(SIZES[size], name, cluster)
     for gbit in gbits:
@@ -302,7 +302,7 @@ def predict(
 
 
 def table(rows: Sequence[Mapping[str, Any]]) -> Table:
-    """Show a line for each exchange, and a pair of columns for each network."""
+    """Show a line for each exchange, and a column of times for each network."""
     shown = Table(title="Predictions of XLA's cost model; nothing ran on a GPU")
     gbits = sorted({row["gbit_per_gpu"] for row in rows})
     times = [f"ms, {gbit:g} Gbit/s" for gbit in gbits]
@@ -328,7 +328,7 @@ def table(rows: Sequence[Mapping[str, Any]]) -> Table:
 
 
 def main() -> None:
-    """Compile the steps, write them down, and print the table."""
+    """Compile the steps, save the results, and print the table."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
     parser.add_argument("--size", choices=SIZES, default="1b")
     parser.add_argument("--clusters", nargs="+", default=["16x8:h100", "64x8:h100"])

@@ -1,10 +1,11 @@
 """Compression errors of scanned layers: all as one leaf, or each separately.
 
 ``python -m benchmarks.layers`` trains the scanned decoder of the task ``kjv_gpt`` on
-one worker with Adam, and compresses its gradients at some steps in both ways: at best
-by low-rank factors (as singular values say), by the largest elements, and by signs with
-one size. Errors are squared, relative, of all matrices of the layers; bytes are those
-of float32 factors. Prints a table and writes benchmarks/results/layers.json.
+one worker with Adam, and compresses its gradients at some steps in both ways. It uses
+three compressors: the best low-rank approximation (from singular values), the largest
+elements, and signs with one scale. Errors are relative squared errors over all matrices
+of the layers; bytes are those of float32 factors. Prints a table and writes
+benchmarks/results/layers.json.
 """
 
 import argparse
@@ -25,7 +26,7 @@ RESULTS = Path(__file__).parent / "results" / "layers.json"
 
 
 def lost_by_rank(matrices: Sequence[np.ndarray], rank: int) -> float:
-    """Squared norm that the best approximations of a rank leave out."""
+    """Return the squared error of the best approximations of this rank."""
     lost = 0.0
     for m in matrices:
         narrow = m if m.shape[0] >= m.shape[1] else m.T
@@ -34,18 +35,18 @@ def lost_by_rank(matrices: Sequence[np.ndarray], rank: int) -> float:
 
 
 def lost_by_topk(matrices: Sequence[np.ndarray], ratio: float) -> float:
-    """Squared norm of what is not among the largest elements of each."""
+    """Return the squared error of keeping only each matrix's largest elements."""
     squares = [np.sort(m.ravel() ** 2) for m in matrices]
     return sum(s[: -round(ratio * s.size)].sum() for s in squares)
 
 
 def lost_by_signs(matrices: Sequence[np.ndarray]) -> float:
-    """Squared distance to signs times the mean size of each."""
+    """Return the squared error of signs, scaled by each matrix's mean magnitude."""
     return sum(((abs(m) - abs(m).mean()) ** 2).sum() for m in matrices)
 
 
 def errors(layers: dict[str, np.ndarray]) -> list[dict[str, Any]]:
-    """Compress stacked matrices {name: [L, m, n]} in both ways."""
+    """Compress stacked matrices {name: [L, m, n]} as one leaf, and layer by layer."""
     stacks = [x.astype(np.float64) for x in layers.values() if x.ndim == 3]
     whole = [x.reshape(-1, x.shape[-1]) for x in stacks]
     each = [m for x in stacks for m in x]

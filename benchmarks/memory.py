@@ -1,25 +1,26 @@
 """Memory and memory traffic of a step of every algorithm, as XLA counts them.
 
 ``python -m benchmarks.memory`` compiles a step of each example of the registry for 8,
-32 and 128 workers on CPU, without running it: the algorithm, its optimizer, and the new
-parameters, of a model of 60 MiB whose twelve leaves fill six buckets. Earlier results
-are kept; ``--all`` or names of algorithms compile again. Algorithms that need more than
-1.5 copies of the parameters are compiled with smaller buckets, too.
+32 and 128 workers on CPU, without running it. The step runs the algorithm and its
+optimizer, and updates a model of 60 MiB whose twelve leaves fill six buckets. Earlier
+results are kept; pass ``--all`` or names of algorithms to compile again. Algorithms
+that need more than 1.5 copies of the parameters are compiled with smaller buckets, too.
 
 Writes benchmarks/results/memory.json, where all numbers are in copies of a worker's
 parameters, and the page docs/algorithms.md:
 
-- ``temporary``: memory besides arguments and results; ``of twelve``: with twelve
-  buckets instead of six; ``donated``: besides the arguments if the state is donated.
+- ``temporary``: memory besides arguments and results; ``of twelve``: the same with
+  twelve buckets instead of six; ``donated``: memory besides the arguments if the state
+  is donated.
 - ``gathered``: payloads that a worker gathers. Those of two buckets are in memory at
   the same time.
-- ``touched``: what the step reads and writes (``cost_analysis``, which counts one
-  iteration of each loop: a step with an exchange, and one of the warm-up).
-- ``least``: every argument read once, every result written once, and gathered payloads
-  written and read.
+- ``touched``: bytes that the step reads and writes. ``cost_analysis`` counts one
+  iteration of each loop, so this includes both an exchange and a warm-up step.
+- ``least``: the lower bound of ``touched``, if every argument is read once, every
+  result is written once, and gathered payloads are written and read.
 
-Several messages of a bucket are decoded before they are added by ``quantized_gossip``,
-``ecd_psgd``, ``deep_squeeze`` and ``diana``; ``relay_sgd``, ``delayed_choco`` and
+``quantized_gossip``, ``ecd_psgd``, ``deep_squeeze`` and ``diana`` decode several
+messages of a bucket before they add them. ``relay_sgd``, ``delayed_choco`` and
 ``zero_one_adam`` join the leaves of three or four trees. With one leaf per bucket this
 overhead almost disappears. Rare exchanges run in a loop, whose arguments stay in memory
 while it runs.
@@ -38,8 +39,10 @@ RESULT = HOME / "benchmarks" / "results" / "memory.json"
 PAGE = HOME / "docs" / "algorithms.md"
 WORKERS = (8, 32, 128)
 SHAPES = {f"layer{i:02}": (1280, 1024) for i in range(12)}
-MUCH = 1.5  # copies of the parameters; what needs more is explained
-SMALL = {"bucket_bytes": 5 * 2**20}  # a leaf in each
+# An algorithm that needs more temporary memory than this, in copies of the parameters,
+# is also compiled with small buckets.
+MUCH = 1.5
+SMALL = {"bucket_bytes": 5 * 2**20}  # one leaf per bucket
 
 
 def measure(
@@ -72,10 +75,10 @@ def measure(
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--all", action="store_true", help="compile everything again")
-    parser.add_argument("algorithms", nargs="*", help="only these, again")
+    parser.add_argument("algorithms", nargs="*", help="compile only these, again")
     arguments = parser.parse_args()
     for name in arguments.algorithms:
-        catalog.entry(name)  # refuses what is none
+        catalog.entry(name)  # raises if the algorithm is unknown
 
     import jax
 

@@ -5,9 +5,9 @@ there until the first one fails. Slow tests are left out, as in ``make test``. A
 mutation without a failing test is a gap.
 
 ``python -m benchmarks.mutations`` runs all mutations, prints a table and writes
-``benchmarks/results/mutations.json``. With names it runs only
-those and keeps the other results. It ends with status 1 if a mutation was not noticed,
-and 2 if one no longer matches the source.
+``benchmarks/results/mutations.json``. Given names of mutations, it runs only those and
+keeps the other results. It exits with status 1 if a mutation was not noticed, and 2 if
+one no longer matches the source.
 """
 
 import argparse
@@ -35,7 +35,7 @@ PATIENCE_S = 900
 
 
 class Mutation(NamedTuple):
-    """One mistake: what stands in a file, what it becomes, and who ought to notice."""
+    """One mistake: a text in a file, its replacement, and the tests that must fail."""
 
     mistake: str
     file: str
@@ -75,7 +75,7 @@ MUTATIONS = {
         "to_owners, to_all = jax.random.split(key)",
         f"{_ALGORITHMS}/test_keys.py {_RUNTIME}/test_primitives.py",
     ),
-    # --- what is finite
+    # --- NaNs and infinities
     "infinity is finite": Mutation(
         "the bound of the bit pattern is off by one",
         "bagua_jax/compressors/numerics.py",
@@ -337,7 +337,7 @@ MUTATIONS = {
 
 
 def fault(mutation: Mutation) -> str | None:
-    """Say why a mutation does not fit the source; ``None`` if it does."""
+    """Return why a mutation does not match the source, or ``None`` if it does."""
     text = (ROOT / mutation.file).read_text(encoding="utf-8")
     if (times := text.count(mutation.old)) != 1:
         return f"{mutation.file} has {times} times {mutation.old!r}, not once"
@@ -345,7 +345,7 @@ def fault(mutation: Mutation) -> str | None:
 
 
 def copy_tree(to: Path) -> None:
-    """Copy what git knows, or would add, of the working tree; links stay links."""
+    """Copy the files that git tracks or does not ignore; symlinks stay symlinks."""
     listed = subprocess.run(
         ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"],
         cwd=ROOT,
@@ -360,7 +360,7 @@ def copy_tree(to: Path) -> None:
 
 
 def run(mutation: Mutation) -> dict[str, Any]:
-    """Make a mistake in a copy, run its tests there, and say what came of it."""
+    """Apply a mutation to a copy, run its tests there, and return the result."""
     start = time.perf_counter()
     with tempfile.TemporaryDirectory() as folder:
         copy = Path(folder)
@@ -387,7 +387,7 @@ def run(mutation: Mutation) -> dict[str, Any]:
             failed = re.search(r"^FAILED (\S+)", ran.stdout, re.MULTILINE)
             if ran.returncode == 1 and failed:
                 noticed = failed[1]
-            elif ran.returncode:  # it no longer imports, or no test was chosen
+            elif ran.returncode:  # an import failed, or no test was selected
                 problem = "\n".join(ran.stdout.splitlines()[-5:]) or ran.stderr[-500:]
     return {
         "day": datetime.date.today().isoformat(),
@@ -401,7 +401,7 @@ def run(mutation: Mutation) -> dict[str, Any]:
 
 
 def table(results: dict[str, Any]) -> Table:
-    """Show one mutation a row."""
+    """Return a table with one row per mutation."""
     shown = Table("mutation", "where", "noticed by", "s")
     for name, row in results.items():
         noticed = row["noticed_by"].rpartition("/")[2] or row["problem"] or "nobody"
@@ -411,11 +411,11 @@ def table(results: dict[str, Any]) -> Table:
 
 
 def main() -> int:
-    """Run mutations, print the table, and write results and page."""
+    """Run mutations, print the table, and write the results."""
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.mutations", description=__doc__
     )
-    parser.add_argument("names", nargs="*", help="of mutations; else all")
+    parser.add_argument("names", nargs="*", help="mutations to run; default: all")
     chosen = parser.parse_args().names or list(MUTATIONS)
     if strange := set(chosen) - set(MUTATIONS):
         parser.error(f"no mutation is called {', '.join(sorted(strange))}")

@@ -2,9 +2,9 @@
 
 ``python benchmarks/overlap.py`` compiles one training step of a transformer in several
 forms for clusters of H100s, without the cluster. Each program gives the bytes sent per
-kind of link, and XLA's schedule the step time and the share of communication that is
-hidden. Needs ``bagua-jax[plan]``; no GPU. Writes
-benchmarks/results/overlap.json and prints a table.
+kind of link, and XLA's schedule gives the step time and the share of communication that
+is hidden. Needs ``bagua-jax[plan]``; no GPU. Writes benchmarks/results/overlap.json and
+prints a table.
 
 **Every time is a prediction of XLA's cost model. Nothing ran on a GPU.** Compare rows
 of one cluster and one network only. Earlier rows are kept unless they are compiled
@@ -14,20 +14,20 @@ A form is ``PLACE-EXCHANGE``, where the place is
 
 - ``end``: after the backward pass, packed buckets; needs no change of the model;
 - ``tie``, ``tie2``: in the backward pass, through ``overlap.Chain`` of lag 1 or 2;
-- ``stack``: as ``end``, of a model that stacks its layers and scans them;
+- ``stack``: like ``end``, for a model that stacks its layers and scans them;
 - ``scan0``, ``scan``: in that scan's backward pass, ``overlap.scan`` of lag 0 or 1;
 
-and the exchange ``f32`` (gradient_allreduce), ``u8`` (bytegrad) or ``ring`` (8 bits,
-encoded again at each hop of a ring; only with ``hier``), flat, or ``hier`` between
-nodes only (reduce-scatter and gather inside). ``remat`` at the end recomputes each
-layer in the backward pass; ``nocombine`` keeps XLA from joining gathers and
-reduce-scatters of several buckets; ``joined`` has it join all-reduces up to 60 MiB;
-``note`` adds XLA's scheduling annotations.
+and the exchange is ``f32`` (gradient_allreduce), ``u8`` (bytegrad) or ``ring`` (8 bits,
+encoded again at each hop of a ring; only with ``hier``). Suffixes add options: ``hier``
+runs the exchange between nodes only, with a reduce-scatter and a gather inside each
+node; ``remat`` recomputes each layer in the backward pass; ``nocombine`` keeps XLA from
+joining gathers and reduce-scatters of several buckets; ``joined`` makes XLA join
+all-reduces up to 60 MiB; ``note`` adds XLA's scheduling annotations.
 
 Model: pre-LN decoder of width 1024, vocabulary 8192 with tied embedding, 8 sequences of
-512 tokens a device, bfloat16 compute, float32 parameters, SGD. Layers of the size of
-BERT-Large's, and as many: ``--layers 24 --tokens 6x384 --clusters 16x8:h100 --forms
-end-f32 tie-u8-hier --gbit 25 100``.
+512 tokens per device, bfloat16 compute, float32 parameters, SGD. For the size and
+number of layers of BERT-Large, pass ``--layers 24 --tokens 6x384 --clusters 16x8:h100
+--forms end-f32 tie-u8-hier --gbit 25 100``.
 """
 
 import argparse
@@ -62,7 +62,7 @@ from bagua_jax.algorithms import bytegrad, gradient_allreduce
 from bagua_jax.compressors.minmax import MinMaxPayload
 
 RESULTS = Path(__file__).parent / "results" / "overlap.json"
-VOCABULARY, TOKENS = 8192, "8x512"  # sequences x length, a device
+VOCABULARY, TOKENS = 8192, "8x512"  # sequences x length, per device
 MEBI = 2**20
 WHOLE = 2**40  # a bucket that holds any part
 NOCOMBINE = {
@@ -83,7 +83,7 @@ class Block(nn.Module):
 
     @nn.compact
     def __call__(self, x):
-        """Map [B, T, width] to the same."""
+        """Map [B, T, width] to an array of the same shape."""
 
         def dense(features, x):
             return nn.Dense(features, use_bias=False, dtype=jnp.bfloat16)(x)
@@ -91,7 +91,8 @@ class Block(nn.Module):
         norm = lambda x: nn.LayerNorm(use_bias=False, dtype=jnp.bfloat16)(x)  # noqa: E731
         q, k, v = jnp.split(dense(3 * self.width, norm(x)), 3, axis=-1)
         q, k, v = (y.reshape(*y.shape[:2], -1, 64) for y in (q, k, v))  # heads of 64
-        # Scores in bfloat16: float32 ones are priced at ten times as much.
+        # Compute scores in bfloat16, because XLA's cost model predicts ten times the
+        # time for float32.
         scores = jnp.einsum("bqhd,bkhd->bhqk", q, k) / 8
         past = jnp.tril(jnp.ones(scores.shape[-2:], bool))
         scores = jnp.where(past[None, None], scores.astype(jnp.float32), -jnp.inf)
@@ -102,7 +103,7 @@ class Block(nn.Module):
 
 
 class Model(NamedTuple):
-    """Shapes of the parts, and the loss through whatever hands the parts out."""
+    """Shapes of the parts, and a loss that gets the parts through two callbacks."""
 
     params: dict[str, Any]
     loss: Callable[[Callable, Callable, jax.Array], jax.Array]
@@ -113,7 +114,7 @@ def transformer(
 ) -> Model:
     """Make the model: parts ``layer_0`` to ``layer_{L-1}`` and ``rest``.
 
-    Or, with leaves [L, ...], one part ``layers``.
+    If ``stacked`` is true, all layers are one part, ``layers``, with leaves [L, ...].
     """
     block = Block(width)
     names = ["layers"] if stacked else [f"layer_{k:02}" for k in range(layers)]
@@ -131,7 +132,9 @@ def transformer(
     apply = jax.checkpoint(apply) if remat else apply
 
     def loss(take, call, tokens):
-        rest = take("rest")  # before the layers: its gradient is complete at the end
+        # Take this part before the layers, because its gradient is complete only at the
+        # end of the backward pass.
+        rest = take("rest")
         table = rest["embedding"].astype(jnp.bfloat16)
         x = table[tokens[:, :-1]]
         for name in names:
@@ -146,14 +149,15 @@ def transformer(
     return Model({**dict.fromkeys(names, layer), "rest": rest}, loss)
 
 
-# --- a ring that encodes again at each hop: tried here, no part of the product --------
+# --- a ring that encodes again at each hop: an experiment, not in the library ---------
 
 
 def ring_mean(x: jax.Array, axis_name: tuple[str, str]) -> jax.Array:
-    """Average [N] as ``c_lp_s`` does, with a ring between nodes for its all-to-all.
+    """Average [N] as ``c_lp_s`` does, but with a ring instead of its all-to-all.
 
-    A part travels once around the n nodes. Each decodes it, adds its own and encodes
-    the sum, so that a part is rounded n times where ``c_lp_s`` rounds it twice.
+    A part travels once around the n nodes. Each node decodes it, adds its own values
+    and encodes the sum. So a part is rounded n times, whereas ``c_lp_s`` rounds it
+    twice.
     """
     codec = compressors.minmax_uint8()
     shard = primitives.node_shard(x, axis_name, "ring_mean").value
@@ -165,7 +169,9 @@ def ring_mean(x: jax.Array, axis_name: tuple[str, str]) -> jax.Array:
     parts = filled.reshape(n, length)
     part = lambda hop: parts[(me - hop) % n]  # noqa: E731
 
-    def encode(v):  # one message: a second, small one would take a slot of its own
+    # Send codes and bounds in one message, because a second, small message would need
+    # its own slot in the schedule.
+    def encode(v):
         (codes, bounds), _ = codec.compress(None, v, ())
         return jnp.append(codes, lax.bitcast_convert_type(bounds, jnp.uint8))
 
@@ -178,7 +184,7 @@ def ring_mean(x: jax.Array, axis_name: tuple[str, str]) -> jax.Array:
         (message,) = primitives.neighbours(encode(running), onward, axis_name=node)
         running = decode(message) + part(hop)
     codes = primitives.gather_rows(encode(running / n), axis_name=node)
-    codes = primitives.gather_rows(codes, axis_name=local)  # as codes inside nodes, too
+    codes = primitives.gather_rows(codes, axis_name=local)  # still encoded inside nodes
     means = jnp.roll(
         jax.vmap(jax.vmap(decode))(codes), 1, axis=1
     )  # node j has part j+1
@@ -235,7 +241,7 @@ class Form(NamedTuple):
 
     @property
     def axis_name(self) -> str | tuple[str, str]:
-        """What the exchange is given."""
+        """The axis name to pass to the exchange."""
         return ("node", "local") if self.hierarchical else "workers"
 
     @property
@@ -245,7 +251,7 @@ class Form(NamedTuple):
 
     @property
     def options(self) -> dict[str, str]:
-        """Of the compiler."""
+        """The compiler options of this form."""
         joined = JOINED if self.joined else {}
         return joined | (NOCOMBINE if self.nocombine else {})
 
@@ -253,7 +259,8 @@ class Form(NamedTuple):
         """Make the training step: params, tokens [B, T + 1] -> params, loss."""
         axis = self.axis_name
         factory = EXCHANGES[self.exchange]
-        # At the end: the sizes at which each did best in the study.
+        # For exchanges after the backward pass, use the bucket size at which each
+        # exchange was fastest in the study.
         cap = (32 if self.exchange == "f32" else 64) * MEBI
         is_late = self.place in ("end", "stack")
         exchange = factory(axis_name=axis, bucket_bytes=cap if is_late else WHOLE)
@@ -295,12 +302,12 @@ class Form(NamedTuple):
 
 
 def annotate(program: jax.stages.Lowered) -> None:
-    """Ask XLA to schedule a layer's exchange beside products of the layer below.
+    """Ask XLA to schedule a layer's exchange during products of the layer below.
 
-    A scheduling group holds one collective and one product, a weight's gradient: XLA
-    takes no group in which other work lies between two members. No all-to-all, at
-    which the compiler of jax 0.10.2 crashes. Marked on the lowered program, because
-    ``set_xla_metadata`` around a layer marks its forward pass, too.
+    A scheduling group holds one collective and one product, a weight's gradient,
+    because XLA rejects groups with other work between two members. All-to-alls are left
+    out, because they crash the compiler of jax 0.10.2. The marks are set on the lowered
+    program, because ``set_xla_metadata`` around a layer marks its forward pass, too.
     """
     waiting: list[ir.Operation] = []
     groups = itertools.count()
@@ -310,7 +317,7 @@ def annotate(program: jax.stages.Lowered) -> None:
         if op.name in GROUPED and "exchange(layer_" in where:
             waiting.append(op)
         elif waiting and re.match(r'loc\("transpose[^"]*/Dense_\d/dot_general"', where):
-            if ir.RankedTensorType(op.results[0].type).rank == 2:  # a weight's
+            if ir.RankedTensorType(op.results[0].type).rank == 2:  # weight gradient
                 group = ir.StringAttr.get(str(next(groups)))
                 marks = ir.DictAttr.get({"_scheduling_group_id": group})
                 for member in (waiting.pop(0), op):
@@ -350,8 +357,8 @@ def lowered(
 def hidden_by_part(line: planning.Timeline) -> dict[str, float]:
     """Return the hidden share of each part's exchange, in the order they begin.
 
-    Of the collectives that the chain has named; where XLA has joined those of two
-    parts, the joint one counts for the part whose name it bears.
+    Only collectives that the chain has named are counted. If XLA has joined the
+    collectives of two parts, the result counts for the part that its path names.
     """
     found: dict[str, list[float]] = {}
     for c in sorted(line.collectives, key=lambda c: c.start):
@@ -375,13 +382,13 @@ def predict(
     """Compile a form for each network; report what it sends and how long it takes.
 
     Args:
-        text: of the form.
-        cluster: of GPUs.
-        gbits: Gbit/s between nodes, of each GPU.
-        layers: of the model.
-        width: of the model.
+        text: the form, such as ``"tie-u8-hier"``.
+        cluster: a cluster of GPUs.
+        gbits: bandwidths between nodes, in Gbit/s per GPU.
+        layers: number of layers of the model.
+        width: width of the model.
         tokens: ``"8x512"``: sequences on each device, and the length of each.
-        options: of the compiler, beside the form's own.
+        options: compiler options, in addition to those of the form.
 
     Yields:
         A row for each network: numbers and names for JSON.
@@ -435,7 +442,7 @@ FORMS = {
 
 
 def table(rows: Sequence[Mapping[str, Any]]) -> Table:
-    """Show rows as people read them."""
+    """Format the rows as a table."""
     shown = Table(title="Predictions of XLA's cost model; nothing ran on a GPU")
     columns = ["cluster", "L", "tokens", "Gbit/s", "form", "END us", "exposed us"]
     for column in [*columns, "hidden", "MB inside", "MB between"]:
@@ -447,13 +454,13 @@ def table(rows: Sequence[Mapping[str, Any]]) -> Table:
 
 
 def main() -> None:
-    """Compile the forms, write them down, and print the table."""
+    """Compile the forms, save the results, and print the table."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
     parser.add_argument("--layers", type=int, default=4)
     parser.add_argument("--width", type=int, default=1024)
     parser.add_argument("--tokens", default=TOKENS, help="8x512: sequences x length")
     parser.add_argument("--clusters", nargs="+", default=list(FORMS))
-    parser.add_argument("--forms", nargs="+", help="all of the cluster by default")
+    parser.add_argument("--forms", nargs="+", help="default: all forms of the cluster")
     parser.add_argument("--gbit", nargs="+", type=float, default=[10.0, 25.0, 100.0])
     parser.add_argument("--output", type=Path, default=RESULTS)
     args = parser.parse_args()
@@ -462,7 +469,8 @@ def main() -> None:
     rows = {tuple(row[key] for key in same): row for row in kept}
     for text in args.clusters:
         cluster = planning.Cluster.parse(text)
-        gbits = args.gbit if cluster.num_nodes > 1 else [100.0]  # has no influence
+        # With one node, the bandwidth between nodes has no effect.
+        gbits = args.gbit if cluster.num_nodes > 1 else [100.0]
         for form in args.forms or FORMS[text]:
             for row in predict(
                 form,

@@ -1,6 +1,6 @@
 """Time ten seeds of a sweep in one program, and one after the other.
 
-``python -m benchmarks.shared_runs`` prints processor time per run and step, without
+``python -m benchmarks.shared_runs`` prints CPU time per run and step, without
 compilation, for steps of growing size.
 """
 

@@ -1,8 +1,9 @@
 """Cost of a simulated step, against one plain step on the same batch.
 
 ``python -m benchmarks.simulation`` trains three models with Adam on 2, 8 and 64
-simulated workers. Each cell is processor time over that of the plain step: the median
-of ratios, with all programs run in turns. Four columns use JAX alone:
+simulated workers. Each cell is a CPU time divided by that of the plain step. The
+programs run alternately, and the cell shows the median of the ratios. Four columns use
+JAX alone:
 
 - ``vmap + pmean``: the exact mean as one writes it by hand;
 - ``loop``: the exact mean by a compiled loop over workers;
@@ -32,9 +33,9 @@ from bagua_jax.experiments.runs.machine import keep_freed_memory, processor
 from benchmarks import models
 
 RESULT = Path(__file__).parent / "results" / "simulation.json"
-PATIENCE_S = 2  # a program that has run so long is not repeated
+PATIENCE_S = 2  # stop repeating a program after this many seconds in total
 AXIS, ADAM = "workers", optax.adam(1e-3)
-MODELS = {  # and the samples of each worker
+MODELS = {  # name: (model, samples per worker)
     "perceptron": (models.perceptron, 128),
     "CNN": (models.convolutions, 16),
     "transformer": (functools.partial(models.decoder, layers=2, width=64, words=96), 4),
@@ -151,7 +152,9 @@ def main() -> None:
     parser.add_argument("--repeats", type=int, default=5)
     parser.add_argument("--workers", type=int, nargs="+", default=[2, 8, 64])
     parser.add_argument("--models", nargs="+", choices=MODELS, default=list(MODELS))
-    parser.add_argument("--show", action="store_true", help="the last run's numbers")
+    parser.add_argument(
+        "--show", action="store_true", help="only show the saved results"
+    )
     arguments = parser.parse_args()
     if not arguments.show:
         keep_freed_memory()

@@ -1,29 +1,30 @@
 """Kill and disturb runs of several processes, and check that nothing is lost.
 
-One run after the other is started by its command: ``launch`` (synchronous, 2 to 4
-processes), ``async`` in ``rounds`` (3 workers) and in ``pairs`` (5 workers). At random
-moments it is disturbed, until it has finished all the same:
+The benchmark starts one run after the other from the command line: ``launch``
+(synchronous, 2 to 4 processes), ``async`` in ``rounds`` (3 workers) and in ``pairs`` (5
+workers). It disturbs each run at random moments, until the run finishes:
 
-- a process is killed, the coordinator's among them; in pairs up to three at once;
-- one is stopped for good, so that it hangs, or for a moment (``paused``);
+- a process is killed, which may be the coordinator; in pairs up to three at once;
+- a process is stopped forever, so that it hangs, or for a moment (``paused``);
 - a connection between two processes is cut, or the network is down for a moment;
-- the supervisor is killed, and the same command given again;
-- the disk is full until the command has ended, and the same command given again;
-- the supervisor is killed, a file of the run is damaged, and the same command given
-  again. Where it refuses the file by its name, the file is restored.
+- the supervisor is killed, and the same command is run again;
+- the disk is full until the command has ended, and the same command is run again;
+- the supervisor is killed, a file of the run is damaged, and the same command is run
+  again. If the command fails and names the damaged file, the file is restored.
 
-Then the run is judged. ``launch``: metrics and checkpoints equal, bit for bit, those of
-a run that nobody disturbed. ``async``: every worker has taken all of its steps, no
-record is torn, no restart fell further behind than the last save (in pairs, where a
-worker takes over from a live one: none began again), and the averaged model is trained.
-No process may be left, and none may hang. Only what happened to a run that was judged
-sound is counted; a run that was not is written down as a failure.
+Then the run is checked. For ``launch``, metrics and checkpoints must equal those of an
+undisturbed run, bit for bit. For ``async``, every worker must have taken all of its
+steps, no record may be incomplete, and the averaged model must be trained. No restart
+may go back further than the last save; in pairs, where a restarted worker takes over
+from a live one, no worker may start again from step 0. No process may be left, and none
+may hang. Disturbances are counted only for runs that pass these checks; any other run
+is recorded as a failure.
 
 Run it from the repository's root, on Linux, as root or where unprivileged user
-namespaces are allowed: ``python -m benchmarks.soak --mode pairs --minutes 30``. Network
-and disk are namespaces of its own; nothing of the machine's is touched. Results of
-several commands add up in ``benchmarks/results/soak.json``, whose table is printed;
-``--show`` prints it alone.
+namespaces are allowed: ``python -m benchmarks.soak --mode pairs --minutes 30``. It uses
+private network and mount namespaces, and does not touch the machine's network or disks.
+Results of several commands add up in ``benchmarks/results/soak.json``, whose table is
+printed; ``--show`` only prints the table.
 """
 
 import argparse
@@ -65,16 +66,16 @@ PACE = 0.1
 IN_A_START = 0.25
 """Share of the restarts that are disturbed before a step is taken."""
 STUCK_AFTER = 60.0
-"""Seconds without a step after which a process hangs: the commands' default."""
+"""Seconds without a step after which a process counts as hung (the default)."""
 LATE = 1200.0
-"""Seconds without news after which a run, or what was done to it, counts as hung."""
+"""Timeout in seconds for a run's progress, and for noticing a disturbance."""
 DISK = 256 * 2**20
 _INSIDE = "BAGUA_JAX_SOAK"
 _NOTICED = re.compile(
     r"bagua-jax: (?:launch|async): process (\d+) \(.*?\) "
     r"(was killed by \w+|has made no progress|ended with exit status)"
 )
-SHARES = {  # of the kinds of disturbance, in each mode
+SHARES = {  # relative frequency of each kind of disturbance, in each mode
     "launch": {
         "killed": 26,
         "paused": 40,
@@ -126,7 +127,7 @@ class Plan(NamedTuple):
 
 
 def enter() -> None:
-    """Run this program again with its own network and mounts; return only there."""
+    """Restart this program with private network and mounts; only that run returns."""
     if _INSIDE in os.environ:
         subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
         return
@@ -175,7 +176,7 @@ def start(plan: Plan, output: Path) -> subprocess.Popen:
 
 
 def alive(output: Path) -> set[int]:
-    """Every process, whoever started it, that works on this output folder."""
+    """Return the ids of all live processes that work on this output folder."""
     found = set()
     for entry in Path("/proc").iterdir():
         if entry.name.isdecimal() and int(entry.name) != os.getpid():
@@ -190,7 +191,7 @@ def alive(output: Path) -> set[int]:
 
 
 def processes(launcher: subprocess.Popen) -> dict[int, int]:
-    """Find what a supervisor has started, by their places."""
+    """Return the ids of a supervisor's running children, by process index."""
     found = {}
     with contextlib.suppress(OSError):
         path = Path(f"/proc/{launcher.pid}/task/{launcher.pid}/children")
@@ -205,7 +206,7 @@ def processes(launcher: subprocess.Popen) -> dict[int, int]:
 
 
 def gone(pids: set[int], output: Path) -> float:
-    """Wait until processes are gone; the seconds it took."""
+    """Wait until the processes have ended; return the seconds that it took."""
     begun = time.monotonic()
     while left := pids & alive(output):
         if time.monotonic() - begun > LATE:
@@ -215,7 +216,7 @@ def gone(pids: set[int], output: Path) -> float:
 
 
 def records(output: Path) -> int:
-    """Metrics, or steps, written so far, of all workers."""
+    """Return the bytes of metrics and step records that all workers have written."""
     paths = [*output.glob("*/*/metrics.jsonl"), *output.glob("*/*/steps-*.jsonl")]
     sizes = 0
     for path in paths:
@@ -224,15 +225,16 @@ def records(output: Path) -> int:
     return sizes
 
 
-# --- what is done to it ---------------------------------------------------------------
+# --- disturbing a run -----------------------------------------------------------------
 
 
 class Soak:
     """One run, disturbed until it has finished.
 
     Attributes:
-        events: what was done, in order: ``what``, and ``noticed_s``, the seconds until
-            the supervisor said so, or until all had ended.
+        events: the disturbances, in order. Each has ``what``, its kind, and may have
+            ``noticed_s``, the seconds until the supervisor reported it or until all
+            processes had ended.
     """
 
     def __init__(self, plan: Plan, output: Path, rng: random.Random, until: float):
@@ -240,17 +242,18 @@ class Soak:
         self.log = output.with_suffix(".log")
         self.events: list[dict[str, Any]] = []
         self.launcher = start(plan, output)
-        self._waiting: list[tuple[int, float, dict]] = []  # to be noticed
+        # Disturbances that the supervisor has not reported yet.
+        self._waiting: list[tuple[int, float, dict]] = []
         self._read = 0
         self._backup: tuple[Path, bytes] | None = None
         self._moved, self._size = time.monotonic(), 0
-        self._hold = True  # let it first come further than this
+        self._hold = True  # do not disturb the run until it has made progress
 
     def run(self, span: float) -> None:
-        """Disturb it about every so many seconds; let it finish.
+        """Disturb the run about every ``span`` seconds, until it finishes.
 
         Raises:
-            Unsound: if it fails or hangs.
+            Unsound: if the run fails or hangs.
         """
         due = time.monotonic() + self.rng.uniform(0, 2 * span)
         while True:
@@ -259,7 +262,8 @@ class Soak:
             now = time.monotonic()
             status = self.launcher.poll()
             if status == 0:
-                for _, _, event in self._waiting:  # it was over before
+                # Drop disturbances that were not noticed before the run finished.
+                for _, _, event in self._waiting:
                     self.events.remove(event)
                 return
             if status is not None:
@@ -340,14 +344,15 @@ class Soak:
 
     def _begin(self) -> None:
         self._listen()
-        for _, _, event in self._waiting:  # nobody was left to say so
+        # Drop disturbances that the old supervisor did not report before it ended.
+        for _, _, event in self._waiting:
             self.events.remove(event)
         self._waiting.clear()
         self.launcher, self._moved = start(self.plan, self.output), time.monotonic()
         self._hold = self.rng.random() > IN_A_START
 
     def _fill(self) -> None:
-        """Leave no room, until the command has ended by itself."""
+        """Keep the disk full until the command has ended by itself."""
         filler, begun = self.output.parent / "filler", time.monotonic()
         try:
             with open(filler, "wb") as file, contextlib.suppress(OSError):
@@ -363,12 +368,12 @@ class Soak:
                     raise Unsound("the disk is full, and the command goes on.")
         finally:
             filler.unlink(missing_ok=True)
-        if self.launcher.returncode:  # else it had finished before
+        if self.launcher.returncode:  # 0: it finished before the disk was full
             self._note("disk full", noticed_s=time.monotonic() - begun)
             self._begin()
 
     def _damage(self, event: dict) -> None:
-        """Spoil a file that the next start reads."""
+        """Corrupt a file that the next start reads."""
         files = [
             path
             for path in [
@@ -392,13 +397,13 @@ class Soak:
         self._backup = (path, bytes(whole))
         if chosen is files and self.rng.random() < 0.7 and whole:
             whole[self.rng.randrange(len(whole))] ^= 1 << self.rng.randrange(8)
-        else:  # what was being written when the machine lost power
+        else:  # truncate, as if the machine lost power during a write
             del whole[-self.rng.randint(1, 40) :]
         path.write_bytes(whole)
         event["file"] = re.sub(r"\d+", "N", path.name)
 
     def _again(self, status: int) -> None:
-        """Go on after a command that has ended badly, as its user would."""
+        """If a failed command names the damaged file, restore it and run again."""
         said = self.log.read_text(errors="replace")[-6000:]
         if self._backup and str(self._backup[0]) in said:
             path, whole = self._backup
@@ -409,7 +414,7 @@ class Soak:
         raise Unsound(f"the command ended with status {status}.")
 
     def _listen(self) -> None:
-        """Read what the supervisor has noticed."""
+        """Read the supervisor's log, and note the failures that it reported."""
         with open(self.log, "rb") as file:
             file.seek(self._read)
             text = file.read()
@@ -426,7 +431,7 @@ class Soak:
                     self._waiting.remove(entry)
 
     def end(self) -> None:
-        """Leave no process, whatever happened."""
+        """Kill all remaining processes of the run."""
         self.launcher.kill()
         for pid in alive(self.output):
             with contextlib.suppress(ProcessLookupError):
@@ -447,11 +452,11 @@ def cut_a_connection(rng: random.Random) -> bool:
     return not re.search(rf"{re.escape(ours)} +{re.escape(theirs)}", left)
 
 
-# --- what has become of it ------------------------------------------------------------
+# --- checking a finished run ----------------------------------------------------------
 
 
 def differences(ours: Path, theirs: Path) -> list[str]:
-    """Name what differs between two runs: metrics, arrays of the last checkpoint."""
+    """List the differences between two runs, in metrics and the last checkpoint."""
     from bagua_jax.experiments.runs import checkpoint
 
     found = []
@@ -472,7 +477,7 @@ def differences(ours: Path, theirs: Path) -> list[str]:
 
 
 def lost(plan: Plan, output: Path) -> list[str]:
-    """Name what an asynchronous run has lost."""
+    """List the signs that an asynchronous run lost steps, records or progress."""
     (folder,) = output.glob("*/async-*")
     found = []
     for worker in range(plan.workers):
@@ -497,8 +502,9 @@ def lost(plan: Plan, output: Path) -> list[str]:
             found.append(f"worker {worker}: {models} bytes of models, {told} records")
     metrics = integrity.peek(folder / "metrics.jsonl")
     first, last = (metrics[k]["eval/distance_to_optimum"] for k in (0, -1))
-    # A worker that fell behind ends alone, and pulls all to the optimum of its own
-    # share of the data, which may be a quarter of the way back.
+    # The bound is loose, because a worker that fell behind takes its last steps alone.
+    # It pulls all models towards the optimum of its own data, which may be a quarter of
+    # the initial distance away.
     if not last < first / 3:
         found.append(f"distance to the optimum: {first} at first, {last} at the end")
     if plan.mode == "rounds" and not metrics[-1]["consensus/distance_sq"] < 1e-9:
@@ -510,7 +516,7 @@ def lost(plan: Plan, output: Path) -> list[str]:
 
 
 def add(path: Path, run: dict, failure: dict | None) -> dict:
-    """Add a run to what earlier commands have counted."""
+    """Append a run, or its failure, to the results file; return all results."""
     path.parent.mkdir(exist_ok=True)
     with open(path, "a+") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
@@ -525,7 +531,7 @@ def add(path: Path, run: dict, failure: dict | None) -> dict:
 
 
 def show(facts: dict, console: Console) -> None:
-    """Print what was done to all runs, and how soon it was noticed."""
+    """Print the disturbances of all runs, and how soon they were noticed."""
     rows: dict[tuple[str, str], list[float]] = {}
     counts: Counter[tuple[str, str]] = Counter()
     for run in facts["runs"]:
@@ -560,7 +566,7 @@ def show(facts: dict, console: Console) -> None:
 
 
 def summary(plan: Plan, soak: Soak, seconds: float) -> dict[str, Any]:
-    """Write down a run that was judged."""
+    """Return the record of a finished run, for the results file."""
     import jax
 
     found: dict[str, dict[str, Any]] = {}
@@ -582,7 +588,7 @@ def summary(plan: Plan, soak: Soak, seconds: float) -> dict[str, Any]:
 
 
 def plans(mode: str, steps: int, rng: random.Random) -> Iterator[Plan]:
-    """Name one run after the other."""
+    """Yield the plans of runs, without end."""
     while True:
         if mode == "launch":
             n = rng.choice((2, 3, 4))
@@ -594,7 +600,7 @@ def plans(mode: str, steps: int, rng: random.Random) -> Iterator[Plan]:
 
 
 def soak_runs(arguments, scratch: Path, console: Console) -> bool:
-    """Disturb runs until the time is over; say whether all were sound."""
+    """Disturb runs until the time is over; return whether all passed the checks."""
     rng = random.Random(arguments.seed)
     until = time.monotonic() + 60 * arguments.minutes
     whole: dict[tuple[str, int], Path] = {}
@@ -641,17 +647,21 @@ def soak_runs(arguments, scratch: Path, console: Console) -> bool:
 
 
 def main() -> None:
-    """Soak one mode, and print what all commands have counted so far."""
+    """Soak one mode, and print all results so far."""
     parser = argparse.ArgumentParser(description="Disturb runs of several processes")
     parser.add_argument("--mode", choices=SHARES, default="launch")
     parser.add_argument("--minutes", type=float, default=15.0)
-    parser.add_argument("--grace", type=float, default=4.0, help="to finish, of these")
-    parser.add_argument("--span", type=float, default=2.0, help="between two, in s")
-    parser.add_argument("--steps", type=int, default=0, help="of each run")
+    parser.add_argument(
+        "--grace", type=float, default=4.0, help="final minutes without disturbances"
+    )
+    parser.add_argument(
+        "--span", type=float, default=2.0, help="mean seconds between disturbances"
+    )
+    parser.add_argument("--steps", type=int, default=0, help="steps of each run")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--results", type=Path, default=RESULTS)
-    parser.add_argument("--keep", help="a folder for what is left of a failed run")
-    parser.add_argument("--show", action="store_true", help="print the table alone")
+    parser.add_argument("--keep", help="a folder for the files of a failed run")
+    parser.add_argument("--show", action="store_true", help="only print the table")
     arguments = parser.parse_args()
     console = Console(width=110)
     if arguments.show:

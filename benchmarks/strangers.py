@@ -2,23 +2,24 @@
 
 Two workers of pair gossip run on this machine's loopback, each a process that may open
 1,024 files. They exchange a small model as often as they can and save it again and
-again. Another process, which does not know their secret (but for the kind ``silent``),
-attacks the addresses of both; it needs the same cores, too:
+again. Another process, which does not know their secret (except in the kind
+``silent``), attacks the addresses of both. It also competes with them for the cores.
+The kinds of attack are:
 
-- ``idle``: connections that say nothing, and are opened again when they are closed.
+- ``idle``: connections that send nothing, and are opened again when they are closed.
 - ``half-open``: the same, and the client has closed its sending side.
-- ``slow``: a right handshake, one byte a second.
+- ``slow``: a valid handshake, at one byte per second.
 - ``flood``: connections that are opened and closed as fast as possible.
 - ``huge``: frames that claim to have 2^62 bytes, and frames that are just legal but
   never end.
 - ``replayed``: the first messages of a peer's own handshake, recorded and sent again.
-- ``wrong-key``: ZeroMQ clients with keys of their own.
-- ``silent``: ZeroMQ clients that know the secret and say nothing.
+- ``wrong-key``: ZeroMQ clients with their own keys.
+- ``silent``: ZeroMQ clients that know the secret and send nothing.
 
 ``python -m benchmarks.strangers --before 2ad59cb`` measures the working tree and an
 older commit in turn (Linux, some minutes), prints a table and writes
-``benchmarks/results/strangers.json``. It ends with status 1 if a save failed, or if an
-attack left less than half of the exchanges.
+``benchmarks/results/strangers.json``. It exits with status 1 if a save failed, or if an
+attack cut the rate of exchanges to less than half.
 """
 
 import argparse
@@ -42,15 +43,15 @@ ROOT = Path(__file__).parents[1]
 RESULTS = Path(__file__).parent / "results" / "strangers.json"
 SECRET = bytes(range(32))
 SIZE = 10_000  # parameters, in float32
-FILES = 1024  # that a worker may open
-LEAST = 0.5  # of the exchanges without an attack
+FILES = 1024  # number of files that a worker may open
+LEAST = 0.5  # share of the normal rate of exchanges that must remain in an attack
 
 
 # --- one worker -----------------------------------------------------------------------
 
 
 def work(worker: int, addresses: list[str], files: int) -> NoReturn:
-    """Exchange and save until killed; print what has been done by now."""
+    """Exchange and save until killed; print the counts after each save."""
     resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
     import jax.numpy as jnp
 
@@ -58,7 +59,7 @@ def work(worker: int, addresses: list[str], files: int) -> NoReturn:
 
     try:
         from bagua_jax.experiments.runs.checkpoint import save_worker
-    except ImportError:  # what an older commit has
+    except ImportError:  # older commits have this function under another name
         from bagua_jax.experiments.saves import (  # pyright: ignore[reportMissingImports]
             save,
         )
@@ -87,7 +88,7 @@ def work(worker: int, addresses: list[str], files: int) -> NoReturn:
 # --- attacks --------------------------------------------------------------------------
 
 GREETING = (
-    b"\xff\0\0\0\0\0\0\0\x01\x7f\x03\x01CURVE".ljust(64, b"\0")  # of ZMTP 3.1
+    b"\xff\0\0\0\0\0\0\0\x01\x7f\x03\x01CURVE".ljust(64, b"\0")  # ZMTP 3.1 greeting
 )
 
 
@@ -186,7 +187,7 @@ def _flood(addresses: list[str]) -> NoReturn:
 
 
 def _clients(addresses: list[str], count: int, secret: bytes | None) -> NoReturn:
-    """Open many ZeroMQ connections that say nothing, with a secret or without."""
+    """Open many ZeroMQ connections that send nothing, with or without the secret."""
     import zmq
 
     from bagua_jax.asynchrony import transport
@@ -205,7 +206,7 @@ def _clients(addresses: list[str], count: int, secret: bytes | None) -> NoReturn
 
 
 def attack(kind: str, addresses: list[str], count: int) -> None:
-    """Attack until killed, with so many connections."""
+    """Attack until killed, with ``count`` connections."""
     if kind == "flood":
         _flood(addresses)
     if kind in ("wrong-key", "silent"):
@@ -239,7 +240,7 @@ KINDS = (
 
 
 def start(tree: Path, *arguments: Any, **options: Any) -> subprocess.Popen:
-    """Start this program in another role, with the package of a tree."""
+    """Start this program in another role, with the package of a checkout."""
     links = f"{tree}{os.pathsep}{ROOT}"
     own = os.environ | {"PYTHONPATH": links, "JAX_PLATFORMS": "cpu"}
     return subprocess.Popen(
@@ -252,7 +253,7 @@ def start(tree: Path, *arguments: Any, **options: Any) -> subprocess.Popen:
 
 
 class Workers:
-    """Two workers with the package of a tree; on leaving they are killed."""
+    """Two workers that use the package of a checkout; they are killed on exit."""
 
     def __init__(self, tree: Path):
         with _port() as first, _port() as second:
@@ -291,25 +292,25 @@ class Workers:
             self._newest[worker] = json.loads(line)
 
     def both(self, name: str) -> list[int]:
-        """What each worker has done by now."""
+        """Return the latest value of a counter for both workers."""
         return [own.get(name, 0) for own in self._newest]
 
     def rate(self, seconds: float) -> float:
-        """Count exchanges for a while; return those per second."""
+        """Count exchanges for a while; return the exchanges per second."""
         before, begun = min(self.both("exchanges")), time.monotonic()
         time.sleep(seconds)
         return (min(self.both("exchanges")) - before) / (time.monotonic() - begun)
 
 
 def measure(tree: Path, arguments: argparse.Namespace) -> list[dict[str, Any]]:
-    """Attack the same two workers in each way, with calm before each attack."""
+    """Attack the same two workers in each way, and measure a baseline before each."""
     rows = []
     with Workers(tree) as workers:
         for kind in arguments.kinds:
             calm = workers.rate(arguments.seconds)
             saved, failed = sum(workers.both("saved")), sum(workers.both("failed"))
             given = "--attack", kind, "--addresses", *workers.addresses
-            # By today's code in both cases: only the workers are under test.
+            # The attacker always uses the current code; only the workers are compared.
             attacker = start(
                 ROOT, *given, "--count", arguments.count, stderr=subprocess.DEVNULL
             )
@@ -345,9 +346,11 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--before", default="", help="a commit to compare with")
     parser.add_argument("--kinds", nargs="+", default=KINDS, choices=KINDS)
-    parser.add_argument("--count", type=int, default=2200, help="connections")
-    parser.add_argument("--settle", type=float, default=4.0, help="seconds")
-    parser.add_argument("--seconds", type=float, default=5.0, help="that count")
+    parser.add_argument("--count", type=int, default=2200, help="number of connections")
+    parser.add_argument(
+        "--settle", type=float, default=4.0, help="seconds of attack before measuring"
+    )
+    parser.add_argument("--seconds", type=float, default=5.0, help="seconds to measure")
     parser.add_argument("--repeats", type=int, default=2)
     parser.add_argument("--worker", type=int, help=argparse.SUPPRESS)
     parser.add_argument("--attack", help=argparse.SUPPRESS)

@@ -1,16 +1,17 @@
-"""Speed of workers with virtual clocks: events per second, against loops.
+"""Speed of `virtual.simulate` in events per second, against Python loops.
 
 ``python benchmarks/virtual_time.py`` trains a 1,000-dimensional logistic regression by
-asynchronous SGD, whose jobs take 1 + Exp(1), 8 rows of its own on each worker:
+asynchronous SGD. Each worker has 8 rows of data, and a job takes 1 + Exp(1) seconds. It
+compares three implementations:
 
 - bagua_jax: a schedule made beforehand and one compiled program (``virtual.simulate``);
 - plain loop: a heap of finish times, a jitted gradient, and plain Python;
 - best loop: data split beforehand, one jitted call for gradient and update.
 
 All do the same updates in the same order, which is checked. An event is one message: a
-gradient and an update. What is compared is events per second of processor time in
-interleaved repeats of one run (medians), without compilation; the host's time for the
-schedule is shown by itself. Prints a Markdown table, and writes
+gradient and an update. The table compares events per second of CPU time, without
+compilation, as medians of interleaved repeats. The host's time to compute the schedule
+is shown separately. Prints a Markdown table, and writes
 benchmarks/results/virtual_time.json.
 """
 
@@ -36,12 +37,12 @@ RESULT = Path(__file__).parent / "results" / "virtual_time.json"
 
 
 def loss(x, features, labels):
-    """Judge a logistic regression on one worker's rows."""
+    """Return the regularized logistic loss on one worker's rows."""
     return jnp.log1p(jnp.exp(-labels * (features @ x))).mean() + 0.5e-3 * (x**2).sum()
 
 
 def sides(n: int, events: int, short: int):
-    """Make what is timed: name -> (what runs it, events); and the host's seconds."""
+    """Return {name: (function to time, events)}, and the seconds of scheduling."""
     rng = np.random.default_rng(7)
     features = jnp.asarray(rng.standard_normal((n, ROWS, DIM)) / DIM**0.5, jnp.float32)
     labels = jnp.asarray(np.sign(rng.standard_normal((n, ROWS))), jnp.float32)
@@ -89,7 +90,7 @@ def sides(n: int, events: int, short: int):
     def best(x, read, worker):
         return fused(x, read, *split[worker])
 
-    # The same models: the longest of the loops against a schedule as long.
+    # Check that the best loop and a schedule of the same length give the same model.
     few = jax.tree.map(jnp.asarray, virtual.turns(schedule.first(short)))
     same = ours(few, features, labels)
     np.testing.assert_allclose(same, in_order(best, short), atol=1e-6)
@@ -101,7 +102,7 @@ def sides(n: int, events: int, short: int):
 
 
 def measure(n: int, events: int, repeats: int) -> dict:
-    """Time all sides, one after the other, several times."""
+    """Time all implementations, one after the other, several times."""
     found, host = sides(n, events, short=4000)
     rates = {name: [] for name in found}
     for _ in range(repeats):
@@ -113,7 +114,7 @@ def measure(n: int, events: int, repeats: int) -> dict:
 
 
 def markdown(rows: list[dict]) -> str:
-    """Write the table."""
+    """Return the rows as a Markdown table."""
     names = list(rows[0]["events_per_s"])
     ratios = [f"ours / {name}" for name in names[1:]]
     heads = ["workers", *names, *ratios, "s to schedule 100,000"]

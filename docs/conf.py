@@ -45,7 +45,8 @@ html_theme = "furo"
 html_title = f"bagua_jax {release}"
 html_static_path = ["_static"]
 html_css_files = ["site.css"]
-mathjax_path = "mathjax.js"  # es5/tex-svg-full.js of MathJax 3.2.2: needs no other file
+# This is es5/tex-svg-full.js of MathJax 3.2.2, which needs no other file.
+mathjax_path = "mathjax.js"
 
 SIDEBAR = {
     "Start": "install tutorials/first_transform tutorials/first_comparison "
@@ -72,7 +73,7 @@ autodoc_member_order = "bysource"
 autodoc_typehints = "signature"
 autodoc_preserve_defaults = True
 napoleon_numpy_docstring = False
-napoleon_use_ivar = True  # else attributes of a tuple are described twice
+napoleon_use_ivar = True  # otherwise a NamedTuple's attributes are listed twice
 napoleon_custom_sections = [
     "Communication",
     "State",
@@ -87,7 +88,7 @@ napoleon_custom_sections = [
 
 
 def described_before() -> dict[str, str]:
-    """List the names that each API page leaves to an earlier one."""
+    """For each API page, list the names that an earlier page already describes."""
     text = Path(__file__).with_name("api.md").read_text("utf-8")
     listed = re.findall(r"^   (bagua_jax[\w.]*)$", text, re.MULTILINE)
     pages = dict.fromkeys(importlib.import_module(name) for name in listed)
@@ -156,7 +157,7 @@ def finish(app: object, error: Exception | None) -> None:
 
 
 def setup(app: object) -> None:
-    """Make what is generated before Sphinx looks for pages."""
+    """Register the hooks that generate pages and finish the site."""
     app.connect("builder-inited", write_commands)
     app.connect("source-read", add_contents)
     app.connect("build-finished", finish)

@@ -1,1 +1,1 @@
-"""Benchmarks on real shaped networks: one namespace and one network card per worker."""
+"""Benchmarks on real rate-limited networks, with one network namespace per worker."""

@@ -1,9 +1,9 @@
-"""Steps without a network: their compute time, and the exchanges to price.
+"""Time the compute of steps without a network, and predict their exchange time.
 
-A side like :mod:`benchmarks.network.ours`, with the same cases, for
-:mod:`benchmarks.network.predicted`. Collectives are compiled as copies of what they
-would send; the programs are otherwise the same. So the compute of a step is timed
-without a network, and its exchanges are priced from the compiled program.
+This module is a variant of :mod:`benchmarks.network.ours`, with the same cases, for
+:mod:`benchmarks.network.predicted`. Each collective is compiled as a local copy of its
+operands; the programs are otherwise the same. So the compute of a step is timed without
+a network, and the time of its exchanges is predicted from the compiled program.
 """
 
 import contextlib
@@ -21,7 +21,7 @@ CASES = {
     for name, case in ours.CASES.items()
     if name not in ours.LOSSES.values()
 }
-# Some are others where the network is fast.
+# Some cases use other options on the unshaped network; add these as separate cases.
 UNSHAPED = {f"{k}, unshaped": k for k in CASES if ours.CASES[k].unshaped}
 CASES |= {
     name: CASES[k]._replace(**ours.CASES[k].unshaped) for name, k in UNSHAPED.items()
@@ -38,20 +38,20 @@ _EXCHANGES = (
 
 
 class Part(NamedTuple):
-    """One program of a step, in seconds."""
+    """One program of a step, with its duration in seconds."""
 
     kind: str  # "compute" or "exchange"
     seconds: float
-    busy: float = 0.0  # of an exchange: seconds in which the processor works for it
+    busy: float = 0.0  # CPU seconds that an exchange uses
     reads: tuple[int, ...] = ()
     makes: tuple[int, ...] = ()
 
 
 def finish(parts: Sequence[Part]) -> float:
-    """Follow parts as `programs.split` runs them; return the seconds that they take.
+    """Simulate how `programs.split` runs the parts; return the total seconds.
 
-    Exchanges run on a thread of their own, one after the other, each when its operands
-    are there. While the processor works for them it computes nothing.
+    Exchanges run one after the other on a separate thread, each as soon as its operands
+    are ready. The CPU time of an exchange delays the compute.
     """
     compute = exchange = 0.0  # when each thread is free
     ready: dict[int, float] = {}
@@ -72,7 +72,7 @@ class _Ran(NamedTuple):
     kind: str
     lower: Callable[[], Any]
     key: Any
-    seconds: float  # of the processor, since the program before it
+    seconds: float  # CPU time since the previous program ended
     reads: tuple[int, ...]
     makes: tuple[int, ...]
 
@@ -83,7 +83,8 @@ class Alone(ours.Lockstep):
     def __init__(self, case: ours.Case, images: problem.Images) -> None:
         super().__init__(case, images)
         self._calls: list[list[_Ran]] = []
-        self._runs: list[list[list[_Ran]]] = []  # the calls of each, but the first
+        # The calls that each use of `steps` made, except the first use, which compiles.
+        self._runs: list[list[list[_Ran]]] = []
         self._in_parts = case.split
         step: Any = self._step
         self._since = 0.0
@@ -104,7 +105,7 @@ class Alone(ours.Lockstep):
         self._step = whole
 
     def steps(self, count: int) -> list[float]:
-        """Run steps, and remember what each program took once all are compiled."""
+        """Run steps; record each program's time, except in the first call."""
         first, self._calls = not self._calls, []
         seconds = super().steps(count)
         if not first:
@@ -112,12 +113,12 @@ class Alone(ours.Lockstep):
         return seconds
 
     def _spent(self) -> float:
-        """Return the processor's seconds since the last call, whatever else runs."""
+        """Return this process's CPU seconds since the last call."""
         before, self._since = self._since, time.process_time()
         return self._since - before
 
     def _noting(self, planner: Any) -> Any:
-        """Return a planner whose programs note their runs."""
+        """Return a planner whose programs record their run times."""
 
         def plan(leaves):
             programs, step = planner.plan(leaves)
@@ -128,7 +129,7 @@ class Alone(ours.Lockstep):
         return SimpleNamespace(plan=plan, traced=planner.traced)
 
     def _noted(self, program: Any) -> Any:
-        """Let a program of several note its runs."""
+        """Wrap one program of a split step so that it records its run times."""
 
         def run(*args):
             out = self._jax.block_until_ready(program.run(*args))
@@ -143,16 +144,18 @@ class Alone(ours.Lockstep):
     def predict(
         self, steps: int, files: Mapping[str, str], unlimited: str
     ) -> dict[str, dict[str, float]]:
-        """Predict a step's time on networks, in ms, and what it consists of.
+        """Predict a step's total, compute and exchange time on networks, in ms.
 
         Args:
-            steps: of a period, which has been run several times; their mean counts.
-            files: of the networks, by their names in the lab.
-            unlimited: file of the one on which only the processor limits exchanges.
+            steps: number of steps in a period, which must have been run several times.
+                The result is the mean over these steps.
+            files: the calibration file of each network, by its name in the lab.
+            unlimited: the file of the network on which only the CPU limits exchanges.
         """
         from bagua_jax import network, wire
 
-        calls = [  # the same programs in each: the median of each one's seconds
+        # Every repeat runs the same programs; take each program's median time.
+        calls = [
             [
                 same[0]._replace(seconds=statistics.median(r.seconds for r in same))
                 for same in zip(*repeats, strict=True)
@@ -164,7 +167,7 @@ class Alone(ours.Lockstep):
             for ran in (ran for call in calls for ran in call):
                 if ran.kind == "exchange" and ran.key not in sent:
                     sent[ran.key] = wire.count(ran.lower().compile())
-        # More workers than cores take turns.
+        # If there are more workers than cores, they share the cores and run slower.
         turns = max(1.0, process.workers() / len(os.sched_getaffinity(0)))
         free, found = network.load(unlimited, process.workers()), {}
         for name, path in files.items():
@@ -214,7 +217,7 @@ def _struct(x: Any) -> Any:
 
 
 def trainer(case: ours.Case, images: problem.Images) -> Alone:
-    """Start a case."""
+    """Make the trainer of a case."""
     return Alone(case, images)
 
 
@@ -228,7 +231,8 @@ def connect() -> None:
     from bagua_jax import processes
 
     ours.connect()
-    # Programs from JAX's cache may exchange in another order. These do not exchange.
+    # Programs from JAX's cache may run their collectives in another order. The cache is
+    # safe here, because these programs have no collectives.
     jax.config.update("jax_enable_compilation_cache", True)
     processes.require_own_programs = lambda caller: None
     _lower(_copy)
@@ -236,14 +240,14 @@ def connect() -> None:
 
 @contextlib.contextmanager
 def _exchanges() -> Iterator[None]:
-    """Compile collectives as what they are."""
+    """Compile real collectives inside this context, instead of copies."""
     _lower(None)
     yield
     _lower(_copy)
 
 
 def _lower(function: Callable | None) -> None:
-    """Compile every collective as a function; ``None``: as what it is."""
+    """Lower each collective as ``function(primitive)``; ``None`` undoes this."""
     import jax
     from jax._src.lax import parallel
     from jax.interpreters import mlir
@@ -259,7 +263,7 @@ def _lower(function: Callable | None) -> None:
 
 
 def _copy(primitive: Any) -> Callable:
-    """Return as many bytes as an exchange does, out of those that it is given."""
+    """Return a function that copies a collective's operands into its result shape."""
     import jax.numpy as jnp
 
     from bagua_jax._internal.fusion import no_fuse

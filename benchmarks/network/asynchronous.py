@@ -11,11 +11,11 @@ CASES = {"asynchronous averaging": Case("async_model_average", {"local_steps": 1
 class Asynchronous:
     """Local steps that wait for nobody, while a thread averages models.
 
-    Rounds end with the last step, and the wait for that is counted; so a measurement
-    has many steps.
+    After the last step the workers wait for the last round of averaging, and this wait
+    is included in the time. A measurement therefore uses many steps.
     """
 
-    steps_at_once = 25  # for one of the others
+    steps_at_once = 25  # steps to take per step that is requested
 
     def __init__(self, case: Case, images: problem.Images) -> None:
         import jax
@@ -43,7 +43,7 @@ class Asynchronous:
         self._local = local
 
     def steps(self, count: int) -> list[float]:
-        """Train; return the seconds of each step, the last wait spread over them."""
+        """Train; return the seconds of each step, plus its share of the final wait."""
         seconds = []
         with self._rounds(self._replica, self._tx, self._workers):
             for _ in range(count):
@@ -62,10 +62,10 @@ class Asynchronous:
 
 
 def trainer(case: Case, images: problem.Images) -> Asynchronous:
-    """Start a case."""
+    """Make the trainer of a case."""
     return Asynchronous(case, images)
 
 
 def connect() -> None:
-    """Join the other workers; a thread more, as rounds hold one while steps go on."""
+    """Join the other workers, with one extra thread for the background rounds."""
     process.connect_jax(threads=2, port=200)

@@ -3,10 +3,10 @@
 ``python -m benchmarks.network.collectives --network 100mbit`` times XLA's collectives
 over gloo on four processes: all-to-all at once, in the rounds of `programs.split`, and
 as n-1 permutes that carry the same rows; float16 sums against an exchange of bit-cast
-halves; messages of several sizes. An exchange is timed three times in a row, as a token
-bucket that was idle gives 10 ms away. "Ideal" is what a card of the stated rate needs
-for the bytes alone, at the 95.5 % of it that TCP leaves. Writes
-benchmarks/results/collectives.json.
+halves; messages of several sizes. An exchange is timed three times in a row, because an
+idle token bucket lets 10 ms of traffic pass without delay. "Ideal" is the time that a
+network card needs for the bytes alone, at the 95.5 % of its rate that is left after
+TCP's overhead. Writes benchmarks/results/collectives.json.
 """
 
 import argparse
@@ -22,7 +22,7 @@ from rich.table import Table
 from benchmarks.network import lab, machine, process
 
 N, GOODPUT, IN_A_ROW = 4, 0.955, 3
-MESSAGE_BYTES = 2**16  # of a round
+MESSAGE_BYTES = 2**16  # size of a message in one round
 RESULTS = Path(__file__).parents[1] / "results" / "collectives.json"
 SIZES = (1 << 18, 1 << 20, 1 << 22)  # bytes of one worker's operand
 # Bytes that a worker sends, per byte of its operand.
@@ -41,7 +41,7 @@ SENT = {
 
 
 def work(repeats: int) -> None:
-    """Be one of the workers: time everything, print it as JSON."""
+    """Run as one worker: time all operations, and print the times as JSON."""
     process.connect_jax(threads=1)
     import jax.numpy as jnp
     import numpy as np
@@ -53,7 +53,7 @@ def work(repeats: int) -> None:
     workers, axis = Workers.devices(), "workers"
 
     def rotations(rows):
-        """Send row k to worker k, one distance after the other."""
+        """Send row k to worker k, with one permute per distance between workers."""
         index = lax.axis_index(axis)
         out = [jnp.take(rows, index, axis=0)]
         for d in range(1, N):

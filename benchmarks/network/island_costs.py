@@ -1,7 +1,7 @@
-"""What islands cost: a version, the hub, exchanges during steps, and a large model.
+"""Measure islands: time per version, hub throughput, overlap, and a large model.
 
-Learners and the hub are processes of their own. `overlap` runs on the lab's network of
-100 Mbit/s, the other parts on loopback. `large` needs 8 GB of memory.
+Each learner and the hub run in separate processes. `overlap` runs on the lab's network
+of 100 Mbit/s, the other parts on loopback. `large` needs 8 GB of memory.
 """
 
 import argparse
@@ -77,9 +77,9 @@ def exchanging(k: int, store: str) -> dict:
 
 
 def transferring(k: int, address: str, size: int, turns: int) -> dict:
-    """Write so many bytes, wait for the other learner's, and read them."""
+    """Write ``size`` bytes, then wait for the other learner's bytes and read them."""
     store, data, ends = open_store(address), os.urandom(size), []
-    for turn in range(1000, 1001 + turns):  # an island has the place 0
+    for turn in range(1000, 1001 + turns):  # an island already uses the prefix 0
         store.put(f"{turn}/{k}", data, once=True)
         store.names(str(turn), [str(k)], 60.0)
         assert len(store.get(f"{turn}/{1 - k}")) == len(data)
@@ -92,7 +92,7 @@ def pacing(k: int, store: str, step_s: float, options: dict) -> dict:
     params, calls = [jnp.ones(200_000) for _ in range(10)], []
     options = PATIENT | {"local_steps": 20, "first_quorum": 2} | options
     with Island(store, params, learner=k, **options) as island:
-        while island.version < 1:  # compiles
+        while island.version < 1:  # the first round compiles
             time.sleep(step_s)
             island.step(island.params)
         for _ in range(5 * 20):
@@ -139,7 +139,8 @@ def training(k: int, store: str, fragments: int) -> dict:
             calls.append(time.perf_counter() - begun)
             losses.append(float(value))
     return found | {
-        "exchange_s": sum(calls[4:8]),  # compiled, and without a saved state
+        # The second round, which neither compiles nor saves a state.
+        "exchange_s": sum(calls[4:8]),
         "host_buffer_copies": tracemalloc.get_traced_memory()[1] / size,
         "process_copies": peak(),
         "first_loss": losses[0],

@@ -1,7 +1,8 @@
 """Four learners of unequal speed on 100 Mbit/s, one of which is killed every minute.
 
-Islands, DiLoCo in lockstep and data parallelism train the same model of characters for
-the same time. Goodput is measured, and predicted by `virtual`.
+Islands, DiLoCo in lockstep and data parallelism train the same character-level model
+for the same time. Goodput (the share of possible steps that reach the model) is
+measured, and predicted by `virtual`.
 
 Steps, messages, deaths and recovery are real. Two durations are emulated, because all
 learners share the cores of one host: the speed of a machine, by a sleep before each
@@ -86,7 +87,7 @@ def load(path: Path) -> list[np.ndarray]:
 
 
 def ready(folder: Path, life: int) -> None:
-    """Say that this process has compiled its step, and wait until it is needed."""
+    """Signal that this process has compiled its step, and wait until it is needed."""
     (folder / f"ready.{life}.{process.worker()}").touch()
     while not (folder / f"start.{life}").exists():
         time.sleep(0.05)
@@ -102,7 +103,7 @@ def on_island(folder: Path, life: int, method: str, store: str) -> None:
     state = INNER.init(options["params"])
     jax.block_until_ready(local_step(options["params"], state, draw(text, 0)))
     if life:
-        with Island(folder / f"rehearsal.{life}", **options):  # fills the cache
+        with Island(folder / f"rehearsal.{life}", **options):  # fills the compile cache
             pass
         ready(folder, life)
     with Island(store, **options) as island:
@@ -137,7 +138,8 @@ def in_lockstep(folder: Path, life: int, method: str) -> None:
         own = draw(text, (0, me, step))
         return process.global_array(own, workers.spec, workers.mesh)
 
-    def is_saved(x) -> bool:  # this compressor draws no random numbers
+    # Random keys need not be saved, because this compressor draws no random numbers.
+    def is_saved(x) -> bool:
         return not jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
 
     first = first_params()
@@ -175,7 +177,7 @@ def last_checkpoint(folder: Path) -> int:
 
 
 def deaths(seconds: float) -> list[tuple[int, int]]:
-    """Return the time and the learner of each."""
+    """Return the time of each death, and the learner that is killed."""
     return [(at, (k + 1) % N) for k, at in enumerate(range(30, int(seconds), 60))]
 
 
@@ -249,8 +251,8 @@ def compute_s(text: np.ndarray) -> float:
 def predict(method: str, found: dict, restart_s: float | None) -> int:
     """Predict the useful steps; without deaths if ``restart_s`` is ``None``.
 
-    A job of `virtual.quorum` is the steps between two safe models. The job during which
-    its learner dies starts again after the restart.
+    A job of `virtual.quorum` consists of the steps between two models that survive a
+    death. If a learner dies during a job, that job starts again after the restart.
     """
     size, every = sum(map(np.prod, SHAPES)), SAFE_EVERY[method]
     move = CODEC.facts.payload_bytes(jnp.zeros(size))
@@ -303,8 +305,10 @@ def show(found: dict, figure: Path) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     add, results = parser.add_argument, ROOT / "benchmarks" / "results"
-    add("--methods", nargs="*", choices=SAFE_EVERY, help="none: show stored results")
-    add("--seconds", type=float, default=120.0, help="of training, for each method")
+    add(
+        "--methods", nargs="*", choices=SAFE_EVERY, help="if empty, show stored results"
+    )
+    add("--seconds", type=float, default=120.0, help="training time per method")
     add("--out", type=Path, default=results / "island_deaths.json")
     add("--figure", type=Path, default=ROOT / "experiments" / "figures" / "islands.png")
     add("--call", type=json.loads, help=argparse.SUPPRESS)

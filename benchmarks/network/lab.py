@@ -1,10 +1,11 @@
-"""The lab: namespaces joined by a bridge, each with a shaped network card of its own.
+"""The lab: namespaces joined by a bridge, each with a rate-limited network card.
 
 Every worker runs in a network namespace whose ``eth0`` leads to one bridge. A token
-bucket stands at both ends of each link, so that a worker has a full-duplex card of the
-stated rate and what many send to one is limited, too. All of it lives inside private
-network, mount and process namespaces: nothing of the machine's own network is touched,
-and everything is removed when the process that :func:`enter` started ends.
+bucket limits ("shapes") both ends of each link. So a worker has a full-duplex card of
+the stated rate, and the total traffic that it receives from several workers is limited,
+too. Everything exists inside private network, mount and process namespaces: nothing of
+the machine's own network is touched, and everything is removed when the process that
+:func:`enter` started ends.
 
 ::
 
@@ -14,8 +15,9 @@ and everything is removed when the process that :func:`enter` started ends.
         outputs = network.run([sys.executable, "-m", "my_worker"])
 
 Workers find ``WORKER``, ``WORKERS`` and ``COORDINATOR`` in their environment. Their
-hosts file maps the machine's name to the address of their own ``eth0``: that is what
-gloo binds to, and with the usual file it would bind to loopback, unshaped.
+hosts file maps the machine's name to the address of their own ``eth0``, because gloo
+binds to that address. With the usual file gloo would bind to loopback, which has no
+rate limit.
 """
 
 import contextlib
@@ -34,7 +36,7 @@ from typing import NamedTuple, NoReturn
 
 __all__ = ["NETWORKS", "SKIPPED", "Lab", "LabError", "Network", "enter", "missing"]
 
-SKIPPED = 77  # exit status where the lab cannot be built here, as automake's
+SKIPPED = 77  # exit status if the lab cannot be built; automake's code for "skipped"
 # Any namespace may use Reno. BBR's rate on links this short differs by 5 % from run to
 # run, Reno's by 0.2 %.
 CONGESTION_CONTROL = "reno"
@@ -46,7 +48,7 @@ _SWITCH = str(Path(__file__).parent / "switch.py")
 
 
 class Network(NamedTuple):
-    """What every worker's link can do, in each direction."""
+    """The rate and delay of every worker's link, in each direction."""
 
     name: str
     rate: float | None = None  # Mbit/s; None is unshaped
@@ -65,13 +67,13 @@ NETWORKS = {
 
 
 class LabError(RuntimeError):
-    """A network that is not what its name says, or a worker that failed."""
+    """A network does not have its configured rate or delay, or a worker failed."""
 
 
 def enter() -> None:
-    """Run this program again inside private namespaces; return only there.
+    """Restart this program inside private namespaces; only the new run returns.
 
-    Where that is not possible, the program ends with status :data:`SKIPPED` and a
+    If that is not possible, the program exits with status :data:`SKIPPED` and a
     message that says what is missing.
     """
     if os.environ.get(_INSIDE) == "1":
@@ -88,7 +90,7 @@ def enter() -> None:
 
 
 def missing() -> str | None:
-    """Say why the lab cannot be built here; ``None`` where it can."""
+    """Return why the lab cannot be built here, or ``None`` if it can."""
     for program in ("ip", "tc", "unshare", "mount"):
         if shutil.which(program) is None:
             return (
@@ -110,7 +112,7 @@ def missing() -> str | None:
 
 
 def _private() -> list[str]:
-    """Command that runs another one as the first process of private namespaces."""
+    """Return the prefix that runs a command as process 1 of private namespaces."""
     options = ["--net", "--mount", "--pid", "--fork", "--kill-child"]
     if os.geteuid():
         options.append("--map-root-user")
@@ -130,7 +132,7 @@ def _sh(*command: str) -> None:
 
 
 def _has_netem() -> bool:
-    """Try whether the kernel can delay frames."""
+    """Return whether the kernel has netem, which delays frames."""
     trial = ["tc", "qdisc", "add", "dev", "lo", "root", "netem", "delay", "0ms"]
     has = subprocess.run(trial, capture_output=True).returncode == 0
     if has:
@@ -143,7 +145,7 @@ class Lab:
 
     Attributes:
         n: number of workers.
-        network: what their links can do.
+        network: the rate and delay of their links.
     """
 
     def __init__(self, n: int, network: Network) -> None:
@@ -183,7 +185,7 @@ class Lab:
             _sh(*inside, "link", "set", "eth0", "up")
             within = ["ip", "netns", "exec", f"lab{i}"]
             _sh(*within, "sh", "-c", f"echo {CONGESTION_CONTROL} > {_CONTROL}")
-            self._shape(within, "eth0")  # what it sends
+            self._shape(within, "eth0")  # limits the worker's outgoing traffic
 
     def _connect_by_bridge(self) -> None:
         _sh("ip", "link", "add", "labbr", "type", "bridge")
@@ -192,7 +194,7 @@ class Lab:
             pair = ["type", "veth", "peer", "name", "eth0", "netns", f"lab{i}"]
             _sh("ip", "link", "add", f"lab{i}", *pair)
             _sh("ip", "link", "set", f"lab{i}", "master", "labbr", "up")
-            self._shape([], f"lab{i}")  # what it receives
+            self._shape([], f"lab{i}")  # limits the worker's incoming traffic
 
     def _connect_by_switch(self) -> None:
         names = [f"lab{i}" for i in range(self.n)]
@@ -229,7 +231,8 @@ class Lab:
             process.kill()  # jax.distributed traps SIGTERM
         for process in self._running:
             process.wait()
-        for i in range(self.n):  # a namespace takes its eth0 along, and that its peer
+        # Deleting a namespace also deletes its eth0 and the peer of that eth0.
+        for i in range(self.n):
             subprocess.run(["ip", "netns", "del", f"lab{i}"], capture_output=True)
             subprocess.run(["ip", "link", "del", f"lab{i}"], capture_output=True)
         subprocess.run(["ip", "link", "del", "labbr"], capture_output=True)
@@ -266,15 +269,16 @@ class Lab:
         command: Sequence[str] | Callable[[int], Sequence[str]],
         timeout: float = 600,
     ) -> list[dict]:
-        """Run a command as every worker, and give the JSON object each printed.
+        """Run a command as every worker, and return the JSON object each printed.
 
         Args:
-            command: the words, or a function of the worker that gives them.
-            timeout: seconds after which all are killed.
+            command: the command's arguments, or a function that returns them for a
+                worker's index.
+            timeout: seconds after which all workers are killed.
 
         Raises:
-            LabError: where one failed or printed no line that is a JSON object, with
-                the end of what it wrote; the others are killed.
+            LabError: if a worker failed or printed no line that is a JSON object. The
+                error has the end of that worker's output; the others are killed.
         """
         logs, workers = [], []
         for i in range(self.n):
@@ -314,22 +318,24 @@ class Lab:
         return [_object(out) for out, _ in texts]
 
     def verify(self, seconds: float = 2.0) -> dict[str, float | str]:
-        """Measure what the network really does, before anything is measured on it.
+        """Measure the network's real rate and delay, before a benchmark uses it.
 
-        Every worker sends to the next at once; then 64 bytes go to and fro between the
-        first two.
+        Every worker sends to the next at once; then the first two workers send 64 bytes
+        back and forth.
 
         Returns:
-            ``throughput_mbit``, payload that arrives at the slowest worker, each in
-            the best of a few tries; ``rtt_ms``, median; ``congestion_control``.
+            ``throughput_mbit``, the payload rate of the slowest worker, using each
+            worker's best of a few tries; ``rtt_ms``, the median round-trip time;
+            ``delayed_by``; and ``congestion_control``.
 
         Raises:
-            LabError: if a shaped network's rate is not 90 to 100 % of its name's, or
-                the round trip is shorter than its delays: nothing runs under a name
-                that is not true.
+            LabError: if a shaped network's rate is not 90 to 100 % of the configured
+                rate, or the round trip is shorter than the configured delays. This
+                keeps results from being reported under a wrong network name.
         """
         rate, best, trips = self.network.rate, [0.0] * self.n, []
-        for _ in range(4):  # other work on the machine slows a try, and speeds up none
+        # Keep the best of several tries, because other load can only slow a try down.
+        for _ in range(4):
             for i, result in enumerate(self._measure(seconds)):
                 best[i] = max(best[i], result["throughput_mbit"])
                 trips += result.get("rtt_ms", [])
@@ -362,7 +368,7 @@ class Lab:
 
 
 def _object(text: str) -> dict:
-    """Find the JSON object among what a worker printed; gloo prints, too."""
+    """Find the JSON object in a worker's output, which also has gloo's messages."""
     lines = [line for line in text.splitlines() if line.startswith("{")]
     if not lines:
         raise LabError(f"a worker printed no result:\n{text[-2000:]}")

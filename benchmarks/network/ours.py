@@ -16,27 +16,29 @@ class Case(NamedTuple):
 
     algorithm: str
     options: dict[str, Any] = {}
-    bucket_bytes: int | None = None  # None: the algorithm's own
-    split: bool = True  # by experimental.programs; else one program
-    half: bool = False  # gradients are cast to float16 before, and back after
-    steps_a_call: int = 1  # of the compiled function
-    period: int = LOCAL_STEPS  # steps after which what is sent repeats
-    flat: bool = False  # its state is in buckets
-    unshaped: dict[str, Any] = {}  # fields that are others where the network is fast
+    bucket_bytes: int | None = None  # None: the algorithm's default
+    split: bool = True  # split by experimental.programs; False: one program
+    half: bool = False  # whether gradients are cast to float16 for the exchange
+    steps_a_call: int = 1  # steps per call of the compiled function
+    period: int = LOCAL_STEPS  # steps after which the communication repeats
+    flat: bool = False  # whether the state is kept in buckets (`flattened`)
+    unshaped: dict[str, Any] = {}  # fields to override on the unshaped network
 
 
 MIB = 2**20
-# What an all-to-all sends to one worker at once, where three such messages overflow the
-# queue of the switch: at 100 Mbit/s its 40 ms are 500 KB.
+# The largest message that an all-to-all sends to one worker at once. Three large
+# messages would overflow the switch's queue, whose 40 ms hold 500 KB at 100 Mbit/s.
 MESSAGE_BYTES = {"100mbit": 2**16}
-# Several buckets keep the wire busy, and cost more than they bring where it is fast.
+# Several buckets keep a slow network busy. On a fast network they cost more time than
+# they save.
 ONE_BUCKET = {"bucket_bytes": 16 * MIB}
 RING = {"plan": "ring", "error_feedback": "none"}
 OF_RINGS = Case(
     "compressed_mean", bucket_bytes=4 * MIB, steps_a_call=8, unshaped=ONE_BUCKET
 )
 HALF, WHOLE = {"compressor": ("cast", "float16")}, {"compressor": ("identity",)}
-SIGN = {"compressor": ("sign",), "memory": {"owners": 4}}  # as many as workers
+# The number of owners equals the number of workers.
+SIGN = {"compressor": ("sign",), "memory": {"owners": 4}}
 CASES = {
     "gradient_allreduce": Case(
         "gradient_allreduce",
@@ -73,7 +75,7 @@ CASES = {
     "topk": Case(
         "compressed_mean", {"compressor": ("topk", 0.001)}, bucket_bytes=16 * MIB
     ),
-    # A message every ten steps: nothing to overlap with in the others.
+    # Not split, because only every tenth step has an exchange to overlap.
     "streaming_diloco": Case(
         "streaming_diloco",
         {"compressor": ("blockwise", 4), "local_steps": 40, "fragments": 4},
@@ -81,8 +83,8 @@ CASES = {
         period=40,
     ),
 }
-# QAdam's losses are those of a longer warm-up, of steps in full precision, than a
-# measurement of step times would wait for.
+# QAdam's losses come from a separate case with a longer full-precision warm-up. That
+# warm-up would take too long in a measurement of step times.
 LOSSES, LONG_WARM_UP = {"qadam": "qadam, long warm-up"}, 50
 CASES[LOSSES["qadam"]] = CASES["qadam"]._replace(options={"warmup_steps": LONG_WARM_UP})
 CASES |= {
@@ -98,8 +100,8 @@ def loss_fn(params, images, labels):
 
     x = images
     for k, (weight, bias) in enumerate(params):
-        # Of all ways to write a layer's three products the one that XLA's CPU runs
-        # fastest, as long as it does not join the transpose with the product.
+        # This form of a layer's three matrix products is the fastest on XLA:CPU. The
+        # barrier keeps XLA from fusing the transpose into the product.
         x = jax.lax.optimization_barrier(weight @ x.T).T + bias
         x = jax.nn.relu(x) if k < len(params) - 1 else x
     losses = optax.softmax_cross_entropy_with_integer_labels(x, labels)
@@ -107,7 +109,7 @@ def loss_fn(params, images, labels):
 
 
 class Lockstep:
-    """One case under way: parameters, optimizer and step."""
+    """The trainer of one case: parameters, optimizer and step."""
 
     steps_at_once = 1
 
@@ -198,7 +200,7 @@ class Lockstep:
         self._average = workers.spmd(average, in_specs=(specs[0],))
 
     def steps(self, count: int) -> list[float]:
-        """Train; return the seconds of each step. Batches are drawn outside of them."""
+        """Train; return the seconds of each step. Drawing batches is not timed."""
         with self._compiling():
             return self._steps(count)
 
@@ -230,7 +232,7 @@ class Lockstep:
 
 
 def trainer(case: Case, images: problem.Images) -> Lockstep:
-    """Start a case."""
+    """Make the trainer of a case."""
     return Lockstep(case, images)
 
 
@@ -238,7 +240,8 @@ def connect() -> None:
     """Join the other workers."""
     import jax
 
-    # Programs run in the thread that calls them: parts wait for each one anyway, and
-    # handing each to another thread costs a twentieth of an unshaped step on two cores.
+    # Run programs in the calling thread. A split step waits for each program anyway,
+    # and asynchronous dispatch costs 5 % of a step on the unshaped network with two
+    # cores.
     jax.config.update("jax_cpu_enable_async_dispatch", False)
     process.connect_jax(threads=1)

@@ -2,13 +2,13 @@
 
 ``python -m benchmarks.network.predicted`` runs `bagua-jax calibrate` between four
 workers on each network of the lab, and compares what it finds with the lab's settings.
-Then it predicts the step of every case of `versus_ddp`, which has measured them:
-exchanges, counted in the compiled program, take what the calibrated network says;
-compute takes the processor's seconds of the same program without exchanges. Nothing is
-fitted to steps.
+Then it predicts the step time of every case that `versus_ddp` has measured. The
+exchanges are counted in the compiled program, and the calibrated network gives their
+time. The compute time is the CPU time of the same program without exchanges. Nothing is
+fitted to measured step times.
 
-Writes benchmarks/results/predicted.json, the networks beside it, and
-docs/figures/predicted.png; ends with status 1 where predictions miss their goal.
+Writes benchmarks/results/predicted.json, the network files next to it, and
+docs/figures/predicted.png. Exits with status 1 if predictions miss their goal.
 """
 
 import argparse
@@ -31,19 +31,19 @@ from benchmarks.network.versus_ddp import ROOT, N, Side, keep, period
 RESULTS = ROOT / "benchmarks" / "results" / "predicted.json"
 FIGURE = ROOT / "docs" / "figures" / "predicted.png"
 NETWORKS = ("unshaped", "1gbit", "100mbit")
-UNLIMITED = "unshaped"  # where only the processor limits an exchange
-REPEATS = 5  # of a step's period, without its exchanges
-MEDIAN, WORST = 0.07, 0.20  # goals: errors of predictions, as shares of the measured
+UNLIMITED = "unshaped"  # the network on which only the CPU limits an exchange
+REPEATS = 5  # how often each case's period of steps is timed, without exchanges
+MEDIAN, WORST = 0.07, 0.20  # goals for the relative error of the predictions
 
 
 def calibrate(there: lab.Lab, path: Path, arguments, console: Console) -> dict:
-    """Measure a network by the command; compare it with the lab's settings."""
+    """Run `bagua-jax calibrate`; return the latency and bandwidth that it finds."""
     command = [sys.executable, "-m", "bagua_jax.experiments", "calibrate"]
     command += ["--output", str(path), *(["--quick"] if arguments.quick else [])]
     with open(arguments.log, "w+b") as log:
         workers = []
         for i in range(N):
-            place = {  # as srun says it to one process on each of N hosts
+            place = {  # the variables that srun sets for one process per host
                 "SLURM_JOB_ID": "1",
                 "SLURM_STEP_NODELIST": there.address(0),
                 "SLURM_STEP_NUM_NODES": str(N),
@@ -86,7 +86,8 @@ def predict(files: dict[str, Path], arguments, console: Console) -> dict:
             }
             if name in arguments.cases and fits:
                 work[case] = name, fits
-        for repeat in range(1 + REPEATS):  # in turns: a machine's speed changes
+        # Alternate between the cases, because a machine's speed changes over time.
+        for repeat in range(1 + REPEATS):
             for case, (name, _) in work.items():
                 side.order(case, steps=period(name))  # past QAdam's warm-up
                 if not repeat:
@@ -106,7 +107,7 @@ def predict(files: dict[str, Path], arguments, console: Console) -> dict:
 
 
 def errors(facts: dict) -> list[tuple[str, str, float, float]]:
-    """Return (network, case, predicted ms, measured ms) of all that have both."""
+    """Return (network, case, predicted ms, measured ms) of cases with both times."""
     return [
         (name, case, parts["step"], there["measured"][case])
         for name, there in facts["networks"].items()
@@ -116,7 +117,7 @@ def errors(facts: dict) -> list[tuple[str, str, float, float]]:
 
 
 def show(facts: dict, console: Console) -> list[float]:
-    """Print the tables; return the relative errors' sizes."""
+    """Print the tables; return the absolute values of the relative errors."""
     table = Table(title="the lab's networks as `bagua-jax calibrate` finds them")
     for column in ("network", "set", "payload, plain sockets", "found", "latency"):
         table.add_column(column, justify="left" if column == "network" else "right")
@@ -193,10 +194,12 @@ def main() -> int:
         "--calibrate",
         nargs="*",
         default=NETWORKS,
-        help="these; others are as the last time",
+        help="networks to calibrate; the others keep their last calibration",
     )
-    parser.add_argument("--cases", nargs="*", default=cases, help="to predict")
-    parser.add_argument("--measured", type=Path, default=MEASURED, help="by versus_ddp")
+    parser.add_argument("--cases", nargs="*", default=cases, help="cases to predict")
+    parser.add_argument(
+        "--measured", type=Path, default=MEASURED, help="results of versus_ddp"
+    )
     parser.add_argument("--quick", action="store_true", help="calibrate --quick")
     parser.add_argument("--out", type=Path, default=RESULTS)
     parser.add_argument("--log", type=Path, default=Path("/dev/shm/predicted.log"))

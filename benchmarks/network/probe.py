@@ -1,8 +1,8 @@
 """Measure one link with plain sockets: payload rate, and round trips of 64 bytes.
 
-``probe.py OWN_ADDRESS PEER_ADDRESS SECONDS``, run by all workers at once, each with the
-next as peer. Rates are measured where bytes arrive. The worker at the lowest address
-then plays ping-pong, when the streams have ended.
+All workers run ``probe.py OWN_ADDRESS PEER_ADDRESS SECONDS`` at once, each with the
+next worker as its peer. Rates are measured at the receiver. When the streams have
+ended, the worker with the lowest address measures round trips.
 """
 
 import json
@@ -35,7 +35,7 @@ def connect(address: str, port: int) -> socket.socket:
 
 
 def receive(server: socket.socket, result: dict) -> None:
-    """Count what arrives, without the first moments, in which buffers fill."""
+    """Measure the rate of incoming bytes, skipping the start while buffers fill."""
     link, _ = server.accept()
     start = time.monotonic()
     counted, since, last = 0, start, start

@@ -16,8 +16,8 @@ __all__ = [
 
 SIZES = (784, 1024, 1024, 1024, 1024, 10)  # 4.0 million parameters
 BATCH = 32  # images of one worker
-RATE = 0.1  # of SGD without momentum
-ADAM_RATE = 1e-4  # of QAdam, which diverged at twice that
+RATE = 0.1  # learning rate of SGD without momentum
+ADAM_RATE = 1e-4  # learning rate of QAdam, which diverged at twice this rate
 
 
 def num_params() -> int:
@@ -41,7 +41,7 @@ class Images:
     """MNIST-5k: 4,000 images to train on and 1,000 held out, the same everywhere."""
 
     def __init__(self) -> None:
-        # The file itself: reading it with bagua_jax would import jax.
+        # Read the file directly, because bagua_jax's loader would import jax.
         folder = Path(__file__).parents[2] / "bagua_jax/experiments/tasks"
         with np.load(folder / "mnist5k.npz") as arrays:
             pixels, labels = arrays["images"].reshape(-1, 784), arrays["labels"]

@@ -36,8 +36,8 @@ def connect_jax(threads: int | None = None, port: int = 0) -> None:
     """Join this process to the others by jax.distributed, on CPU over gloo.
 
     Args:
-        threads: that compute; ``None`` for as many as there are cores.
-        port: of the coordinator, counted from the usual one.
+        threads: number of compute threads; ``None`` means one per core.
+        port: offset that is added to the coordinator's usual port.
     """
     if threads is not None:
         os.environ["NPROC"] = str(threads)
@@ -59,10 +59,10 @@ def connect_jax(threads: int | None = None, port: int = 0) -> None:
 
 @contextlib.contextmanager
 def compiled_before() -> Iterator[None]:
-    """Take programs from JAX's cache, where it has a folder.
+    """Load programs from JAX's compilation cache, if a cache folder is set.
 
-    Only those with one exchange at most: of several, a program that was read may start
-    another first than one that was compiled.
+    Use this only for programs with at most one exchange. With several, a cached program
+    may start them in another order than a freshly compiled one.
     """
     import jax
     from jax.experimental.compilation_cache import compilation_cache
@@ -87,7 +87,7 @@ def global_array(local, spec, mesh):
 
 
 def sent_bytes(device: str = "eth0", quiet_s: float = 0.3) -> int:
-    """Read how many bytes left by a network card, once nothing leaves any more.
+    """Wait until a network card is idle; return the total bytes that it has sent.
 
     Frames count with their headers, as Linux counts them: one header for a frame of up
     to 64 KB that the card would cut up.

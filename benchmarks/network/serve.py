@@ -1,8 +1,9 @@
 """A worker process that takes commands from `versus_ddp`.
 
-One JSON object a line comes in, and one goes out: ``{"case": name, "steps": k}``
-trains, ``{"case": name, "loss": true}`` evaluates, and ``"predict": [...]`` predicts a
-step, where the side can (:mod:`benchmarks.network.alone`).
+It reads one JSON object per line, and answers with one line:
+``{"case": name, "steps": k}`` trains, ``{"case": name, "loss": true}`` evaluates, and
+``"predict": [...]`` predicts a step if the module supports it
+(:mod:`benchmarks.network.alone`).
 """
 
 import importlib
@@ -16,13 +17,13 @@ from benchmarks.network.problem import Images
 
 
 def _processor_seconds() -> tuple[float, float]:
-    """Return this process's seconds of the processor: its own, and the kernel's."""
+    """Return this process's user and system CPU seconds."""
     used = resource.getrusage(resource.RUSAGE_SELF)
     return used.ru_utime, used.ru_stime
 
 
 def main() -> None:
-    machine.keep_freed_memory()  # whichever side it is
+    machine.keep_freed_memory()  # for PyTorch and JAX alike
     side = importlib.import_module(f"benchmarks.network.{sys.argv[1]}")
     side.connect()
     images, trainers = Images(), {}

@@ -3,9 +3,9 @@
 ``switch.py DELAY_MS RATE_MBIT NAME...`` makes a TAP device of each name, writes
 ``ready``, and then carries frames between them until it is killed. The devices are
 moved into the workers' namespaces, where each is a worker's ``eth0``. A frame leaves
-its port a fixed delay after it came in, and not before the port has sent those before
-it at its rate (0: unlimited). Up to 64 KB of a stream pass as one frame, with the
-header that says how a card would cut it, so that Python keeps up.
+its port a fixed delay after it came in, and not before the port has sent all earlier
+frames at its rate (0: unlimited). Up to 64 KB of a stream pass as one frame, so that
+Python keeps up. The frame's header tells how a card would segment it.
 """
 
 import collections
@@ -36,7 +36,7 @@ class Port:
         self.waiting, self.free_at = 0, 0.0
 
     def accept(self, frame: bytes, due: float, seconds_per_byte: float) -> None:
-        """Line a frame up behind the others."""
+        """Queue a frame, or drop it if the queue is full."""
         if self.waiting + len(frame) > WAITING:
             return
         self.free_at = max(due, self.free_at) + len(frame) * seconds_per_byte
@@ -44,7 +44,7 @@ class Port:
         self.waiting += len(frame)
 
     def release(self, now: float) -> float | None:
-        """Send what is due; return the time of the next frame."""
+        """Send the frames that are due; return the time of the next frame."""
         while self.queue:
             due, frame = self.queue[0]
             if due > now:
@@ -53,7 +53,7 @@ class Port:
             self.waiting -= len(frame)
             try:
                 os.write(self.file, frame)
-            except OSError:  # the device is not up, or its queue is full: a drop
+            except OSError:  # drop the frame: the device is down or its queue is full
                 pass
         return None
 
@@ -62,7 +62,7 @@ def main() -> None:
     delay, rate = float(sys.argv[1]) / 1e3, float(sys.argv[2])
     ports = [Port(name) for name in sys.argv[3:]]
     seconds_per_byte = 8e-6 / rate if rate else 0.0
-    home: dict[bytes, Port] = {}  # who answers to an address, learned from senders
+    home: dict[bytes, Port] = {}  # the port of each MAC address, learned from senders
     by_file = {port.file: port for port in ports}
     print("ready", flush=True)
     timeout: float | None = None

@@ -1,6 +1,6 @@
 """The PyTorch DDP side of `versus_ddp`: a worker that trains on command."""
 
-# PyTorch is the peer that is measured; nothing else needs it.
+# PyTorch is needed only for this comparison, so it may not be installed.
 # pyright: reportMissingImports=false
 
 import os
@@ -21,7 +21,7 @@ CASES = {
 
 
 class Lockstep:
-    """One case under way: model, optimizer and hook."""
+    """The trainer of one case: model, optimizer and hook."""
 
     steps_at_once = 1
 
@@ -71,7 +71,7 @@ class Lockstep:
         self._optimizer = optimizer
 
     def steps(self, count: int) -> list[float]:
-        """Train; return the seconds of each step. Batches are drawn outside of them."""
+        """Train; return the seconds of each step. Drawing batches is not timed."""
         torch, seconds = self._torch, []
         for _ in range(count):
             images, labels = self._images.batch(process.worker(), self._count)
@@ -103,7 +103,7 @@ class Lockstep:
 
 
 def trainer(case: dict[str, Any], images: problem.Images) -> Lockstep:
-    """Start a case."""
+    """Make the trainer of a case."""
     return Lockstep(case, images)
 
 

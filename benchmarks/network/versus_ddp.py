@@ -5,15 +5,16 @@ parameters on MNIST-5k with four workers, batch 32 each, from the same weights, 
 same batches: PyTorch DDP over gloo, plain and with the hooks that work there, and
 bagua_jax over gloo.
 
-Step times: all cases of both sides are alive at once and take turns, some steps at a
-time, repeated; a repeat's value is the mean over its steps and workers, and medians of
-repeats are compared. Bytes are those that left by the card. Loss: the mean model's on
-1,000 held-out images, every ten steps, from one run of each case; steps do not depend
-on the network, so that time to a loss is steps to it x median step time. QAdam's losses
-come from a run with a longer warm-up, whose steps count as those of an all-reduce.
+To measure step times, all cases of both libraries ("sides") stay loaded and take turns,
+a few steps at a time. Each such repeat gives a mean over its steps and workers, and the
+medians of the repeats are compared. Bytes are counted at the network card. The loss of
+the averaged model on 1,000 held-out images is evaluated every ten steps, in one run of
+each case. Losses do not depend on the network, so the time to reach a loss is the
+number of steps to reach it times the median step time. QAdam's losses come from a run
+with a longer warm-up, and each warm-up step counts with the step time of an all-reduce.
 
 Writes benchmarks/results/versus_ddp.json, which keeps earlier results of other
-networks, and docs/figures/versus_ddp.png. Ends with status 1 if a case trains
+networks, and docs/figures/versus_ddp.png. Exits with status 1 if a case trains
 differently as one program than as several, and 77 if namespaces are not allowed.
 """
 
@@ -34,8 +35,9 @@ from rich.table import Table
 from bagua_jax.experiments.tables.figures import drawing
 from benchmarks.network import asynchronous, lab, machine, ours, problem, theirs
 
-N, WARM_UP, PERIOD = 4, 8, 8  # warm-up: past compilation, QAdam's and post-local's
-QUICK = 5 * PERIOD  # steps of a repeat where a step takes a tenth of a second
+# WARM_UP steps cover compilation, and the warm-ups of QAdam and post-local SGD.
+N, WARM_UP, PERIOD = 4, 8, 8
+QUICK = 5 * PERIOD  # steps per repeat on fast networks, where a step takes 0.1 s
 ROOT = Path(__file__).parents[2]
 RESULTS = ROOT / "benchmarks" / "results" / "versus_ddp.json"
 FIGURE = ROOT / "docs" / "figures" / "versus_ddp.png"
@@ -47,7 +49,7 @@ SIDES = {
 
 
 class Pair(NamedTuple):
-    """What is compared with what, and how it should come out at most."""
+    """Two cases to compare, and the largest ratio of step times that is on target."""
 
     ours: str
     theirs: str
@@ -85,12 +87,12 @@ PAIRS = (
 
 
 def period(case: str) -> int:
-    """Return after how many steps what a case sends repeats."""
+    """Return the number of steps after which a case's communication repeats."""
     return ours.CASES[case].period if case in ours.CASES else PERIOD
 
 
 class Side:
-    """The workers of one side, alive and waiting for orders."""
+    """The worker processes of one library, which wait for commands."""
 
     def __init__(self, network: lab.Lab, name: str, log: Any) -> None:
         command = [sys.executable, "-m", "benchmarks.network.serve", name]
@@ -104,7 +106,7 @@ class Side:
         self._answers()
 
     def order(self, case: str, **what: Any) -> list[dict]:
-        """Send all workers an order; wait for their answers."""
+        """Send a command to all workers; wait for their answers."""
         for worker in self._workers:
             assert worker.stdin is not None
             worker.stdin.write(json.dumps({"case": case, **what}).encode() + b"\n")
@@ -130,7 +132,7 @@ class Side:
 def measure(
     network: lab.Lab, cases: dict[str, list[str]], steps: int, arguments, console
 ) -> dict:
-    """Time all cases on one network, in turns; return each its repeats."""
+    """Time all cases on one network, alternately; return the repeats of each case."""
     with open(arguments.log, "w+b") as log:
         sides = {name: Side(network, name, log) for name in cases if cases[name]}
         turns = [(side, case) for side in sides for case in cases[side]]
@@ -162,10 +164,11 @@ def curves(network: lab.Lab, cases: dict[str, list[str]], arguments, console) ->
         for name, side in sides.items():
             for case in cases[name]:
                 if case.startswith("asynchronous"):
-                    continue  # its steps do depend on the network
+                    continue  # its losses depend on the network
                 trained = ours.LOSSES.get(case, case)
                 losses = [(0, side.order(trained, loss=True)[0]["loss"])]
-                # The same numbers once more: as many steps as show that they are.
+                # A "one program" case should repeat the losses of its split version; 20
+                # steps are enough to check that.
                 steps = 20 if "one program" in case else arguments.curve_steps
                 for step in range(10, steps + 1, 10):
                     loss = side.order(trained, steps=10, loss=True)[0]["loss"]
@@ -180,10 +183,10 @@ def curves(network: lab.Lab, cases: dict[str, list[str]], arguments, console) ->
 
 
 def differing(curves: dict) -> list[str]:
-    """Find cases in one program that train differently from the same in several.
+    """Find cases that train differently as one program than as several programs.
 
-    More than 1 % of a loss is a difference: XLA contracts products and sums to single
-    roundings in the one and not in the other, and a quantizer makes more of it.
+    Losses may differ by up to 1 %, because XLA fuses multiplications and additions in
+    only one of the two forms, and a quantizer amplifies the rounding difference.
     """
     found = []
     for case, losses in curves.items():
@@ -200,7 +203,7 @@ def differing(curves: dict) -> list[str]:
 def steps_to(losses: list, target: float) -> int | None:
     """Find the first evaluated step whose loss is at most the target.
 
-    None where there is none, or where training diverges afterwards.
+    Return None if there is no such step, or if training diverges.
     """
     if any(loss is None for _, loss in losses):
         return None
@@ -208,9 +211,9 @@ def steps_to(losses: list, target: float) -> int | None:
 
 
 def seconds_to(needed: int | None, case: str, cases: dict) -> float | None:
-    """Return the time that so many steps take; warm-up's take those of an all-reduce.
+    """Return the seconds of ``needed`` steps; warm-up steps count as all-reduces.
 
-    None where it cannot be known.
+    Return None if the time cannot be computed from the measured cases.
     """
     if needed is None:
         return None
@@ -228,7 +231,7 @@ def _loss(losses: list) -> str:
     return "diverged" if losses[-1][1] is None else f"{losses[-1][1]:.3f}"
 
 
-# --- what is shown --------------------------------------------------------------------
+# --- tables and figure ----------------------------------------------------------------
 
 
 def ratios(facts: dict) -> list[dict]:
@@ -361,7 +364,7 @@ def main() -> int:
     parser.add_argument(
         "--steps",
         type=int,
-        help=f"of a repeat; by default {PERIOD}, and {QUICK} where networks are faster "
+        help=f"steps per repeat; by default {PERIOD}, or {QUICK} on networks faster "
         "than 100 Mbit/s",
     )
     parser.add_argument("--curve-steps", type=int, default=150, help="0: no curves")
@@ -386,7 +389,7 @@ def main() -> int:
         "networks": {},
         "curves": {},
     }
-    if arguments.out.exists():  # others are as the last time
+    if arguments.out.exists():  # keep earlier results of the other networks
         last = json.loads(arguments.out.read_text())
         facts |= {kind: last[kind] for kind in ("networks", "curves")}
     for name in arguments.networks:
@@ -401,7 +404,7 @@ def main() -> int:
             "steps_of_a_repeat": steps,
             "cases": found,
         }
-        keep(facts, arguments.out)  # what has been measured, whatever comes
+        keep(facts, arguments.out)  # save now, in case a later network fails
     if arguments.curve_steps:
         with lab.Lab(N, lab.NETWORKS["unshaped"]) as network:
             facts["curves"] |= curves(network, cases, arguments, console)

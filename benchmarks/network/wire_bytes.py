@@ -1,11 +1,11 @@
 """Bytes at the network card, against `bagua_jax.wire.count`.
 
 ``python -m benchmarks.network.wire_bytes`` runs BAGUA's algorithms on four processes
-(jax.distributed, gloo), each in a network namespace of its own, and compares the bytes
+(jax.distributed, gloo), each in its own network namespace, and compares the bytes
 that leave by ``eth0`` in a number of steps with the count of the compiled program.
 Nothing is subtracted: frames are measured with their headers. Prints a table, writes
-benchmarks/results/wire_bytes.json, and ends with status 1 if any algorithm differs on
-any worker by more than 3 %, 77 if namespaces are not allowed here.
+benchmarks/results/wire_bytes.json, and exits with status 1 if any algorithm differs on
+any worker by more than 3 %, or with 77 if namespaces are not allowed here.
 """
 
 import argparse
@@ -31,7 +31,7 @@ class Case(NamedTuple):
     options: dict[str, Any] = {}
     steps: int = 8  # a multiple of its period
     before: int = 2  # steps that are not measured
-    branch_shares: tuple[float, ...] | None = None  # where the phase is not the last
+    branch_shares: tuple[float, ...] | None = None  # set to count the warm-up phase
 
 
 CASES = {
@@ -54,7 +54,7 @@ CASES = {
 
 
 def work(names: list[str]) -> None:
-    """Be one of the workers: measure all cases, print them as JSON."""
+    """Run as one worker: measure all cases, and print the results as JSON."""
     process.connect_jax()
     import jax
     import jax.numpy as jnp
@@ -106,7 +106,7 @@ def work(names: list[str]) -> None:
         program = step.lower(state, batch).compile()
         counted = wire.count(program)
         if case.branch_shares:
-            # The conditional that says "after the warm-up", by its own name.
+            # Find the path of the warm-up conditional, and override its shares.
             paths = "\n".join(c.path for c in counted.collectives)
             found_in = re.findall(r"^(.*branch_shares\([^/]*/[^/]*)", paths, re.M)
             shares = dict.fromkeys(found_in, case.branch_shares)
@@ -129,11 +129,11 @@ def work(names: list[str]) -> None:
     print(json.dumps(found))
 
 
-# --- all of them ----------------------------------------------------------------------
+# --- running all workers --------------------------------------------------------------
 
 
 def main() -> int:
-    """Measure, print the table, write the numbers; 1 if any does not agree."""
+    """Measure, print and save; return 1 if any case differs from its count."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--network", choices=lab.NETWORKS, default="unshaped")
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
@@ -187,7 +187,7 @@ def main() -> int:
     }
     console.print(f"{facts['machine']}; network {facts['network']}", highlight=False)
     console.print(table)
-    if arguments.cases == list(CASES):  # a part is a trial, and replaces nothing
+    if arguments.cases == list(CASES):  # save only a run of all cases
         RESULTS.parent.mkdir(exist_ok=True)
         RESULTS.write_text(json.dumps(facts, indent=1) + "\n")
         console.print(f"wrote {RESULTS}")

@@ -1,4 +1,4 @@
-"""Transforms at work: on noisy problems beside their oracles, and on given updates."""
+"""Helpers that run transforms on noisy problems or on given updates."""
 
 import functools
 import math
@@ -18,12 +18,14 @@ from bagua_jax.algorithms import REGISTRY
 
 AXIS = "workers"
 STEPS = 50
-ATOL = 1e-5  # states are of order 1; orders of addition differ for 50 steps
+# States are of order 1, and different summation orders add rounding errors over 50
+# steps.
+ATOL = 1e-5
 SGD = Sgd(0.1, momentum=0.5)
 
 
 def half() -> compressors.Compressor:
-    """C(x) = x / 2: contractive, not exact, and without ties that compilers decide."""
+    """Return C(x) = x / 2, which is contractive, inexact and free of rounding ties."""
     whole = compressors.identity()
     return whole._replace(
         compress=lambda key, x, state: (0.5 * x, state),
@@ -38,25 +40,26 @@ def halve(x):
 
 
 def claims_unbiased(compressor: compressors.Compressor, omega: float = 1.5):
-    """Let a deterministic compressor pass for a random one; equations do not mind."""
+    """Mark a deterministic compressor as unbiased; the equations stay the same."""
     facts = compressor.facts._replace(unbiased=True, omega=lambda d: omega, delta=None)
     return compressor._replace(facts=facts)
 
 
 def per_worker(step, n=4):
-    """Run a function of one worker on n of them, compiled."""
+    """Compile a per-worker function and run it on n simulated workers."""
     return jax.jit(jax.vmap(step, axis_name=AXIS, axis_size=n))
 
 
-# --- noisy heterogeneous problems, run here and there ---------------------------------
+# --- noisy heterogeneous problems, for transforms and oracles -------------------------
 
 
 class Problem:
-    """Gradients H_i (x_i - b_i) + noise_i(t) over a tree, with all workers different.
+    """A problem with gradients H_i (x_i - b_i) + noise_i(t), different on each worker.
 
-    Shapes: x0 [d], h [n, d, d], b [n, d], noise [n, steps, d]. The tree is of zeros.
-    Oracles get the other attributes: the rate of plain SGD, and where leaves are in the
-    flat vector.
+    Shapes: x0 [d], h [n, d, d], b [n, d], noise [n, steps, d]. ``tree`` is a tree of
+    zeros that gives the structure of the parameters. The other attributes are for
+    oracles: the learning rate of plain SGD, and the positions of the leaves in the flat
+    vector.
     """
 
     lr = 0.1
@@ -68,7 +71,7 @@ class Problem:
         self.data = {"h": h, "b": b, "noise": noise}
 
     def slope(self, x, h, b, noise):
-        """The gradient at x: of one worker, or of all."""
+        """Return the gradient at x, for one worker or for all workers."""
         return (h @ (x - b)[..., None])[..., 0] + noise
 
     def gradient(self, x, t):
@@ -80,18 +83,18 @@ class Problem:
 
     @property
     def leaves(self):
-        """Positions of each leaf."""
+        """The positions of each leaf in the flat vector."""
         sizes = [math.prod(shape) for shape in self.shapes]
         return np.split(np.arange(sum(sizes)), np.cumsum(sizes)[:-1])
 
     def buckets(self, bucket_bytes=None):
-        """Positions of each bucket; without a size there is one."""
+        """Return the positions of each bucket; by default there is a single bucket."""
         sizes = [len(leaf) for leaf in self.leaves]
-        scale = self.x0.itemsize // 4  # buckets.indices counts float32
+        scale = self.x0.itemsize // 4  # buckets.indices assumes float32
         return buckets.indices(sizes, (bucket_bytes or 2**30) // scale)
 
     def matrices(self, algorithm, options):
-        """Positions, shape and first basis of every matrix of a low-rank algorithm."""
+        """Return the positions, shape and initial basis of each compressed matrix."""
         tx = REGISTRY[algorithm].factory(**options, axis_name=AXIS)
         leaves, structure = jax.tree.flatten(jax.tree.map(jnp.asarray, self.tree))
         bases = tx.init(structure.unflatten(leaves)).basis
@@ -135,15 +138,15 @@ def flat(tree):
 
 
 def record(place, tx, problem, own=True, observe=lambda state: {}, resample=False):
-    """Train; list what is seen before each step and after the last, [T + 1, n, ...].
+    """Train, and return observations [T + 1, n, ...] before each step and at the end.
 
     Args:
         place: ``"vmap"``, ``"pmap"``, or a constructor of Workers.
         tx: the whole optimizer.
         problem: a :class:`Problem`.
         own: whether each worker has parameters of its own.
-        observe: state -> more to see beside ``"x"``, vectors by name.
-        resample: whether to hand the gradient of the step's sample to ``update``.
+        observe: maps the state to a dict of vectors to record in addition to ``"x"``.
+        resample: whether to pass the step's ``gradient_fn`` to ``update``.
     """
 
     def run(x0, data):
@@ -187,7 +190,7 @@ def record(place, tx, problem, own=True, observe=lambda state: {}, resample=Fals
 
 
 def assert_runs_as(oracle, tx, problem, places=("vmap", "devices"), atol=ATOL, **how):
-    """Run an oracle and a transform freely: they agree at every step, everywhere."""
+    """Run an oracle and a transform independently; assert that every step agrees."""
     x0 = problem.x0.astype(float)
     expected = oracles.trajectory(oracle, x0, problem.gradient, problem.steps)
     assert np.isfinite(expected).all() and np.ptp(expected, axis=0).max() > 0.5
@@ -201,7 +204,7 @@ def after_sgd(tx):
 
 
 def distance_to_optimum(tx, rate=0.2):
-    """Say how far from it 8 workers of unlike curvatures and targets come to rest."""
+    """Return the final distance to the optimum of 8 workers with different losses."""
     h, b = np.linspace(0.5, 2.0, 8), np.array([3.0, -1, 2, 0, -2, 1, 4, -3])
     tx = optax.chain(optax.sgd(rate), tx)
 
@@ -219,7 +222,7 @@ def distance_to_optimum(tx, rate=0.2):
 
 
 def shares(n, t=0):
-    """A directed graph whose columns, not rows, sum to 1: i tells i + 1 and i + 3."""
+    """Return a column-stochastic matrix in which worker i sends to i + 1 and i + 3."""
     del t
     given = np.linspace(0.2, 0.5, n)
     w = np.diag(1 - given)
@@ -230,7 +233,7 @@ def shares(n, t=0):
 
 
 def same(one, other, n=8, atol=ATOL):
-    """Two transforms give one trajectory."""
+    """Assert that two transforms give the same trajectory."""
     pair = [record("vmap", after_sgd(tx), problem(n))["x"] for tx in (one, other)]
     np.testing.assert_allclose(*pair, rtol=0, atol=atol)
 
@@ -253,7 +256,10 @@ def feed(tx, steps, n=4, d=37, make=gradients):
 
 
 def steps_of(tx, n, d, steps, updates=None, x=None, seed=0):
-    """Step n workers with given updates [steps, n, d]; states after each, stacked."""
+    """Step n workers with updates [steps, n, d].
+
+    Return the initial x, the updates, and the stacked x and states after each step.
+    """
     rng = np.random.default_rng(seed)
     if x is None:
         x = rng.standard_normal((n, d)).astype("f4")
@@ -282,9 +288,9 @@ def assert_mean_moves_by_mean_update(tx, n=8, d=11, atol=1e-5):
 
 
 def assert_no_mass_is_lost(tx, errors_of, held_at_least):
-    """What was sent, and what errors hold, add up to all updates.
+    """Assert that the sent updates and the residuals add up to the sum of all updates.
 
-    ``tx`` averages at every step; ``errors_of`` finds its errors in a state.
+    ``tx`` must average at every step; ``errors_of`` returns the residuals of a state.
     """
     x0 = np.zeros((8, 21), "f4")
     _, updates, later, states = steps_of(tx, 8, 21, 40, x=x0)
@@ -299,7 +305,7 @@ NODES, PER_NODE = 4, 2
 
 
 def assert_nodes_act_as_workers(make):
-    """Their devices agree after every step, and do what one worker with their means."""
+    """Assert that all devices of a node act as one worker with their mean update."""
     d, steps = 7, 30
     rng = np.random.default_rng(3)
     x = np.repeat(rng.standard_normal((NODES, d)), PER_NODE, axis=0).astype("f4")

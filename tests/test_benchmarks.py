@@ -1,4 +1,4 @@
-"""What the benchmark against PyTorch makes of its measurements."""
+"""Test how the benchmarks evaluate their measurements."""
 
 import importlib
 import io
@@ -31,7 +31,8 @@ def facts(**medians):
 
 def test_ratios_are_of_medians_and_know_their_goals(versus_ddp):
     rows = versus_ddp.ratios(facts(bytegrad=50.0, ddp=200.0, local_sgd=30.0))
-    assert [row["ratio"] for row in rows] == [0.25] * 3  # a pair needs both sides
+    # Only pairs with both cases measured get a ratio.
+    assert [row["ratio"] for row in rows] == [0.25] * 3
     assert [row["target"] for row in rows] == [0.28, 0.36, 0.9]
 
 
@@ -106,10 +107,14 @@ def test_a_predicted_step_follows_the_order_of_its_programs(versus_ddp):
     def sent(seconds, busy):
         return Part("exchange", seconds, busy, reads=(1,), makes=(2,))
 
-    assert finish([first, sent(2.0, 0.0), other, last]) == 5.0  # it hides
-    assert finish([first, sent(9.0, 0.0), other, last]) == 11.0  # it does not
-    assert finish([first, sent(2.0, 2.0), other, last]) == 7.0  # the processor's work
-    assert finish([first, sent(2.0, 0.0), sent(2.0, 0.0)]) == 5.0  # one after the other
+    # The exchange is fully overlapped with compute.
+    assert finish([first, sent(2.0, 0.0), other, last]) == 5.0
+    # The exchange takes longer than the compute.
+    assert finish([first, sent(9.0, 0.0), other, last]) == 11.0
+    # The CPU time of an exchange cannot be overlapped.
+    assert finish([first, sent(2.0, 2.0), other, last]) == 7.0
+    # Two exchanges run one after the other.
+    assert finish([first, sent(2.0, 0.0), sent(2.0, 0.0)]) == 5.0
 
 
 @pytest.fixture
@@ -123,7 +128,7 @@ def write_journal(path: Path, records: list[dict]) -> None:
 
 
 def asynchronous_run(soak, root: Path, mode: str = "rounds"):
-    """Write what a sound run of two workers leaves; return its plan and its folder."""
+    """Write the files of a successful two-worker run; return its plan and folder."""
     folder = root / "quadratic" / "async-mean-s0"
     folder.mkdir(parents=True)
     for worker in range(2):
@@ -211,7 +216,7 @@ def test_what_grows_over_a_long_run_is_noticed(monkeypatch, leak, flat):
         {"step": step} | {k: v + step * leak.get(k, 0) for k, v in start.items()}
         for step in range(100, 20_000, 100)
     ]
-    samples[0]["rss_mb"] = 900.0  # while it compiles
+    samples[0]["rss_mb"] = 900.0  # a peak during compilation
     assert endurance.is_flat(endurance.grown(samples, 20_000)) == flat
     assert len(endurance.thinned(samples, 20_000)) == 20
 
@@ -237,7 +242,7 @@ def test_every_mutation_fits_the_source_and_stands_on_the_page(monkeypatch):
 def test_a_language_model_is_lowered_for_nodes_that_share_its_parameters(
     exchange, monkeypatch
 ):
-    """The program whose full size ``benchmarks.large`` compiles."""
+    """Lower a tiny version of the program that ``benchmarks.large`` compiles."""
     monkeypatch.syspath_prepend(Path(__file__).parents[1])
     large = importlib.import_module("benchmarks.large")
     cluster = planning.Cluster.parse("3x2:h100")
@@ -270,7 +275,7 @@ def test_what_differs_between_devices_is_found(gpu):
 
 @pytest.mark.slow
 def test_the_script_for_a_gpu_runs_on_a_cpu(gpu):
-    """Its smallest size; a part in a process of its own is ended when time is up."""
+    """Run the smallest size; a part in a subprocess is stopped when its time is up."""
     cut = gpu.start("updates", "tiny", minutes=0.001)
     assert cut["failed"] == "not ready after 0 s" and cut["rows"] == []
     about = {"device": "cpu"}
@@ -287,9 +292,8 @@ def test_the_script_for_a_gpu_runs_on_a_cpu(gpu):
     assert [row["apart"] for row in rows["contracts"]] == [0.0, 0.0]
     assert all(row["encode"] > 0 and row["decode"] > 0 for row in rows["codecs"][1:])
     assert rows["updates"][1]["seconds"] > 0
-    (predicted,) = rows[
-        "predictions"
-    ]  # without XLA's compilers it says what is missing
+    (predicted,) = rows["predictions"]
+    # Without XLA's compiler plugins, the row names the extra that is missing.
     assert predicted.get("seconds", 0) > 0 or "bagua-jax[plan]" in predicted["failed"]
 
     console = Console(record=True, width=100, file=io.StringIO())
@@ -325,7 +329,7 @@ def test_what_grows_faster_than_its_entry_states_is_named(growth):
     scattered = row_of(growth, "compressed_mean", compressor="sign(l1)")
 
     def found(row, extra=1.0):
-        """What the row's formula says; ``extra`` times as much for the most workers."""
+        """Return the row's formula values, times ``extra`` for the most workers."""
         places = [(n, growth.LARGE) for n in growth.WORKERS]
         places += [(growth.FEW, width) for width in growth.WIDTHS]
         out = {}
@@ -340,9 +344,10 @@ def test_what_grows_faster_than_its_entry_states_is_named(growth):
     for row in gathered, scattered:
         assert growth.grown(row, found(row)).unstated == []
         assert growth.grown(row, found(row, 1.5)).unstated == ["bytes with n"]
-    # Against the formula of the other, a gather grows too fast.
+    # Compared with the scatter formula, a gather grows too fast.
     assert growth.grown(scattered, found(gathered)).unstated == ["bytes with n"]
-    # Places in longer vectors take more bits: named where the formula has none.
+    # Indices into longer vectors need more bits. This growth is reported if the formula
+    # does not include it.
     places = row_of(growth, "cocktail_sgd")
     assert growth.grown(places, found(places)).unstated == []
     assert growth.grown(scattered, found(places)).unstated == ["bytes with N"]

@@ -1,4 +1,4 @@
-"""What ``make`` and CI do where a machine has less than ours; nothing is installed."""
+"""Test ``make`` and CI on machines that lack some tools; nothing is installed."""
 
 import os
 import re
@@ -77,7 +77,8 @@ def test_ci_ends_with_the_count_and_fails_if_a_part_does(
         (False, 0, 0, 0, "make newest: skipped, there is no Python above 3.11."),
         (True, 1, 0, 0, r"make newest: skipped, .*python cannot have all packages."),
         (True, 0, 1, 2, "1 failed"),
-        (True, 0, 0, 0, "0 failed"),  # of the plan, after the demo
+        # The last line comes from the planning tests, which run after the demo.
+        (True, 0, 0, 0, "0 failed"),
     ],
 )
 def test_the_newest_python_is_skipped_only_where_it_cannot_be_had(
@@ -117,7 +118,7 @@ def test_ci_has_the_oldest_supported_jax():
 
 
 def test_a_shim_is_no_python(tmp_path: Path):
-    """Version managers leave one on the path for every version, chosen or not."""
+    """Version managers put a shim on the path for every version, even inactive ones."""
     shims, kept = tmp_path / "shims", tmp_path / ".pyenv/versions/3.99.0/bin"
     script(shims / "python3.99", "#!/bin/sh\nexit 127\n")
     path = f"{shims}:{os.environ['PATH']}"
@@ -142,7 +143,7 @@ def test_a_shim_is_no_python(tmp_path: Path):
     reason="the distribution has no Python that can be used",
 )
 def test_the_distribution_s_python_comes_first(tmp_path: Path):
-    """It is optimized; one that a version manager compiled is a third slower."""
+    """That build is optimized; one built by a version manager is a third slower."""
     (tmp_path / "python3").symlink_to(sys.executable)
     path = f"{tmp_path}:{os.environ['PATH']}"
     find = str(ROOT / ".ci" / "find-python")

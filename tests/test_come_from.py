@@ -1,4 +1,4 @@
-"""Every line that docs/adopt.md offers instead of another system's can be traced."""
+"""Test that every replacement for another system's code in docs/adopt.md traces."""
 
 import re
 from pathlib import Path

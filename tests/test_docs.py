@@ -35,7 +35,7 @@ PAGES = {
 @pytest.mark.parametrize("name", [k for k, v in PAGES.items() if ">>> " in v])
 @pytest.mark.slow
 def test_examples(name):
-    # The fence that ends a block would else be read as expected output.
+    # Remove the fences, or doctest would read a closing fence as expected output.
     text = re.sub(r"^```.*$", "", PAGES[name], flags=re.MULTILINE)
     example = doctest.DocTestParser().get_doctest(text, {}, name, None, 0)
     runner = doctest.DocTestRunner()
@@ -44,12 +44,12 @@ def test_examples(name):
 
 
 def blocks(name: str, language: str) -> list[str]:
-    """The fenced blocks of a page in one language."""
+    """Return the fenced blocks of a page that are in the given language."""
     return re.findall(rf"^```{language}\n(.*?)^```", PAGES[name], re.M | re.S)
 
 
 def test_quoted_error_messages_exist():
-    """Those in the first column of the table; `...` stands for a value."""
+    """Check the first column of the table in errors.md; `...` replaces a value."""
     messages = []
     for file in (ROOT / "bagua_jax").rglob("*.py"):
         for node in ast.walk(ast.parse(file.read_text("utf-8"))):
@@ -67,7 +67,7 @@ def test_quoted_error_messages_exist():
 def test_the_learner_of_the_tutorial(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     [program] = blocks("tutorials/islands.md", "python")
-    for begun, until in ((0, 3), (3, 5)):  # the second one goes on
+    for begun, until in ((0, 3), (3, 5)):  # the second run resumes the first
         assert "version < 100" in program and "sleep(0.01)" in program
         quick = program.replace("sleep(0.01)", "sleep(0)")
         exec(quick.replace("version < 100", f"version < {until}"), {})
@@ -77,7 +77,7 @@ def test_the_learner_of_the_tutorial(tmp_path, monkeypatch, capsys):
 @pytest.mark.parametrize("name", ["first_transform", "first_study"])
 @pytest.mark.slow
 def test_a_tutorial_prints_what_it_says(name, tmp_path):
-    """Its blocks one after the other; one that begins with a file's name is a file."""
+    """Run the blocks in order; a block that starts with a file name runs separately."""
     found = blocks(f"tutorials/{name}.md", "python")
     files = [block for block in found if block.startswith("# ")]
     programs = ["\n".join(block for block in found if block not in files), *files]
@@ -116,7 +116,7 @@ def test_configs_of_tutorials_are_read(tmp_path):
 
 @pytest.mark.slow
 def test_own_data_and_model(tmp_path):
-    """The files of the page, and its commands with one of the algorithms."""
+    """Write the files of own_task.md and run its commands with one algorithm."""
     for text in blocks("own_task.md", "python") + blocks("own_task.md", "yaml"):
         (tmp_path / text.split()[1]).write_text(text)
 
@@ -186,7 +186,7 @@ WRITTEN = ("docs", "experiments", "algorithms", "benchmarks")
 
 @functools.cache
 def flags(command: str) -> set[str]:
-    """The flags that the help of a subcommand shows."""
+    """Return the flags that the help of a subcommand shows."""
     said = io.StringIO()
     with contextlib.redirect_stdout(said):
         main([command, "--help"])
@@ -194,14 +194,14 @@ def flags(command: str) -> set[str]:
 
 
 def unknown(line: str) -> list[str]:
-    """What a line of a page names that is not there."""
+    """Return the subcommands and flags in a command line that do not exist."""
     missing = []
     for part in line.partition("#")[0].split(" -- "):
         if part.startswith("python "):  # the reader's own program
             continue
         if found := re.search(r"(?:bagua-jax|^)\s*([a-z][a-z-]*)(.*)", part):
             command, rest = found.groups()
-            if command == "python":  # a program of the user's, which launch starts
+            if command == "python":  # the user's program, which launch starts
                 continue
             if command not in COMMANDS:
                 missing.append(command)
@@ -220,10 +220,10 @@ def unknown(line: str) -> list[str]:
     ids=lambda page: page.relative_to(ROOT).as_posix(),
 )
 def test_commands_exist(page, monkeypatch):
-    """Those of ours with their flags, targets of make, modules and programs."""
-    monkeypatch.syspath_prepend(ROOT)  # of benchmarks
+    """Check bagua-jax commands and flags, make targets, modules and scripts."""
+    monkeypatch.syspath_prepend(ROOT)  # to find the benchmarks package
     text = page.read_text("utf-8").replace("\\\n", " ")
-    if page.name == "CHANGELOG.md":  # of every version
+    if page.name == "CHANGELOG.md":  # Skip the sections on past versions.
         text = text.partition("\n## ")[0]
     for line in re.findall(r"\bbagua-jax (?=[a-z])[^`\n]*", text):
         assert unknown(line) == [], line
@@ -235,7 +235,7 @@ def test_commands_exist(page, monkeypatch):
         assert target in targets, target
     for module in re.findall(r"python -m ([a-z][a-z_.]+)\b(?![A-Z])", code):
         assert importlib.util.find_spec(module), module
-    # A program without a folder is the reader's.
+    # A script without a folder is the reader's own file, so it is not checked.
     for program in re.findall(r"python (\w+/[\w/]+\.py)", code):
         assert (ROOT / program).exists(), program
 

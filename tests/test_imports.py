@@ -1,4 +1,4 @@
-"""The shape of the package: who imports whom, who communicates, what is public."""
+"""Test the package structure: imports, use of collectives, and public names."""
 
 import ast
 import functools
@@ -19,8 +19,9 @@ from bagua_jax.algorithms import REGISTRY
 pytestmark = pytest.mark.fast
 
 ROOT = Path(__file__).parents[1]
-# What moves data between workers, in every jax from 0.10 on: jax.lax's own, relatives
-# elsewhere in jax, and their primitives. axis_index, axis_size and pcast move nothing.
+# Functions that move data between workers in jax 0.10 and later: those of jax.lax,
+# related ones elsewhere in jax, and their primitives. axis_index, axis_size and pcast
+# move no data.
 COLLECTIVE = re.compile(
     r"(p(sum|mean|max|min|argmax|argmin|permute|shuffle|swapaxes|broadcast|send|recv)"
     r"|psum_scatter|psum_invariant|all_gather(_invariant|_reduced)?|(ragged_)?all_to_all"
@@ -41,7 +42,7 @@ MODULES = _modules()
 PUBLIC = [m for m in MODULES if not re.search(r"\._|\.notebooks\b", m)]
 
 
-# --- who imports whom ---
+# --- imports between modules ---
 
 
 def _dotted(node: ast.AST, names: dict[str, str]) -> str:
@@ -54,10 +55,10 @@ def _dotted(node: ast.AST, names: dict[str, str]) -> str:
 
 
 def _uses(source: str, module: str, is_package: bool) -> Iterator[tuple[int, str]]:
-    """Return every imported name that a source uses, spelled out, with its line.
+    """Yield the line and the full name of every imported name that a source uses.
 
-    Imports inside functions count; so do ``import_module("...")`` and attributes of
-    imported modules, under whatever name they were imported.
+    This includes imports inside functions, ``import_module("...")``, and attributes of
+    imported modules under any alias.
     """
     tree = ast.parse(source)
     names: dict[str, str] = {}
@@ -95,7 +96,7 @@ def _uses_of(module: str) -> tuple[tuple[int, str], ...]:
 
 
 def _module_of(name: str) -> str | None:
-    """Find the module of the package that a dotted name lies in; None if outside."""
+    """Return the module that contains a dotted name; None if outside the package."""
     while name and name not in MODULES:
         name = name.rpartition(".")[0]
     return name or None
@@ -118,9 +119,10 @@ def _upward(module: str, uses: Iterable[tuple[int, str]]) -> list[str]:
 
 
 def test_imports_point_down():
-    """Experiments import algorithms, algorithms the runtime, never the other way.
+    """Experiments import algorithms and algorithms import the runtime, not vice versa.
 
-    ``bagua_jax`` itself, the public face, names all, and imports nothing by itself.
+    The top-level ``bagua_jax`` is exempt: it exposes all layers, but imports them
+    lazily.
     """
     below = [m for m in MODULES if m != "bagua_jax"]
     assert [fault for m in below for fault in _upward(m, _uses_of(m))] == []
@@ -149,7 +151,8 @@ def test_folders_import_each_other_without_a_cycle():
     tuple(graphlib.TopologicalSorter(graph).static_order())  # raises CycleError
 
 
-# Rooms of experiments by floor; a room's imports point to lower ones.
+# The subpackages ("rooms") of experiments by layer ("floor"), from top to bottom. Each
+# may import only from lower layers.
 FLOORS = (
     ("__main__",),
     ("cli",),
@@ -168,7 +171,7 @@ def _room(module: str) -> str:
 
 
 def _arrows() -> dict[tuple[str, str], list[str]]:
-    """Imports between rooms of experiments: from, to, and where each is."""
+    """Return the locations of all imports between subpackages of experiments."""
     found: dict[tuple[str, str], list[str]] = {}
     for module in MODULES:
         if _layer(module) == 2:
@@ -198,7 +201,8 @@ def test_modules_of_experiments_import_each_other_without_a_cycle():
             for _, name in _uses_of(module)
             if (target := _module_of(name)) in modules
             and target != module
-            # A package that is named only on the way to a module of it.
+            # Ignore a parent package, which appears only as a prefix of its modules'
+            # names.
             and not (target in packages and f"{module}.".startswith(f"{target}."))
         }
         for module in modules
@@ -207,7 +211,7 @@ def test_modules_of_experiments_import_each_other_without_a_cycle():
 
 
 def test_only_the_package_name_is_imported():
-    """No module imports ``algorithms`` or ``experiments`` bare, nor the tests."""
+    """No module imports top-level ``algorithms``, ``experiments`` or test code."""
     outside = ("algorithms", "experiments", "tests", "oracles", "benchmarks")
     faults = [
         f"{module}:{line} imports {name}"
@@ -218,7 +222,7 @@ def test_only_the_package_name_is_imported():
     assert faults == []
 
 
-# --- who communicates ---
+# --- modules that call collectives ---
 
 
 def _collectives(uses: Iterable[tuple[int, str]]) -> list[str]:
@@ -258,9 +262,10 @@ def test_a_collective_is_seen_however_it_is_spelled(source: str, fault: str):
     assert _collectives(_uses(source, "bagua_jax.wire", is_package=False)) == [fault]
 
 
-# --- who relies on what is not public ---
+# --- modules that use private APIs ---
 
-# As in CONTRIBUTING.md: what may change with any release of JAX or optax, and where.
+# The internals that may change with any release of JAX or optax, and the modules that
+# may use them. CONTRIBUTING.md has the same list.
 INTERNALS = {
     r"\.(mat|manual_axis_type)": {"_internal.replication"},
     r"\.(eqns|get_bind_params|ctx|source_info|primitive)|jax\.extend\.core.*": {
@@ -315,10 +320,11 @@ def test_what_is_not_public_is_behind_few_modules():
         assert [m for m in modules if f"`{m}`" not in page] == []
 
 
-# --- who decides what is finite ---
+# --- modules that check for non-finite values ---
 
-# XLA may lose a NaN in a maximum; compressors.numerics has the forms that do not. That
-# floats are reduced by none is read from programs, in test_nothing_hidden.
+# XLA may lose a NaN in a maximum; compressors.numerics has safe replacements.
+# test_nothing_hidden checks in traced programs that floats are never reduced by max or
+# min.
 DECISION = re.compile(
     r"is(finite|nan|inf)|is_finite|nan_to_num|nan(max|min|argmax|argmin)"
     r"|top_k|approx_(max|min)_k|(arg)?(sort|partition)|reduce(_max|_min)?"
@@ -335,7 +341,8 @@ def _decisions(uses: Iterable[tuple[int, str]]) -> list[str]:
 
 def test_only_numerics_decide_what_is_finite():
     places = {m: found for m in MODULES if (found := _decisions(_uses_of(m)))}
-    ordered = places.pop("bagua_jax.aggregators")  # medians: a sort puts NaN last
+    # Medians need a sort, which puts NaN last.
+    ordered = places.pop("bagua_jax.aggregators")
     assert {found.rpartition(".")[2] for found in ordered} == {"sort"}
     numbers = [f"bagua_jax.compressors.{name}" for name in ("numerics", "selection")]
     assert list(places) == numbers, places
@@ -376,7 +383,7 @@ def test_an_upward_import_is_seen_however_it_is_spelled(source: str):
     assert _upward(module, _uses(source, module, is_package=False))
 
 
-# --- what importing does ---
+# --- side effects of importing ---
 
 
 def _python(code: str) -> str:
@@ -403,7 +410,7 @@ def test_importing_everything_makes_one_copy_and_starts_no_backend():
 
 
 def test_importing_the_package_alone_imports_nothing_else():
-    """What is used is imported then: algorithms, too, which nobody has imported."""
+    """Submodules, including algorithms, are imported lazily on first use."""
     _python(
         "import sys\n"
         "import bagua_jax\n"
@@ -420,7 +427,7 @@ def test_importing_the_package_alone_imports_nothing_else():
 
 
 def test_help_and_star_imports_need_only_the_core():
-    """A new user asks for help first, in the smallest installation."""
+    """A new user may call help() in an installation without any extras."""
     extras = {m for modules in EXTRAS.values() for m in modules}
     _python(
         "import inspect, io, pydoc, sys\n"
@@ -446,7 +453,7 @@ def test_help_and_star_imports_need_only_the_core():
     )
 
 
-# --- what is public ---
+# --- public names ---
 
 
 @pytest.mark.parametrize("name", PUBLIC)

@@ -1,6 +1,6 @@
-"""The oracles against published tables, closed forms and one another.
+"""Test the oracles against published tables, closed forms and one another.
 
-They judge the JAX code, so they are themselves held to what can be known without it.
+The oracles are the reference for the JAX code, so they are checked without that code.
 """
 
 import ast
@@ -53,7 +53,7 @@ ORACLE_FILES = sorted(FOLDER.glob("oracles/*.py"))
 
 @pytest.mark.parametrize("path", ORACLE_FILES, ids=lambda path: path.stem)
 def test_oracles_use_neither_jax_nor_the_package(path):
-    """Nor does a function that they call; others may draw what oracles are given."""
+    """This includes helpers that oracles call, but not helpers that create inputs."""
     tree = ast.parse(path.read_text())
     functions = {f.name: f for f in tree.body if isinstance(f, ast.FunctionDef)}
     foreign = {name for name, package in imports(tree) if package not in NUMPY}
@@ -66,7 +66,7 @@ def test_oracles_use_neither_jax_nor_the_package(path):
 
 
 def test_every_algorithm_is_compared_with_its_oracle():
-    """In test_equations.py, or code by code in test_trajectories.py."""
+    """See test_equations.py, or test_trajectories.py for code-by-code comparisons."""
     followed = (FOLDER / "algorithms" / "test_trajectories.py").read_text()
     for name, module in ORACLES.items():
         assert callable(module.oracle), name
@@ -109,7 +109,7 @@ def test_equals_the_original_where_that_is_defined(rng, size, shift, spread):
         if original.well_defined and np.abs(x).max() * scale <= 2**24:
             np.testing.assert_array_equal(minmax_uint8(x), original.decoded)
             compared += 1
-    # one entry has no range: the original is undefined unless that entry is tiny
+    # A single entry has zero range, so the original is undefined unless it is tiny.
     assert compared >= (0 if size == 1 else 15)
 
 
@@ -118,7 +118,9 @@ def test_codec_error_bound(rng, size):
     for offset in (0.0, 1.0, 1e3):
         x = (offset + rng.standard_normal(size)).astype(f32)
         step = (x.max() - x.min() + f32(1e-7)) / LEVELS
-        bound = step / 2 + step / 2 + 2e-7 * np.abs(x).max()  # nearest; lower's own
+        # Allow half a step for rounding to nearest, and half a step for the rounded
+        # lower end of the range.
+        bound = step / 2 + step / 2 + 2e-7 * np.abs(x).max()
         assert np.abs(minmax_uint8(x) - x).max() <= bound
 
 
@@ -212,7 +214,8 @@ def test_scatter_reduce_two_stage_bound(rng, n):
         first = (chunk.max(-1) - chunk.min(-1) + 1e-7) / 255
         owned = minmax_uint8(chunk).mean(0)
         second = (owned.max() - owned.min() + 1e-7) / 255
-        # a half step of nearest rounding, another where the rounded range clips
+        # Allow half a step for rounding to nearest, and half where the rounded range
+        # clips.
         allowed = first.mean() + second + 1e-6
         assert np.abs(mean[part] - chunk.mean(0)).max() <= allowed
 
@@ -303,7 +306,7 @@ def test_known_matrices():
     spectrum = np.sort((1 + 2 * np.cos(2 * np.pi * k / 8)) / 3)
     found = np.sort(np.linalg.eigvalsh(topologies.ring(8)))
     np.testing.assert_allclose(found, spectrum, atol=1e-12)
-    # who receives from whom: worker 0 hears of 7 = 0 - 1, 6 = 0 - 2, 4 = 0 - 4
+    # Worker 0 receives from 7 = 0 - 1, 6 = 0 - 2 and 4 = 0 - 4 (mod 8).
     np.testing.assert_allclose(
         topologies.static_exponential(8)[0], [0.25, 0, 0, 0, 0.25, 0, 0.25, 0.25]
     )
@@ -332,11 +335,11 @@ def test_shift_one_contracts_by_its_closed_form(n):
 
 F, H = np.float32, np.float16
 SPLITS = [
-    # sizes of 4-byte leaves, a bucket of 40 bytes = 10 entries
+    # Leaves are (size, dtype). A bucket of 40 bytes holds 10 float32 entries.
     ([(4, F), (4, F), (4, F)], 40, [[2, 1, 0]]),  # 8 + 4/2 <= 10
     ([(5, F), (4, F), (4, F)], 40, [[2, 1], [0]]),  # 8 + 5/2 > 10
     ([(1, F), (100, F), (1, F)], 40, [[2], [1], [0]]),
-    ([(1, F), (18, F), (1, F)], 40, [[2, 1], [0]]),  # 1 + 18/2 <= 10, then over
+    ([(1, F), (18, F), (1, F)], 40, [[2, 1], [0]]),  # 1 + 18/2 <= 10, then it is full
     ([(3, F), (0, F), (2, F)], 40, [[2, 0]]),
     ([(3, F), (7, H), (2, F), (7, H)], 400, [[3, 1], [2, 0]]),
     ([(30, H), (3, F)], 40, [[1], [0]]),
@@ -407,7 +410,8 @@ def test_qadam_warm_up_is_adamw(rng, weight_decay):
     p = problem.x0[0]
     state = tx.init(p)
     for t in range(100):
-        # optax takes 1 - b2^t in float32, which is off by 1e-5 of itself at first
+        # optax computes 1 - b2^t in float32, with a relative error of 1e-5 in the first
+        # steps.
         np.testing.assert_allclose(xs[t, 0], p, atol=1e-5)
         g = problem.gradient(np.broadcast_to(p, problem.x0.shape), t).mean(0)
         updates, state = tx.update(g, state, p)
@@ -496,7 +500,7 @@ def test_lpd_replicas_equal_what_they_replicate(rng, n):
 @pytest.mark.parametrize("warmup_steps", [0, 3])
 @pytest.mark.parametrize("staleness", [0, 1, 2, 3])
 def test_async_replays_a_script_of_events(rng, staleness, warmup_steps):
-    """The same arithmetic, as a list of events in float64."""
+    """Replay the same arithmetic as a list of events in float64."""
     n, period, steps = 4, 3, 25
     problem = Quadratics(rng, n)
     oracle = ORACLES["async_model_average"].oracle(

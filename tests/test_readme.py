@@ -1,12 +1,12 @@
-"""Every block of code in the README does what a newcomer who pastes it expects.
+"""Test that every code block in the README works when a newcomer pastes it.
 
-- ``python`` blocks run each alone, in a fresh process and an empty folder, with
+- ``python`` blocks run separately, in a fresh process and an empty folder, with
   warnings as errors.
 - ``bash`` and ``console`` blocks run line by line, in the order of the README, in one
   folder, with this environment's commands first on the path. Lines that set up a
   checkout (git, pip, make, ...) are not run but checked otherwise: see ``CHECKED``.
 - ``yaml`` blocks are read as configs.
-- ``text`` blocks are output, or drawings. No other language may stand there.
+- ``text`` blocks are output or drawings. No other language is allowed.
 """
 
 import os
@@ -31,7 +31,7 @@ SECONDS = 1200
 
 
 class Block(NamedTuple):
-    """A fenced block: its language, the line of its first line, and its text."""
+    """A fenced block: its language, the number of its first line, and its text."""
 
     language: str
     line: int
@@ -59,7 +59,7 @@ def fenced_blocks(markdown: str) -> list[Block]:
 
 
 def commands(block: Block) -> list[tuple[int, str]]:
-    """Return the commands of a block with their lines; ``\\`` and ``&&`` join them."""
+    """Return (line number, command) pairs; join lines at ``\\`` and split at ``&&``."""
     found: list[tuple[int, str]] = []
     pending = ""
     for number, line in enumerate(block.text.splitlines(), block.line):
@@ -86,7 +86,7 @@ def of(*languages: str) -> list[Block]:
 
 
 def environment() -> dict[str, str]:
-    """Make a newcomer's environment: none of what the tests set, nothing of jax's."""
+    """Return a newcomer's environment, without variables of the tests or of JAX."""
     ours = re.compile(r"(XLA|JAX|PYTHON|PYTEST|BAGUA)_?|NPROC$|VIRTUAL_ENV$")
     env = {key: value for key, value in os.environ.items() if not ours.match(key)}
     path = [str(Path(sys.executable).parent), env.get("PATH", "")]
@@ -118,7 +118,7 @@ def check_clone(words: list[str]) -> None:
 
 
 def check_cd(words: list[str]) -> None:
-    """``cd`` into the clone, the one folder that a README can know."""
+    """Check that ``cd`` enters the clone, the only folder that a README can know."""
     lines = [line for b in of("bash", "console") for _, line in commands(b)]
     addresses = [shlex.split(x, comments=True)[-1] for x in lines if "git clone" in x]
     clones = [a.rstrip("/").split("/")[-1].removesuffix(".git") for a in addresses]
@@ -126,7 +126,7 @@ def check_cd(words: list[str]) -> None:
 
 
 def check_pip(words: list[str]) -> None:
-    """``pip install [-e] WHAT``: this project, in extras that it has, or its jax."""
+    """Check that ``pip install [-e]`` names this project or jax, with valid extras."""
     with open(ROOT / "pyproject.toml", "rb") as file:
         project = tomllib.load(file)["project"]
     extras = {"jax": ["cuda13"], "bagua-jax": project["optional-dependencies"]}
@@ -144,12 +144,12 @@ def check_pip(words: list[str]) -> None:
 
 
 def check_venv(words: list[str]) -> None:
-    """``source .venv/bin/activate``, which the path of these tests stands for."""
+    """Check ``source .venv/bin/activate``; these tests set PATH instead."""
     assert words[1] == ".venv/bin/activate", f"{words[1]!r} is not what `make` creates"
 
 
 def check_make(words: list[str]) -> None:
-    """``make TARGET...``: the targets exist. (What they run is run elsewhere.)"""
+    """Check that the targets of ``make TARGET...`` exist, without running them."""
     make = shutil.which("make")
     if make is None:
         pytest.skip("make is not installed")
@@ -160,7 +160,7 @@ def check_make(words: list[str]) -> None:
 
 
 def check_pytest(words: list[str]) -> None:
-    """``pytest [OPTIONS] PATHS``: the paths exist. (This is pytest.)"""
+    """Check that the paths of ``pytest [OPTIONS] PATHS`` exist; do not run them."""
     for word in words[1:]:
         if not word.startswith("-") and "--pyargs" not in words:
             assert (ROOT / word.partition("::")[0]).exists(), f"{word} does not exist"
@@ -177,7 +177,7 @@ CHECKED: dict[str, Callable[[list[str]], None]] = {
 
 
 def run_or_check(line: str, folder: Path, where: str) -> None:
-    """Run a line in bash, or check it if it is one of those that are not run."""
+    """Run a line in bash, or only check it if its command is in ``CHECKED``."""
     words = shlex.split(line, comments=True)
     words = [w for w in words if not re.match(r"[A-Z_]+=", w)]
     if words[:2] == ["python", "-m"] and words[2] in CHECKED:
@@ -227,7 +227,7 @@ def test_yaml_block_is_a_config(block: Block, tmp_path: Path):
     config.load(file)
 
 
-# --- the reader of READMEs ---
+# --- tests of the helpers above ---
 
 
 def test_fences_are_found_indented_and_nested():

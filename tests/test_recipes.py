@@ -1,4 +1,4 @@
-"""The programs of docs/recipes: each equal to its plain form, in few changed lines."""
+"""Test that each of docs/recipes matches its plain JAX form and changes few lines."""
 
 import os
 import re
@@ -15,7 +15,7 @@ import pytest
 ROOT = Path(__file__).parents[1]
 FOLDER = ROOT / "docs" / "recipes"
 PAGE = runpy.run_path(str(FOLDER / "__main__.py"), run_name="recipes")
-# What the page says to do if an algorithm remembers something for each worker.
+# The edits that the page recommends for algorithms with per-worker state.
 CURES = {
     "shard_map": [
         (
@@ -38,7 +38,7 @@ def run(program: str) -> np.ndarray:
 
 
 def with_memory(name: str) -> str | None:
-    """Write the program with error feedback in the place of the exact mean."""
+    """Return the program with error feedback instead of the exact mean."""
     program = text_of(name)
     exact = 'gradient_allreduce(axis_name="data")'
     if exact not in program:
@@ -56,7 +56,8 @@ def with_memory(name: str) -> str | None:
 def test_page_holds_every_program():
     files = {file.stem for file in FOLDER.glob("*.py")} - {"__main__"}
     assert set(PAGE["ORDER"]) == files
-    for name in files:  # started by its path, a program finds its neighbours first
+    # A script imports from its own folder first, so no recipe may shadow a module.
+    for name in files:
         imported = re.findall(r"^(?:import|from) (\w+)", text_of(name), re.MULTILINE)
         assert not files & {*imported}, name
     written = PAGE["PAGE"].read_text(encoding="utf-8")
@@ -66,7 +67,7 @@ def test_page_holds_every_program():
 @pytest.mark.parametrize("name", [x for x in PAGE["ORDER"] if x != "gpt2"])
 @pytest.mark.slow
 def test_recipe_is_the_plain_program(name, monkeypatch):
-    """Equal losses on every step, to rounding; close to them with a quantized mean."""
+    """Losses match at every step up to rounding, and stay close with quantization."""
     if name == "equinox_module":
         pytest.importorskip("equinox")
     monkeypatch.setattr(sys, "argv", ["recipe"])
@@ -78,19 +79,19 @@ def test_recipe_is_the_plain_program(name, monkeypatch):
     assert "bagua" not in plain and "algorithms" not in plain
     expected = run(plain)
     assert expected[-1] < expected[0] / 1.5
-    # The sums of a float16 model round by batch.
+    # The rounding of float16 sums depends on how the batch is split.
     rtol = 2e-3 if name == "mixed_precision" else 1e-5
     np.testing.assert_allclose(run(program), expected, rtol=rtol)
 
     if quantized := with_memory(name):
-        # Other policies meet other rewards.
+        # A slightly different policy collects different rewards.
         rtol = 0.15 if name == "reinforcement" else 0.02
         np.testing.assert_allclose(run(quantized), expected, rtol=rtol)
 
 
 @pytest.mark.slow
 def test_gpt2_is_the_plain_program(monkeypatch, tmp_path):
-    """One of its layers, on the weights of Hugging Face where they can be had."""
+    """Run one layer of GPT-2 with Hugging Face's weights, if they can be downloaded."""
     for package in ("huggingface_hub", "safetensors", "tokenizers"):
         pytest.importorskip(package)
     from huggingface_hub import hf_hub_download
@@ -104,7 +105,8 @@ def test_gpt2_is_the_plain_program(monkeypatch, tmp_path):
         program = program.replace(old, new)
     try:
         hf_hub_download("distilbert/distilgpt2", "model.safetensors")
-    except Exception as error:  # the library raises those of several others
+    # The library raises exceptions of several other libraries.
+    except Exception as error:
         pytest.skip(f"the hub is out of reach: {error}")
     (tmp_path / "book.txt").write_text("In the beginning was the word. " * 20, "utf-8")
     monkeypatch.setattr(sys, "argv", ["recipe", str(tmp_path / "book.txt")])
@@ -116,7 +118,7 @@ def test_gpt2_is_the_plain_program(monkeypatch, tmp_path):
 
 @pytest.mark.slow
 def test_two_processes(monkeypatch):
-    """Two processes of two devices print what one process of four does."""
+    """Two processes with two devices each print the losses of the plain program."""
     with socket.create_server(("localhost", 0)) as server:
         address = f"localhost:{server.getsockname()[1]}"
     settings = {
@@ -146,7 +148,7 @@ def test_two_processes(monkeypatch):
 
 
 def test_the_readme_prints_what_it_says(capsys):
-    """Its first program, and the same without the lines that are new."""
+    """Run the README's first program, with and without its bagua_jax lines."""
     page = (ROOT / "README.md").read_text(encoding="utf-8")
     found = re.search(r"```python\n(.*?)```\n\n```text\n(.*?)```", page, re.S)
     assert found

@@ -36,7 +36,7 @@ def assert_each_public_name_is_described_once(site: Path) -> None:
     packed = (site / "objects.inv").read_bytes().split(b"\n", 4)[4]
     found = [line.split()[:3] for line in zlib.decompress(packed).decode().splitlines()]
     modules = [name for name, kind, _ in found if kind == "py:module"]
-    entries = {  # second names of an object have a priority of -1
+    entries = {  # aliases of an object have a priority of -1
         name
         for name, kind, priority in found
         if kind.startswith("py:") and kind != "py:module" and priority != "-1"

@@ -1,8 +1,9 @@
-"""Small programs that compilers change, and their optimized HLO for machines elsewhere.
+"""Small programs that compilers change, and their optimized HLO for other hardware.
 
-``python tests/wire_programs.py`` writes ``tests/wire/data`` anew: it compiles each
-program of ``ELSEWHERE`` for its cluster, with nothing attached, and keeps what a count
-reads. It needs ``bagua-jax[plan]``; tests read the files and need no plugin.
+``python tests/wire_programs.py`` regenerates ``tests/wire/data``. It compiles each
+program of ``ELSEWHERE`` for its cluster, without needing the hardware, and keeps the
+parts that ``wire.count`` reads. This needs ``bagua-jax[plan]``; the tests only read the
+files and need no plugin.
 """
 
 import re
@@ -86,7 +87,7 @@ def unrolled(x):
 
 
 def unchanging(x):
-    """Gather in each of 7 steps what a compiler may gather once."""
+    """Gather the same value in each of 7 steps; a compiler may gather it only once."""
     return lax.scan(
         lambda c, _: (c + lax.all_gather(x, W, tiled=True)[: x.size], None), x, None, 7
     )[0]
@@ -109,7 +110,7 @@ def every_fourth(x):
 
 
 def overlapped(x):
-    """Gather beside matrix products, which hide it on TPU."""
+    """Gather next to matrix products, which overlap with the gather on TPU."""
     products = x.reshape(256, 256)
     gathered = lax.all_gather(x[: D // lax.axis_size(W)] * 3, W, tiled=True)
     for _ in range(4):
@@ -166,7 +167,7 @@ def lower(
 
 
 def lower_here(fn: Callable) -> jax.stages.Lowered:
-    """Lower a program of eight host devices."""
+    """Lower a program for eight host devices."""
     workers = Workers.devices(8)
     x = jax.ShapeDtypeStruct((8, D), dtype(fn))
     return workers.spmd(fn, in_specs=workers.spec).lower(x)
@@ -177,7 +178,7 @@ def path_of(fn: Callable, cluster: str) -> Path:
 
 
 def trimmed(text: str) -> str:
-    """Drop what no count reads: tables of files, layouts, configurations of kernels."""
+    """Drop text that wire.count ignores: source tables and kernel configurations."""
     text = re.sub(
         r"\n(FileNames|StackFrames|FileLocations).*?\n\n", "\n", text, flags=re.S
     )

@@ -1,4 +1,4 @@
-"""Small floats under shared scales, judged by ml_dtypes; and codes of a table."""
+"""Test microscaling formats against ml_dtypes, and the lookup-table compressor."""
 
 import functools
 
@@ -22,7 +22,7 @@ ELEMENTS = {**microscaling._FP8_FORMATS, "e2m1": microscaling._FP4_FORMAT}
 
 @functools.cache
 def data(d=4133):
-    """Magnitudes over eight powers of ten, ties among them, in blocks of all sizes."""
+    """Return values over eight powers of ten, with rounding ties and a zero block."""
     rng = np.random.default_rng(2)
     x = rng.standard_normal(d) * 10.0 ** rng.integers(-4, 4, -(-d // 48)).repeat(48)[:d]
     x[::7] = rng.integers(-15, 16, len(x[::7])) / 4
@@ -59,7 +59,7 @@ def test_every_code_is_decoded_as_the_format_says(name):
 
 @pytest.mark.parametrize("name", ELEMENTS)
 def test_rounding_is_that_of_ml_dtypes(name):
-    """Ties, subnormals and all; and what is too large becomes the largest value."""
+    """Ties and subnormals round as in ml_dtypes; values that are too large saturate."""
     element = ELEMENTS[name]
     x = np.concatenate([data(), np.float32([0, 5, -5, 2.5, 0.75, 0.25, 0.01, 1e-9])])
     x = np.clip(x, -element.largest, element.largest)
@@ -70,7 +70,7 @@ def test_rounding_is_that_of_ml_dtypes(name):
 
 
 def by_definition(x, block, dtype, power, top):
-    """MX in NumPy: a power of two for each block, then a cast that saturates."""
+    """Compute MX in NumPy: a power-of-two scale per block, then a saturating cast."""
     rows = np.pad(x, (0, -len(x) % block)).reshape(-1, block)
     largest = np.abs(rows).max(1, keepdims=True)
     exponent = np.floor(np.log2(np.where(largest > 0, largest, 1))) - power
@@ -91,10 +91,11 @@ def test_microscaled_vectors_are_those_of_the_definition():
 
 
 def scaled_ties(largest: float) -> tuple[np.ndarray, np.ndarray]:
-    """Vectors with elements half way between all values, for fp8 and for nvfp4.
+    """Return test vectors for fp8 and nvfp4 whose elements are rounding ties.
 
-    For nvfp4 a block for each code of a scale. Elements that float32 does not hold are
-    left out, as they are no ties.
+    Each element is halfway between two neighbouring values of the format. The vector
+    for nvfp4 has one block per scale code. Elements that float32 cannot represent
+    exactly are set to zero, because they would not be ties.
     """
     bytes_ = np.arange(127, dtype=np.uint8).view(DTYPES["e4m3"]).astype(float)
     nibbles = np.arange(8, dtype=np.int8).view(DTYPES["e2m1"]).astype(float)
@@ -102,15 +103,17 @@ def scaled_ties(largest: float) -> tuple[np.ndarray, np.ndarray]:
     whole = np.r_[448, middles, -middles] * largest / 448
     blocks = np.outer(bytes_[8:], np.r_[6, few, -few, 0]) * largest / 2688
     is_tie = blocks == blocks.astype("f4")
-    is_tie[:, 0] = True  # the largest of a block decides its scale
+    # The largest element of a block sets its scale, so always keep it.
+    is_tie[:, 0] = True
     whole = np.where(whole == whole.astype("f4"), whole, 0)
     return whole.astype("f4"), np.where(is_tie, blocks, 0).astype("f4").ravel()
 
 
 @pytest.mark.parametrize("largest", [2688.0, 3.0, 7.0, 3 * 2.0**-70, None])
 def test_ties_of_scaled_values_go_to_even(largest):
-    """A quotient in float64 is a tie where the definition has one."""
-    coarse = data().astype(ml_dtypes.bfloat16).astype("f4")  # many ties, as gradients
+    """The reference divides in float64, which preserves the ties of the definition."""
+    # bfloat16 values have many ties, as real gradients do.
+    coarse = data().astype(ml_dtypes.bfloat16).astype("f4")
     x, y = (coarse, coarse) if largest is None else scaled_ties(largest)
 
     due = (x.astype(float) * 448 / np.abs(x).max()).astype(DTYPES["e4m3"])
@@ -140,13 +143,14 @@ def test_ties_of_scaled_values_go_to_even(largest):
     ids=lambda c: c.facts.name,
 )
 def test_random_rounding_is_unbiased_and_within_its_constant(c):
-    """Also of the largest elements, which nothing clips."""
+    """This includes the largest elements, which must not be clipped."""
     x = np.random.default_rng(4).standard_normal(100).astype("f4") ** 3
     x[[3, 50]] = 7.9, -6.4
     keys = jax.random.split(jax.random.key(1), 3000)
     decode = jax.jit(jax.vmap(lambda k: c.decompress(c.compress(k, x, ())[0], x)))
     error = np.asarray(decode(keys), np.float64) - x
-    # Bernstein's inequality: who is rarely rounded up has no normal distribution.
+    # Use Bernstein's inequality, because the error of an element that is rarely rounded
+    # up is not normally distributed.
     allowed = 5 * error.std(0) / len(keys) ** 0.5 + 12 * np.abs(error).max() / len(keys)
     assert (np.abs(error.mean(0)) < allowed).all()
     assert (error**2).sum(1).mean() / (x**2).sum() <= c.facts.omega(100)
@@ -155,7 +159,7 @@ def test_random_rounding_is_unbiased_and_within_its_constant(c):
 
 
 def test_small_gradients_survive_a_scale():
-    """At every magnitude alike, where a cast to 8 bits loses them or overflows."""
+    """The error is small at any magnitude; a plain 8-bit cast under- or overflows."""
     x = np.random.default_rng(5).standard_normal(4096).astype("f4")
     for c in (compressors.fp8(), compressors.mxfp8(), compressors.nvfp4()):
         off = [
@@ -166,7 +170,7 @@ def test_small_gradients_survive_a_scale():
 
 
 def test_sparse_loco_codes_in_112_bytes():
-    """64 of 4096 elements: 12 bits an index, 2 a code; and a table for all of them."""
+    """Keep 64 of 4096 elements: 12 bits per index, 2 per code, one shared table."""
     c = compressors.chain(compressors.block_topk(64 / 4096), compressors.table(2))
     chunks = 8
     x = np.random.default_rng(6).standard_normal(4096 * chunks).astype("f4")

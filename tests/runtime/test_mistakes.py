@@ -1,4 +1,4 @@
-"""Warnings about steps of one worker that would train something else."""
+"""Test the warnings about per-worker steps that would silently train incorrectly."""
 
 import warnings
 
@@ -16,7 +16,7 @@ EXACT = optax.chain(gradient_allreduce(axis_name="data"), optax.sgd(1.0))
 
 
 def train(loss_fn, *inputs, tx=EXACT, take=None, **options):
-    """Run a step of four workers from 0, and return the parameter and the warnings."""
+    """Run one step on four workers from 0; return the parameter and the warnings."""
     mesh = jax.make_mesh((4,), ("data",), devices=jax.devices()[:4])
     take = take or {}
 
@@ -57,7 +57,10 @@ def in_a_scan(p, x, key):
     [(noisy, True), (in_a_scan, True), (one_coin, False), (of_own_key, False)],
 )
 def test_equal_noise_for_unlike_rows_warns(devices, loss_fn, is_faulty):
-    """A raw key is one here, and no batch; a coin for the whole batch is equal."""
+    """Per-row noise from a shared key warns; one draw for the whole batch does not.
+
+    The raw PRNGKey must be recognized as a key and not be split like a batch.
+    """
     _, found = train(loss_fn, jnp.zeros(32), jax.random.PRNGKey(0))
     assert [("draw the same random numbers" in text) for text in found] == (
         [True] * is_faulty
@@ -67,7 +70,7 @@ def test_equal_noise_for_unlike_rows_warns(devices, loss_fn, is_faulty):
 
 @pytest.mark.parametrize("is_own", [False, True])
 def test_workers_that_compute_the_same_warn(devices, is_own):
-    """A batch is drawn inside, and the exchange has a state of each worker."""
+    """The step draws its own batch, and the algorithm has per-worker state."""
     data = jnp.arange(100.0)
 
     def loss_fn(p):
@@ -92,12 +95,16 @@ def test_a_mean_over_a_worker_s_own_count_warns(devices):
     value, found = train(masked, x, mask, take={"weight": lambda p, x, m: m.sum()})
     assert found == []
     np.testing.assert_allclose(value, 27 / 7, rtol=1e-6)
-    _, found = train(lambda p, x: jnp.mean((p - x) ** 2), x)  # a constant divides
+    # Dividing by a constant does not warn.
+    _, found = train(lambda p, x: jnp.mean((p - x) ** 2), x)
     assert found == []
 
 
 def test_the_axis_in_a_spec_divides_the_rows(devices):
-    """As everywhere in JAX; a row for each worker keeps the meaning that it had."""
+    """P("data") splits the rows, as everywhere in JAX.
+
+    With exactly one row per worker, the leading axis is removed and a warning is given.
+    """
     shapes = []
 
     def loss_fn(p, x):
@@ -163,7 +170,7 @@ def test_a_summed_metric_is_named_or_added_up(devices):
 
 
 def test_a_checkpoint_restores_into_the_structure_of_init(devices):
-    """A gossip keeps parameters, and moments in front of it, for each worker."""
+    """With gossip, parameters and the preceding optimizer's momentum are per worker."""
     mesh = jax.make_mesh((4,), ("data",), devices=jax.devices()[:4])
     sgd = optax.sgd(0.1, momentum=0.9)
     tx = optax.chain(sgd, decentralized(axis_name="data"))
@@ -191,7 +198,7 @@ def test_a_checkpoint_restores_into_the_structure_of_init(devices):
 
 
 def test_models_of_pmap_are_averaged(devices):
-    """As the page on adoption says, in the place of flax's ``unreplicate``."""
+    """Models.of(...).mean() replaces flax's ``unreplicate``, as docs/adopt.md says."""
     tx = optax.chain(optax.sgd(1.0), decentralized(axis_name="data"))
 
     def step(params, x):
@@ -204,7 +211,10 @@ def test_models_of_pmap_are_averaged(devices):
 
 
 def test_a_state_among_the_inputs_is_named(devices):
-    """With a memory it would come back as a batch, and not fit the second step."""
+    """An optimizer state that is passed as an input warns if it has a residual.
+
+    Such a state would be returned like a batch and would not fit the second step.
+    """
     mesh = jax.make_mesh((4,), ("data",), devices=jax.devices()[:4])
 
     def run(exchange):

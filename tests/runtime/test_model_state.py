@@ -1,4 +1,4 @@
-"""Batch statistics, dropout keys and averages of parameters in loops of workers."""
+"""Test batch statistics, dropout keys and parameter averages in Workers.loop."""
 
 import flax.linen as nn
 import jax
@@ -35,7 +35,7 @@ class ResNet(nn.Module):
         def conv(x):
             return nn.Conv(8, (3, 3), use_bias=False)(x)
 
-        with jax.numpy_rank_promotion("allow"):  # flax adds biases so
+        with jax.numpy_rank_promotion("allow"):  # flax adds biases with rank promotion.
             x = nn.relu(norm(conv(x)))
             for _ in range(2):
                 x = nn.relu(x + norm(conv(nn.relu(norm(conv(x))))))
@@ -51,7 +51,7 @@ def batches():
 
 
 def functions(model, tx, axis=AXIS):
-    """``init`` and ``step`` of a worker; of one device where there is no axis."""
+    """Return ``init`` and ``step`` of a worker; of one device if ``axis`` is None."""
 
     def init(key):
         params, drawn = jax.random.split(key)
@@ -117,7 +117,7 @@ TRANSFORMS = {
 @pytest.mark.sampled(3)
 @pytest.mark.slow
 def test_a_resnet_with_statistics_of_each_worker_s_own(name):
-    """Statistics differ, keep their shapes; simulation and devices agree."""
+    """Per-worker statistics differ and keep their shapes, simulated or on devices."""
     found = {}
     for place, make in PLACES.items():
         loop, state, losses = train(make(N), ResNet(rate=0.2), TRANSFORMS[name]())
@@ -141,7 +141,7 @@ def test_a_resnet_with_statistics_of_each_worker_s_own(name):
 @pytest.mark.sampled(2)
 @pytest.mark.slow
 def test_synchronized_statistics_are_those_of_one_device(place):
-    """Loss, parameters and statistics, with collectives in the backward pass."""
+    """Loss, parameters and statistics match; the backward pass has collectives."""
     tx = optax.chain(gradient_allreduce(axis_name=AXIS), SGD)
     loop, state, losses = train(PLACES[place](N), ResNet(synchronized=True), tx)
     assert loop.promoted == ()

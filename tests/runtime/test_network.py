@@ -1,4 +1,4 @@
-"""Predictions against closed forms, simulations, brute force and wire counts."""
+"""Compare predicted times with formulas, simulations, brute force and wire counts."""
 
 import itertools
 import math
@@ -21,13 +21,13 @@ few = settings(max_examples=25, deadline=None)
 
 
 def flat(n, latency=1e-3, rate=1e6):
-    """Equal links, each device a node."""
+    """Return a network with identical links and one device per node."""
     link = Link(latency, rate)
     return Network.from_levels(n, 1, inside=link, between=link)
 
 
 def uneven(seed, n, *, nodes=None, ports=1):
-    """Latencies and bandwidths over a decade, different each way."""
+    """Return a network with random, asymmetric links that vary by a factor of 10."""
     rng = np.random.default_rng(seed)
     return Network.from_matrices(
         1e-3 * 10 ** rng.random((n, n)),
@@ -41,7 +41,7 @@ def cycle(n):
     return [(i, (i + 1) % n) for i in range(n)]
 
 
-# --- what a network is ----------------------------------------------------------------
+# --- the Network class ----------------------------------------------------------------
 
 
 def test_a_network_does_not_change():
@@ -70,7 +70,7 @@ def test_presets_say_that_they_are_stated(name):
 
 
 def test_gpus_of_a_node_have_the_nvlink_of_their_chip(tmp_path):
-    """NCCL's links and GB/s of each: src/graph/topo.h."""
+    """The number of links and the GB/s per link come from NCCL's src/graph/topo.h."""
     known = {"a100": 12 * 20.0, "h100": 18 * 20.6, "h200": 18 * 20.6, "b200": 18 * 40.1}
     assert known.keys() == network.NVLINKS.keys()
     path = tmp_path / "lab.yaml"
@@ -90,7 +90,7 @@ def test_presets_have_the_constants_of_their_names():
     for gbits in (100, 200, 400):
         net = network.preset(f"ib{gbits}", 2, 2)
         assert net.bandwidth[0, 2] == pytest.approx(gbits * GBIT * 4096 / 4178)
-        assert 2.7e-6 <= net.latency[0, 2] <= 14e-6  # by NCCL's protocol
+        assert 2.7e-6 <= net.latency[0, 2] <= 14e-6  # the range of NCCL's protocols
     wan, geo = network.preset("wan", 2), network.preset("geo", 10)
     assert wan.latency[0, 1] == 30e-3 and wan.bandwidth[0, 1] < GBIT
     assert geo.latency[0, 1] == 0.2e-3  # two nodes in each region
@@ -103,7 +103,7 @@ def test_importing_it_does_not_import_jax():
     assert subprocess.run([sys.executable, "-c", code], cwd=ROOT).returncode == 0
 
 
-# --- collectives on equal links: the textbook -----------------------------------------
+# --- collectives on identical links: textbook formulas --------------------------------
 
 
 @few
@@ -135,7 +135,10 @@ def test_equal_links_give_the_textbook_formulae(n, size, alpha, beta):
 
 
 def slowest_send(net, sends, size):
-    """Each send waits for all that its ends do with it: the rule, in plain loops."""
+    """Compute the time of the slowest send with plain loops, as a reference.
+
+    Each send waits for all other sends that share its sender, receiver or ports.
+    """
     worst = 0.0
     for s, t in sends:
         cross = net.nodes[s] != net.nodes[t]
@@ -169,7 +172,7 @@ def test_sends_at_once_share_ports(seed, ports, width):
 
 
 def ring_event_times(net, order, size, hops):
-    """A ring where each chunk leaves as soon as it is there and the edge is free."""
+    """Simulate a ring that forwards a chunk once it arrives and the edge is free."""
     source, target = np.array(order), np.roll(order, -1)
     seconds = size / net.bandwidth[source, target]
     free = np.zeros(len(order))  # when each edge has sent its last chunk
@@ -200,13 +203,13 @@ def test_a_ring_is_bounded_by_its_simulation(seed, n):
 
 
 def test_latency_adds_only_along_a_chunk_s_way():
-    """Of 254 hops of a flat ring over 16 nodes of 8, 32 at most are between nodes."""
+    """In a flat ring over 16 nodes of 8, at most 32 of 254 hops are between nodes."""
     net = Network.from_levels(16, 8, inside=FREE, between=Link(1e-3, math.inf))
     assert network.all_reduce(net, 1e6) == Cost(pytest.approx(0.032), 0.0)
 
 
 def test_what_a_network_card_carries_on_sixteen_nodes_of_eight():
-    """MB through the card of one GPU: what exchanges of 235 MB of gradients send."""
+    """Check the MB that pass through one GPU's network card for 235 MB of gradients."""
     net = Network.from_levels(16, 8, inside=FREE, between=Link(0.0, 1.0), ports=8)
     rails = np.arange(128).reshape(16, 8).T
     size = 234.9
@@ -245,7 +248,7 @@ def test_transfer_is_what_the_wire_count_says_leaves_a_node(kind, ports):
             f"  ROOT %y = f32[{shape}]{{0}} {kind}(%x), replica_groups={groups}\n"
             "}"
         )
-        leaves = 4 * counted.bytes_between(net.nodes)  # bytes of a node
+        leaves = 4 * counted.bytes_between(net.nodes)  # bytes that leave one node
         predicted = network.communication_time(counted, net)
         assert predicted.transfer == pytest.approx(leaves / 1e6 / ports)
 
@@ -273,7 +276,7 @@ def test_gossip_is_its_slowest_edge_on_average_over_the_period():
     assert placed == network.gossip(moved, 1e5, topologies.ring(8))
 
 
-# --- a program's step -----------------------------------------------------------------
+# --- the step time of a program -------------------------------------------------------
 
 
 def site(kind, groups, size=1000, weight=1.0):
@@ -327,7 +330,7 @@ def test_rules_of_overlap():
 
 
 def test_two_constants_give_a_known_epoch():
-    """BERT-Large under a ring all-reduce of 128: 116 steps; hand-computed cells."""
+    """Match hand-computed times of a BERT-Large epoch: 116 steps, a ring of 128."""
     net = network.preset("10gbit", 16, 8)
     sent = network.all_reduce(net, 334_094_336 * 4).transfer * net.bandwidth[0, 8]
     assert sent / 1e6 == pytest.approx(2651.9, abs=0.1)
@@ -366,7 +369,7 @@ def test_waiting_grows_with_the_harmonic_numbers():
 
 @pytest.mark.parametrize("noise", ["absolute", "relative"])
 def test_errors_of_a_fit_are_those_of_repeated_fits(noise):
-    """The squares of (estimate - truth) / error average to those of Student's t."""
+    """The mean of ((estimate - truth) / error)^2 matches Student's t distribution."""
     rng = np.random.default_rng(5)
     size = np.geomspace(1e3, 1e7, 12)
     truth = 2e-3 + size / 1e8
@@ -408,7 +411,11 @@ def test_exact_measurements_are_recovered_and_make_a_network():
 
 
 def best_ring(seconds):
-    """(slowest, total) of the best ring for either objective, by subsets."""
+    """Find the best rings exactly, by dynamic programming over subsets.
+
+    Return the smallest possible time of the slowest edge, the smallest total time under
+    that limit, and the smallest total time without a limit.
+    """
     n = len(seconds)
 
     def tour(limit):
@@ -493,7 +500,7 @@ def test_large_rings_end_where_no_move_helps(objective):
 
 @pytest.mark.parametrize("objective", ["slowest", "total"])
 def test_islands_are_kept_together(objective):
-    """Two islands in alternating order: a good ring crosses only twice."""
+    """Devices alternate between two distant sites; a good ring crosses only twice."""
     n = 16
     far = (np.arange(n)[:, None] - np.arange(n)) % 2 != 0
     net = Network.from_matrices(np.where(far, 50e-3, 1e-3), np.full((n, n), 1e9))
@@ -501,7 +508,7 @@ def test_islands_are_kept_together(objective):
     assert placed.total == pytest.approx(2 * (14 * 1e-3 + 2 * 50e-3))
 
 
-# --- ratios ---------------------------------------------------------------------------
+# --- compression ratios per edge ------------------------------------------------------
 
 
 @few
@@ -552,7 +559,8 @@ def test_a_gossip_is_split_by_the_speed_of_its_links(graph):
         edge: geo.seconds(4 * d / ratio)[order[edge[0]], order[edge[1]]]
         for edge in seconds
     }
-    assert max(seconds.values()) <= 1.3 * max(alone.values())  # latencies are not bytes
+    # The factor 1.3 allows for latency, which compression does not reduce.
+    assert max(seconds.values()) <= 1.3 * max(alone.values())
     assert sum(shares) > len(shares) * shares[0]
 
 
@@ -564,7 +572,7 @@ def test_what_cannot_be_split_by_speed_is_refused():
         network.by_speed(geo, topologies.ring(4), 100, 10)
 
 
-# --- refusals -------------------------------------------------------------------------
+# --- invalid arguments ----------------------------------------------------------------
 
 NET = flat(4)
 RING = cycle(4)

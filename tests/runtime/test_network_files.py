@@ -1,4 +1,4 @@
-"""Networks as YAML files: exact round trips, and refusals that name the cure."""
+"""Test network YAML files: exact round trips, and errors that say how to fix them."""
 
 import subprocess
 import sys
@@ -175,7 +175,7 @@ def test_numbers_are_those_that_people_write(tmp_path):
 
 
 def matrix_file(path, n, latency):
-    """Write a network as people's scripts do: one flow list for each matrix."""
+    """Write a network as a user's script might, with each matrix on one line."""
     rate = [[1e8] * n] * n
     lines = [f"nodes: {[*range(n)]}", f"latency_seconds: {latency}"]
     path.write_text("\n".join([*lines, f"bytes_per_second: {rate}"]))
@@ -212,7 +212,7 @@ def test_a_wrong_matrix_is_not_printed():
 
 @pytest.mark.parametrize("flow", [None, False, True])
 def test_matrices_in_any_style_of_yaml(flow, tmp_path):
-    """Earlier versions wrote them as PyYAML does, with lines of 88 characters."""
+    """Earlier versions wrote matrices in PyYAML's style, wrapped at 88 characters."""
     net, path = uneven(), tmp_path / "odd.yaml"
     fields = {
         "nodes": net.nodes.tolist(),

@@ -1,4 +1,4 @@
-"""Networks fitted to exchanges whose laws are known, with noise and outliers."""
+"""Fit networks to timings generated from known networks, with noise and outliers."""
 
 import dataclasses
 
@@ -16,7 +16,7 @@ INSIDE = Link(latency=1e-5, bandwidth=40 * GBIT)
 
 
 def timed(net: Network, rng, kinds=("all-reduce", "all-gather", "all-to-all")):
-    """What a network predicts, with 3 % of noise; every fifth repeat is disturbed."""
+    """Return predicted timings with 3 % noise; up to 2 of 11 repeats are outliers."""
 
     def repeats(cost) -> tuple[float, ...]:
         noise = rng.normal(1, 0.03, 11)

@@ -1,4 +1,4 @@
-"""flax.nnx modules, which are changed in place, in every place that workers live."""
+"""Test flax.nnx modules, which are mutated in place, simulated and on devices."""
 
 import jax
 import jax.numpy as jnp
@@ -19,7 +19,7 @@ TX = optax.chain(gradient_allreduce(axis_name=AXIS), SGD)
 
 
 class Net(nnx.Module):
-    """5,110 parameters, running means, and two streams of random numbers."""
+    """A model with 5,110 parameters, running means and two random number streams."""
 
     def __init__(self, axis=None, rate=0.5, noise=0.1):
         rngs = nnx.Rngs(params=0, dropout=1, noise=2)
@@ -30,7 +30,8 @@ class Net(nnx.Module):
         self.streams, self.noise = rngs, noise
 
     def __call__(self, x):
-        with jax.numpy_rank_promotion("allow"):  # flax scales so
+        # flax's BatchNorm needs rank promotion.
+        with jax.numpy_rank_promotion("allow"):
             x = self.norm(self.first(x))
         x = x + self.noise * jax.random.normal(self.streams.noise(), x.shape)
         return self.last(self.drop(jnp.tanh(x)))[:, 0]
@@ -67,7 +68,7 @@ def step(state, batch):
 
 
 def plain(n):
-    """n copies of the module, each on its batch, without any of our code."""
+    """Train n copies of the module, each on its own batch, without bagua_jax."""
     models = [Net() for _ in range(n)]
     for k, model in enumerate(models[1:], start=1):
         for _, variable in nnx.iter_graph(model):
@@ -90,7 +91,7 @@ def plain(n):
 
 
 def same(found, models):
-    """Compare (params, rest) at the boundary with those of n modules."""
+    """Compare the (params, rest) that the workers return with n reference modules."""
     params, rest = found
     _, expected, _ = split(models[0])
     for a, b in zip(*map(jax.tree.leaves, (params, expected)), strict=True):
@@ -143,7 +144,7 @@ def test_pmap(devices):
 @pytest.mark.parametrize("is_typed", [True, False])
 @pytest.mark.slow
 def test_in_place_in_a_shard_map_of_one_s_own(devices, is_typed):
-    """``nnx.Optimizer`` and synchronized statistics, against the whole batch."""
+    """``nnx.Optimizer`` with synchronized statistics matches whole-batch training."""
     n = 4
     mesh = Workers.devices(n).mesh
     model, whole = Net(AXIS, rate=0.0, noise=0.0), Net(None, rate=0.0, noise=0.0)
@@ -181,7 +182,7 @@ def test_in_place_in_a_shard_map_of_one_s_own(devices, is_typed):
 
 @pytest.mark.slow
 def test_weights_aux_and_what_to_differentiate(devices):
-    """One worker with no sample; the gradient of a single layer."""
+    """One worker has no samples, and only one layer is differentiated."""
 
     def loss(model, x, y):
         out = model(x)
@@ -260,7 +261,7 @@ def test_another_key_is_refused():
 
 
 def test_streams_and_modules_among_the_arguments(devices):
-    """As flax writes it: rngs go to the call. A teacher is not differentiated."""
+    """The rngs are call arguments, as usual in flax; a teacher gets no gradient."""
     rngs, teacher = nnx.Rngs(dropout=3), Net(rate=0, noise=0)
     model, drop = nnx.Linear(WIDTH, 1, rngs=nnx.Rngs(0)), nnx.Dropout(0.5)
 

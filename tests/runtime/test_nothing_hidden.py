@@ -1,7 +1,8 @@
-"""A value that is not finite is seen by all: every compressor and every algorithm.
+"""Test that no compressor or algorithm hides a NaN or an infinity from any worker.
 
-All of it is compiled, with vectors around 4,096 elements, where XLA's CPU reductions by
-max and min begin to drop NaN, and with values made in the same program.
+Everything is compiled, and the values are created inside the compiled program. Vectors
+have around 4,096 elements, because at this size XLA's CPU max and min reductions begin
+to drop NaN.
 """
 
 import functools
@@ -22,7 +23,7 @@ import bagua_jax
 from bagua_jax import Workers, compressors, primitives
 from bagua_jax.compressors import REGISTRY, numerics, selection
 
-N, BAD = 4, 1  # workers, and the one with the bad value
+N, BAD = 4, 1  # the number of workers, and the worker with the bad value
 SIZES = (1, 7, 512, 4095, 4096, 5000, 32768)
 PLACES = ("first", "middle", "last")
 VALUES = (np.nan, np.inf, -np.inf)
@@ -35,7 +36,7 @@ def position(where: str, size):
 
 
 def spoilt(x: jax.Array, where: jax.Array, value: jax.Array) -> jax.Array:
-    """Put the value at the first (0), middle (1) or last (2) place, in the program."""
+    """Set the first (0), middle (1) or last (2) element of x to ``value``."""
     flat = x.reshape(-1)
     at = jnp.asarray([position(place, flat.size) for place in PLACES])[where]
     flat = jnp.where(jnp.arange(flat.size) == at, value.astype(x.dtype), flat)
@@ -48,7 +49,7 @@ DTYPES = ("float32", "float16", "bfloat16")
 
 
 def decided(x):
-    """Everything that says whether x is finite, made of it in one program."""
+    """Apply every function whose result must reveal a non-finite value in x."""
     x = x * 2 - x
     low, high = numerics.extrema(x)
     rows = x[None].astype(jnp.float32)
@@ -79,7 +80,8 @@ FEW = (7, 4095, 4096, 5000)
     ("dtype", "level", "sizes"),
     [
         ("float32", 0, (*SIZES, 10**6)),
-        ("float32", 3, FEW),  # of LLVM's optimizations, which conftest leaves out
+        # Level 3 turns on LLVM's optimizations, which conftest disables.
+        ("float32", 3, FEW),
         ("float16", 0, FEW),
         ("bfloat16", 0, FEW),
     ],
@@ -90,7 +92,8 @@ def test_numerics_see_every_value_that_is_not_finite(dtype, level, sizes):
 
     options: dict = {"xla_backend_optimization_level": level}
     if "fusion_emitters" in os.environ["XLA_FLAGS"]:
-        options["xla_cpu_use_fusion_emitters"] = level > 0  # the default, likewise
+        # The fusion emitters are also on by default, and conftest disables them too.
+        options["xla_cpu_use_fusion_emitters"] = level > 0
     run = jax.jit(run, compiler_options=options)
     xs = [jnp.linspace(-1, 1, d).astype(dtype) for d in sizes]
     for where in range(3):
@@ -195,7 +198,7 @@ def round_trip(name, dtype, sizes):
 
 
 def mean(name):
-    """Average vectors by payloads to all, and by parts to owners."""
+    """Return a program that averages with gather_mean ("all") and c_lp_s ("owners")."""
     c, key = COMPRESSORS[name], jax.random.key(0)
 
     def program(axis_name, target, where, value):
@@ -253,13 +256,13 @@ def test_every_worker_sees_it_in_a_compressed_mean(place, name):
         assert np.isfinite(found).all()
     for where in range(3):
         for value in VALUES:
-            # The mean is one array, equal on all workers by its type.
+            # The mean is a single array, because its type says that it is replicated.
             for what, found in run(target, where, jnp.float32(value)).items():
                 assert not np.isfinite(found).all(), (what, PLACES[where], value)
 
 
 def test_a_float16_mean_that_overflows_is_seen():
-    """What errors add up to may exceed the dtype: no largest value instead of it."""
+    """Input plus residual may overflow float16; the result must be inf, not clipped."""
     x = jnp.full((2, 4097), 40000.0, jnp.float16)
     error = jnp.full((2, 4097), 60000.0)
 
@@ -283,41 +286,43 @@ def test_a_float16_mean_that_overflows_is_seen():
 
 # --- every algorithm -----------------------------------------------------------------
 
-# The first three leaves share a bucket, the last has one of its own.
+# The first three leaves share a bucket; the last leaf has its own bucket.
 LEAVES = ((), (7,), (16, 32), (100, 50))
 TOGETHER, BUCKET_BYTES = 3, 8192
-WARM = 3  # steps before the bad one
+WARM = 3  # steps before the step with the bad value
 SHORT = {"warmup_steps": 2, "var_freeze_step": 2}
 
 
 def defaults(row: Row) -> dict:
-    """Everything that a row's factory takes, with the row's choices."""
+    """Return all arguments of a row's factory: the defaults and the row's options."""
     factory = bagua_jax.algorithms.REGISTRY[row.algorithm].factory
     known = inspect.signature(factory).parameters
     return {k: p.default for k, p in known.items()} | dict(row.options)
 
 
 def steps_until_heard(row: Row) -> int:
-    """Steps after which it has arrived, at the latest, as the algorithm documents."""
+    """Return the documented maximum number of steps until the bad value has spread."""
     given = row.options
-    late = given.get("staleness", 0) + (row.algorithm == "acco")  # a step later
+    # acco applies gradients one step later.
+    late = given.get("staleness", 0) + (row.algorithm == "acco")
     if not row.own_params:
         return 1 + late
     intervals = ("local_steps",)
     periods = [given.get(name, 1) for name in (*intervals, "local_step_clipper")]
     interval = max(*periods, 4 if "periods" in given else 1)
-    # A message is made of what the step before left; from peer to peer it takes two.
+    # A message is built from the state of the previous step, so a value needs two
+    # exchanges to get from one peer to the next.
     return 2 * (interval + late) + 1
 
 
 def told(row: Row) -> list[int]:
-    """Whom one worker of four reaches: its neighbours on a ring, or everybody."""
+    """Return the workers that the bad value reaches: ring neighbours, or all four."""
     graph = defaults(row).get("topology", "complete")
     return [BAD - 1, BAD, BAD + 1] if graph in ("ring", "shift_one") else [*range(N)]
 
 
 def loop(workers: Workers, row: Row, shapes, bucket_bytes: int):
-    """Return a step that takes one bad value into chosen leaves, and a state for it."""
+    """Return a step that injects a bad value into chosen leaves, and a warm state."""
     axis, changed = (
         workers.axis_name,
         {k: v for k, v in SHORT.items() if k in row.options},
@@ -357,7 +362,7 @@ def loop(workers: Workers, row: Row, shapes, bucket_bytes: int):
 
 
 def spoilt_leaves(row: Row, x, workers) -> set[int]:
-    """Leaves in which each of these workers sees something."""
+    """Return the indices of the leaves that are non-finite on all of ``workers``."""
     found = set()
     for i, leaf in enumerate(x):
         finite = np.isfinite(leaf).reshape(N if row.own_params else 1, -1).all(1)
@@ -367,7 +372,7 @@ def spoilt_leaves(row: Row, x, workers) -> set[int]:
 
 
 def assert_seen(workers, row, shapes, bucket_bytes, together, cases):
-    """Let one worker have it in a leaf of each bucket; all must see it in each bucket.
+    """Inject a bad value into each bucket of one worker; check that it spreads.
 
     Args:
         together: number of leaves of the first bucket.
@@ -420,7 +425,7 @@ def test_all_see_it_in_a_million_elements(name):
 
 @pytest.mark.slow
 def test_an_entry_without_a_variance_hides_nothing():
-    """A NaN where no gradient has been so far: v = 0, and nothing moves there."""
+    """A NaN must show even in an entry that has had only zero gradients (v = 0)."""
     for name in ("qadam", "one_bit_adam", "one_bit_lamb", "zero_one_adam"):
         row = next(row for row in ONE_EACH if row.algorithm == name)
         tx = row.make("workers", **{k: 2 for k in SHORT if k in row.options})
@@ -452,17 +457,17 @@ def test_clipping_by_a_norm_that_overflows_is_seen():
     )
 
 
-# --- no other place decides ----------------------------------------------------------
+# --- no max or min reductions of floats anywhere -------------------------------------
 
 DROPS_NAN = {"reduce_max", "reduce_min", "argmax", "argmin", "cummax", "cummin"}
 
 
 def is_jaxpr(value) -> bool:
-    return hasattr(value, "eqns")  # closed ones, too
+    return hasattr(value, "eqns")  # also true for closed jaxprs
 
 
 def float_extrema(jaxpr) -> list[str]:
-    """Reductions of floats by max or min, in all branches and bodies."""
+    """List the max and min reductions of floats, including those in nested jaxprs."""
     found = []
     for eqn in jaxpr.eqns:
         reads = [v.aval.dtype for v in eqn.invars if hasattr(v.aval, "dtype")]

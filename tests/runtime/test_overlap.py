@@ -1,4 +1,4 @@
-"""The exchange in the backward pass: the numbers of the plain form, everywhere."""
+"""Test that exchanging gradients in the backward pass does not change the results."""
 
 import jax
 import jax.numpy as jnp
@@ -44,7 +44,7 @@ def layer(p, x):
 
 
 def model(take, call, batch):
-    """A shared part used first and last, as a tied embedding, around layers."""
+    """Run the layers, with a shared part before and after them (a tied embedding)."""
     rest = take("rest")
     x = batch @ rest["w"]
     for name in NAMES:
@@ -68,7 +68,7 @@ def chained_loss(exchange, axis, **options):
 
 
 def programs(workers, init_exchange, gradients):
-    """Compile the start and the step: params, exchange state, optimizer state."""
+    """Compile init and step; the state is (params, exchange state, optimizer state)."""
     optimizer = optax.sgd(0.5, momentum=0.9)
 
     def init():
@@ -94,7 +94,7 @@ def train(workers, init_exchange, gradients, batch, steps=3):
 
 
 def at_end(exchange, axis):
-    """The default form: one transform of all gradients, after the backward pass."""
+    """Return the default form, which exchanges gradients after the backward pass."""
 
     def gradients(params, state, batch):
         local = bagua_jax.worker_local(params, axis)
@@ -126,9 +126,9 @@ def assert_equal(found, expected):
 @pytest.mark.sampled(3)
 @pytest.mark.slow
 def test_numbers_are_those_of_the_default_form(place, shape, name, lag):
-    """Bit for bit, where its buckets are the parts; errors carried for three steps.
+    """Three steps with error feedback match bit for bit if each part is one bucket.
 
-    ``specs`` reads P() for params: JAX has proved that replicas stay equal.
+    ``specs`` returns P() for params, so JAX has proved that the replicas stay equal.
     """
     workers = getattr(Workers, place)(shape)
     axis = workers.axis_name
@@ -166,7 +166,7 @@ def test_a_loss_that_is_averaged_inside_has_the_same_gradients(place):
 
 @pytest.mark.slow
 def test_state_of_whole_numbers_and_keys_is_carried():
-    """Steps are counted, each part draws with a key of its own, as init says."""
+    """The step count advances, and each part uses its own key from overlap.init."""
     workers = Workers.simulate(4)
     axis = workers.axis_name
     exchange = EXCHANGES["random"](axis, PART_BYTES)
@@ -224,7 +224,7 @@ def test_what_is_sent_is_that_of_the_default_form():
 
 @pytest.mark.slow
 def test_micro_batches_are_exchanged_once():
-    """As accumulate(...) in the default form; all but the last take local gradients."""
+    """The result equals accumulate(...); only the last micro-batch is exchanged."""
     workers = Workers.devices(4)
     axis = workers.axis_name
     exchange = EXCHANGES["bytegrad"](axis, PART_BYTES)
@@ -256,7 +256,7 @@ def test_micro_batches_are_exchanged_once():
     assert kinds["all-to-all"][0] == LAYERS + 1
     found = step(init(), batch)[0]
     expected = train(workers, exchange.init, reference, batch, steps=1)[0]
-    # Sums in another order may move a gradient to the next of 256 levels.
+    # A different summation order may move a gradient to the next of the 256 levels.
     for a, b in zip(*map(jax.tree.leaves, (found, expected)), strict=True):
         np.testing.assert_allclose(a, b, atol=2e-3)
 
@@ -282,7 +282,7 @@ def test_a_recomputed_layer_gives_the_same():
         )
 
 
-# --- what is refused ---
+# --- invalid use ---
 
 EXACT = gradient_allreduce(axis_name="workers")
 

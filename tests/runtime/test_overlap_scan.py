@@ -1,4 +1,4 @@
-"""Exchanges inside the scan of stacked layers: the numbers of the plain form."""
+"""Test that exchanging inside a scan over stacked layers keeps the same results."""
 
 import jax
 import jax.numpy as jnp
@@ -10,10 +10,10 @@ import bagua_jax
 from bagua_jax import Workers, compressors, overlap, wire
 from bagua_jax.algorithms import bytegrad, compressed_mean, gradient_allreduce
 
-AXIS, LAYERS, WIDTH = "workers", 3, 72  # 5,184 elements a layer
+AXIS, LAYERS, WIDTH = "workers", 3, 72  # 5,184 elements per layer
 BYTEGRAD = bytegrad(axis_name=AXIS, error_feedback="both")
 
-# Of the layers, and how many devices a worker has.
+# Each value is (the exchange for the layers, the number of devices per worker).
 EXCHANGES = {
     "keyed": (
         compressed_mean(compressors.qsgd(4), axis_name=AXIS, plan="all_gather"),
@@ -27,7 +27,7 @@ EXCHANGES = {
 
 
 def start():
-    """Whole numbers: sums are exact, in whatever order a compiler takes them."""
+    """Return integer-valued parameters, so that sums are exact in any order."""
     rng = np.random.default_rng(0)
     draw = lambda *shape: jnp.float32(rng.integers(-9, 10, shape) // 9)  # noqa: E731
     layers = {
@@ -38,7 +38,7 @@ def start():
 
 
 def layer(p, x, table):
-    """What goes from layer to layer is an activation, and a key for dropout."""
+    """Apply one layer; the carry is an activation and a dropout key."""
     x, key = x
     key, own = jax.random.split(key)
     kept = jax.random.bernoulli(own, 0.9, x.shape)
@@ -47,7 +47,7 @@ def layer(p, x, table):
 
 
 def loss_fn(run, params, batch):
-    """A table that all layers share, as an argument and in a closure; a constant."""
+    """The layers get a shared table as an argument and by closure, and a constant."""
     table, ones = params["rest"]["table"], jnp.ones(WIDTH)
     own = lambda p, x, given: layer(p, x, given + ones * table)  # noqa: E731
     x, _ = run(own, params["layers"], (batch, jax.random.key(5)), table)
@@ -61,7 +61,7 @@ def init(exchange):
 
 
 def in_scan(exchange, lag, states, batch):
-    """Gradients, and new states, by ``overlap.scan`` and a chain for the rest."""
+    """Return gradients and new states, using ``overlap.scan`` and ``overlap.Chain``."""
 
     def loss(params, states):
         rest = {"rest": params["rest"]}
@@ -74,7 +74,7 @@ def in_scan(exchange, lag, states, batch):
 
 
 def afterwards(exchange, states, batch):
-    """The reference: layer by layer, once the backward pass is over."""
+    """Compute the reference: exchange layer by layer after the backward pass."""
 
     def run(layer, stacked, x, *args):
         return jax.lax.scan(lambda x, p: (layer(p, x, *args), None), x, stacked)[0]
@@ -106,7 +106,8 @@ def test_numbers_are_those_of_exchanges_after_the_backward_pass(name):
     def run(gradients):
         step = lambda states, batch: gradients(exchange, states, batch)  # noqa: E731
         given = (specs, workers.spec)
-        # Typed as equal on all workers: replicas are proved to stay so.
+        # The gradients have a replicated type, which proves that the replicas stay
+        # equal.
         types, _ = workers.specs(step, first, batches[0], in_specs=given)
         assert {*jax.tree.leaves(types)} == {P()}
         program = workers.spmd(step, in_specs=given)
@@ -140,14 +141,15 @@ def test_layers_are_few_and_workers_a_hierarchy(layers, lag):
     in_specs = (P(), workers.spec, workers.spec)
     step = workers.spmd(jax.grad(loss_fn), in_specs=in_specs)
     batch = jnp.arange(12.0).reshape(6, 2)
-    earlier = jnp.arange(12.0 * layers).reshape(6, layers, 2)  # of other micro-batches
+    # These are the gradients of earlier micro-batches.
+    earlier = jnp.arange(12.0 * layers).reshape(6, layers, 2)
     found = step(params, batch, earlier) - earlier.mean(0)
     expected = np.broadcast_to(3 ** (layers - 1) * batch.mean(0), (layers, 2))
     np.testing.assert_array_equal(found, expected)
 
 
 def test_blocks_of_layers_are_exchanged_together():
-    """Two turns of two layers, each recomputed: half the messages, the same mean."""
+    """Two blocks of two checkpointed layers give the same mean in half the messages."""
     options = {"exchange": gradient_allreduce(axis_name=AXIS), "axis_name": AXIS}
 
     def block(params, x):

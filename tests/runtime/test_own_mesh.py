@@ -26,7 +26,7 @@ SPECS = {"in": P(None, "model"), "out": P("model")}
 
 
 def grid(kind, shape=(2, 3), names=("model", "data")):
-    """The workers' axis last, and another one before it."""
+    """Return a mesh; by default the worker axis is the last of two axes."""
     devices = np.array(jax.devices()[: np.prod(shape)]).reshape(shape)
     return Mesh(devices, names, axis_types=(AxisType[kind],) * len(shape))
 
@@ -48,7 +48,7 @@ def loss_fn(p, x, y):
 
 
 def plain():
-    """The one-device program on whole batches."""
+    """Train the reference on one device with whole batches."""
     p, state = params(), SGD.init(params())
     take = jax.jit(jax.value_and_grad(loss_fn))
     for x, y in batches():
@@ -123,7 +123,8 @@ def test_an_eager_state_gets_the_axis_of_workers_it_lacks(kind):
     assert set(step.loop.promoted) >= {"[1][0].error.worker['in']"}
     expected, _ = plain()
     np.testing.assert_allclose(state[0]["in"], expected["in"], rtol=0, atol=1e-2)
-    again, _ = run(mesh, step, eager)  # the same function, from the start
+    # The same step function accepts the initial state again.
+    again, _ = run(mesh, step, eager)
     np.testing.assert_array_equal(again[0]["in"], state[0]["in"])
 
 
@@ -141,7 +142,7 @@ def test_a_gossip_keeps_a_model_for_each_worker():
 
 @pytest.mark.slow
 def test_a_state_made_eagerly_is_that_of_init():
-    """Where an optimizer branches on steps, too; a scan wants its types from init."""
+    """This holds even if the optimizer branches on the step; a scan needs ``init=``."""
     mesh = grid("Auto", (4,), ("data",))
     tx = one_bit_adam(1e-3, axis_name="data", warmup_steps=2)
     step = bagua_jax.data_parallel(mesh, axis="data")(train_step(tx))
@@ -207,7 +208,7 @@ def test_workers_stand_along_their_axis_in_any_order(devices):
     assert standing == {(0, 0), (1, 0), (2, 1), (3, 1)}  # node is the last axis
 
 
-# --- a mesh in context ----------------------------------------------------------------
+# --- running inside jax.set_mesh ------------------------------------------------------
 
 MESHES = {
     "its own": lambda: Workers.devices(2).mesh,
@@ -223,7 +224,7 @@ MESHES = {
 @pytest.mark.parametrize("make", [Workers.simulate, Workers.devices])
 @pytest.mark.slow
 def test_workers_run_under_any_mesh(make, name):
-    """And with arrays that were made under it."""
+    """Programs also accept arrays that were created under that mesh."""
     workers, mesh = make(2), MESHES[name]()
 
     def mean(x):
@@ -244,7 +245,7 @@ def test_workers_run_under_any_mesh(make, name):
 
 
 def regression(tx, **options):
-    """A step as people write them: flags, arguments by name."""
+    """Return a step with a flag and keyword arguments, and its initial state."""
 
     def train_step(state, x, y, squared=True):
         params, opt_state = state
@@ -271,7 +272,7 @@ def test_arguments_by_name_and_static_ones(devices):
 
 
 def test_a_step_that_exchanges_nothing_warns(devices):
-    """The decorator without a transform: four models, each of a quarter of the data."""
+    """Without an exchange, four separate models each train on a quarter of the data."""
     step, state = regression(optax.sgd(0.1))
     with pytest.warns(UserWarning, match="communicates nothing.* leaf .* Chain a tran"):
         state, _ = step(state, jnp.ones((8, 3)), jnp.arange(8.0))
@@ -279,7 +280,7 @@ def test_a_step_that_exchanges_nothing_warns(devices):
 
 
 def test_manual_axes_are_explained(devices):
-    """JAX's errors speak of types that users have not named; notes say the cure."""
+    """JAX's errors mention types that users never wrote; our notes explain the fix."""
 
     def sharded(x):
         return jax.lax.with_sharding_constraint(x, P("data"))
@@ -312,7 +313,7 @@ def test_manual_axes_are_explained(devices):
 
 
 def test_a_batch_over_two_axes_has_one_axis_of_workers(devices):
-    """Workers of a product of axes give the plain program's numbers."""
+    """Workers that span two mesh axes give the results of the one-device program."""
     mesh = grid("Auto", (2, 2, 2), ("replica", "data", "model"))
     pair = "replica", "data"
     workers = Workers.on(mesh, pair, joined="data")

@@ -35,7 +35,7 @@ both_places = pytest.mark.parametrize("place", PLACES)
 
 
 def everywhere(workers, fn, *args, **kinds):
-    """Run fn; every output has a leading worker axis, that of invariant values too."""
+    """Run fn and give every output a leading worker axis, even replicated outputs."""
 
     def shown(*args):
         return primitives.worker_local(fn(*args), workers.axis_name)
@@ -60,7 +60,11 @@ def random(n, size, dtype=np.float32, seed=0, offset=0.3):
 
 
 def vectors(n, row):
-    """Sizes below, at and above n, and narrow dtypes: all of them where n is 3 or 8."""
+    """Return the test vectors for a row.
+
+    For n = 3 and 8, some rows get sizes below, at and above n. For n = 3, some rows
+    also get 16-bit dtypes.
+    """
     sizes = {5}
     if row in ("c_fp_s", "c_lp_s", "ring_mean") and n in (3, 8):
         sizes = {1, 5, n, 8 * n + 3, 1000}
@@ -85,7 +89,7 @@ def exact_mean(x):
 
 
 def scatter_reduced(compress, x):
-    """C_LP_S with any compressor of one chunk, partition by partition."""
+    """Compute C_LP_S in NumPy, applying ``compress`` to each partition separately."""
     n, size = x.shape
     out = np.zeros(size)
     for part in bounds(size, n):
@@ -96,7 +100,7 @@ def scatter_reduced(compress, x):
 
 
 def ringed(compress, x):
-    """A ring all-reduce that compresses at every hop; filled up with its last entry."""
+    """Compute a ring all-reduce that compresses at each hop and pads by repetition."""
     n, size = x.shape
     length = -(-size // n)
     filled = np.pad(x, ((0, 0), (0, n * length - size)), mode="edge")
@@ -169,7 +173,7 @@ COUNTS = [1, 2, 3, 4, 8]
 
 @functools.cache
 def outputs(place, n):
-    """Every row on every vector, and the 8-bit C_LP_S, as one program."""
+    """Run every row and the 8-bit C_LP_S on every vector, in one program."""
     rows = {name: apply for name, (apply, _) in ROWS.items()}
     rows["c_lp_s"] = axis(primitives.c_lp_s, MINMAX)
 
@@ -190,10 +194,10 @@ def test_equals_numpy(place, n, row):
     for name, x in vectors(n, row).items():
         got, expected = outputs(place, n)[row][name], ROWS[row][1](x)
         assert got.dtype == x.dtype and got.shape == x.shape
-        # narrow vectors: sums of n of them, each addition rounded
+        # 16-bit vectors are summed over n workers, and each addition is rounded.
         eps = float(ml_dtypes.finfo(x.dtype).eps)
         atol = eps * (n + 1) * np.abs(np.float64(x)).max()
-        # a sum that rounds the other way flips one bf16
+        # A sum that rounds the other way changes the result by one bfloat16 step.
         if row in ("c_lp_s cast", "ring_mean"):
             atol = max(atol, 2.0**-8 * np.abs(expected).max())
         np.testing.assert_allclose(
@@ -204,7 +208,7 @@ def test_equals_numpy(place, n, row):
 @both_places
 @pytest.mark.parametrize("n", COUNTS)
 def test_c_lp_s_equals_numpy(place, n):
-    """Up to one level of the second phase where an owner's sum lies at a tie."""
+    """Results may differ by one quantization level if an owner's sum is at a tie."""
     same, total = 0, 0
     for name, x in vectors(n, "c_lp_s").items():
         got = np.float64(outputs(place, n)["c_lp_s"][name])
@@ -248,7 +252,7 @@ def test_plain_vmap_needs_no_workers():
 
 
 def test_a_tree_is_packed_where_its_leaves_would_travel_alone(monkeypatch):
-    """Between processes on CPU, and in a hierarchy; the mean is the same."""
+    """Leaves are packed between CPU processes and in a hierarchy; means are equal."""
     tree = {"a": random(4, 6).reshape(4, 3, 2), "b": random(4, 5), "c": random(4, 0)}
     layout = buckets.plan(jax.tree.map(lambda x: x[0], tree))
 
@@ -286,7 +290,7 @@ def test_steps_of_a_rotating_topology(place):
 
 @both_places
 def test_vectors_that_are_equal_on_all_workers(place):
-    """P() in, as a constant gradient is: every primitive takes it."""
+    """Every primitive accepts a replicated input, such as a constant gradient."""
     n, x = 4, random(1, 11)[0]
     workers = PLACES[place](n)
     ring = topologies.ring(n)
@@ -335,7 +339,7 @@ def test_empty_vectors(place):
 @both_places
 @pytest.mark.parametrize("n", [1, 3, 8])
 def test_rows_go_to_their_owners_and_come_back_to_all(place, n):
-    """Scattered they are transposed; gathered they are equal by their type, too."""
+    """scatter_rows transposes the rows; gather_rows returns a replicated array."""
     x = np.arange(n * n * 2, dtype=np.int16).reshape(n, n, 2)
     workers = PLACES[place](n)
 
@@ -385,7 +389,11 @@ def test_a_long_ring_is_a_loop_of_the_same_hops(place, shape, monkeypatch):
 
 @pytest.mark.slow
 def test_the_error_of_a_ring_grows_with_its_length():
-    """Equal vectors, C of variance omega |v|^2: sum of (j/n)^2; c_lp_s: 1 + 1/n."""
+    """Compare the error of ring_mean with that of c_lp_s, for equal vectors.
+
+    With a compressor of variance omega |v|^2, the error is proportional to the sum of
+    (j/n)^2 for the ring, and to 1 + 1/n for c_lp_s.
+    """
     found = {}
     for n in (3, 8):
         one = random(1, 256)[0]
@@ -409,12 +417,12 @@ def test_the_error_of_a_ring_grows_with_its_length():
         assert 0.8 * expected < ring / parts < 1.25 * expected, n
 
 
-# --- narrow dtypes at their ends -----------------------------------------------------
+# --- 16-bit dtypes at the limits of their range --------------------------------------
 
 
 @pytest.mark.parametrize("top", [40000.0, 65504.0])
 def test_float16_stays_finite_where_the_result_is_representable(top):
-    """Means of representable numbers are representable; codes may lie above the top."""
+    """The mean fits in float16, although a decoded value may exceed its maximum."""
     n = 8
     x = np.tile(np.float16([-top, top, 0, top, -top, 1, top, top] * 2), (n, 1))
     ring, complete = topologies.ring(n), topologies.complete(n)
@@ -462,7 +470,7 @@ def centralized(axis_name):
 
 @pytest.mark.parametrize("shape", [4, (2, 4)])
 def test_results_of_centralized_primitives_leave_as_invariant(shape):
-    """out_specs=P() with check_vma=True: the compiler has proved it."""
+    """With check_vma=True, out_specs=P() is accepted only for replicated results."""
     names = ("workers",) if isinstance(shape, int) else ("node", "local")
     sizes = (shape,) if isinstance(shape, int) else shape
     n = int(np.prod(sizes))
@@ -515,14 +523,14 @@ def node_means(x, shape):
 
 
 def shards(m, local):
-    """Cut [nodes, N] into each device's shard, filled up with the last element."""
+    """Cut [nodes, N] into one shard per device, padded with the last element."""
     length = -(-m.shape[1] // local)
     padded = np.pad(m, ((0, 0), (0, local * length - m.shape[1])), mode="edge")
     return [padded[:, k * length : (k + 1) * length] for k in range(local)]
 
 
 def by_shards(fn, x, shape):
-    """Run a flat NumPy primitive over nodes on each shard; [nodes, N] again."""
+    """Run a flat NumPy primitive over the nodes on each shard; return [nodes, N]."""
     size = x.shape[1]
     return np.concatenate(
         [fn(shard) for shard in shards(node_means(x, shape), shape[1])], axis=1
@@ -569,11 +577,12 @@ def test_hierarchy_equals_the_flat_primitive_over_node_means(place, shape, row):
     for size, x in xs.items():
         expected = np.repeat(by_shards(HIERARCHICAL[row], x, shape), shape[1], axis=0)
         got = np.float64(out[size][row])
-        # a mean that lies at a tie of the codec may flip a level; these do not
+        # A mean at a rounding tie of the codec could change by one level, but these
+        # inputs have no such ties.
         atol = 5e-6 if row == "ring_mean" else 2e-6  # rounded at every hop
         np.testing.assert_allclose(got, expected, rtol=0, atol=atol, err_msg=f"{size}")
         equal = got.reshape(*shape, -1)
-        assert (equal == equal[:, :1]).all()  # inside a node, to the bit
+        assert (equal == equal[:, :1]).all()  # bit for bit inside a node
         if row[0] != "d":
             assert (got == got[0]).all()
 
@@ -641,7 +650,7 @@ def test_padding_takes_no_part_in_a_range(place, shape):
 @pytest.mark.sampled(3)
 @pytest.mark.slow
 def test_zeros_that_fill_up_take_no_part_in_a_scale(place, size):
-    """A sign of nothing is +1: what fills up is zero again before the next hop."""
+    """The sign of 0 is +1, so padding must be reset to zero before the next hop."""
     workers, x = PLACES[place](8), random(8, size)
     zeros = np.zeros((8, size), np.float32)
     got = everywhere(
@@ -658,7 +667,7 @@ def test_zeros_that_fill_up_take_no_part_in_a_scale(place, size):
 @both_places
 @pytest.mark.parametrize("size", [3, 9, 13, 5003])
 def test_zeros_that_fill_up_take_no_part_in_an_owners_scale(place, size):
-    """What nothing decodes to is no value of the mean that owners compress again."""
+    """Decoded padding must not affect the mean that the owners compress again."""
     n = 8
     workers, x = PLACES[place](n), random(n, size)
     zeros = np.zeros((n, size), np.float32)
@@ -675,7 +684,7 @@ def test_zeros_that_fill_up_take_no_part_in_an_owners_scale(place, size):
 
 
 def test_filling_up_is_compiled_into_the_packing():
-    """Where any filling would do: of zeros XLA makes a copy of the whole vector."""
+    """Avoid zero padding if any value will do: XLA pads by copying the whole vector."""
     workers, like = Workers.devices(4), jnp.zeros((4, 1001))
 
     def program(compressor):
@@ -692,7 +701,7 @@ def test_filling_up_is_compiled_into_the_packing():
 
 
 def test_padding_takes_no_part_with_error_feedback():
-    """Offsets of the errors too: the tail part is filled with its own last value."""
+    """With offset residuals too, the last part is padded with its own last value."""
     workers, n, size = bagua_jax.Workers.simulate(8), 8, 11
     x = np.float32(100 + np.random.default_rng(0).random((n, size)))
     worker = np.float32(50 + np.zeros((n, size)))
@@ -733,7 +742,7 @@ STEPS = 50
 
 @functools.cache
 def feedback(place, shape, sides, compressor):
-    """Run 50 steps; (inputs [T, n, N], outputs [T, n, N], errors at the end)."""
+    """Run 50 steps; return inputs [T, n, N], outputs [T, n, N] and the final errors."""
     workers, size = PLACES[place](shape), 19
     n = workers.num_workers
     x = random(n, STEPS * size).reshape(n, STEPS, size)
@@ -759,10 +768,10 @@ def feedback(place, shape, sides, compressor):
 @both_places
 @pytest.mark.parametrize("shape", [4, (2, 2)])
 def test_feedback_at_both_ends_telescopes(place, shape):
-    """sum of outputs = sum of mean inputs - mean d - sum e."""
+    """Sum of outputs = sum of mean inputs - mean worker error - sum of owner errors."""
     x, means, errors = feedback(place, shape, ("worker", "owner"), MINMAX)
     nodes = shape if isinstance(shape, int) else shape[0]
-    # in a hierarchy each device of a node holds its shard's error, zero elsewhere
+    # In a hierarchy, each device holds the error of its own shard and zeros elsewhere.
     held = errors.worker.sum(0) / nodes + errors.owner.sum(0)
     expected = np.float64(x).mean(1).sum(0) - held
     np.testing.assert_allclose(np.float64(means)[:, 0].sum(0), expected, atol=5e-5)
@@ -773,7 +782,7 @@ def test_feedback_at_both_ends_telescopes(place, shape):
 @both_places
 @pytest.mark.parametrize("shape", [4, (2, 2)])
 def test_feedback_at_the_worker_telescopes(place, shape):
-    """With an owner that loses nothing more: sum of outputs = sum of means - mean d."""
+    """With lossless owners, sum of outputs = sum of means - mean worker error."""
     x, means, errors = feedback(place, shape, ("worker",), halves(0))
     nodes = shape if isinstance(shape, int) else shape[0]
     expected = np.float64(x).mean(1).sum(0) - errors.worker.sum(0) / nodes
@@ -784,7 +793,7 @@ def test_feedback_at_the_worker_telescopes(place, shape):
 @both_places
 @pytest.mark.parametrize("shape", [4, (2, 2)])
 def test_feedback_at_the_owner_telescopes(place, shape):
-    """sum of outputs = sum of the means of what workers sent - sum e."""
+    """Sum of outputs = sum of the means of the sent vectors - sum of owner errors."""
     x, means, errors = feedback(place, shape, ("owner",), MINMAX)
     nodes, local = (shape, 1) if isinstance(shape, int) else shape
     sent = np.zeros(x.shape[2])
@@ -849,7 +858,7 @@ def test_feedback_of_other_means_telescopes(place, primitive, shape):
 
 
 def test_state_of_a_compressor_is_carried():
-    """A compressor that counts: gather_mean and linear_mean return its new state."""
+    """gather_mean and linear_mean return the new state of a counting compressor."""
 
     def compress(key, x, state):
         del key
@@ -871,7 +880,7 @@ def test_state_of_a_compressor_is_carried():
     np.testing.assert_array_equal(state, [2, 2, 2])
 
 
-# --- what travels --------------------------------------------------------------------
+# --- collectives in the compiled program ---------------------------------------------
 
 COLLECTIVE = re.compile(
     r"= \(?(\w+)\[.*?\s(all-reduce|all-gather|all-to-all|collective-permute|"
@@ -942,7 +951,7 @@ def test_one_collective_for_each_phase_of_a_hierarchy(row):
 
 @pytest.mark.slow
 def test_every_payload_is_one_message_for_each_phase():
-    """All compressors in one program: no two messages of it are of one exchange."""
+    """In a program with all compressors, each exchange sends one message per phase."""
     built = [factory() for name, factory in REGISTRY.items() if name != "cast"]
     built = [
         c for c in built if not jax.tree.leaves(jax.eval_shape(c.init, jnp.ones(9)))
@@ -964,8 +973,9 @@ def test_every_payload_is_one_message_for_each_phase():
     "nodes, warns",
     [
         ([0] * 64, False),  # one node
-        (range(64), False),  # one device a node
-        (np.arange(64) // 4, False),  # few enough in a node: it saves half
+        (range(64), False),  # one device per node
+        # With so few devices per node, the flat exchange still saves nearly half.
+        (np.arange(64) // 4, False),
         (np.arange(64) // 16, True),
     ],
 )
@@ -989,7 +999,8 @@ def test_a_flat_exchange_over_nodes_warns_once(nodes, warns):
     messages = trace()
     assert len(messages) == warns and trace() == []
     if warns:
-        # By hand: (48 + 63/16) parts of 1032 bytes; 2 x 63/64 x 4/16; 2 x 3 parts.
+        # The three numbers, computed by hand: (48 + 63/16) parts of 1032 bytes; 2 x
+        # 63/64 x 4/16; and 2 x 3 parts.
         assert re.search(
             r"4 nodes of 16 devices.* 0\.82 bytes.* all-reduce, 0\.49\..* 0\.09: "
             r"use Workers\.devices\(\(4, 16\)\)",
@@ -1053,7 +1064,7 @@ def test_one_bad_value_reaches_everybody(place, shape, bad):
         out = np.broadcast_to(out, (4, 21))
         heard = np.ones(4, bool)
         if name[0] == "d" and shape == 4:
-            heard[0] = False  # opposite on the ring of four
+            heard[0] = False  # Worker 0 is opposite worker 2 on the ring of four.
         assert not np.isfinite(out[heard, 20]).any(), name
         if name in ("c_fp_s", "linear_mean", "d_fp_s"):
             assert np.isfinite(out[:, :20]).all(), name
@@ -1068,7 +1079,7 @@ def test_opposite_infinities_do_not_cancel():
         assert not np.isfinite(y[1:3, 3]).any(), name
 
 
-# --- refusals ------------------------------------------------------------------------
+# --- invalid use ---------------------------------------------------------------------
 
 AXIS_NEEDED = {
     **{name: fn for name, (fn, _) in TRAFFIC.items()},
@@ -1160,7 +1171,7 @@ def test_a_topology_of_another_size_is_refused(n, shape, name):
         workers.spmd(fn, in_specs=workers.spec)(x)
 
 
-# --- types of workers' values --------------------------------------------------------
+# --- types of per-worker values ------------------------------------------------------
 
 
 def summed_gradient(params, batch):
@@ -1169,7 +1180,7 @@ def summed_gradient(params, batch):
 
 @pytest.mark.parametrize("n", [1, 4, (2, 2), (1, 1)])
 def test_summed_gradients_are_refused(n):
-    """On a mesh of one worker too, so that the error shows on a laptop."""
+    """The error is also raised with one worker, so that users see it on a laptop."""
     workers = bagua_jax.Workers.devices(n)
 
     def program(params, batch):
@@ -1317,7 +1328,7 @@ def test_worker_local_passes_python_numbers_inside_shard_map():
 
 
 def test_worker_local_marks_numpy_arrays():
-    """Else the gradient with respect to them is refused, with this very cure."""
+    """Otherwise their gradients are rejected with the advice to use worker_local."""
     workers = bagua_jax.Workers.devices(2)
     params = {"w": np.ones(3, np.float32)}
 
@@ -1346,7 +1357,7 @@ def test_worker_keys_differ_and_are_reproducible(place, shape):
 
 
 def keyed():
-    """A compressor that only adds the number that its key is, in [0, 1)."""
+    """Return a compressor that only adds a number in [0, 1) derived from its key."""
 
     def compress(key, x, state):
         return x + jax.random.key_data(key)[0].astype(jnp.float32) / 2.0**32, state
@@ -1379,9 +1390,9 @@ def test_keys_of_workers_parts_and_phases_differ(place):
     owned = [errors.owner[k, bounds(size, n)[k]][0] for k in range(n)]
     draws = [*np.asarray(errors.worker[:, :: size // n]).ravel(), *owned]
     assert len(set(map(float, draws))) == n * n + n
-    assert len(np.unique(hops)) == n * n  # of each worker for each part
-    assert len(np.unique(own)) == n  # each worker its own
-    assert len(np.unique(shared)) == 1  # common to all, as a sum requires
+    assert len(np.unique(hops)) == n * n  # one key per worker and part
+    assert len(np.unique(own)) == n  # one key per worker
+    assert len(np.unique(shared)) == 1  # one shared key, as a sum requires
     other, *_ = run(x, jax.random.key(4))
     assert not np.isin(other.worker, errors.worker).any()
     again, *_ = run(x, jax.random.key(3))
@@ -1392,7 +1403,7 @@ def test_keys_of_workers_parts_and_phases_differ(place):
 
 
 def one_way(n):
-    """A path: worker i hears i - 1 only, worker 0 nobody."""
+    """Return a path: worker i receives only from i - 1; worker 0 receives nothing."""
     pairs = tuple((i, i + 1) for i in range(n - 1))
     weights = (0.0,) + (0.5,) * (n - 1)
     return Topology(
@@ -1403,7 +1414,7 @@ def one_way(n):
 @both_places
 @pytest.mark.parametrize("graph", ["ring", "static_exponential", "path"])
 def test_rows_equal_what_the_sender_holds_bit_for_bit(place, graph):
-    """A thousand random vectors: replicas must never drift by a single bit."""
+    """Over 1,000 random vectors, replicas must never differ by a single bit."""
     n, size, rounds = 8, 13, 1000
     topology = one_way(n) if graph == "path" else topologies.REGISTRY[graph](n)
     mixing = topology.steps[0]
@@ -1465,7 +1476,7 @@ def test_neighbours_and_mix():
 
 @both_places
 def test_mixing_with_unequal_weights(place):
-    """The path's own matrix: weights and silences that differ from worker to worker."""
+    """On a path, the weights and the number of senders differ between workers."""
     n, x = 4, random(4, 6)
     topology = one_way(n)
     got = everywhere(
@@ -1479,7 +1490,7 @@ def test_mixing_with_unequal_weights(place):
 @both_places
 @pytest.mark.parametrize("name", ["minmax_uint8", "cast(bfloat16)"])
 def test_mean_and_own(place, name):
-    """The mean of what all sent, and what I sent, as everybody decoded it."""
+    """It returns the mean of all decoded messages and this worker's decoded message."""
     n, x = 4, random(4, 37)
     compressor, decode = {"minmax_uint8": (MINMAX, codec)}.get(name, (BF16, bf16))
     mean, own = everywhere(
@@ -1493,7 +1504,7 @@ def test_mean_and_own(place, name):
 
 
 def test_mean_and_own_sums_what_may_be_summed():
-    """A shared mask: all draw the same positions, and one all-reduce does."""
+    """With a shared mask all workers send the same positions, so all-reduce works."""
     x, shared = random(4, 40), compressors.randk(0.25)
 
     @functools.partial(jax.vmap, axis_name="w", in_axes=(0, None))

@@ -1,4 +1,4 @@
-"""Products of matrices: as NumPy's, and in the order that XLA's CPU runs fast."""
+"""Test that matrix products match NumPy and use the order that is fast on XLA CPU."""
 
 import re
 
@@ -21,7 +21,8 @@ def test_transposed_matmul(how, columns):
     compiled = jax.jit(fn).lower(a, b).compile()
     expected = a.astype(float).swapaxes(-1, -2) @ b
     np.testing.assert_allclose(compiled(a, b), expected, atol=1e-4)
-    if 1 < columns <= 16:  # as (B^T A)^T: the other way, XLA's kernel transposes A
+    # The product is computed as (B^T A)^T, because otherwise XLA's kernel transposes A.
+    if 1 < columns <= 16:
         (shape,) = re.findall(r"f32\[([\d,]+)\]\S* dot\(", compiled.as_text())
         assert shape.endswith(f"{columns},256")
 

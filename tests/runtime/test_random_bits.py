@@ -1,4 +1,4 @@
-"""The random words of compressors stand the tests that rounding needs."""
+"""Test that the compressors' random bits are good enough for stochastic rounding."""
 
 import jax
 import jax.numpy as jnp
@@ -15,7 +15,7 @@ def words(seed):
 
 
 def score(counts, expected):
-    """Chi-square in standard deviations from its mean."""
+    """Return how many standard deviations the chi-square statistic is from its mean."""
     freedom = len(counts) - 1
     return (((counts - expected) ** 2 / expected).sum() - freedom) / (
         2 * freedom

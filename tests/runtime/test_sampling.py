@@ -1,4 +1,4 @@
-"""Batches of unequal samples: each seen once, alike in a step, the same again."""
+"""Test the balanced sampler: full epochs, similar lengths per step, repeatability."""
 
 import numpy as np
 import pytest
@@ -19,7 +19,7 @@ def test_an_epoch_has_every_sample_once(n, batch):
 
 def test_a_step_is_a_function_of_seed_and_step():
     first = sampling.balanced(LENGTHS, 8, 4, seed=1)
-    late = [first.indices(step) for step in (70, 3)]  # of two epochs
+    late = [first.indices(step) for step in (70, 3)]  # steps of two different epochs
     again = sampling.balanced(LENGTHS, 8, 4, seed=1)
     np.testing.assert_array_equal(late, [again.indices(step) for step in (70, 3)])
     assert (first.indices(3) != first.indices(3 + first.steps_per_epoch)).any()
@@ -36,7 +36,8 @@ def test_work_is_balanced_and_batches_are_alike():
     assert np.median(waste) < 0.03
     padded = lengths.max((1, 2)) * 32 / lengths.sum((1, 2))
     assert np.median(padded) < 1.35
-    longest = work.argmax(1)  # it is not always the same worker
+    # The worker with the most work must not always be the same one.
+    longest = work.argmax(1)
     assert np.bincount(longest, minlength=8).max() < len(work) / 2
 
 

@@ -1,4 +1,4 @@
-"""A state with typed keys, through files that cannot hold them."""
+"""Test saving a state with typed keys in file formats that do not support them."""
 
 import flax.serialization
 import jax
@@ -64,7 +64,7 @@ def test_what_does_not_fit_is_refused():
 
 
 def test_states_of_float64_parameters_may_be_float32():
-    """Version 2ad59cb kept them so; nothing else changes its dtype."""
+    """Version 2ad59cb saved such states in float32; no other dtype is converted."""
     with jax.enable_x64(True):
         like = {"mu": jnp.zeros(3, jnp.float64), "x": jnp.zeros(3, jnp.float32)}
         stored = {"['mu']": np.float32([1, 2, 3]), "['x']": np.ones(3, np.float32)}
@@ -79,7 +79,7 @@ def test_states_of_float64_parameters_may_be_float32():
     "dtype", ["bfloat16", "float16", "float8_e5m2", "int4", "bool"]
 )
 def test_every_dtype_comes_back(tmp_path, through, dtype):
-    """NumPy's files know no bfloat16, and give two bytes of no type."""
+    """NumPy files do not support bfloat16, and load it as two untyped bytes."""
     state = {"x": jnp.arange(-3, 4).astype(dtype), "scalar": jnp.ones([], dtype)}
     back = from_arrays(through(state, tmp_path), state)
     for name, x in state.items():

@@ -1,4 +1,4 @@
-"""Which places of a long vector are the largest, and which are drawn: no sort."""
+"""Test top-k selection and random sampling of positions without sorting."""
 
 import functools
 import re
@@ -11,11 +11,11 @@ import pytest
 from bagua_jax import Workers, compressors, primitives
 from bagua_jax.compressors.selection import draw_places, largest_places
 
-D = 2**17 + 77  # counted, not sorted
+D = 2**17 + 77  # long enough that selection counts instead of sorting
 
 
 def vectors():
-    """Ties at every limit, NaN of both signs, order, and next to nothing."""
+    """Return hard cases: ties, NaN of both signs, sorted and mostly zero vectors."""
     rng = np.random.default_rng(0)
     x = np.round(rng.standard_normal(D) * 64).astype("f4") / 64
     spoilt = x.copy()
@@ -104,16 +104,19 @@ def test_drawing_takes_memory_for_what_is_drawn():
 @pytest.mark.parametrize("d, k", [(257, 20), (600, 30)])
 @pytest.mark.slow
 def test_every_place_is_drawn_alike(d, k):
-    """Places, the first one, and pairs, in standard deviations from a fair draw."""
+    """All positions, the first position and pairs of positions are uniform."""
     seeds = jax.random.split(jax.random.key(1), 20_000)
     drawn = np.asarray(jax.jit(jax.vmap(lambda key: draw_places(key, d, k)))(seeds))
     m = len(drawn)
     inside = np.zeros((m, d), "f4")
     np.put_along_axis(inside, drawn.astype(np.int64), 1, 1)
-    assert (inside.sum(1) == k).all()  # none twice
+    assert (inside.sum(1) == k).all()  # no position is drawn twice
 
     def score(counts, p):
-        """Chi-square of counts that add up, each of variance m p (1 - p)."""
+        """Return the standardized chi-square statistic of counts with a fixed sum.
+
+        Each count has variance m p (1 - p).
+        """
         chi = ((counts - m * p) ** 2).sum() / (m * p * (1 - p)) * (d - 1) / d
         return (chi - (d - 1)) / (2 * (d - 1)) ** 0.5
 

@@ -1,4 +1,4 @@
-"""Relaxations over workers, parameters sharded over a second axis that GSPMD has."""
+"""Test algorithms with parameters that GSPMD shards over a second mesh axis."""
 
 import jax
 import jax.numpy as jnp
@@ -76,7 +76,7 @@ LINEAR = ("gradient_allreduce", "local_sgd")
 
 
 def train(workers, tx, own_params, steps=7):
-    """Final parameters, stacked over workers, and what a step sends."""
+    """Return the final state, the parameters stacked over workers, and the program."""
 
     def init(key):
         params = init_params(key)
@@ -125,10 +125,11 @@ def assert_near(found, expected, tolerance):
 @pytest.mark.sampled(3)
 @pytest.mark.slow
 def test_numbers_equal_those_of_the_shards_taken_one_by_one(name):
-    """The same transform without a model axis does shard after shard."""
+    """Without a model axis, the same transform processes the shards one by one."""
     _, found, _ = train(on_mesh(), *CASES[name](sharded))
     _, expected, _ = train(Workers.simulate(NUM_WORKERS), *CASES[name](sharded))
-    # The loss adds up over the model axis in another order; a code of 8 bits may flip.
+    # The loss is summed over the model axis in another order, so an 8-bit code may
+    # change.
     assert_near(found, expected, 2e-3 if name == "bytegrad" else 2e-6)
 
 
@@ -151,7 +152,7 @@ def test_powersgd_left_to_gspmd_keeps_its_numbers_and_gathers_no_matrix():
 
 
 def over_workers(program):
-    """The collectives between workers; the others are the model's own."""
+    """Return the collectives between workers, not those inside the sharded model."""
     found = []
     for c in wire.count(program).collectives:
         groups = {tuple(device // NUM_SHARDS for device in group) for group in c.groups}
@@ -186,7 +187,7 @@ def test_each_device_exchanges_its_shard_and_nothing_is_gathered(name):
         ranges = 2 * 2 * share * NUM_WORKERS * 8  # two buckets, two phases
         padded = sum(-(-d // NUM_WORKERS) * NUM_WORKERS for d in (PART, SIZES["last"]))
         assert sent == pytest.approx(2 * share * padded + ranges)
-    elif name == "demo":  # a quarter of the shard, and of what is held whole
+    elif name == "demo":  # demo sends a quarter of the shard and of the unsharded leaf.
         payloads = sum(traffic.payload(IN_TURNS, d) for d in (PART, SIZES["last"]))
         assert sent == pytest.approx(2 * share * payloads)
     else:

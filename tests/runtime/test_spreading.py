@@ -1,4 +1,4 @@
-"""Steps of the global batch: two changed lines, and the plain program's numbers."""
+"""Test global-batch steps: changing two lines keeps the plain program's results."""
 
 import functools
 import warnings
@@ -25,7 +25,7 @@ KEY = jax.random.key(0)
 
 
 def loss_fn(params, x, key):
-    """Dropout, and a mean over the rows that count."""
+    """Compute a loss with dropout and a mean over the unmasked rows."""
     hidden = jnp.tanh(x @ params["in"] + params["bias"][None])
     hidden = hidden * jax.random.bernoulli(key, 0.9, hidden.shape) / 0.9
     real = x[:, 0] > -0.5
@@ -33,7 +33,7 @@ def loss_fn(params, x, key):
 
 
 def places(kind: str, n: int):
-    """Workers, and how batches and parameters are placed."""
+    """Return the workers and a function that places batches and parameters."""
     if kind == "simulated":
         return Workers.simulate(n, "data"), lambda x, *spec: x
     types = (AxisType.Explicit if kind == "explicit" else AxisType.Auto,)
@@ -48,7 +48,7 @@ def places(kind: str, n: int):
 
 
 def train(tx, take, params, place, steps=4, decorate=lambda step: step):
-    """Four steps of a program as people write it."""
+    """Run a typical user's training step, four times by default."""
 
     @jax.jit
     @decorate
@@ -94,7 +94,7 @@ def test_the_exact_mean_is_the_plain_program(kind, n):
 @pytest.mark.parametrize("kind", ["simulated", "explicit"])
 @pytest.mark.slow
 def test_relaxations_are_those_of_a_program_of_one_worker(kind):
-    """Errors of a codec, and local steps, on a loss that is a mean over rows."""
+    """Check error feedback and local steps, with a loss that is a mean over rows."""
     workers, place = places(kind, 4)
     mean = lambda params, x: jnp.mean((jnp.tanh(x @ params["in"]) @ params["out"]) ** 2)  # noqa: E731
     x = place(jax.random.normal(KEY, (16, 8)), "data")
@@ -195,7 +195,7 @@ def test_one_model_is_refused_where_models_differ():
 
 @pytest.mark.parametrize("kind", ["simulated", "auto"])
 def test_a_scan_over_micro_batches(kind):
-    """Gradients that a step adds up itself are of the parameters' shape in there."""
+    """Under each_worker, gradients are shaped like params, so a scan can sum them."""
     workers, place = places(kind, 4)
 
     def make(take, tx, decorate):
@@ -254,7 +254,7 @@ def test_it_warns_of_what_mixes_rows():
 
 
 def test_objects_of_nnx_change_in_place():
-    """BatchNorm, dropout and metrics: the module ends as in the plain program."""
+    """With BatchNorm, dropout and aux outputs, the module matches the plain program."""
     nnx = pytest.importorskip("flax.nnx")
     workers, _ = places("simulated", 4)
 
@@ -299,7 +299,7 @@ def test_objects_of_nnx_change_in_place():
 
 
 def test_the_batch_is_told_from_weights_of_others():
-    """A teacher has more arrays than the batch, and the workers divide them too."""
+    """The teacher has more arrays than the batch, with sizes also divisible by 4."""
     workers, _ = places("simulated", 4)
     shapes = (8, 32), (32, 32), (32, 32), (32, 4)
     student, teacher = (
@@ -364,7 +364,7 @@ def test_settings_and_integers_of_a_module_are_no_parameters():
 
 
 def test_bfloat16_beside_an_axis_of_the_compiler():
-    """XLA:CPU ends the process on such an all-reduce, if it is left as it is."""
+    """Without a workaround, XLA:CPU aborts the process on such an all-reduce."""
     mesh = jax.make_mesh((2, 2), ("data", "model"), axis_types=(AxisType.Auto,) * 2)
     workers = Workers.on(mesh, "data")
     exact = alg.gradient_allreduce(axis_name="data")
@@ -407,7 +407,7 @@ def test_complex_parameters_go_as_two():
 
 @pytest.mark.parametrize("by_name", [False, True])
 def test_random_streams_of_nnx_beside_a_tree_of_parameters(by_name):
-    """They count on, whether they are passed by position or by name."""
+    """The stream's counter advances whether rngs is passed by position or by name."""
     nnx = pytest.importorskip("flax.nnx")
     workers, _ = places("simulated", 4)
 
@@ -436,7 +436,7 @@ def test_random_streams_of_nnx_beside_a_tree_of_parameters(by_name):
 
 
 def test_a_recurrent_model_of_each_worker_may_start_from_zeros():
-    """Warnings are errors here: no operation mixes the rows of workers."""
+    """No operation mixes rows of different workers, so any warning fails this test."""
 
     def loss_fn(w, x):
         cell = lambda h, x: (jnp.tanh(h @ w + x), None)  # noqa: E731

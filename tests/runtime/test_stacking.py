@@ -1,4 +1,4 @@
-"""Stacked layers: each is exchanged as if it were a tree of its own."""
+"""Test that each of the stacked layers is exchanged as if it were a separate tree."""
 
 import jax
 import jax.numpy as jnp
@@ -21,7 +21,7 @@ AXIS, WORKERS, LAYERS = "workers", 2, 5
 
 
 def draws(shapes, seed=0):
-    """Random leaves [workers, ...] of the shapes."""
+    """Return random leaves with the given shapes and a leading worker axis."""
     rng = np.random.default_rng(seed)
     is_shape = lambda x: isinstance(x, tuple)  # noqa: E731
     return jax.tree.map(
@@ -32,7 +32,10 @@ def draws(shapes, seed=0):
 
 
 def steps(tx, count=3):
-    """The last of some updates with equal gradients, which errors make different."""
+    """Return a function that applies tx repeatedly and returns the last update.
+
+    The gradients are the same each time, but error feedback makes the updates differ.
+    """
 
     def run(grads):
         state = tx.init(grads)
@@ -52,7 +55,7 @@ GRADIENT_SIDE = {
 @pytest.mark.parametrize("name", GRADIENT_SIDE)
 @pytest.mark.slow
 def test_each_layer_is_exchanged_by_itself(name):
-    """Bit for bit, in as many messages as one layer; proved equal on all workers."""
+    """Results match bit for bit and are replicated; all layers share their messages."""
     tx = GRADIENT_SIDE[name]
     grads = {
         "layers": draws({"w": (LAYERS, 8, 16), "gain": (LAYERS, 16)}),
@@ -60,7 +63,8 @@ def test_each_layer_is_exchanged_by_itself(name):
     }
     workers = Workers.devices(WORKERS)
     program = workers.spmd(steps(bagua_jax.stacked(tx)), in_specs=workers.spec)
-    found = program(grads)  # without a worker axis: JAX knows that it is invariant
+    # The result has no worker axis, because JAX knows that it is replicated.
+    found = program(grads)
 
     alone = workers.spmd(steps(tx), in_specs=workers.spec)
     for k in range(LAYERS):
@@ -113,7 +117,7 @@ PERIOD, STEPS = 4, 10
 
 
 def train(tx, params, moves, first=0):
-    """Run the workers' own moves [workers, steps, ...], from a later step on."""
+    """Apply per-worker updates [workers, steps, ...], starting at step ``first``."""
 
     def step(carry, move):
         params, state = carry
@@ -128,7 +132,7 @@ def train(tx, params, moves, first=0):
 
 
 def test_fragments_of_layers_are_diloco_each():
-    """Two fragments of five layers, each in its own rhythm, with a leaf between."""
+    """Each of two fragments of five layers follows DiLoCo on its own schedule."""
     shapes = {"blocks": {"w": (LAYERS, 3, 4), "v": (LAYERS, 2)}, "embed": (7,)}
     params = jax.tree.map(lambda x: x[0], draws(shapes, 1))
     moves = draws(jax.tree.map(lambda x: (STEPS, *x.shape), params), 2)
@@ -141,11 +145,12 @@ def test_fragments_of_layers_are_diloco_each():
         expected = train(diloco(**options), own, steps, first=PERIOD - turn)
         for key, x in expected.items():
             np.testing.assert_array_equal(found["blocks"][key][:, p::2], x)
-    assert np.ptp(found["blocks"]["w"], axis=0).max() > 0.1  # moves since the last turn
+    # The workers have moved apart since the last exchange.
+    assert np.ptp(found["blocks"]["w"], axis=0).max() > 0.1
 
 
 def test_fragments_of_layers_are_of_one_size():
-    """The outer optimizer holds as much as a fragment sends at its turn."""
+    """The size of a fragment's outer state shows how much the fragment sends."""
     params = {"blocks": jnp.zeros((6, 100)), "embed": jnp.zeros(60)}
 
     def largest(**options):
@@ -166,7 +171,7 @@ SHAPES = {"widen": (LAYERS, 8, 32), "narrow": (LAYERS, 32, 8), "gain": (LAYERS, 
 
 
 def model(key="layers"):
-    """Of scanned layers, an embedding and a last norm."""
+    """Return parameters with scanned layers, an embedding and a final norm."""
     shapes = {"embed": (16, 8), key: SHAPES, "norm": (8,)}
     return jax.tree.map(lambda x: x[0], draws(shapes))
 
@@ -190,7 +195,7 @@ def test_gains_of_scanned_layers_are_no_matrices():
 
 
 def test_layers_that_are_no_stack_count_as_they_are():
-    """A list of layers, square ones among them; convolutions; no layers at all."""
+    """Check unstacked layers with square kernels, and a model without layers."""
     square = {"kernel": jnp.ones((8, 8)), "scale": jnp.ones(8)}
     for layers in ([square] * 2, {"0": square, "1": square}, square):
         found = stacking.matrices({"layers": layers})
@@ -211,7 +216,7 @@ def test_a_stack_without_a_known_key_is_warned_of():
 
 
 def test_dion_steps_gains_of_scanned_layers_as_vectors():
-    """By its other optimizer: a tiny gradient moves a gain as far as Adam would."""
+    """Gains use dion's fallback optimizer: a tiny gradient moves them as Adam would."""
     tx = dion(0.01, axis_name=AXIS, weight_decay=0.0)
     grads = jax.tree.map(lambda x: 1e-6 * x, draws({"layers": SHAPES}))
 
@@ -232,4 +237,4 @@ def test_powersgd_says_that_it_compresses_nothing():
     tx = powersgd(axis_name=AXIS)
     with pytest.warns(UserWarning, match="nothing is compressed.*has shape \\(5000,"):
         tx.init({"a": jnp.ones(5000), "b": jnp.ones((2, 3))})
-    tx.init({"a": jnp.ones(5000)})  # once is enough
+    tx.init({"a": jnp.ones(5000)})  # The warning is not repeated.

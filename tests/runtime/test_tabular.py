@@ -1,4 +1,4 @@
-"""Tables as people, clouds and spreadsheets save them: networks and topologies."""
+"""Test loading networks and topologies from tables in many real-world formats."""
 
 import json
 
@@ -29,7 +29,7 @@ def join(cells, separator=","):
 
 
 def excel(text):
-    """Write as a spreadsheet in German does: semicolons and decimal commas."""
+    """Convert to the German spreadsheet format: semicolons and decimal commas."""
     return text.replace(",", ";").replace(".", ",")
 
 
@@ -122,7 +122,7 @@ def test_the_cause_is_named(text, words, tmp_path):
 
 
 def test_what_a_table_does_not_say(tmp_path):
-    """A unit, a bandwidth or a latency that is missing is assumed aloud."""
+    """If a unit, bandwidth or latency is missing, a warning names the assumed value."""
     with pytest.warns(UserWarning, match="no unit and are read as milliseconds"):
         assert load(tmp_path, "a,b\n0,30\n30,0\n").latency[0, 1] == 0.03
     with pytest.warns(UserWarning, match="no bandwidths; 1 Gbit/s is assumed"):
@@ -155,7 +155,7 @@ def test_workers_at_the_places_of_tables(tmp_path):
         load(tmp_path, CLEAN, workers=8)
 
 
-# --- what measuring tools print ---
+# --- output of measurement tools ---
 
 
 def test_iperf3(tmp_path):
@@ -171,7 +171,9 @@ def test_iperf3(tmp_path):
         load(tmp_path, broken, "iperf.json", workers=4)
 
 
-KINDS = {  # rounds of nccl-tests for n ranks, bytes of one, and bus bandwidth over S/t
+# For each nccl-tests benchmark: the name of the collective, the ratio of bus bandwidth
+# to size / time for n ranks, and the number of parts that the printed size consists of.
+KINDS = {
     "all_reduce": ("all-reduce", lambda n: 2 * (n - 1) / n, 1),
     "all_gather": ("all-gather", lambda n: (n - 1) / n, 4),
 }
@@ -180,7 +182,7 @@ KINDS = {  # rounds of nccl-tests for n ranks, bytes of one, and bus bandwidth o
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("named", [True, False])
 def test_nccl_tests(kind, named, tmp_path):
-    """Times that a network predicts, printed as nccl-tests does, give it back."""
+    """Loading a network's predicted times in nccl-tests format recovers the network."""
     name, ratio, parts = KINDS[kind]
     link = network.Link(5e-6, 100e9)
     truth = Network.from_levels(1, 4, inside=link, between=link)

@@ -1,4 +1,4 @@
-"""One table of topologies, and the laws that hold for each of its rows."""
+"""Test the properties that must hold for every topology in one table."""
 
 import functools
 import math
@@ -18,7 +18,7 @@ from bagua_jax import Workers, primitives, testing, topologies, wire
 from bagua_jax.algorithms import decentralized
 from bagua_jax.topologies import MixingStep, Send, Topology
 
-MOST = 17  # workers
+MOST = 17  # the largest number of workers
 
 
 def log2(n):
@@ -30,11 +30,11 @@ def power_of_two(n):
 
 
 def sides(n):
-    """Two factors of n, nearest to each other; (1, n) for a prime."""
+    """Return the two factors of n that are closest together; (1, n) for a prime."""
     return max((a, n // a) for a in range(1, n + 1) if n % a == 0 and a * a <= n)
 
 
-# --- closed forms, written down from the references' table ---------------------------
+# --- closed forms, taken from the table in the references ----------------------------
 
 
 def circle(n):
@@ -76,16 +76,17 @@ def static_exponential_spectrum(n):
 
 
 def permutations_mixed(n, count=3, seed=0):
-    """A doubly stochastic matrix without symmetry: permutations with random shares."""
+    """Return an asymmetric doubly stochastic matrix: a random mix of permutations."""
     rng = np.random.default_rng([seed, n])
-    drawn = [np.arange(n), np.roll(np.arange(n), 1)]  # the ring connects it
+    # The ring makes the graph connected.
+    drawn = [np.arange(n), np.roll(np.arange(n), 1)]
     drawn += [rng.permutation(n) for _ in range(count - 1)]
     shares = rng.dirichlet(np.ones(len(drawn)))
     return sum(share * np.eye(n)[p] for share, p in zip(shares, drawn, strict=True))
 
 
 def pushes(n, seed=0):
-    """Columns sum to 1: a directed ring with chords and uneven shares."""
+    """Return a column-stochastic matrix: a randomly weighted ring with chords."""
     rng = np.random.default_rng([seed, n])
     w = np.eye(n) + np.roll(np.eye(n), 1, 0) + (rng.random((n, n)) < 0.2)
     w = w * rng.uniform(0.5, 2, (n, n))
@@ -93,7 +94,10 @@ def pushes(n, seed=0):
 
 
 def de_bruijn(n):
-    """Worker i hears 2i and 2i+1 mod n: exact after log2 n steps, by nilpotency."""
+    """Worker i receives from 2i and 2i+1 mod n; the mean is exact after log2 n steps.
+
+    The reason is that W - J is nilpotent.
+    """
     w = np.zeros((n, n))
     for i in range(n):
         w[i, 2 * i % n] += 0.5
@@ -105,7 +109,7 @@ def de_bruijn(n):
 
 
 class Row(NamedTuple):
-    """A topology and what is claimed of it."""
+    """A topology and its expected properties."""
 
     name: str
     make: Callable[[int], Topology]
@@ -116,7 +120,8 @@ class Row(NamedTuple):
     contraction: Callable[[int], float] | None = None
     messages: Callable[[int], float] | None = None
     degree: Callable[[int], int] | None = None
-    exact: Callable[[int], int | None] = lambda n: None  # steps to it, where promised
+    # The number of steps until the mean is exact, or None if that is not promised.
+    exact: Callable[[int], int | None] = lambda n: None
     symmetric: bool = True
     stochastic: str = "double"
 
@@ -135,7 +140,8 @@ def base_k_rows():
             "base_k",
             functools.partial(topologies.base_k, k=k),
             "base_k" if k == 1 else f"base_k-{k}",
-            period=lambda n, k=k: topologies.base_k(n, k).period,  # its bound: below
+            # test_base_k_is_exact_for_every_n checks the bound on the period.
+            period=lambda n, k=k: topologies.base_k(n, k).period,
             contraction=lambda n: 0.0,
             exact=lambda n, k=k: topologies.base_k(n, k).period if n > 1 else 0,
         )
@@ -274,7 +280,8 @@ TABLE = [
         "circular_ladder",
         lambda n: topologies.from_networkx(nx.circular_ladder_graph(n // 2)),
         legal=lambda n: n % 2 == 0 and n > 5,
-        # Its degree is 3, so that all weights are 1/4: a ring times a pair.
+        # The graph is the product of a ring and a pair. Its degree is 3, so all weights
+        # are 1/4.
         eigenvalues=lambda n: (
             (1 + np.add.outer(2 * circle(n // 2).real, [1, -1]).ravel()) / 4
         ),
@@ -325,7 +332,7 @@ every_row = pytest.mark.parametrize("row", TABLE, ids=lambda row: row.id)
 
 @functools.cache
 def built(row):
-    """Every legal topology of a row."""
+    """Build a row's topology for every valid number of workers."""
     return [row.make(n) for n in range(1, MOST + 1) if row.legal(n)]
 
 
@@ -339,7 +346,7 @@ def period_product(topology):
 
 
 def assert_same_multiset(found, expected, atol, message=""):
-    """Each expected number takes away the nearest one that is left."""
+    """Match each expected number with the nearest found number that is still unused."""
     left = list(np.asarray(found, complex))
     assert len(left) == len(list(expected)), message
     for value in np.asarray(expected, complex):
@@ -357,7 +364,7 @@ def test_every_name_has_a_row():
     assert all(len(built(row)) >= 3 for row in TABLE)
 
 
-# --- laws ----------------------------------------------------------------------------
+# --- properties of every topology ----------------------------------------------------
 
 
 @every_row
@@ -401,7 +408,7 @@ def test_name_period_and_sums(row):
         assert topology.doubly_stochastic == (rows and columns)
         if row.stochastic == "double":
             assert rows and columns, n
-        elif n > 2:  # and only those that are stated
+        elif n > 2:  # Only the stated sums (rows or columns) are 1.
             assert (rows, columns) == (row.stochastic == "row", row.stochastic != "row")
 
 
@@ -411,7 +418,8 @@ def test_symmetry_is_as_stated(row):
         same = all(np.abs(w - w.T).max() < 1e-12 for w in matrices(topology))
         assert topology.symmetric == same
         assert same or not row.symmetric, topology.n
-    assert row.symmetric or not same  # the largest shows that it is not
+    # A row that is marked as asymmetric must be asymmetric for the largest n.
+    assert row.symmetric or not same
 
 
 @every_row
@@ -426,7 +434,7 @@ def test_everybody_hears_of_everybody(row):
 
 @every_row
 def test_rounds_degrees_and_messages(row):
-    """As few permutations as the busiest worker needs; rings of two send twice."""
+    """The number of permutations equals the largest degree, except in a ring of two."""
     for topology in built(row):
         degrees, links = [], 0
         for w, mixing in zip(matrices(topology), topology.steps, strict=True):
@@ -466,7 +474,7 @@ def test_eigenvalues(row):
 @every_row
 def test_contraction_is_the_second_eigenvalue_of_the_period(row):
     for topology in built(row):
-        # Of W itself, not W - J: the eigenvalue 1 is taken away by hand.
+        # These are the eigenvalues of W, not of W - J, so skip the eigenvalue 1.
         found = np.sort(np.abs(np.linalg.eigvals(period_product(topology))))
         second = found[-2] if topology.n > 1 else 0.0
         power = topology.contraction**topology.period
@@ -513,22 +521,22 @@ def test_steps_to_against_brute_force(row):
             if not left:
                 break
             product = topology.mixing_matrix(step) @ product
-        assert len(left) <= 1  # a path of 17 takes more than 1000
+        assert len(left) <= 1  # A path of 17 workers needs more than 1000 steps.
 
 
 @every_row
 def test_messages_do_what_the_matrix_says(row, devices):
-    """In simulation and on devices, by the public check."""
+    """Run the public check_topology, which covers simulation and devices."""
     (topology,) = [topology for topology in built(row) if topology.n == len(devices)]
     testing.check_topology(topology)
 
 
-# --- BAGUA's own, against the oracle -------------------------------------------------
+# --- BAGUA's topologies, compared with the oracle ------------------------------------
 
 
 @pytest.mark.parametrize("name", oracle.MATRICES)
 def test_matrices_are_the_oracle_s(name):
-    """And come again after a period, backwards too."""
+    """The matrices also repeat after each period, including at negative steps."""
     for n in range(1, MOST + 1):
         if name == "shift_one" and n % 2:
             continue
@@ -551,7 +559,7 @@ def test_shift_one_peers_are_bagua_s():
 
 
 def test_one_peer_is_exact_after_log2_n_consecutive_steps():
-    """From whichever step."""
+    """This holds for any starting step."""
     for n in (2, 4, 8, 16):
         topology = topologies.one_peer_exponential(n)
         for start in range(4):
@@ -563,7 +571,7 @@ def test_one_peer_is_exact_after_log2_n_consecutive_steps():
 
 
 def test_matrix_of_a_topology_with_missing_pairs():
-    """A path of three: the ends hear one neighbour only."""
+    """In a path of three, the two ends receive from only one neighbour."""
     right = Send(((0, 1), (1, 2)), (0.0, 0.25, 0.5))
     left = Send(((1, 0), (2, 1)), (0.5, 0.25, 0.0))
     path = Topology("path", 3, (MixingStep((0.5, 0.5, 0.5), (right, left)),))
@@ -575,7 +583,7 @@ def test_matrix_of_a_topology_with_missing_pairs():
 @pytest.mark.parametrize("kind", ["double", "row", "column"])
 @pytest.mark.parametrize("n", [1, 2, 3, 8, 33])
 def test_float32_weights_are_made_exact(n, kind):
-    """Sums of a matrix in float32 are off by rounding; the graph is the same one."""
+    """from_matrix corrects float32 rounding in the sums and keeps the same graph."""
     exact = permutations_mixed(n) if kind == "double" else pushes(n)
     exact = exact.T if kind == "row" else exact
     narrow = np.asarray(exact, np.float32)
@@ -611,7 +619,7 @@ def test_graphs_and_matrices_of_networkx():
 
 @pytest.mark.parametrize("name", ["path", "star", "torus", "base_k", "from_matrix"])
 def test_compiled_bytes_are_the_messages(name, devices):
-    """On devices, who stays out of a permutation sends nothing."""
+    """On devices, a worker that is not part of a permutation sends nothing."""
     n, size = len(devices), 6
     columns = topologies.from_matrix(pushes(n), stochastic="column")
     topology = columns if name == "from_matrix" else topologies.REGISTRY[name](n)
@@ -649,7 +657,7 @@ def test_base_k_is_exact_for_every_n(k):
 
 @pytest.mark.parametrize("n", [3, 5, 7, 11, 13, 17, 19, 23, 29, 31])
 def test_base_k_leaves_at_most_one_worker_alone(n):
-    """Who has nobody to meet averages with others who have not, as in the paper."""
+    """Workers without a partner average with each other, as in the paper."""
     for k in range(1, min(n - 1, 5)):
         for w in matrices(topologies.base_k(n, k)):
             assert (np.diag(w) == 1).sum() <= 1
@@ -660,12 +668,13 @@ def test_base_k_leaves_at_most_one_worker_alone(n):
     [
         (2, 1, 1),
         (3, 1, 3),
-        (6, 1, 4),  # the simple graph takes 5: two sets of three, then pairs
+        # The simple graph needs 5 steps; two sets of three and then pairs need 4.
+        (6, 1, 4),
         (8, 1, 3),
         (25, 1, 9),
         (9, 2, 2),
         (12, 3, 2),
-        (22, 4, 4),  # two sets of eleven would take 5
+        (22, 4, 4),  # two sets of 11 would need 5 steps
         (25, 4, 2),
         (7, 6, 1),
         (33, 40, 1),
@@ -692,7 +701,7 @@ def test_base_k_refuses_k(k):
 
 
 def metropolis(graph):
-    """W from networkx's degrees, one edge at a time."""
+    """Compute W edge by edge from the degrees that networkx reports."""
     nodes = sorted(graph)
     w = np.zeros((len(nodes), len(nodes)))
     simple = nx.Graph(graph)
@@ -770,7 +779,11 @@ def test_hypercube_is_networkx_s():
 
 
 def test_directed_messages_go_up():
-    """Worker 0 hears the last one; in the ring both, in the exponential graph 3 too."""
+    """Worker 0 receives from worker 4 in all three graphs.
+
+    In the ring it also receives from worker 1, and in the exponential graph from
+    workers 1 and 3.
+    """
     for name, heard in (
         ("directed_ring", [0, 4]),
         ("ring", [0, 1, 4]),
@@ -780,12 +793,12 @@ def test_directed_messages_go_up():
         assert np.flatnonzero(row).tolist() == heard
 
 
-# --- drawn graphs --------------------------------------------------------------------
+# --- random graphs -------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("n, pairs", [(4, None), (8, None), (12, None), (9, 2), (7, 1)])
 def test_energy_of_random_matchings(n, pairs):
-    """What is left of the squared disagreement, within 5 standard errors."""
+    """The remaining squared disagreement matches theory within 5 standard errors."""
     x = np.arange(n) - (n - 1) / 2
     left = []
     for seed in range(40):
@@ -800,7 +813,7 @@ def test_energy_of_random_matchings(n, pairs):
 
 
 def test_matchings_are_drawn_alike():
-    """The 15 perfect matchings of six: chi-square below its 1 - 1e-6 quantile."""
+    """The 15 perfect matchings of 6 workers pass a chi-square test at level 1e-6."""
     drawn = topologies.random_matching(6, period=3000, seed=7)
     counts = Counter(step.sends[0].pairs for step in drawn.steps)
     assert len(counts) == 15
@@ -811,7 +824,7 @@ def test_matchings_are_drawn_alike():
 
 
 def test_long_periods_do_not_underflow():
-    """The product of 3000 matchings is below 1e-400; its rate per step is not."""
+    """The product of 3000 matchings is below 1e-400, but the rate per step is found."""
     topology = topologies.random_matching(10, period=3000)
     assert 0.5 < topology.contraction < 0.7  # 2/3 is the root mean square
     assert topology.steps_to(0) == math.inf
@@ -831,7 +844,7 @@ def test_erdos_renyi_edges_and_seeds():
 
 
 def test_erdos_renyi_draws_again_until_connected():
-    """At this p fewer than a third of the graphs are; all that come out are."""
+    """At this p under a third of random graphs are connected, but all results are."""
     n, p = 10, 0.2
     rng = np.random.default_rng(0)
     first = [nx.gnp_random_graph(n, p, seed=int(s)) for s in rng.integers(1e6, size=60)]
@@ -868,7 +881,7 @@ def test_matrices_of_topologies_make_the_same_topologies():
 
 @pytest.mark.parametrize("n", [2, 5, 12])
 def test_push_sum_finds_the_mean_on_columns(n):
-    """The ratio forgets Perron's bias, which the values alone keep."""
+    """Values are biased by the Perron vector; dividing by the mass removes the bias."""
     topology = topologies.from_matrix(pushes(n, seed=4), stochastic="column")
     w = topology.mixing_matrix()
     x = np.random.default_rng(1).standard_normal(n)
@@ -923,7 +936,7 @@ def test_from_matrix_refuses(w, options, words):
         topologies.from_matrix(w, **options)
 
 
-# --- refusals ------------------------------------------------------------------------
+# --- invalid arguments ---------------------------------------------------------------
 
 
 @pytest.mark.parametrize("name", list(topologies.REGISTRY))
@@ -1117,14 +1130,14 @@ def test_theory_s_numbers():
 
 
 def test_exactness_is_told_from_fast_decay():
-    """W = a I + (1-a) J leaves a of every disagreement, however small a is."""
+    """W = a I + (1-a) J scales the disagreement by a, so it is inexact if a > 0."""
     for a in (1e-3, 1e-6):
         topology = topologies.from_matrix(a * np.eye(5) + (1 - a) / 5)
         assert topology.contraction == pytest.approx(a, rel=1e-6)
         assert topology.steps_to(0) == math.inf
         assert topology.steps_to(a**20 * 1.1) == 20
     assert topologies.from_matrix(W).steps_to(0) == 1
-    e = 1e-7  # of a weight short of the exact mean in two steps
+    e = 1e-7  # With e = 0, the two steps below would give the exact mean.
     pairs = np.kron(np.eye(2), np.full((2, 2), 0.5))
     almost = np.kron([[0.5 + e, 0.5 - e], [0.5 - e, 0.5 + e]], np.eye(2))
     topology = topologies.from_matrix([pairs, almost])
@@ -1161,7 +1174,8 @@ def test_more_messages_than_can_be_listed_are_refused(make, messages):
 @pytest.mark.parametrize("name", ["path", "star", "binary_tree", "erdos_renyi"])
 @pytest.mark.slow
 def test_metropolis_weights_of_thousands_of_workers(name):
-    n = 2_500  # more than the rows of W that are made at a time, and no multiple
+    # W is built in blocks of rows; n is larger than a block and not a multiple of it.
+    n = 2_500
     (step,) = topologies.REGISTRY[name](n).steps
     w = np.diag(step.self_weights)
     for send in step.sends:

@@ -1,4 +1,4 @@
-"""Workers: specs that are inferred, boundaries, and the same program in both places."""
+"""Test Workers: inferred specs, inputs and outputs, simulation versus devices."""
 
 import dataclasses
 from typing import NamedTuple
@@ -38,7 +38,7 @@ def init(workers):
 
 
 def step(workers):
-    """Compressed mean with error feedback: every kind of state in a few lines."""
+    """Return an error-feedback step that has replicated and per-worker state."""
 
     def fn(state, batch):
         local = primitives.worker_local(state.params, workers.axis_name)
@@ -122,7 +122,7 @@ def test_specs_are_one_spec_for_all_or_a_prefix():
     assert jax.tree.map(jnp.shape, out) == jax.tree.map(jnp.shape, x)
 
 
-# --- the same program in both places -------------------------------------------------
+# --- the same program in simulation and on devices -----------------------------------
 
 
 @shapes
@@ -159,7 +159,7 @@ def test_workers_stand_in_row_major_order(place, shape):
     np.testing.assert_array_equal(index, np.arange(4))
 
 
-# --- what crosses the boundary -------------------------------------------------------
+# --- inputs and outputs of spmd ------------------------------------------------------
 
 
 @both_places
@@ -196,7 +196,7 @@ def test_typed_keys_cross_both_ways(place, shape):
 @both_places
 @shapes
 def test_odd_leaves_cross_the_boundary(place, shape):
-    """0-d, empty, None, masked, bool and narrow leaves; numbers; an aliased input."""
+    """Pass 0-d, empty, None, masked, bool and narrow leaves, numbers and an alias."""
     workers = PLACES[place](shape)
     varying = {
         "scalar": np.arange(4.0, dtype=np.float32),
@@ -237,7 +237,7 @@ def test_a_function_of_nothing(place):
 
 @both_places
 def test_a_varying_branch_may_return_what_is_shared(place):
-    """A sum with a varying number varies, though a simulator sees no batch axis."""
+    """A value marked per worker gets a worker axis, even if vmap does not batch it."""
     workers = PLACES[place](4)
 
     def fn(x):
@@ -282,7 +282,7 @@ def test_lower_and_compile(place):
 
 @both_places
 def test_one_compilation_and_no_more(place):
-    """Fed with its own results, a step settles: nothing is traced again."""
+    """After two calls with its own results, a step is not traced again."""
     workers = PLACES[place](4)
     traces = []
     inner = step(workers)
@@ -321,7 +321,7 @@ def test_donated_arguments_are_donated(place):
 
 @both_places
 def test_branches_on_a_shared_counter_stay_in_the_program(place):
-    """In simulation too: the counter is held once, so vmap makes no select of it."""
+    """In simulation too: the counter is not batched, so vmap keeps the branches."""
     workers = PLACES[place](8)
     peers = topologies.one_peer_exponential(8)
 
@@ -377,7 +377,7 @@ def test_public_names(place):
     assert bagua_jax.Workers is Workers
 
 
-# --- values --------------------------------------------------------------------------
+# --- Workers objects as values -------------------------------------------------------
 
 
 def test_workers_are_frozen_hashable_values():
@@ -408,7 +408,7 @@ def test_meshes_leave_sharding_to_shard_map(devices):
     assert make_mesh((2,), ("x",), devices[3:]).devices.tolist() == devices[3:5]
 
 
-# --- refusals ------------------------------------------------------------------------
+# --- invalid arguments ---------------------------------------------------------------
 
 
 @pytest.mark.parametrize("make", [*PLACES.values()], ids=[*PLACES])
@@ -508,7 +508,7 @@ def test_errors_of_the_function_come_through(place):
 
 @pytest.mark.parametrize("where", ["simulate", "devices", "nodes"])
 def test_a_batch_may_be_divided_at_its_second_axis(where):
-    """[steps, B, ...]: worker k has the k-th of n equal runs of every step."""
+    """For a batch [steps, B, ...], worker k gets the k-th of n slices of every step."""
     workers = {
         "simulate": lambda: Workers.simulate(4),
         "devices": lambda: Workers.devices(4),

@@ -1,4 +1,7 @@
-"""accumulate: one exchange per optimizer step, equal to one large batch. varying."""
+"""Test the wrappers accumulate, varying and local.
+
+accumulate must exchange once per optimizer step and match one large batch.
+"""
 
 import functools
 import re
@@ -23,13 +26,13 @@ PARAMS = {"w": jnp.linspace(-1, 1, 6).reshape(2, 3), "b": jnp.zeros(()), "none":
 
 
 def targets(seed=0, steps=STEPS * K, n=N):
-    """One micro-batch for each worker and call: [n, steps, 7]."""
+    """Return one micro-batch per worker and call, with shape [n, steps, 7]."""
     rng = np.random.default_rng(seed)
     return rng.standard_normal((n, steps, 7)).astype(np.float32)
 
 
 def gradients(params, target):
-    """Of a loss that is not quadratic, so that order and steps matter."""
+    """Return gradients of a non-quadratic loss, so that the order of steps matters."""
 
     def loss(p):
         flat, _ = jax.flatten_util.ravel_pytree(p)
@@ -39,7 +42,7 @@ def gradients(params, target):
 
 
 def train(tx, params, targets, *, weight_side=False, axis_name=AXIS):
-    """The whole run of one worker: a scan over micro-batches."""
+    """Train one worker with a scan over micro-batches."""
     if weight_side:
         params = bagua_jax.worker_local(params, axis_name)
     opt_state = tx.init(params)
@@ -111,7 +114,8 @@ def test_accumulating_equals_one_large_batch(place, chain):
     large = small.reshape(N, STEPS, K, 7)
     expected, *_ = run(place, CHAINS[chain](), large, weight_side=weight_side)
     for a, b, start in zip(*map(jax.tree.leaves, (got, expected, PARAMS)), strict=True):
-        assert a.ndim == start.ndim + weight_side  # held once, or one for each worker
+        # Parameters are replicated, or per worker for a weight-side algorithm.
+        assert a.ndim == start.ndim + weight_side
         np.testing.assert_allclose(a, b, atol=2e-6)
         assert np.abs(np.asarray(a) - np.asarray(start)).max() > 0.01
     axis = 1 if weight_side else 0
@@ -135,7 +139,7 @@ def test_every_one_is_the_transform_itself(place):
 
 
 def computations(text):
-    """Split a compiled program; the entry computation is under 'ENTRY'."""
+    """Split HLO text into computations by name; the entry has the key 'ENTRY'."""
     found = {}
     for block in re.split(r"\n\}\n", text):
         head = re.search(r"^(ENTRY )?%?([\w.\-]+) \(", block, re.MULTILINE)
@@ -177,12 +181,13 @@ def test_every_one_has_no_loop():
 
 @pytest.mark.parametrize("k", [1, 3])
 def test_summed_gradients_are_still_refused(k):
-    """The wrapper must not make a summed gradient look local: it is n times off."""
+    """A summed gradient is n times too large, so it must not look local here."""
     workers = Workers.devices(N)
     tx = bagua_jax.accumulate(CHAINS["allreduce sgd"](), k)
 
     def fn(params, target):
-        grads = gradients(params, target)  # of replicated params: summed by JAX
+        # The params are replicated, so JAX sums the gradients over the workers.
+        grads = gradients(params, target)
         return tx.update(grads, tx.init(params), params)[0]
 
     with pytest.raises(
@@ -193,7 +198,7 @@ def test_summed_gradients_are_still_refused(k):
 
 @both_places
 def test_gradients_averaged_before_may_be_accumulated(place):
-    """Equal on all workers because they are a mean, not because JAX summed them."""
+    """These gradients are replicated because they were averaged, not summed by JAX."""
     tx = optax.chain(
         gradient_allreduce(axis_name=AXIS), bagua_jax.accumulate(optax.sgd(1.0), 2)
     )
@@ -224,7 +229,7 @@ def test_a_bad_micro_batch_spoils_its_own_cycle_only(bad, when):
         updates.append(np.asarray(u))
     for i in (0, 1, 3, 4):
         np.testing.assert_array_equal(updates[i], [0, 0])
-    assert not np.isfinite(updates[2][0])  # seen, not hidden
+    assert not np.isfinite(updates[2][0])  # the bad value is not hidden
     assert updates[2][1] == -1
     np.testing.assert_array_equal(updates[5], [-1, -1])
     assert np.isfinite(state.accumulated).all()
@@ -310,7 +315,7 @@ def test_accumulating_in_a_hierarchy():
 
 
 def test_params_stay_proved_equal():
-    """Gradient side: replicated params leave through P(), by JAX's own types."""
+    """With a gradient-side algorithm, JAX's types prove that params stay replicated."""
     workers = Workers.devices(N)
     tx = bagua_jax.accumulate(CHAINS["bytegrad feedback"](), K)
     specs = workers.specs(
@@ -327,7 +332,7 @@ def test_params_stay_proved_equal():
 
 
 def test_multisteps_communicates_every_time_and_we_do_not():
-    """What accumulate is for: optax's own wrapper has its collective outside."""
+    """optax.MultiSteps runs its collective on every call; accumulate avoids this."""
     inner = CHAINS["allreduce sgd"]()
     multi = optax.MultiSteps(bagua_jax.varying(inner, AXIS), 4)
     workers = Workers.devices(N)
@@ -351,7 +356,7 @@ TOKENS, WIDTH, MICRO = 5, 80, 8
 
 
 def texts(n):
-    """Tokens [n, micro-batch, 5, 80], and how many are real: none in one of them."""
+    """Return tokens [n, micro-batch, 5, 80] and lengths; micro-batch 4 is empty."""
     rng = np.random.default_rng(n)
     lengths = rng.integers(0, TOKENS + 1, (n, MICRO))
     lengths[0], lengths[:, 4] = np.maximum(lengths[0], 1), 0
@@ -359,13 +364,13 @@ def texts(n):
 
 
 def token_loss(p, x, length):
-    """The mean over the real tokens; NaN where there are none."""
+    """Return the mean loss over the real tokens, or NaN if there are none."""
     real = jnp.arange(TOKENS) < length
     return (real * jnp.sum((p[None] - x) ** 2, -1)).sum() / 2 / length
 
 
 def large_batches(x, lengths, every_k, rate=0.5):
-    """SGD in NumPy: each step on the mean over all tokens of all its micro-batches."""
+    """Run SGD in NumPy; each step averages over all tokens of its micro-batches."""
     p = np.zeros(WIDTH)
     real = np.arange(TOKENS) < lengths[..., None]
     for start in range(0, x.shape[1], every_k):
@@ -381,7 +386,7 @@ def descend(updates, state, params, tx):
 
 @pytest.mark.parametrize("n", [1, 2, 3, 8])
 def test_micro_batches_weigh_as_much_as_their_tokens(devices, n):
-    """Two large batches of three, and what is left over; behind another transform."""
+    """Run two groups of three micro-batches and flush the rest, after optax.clip."""
     exchange = optax.chain(gradient_allreduce(axis_name=AXIS), optax.sgd(0.5))
     tx = optax.chain(optax.clip(1e3), bagua_jax.accumulate(exchange, K))
     count = lambda p, x, length: length  # noqa: E731
@@ -394,7 +399,7 @@ def test_micro_batches_weigh_as_much_as_their_tokens(devices, n):
     def program(x, lengths):
         p = jnp.zeros(WIDTH)
         (p, state), _ = lax.scan(step, (p, tx.init(p)), (x, lengths))
-        for _ in range(2):  # there is nothing left the second time
+        for _ in range(2):  # The second flush has nothing left to apply.
             updates, state = tx.update(p, state, p, flush=True)
             p = optax.apply_updates(p, updates)
         return p
@@ -408,7 +413,7 @@ def test_micro_batches_weigh_as_much_as_their_tokens(devices, n):
 
 
 def test_weights_in_jitted_steps_and_nested_accumulators(devices):
-    """A user's own jit; and two in three micro-batches are six."""
+    """Under data_parallel, nested accumulators of 2 and 4 act as one of 8."""
     x, lengths = texts(N)
     mesh = jax.make_mesh((N,), (AXIS,))
     exchange = optax.chain(gradient_allreduce(axis_name=AXIS), optax.sgd(0.5))
@@ -430,7 +435,10 @@ def test_weights_in_jitted_steps_and_nested_accumulators(devices):
 
 @pytest.mark.parametrize("place", PLACES)
 def test_weights_of_a_global_batch_are_passed(place, devices):
-    """The loss divides by what it wants there; what is left over is flushed."""
+    """A global-batch loss normalizes itself, so the weight is passed to ``update``.
+
+    The remaining micro-batches are flushed.
+    """
     x, lengths = texts(N)
     workers = PLACES[place](N)
     exchange = optax.chain(gradient_allreduce(axis_name=AXIS), optax.sgd(0.5))
@@ -457,7 +465,10 @@ def test_weights_of_a_global_batch_are_passed(place, devices):
 
 
 def test_a_weight_that_stays_behind_is_missed():
-    """In another function; there it can be passed, and must be equal on all workers."""
+    """A weight from inside another jitted function is lost, which gives a warning.
+
+    The weight can be passed to ``update`` instead, and must be equal on all workers.
+    """
     x, lengths = texts(N)
     workers = Workers.devices(N)
     tx = bagua_jax.accumulate(
@@ -490,7 +501,7 @@ def test_a_weight_that_stays_behind_is_missed():
 
 
 def test_states_without_a_weight_go_on_as_they_began():
-    """Of earlier versions: what was averaged weighs as much as what comes."""
+    """States of earlier versions have no weight, so their cycle ends unweighted."""
     tx = bagua_jax.accumulate(optax.sgd(1.0), 3)
     state = tx.init(jnp.zeros(1))
     for g in (1.0, 3.0):
@@ -566,7 +577,7 @@ WRAPPERS = {
 @pytest.mark.parametrize("chain", ["allreduce sgd", "bytegrad feedback"])
 @pytest.mark.parametrize("wrapper", WRAPPERS)
 def test_varying_inside_optax_wrappers(wrapper, chain):
-    """With check_vma=True and a scan: branches and carries of equal types."""
+    """With check_vma=True, branches and scan carries must have matching types."""
     workers = Workers.devices(N)
     tx = WRAPPERS[wrapper](CHAINS[chain]())
 
@@ -586,12 +597,12 @@ def test_varying_inside_optax_wrappers(wrapper, chain):
     for x, start in zip(*map(jax.tree.leaves, (out, PARAMS)), strict=True):
         x = np.asarray(x)
         assert np.isfinite(x).all() and np.abs(x[0] - np.asarray(start)).max() > 0.01
-        # conditionally_transform passes the local gradient on in between
+        # On the other steps, conditionally_transform returns the local gradient.
         assert (x == x[0]).all() == (wrapper != "conditionally_transform")
 
 
 def test_without_varying_the_wrappers_fail():
-    """The reason for varying: branches of unequal types."""
+    """Without varying, the two branches have different types."""
     workers = Workers.devices(N)
     always = lambda step, **_: step >= 0  # noqa: E731
     tx = optax.transforms.conditionally_transform(CHAINS["allreduce sgd"](), always)
@@ -656,7 +667,7 @@ STOCK = {
 
 
 def own_steps(tx, x, grads, axis=None):
-    """Several steps in a scan on given gradients [steps, d], and all updates."""
+    """Scan tx over gradients [steps, d]; return the final state and all updates."""
     state = tx.init(x)
 
     def step(state, g):
@@ -671,7 +682,7 @@ def own_steps(tx, x, grads, axis=None):
 @pytest.mark.sampled(2)
 @pytest.mark.slow
 def test_local_transforms_keep_a_state_for_each_worker(devices, n):
-    """Before an exchange, equal to stock transforms on n machines and their mean."""
+    """local(tx) and an exchange equal the mean of tx run separately on n machines."""
     rng = np.random.default_rng(n)
     x = rng.standard_normal(5000).astype(np.float32)
     grads = rng.standard_normal((n, 3, 5000)).astype(np.float32)
@@ -697,7 +708,7 @@ def test_local_transforms_keep_a_state_for_each_worker(devices, n):
 
 
 def test_a_stock_transform_without_local_is_no_carry(devices):
-    """What the wrapper is for: JAX's own refusal."""
+    """Without local, JAX rejects the scan because the type of the carry changes."""
     tx = optax.chain(optax.trace(0.9), gradient_allreduce(axis_name=AXIS))
     workers = Workers.devices(2)
     run = lambda g: own_steps(tx, jnp.zeros(3), g, AXIS)  # noqa: E731
@@ -718,7 +729,10 @@ def test_local_behind_an_exchange_is_refused(devices):
 
 
 def with_loops():
-    """Every loop and branch of JAX, with constants on one side; counts its steps."""
+    """Return a transform that counts steps and uses every JAX loop and branch type.
+
+    Some initial values and branch results are constants, which are not per worker.
+    """
 
     def halved(x):
         far = lambda c: jnp.abs(c[0]).max() > 1  # noqa: E731
@@ -746,7 +760,7 @@ BRANCHING = {
 
 @pytest.mark.parametrize("name", BRANCHING)
 def test_transforms_that_branch_may_be_local(name):
-    """JAX's types want equal branches; results are those of each worker alone."""
+    """local makes the branch types match; results equal those of separate workers."""
     inner = BRANCHING[name]()
     batches = 3 * targets(steps=6)
 

@@ -1,4 +1,4 @@
-"""Each public check notices the fault that it is there for, and says the cure."""
+"""Test that each public check detects its fault and says how to fix it."""
 
 import re
 
@@ -15,7 +15,7 @@ N = 4
 
 
 def transform(exchange, init=lambda params: optax.EmptyState(), guard=True):
-    """A gradient-side transform from a function of (gradients, state)."""
+    """Build a factory of gradient-side transforms from an exchange function."""
 
     def factory(*, axis_name, **options):
         def update(grads, state, params=None, **extra):
@@ -59,7 +59,7 @@ def narrow(tree):
 
 
 def narrows(grads, errors, axis_name):
-    """float32 at first, and whatever the gradients are from then on."""
+    """Keep a state that starts in float32, then takes the promoted gradient dtype."""
     errors = jax.tree.map(lambda g, e: g + e, grads, errors)
     return mean(grads, errors, axis_name)
 
@@ -105,14 +105,14 @@ def compares(grads, shapes, axis_name):
 
 
 def by_place(grads, state, axis_name):
-    """Another result where JAX has types of values: in shard_map, not in vmap."""
+    """Return another result in shard_map, which has varying types, than in vmap."""
     typed = primitives.varying_axes(primitives.axis_index(axis_name))
     found = mean(grads, state, axis_name)[0]
     return jax.tree.map(lambda g: g + (0.1 if typed else 0), found), state
 
 
 def short_only(grads, state, axis_name):
-    """A cut at 4,096 elements, as a block size might make it, on devices alone."""
+    """On devices only, zero all elements after 4,096, as a block-size bug might."""
     typed = primitives.varying_axes(primitives.axis_index(axis_name))
     found = mean(grads, state, axis_name)[0]
 
@@ -196,7 +196,7 @@ def test_a_faulty_algorithm_is_named(devices, name, factory, facts):
 
 
 def test_a_state_outside_the_state_is_noticed(devices):
-    """Saved and restored alike, a counter in Python would move on by itself."""
+    """A counter in Python keeps advancing, so a restored state gives other results."""
     tree = {"step": 0}
 
     def exchange(grads, state, axis_name):

@@ -1,4 +1,4 @@
-"""A new algorithm is its file, an import, and a file of tests."""
+"""Test that a new algorithm needs only its file, one import and one test file."""
 
 import os
 import re

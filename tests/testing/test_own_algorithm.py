@@ -1,4 +1,4 @@
-"""The page on a relaxation of one's own is true: its file runs, its commands work."""
+"""Test that the code and the commands of docs/own_algorithm.md work."""
 
 import importlib.util
 import json
@@ -167,7 +167,7 @@ def test_errors_name_what_was_tried(folder, capsys, algorithms, message):
 
 
 def test_three_lines_of_pytest(folder):
-    """As a user: the page's test file, in a Python of its own, one check of it."""
+    """Run the page's test file in a new process, with only the first two checks."""
     quick = TEST.replace("floor=0.2", "floor=0.2, workers=[2], skip=SLOW")
     slow = [c.__name__ for c in list(testing.CHECKS)[2:]]
     (folder / "test_mine.py").write_text(f"SLOW = {slow}\n{quick}")

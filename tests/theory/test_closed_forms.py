@@ -66,7 +66,7 @@ def test_d2():
     found = modes.d2(LAZY, H, GAMMA)
     expected = np.stack([np.ones(N), -LAZY * (2 - A), LAZY * (1 - A)], -1)
     close(found.polynomials[1:], expected[1:])
-    close(np.abs(found.poles[0]), [1 - A, 0])  # the mode of pole 1 stays zero
+    close(np.abs(found.poles[0]), [1 - A, 0])  # the mode with pole 1 stays zero
     close(found.bias, np.eye(N)[0])
     lag = math.sqrt(LAZY[1] * (1 - A))
     assert np.abs(found.poles[1]) == pytest.approx([lag, lag])

@@ -1,4 +1,4 @@
-"""Two levels of servers beside a plain loop, and one region beside one server."""
+"""Compare two server levels with a plain loop, and one region with one server."""
 
 import functools
 import heapq
@@ -68,7 +68,7 @@ def test_two_levels_train_as_a_plain_loop_does(trip):
 
 
 def test_one_region_alone_is_one_server(trip):
-    """Its messages are those of ASP; a region that merges nothing goes on by itself."""
+    """With a single region, messages follow the asynchronous (ASP) schedule."""
     levels = virtual.two_levels(trip, [0] * N, between=3.0, every=4)
     workers = levels.worker[levels.rank == Rank.REGION]
     asp = virtual.asynchronous(trip)
@@ -85,7 +85,7 @@ def test_a_region_sends_nothing_while_it_is_away(trip):
 
 
 def halos_by_events(trip, home, between, every, merge, targets, until):
-    """HALoS with a queue of events of its own, from the rules of the authors' code."""
+    """Simulate HALoS with a separate event queue, following the authors' code."""
     regions = max(home) + 1
     model = np.zeros(D)
     x, merged = np.zeros((regions, D)), np.zeros((regions, D))

@@ -1,4 +1,4 @@
-"""Workers with models of their own, beside a plain loop over the same events."""
+"""Compare workers that have their own models with a plain loop over the same events."""
 
 import collections
 import functools
@@ -98,7 +98,7 @@ def test_neighbours_alone_meet_and_one_exchange_at_a_time(trip):
 
 
 def test_a_recorded_run_is_as_stale_as_it_was(trip):
-    """From the lines that a run leaves, which hold counts of steps at some times."""
+    """Rebuild the schedule from logged events, which hold step counts and times."""
     made = virtual.rounds(trip, seconds=1.3, rest=0.4)
     ended = collections.Counter()
     sent, events = {}, {worker: [] for worker in range(N)}
@@ -117,7 +117,7 @@ def test_a_recorded_run_is_as_stale_as_it_was(trip):
     found = virtual.recorded(events)
     assert found.staleness == made.staleness
     assert found.staleness == staleness(e for own in events.values() for e in own)
-    # Its steps are a trip for other schemes, of about the same speed.
+    # The recorded step times can drive other schemes, and have about the original mean.
     seconds = found.step_seconds(N)
     assert (seconds > 0).all()
     assert seconds.mean() == pytest.approx(trip.mean(), rel=0.1)

@@ -1,4 +1,4 @@
-"""Schedules against plain recursions, and the identities between the schemes."""
+"""Compare schedules with plain recursions, and check identities between schemes."""
 
 import itertools
 import math
@@ -45,7 +45,7 @@ def test_bounded_follows_the_recursion(trip, staleness):
     np.testing.assert_allclose(s.time, end[worker, count], rtol=1e-12)
     read = (s.time[:, None] <= start[worker, count] * (1 + 1e-12)).sum(0)
     np.testing.assert_array_equal(s.read[:, 0], read)
-    # Nobody had to be left out: all that ended by then is there.
+    # Every job that ended by the last update is in the schedule.
     assert len(s.time) == (end <= s.time[-1] * (1 + 1e-12)).sum()
 
 
@@ -93,7 +93,7 @@ SCHEMES = {
 @pytest.mark.parametrize("scheme", SCHEMES)
 @pytest.mark.parametrize("busy", [False, True])
 def test_every_message_is_used_once_and_after_what_it_read(trip, scheme, busy):
-    if busy:  # the server takes a while for each
+    if busy:  # The server needs time to send and receive each message.
         nothing = np.zeros(N)
         trip = virtual.Trips(trip, nothing, nothing, sending=0.1, receiving=0.3)
     s = SCHEMES[scheme](trip)
@@ -104,9 +104,9 @@ def test_every_message_is_used_once_and_after_what_it_read(trip, scheme, busy):
     for worker in range(N):
         count = s.count[s.worker == worker]
         assert (np.diff(count) > 0).all()
-        if scheme != "backup":  # where late ones are given up, theirs are missing
+        if scheme != "backup":  # "backup" drops late messages, so its counts have gaps.
             np.testing.assert_array_equal(count, np.arange(len(count)))
-    if busy:  # its port is the limit
+    if busy:  # The server's port limits the message rate.
         assert s.messages <= s.time[-1] / 0.3 + 1
     np.testing.assert_allclose(s.weight.sum(1), 1, rtol=1e-6)
 
@@ -134,11 +134,12 @@ def test_masks_have_as_many_as_stated(taking):
     rng = np.random.default_rng(0)
     for mask in (virtual.sampled(rng, N, 24, taking), virtual.cyclic(N, 24, taking)):
         assert (mask.sum(0) == taking).all()
-    assert (mask.sum(1) == 24 * taking / N).all()  # in turn: everybody as often
+    # In the cyclic mask, every worker takes part equally often.
+    assert (mask.sum(1) == 24 * taking / N).all()
 
 
 def test_a_network_states_the_trips():
-    """A fast server and one slow link: its port is free while the slow one sends."""
+    """A fast server has one slow link, which does not block the server's port."""
     bandwidth = np.full((3, 3), 1e6)
     bandwidth[1, 0] = bandwidth[0, 1] = 1e5
     net = Network.from_matrices(np.full((3, 3), 0.5), bandwidth)
@@ -151,7 +152,7 @@ def test_a_network_states_the_trips():
 
 
 def test_the_queue_limits_the_rate():
-    """n workers cannot send more than their server receives."""
+    """Workers cannot send faster than their server can receive."""
     link = Link(latency=1e-4, bandwidth=1e8)
     net = Network.from_levels(65, 1, inside=link, between=link)
     compute = np.random.default_rng(0).uniform(0.01, 0.03, (64, 50))

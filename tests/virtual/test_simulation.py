@@ -1,4 +1,4 @@
-"""Training by a schedule, beside plain loops and the synchronous algorithms."""
+"""Compare training on a schedule with plain loops and synchronous algorithms."""
 
 import functools
 
@@ -26,7 +26,7 @@ def trip():
 
 
 def gradient(targets, model, own, worker, count):
-    """Of |x - b|^2 / 2, for the batch b of (worker, count)."""
+    """Return the gradient of |x - b|^2 / 2 for the batch b of (worker, count)."""
     return {"x": model["x"] - targets[worker, count]}, own
 
 
@@ -43,7 +43,7 @@ def train(table, targets, own, server, local=gradient, evaluate=None):
 
 
 def loop(schedule, targets, learning_rate, momentum=0.0):
-    """Replay a schedule with all versions at hand."""
+    """Replay a schedule, keeping every version of the model."""
     versions, velocity = [np.zeros(D)], np.zeros(D)
     for who, count, read, weight in zip(*schedule[1:], strict=True):
         merged = sum(
@@ -87,7 +87,7 @@ def _sum(params):
 
 
 def synchronous(tx, targets):
-    """Run an algorithm of the library on simulated workers; [N, D]."""
+    """Run an algorithm of the library on simulated workers; return models [N, D]."""
 
     def run(own):
         params = worker_local({"x": jnp.zeros(D)}, "workers")
@@ -112,9 +112,10 @@ def test_bsp_without_stragglers_is_gradient_allreduce_bit_for_bit(targets):
 
 
 def local_steps(targets, model, last, worker, count):
-    """Two steps of local SGD; ``last``: the worker's model before its last step.
+    """Take two steps of local SGD; ``last`` is the worker's model before its last step.
 
-    After an exchange a worker of ``local_sgd`` holds x + (mean - x), which rounds.
+    After an exchange, a worker of ``local_sgd`` holds x + (mean - x), which differs
+    from the mean by rounding.
     """
     x = last + (model["x"] - last)
 
@@ -135,7 +136,7 @@ def test_bsp_without_stragglers_is_local_sgd_bit_for_bit(targets):
 
 
 def summed(targets, model, own, worker, count):
-    """Send the number of jobs so far, which only a state of one's own can hold."""
+    """Send the number of jobs so far, which requires per-worker state."""
     return {"x": jnp.ones(D) * (own + 1)}, own + 1
 
 
@@ -154,7 +155,7 @@ def test_a_worker_has_a_state_of_its_own_even_within_one_update(targets):
 
 
 def test_compressed_messages_keep_what_they_do_not_send(trip, targets):
-    """What was sent and what is unsent is what there was to send."""
+    """The sent messages and the residuals add up to the uncompressed messages."""
 
     def constant(targets, model, own, worker, count):
         return {"x": targets[worker, count]}, own
@@ -189,13 +190,13 @@ def test_servers():
     np.testing.assert_allclose(run(delayed), run(nesterov), rtol=1e-5)
     plain = virtual.delayed_nesterov(0.5, momentum=0.0, every=4)
     np.testing.assert_allclose(run(plain), -0.125 * gradients.sum(0), rtol=1e-5)
-    # The momentum is taken once in four steps, in whatever parts.
+    # Momentum is applied only once per four steps in total, however it is split.
     with pytest.raises(ValueError, match="apply it at most once"):
         virtual.delayed_nesterov(0.5, every=4, share=0.3)
 
 
 def test_damping_follows_the_schedule(trip, targets):
-    """The server's transform and weights that are damped before are one thing."""
+    """Damping in the server's transform equals damping the schedule's weights."""
     schedule = virtual.asynchronous(trip)
     server = optax.chain(virtual.damped(0.5), optax.sgd(0.1))
     found = train(virtual.turns(schedule), targets, None, server).params["x"]

@@ -1,4 +1,4 @@
-"""Tests that read names of compiled programs."""
+"""Fixtures for tests that read operation names in compiled programs."""
 
 from collections.abc import Iterator
 
@@ -10,7 +10,7 @@ NAME = "jax_compilation_cache_include_metadata_in_key"
 
 @pytest.fixture(autouse=True)
 def own_names() -> Iterator[None]:
-    """From its cache JAX gives a program that is equal up to the names in it."""
+    """Keep JAX's cache from returning a program that differs only in its names."""
     before = getattr(jax.config, NAME)
     jax.config.update(NAME, True)
     yield

@@ -1,4 +1,4 @@
-"""The assertion for users' tests."""
+"""Test wire.assert_bytes, the assertion for users' tests."""
 
 import jax
 import jax.numpy as jnp
@@ -55,7 +55,7 @@ def test_exact_is_exact(counted):
 
 
 def test_weights_of_branches_round():
-    """Six runs of two branches in turn: 6 x 1/2 + 6 x 1/2."""
+    """Two branches alternate over six iterations: 6 x 1/2 + 6 x 1/2 messages."""
     wire.assert_bytes(lower_here(rotating), 6 * 4 * D, messages=6)
 
 

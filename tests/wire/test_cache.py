@@ -1,4 +1,4 @@
-"""Counts are of the program that was written, where JAX caches programs, too."""
+"""Test that wire counts stay correct when JAX's compilation cache is enabled."""
 
 import os
 import subprocess
@@ -27,7 +27,7 @@ print(sent(4), sent(8))
 
 
 def test_shares_are_not_those_of_another_program(tmp_path):
-    """Two programs that differ in nothing but how often a branch is taken."""
+    """Compile two programs that differ only in how often a branch is taken."""
     cached = {
         "JAX_COMPILATION_CACHE_DIR": str(tmp_path),
         "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0",

@@ -1,4 +1,4 @@
-"""Pairs of collectives, and the words for what differs between them."""
+"""Test how wire.compare pairs collectives and describes their differences."""
 
 import pytest
 from hypothesis import given, settings
@@ -42,7 +42,7 @@ def words(meant, sent):
          ["narrowed f32 -> bf16"]),
         ([site("all-gather", ("bf16", 9))], [site("all-gather", ("u16", 9))],
          ["recast bf16 -> u16"]),
-        # not of the same source: nothing says that they belong together
+        # The paths differ, so nothing shows that the two collectives belong together.
         ([site("all-reduce", ("bf16", 9))], [site("all-reduce", ("f32", 9), path="b")],
          ["added", "removed"]),
         # another kind
@@ -74,7 +74,7 @@ def words(meant, sent):
         # one of three is removed, and two are joined
         ([site("all-reduce", ("f32", n)) for n in (3, 5, 9)],
          [site("all-reduce", ("f32", 12), path="")], ["combined 2 -> 1", "removed"]),
-        # a pair that stays at home is no part of a permute
+        # A pair whose source is its target is ignored in a permute.
         ([site("collective-permute", groups=((0, 1), (2, 2)))],
          [site("collective-permute", groups=((0, 1),))], []),
     ],
@@ -108,7 +108,8 @@ def test_bytes_and_messages_add_up_whatever_the_pairs(meant, sent):
     more -= WireCount(tuple(meant)).bytes_per_worker
     assert sum(compared.differences.values()) == pytest.approx(more, abs=1e-9)
     for change in compared.changes:
-        if not change.differences:  # nothing is called equal that is not
+        # A change without differences must really be equal on both sides.
+        if not change.differences:
             a, b = (WireCount(c) for c in (change.intended, change.compiled))
             assert a.bytes_per_worker == pytest.approx(b.bytes_per_worker)
             assert len(a.collectives) == len(b.collectives) == 1
@@ -123,7 +124,7 @@ def test_a_program_equals_itself(meant):
 @settings(max_examples=100, deadline=None, derandomize=True)
 @given(st.lists(st.integers(1, 1000), min_size=2, max_size=12), st.data())
 def test_concatenations_are_found(sizes, data):
-    """As XLA for GPU joins sums: one vector, in place of several operands."""
+    """XLA for GPU combines sums into one vector instead of several operands."""
     cut = data.draw(st.integers(1, len(sizes) - 1))
     meant = [site("all-reduce", ("f32", n)) for n in sizes]
     parts = [sizes[:cut], sizes[cut:]]

@@ -339,7 +339,7 @@ def test_bit_cast_payload_keeps_its_size():
 
 
 def test_partial_permute_sends_from_some():
-    pairs = [(0, 1), (1, 2), (3, 3)]  # the last stays at home
+    pairs = [(0, 1), (1, 2), (3, 3)]  # the last pair sends nothing
     counted = count(lambda x: lax.ppermute(x, "w", pairs))
     assert counted.bytes_per_worker == VECTOR * 2 / N
     assert counted.collectives[0].group_size == N
@@ -364,7 +364,7 @@ def test_subgroups():
     groups = {c.kind: c.groups for c in counted.collectives}
     assert groups["all-reduce"] == ((0, 4), (1, 5), (2, 6), (3, 7))
     assert groups["all-gather"] == ((0, 1, 2, 3), (4, 5, 6, 7))
-    # the reduction over "node" alone crosses between nodes of four
+    # With four devices per node, only the reduction over "node" crosses nodes.
     assert counted.bytes_between([0] * 4 + [1] * 4) == VECTOR / 4
     assert counted.bytes_between([0] * 8) == 0
 
@@ -463,7 +463,7 @@ def test_tpu_continuation_fusions_are_one_collective():
     assert found == [
         ("all-gather.25", True),
         ("all-gather.34", False),
-        ("all-gather.41", True),  # another chain of the same number
+        ("all-gather.41", True),  # another chain with the same chain_id
     ]
     nameless = TPU.replace("async-collective-start", "fusion.start")
     assert [c.name for c in wire.count(nameless).collectives] == [
@@ -497,7 +497,7 @@ def test_branches_that_send_different_amounts_are_unequal():
 
 
 def test_a_reduction_is_no_site_of_its_own():
-    """Neither the sum of an all-reduce nor a silent call adds anything."""
+    """An all-reduce's reducer and a call without collectives are not counted."""
     text = module(
         """
         %c = f32[4] call(%x), to_apply=%add
@@ -749,7 +749,7 @@ def test_part_of_an_axis_is_an_axis_of_a_finer_mesh(factors):
 
 
 def test_bytes_between_nodes_of_eight():
-    """16 nodes of 8: a ring leaves a node once, an all-to-all nearly always."""
+    """With 16 nodes of 8, a ring leaves each node once; an all-to-all nearly always."""
     size, n = 1024, 128
     nodes = np.arange(n) // 8
 

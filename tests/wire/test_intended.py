@@ -1,5 +1,5 @@
 # ruff: noqa: E501 (compilers print an operation on one line)
-"""StableHLO in every form: what jax prints, and what it may print."""
+"""Test wire.intended on the forms of StableHLO that jax prints or may print."""
 
 import jax
 import jax.numpy as jnp
@@ -80,7 +80,7 @@ def test_one_collective():
     ],
 )
 def test_groups_by_axes_of_a_mesh(axes, mesh, groups):
-    """As jax 0.12 prints them, where StableHLO has the form."""
+    """jax 0.12 prints groups in this form if StableHLO supports it."""
     named = (
         "replica_groups = #stablehlo.replica_group_mesh_axes<mesh = @mesh, "
         f"axes = [#stablehlo.axis_ref{axes}]>"
@@ -172,7 +172,7 @@ def test_branches_take_the_shares_of_their_scope():
     scope = "branch_shares(0.75,0.25)/cond"
     program = module(branches("case", scope, SENDS, SILENT))
     assert wire.intended(program).messages_per_worker == 0.75
-    # the first region of an if is the true branch, which HLO names last
+    # The first region of an `if` is the true branch, which HLO lists last.
     program = module(branches("if", scope, SENDS, SILENT))
     assert wire.intended(program).messages_per_worker == 0.25
     program = module(branches("case", "cond", SENDS, SILENT))
@@ -198,7 +198,7 @@ def test_a_function_called_twice_counts_twice():
 
 
 def test_functions_of_any_name():
-    """Of jit, which names functions after those of Python."""
+    """jit reuses Python function names, so a name may contain any character."""
 
     def odd(x):
         return lax.psum(x, W)
@@ -290,7 +290,7 @@ def test_what_is_not_known_is_refused(body, message):
 
 
 def test_axes_left_to_the_partitioner_are_refused():
-    """Unless an inner shard_map takes them over."""
+    """The axes are accepted if an inner shard_map makes them manual."""
     mesh = Workers.abstract((2, 4)).mesh
     x = jax.ShapeDtypeStruct((8, 64), jnp.float32)
 
@@ -324,7 +324,7 @@ def test_axes_left_to_the_partitioner_are_refused():
 
 
 def test_the_partitioner_before_shardy():
-    """Shards enter a function through a custom call, whole or over some axes."""
+    """Before Shardy, a custom call made inputs manual over all axes or only some."""
     text = f"""
 module @jit_f attributes {{mhlo.num_partitions = 4 : i32, mhlo.num_replicas = 1 : i32}} {{
   func.func public @main(%arg: tensor<400xf32>) -> {VECTOR} {{
@@ -344,7 +344,7 @@ module @jit_f attributes {{mhlo.num_partitions = 4 : i32, mhlo.num_replicas = 1 
 
 
 def test_replicas():
-    """As pmap once lowered: no mesh, no channel."""
+    """Older versions of pmap lowered to replicas, without a mesh or a channel."""
     groups = "replica_groups = dense<[[0, 1], [2, 3]]> : tensor<2x2xi64>"
     text = f"""
 module attributes {{mhlo.num_partitions = 1 : i32, mhlo.num_replicas = 4 : i32}} {{
@@ -363,7 +363,8 @@ def test_text_and_module_and_lowered_agree():
     assert counted.messages_per_worker == 5
     assert wire.intended(lowered.as_text(debug_info=True)) == counted
     assert wire.intended(lowered.compiler_ir("stablehlo")) == counted
-    assert wire.intended(lower(scanned)) == counted  # nobody is attached
+    # Lowering for an abstract mesh, without devices, gives the same count.
+    assert wire.intended(lower(scanned)) == counted
     nameless = wire.intended(lowered.as_text())
     assert nameless.bytes_per_worker == counted.bytes_per_worker
 

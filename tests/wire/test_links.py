@@ -36,13 +36,15 @@ FLAT, TWO_LEVELS = Workers.abstract(128), Workers.abstract((NODES, PER_NODE))
 S = 4 * D
 U8 = D / 128 + 8  # one row of codes with its range
 
-# What one GPU sends through its NIC, by hand; and as the study states it, in MB.
+# Each row ends with the bytes that one GPU sends through its NIC, computed by hand, and
+# the MB that the study states.
 ROWS = {
-    # a ring of 128 leaves each node once; what passes is 2S/n in n - 1 rounds, over 8
+    # A ring of 128 leaves each node on one edge. That edge carries 2S/n in each of
+    # n - 1 rounds, shared by 8 GPUs.
     "flat mean": (FLAT, exact, 2 * S * 127 / 128 / 8, 58.7),
-    # 120 of 128 peers are on other nodes, then a ring of rows
+    # In the all-to-all, 120 of 128 peers are on other nodes; a ring all-gather follows.
     "flat u8": (FLAT, quantized, 120 * U8 + 127 * U8 / 8, 62.4),
-    # rings of 16 nodes, each edge between nodes, over an eighth of the vector
+    # Each ring has 16 nodes, only edges between nodes, and an eighth of the vector.
     "two levels": (TWO_LEVELS, exact, 2 * S / 8 * 15 / 16, 55.1),
     "two levels u8": (TWO_LEVELS, quantized, 2 * 15 * (D / 8 / 16 + 8), 13.8),
 }
@@ -50,20 +52,21 @@ ROWS = {
 
 @pytest.mark.parametrize("row", ROWS)
 def test_what_leaves_a_node_of_eight(row):
-    """Flat u8 sends no less between nodes than the exact mean; two levels do."""
+    """Flat u8 sends no less between nodes than the exact mean; two levels send less."""
     workers, exchange, between, stated = ROWS[row]
     counted = count(exchange, workers)
     assert counted.bytes_between(AT) == pytest.approx(between)
     assert counted.bytes_between(AT) / MB == pytest.approx(stated, rel=0.01)
     inside = counted.bytes_per_worker - between
     assert counted.bytes_inside(AT) == pytest.approx(inside)
-    if workers is TWO_LEVELS:  # a reduce-scatter, and a gather: of floats, or of codes
+    # Inside a node there is a reduce-scatter, and then a gather of floats or codes.
+    if workers is TWO_LEVELS:
         gathered = 7 * 16 * (D / 8 / 16 + 8) if exchange is quantized else S * 7 / 8
         assert inside == pytest.approx(S * 7 / 8 + gathered)
 
 
 def test_the_flat_count_ranks_them_otherwise():
-    """Of bytes sent at all, flat u8 sends least: links must be told apart."""
+    """Flat u8 sends the fewest bytes in total, but not the fewest between nodes."""
     counts = {row: count(exchange, w) for row, (w, exchange, *_) in ROWS.items()}
     least = min(counts, key=lambda row: counts[row].bytes_per_worker)
     assert least == "flat u8"
@@ -74,9 +77,9 @@ def test_gossip_between_nodes_and_between_all():
     ring = lambda x, axis: primitives.d_fp_s(  # noqa: E731
         x, topologies.ring(128 if axis == FLAT.axis_name else NODES), axis_name=axis
     )
-    # on a ring of all, two workers of a node have a neighbour elsewhere
+    # On a ring of all workers, two workers per node have a neighbour on another node.
     assert count(ring, FLAT).bytes_between(AT) == pytest.approx(2 * S / 8)
-    # on a ring of nodes, each device sends its eighth to both
+    # On a ring of nodes, each device sends its eighth to both neighbours.
     assert count(ring, TWO_LEVELS).bytes_between(AT) == pytest.approx(2 * S / 8)
 
 
@@ -118,7 +121,7 @@ def test_an_all_reduce_over_groups_of_unequal_size():
     ).lower(jax.ShapeDtypeStruct((8, d), jnp.float32))
     compiled, meant = wire.count(lowered.compile()), wire.intended(lowered)
     sent = 2 * 4 * d * (2 + 3) / 8  # a ring in each group: 2 S (n - 1) in all
-    # of three rings' edges, 0-1-2 and 3-4-5-6, two of each leave a node of four
+    # The rings 0-1-2 and 3-4-5-6 each have two edges between the two nodes.
     at = [0, 0, 1, 1, 1, 0, 0, 1]
     between = 2 * 4 * d * (2 * 2 / 3 + 3 * 2 / 4) / 8
     for counted in (compiled, meant):

@@ -1,4 +1,4 @@
-"""What the partitioner adds is named, and told apart from what the source asks for."""
+"""Test that collectives added by the partitioner are reported separately."""
 
 import jax
 import jax.numpy as jnp
@@ -42,7 +42,7 @@ def test_a_reshard_before_shard_map():
 
 @pytest.fixture
 def hybrid():
-    """A step of four workers of two devices each, parameters sharded over the two."""
+    """Return specs and a function that lowers a step for 4 workers of 2 shards each."""
     workers = Workers.devices(4, shards={"model": 2})
     specs = {"in": P(None, "model"), "out": P("model", None)}
 
@@ -72,7 +72,7 @@ def hybrid():
 
 
 def test_workers_of_several_devices(hybrid):
-    """The relaxation sends shards as intended; tensor parallelism adds its own sums."""
+    """The algorithm sends shards as intended; tensor parallelism adds its own sums."""
     specs, lower = hybrid
     exchange = bytegrad(axis_name="workers")
     lowered = lower(bagua_jax.sharded(exchange, specs, num_shards=2))

@@ -1,5 +1,5 @@
 # ruff: noqa: E501 (tables are wide)
-"""Real programs: what XLA makes of them for CPU here, for H100s and for a TPU slice."""
+"""Test how XLA compiles real programs for the local CPU, H100s and a TPU slice."""
 
 import re
 from pathlib import Path
@@ -13,7 +13,8 @@ from bagua_jax import planning, wire
 
 F32 = 4 * D
 
-# Messages and bytes of a worker that a program of n workers asks for, by hand.
+# The intended (messages, bytes) per worker of each program with n workers, computed by
+# hand.
 INTENDED = {
     "four_sums": lambda n: (
         4,
@@ -38,7 +39,8 @@ INTENDED = {
         2 * F32 * (n[1] - 1) / n[1] + 2 * F32 / n[1] * (n[0] - 1) / n[0],
     ),
 }
-# What a compiler changes: words, and the bytes that come on top. The rest it leaves.
+# The changes that each compiler makes: their description and the extra bytes. Programs
+# that are not listed stay unchanged.
 CHANGES = {
     ("cpu", "four_sums"): {"combined 4 -> 1": 0},
     ("cpu", "repeated"): {"removed (another like it stays)": -2 * F32 * 7 / 8},
@@ -105,7 +107,8 @@ def test_what_is_left_alone_keeps_names_groups_and_weights(cluster, name):
     for change in comparison.changes:
         if not change.differences:
             (meant,), (sent,) = change.intended, change.compiled
-            # the names of loops depend on jax, and XLA names loops in loops once
+            # Compare only the last part of the path: names of loops depend on the jax
+            # version, and XLA names nested loops only once.
             assert sent.path.split("/")[-1] == meant.path.split("/")[-1]
             like = {"asynchronous": False, "name": "", "path": ""}
             assert sent._replace(**like) == meant._replace(**like)
@@ -115,7 +118,7 @@ def test_what_is_left_alone_keeps_names_groups_and_weights(cluster, name):
 def test_paths_are_those_of_the_compiled_program(name):
     lowered = lower_here(program(name))
     meant, sent = wire.intended(lowered), wire.count(lowered.compile())
-    paths = [  # of loops in loops, jax 0.10 names only the innermost
+    paths = [  # For nested loops, jax 0.10 names only the innermost loop.
         {re.sub(r"(while/body/\w+/)\1+", r"\1", c.path) for c in counted.collectives}
         for counted in (meant, sent)
     ]
@@ -123,7 +126,7 @@ def test_paths_are_those_of_the_compiled_program(name):
 
 
 def test_loops_state_their_trips_on_tpu_too():
-    """XLA for TPU writes no trip count; the loop itself says where it ends."""
+    """XLA for TPU writes no trip count, so it is read from the loop condition."""
     text = path_of(wire_programs.scanned_twice, "v5e:2x2").read_text()
     assert " while(" in text and "known_trip_count" not in text
     assert [c.weight for c in wire.count(text).collectives] == [12]
@@ -133,7 +136,8 @@ def test_links_of_a_real_program_for_128_gpus():
     text = path_of(wire_programs.two_levels, "16x8:h100").read_text()
     counted, nodes = wire.count(text), np.repeat(np.arange(16), 8)
     assert {c.group_size for c in counted.collectives} == {8, 16}
-    assert not any(c.asynchronous for c in counted.collectives)  # nothing lies between
+    # No compute runs between the start and the end of any collective.
+    assert not any(c.asynchronous for c in counted.collectives)
     assert counted.bytes_between(nodes) == 2 * F32 / 8 * 15 / 16
     assert counted.bytes_inside(nodes) == 2 * F32 * 7 / 8
 

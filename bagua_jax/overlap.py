@@ -70,14 +70,16 @@ class Chain:
 
     Args:
         exchange: a gradient-side transform. One bucket per part is best: use a
-            ``bucket_bytes`` above the largest part. ``None``: gradients stay local, for
-            all micro-batches but the last one of a step; pass worker-local params then.
+            ``bucket_bytes`` above the largest part. ``None``: gradients are not
+            exchanged. Use this for every micro-batch of a step except the last, and
+            pass worker-local params then.
         params: the parts by name: the layers, and all other parameters. A part is one
             message, so put small leaves, such as a final norm, into a larger part.
         state: from :func:`init`; ``None`` if the exchange has no state.
         axis_name: the workers' axis, or ``("node", "local")``.
-        lag: number of layers in the backward pass that an exchange may take; static. 1
-            suits one bucket per layer; 2 deep models on slow networks.
+        lag: number of layers of the backward pass that an exchange may overlap with;
+            static. Use 1 if each layer is one bucket, and 2 for deep models on slow
+            networks.
         earlier: like params: the sum of this worker's gradients of earlier
             micro-batches in this step, which is added before the exchange. Divide the
             loss by the number of micro-batches.
@@ -177,8 +179,8 @@ class Chain:
     def __getitem__(self, name: str) -> Any:
         """Return a part other than a layer, such as an embedding, before its first use.
 
-        Its gradients are exchanged when they are complete. For an embedding that is at
-        the very end.
+        Its gradients are exchanged when they are complete. For an embedding, this
+        happens at the very end of the backward pass.
         """
         if name not in self._used_parts:
             self._attach_exchange(name, None)
@@ -446,10 +448,10 @@ def _scan_with_lag(
             return (_set_layer(waiting, grads, k % 2), cotangent, others, done), None
 
         grads, cotangent, others = layer_vjp(last, _float_leaves(cotangent))
-        # Two buffers: an iteration reads one and writes the other. If the gradients
-        # themselves were carried, XLA would choose slow tilings for the products that
-        # compute them. If they were packed into a vector, sharded layers would be
-        # gathered.
+        # The gradients are double-buffered: each iteration reads one buffer and writes
+        # the other. If the gradients were carried directly, XLA would choose slow
+        # tilings for the products that compute them. If they were packed into a vector,
+        # sharded layers would be gathered.
         waiting = jax.tree.map(lambda g: jnp.stack([g, g]), grads)
         done = jax.tree.map(jnp.zeros_like, params), state
         carry = waiting, cotangent, others, done
@@ -520,7 +522,7 @@ def _delay_until(token: jax.Array, tree: Any) -> Any:
 
     def wait(x):
         if not jnp.issubdtype(x.dtype, jnp.floating):
-            return x  # it has no gradient
+            return x  # integer and key leaves have no gradient
         return jnp.where(never, jnp.zeros_like(x), x)
 
     return jax.tree.map(wait, tree)

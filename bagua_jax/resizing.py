@@ -26,7 +26,7 @@ __all__ = [
 
 @dataclass(frozen=True)
 class Leaf:
-    """An array of a state outside the per-worker program; resizing rules read it."""
+    """A state array as seen outside the per-worker program, for resizing rules."""
 
     value: jax.Array  # [n, ...] if stacked, otherwise equal on all workers
     stacked: bool
@@ -60,12 +60,13 @@ def resize(
         x_k = \tfrac1n \sum_i x_i,\qquad d_k = \tfrac1n \sum_i d_i,\qquad
         e_k = \sum_i e_i \text{ on the part that } k \text{ owns},\qquad k = 1..m
 
-    with parameters and moments x, and the error feedback of workers, d, and of the
-    owners of parts, e. Push-sum preserves its mass: :math:`x_k = \sum_i w_i x_i /
-    \sum_i w_i` and :math:`w_k = 1`, including messages in flight. Copies of neighbours'
-    models become the new model. Leaves that are equal on all workers do not change.
-    Differences between the workers' models are lost. The section "State" of every
-    algorithm lists which other parts are preserved, and which are reset.
+    where x is a parameter or moment, d is a worker's error feedback, and e is the error
+    feedback of the worker that owns a part of the vector. Push-sum preserves its mass:
+    :math:`x_k = \sum_i w_i x_i / \sum_i w_i` and :math:`w_k = 1`, including messages in
+    flight. Copies of neighbours' models become the new model. Leaves that are equal on
+    all workers do not change. Differences between the workers' models are lost. The
+    section "State" of every algorithm lists which other parts are preserved, and which
+    are reset.
 
     Args:
         state: the state of n workers, as it is outside the per-worker program: a tuple
@@ -74,7 +75,7 @@ def resize(
         specs: the specs of its leaves, such as ``loop.specs``.
         like: a state of m workers, such as the new loop's ``init(...)``. The result has
             its shapes, and its values for parts that are reset.
-        workers: m; in a hierarchy, that of all nodes together.
+        workers: m; in a hierarchy, the total over all nodes.
         nodes: the old number of nodes, in a hierarchy.
         gone: indices of old workers whose rows are lost. They are not read: means are
             those of the other workers, and sums lack the error feedback of the lost
@@ -85,10 +86,11 @@ def resize(
         unless ``like`` is distributed over several processes.
 
     Raises:
-        ValueError: if the state is not such a tuple; if workers are in nodes, and their
-            number is missing, or does not fit; if integers or keys, which cannot be
-            averaged, differ between workers; if a leaf would have another shape or
-            dtype than in ``like``; if ``gone`` has workers that do not exist, or all.
+        ValueError: if the state is not such a tuple; if the workers form a hierarchy
+            and ``nodes`` is missing or does not fit; if integers or keys, which cannot
+            be averaged, differ between workers; if a leaf would have another shape or
+            dtype than in ``like``; if ``gone`` lists a worker that does not exist, or
+            lists all workers.
 
     Communication:
         Each of several processes reads the whole state, and all must call this.
@@ -148,7 +150,7 @@ def resize(
 
 
 def walk(tree: Any, like: Any, params: Any, workers: int) -> Any:
-    """Resize a tree of :class:`Leaf`, by the rules of its states if they have some.
+    """Resize a tree of :class:`Leaf`; states with their own resizing rule use it.
 
     The rule of a state is its method ``resized(like, params, workers)``, where ``like``
     is its own part of ``like``, and ``params`` are the new parameters.
@@ -212,10 +214,10 @@ def whole(tree: Any) -> Any:
 
 
 def total(tree: Any, workers: int) -> Any:
-    """Give every new worker the exact sum of disjoint parts; it reads its own part.
+    """Give each new worker the exact sum of the old workers' disjoint parts.
 
-    Vectors that are equal on all workers, such as results of this function, do not
-    change.
+    Each new worker reads only its own part of the sum. Vectors that are equal on all
+    workers, such as results of this function, do not change.
     """
 
     def add(leaf: Leaf):
@@ -233,7 +235,8 @@ def by_mass(params: Any, masses: Any, *in_flight: Any) -> Any:
 
     Args:
         params: tree of :class:`Leaf`, x.
-        masses: a list of them: w, and the mass m of each tree in flight.
+        masses: a list of :class:`Leaf`: first w, then the mass m of each tree in
+            flight.
         *in_flight: trees like ``params``, y, of models times their mass.
 
     Returns:
@@ -256,7 +259,7 @@ def by_mass(params: Any, masses: Any, *in_flight: Any) -> Any:
 def agreed(tree: Any, like: Any, workers: int) -> Any:
     """Keep leaves that are equal on all workers, and reset others to those of ``like``.
 
-    For opaque compressor state.
+    Use it for opaque compressor state.
     """
 
     def keep(leaf: Leaf, new: Any):

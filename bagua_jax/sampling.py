@@ -53,9 +53,9 @@ def balanced(
     r"""Make a sampler that gives all workers nearly equal work in each step.
 
     Samples are sorted by length, with some noise, and split into steps of n B samples
-    of similar length, which reduces padding. In each step they are dealt to the workers
-    from the longest on, back and forth, which balances the sums. Steps are in random
-    order, and each epoch has a new one.
+    of similar length, which reduces padding. Within a step they are dealt to the
+    workers, longest first, in snake order (1 to n, then n to 1), which balances the
+    total lengths. The steps are shuffled again in each epoch.
 
     Args:
         lengths: [N] above 0: tokens, characters, or seconds.
@@ -74,8 +74,9 @@ def balanced(
 
     Differences from BAGUA:
         Its ``LoadBalancingDistributedSampler`` groups samples of similar length for the
-        n workers, but a batch has groups of any length. Ours has similar lengths in the
-        whole step, and also balances the sums.
+        n workers, but the groups in one batch may have very different lengths. This
+        sampler has similar lengths in the whole step, and also balances the workers'
+        total lengths.
 
     References:
         Gan et al., `BAGUA: Scaling up Distributed Learning with System Relaxations`,
@@ -116,7 +117,7 @@ def _draw_epoch(
     kept = rng.permutation(len(known))[: len(known) // (n * batch) * n * batch]
     noisy = known[kept] * rng.uniform(1 - noise, 1 + noise, len(kept))
     steps = kept[np.argsort(-noisy, kind="stable")].reshape(-1, batch, n)
-    # Sort each step by the true lengths, and deal the samples out back and forth.
+    # Sort each step by the true lengths, and deal the samples out in snake order.
     flat = steps.reshape(len(steps), -1)
     order = np.argsort(-known[flat], axis=1, kind="stable")
     steps = np.take_along_axis(flat, order, 1).reshape(steps.shape)

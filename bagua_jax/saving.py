@@ -44,7 +44,7 @@ def _is_key(x: Any) -> bool:
 def _to_storable(x: Any) -> Any:
     if _is_key(x):
         return jax.random.key_data(x)
-    if x.dtype == jnp.float8_e5m2:  # NumPy saves it under a name that it cannot load
+    if x.dtype == jnp.float8_e5m2:  # NumPy cannot load this dtype after saving it
         return lax.bitcast_convert_type(x, jnp.uint8)
     return x
 
@@ -52,7 +52,7 @@ def _to_storable(x: Any) -> Any:
 def _cast_like(x: Any, like: jax.Array | None) -> Any:
     """Convert a stored array, or its description, to the dtype of ``like``.
 
-    NumPy's files have bfloat16 as bytes without a dtype. Version 2ad59cb stored the
+    NumPy stores bfloat16 as raw bytes without a dtype. Version 2ad59cb stored the
     state of float64 parameters in float32.
     """
     x = x if hasattr(x, "dtype") else np.asarray(x)
@@ -75,8 +75,9 @@ def to_arrays(state: Any) -> dict[str, jax.Array]:
     """Return the leaves of a tree by path, in a form that NumPy and flax can save.
 
     For ``np.savez(file, **to_arrays(state))`` or
-    ``flax.serialization.to_bytes(to_arrays(state))``. These do not support typed keys,
-    which are returned as integers; orbax and ``pickle`` do. float8_e5m2 becomes uint8.
+    ``flax.serialization.to_bytes(to_arrays(state))``. Unlike orbax and ``pickle``,
+    these two do not support typed keys, so keys are returned as integers. float8_e5m2
+    becomes uint8.
 
     Args:
         state: tree of arrays.
@@ -159,7 +160,7 @@ def _to_current_layout(arrays: Mapping[str, Any], like: Any) -> dict[str, Any]:
 def _default_leaf(x: Any) -> Any:
     """Copy a leaf of ``like`` for a field that was not stored.
 
-    A loop donates its state, and ``like`` may be used again.
+    The copy is needed because a loop donates its state, and ``like`` may be used again.
     """
     if isinstance(x, jax.ShapeDtypeStruct):
         raise ValueError(
@@ -252,7 +253,7 @@ def _require_same_types(caller: str, found: Mapping[str, Any], like: Mapping[str
 
 
 def save(folder: str | os.PathLike[str], state: Any, loop: Loop) -> None:
-    """Save the state of a loop with orbax; each process writes its own shards.
+    """Save the state of a loop to a folder; each process writes its own shards.
 
     Args:
         folder: the folder of this checkpoint; must not exist.
@@ -261,7 +262,6 @@ def save(folder: str | os.PathLike[str], state: Any, loop: Loop) -> None:
             :func:`bagua_jax.data_parallel` step it is ``step.loop``.
 
     Raises:
-        ImportError: if orbax is not installed.
         ValueError: if the folder has a checkpoint.
 
     Communication:
@@ -311,7 +311,8 @@ def restore(folder: str | os.PathLike[str], loop: Loop, *init_args: Any) -> Any:
         The state, sharded like that of ``loop.init``.
 
     Raises:
-        ImportError: if orbax is not installed.
+        ImportError: if an earlier version wrote the checkpoint with orbax, and
+            tensorstore is not installed.
         ValueError: if there is no complete checkpoint, if a later version wrote it in a
             newer format, if a leaf has another shape or dtype; and as
             :func:`bagua_jax.resize`.
@@ -350,13 +351,13 @@ def assemble(
         caller: named in errors.
         shape: ``Workers.shape`` of the workers that stored the state.
         read: ``read(like)`` returns the stored arrays by path, with the shardings of
-            ``like``; NumPy arrays if ``like`` has these. They may become the state's
-            memory, and must not be changed later.
+            ``like``; they are NumPy arrays if ``like`` has NumPy arrays. The state may
+            use their memory without a copy, so they must not be changed later.
         loop: the loop that continues.
         *init_args: arguments of ``loop.init``.
         gone: workers whose rows are lost, as in :func:`bagua_jax.resize`.
-        is_current: whether this version stored them. ``loop.init`` is then compiled
-            only if resizing resets a part of the state.
+        is_current: whether the current version of the library stored the arrays.
+            ``loop.init`` is then compiled only if resizing resets a part of the state.
     """
     workers = loop.workers
     is_same = shape == workers.shape and not gone
@@ -381,14 +382,15 @@ def assemble(
         if set(arrays) != set(local):  # an earlier version: new fields need values
             before = old.init(*init_args)
     else:
-        arrays = jax.device_put(arrays)  # unlike jnp.asarray, it need not copy
+        arrays = jax.device_put(arrays)  # unlike jnp.asarray, this can avoid a copy
     state = _restore_tree(caller, arrays, before)
     nodes = shape[0] if len(shape) == 2 else None
     convert = partial(
         resize, state, old.specs, workers=workers.num_workers, nodes=nodes, gone=gone
     )
     if is_current:
-        with contextlib.suppress(TypeError, AttributeError):  # a rule needs values
+        # The errors mean that a resizing rule needs values, but `like` has only shapes.
+        with contextlib.suppress(TypeError, AttributeError):
             return jax.tree.map(_place_like, convert(like), like)
         like = loop.init(*init_args)
     return jax.tree.map(_place_like, convert(like), like)

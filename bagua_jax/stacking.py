@@ -29,7 +29,8 @@ Names = str | tuple[str, ...]
 class StackedState(NamedTuple):
     """State of :func:`stacked`."""
 
-    layers: tuple[Any, ...]  # for each stack, states [L, ...]; counters without L
+    # One state per stack. Its leaves are [L, ...], but counters have no layer axis.
+    layers: tuple[Any, ...]
     rest: Any  # state of all other leaves
 
 
@@ -61,12 +62,13 @@ def stacked(
             as ``skip_not_finite``: put that transform outside.
 
     Communication:
-        For the layers the messages of ``tx`` on one layer, each L times as long; and
-        those of ``tx`` on all other leaves.
+        The stacked layers send the same messages as ``tx`` on one layer, but each
+        message is L times as long. All other leaves send the usual messages of ``tx``.
 
     State:
-        That of ``tx`` for one layer, with a leading axis L, and that for all other
-        leaves. Layers share counters, and each has its own PRNG key.
+        The state of ``tx`` for one layer, with a leading axis L, and the state of
+        ``tx`` for all other leaves. Layers share counters, and each has its own PRNG
+        key.
 
     Theory:
         Constants of compressors are those for the size of a layer. For
@@ -92,7 +94,7 @@ def stacked(
     names = (layers,) if isinstance(layers, str) else tuple(layers)
 
     def split(tree):
-        """Return a tree for each name and one for the rest, ``None`` elsewhere."""
+        """Split into one tree per stack and one for the rest, padded with ``None``."""
         leaves, structure = jax.tree.flatten(tree)
         found = layers_of(tree, names, "stacked")
         return [
@@ -120,7 +122,7 @@ def stacked(
         return own_keys(jax.tree.unflatten(jax.tree.structure(like), leaves))
 
     def update_fn(updates, state, params=None, **extra_args):
-        del extra_args  # they may hold whole trees
+        del extra_args  # they may hold whole trees, which do not match a single layer
         *stacks, rest = split(updates)
         *owns, own = [None] * (len(names) + 1) if params is None else split(params)
         triples = zip(stacks, state.layers, owns, strict=True)
@@ -203,7 +205,7 @@ def dimensions(tree: Any, layers: Names | None = None, caller: str = "") -> Any:
         A tree of integers.
 
     Warns:
-        UserWarning: if there is a caller, ``layers`` is ``None``, and leaves below
+        UserWarning: if ``caller`` is given, ``layers`` is ``None``, and leaves below
             another key look like stacked layers: their vectors would count as matrices.
 
     Example:
@@ -287,7 +289,7 @@ def muon_axes(params: Any, layers: Names | None = None) -> Any:
 
 
 def find_layers(tree: Any) -> tuple[str, ...]:
-    """Name the key ``"layers"`` if the leaves below it look like stacked layers.
+    """Return the key ``"layers"`` if the leaves below it look like stacked layers.
 
     That is, all have at least two dimensions and first axes of equal length, and one
     has at least three. The elements of a list of layers are not stacked.

@@ -1,8 +1,8 @@
 """Formulas for the bytes and messages that an algorithm sends.
 
 Each function returns a formula. It maps the number of workers and the elements of each
-bucket to the bytes and messages that a worker sends per step in the long run. Each
-test case of an algorithm states one, which is compared with the numbers that
+bucket to the bytes and messages that a worker sends per step in the long run. Each test
+case of an algorithm states a formula, which is compared with the numbers that
 :func:`bagua_jax.wire.count` reads from the compiled program.
 """
 
@@ -53,7 +53,10 @@ def allreduce(share: float = 1.0) -> Sends:
 
 
 def scatter_reduce(compressor: Compressor, share: float = 1.0) -> Sends:
-    """Describe ``c_lp_s``: parts to owners and means back, n - 1 payloads each way.
+    """Describe the traffic of ``c_lp_s``: n - 1 payloads in each of two phases.
+
+    Workers send each part of the vector to its owner, and the owners send the means
+    back.
 
     Example:
         >>> from bagua_jax import compressors

@@ -52,7 +52,7 @@ class Link:
         return self.bandwidth * self.goodput
 
 
-class _Seconds(dict[str, float]):  # pickled networks contain this name
+class _Seconds(dict[str, float]):  # do not rename: pickled networks use this name
     """Seconds by name; 0 for names that were not measured."""
 
     def __missing__(self, name: str) -> float:
@@ -68,8 +68,8 @@ class Network:
     copies.
 
     Messages that are sent at the same time share links and ports. Let
-    :math:`t_e = b_e / \beta_e` be the seconds that message e needs alone, and p the
-    ports per node. The load of e is the largest of these sums of t:
+    :math:`t_e = b_e / \beta_e` be the seconds that message e takes if nothing else is
+    sent, and p the ports per node. The load of e is the largest of these sums of t:
 
     - inside a node: over all messages from the same source, or to the same target,
       inside the node;
@@ -87,7 +87,8 @@ class Network:
         nodes: the node of each device, [n] integers; renumbered from 0.
         ports: how many devices of a node can send to other nodes at full bandwidth at
             the same time, and how many can receive; at least 1. With one network card
-            per node it is 1; with one per device, the devices of a node.
+            per node it is 1; with one card per device it is the number of devices per
+            node.
         name: shown in tables.
         origin: the source of the constants.
         exchanges: measured time of a collective, divided by the time that latencies and
@@ -242,7 +243,7 @@ class Network:
         return int(self.nodes.max()) + 1
 
     def seconds(self, num_bytes: float) -> np.ndarray:
-        """Return the time of one message between each pair: [n, n] seconds."""
+        """Return the seconds of one message between each pair of devices, [n, n]."""
         require_within("Network.seconds", "num_bytes", num_bytes, 0)
         return self.latency + num_bytes / self.bandwidth
 
@@ -255,8 +256,8 @@ class Network:
         Args:
             kind: the kind of collective, as in ``exchanges``.
             message_bytes: bytes that a device sends to another at once.
-            form: a dtype, or ``"both ways"``; a measurement of this form is preferred
-                to one of the kind alone.
+            form: a dtype, or ``"both ways"``; a measurement for this kind and form
+                takes precedence over the general measurement for the kind.
 
         Example:
             >>> link = Link(latency=1e-3, bandwidth=1e6)
@@ -275,7 +276,7 @@ class Network:
         return float(np.exp(np.interp(at, np.log(sizes), factors)))
 
     def __str__(self) -> str:
-        """Return the constants: their origin, and the range for each level."""
+        """Describe the constants: their origin and ranges inside and between nodes."""
         cross = self.nodes[:, None] != self.nodes
         inside = ~cross & ~np.eye(self.num_devices, dtype=bool)
         lines = [

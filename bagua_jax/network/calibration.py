@@ -16,16 +16,18 @@ __all__ = ["LinkFit", "Residual", "Timing", "calibrate", "fit_network", "residua
 class LinkFit(NamedTuple):
     """Latency and bandwidth fitted to measurements, with standard errors."""
 
-    latency: float  # seconds; may be negative within its error
+    latency: float  # seconds; noise may make it slightly negative
     bandwidth: float  # bytes/s of payload
     latency_error: float
     bandwidth_error: float
-    residual: float  # root mean square, in seconds; with relative noise, as a share
+    # Root mean square of the residuals: in seconds, or relative to the measured times
+    # if noise="relative".
+    residual: float
     measurements: int
 
     @property
     def link(self) -> Link:
-        """The fitted link, to make a network; its goodput is 1."""
+        """The fit as a ``Link``, for building a network; its goodput is 1."""
         return Link(max(0.0, self.latency), self.bandwidth)
 
 
@@ -41,8 +43,8 @@ def calibrate(
     The standard error of the bandwidth follows from that of 1/beta, to first order.
 
     Args:
-        measurements: for each kind of link, (bytes, seconds) of single messages, one
-            way.
+        measurements: for each kind of link, the size in bytes and the one-way time in
+            seconds of each measured message.
         noise: ``"absolute"`` if the noise is the same for all times; ``"relative"`` if
             it is proportional to the time, as is usual if sizes span several orders of
             magnitude.
@@ -116,7 +118,7 @@ def _fit_lstsq(data: np.ndarray, noise: str, caller: str) -> LinkFit:
     )
 
 
-# --- a network from measured collectives ----------------------------------------------
+# --- fitting a network to measured collectives ----------------------------------------
 
 
 class Timing(NamedTuple):
@@ -126,10 +128,11 @@ class Timing(NamedTuple):
         kind: the kind of collective, as in ``Network.exchanges``.
             ``"collective-permute"`` sends from each device to the next;
             ``"collective-permute both ways"`` exchanges between the two halves
-            (:func:`swaps`). Three kinds measure the links of one level: ``"inside"``
-            sends from each device to the next one in its node; ``"between"`` from the
-            first device of each node to that of the next node; ``"nodes"`` from every
-            device to the same device of the next node.
+            (:func:`swaps`). Three more kinds measure only the links inside nodes or
+            only those between nodes: ``"inside"`` sends from each device to the next
+            one in its node; ``"between"`` from the first device of each node to that of
+            the next node; ``"nodes"`` from every device to the same device of the next
+            node.
         operand_bytes: bytes of one device's operand.
         seconds: the time of each repeat, until the slowest device finished.
     """
@@ -174,8 +177,9 @@ def fit_network(
     if many workers send to one.
 
     Args:
-        timings: with ``"collective-permute"`` of at least two sizes. If several nodes
-            have several devices, also ``"inside"``, ``"between"`` and ``"nodes"``.
+        timings: the measurements. They must include ``"collective-permute"`` for at
+            least two sizes. If there are several nodes with several devices each, they
+            must also include ``"inside"``, ``"between"`` and ``"nodes"``.
         num_nodes: number of nodes of the measured network.
         per_node: devices per node.
         name: name of the network.
@@ -259,8 +263,8 @@ def residuals(network: Network, timings: Sequence[Timing]) -> list[Residual]:
 
     Args:
         network: the result of :func:`fit_network`.
-        timings: the measurements that it was fitted to; those of single levels are
-            skipped.
+        timings: the measurements that it was fitted to. The kinds ``"inside"``,
+            ``"between"`` and ``"nodes"`` are skipped.
     """
     plain, found = dataclasses.replace(network, exchanges={}), []
     for timing in timings:

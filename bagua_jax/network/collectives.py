@@ -9,10 +9,11 @@ limits every round:
 .. math::
     R(h, b) = \sum_{k=1}^{h} \alpha_{s+k} + h \max_e \tau_e(b)
 
-is the time of h rounds, for the start s with the longest path. It is an upper bound for
-a ring that sends each chunk as soon as possible, and at most twice the time of such a
-ring; on equal links it is exactly h(alpha + b/beta). A ring leaves a node through as
-many ports as it has devices there, like the rings of NCCL's channels.
+is the time of h rounds, where s is the starting device whose path has the largest
+latency. It is an upper bound for a ring that sends each chunk as soon as possible, and
+at most twice the time of such a ring; on equal links it is exactly h(alpha + b/beta). A
+ring can use one port of a node for each of its devices in that node, like the rings of
+NCCL's channels.
 
 If a network has measured collectives, each predicted time is multiplied by the factor
 for its kind and message size (:meth:`bagua_jax.network.Network.factor`).
@@ -57,7 +58,7 @@ class Cost(NamedTuple):
 
     @property
     def seconds(self) -> float:
-        """The sum: latency and transfer of one collective do not overlap."""
+        """Total time: latency plus transfer, which do not overlap in one collective."""
         return self.latency + self.transfer
 
 
@@ -85,7 +86,8 @@ def all_reduce(
         groups: [groups, n] devices in the order of the ring, all groups of equal size;
             by default one group of all devices.
         algorithm: ``"ring"`` or ``"tree"``; measured factors only apply to rings.
-        dtype: such as ``"f16"``, if its sums were measured separately.
+        dtype: such as ``"f16"``; selects the measured factor for this dtype, if the
+            network has one.
 
     Raises:
         ValueError: if groups share devices, or have devices that are not in the
@@ -125,8 +127,8 @@ def reduce_scatter(
 ) -> Cost:
     """Predict a ring reduce-scatter, R(n-1, S/n).
 
-    S is ``num_bytes``, the operand bytes of one device, which keeps S/n of them. Other
-    arguments and errors are those of :func:`all_reduce`.
+    S is ``num_bytes``, the size of one device's operand; each device ends up with S/n
+    bytes. Other arguments and errors are those of :func:`all_reduce`.
     """
     at = _group_array(network, groups, "reduce_scatter")
     n = at.shape[1]
@@ -139,8 +141,8 @@ def all_gather(
 ) -> Cost:
     """Predict a ring all-gather, R(n-1, S).
 
-    S is ``num_bytes``, the operand bytes of one device, which has nS bytes in the end.
-    Other arguments and errors are those of :func:`all_reduce`.
+    S is ``num_bytes``, the size of one device's operand; each device ends up with nS
+    bytes. Other arguments and errors are those of :func:`all_reduce`.
     """
     at = _group_array(network, groups, "all_gather")
     cost = _ring_cost(network, at, num_bytes, hops=at.shape[1] - 1)
@@ -156,8 +158,8 @@ def all_to_all(
 
     On equal links with one device per node: alpha + S(n-1)/(n beta).
 
-    S is ``num_bytes``, the operand bytes of one device, which sends S/n to each other
-    one. Other arguments and errors are those of :func:`all_reduce`.
+    S is ``num_bytes``, the size of one device's operand; each device sends S/n bytes to
+    every other device. Other arguments and errors are those of :func:`all_reduce`.
     """
     at = _group_array(network, groups, "all_to_all")
     n = at.shape[1]
@@ -242,9 +244,9 @@ def gossip(
 def hierarchical_all_reduce(network: Network, num_bytes: float) -> Cost:
     r"""Predict a hierarchical all-reduce: the sum of three collectives.
 
-    A reduce-scatter inside the nodes of m devices; an all-reduce of S/m bytes between
-    the devices with the same shard in all nodes; an all-gather inside the nodes. On
-    equal links, with k nodes of p <= m ports:
+    The three are a reduce-scatter among the m devices of each node, an all-reduce of
+    S/m bytes across nodes between the devices that hold the same shard, and an
+    all-gather inside each node. On equal links, with k nodes of p <= m ports:
 
     .. math::
         T = 2(m-1) \Big(\alpha_{in} + \frac{S}{m \beta_{in}}\Big) +
@@ -290,7 +292,7 @@ def _load_seconds(
 ) -> np.ndarray:
     """Return the load of each of these simultaneous messages, without latencies.
 
-    ``channels``: how many devices of its node share a message to another node.
+    A message to another node is split over ``channels`` devices of a node.
     """
     require_within("network", "num_bytes", num_bytes, 0)
     nodes = network.nodes
@@ -355,7 +357,7 @@ def _sum_costs(costs: Iterable[Cost]) -> Cost:
 
 
 BOTH_WAYS = "both ways"
-"""Form of permutes in which two devices send to each other, which may take longer."""
+"""Label for permutes in which two devices send to each other; these may be slower."""
 FORMULAE: Mapping[str, Callable[..., Cost]] = {
     "all-reduce": all_reduce,
     "all-gather": all_gather,
@@ -400,7 +402,7 @@ def _group_array(network: Network, groups: Devices | None, caller: str) -> np.nd
 def checked_placement(
     network: Network, placement: Sequence[int] | None, workers: int, caller: str
 ) -> np.ndarray:
-    """Return the device of each worker, by default its own number, or raise."""
+    """Validate and return each worker's device; by default worker i is on device i."""
     device = np.arange(workers) if placement is None else np.array(placement)
     integers = device.ndim == 1 and np.issubdtype(device.dtype, np.integer)
     valid = integers and len(device) == workers == np.unique(device).size

@@ -36,7 +36,7 @@ _UNIT_KEYS = {"latency": "latency_seconds", "bandwidth": "bytes_per_second"}
 _TABLE_SUFFIXES = (".csv", ".tsv", ".tab")
 _MATRIX_START = re.compile(r"^(latency_seconds|bytes_per_second)[ \t]*:", re.MULTILINE)
 _NEXT_FIELD = re.compile(r"^[^\s\[\]-]", re.MULTILINE)
-_COMPLEX_YAML = re.compile(r"[#&*\"'{}:!|>]")  # YAML syntax that a matrix does not need
+_COMPLEX_YAML = re.compile(r"[#&*\"'{}:!|>]")  # never occurs in a plain matrix
 
 
 def load(
@@ -60,8 +60,8 @@ def load(
     - the output of ``iperf3 --json``: the link between nodes;
     - the output of nccl-tests: the link inside a node, or between nodes.
 
-    A YAML file of :func:`save` restores the same network, bit for bit. One written by
-    hand needs a single line, and then fits any number of workers::
+    A YAML file written by :func:`save` restores the same network, bit for bit. A file
+    written by hand needs only one line, and then fits any number of workers::
 
         between: {latency: 5 ms, bandwidth: 1 Gbit/s}
 
@@ -69,16 +69,16 @@ def load(
       and ``bandwidth`` have units; ``latency_seconds``, ``gbit_per_second`` and
       ``bytes_per_second`` are plain numbers. A bandwidth in bits is nominal, and
       payloads get the share ``goodput`` of it (by default 1448/1538: TCP, MTU 1500). A
-      bandwidth in bytes is that of payloads. A link may also be the name of a file of
-      iperf3 or nccl-tests. Without ``inside`` it is NVLink, as in the presets; without
-      ``between`` there is one node.
+      bandwidth in bytes is that of payloads. A link may also be the name of a file with
+      the output of iperf3 or nccl-tests. Without ``inside`` the devices of a node use
+      NVLink, as in the presets; without ``between`` there is one node.
     - ``num_nodes``, ``per_node``, ``ports``, ``name``, ``origin``: as for
       :meth:`Network.from_levels`; all but the first have defaults.
-    - ``latency``, ``bandwidth``: instead of levels, the name of a file with a table, or
-      one value for all pairs. ``nodes`` then has the place of each worker;
-      ``round_trip: true`` halves the latencies.
-    - ``nodes``, ``latency_seconds``, ``bytes_per_second``: instead of levels, the node
-      of each device and the matrices of :class:`Network`.
+    - ``latency``, ``bandwidth``: instead of ``inside`` and ``between``, the name of a
+      file with a table, or one value for all pairs. ``nodes`` then lists the place of
+      each worker, by its name in the table; ``round_trip: true`` halves the latencies.
+    - ``nodes``, ``latency_seconds``, ``bytes_per_second``: instead of ``inside`` and
+      ``between``, the node of each device and the matrices of :class:`Network`.
     - ``factors_by_message_bytes``, ``codec_seconds_per_element``: measurements, the
       ``exchanges`` and ``codecs`` of :class:`Network`.
 
@@ -92,8 +92,8 @@ def load(
         ports: network cards per node; by default as in the file, or 1.
         latency: for a file with only bandwidths: ``"5 ms"``, or another file.
         bandwidth: for a file with only latencies: ``"1 Gbit/s"``, or another file.
-        round_trip: whether the latencies of a table are round trips. By default they
-            are if its title says so.
+        round_trip: whether the latencies of a table are round trips. By default this is
+            inferred from the table's title.
         gpu: if the file has no ``inside``, the GPU whose NVLink connects the devices of
             a node, as for :func:`preset`.
 
@@ -170,10 +170,10 @@ class _Fields(dict[str, Any]):
         super().__init__(fields)
         self.path, self.lines = path, dict(lines)
         self.rows: dict[str, list[int]] = {}  # line numbers of a matrix's rows
-        self.origins: list[str] = []  # sources of links from other files
+        self.origins: list[str] = []  # origins of links that were read from other files
 
     def row_lines(self, key: str) -> list[int]:
-        """Return the line numbers of a matrix's rows, or of its field."""
+        """Return the line numbers of a matrix's rows, or else the line of its key."""
         return self.rows.get(key) or [self.lines.get(key, 1)]
 
     def where(self, key: str) -> str:
@@ -371,7 +371,7 @@ def _read_count(fields: _Fields, key: str, default: int) -> int:
 
 
 def _cluster_shape(workers: Any, per_node: Any, caller: str) -> tuple[int, int]:
-    """Return the number of equal nodes, and the devices per node."""
+    """Return the number of nodes and the number of devices per node."""
     valid = all(isinstance(x, int) and x >= 1 for x in (workers, per_node))
     rule = f"{caller}: workers and per_node must be integers >= 1"
     require(valid, rule, (workers, per_node))
@@ -424,7 +424,7 @@ def _fields_from_report(report: Report, path: Path) -> _Fields:
 
 
 def _is_yaml(text: str) -> bool:
-    """Return whether a text is YAML: a field at the start of a line, or a bracket."""
+    """Guess whether a text is YAML, from its first characters and from its keys."""
     starts = text.lstrip()[:2]
     field = r"^[\"']?(" + "|".join(_KNOWN_KEYS) + r")\b|^[\"']?\w+[\"']?[ \t]*:(\s|$)"
     return (
@@ -469,7 +469,7 @@ def _read_yaml(text: str, path: Path) -> _Fields:
         mark = getattr(error, "problem_mark", None)
         reason = getattr(error, "problem", None) or " ".join(str(error).split())
         cure = " Indent with spaces, not with tabs." if "\\t" in reason else ""
-        if "expected ':'" in reason:  # the parser notices it one line too late
+        if "expected ':'" in reason:  # the parser reports this error one line late
             mark = getattr(error, "context_mark", None) or mark
             cure = " Write `name: value`, with a colon and a space."
         at = f", line {mark.line + 1}" if mark else ""
@@ -525,8 +525,9 @@ def _import_yaml(caller: str) -> Any:
 def save(network: Network, path: str | Path) -> None:
     """Write a network to a YAML file from which :func:`load` restores it exactly.
 
-    Equal nodes with equal links are written as levels, which fit any number of workers;
-    other networks as matrices.
+    A network of identical nodes with identical links is written as two links,
+    ``inside`` and ``between``, which fit any number of workers. Other networks are
+    written as matrices.
 
     Args:
         network: the network.
@@ -553,7 +554,8 @@ def save(network: Network, path: str | Path) -> None:
     """
     fields: dict[str, Any] = {key: getattr(network, key) for key in _COMMON}
     levels, matrices = _level_fields(network), ""
-    if levels is None:  # without PyYAML, which needs a minute for a million numbers
+    # Matrices are formatted here, because PyYAML needs a minute for a million numbers.
+    if levels is None:
         fields["nodes"] = network.nodes.tolist()
         sides = {
             "latency_seconds": network.latency,
@@ -573,7 +575,7 @@ def save(network: Network, path: str | Path) -> None:
 
 
 def _level_fields(network: Network) -> dict[str, Any] | None:
-    """Return the fields of equal nodes with equal links; None for other networks."""
+    """Return the YAML fields of a network with uniform nodes and links, else None."""
     num_nodes, n = network.num_nodes, network.num_devices
     fields: dict[str, Any] = {"num_nodes": num_nodes, "per_node": n // num_nodes}
     if not np.array_equal(network.nodes, np.arange(n) * num_nodes // n):

@@ -25,7 +25,9 @@ __all__ = [
 ]
 
 _ROUND_TRIP = re.compile(r"round[- ]?trip|\brtt\b|\bping\b", re.IGNORECASE)
-_MAX_LATENCY = 1.0  # seconds, one way; light travels halfway around the earth in 0.07
+# Largest plausible one-way latency, in seconds. Light travels halfway around the earth
+# in 0.07 s.
+_MAX_LATENCY = 1.0
 
 
 class Pairs(NamedTuple):
@@ -60,11 +62,12 @@ def from_table(path: Path, text: str, round_trip: bool | None = None) -> Pairs:
     Args:
         path: path of the file, for errors.
         text: content of the file.
-        round_trip: whether latencies are round trips. ``None``: they are if the table's
-            title says so.
+        round_trip: whether latencies are round trips. If ``None``, this is inferred
+            from the table's title.
 
     Raises:
-        ValueError: with the line, row, column and value.
+        ValueError: if the table is invalid; the message names the line, row, column and
+            value.
     """
     table = tabular.as_matrix(tabular.read_rows(text, path), path)
     name = table.name(path)
@@ -85,7 +88,7 @@ def from_table(path: Path, text: str, round_trip: bool | None = None) -> Pairs:
 
 
 def _guess_unit(values: np.ndarray, path: Path) -> tabular.Quantity:
-    """Guess the unit of a table without one: milliseconds, as ping prints them."""
+    """Guess the unit of a table that states none: milliseconds, as ping prints them."""
     largest = np.nanmax(np.where(np.eye(len(values), dtype=bool), np.nan, values))
     if np.isin(values[~np.isnan(values)], (0, 1)).all():
         raise ValueError(

@@ -29,7 +29,7 @@ EXCHANGES: Mapping[str, tuple[str, str]] = {
 """The collective of each measurement, and the dtype in which the library sends it."""
 
 LONGEST = 0.25
-"""If a collective takes longer than this, in seconds, larger ones are skipped."""
+"""Once a collective takes longer than this many seconds, larger sizes are skipped."""
 _MIN_SECONDS = 0.05  # minimum duration of a repeat
 _MAX_CALLS = 20  # maximum number of collectives in a repeat
 
@@ -60,7 +60,7 @@ def time_exchanges(
 
     Args:
         workers: at least two workers on real devices, with one mesh axis.
-        sizes: bytes of the vector, ascending; rounded to whole elements. Larger ones
+        sizes: bytes of the vector, ascending; rounded to whole elements. Larger sizes
             are skipped once a collective takes ``LONGEST`` seconds.
         per_node: workers per node, which have consecutive numbers.
         repeats: number of measurements for each size.
@@ -70,7 +70,7 @@ def time_exchanges(
         Measurements for :func:`bagua_jax.network.fit_network`.
 
     Communication:
-        Each collective, about ten times ``repeats``.
+        Each collective runs about ``10 * repeats`` times.
     """
     n = workers.num_workers
     work = {kind: (*how, _ring_pairs(range(n), n)) for kind, how in EXCHANGES.items()}
@@ -121,7 +121,8 @@ def _make_benchmark(workers, kind, collective, dtype, pairs, size) -> _Benchmark
         elements *= n
 
     def make_input():
-        # Values as small as gradients: half are subnormal in float16, which is slow.
+        # Use values as small as real gradients. Half of them are subnormal in float16,
+        # which makes arithmetic slow.
         x = 1e-4 * jax.random.normal(jax.random.key(0), (elements,))
         return worker_local(x.astype(dtype), axis)
 

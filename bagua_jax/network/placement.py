@@ -39,7 +39,7 @@ def embed(
     r"""Place workers on devices so that the edges between them are fast.
 
     Minimizes the time of the slowest edge, or the sum over all edges; ties are broken
-    by the other one. An edge between workers u and v takes
+    by the other objective. An edge between workers u and v takes
     :math:`\alpha_{ij} + b/\beta_{ij}` on their devices i and j, as if no other edge
     were used.
 

@@ -12,8 +12,8 @@ __all__ = ["NVLINKS", "PRESETS", "preset"]
 TCP = 1448 / 1538  # payload in an Ethernet frame: MTU 1500, TCP with time stamps
 RDMA = 4096 / 4178  # payload in an Ethernet frame: RoCE v2, MTU 4096
 
-# Number of links times GB/s of each: from the data sheet, and from NCCL's source
-# (src/graph/topo.h).
+# Each bandwidth is the number of links times the rate of one link. The numbers are from
+# the data sheets and from NCCL's source (src/graph/topo.h).
 NVLINKS: Mapping[str, Link] = {
     "a100": Link(latency=3e-6, bandwidth=12 * 25e9, goodput=20.0 / 25),
     "h100": Link(latency=3e-6, bandwidth=18 * 25e9, goodput=20.6 / 25),
@@ -31,9 +31,9 @@ def nvlink(gpu: str) -> Link:
     return NVLINKS[gpu]
 
 
-# Five regions: North America (east and west), Europe, East Asia, South America. Above
-# the diagonal Gbit/s of one connection, below it milliseconds one way. These are our
-# assumptions.
+# Five regions: North America (east and west), Europe, East Asia, South America. Entries
+# above the diagonal are the Gbit/s of one connection; entries below it are one-way
+# latencies in milliseconds. The numbers are assumed, not measured.
 REGION = Link(latency=0.2e-3, bandwidth=10 * GBIT, goodput=TCP)
 REGIONS = np.array([
     [0.0, 2.0, 1.5, 0.6, 0.8],
@@ -97,8 +97,9 @@ def preset(
       4096/4178 (RoCE v2, MTU 4096). NCCL assumes 2.7 us per hop for small messages, 4
       us for larger ones and 14 us for the largest.
     - ``wan``: 1 Gbit/s and 30 ms between nodes, goodput as for Ethernet.
-    - ``geo``: nodes in five regions, in blocks; 10 Gbit/s and 0.2 ms inside a region,
-      0.3 to 2 Gbit/s and 32 to 140 ms between regions, goodput as for Ethernet.
+    - ``geo``: five regions, each with a block of consecutive nodes; 10 Gbit/s and 0.2
+      ms inside a region, 0.3 to 2 Gbit/s and 32 to 140 ms between regions, goodput as
+      for Ethernet.
 
     The devices of a node are connected by NVLink, with the bandwidth that NCCL assumes:
     240 GB/s each way for A100, 371 for H100 and H200, 722 for B200; 3 us.

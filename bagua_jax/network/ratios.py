@@ -12,7 +12,8 @@ from bagua_jax.topologies import Topology, from_matrix
 
 __all__ = ["LinksAlike", "by_speed", "topk_per_edge"]
 
-ALIKE = 4.0  # links are grouped if their shares are within this factor
+# Links form one group if the shares that they send differ by less than this factor.
+ALIKE = 4.0
 
 
 def topk_per_edge(
@@ -89,7 +90,7 @@ def topk_per_edge(
 
 
 class LinksAlike(NamedTuple):
-    """The links of a gossip that send the same share of their entries.
+    """A group of gossip links that all send the same share of a message's entries.
 
     Attributes:
         topology: only these links; workers without such a link keep their model.
@@ -112,9 +113,9 @@ def by_speed(
 
     .. math:: W = I + \sum_c (W_c - I)
 
-    where :math:`W_c` has only the links of group c. The share of a group is the
-    smallest of those of :func:`topk_per_edge`. Chain one gossip per group; each may
-    compress in a different way, and none changes the mean of the workers::
+    where :math:`W_c` has only the links of group c. A group sends the smallest share
+    that :func:`topk_per_edge` chooses for any of its links. Chain one gossip per group;
+    each may compress in a different way, and none changes the mean of the workers::
 
         tx = optax.chain(optax.sgd(0.1), *(
             choco_sgd(topk(share), topology=links, axis_name="workers", ...)
@@ -129,7 +130,7 @@ def by_speed(
             worker i is on device i.
 
     Returns:
-        The groups of links, those that send least first.
+        The groups of links, sorted by increasing share.
 
     Raises:
         ValueError: if the topology is not symmetric or does not fit the network; or as

@@ -26,7 +26,7 @@ class Report(NamedTuple):
         inside: the link inside a node; None if it was not measured.
         shape: number of nodes, and devices per node; None if unknown.
         origin: description of the measurement.
-        factors: as ``Network.exchanges``.
+        factors: ratios of measured to predicted time, as in ``Network.exchanges``.
     """
 
     between: Link | None
@@ -119,7 +119,7 @@ def _read_nccl_tests(text: str, columns: list[str], table: str, path: Path) -> R
     name, rounds_and_parts = _NCCL_KINDS[kind]
     rounds, parts = rounds_and_parts(n)
     inside = between = fit_link(size / parts, micros * 1e-6 / rounds)
-    if num_nodes > 1:  # the fit is for the average hop, and most are inside a node
+    if num_nodes > 1:  # the fit averages over all hops; most hops are inside a node
         hops = n * between.latency - (n - num_nodes) * NVLINK.latency
         between = Link(max(hops / num_nodes, 0.0), between.bandwidth)
         inside = Link(NVLINK.latency, max(NVLINK.rate, between.bandwidth))

@@ -62,7 +62,7 @@ class ShiftedExponential:
         return self.shift + self.scale * math.fsum(_arrival_gaps(n, fastest))
 
     def deviation(self, n: int, fastest: int | None = None) -> float:
-        """Return the standard deviation of such a step, in seconds."""
+        """Return the standard deviation of a :meth:`synchronous` step, in seconds."""
         return self.scale * math.hypot(*_arrival_gaps(n, fastest))
 
     def sample(self, rng: np.random.Generator, shape: Sequence[int]) -> np.ndarray:
@@ -71,7 +71,10 @@ class ShiftedExponential:
 
 
 def _arrival_gaps(n: int, fastest: int | None) -> list[float]:
-    """Return the mean gaps between finishes, in units of scale: 1/i if i remain."""
+    """Return the mean times between workers finishing, in units of ``scale``.
+
+    The time is 1/i while i workers are still running.
+    """
     k = n if fastest is None else fastest
     rule = "ShiftedExponential: n must be at least 1, and fastest from 1 to n"
     require(1 <= k <= n, rule, (n, fastest))

@@ -75,8 +75,8 @@ def communication_time(
     """Predict how long the collectives of a compiled program take on a network.
 
     Each collective of :func:`bagua_jax.wire.count` takes the time of the formula for
-    its kind, with all its groups at once, multiplied by its executions. No overlap is
-    assumed; use :func:`step_time` for that.
+    its kind, with all its groups at once, multiplied by its number of executions. No
+    overlap is assumed; use :func:`step_time` for that.
 
     Args:
         count: the program's collectives.

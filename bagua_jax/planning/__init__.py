@@ -6,8 +6,8 @@ or a TPU slice, on any machine. The result has the optimized program, whose byte
 schedule, which :func:`timeline` summarizes. :func:`plan` returns all of this in one
 report, together with a network model.
 
-All times come from cost models that were not validated. They are reproducible, and
-compare communication schemes on one cluster; do not use them to compare clusters.
+All times come from cost models that were not validated. They are reproducible. Use them
+to compare communication schemes on one cluster, but not to compare clusters.
 
 Compiling needs the extra ``bagua-jax[plan]``, but no GPU or TPU.
 """

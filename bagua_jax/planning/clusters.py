@@ -16,8 +16,8 @@ from bagua_jax.network import Link, Network
 __all__ = ["GPUS", "TPUS", "Cluster", "TpuChip"]
 
 # From XLA's public target specifications (xla/backends/gpu/target_config/specs:
-# h100_sxm, h200, b200, a100_sxm_80). The A100's 12 NVLinks and PCIe 4.0 are not there;
-# they are from NVIDIA's data sheet.
+# h100_sxm, h200, b200, a100_sxm_80). The A100's 12 NVLinks and PCIe 4.0 are not in
+# those files; they are from NVIDIA's data sheet.
 _HOPPER = dict(
     compute_capability=9,
     core_count=132,
@@ -72,7 +72,8 @@ GPUS: MappingProxyType[str, dict[str, Any]] = MappingProxyType(
 )
 """The GPUs that clusters may have, by name."""
 
-# Common to the four GPUs, and the versions of CUDA in the extra bagua-jax[plan].
+# Settings that all four GPUs share, and the CUDA versions that the extra
+# bagua-jax[plan] installs.
 _GPU_CONFIG = """
 threads_per_block_limit: 1024 threads_per_warp: 32 threads_per_core_limit: 2048
 shared_memory_per_block: 49152 registers_per_core_limit: 65536
@@ -225,8 +226,9 @@ class Cluster:
             'platform_name: "CUDA" dnn_version_info { major: 9 minor: 10 patch: 0 } '
             f'device_description_str: "{name}"'
         )
-        # Slices x hosts x GPUs. A slice is one NVLink domain: in jax 0.12 the cost
-        # model uses NVLink between all hosts of a slice.
+        # The format is slices x hosts x GPUs. Each node is its own slice, because a
+        # slice is one NVLink domain: in jax 0.12 the cost model uses NVLink between all
+        # hosts of a slice.
         topology = f"{self.num_nodes}x1x{self.per_node}"
         return {"platform": "cuda", "target_config": config, "topology": topology}
 

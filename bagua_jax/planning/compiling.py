@@ -58,7 +58,7 @@ class Constants(NamedTuple):
         rtt_us: round-trip time between nodes, in microseconds.
         chunk_prep_us: time to prepare a chunk of a message.
         nccl_op_launch_us: time to launch a collective.
-        gpus_per_node: 0 uses the number in the cluster.
+        gpus_per_node: number of GPUs per node; 0 means that of the cluster.
 
     Example (25 Gbit/s for each GPU):
         >>> Constants(25 / 8).nic_speed_gbps
@@ -172,7 +172,7 @@ def compile(
         shards: if a worker is a group of devices, the axes over which it shards its
             arrays, and their sizes, such as ``{"fsdp": 8}``. These devices are in the
             same node.
-        shard_specs: how it shards its arguments, as in ``Workers.placed``.
+        shard_specs: how a worker shards its arguments, as in ``Workers.placed``.
         constants: the constants of the link model that XLA's scheduler uses; ``None``
             for XLA's defaults. There is no such model for TPU and A100.
         options: compiler options, such as
@@ -250,7 +250,7 @@ def compile_lowered(
     constants: Constants | None = None,
     options: Mapping[str, Any] | None = None,
 ) -> Compiled:
-    """Compile a program of :func:`lower`, or of ``jax.jit`` on an abstract mesh.
+    """Compile a program lowered by :func:`lower` or by ``jax.jit`` on an abstract mesh.
 
     Results are cached in the user's cache folder, or in ``BAGUA_JAX_CACHE``. The key
     covers the program, the cluster, constants, options and versions. The environment's

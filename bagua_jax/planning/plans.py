@@ -216,7 +216,7 @@ def plan(
 
     Raises:
         ValueError: as :func:`compile`, :func:`bagua_jax.wire.count` and
-            :func:`timeline`; or if the network has other nodes than the cluster.
+            :func:`timeline`; or if the network's nodes differ from the cluster's.
         CompileError: as :func:`compile`.
     """
     lowered = lower(fn, args, cluster, in_specs=in_specs, axis_name=axis_name, **jit)

@@ -18,11 +18,12 @@ class Instruction(NamedTuple):
             ``-start`` or ``-done``.
         path: op_name metadata.
         start: microseconds from the start of its computation; -1 if not scheduled.
-        end: end time, in the same way.
-        cost: microseconds in the cost model; for the start of a collective, until it is
-            done; -1 if there is none.
+        end: end time, in the same units as ``start``.
+        cost: duration in microseconds by the cost model; -1 if the model has no
+            estimate. For the start of a collective, it is the time until the collective
+            is done.
         operands: names of operands; only for the end of a collective.
-        calls: computations of a loop or branch.
+        calls: names of the computations that a loop or branch calls.
         trips: number of iterations of a loop, if the compiler knows it.
     """
 
@@ -55,7 +56,7 @@ class Schedule(NamedTuple):
 
     @classmethod
     def of_json(cls, rows: Sequence[Any]) -> Schedule:
-        """Make a schedule from the JSON form of one."""
+        """Restore a schedule from its JSON form."""
         return cls(
             tuple(
                 Computation(

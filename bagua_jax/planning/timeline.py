@@ -65,7 +65,8 @@ class Timeline(NamedTuple):
         exposed: time in which the device only waits for collectives.
         library_calls: number of calls of cuDNN and other libraries. The model assumes
             10 us for each.
-        collectives: in order; those in a loop or branch once, with their weight.
+        collectives: the collectives in order. A collective in a loop or branch is
+            listed once, with its weight.
         constants: the constants of the link model; ``None`` for XLA's defaults.
         cluster: description of the cluster.
     """
@@ -126,9 +127,9 @@ def timeline(
     its body, times its trip count; a branch adds its computation, multiplied by its
     share of steps. XLA only schedules computations with collectives. For others the
     costs of the instructions are summed, at least a microsecond each, as XLA's
-    scheduler does. Of branches without collectives and without known shares, the
-    longest is used. A collective in flight across a loop or branch is timed as if the
-    loop took no time.
+    scheduler does. If the branches of a conditional have no collectives and no known
+    shares, the longest branch is used. A collective in flight across a loop or branch
+    is timed as if the loop took no time.
 
     Args:
         compiled: a result of :func:`bagua_jax.planning.compile`, for a GPU cluster.
@@ -187,7 +188,7 @@ class _TimeAccumulator:
         parts = [(1.0, _times_without_calls(computation))]
         for i in computation.instructions:
             called = [self.total(call) for call in i.calls]
-            if i.opcode == "while":  # trips are known: the condition is not evaluated
+            if i.opcode == "while":  # count only the body, not the loop condition
                 parts.append((self._trip_count(i), called[0]))
             elif i.opcode == "conditional":
                 parts += zip(self._branch_shares(i, called), called, strict=True)

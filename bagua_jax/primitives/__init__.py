@@ -1,6 +1,6 @@
 """BAGUA's communication primitives over flat vectors.
 
-The only package that calls ``jax.lax`` collectives. Every primitive runs inside
+This is the only package that calls ``jax.lax`` collectives. Every primitive runs inside
 ``jax.shard_map`` or under ``jax.vmap(..., axis_name=...)`` and takes ``axis_name``:
 
 - a name: one flat axis of workers, without nodes;

@@ -33,12 +33,13 @@ __all__ = [
 
 
 def mean(x: jax.Array, axis: str) -> jax.Array:
-    """Average over one axis by an all-reduce; invariant."""
+    """Average over one axis by an all-reduce; the result is replicated."""
     if x.dtype == jnp.float16:  # a sum may overflow
         return lax.psum(x / axis_size(axis), axis)
     if not inside_shard_map(axis) and x.ndim and x.dtype in (jnp.float32, jnp.float64):
-        # In simulation the mean is a reduction. After a batched matrix product, which
-        # gradients end with, XLA:CPU would compute the product element by element.
+        # In simulation pmean is a reduction. Gradients end with a batched matrix
+        # product, and XLA:CPU computes such a product element by element if a reduction
+        # follows it. So the mean is written as a product instead.
         rows = lax.all_gather(x, axis)
         ones = jnp.ones(len(rows), x.dtype)
         return jnp.tensordot(ones, rows, 1, precision="highest") / len(rows)
@@ -51,7 +52,7 @@ def mean(x: jax.Array, axis: str) -> jax.Array:
 
 
 def all_gather(x: jax.Array, axis: str, *, tiled: bool = False) -> jax.Array:
-    """Gather from all workers; invariant."""
+    """Gather from all workers; the result is replicated."""
     if inside_shard_map(axis):
         return lax.all_gather(x, axis, tiled=tiled, to="invarying")
     return lax.all_gather(x, axis, tiled=tiled)
@@ -60,7 +61,8 @@ def all_gather(x: jax.Array, axis: str, *, tiled: bool = False) -> jax.Array:
 def all_to_all(rows: jax.Array, axis: str) -> jax.Array:
     """Send row k to worker k: [n, ...] -> [n, ...], one row from each worker."""
     if not inside_shard_map(axis):
-        # The rule of vmap fails for rows that are equal on all workers.
+        # The vmap rule of all_to_all fails for rows that are equal on all workers, so
+        # make them depend on the worker's index.
         rows = rows + (0 * lax.axis_index(axis)).astype(rows.dtype)
     return lax.all_to_all(rows, axis, 0, 0, tiled=True)
 
@@ -70,7 +72,8 @@ def permute(x: jax.Array, axis: str, pairs: tuple[tuple[int, int], ...]) -> jax.
     n = axis_size(axis)
     if len(pairs) == n or inside_shard_map(axis):
         return lax.ppermute(x, axis, list(pairs))
-    # vmap takes whole permutations only: complete the pairs, and drop the rest.
+    # vmap supports only full permutations. So add pairs to complete the permutation,
+    # and discard the messages of the added pairs.
     sources, targets = map(set, zip(*pairs, strict=True))
     idle = [i for i in range(n) if i not in sources]
     unreached = [i for i in range(n) if i not in targets]
@@ -82,13 +85,13 @@ def permute(x: jax.Array, axis: str, pairs: tuple[tuple[int, int], ...]) -> jax.
 def scatter_rows(rows: jax.Array, *, axis_name: str) -> jax.Array:
     """Send row k to worker k, and receive one row from each worker.
 
-    For reductions other than a mean, such as a median, where the owner of a part needs
-    the values of every worker.
+    Use it for reductions other than a mean, such as a median, for which the owner of a
+    part needs the values of every worker.
 
     Args:
         rows: [n, ...] of this worker, one for each worker.
-        axis_name: the axis between the workers that exchange; in a hierarchy the first
-            name, and rows of the shard of :func:`node_shard`.
+        axis_name: the axis along which workers communicate. In a hierarchy, pass the
+            first axis name, and rows of the shard that :func:`node_shard` returns.
 
     Returns:
         [n, ...], row j from worker j; dtype of rows, varying.
@@ -110,7 +113,7 @@ def gather_rows(row: jax.Array, *, axis_name: str) -> jax.Array:
 
     Args:
         row: [...] of this worker.
-        axis_name: that of ``scatter_rows``.
+        axis_name: as in ``scatter_rows``.
 
     Returns:
         [n, ...], row j of worker j; dtype of row, invariant.
@@ -160,11 +163,11 @@ def bare_collective(
     return run[kind]()
 
 
-# --- numbers --------------------------------------------------------------------------
+# --- scalars --------------------------------------------------------------------------
 
 
 def total(x: jax.Array, axis_name: AxisName) -> jax.Array:
-    """Add up a number over the workers by one all-reduce; invariant."""
+    """Sum a scalar over the workers by one all-reduce; the result is replicated."""
     return lax.psum(x, axis_names(axis_name))
 
 
@@ -172,7 +175,7 @@ def all_true(flags: Sequence[jax.Array], *, axis_name: AxisName) -> jax.Array:
     """Return whether all flags are true on all workers.
 
     Args:
-        flags: each [] bool, of this worker.
+        flags: this worker's flags, each a scalar bool.
         axis_name: the axis, or axes, of the workers.
 
     Returns:
@@ -199,7 +202,7 @@ def all_true(flags: Sequence[jax.Array], *, axis_name: AxisName) -> jax.Array:
 def sample_weight(
     weight: Any, axis_name: AxisName, caller: str = "sample_weight"
 ) -> jax.Array:
-    r"""Weight this worker's mean, so that means over workers are means over samples.
+    r"""Return this worker's weight for averaging over samples instead of over workers.
 
     .. math:: c_i = \frac{n w_i}{\sum_k w_k},\qquad c_i = 0 \text{ if all } w_k = 0
 
@@ -224,7 +227,7 @@ def sample_weight(
 def sample_weight_and_total(
     weight: Any, axis_name: AxisName, caller: str = "sample_weight_and_total"
 ) -> tuple[jax.Array, jax.Array]:
-    """Return :func:`sample_weight`, and the sum of all weights, invariant."""
+    """Return :func:`sample_weight` and the sum of all weights, which is replicated."""
     n = axis_size(axis_name, caller)
     weight = jnp.asarray(weight).astype(jnp.result_type(float))
     if weight.ndim:

@@ -69,7 +69,7 @@ def mix(
         own: [N] x_i.
         received: x_j for each send of the step, as :func:`neighbours` returns them.
         mixing: the step whose weights are used.
-        axis_name: that of :func:`neighbours`.
+        axis_name: as in :func:`neighbours`.
 
     Returns:
         [N] the mixed vector in float32 or wider. Nothing is communicated.
@@ -154,7 +154,8 @@ def d_lp_s(
         key: PRNG key, equal on all workers; ``None`` for deterministic compressors.
 
     Returns:
-        [N], dtype of x, varying; W's diagonal multiplies the compressed own vector.
+        [N], dtype of x, varying; the worker's own vector is also compressed before it
+        is weighted.
 
     Communication:
         One collective-permute of the payload for each neighbour of the step.
@@ -186,7 +187,7 @@ def d_lp_s(
 
 
 def _mix_at_step(topology: Topology, step, mix_with, x):
-    """Mix with the graph of the step: a switch if the topology rotates."""
+    """Mix over this step's graph, using ``switch`` if the graph changes with time."""
     choices = [lambda v, m=m: mix_with(v, m) for m in topology.steps]
     period = topology.period
     index = 0 if period == 1 else jnp.asarray(step, jnp.int32) % period
@@ -211,14 +212,14 @@ def exchange_compressed(
     key: jax.Array | None = None,
     onto: Sequence[jax.Array] | None = None,
 ) -> tuple[jax.Array, ...]:
-    """Send the compressed vector to every out-neighbour, and decode it and theirs.
+    """Exchange compressed vectors with neighbours; decode own and received vectors.
 
     Args:
         x: [N] float32, this worker's vector.
         compressor: stateless.
         mixing: one step of a topology.
-        axis_name: the axis between the workers that exchange.
-        key: PRNG key, equal on all workers; each draws its own.
+        axis_name: the axis along which workers communicate.
+        key: PRNG key, equal on all workers; each worker derives its own key from it.
         onto: replicas [N] float32 to which the decoded vectors are added: this
             worker's, then the neighbours' in the order of the sends.
 

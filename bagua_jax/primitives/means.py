@@ -73,9 +73,9 @@ def c_fp_s(x: jax.Array, *, axis_name: AxisName) -> jax.Array:
 def exact_mean(tree: Any, layout: Layout, *, axis_name: AxisName) -> Any:
     """Average a tree in full precision.
 
-    XLA combines the messages of leaves, so they are not copied into buckets, with two
-    exceptions: a hierarchy, whose shards would pad every leaf, and processes on CPU,
-    where Gloo sends leaf after leaf.
+    Leaves are normally not copied into buckets, because XLA combines their messages.
+    Buckets are used in two cases: in a hierarchy, where sharding would pad every leaf,
+    and between processes on CPU, where Gloo would send the leaves one at a time.
 
     Args:
         tree: this worker's tree of arrays of any shapes.
@@ -83,7 +83,7 @@ def exact_mean(tree: Any, layout: Layout, *, axis_name: AxisName) -> Any:
         axis_name: a name, or ``("node", "local")``.
 
     Returns:
-        A tree like it, invariant.
+        A tree like ``tree``, invariant.
 
     Communication:
         That of :func:`c_fp_s`; one all-reduce, or one for each bucket.
@@ -135,7 +135,7 @@ def _group_mean(x: jax.Array, size: int, n: int, axis: str) -> jax.Array:
         group = lax.axis_index(axis) // size
         rows = jnp.zeros((n // size, *x.shape), x.dtype).at[group].set(part)
         return lax.psum(rows, axis)[group]
-    # shard_map has no all-reduce within groups if it checks types.
+    # With type checks on, shard_map does not support an all-reduce within groups.
     groups = np.arange(n).reshape(-1, size).tolist()
     part = pad(part, -(-part.size // size) * size, "zero")
     part = lax.psum_scatter(part, axis, axis_index_groups=groups, tiled=True)
@@ -161,10 +161,11 @@ def gather_mean(
 
     Args:
         x: [N] floating, this worker's vector.
-        compressor: any.
+        compressor: any compressor.
         error: d above, float32 [N], or ``None`` for no feedback.
         axis_name: a name, or ``("node", "local")``.
-        key: PRNG key, equal on all workers (each draws its own); or ``None``.
+        key: PRNG key, equal on all workers (each worker derives its own key from it);
+            or ``None``.
         state: the compressor's state for this vector (for the shard in a hierarchy).
 
     Returns:
@@ -262,15 +263,17 @@ def mean_and_own(
 
     .. math:: c_j = C(x_j),\quad \bar x = \tfrac1n \sum_j c_j
 
-    For difference coding, which moves a replica by exactly the vector that was sent.
+    Use it for difference coding, which must update a replica by exactly the vector that
+    was sent.
 
     Args:
         x: [N] floating, this worker's vector.
         compressor: stateless.
-        axis_name: the axis between the workers that exchange; in a hierarchy the first
-            name, and x the shard of :func:`node_shard`.
-        key: PRNG key, equal on all workers. If payloads are summed, all workers draw
-            the same, otherwise each its own. ``None`` for deterministic compressors.
+        axis_name: the axis along which workers communicate. In a hierarchy, pass the
+            first axis name, and as x the shard that :func:`node_shard` returns.
+        key: PRNG key, equal on all workers. If payloads are summed, all workers use
+            this key; otherwise each worker derives its own key from it. ``None`` for
+            deterministic compressors.
 
     Returns:
         The mean [N] in float32 or wider, invariant; and C(x_j) of this worker, varying.

@@ -1,4 +1,4 @@
-"""Payloads of compressors: packed into one message, sent, and decoded."""
+"""Pack the payloads of compressors into single messages, send and decode them."""
 
 from collections.abc import Callable
 from typing import Any
@@ -16,11 +16,11 @@ from bagua_jax.primitives.shards import take_part
 
 __all__ = ["gather_messages"]
 
-_OVERSHOOT = 1 + 1 / 16  # codes of 8 bits may exceed the largest value by this factor
+_OVERSHOOT = 1 + 1 / 16  # decoded 8-bit values may exceed the maximum by this factor
 
 
 def pack(payload: Payload) -> jax.Array:
-    """Make one message of a payload [k, ...]: bytes [k, b], or its only leaf."""
+    """Pack a payload [k, ...] into bytes [k, b]; a single leaf is returned as is."""
     leaves = jax.tree.leaves(payload)
     if len(leaves) == 1:
         return leaves[0]
@@ -135,8 +135,9 @@ def wide_dtype(x: jax.Array) -> jnp.dtype:
 def narrow(x: jax.Array, dtype: jnp.dtype) -> jax.Array:
     """Cast a decoded vector to the dtype of the original.
 
-    Rounding may decode to slightly more than the largest value of the dtype: this is
-    clipped. Anything larger is an overflow, and becomes infinite.
+    Because of rounding, a decoded value may slightly exceed the largest value of the
+    dtype. Such values are clipped. Anything larger is an overflow, and becomes
+    infinite.
     """
     limit, widest = float(jnp.finfo(dtype).max), float(jnp.finfo(x.dtype).max)
     if limit < widest:

@@ -45,7 +45,8 @@ from bagua_jax.primitives.shards import (
 
 __all__ = ["Errors", "c_lp_s", "on_nodes", "ring_mean"]
 
-_MAX_UNROLLED = 32  # workers; a longer program takes long to compile
+# Loops over workers are unrolled up to this many; longer programs compile slowly.
+_MAX_UNROLLED = 32
 
 
 class Errors(NamedTuple):
@@ -53,11 +54,12 @@ class Errors(NamedTuple):
 
     Both fields have the length of the vector, so that they can be created before the
     number of workers is known, and are zero outside the part that this worker handles.
-    The owner's may also be that part alone, of :func:`part_length`.
+    ``owner`` may instead hold only that part, with :func:`part_length` elements.
     """
 
-    worker: jax.Array | None = None  # [N] of this worker's messages; varying
-    owner: jax.Array | None = None  # [N], or a part: of the mean it owns; varying
+    worker: jax.Array | None = None  # [N], error of this worker's messages; varying
+    # [N] or one part: error of the part of the mean that this worker owns; varying.
+    owner: jax.Array | None = None
 
     def resized(self, like: "Errors", params: Any, workers: int) -> "Errors":
         """Keep the mean of the workers' errors, and every owner's error."""
@@ -70,7 +72,7 @@ class Errors(NamedTuple):
         )
 
 
-# --- by an all-to-all -----------------------------------------------------------------
+# --- means by an all-to-all -----------------------------------------------------------
 
 
 def c_lp_s(
@@ -97,9 +99,9 @@ def c_lp_s(
     Args:
         x: [N] floating, this worker's vector.
         compressor: stateless.
-        errors: d and e above, float32 [N] each; ``None`` for no feedback there. Instead
-            of e, the part [ceil(N/n)] that this worker owns may be passed, and is
-            returned.
+        errors: d and e above, float32 [N] each; ``None`` turns that error feedback off.
+            For e you may pass only the part [ceil(N/n)] that this worker owns; the new
+            e then has the same shape.
         axis_name: a name, or ``("node", "local")``: then x is first averaged inside
             the node in full precision and d, e belong to this device's shard.
         key: PRNG key, equal on all workers; ``None`` for deterministic compressors.
@@ -109,24 +111,25 @@ def c_lp_s(
 
     Communication:
         One all-to-all and one all-gather of payloads; payloads of several leaves
-        are sent as one byte vector. Sent per worker: 2(n-1) payloads of ceil(N/n). In a
-        hierarchy, before it a reduce-scatter inside the node in x's dtype, and after it
-        an all-gather of all payloads inside the node.
+        are sent as one byte vector. Sent per worker: 2(n-1) payloads of ceil(N/n). A
+        hierarchy adds two collectives inside the node: first a reduce-scatter in x's
+        dtype, and last an all-gather of all payloads.
 
     Raises:
         NameError: if the axis is not mapped here.
         ValueError: if the compressor keeps state.
 
     Warns:
-        UserWarning: once, with the bytes, if a flat axis spans nodes (``Workers``
-            knows) and a ring all-reduce sends no more between them.
+        UserWarning: if a flat axis spans several nodes (as declared by ``Workers``) and
+            compression sends at least as many bytes between nodes as a ring all-reduce.
+            The warning is shown once and states the bytes.
 
     References:
         Gan et al., BAGUA, 2021, C_LP_S and ScatterReduce; Tang et al.,
         `DoubleSqueeze`, 2019, for feedback at both ends.
 
     Differences from the original:
-        Padding never affects a range.
+        Padding never affects the quantization range.
     """
     if x.size == 0:
         return empty_like(x), errors
@@ -213,7 +216,7 @@ def _gather_parts(payload: Payload, like: Payload, axis_name: AxisName) -> Paylo
     return unpack(gathered, like)
 
 
-# --- by a ring ------------------------------------------------------------------------
+# --- means by a ring ------------------------------------------------------------------
 
 
 def ring_mean(
@@ -243,14 +246,15 @@ def ring_mean(
         error: d above, float32 [N], or ``None`` for no feedback.
         axis_name: a name, or ``("node", "local")``: then x is first averaged inside
             the node in full precision and d belongs to this device's shard.
-        key: PRNG key, equal on all workers (each draws its own); or ``None``.
+        key: PRNG key, equal on all workers (each worker derives its own key from it);
+            or ``None``.
 
     Returns:
         The mean [N], dtype of x, invariant; and the new error.
 
     Communication:
-        n-1 messages to the next worker and one all-gather, all of a payload of
-        ceil(N/n): 2(n-1) of them sent per worker.
+        n-1 messages to the next worker and one all-gather. Each worker sends 2(n-1)
+        payloads of ceil(N/n) elements.
 
     Raises:
         NameError: if the axis is not mapped here.
@@ -343,7 +347,7 @@ def on_nodes(nodes: Sequence[int] | np.ndarray) -> Iterator[None]:
 
 
 def _warn_if_flat(n: int, elements: int, itemsize: int, nbytes: int, name: str) -> None:
-    """Warn if compression saves nothing between nodes; ``nbytes`` of one part.
+    """Warn if compression saves no bytes between nodes; ``nbytes`` is a part's size.
 
     An all-to-all sends one part to each device of other nodes. A ring enters and leaves
     each node once, and its devices share that traffic.

@@ -50,12 +50,12 @@ def node_shard(
         padding: see ``CompressorFacts.padding``.
 
     Returns:
-        The shard of ceil(N / devices per node) elements, with functions between vectors
-        and shards.
+        The shard of ceil(N / devices per node) elements, with functions that convert
+        between whole vectors and shards.
 
     Communication:
-        A pair: one reduce-scatter inside the node in x's dtype; ``gather`` is one
-        all-gather inside the node.
+        With a pair of axes: one reduce-scatter inside the node in x's dtype; ``gather``
+        is one all-gather inside the node.
     """
     peer_axis(axis_name)
     axis_size(axis_name, caller)

@@ -1,4 +1,4 @@
-"""Programs of several processes: how they join, and pass values to each other.
+"""Connect the processes of a multi-process program, and pass values between them.
 
 Every process runs the same program, on its own workers; ``jax.distributed`` joins them.
 Collectives between processes use gloo on CPUs and NCCL on GPUs.

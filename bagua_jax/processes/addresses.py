@@ -24,9 +24,9 @@ __all__ = [
 ]
 
 CLOSED = "BAGUA_JAX_NETWORK"
-"""``closed``: a firewall protects this network, so public addresses may be used."""
+"""Set this variable to ``closed`` to allow public addresses behind a firewall."""
 INTERFACE = "GLOO_SOCKET_IFNAME"
-"""The interface on which processes listen, as for PyTorch."""
+"""Variable that names the network interface to listen on, as in PyTorch."""
 
 
 def split(address: str) -> tuple[str, int]:
@@ -78,7 +78,7 @@ def resolve(host: str) -> str:
     """Return the first IP address of a host.
 
     Raises:
-        OSError: if it has none.
+        OSError: if the host name does not resolve.
     """
     try:
         return str(socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)[0][4][0])
@@ -95,7 +95,7 @@ def loopback(address: str) -> str:
     """
     try:
         found = resolve(split(address)[0])
-    except (OSError, ValueError):  # connecting to it raises a clear error
+    except (OSError, ValueError):  # connecting later raises a clear error
         return ""
     return found if is_loopback(found) else ""
 

@@ -13,7 +13,7 @@ __all__ = ["detect", "gloo_listens_on", "is_encrypted", "store"]
 def store() -> tuple[Any, int]:
     """Return the client of the coordinator's key-value store, and this process's index.
 
-    ``jax.process_index`` would start the backend.
+    It avoids ``jax.process_index``, which would start the backend.
     """
     return distributed.global_state.client, distributed.global_state.process_id
 

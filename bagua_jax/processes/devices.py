@@ -13,8 +13,8 @@ _GPU_ENV = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES
 
 
 def are_cpus() -> bool:
-    """Return whether JAX will use CPUs: by its settings, or without a GPU or TPU."""
-    if platforms := jax.config.values["jax_platforms"]:  # jax sets it on TPUs
+    """Return whether JAX will use CPUs: it is configured to, or has no GPU or TPU."""
+    if platforms := jax.config.values["jax_platforms"]:  # JAX sets this on TPUs
         return platforms.split(",")[0] == "cpu"
     return not (_has_gpu_plugin() and visible_gpus() != 0)
 

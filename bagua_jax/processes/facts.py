@@ -14,8 +14,8 @@ from bagua_jax.processes import coordinator
 
 __all__ = ["code_identity", "compare", "differences", "environment"]
 
-_TIMEOUT_MS = 60_000  # for the slowest process
-_MAX_DIFFERENCES = 5  # shown in one message
+_TIMEOUT_MS = 60_000  # how long to wait for the slowest process
+_MAX_DIFFERENCES = 5  # a message lists at most this many differences
 
 
 @functools.cache

@@ -28,7 +28,7 @@ __all__ = [
     "uses_gloo",
 ]
 
-_TIMEOUT_SECONDS = 300  # until all processes have joined; the same as in JAX
+_TIMEOUT_SECONDS = 300  # time allowed for all processes to join, as in JAX
 
 _has_started_joining = False
 """Whether this process has started to join others."""
@@ -84,7 +84,7 @@ def start(
 
     The workers are divided equally among the processes. On CPUs each process creates
     one host device per worker. On GPUs it uses one GPU per worker: the ones that the
-    launcher assigned to it, or its share of the host's.
+    launcher assigned to it, or its share of the host's GPUs.
 
     Args:
         num_workers: number of workers of all processes together.
@@ -128,9 +128,10 @@ def start(
     if devices.are_cpus():
         # Raises if this host has no usable address.
         addresses.listening(place.process.hosts, place.coordinator)
-        # The number of XLA's threads. With fewer than two per device, collectives can
-        # deadlock (jax 0.10). It decides how matrix products are split, and so their
-        # last bits. So it must not depend on the number of processes.
+        # NPROC sets the number of XLA's threads. With fewer than two threads per
+        # device, collectives can deadlock (jax 0.10). The number also decides how
+        # matrix products are split, which changes their last bits. So it must not
+        # depend on the number of processes.
         own_facts["NPROC"] = os.environ.setdefault("NPROC", str(2 * num_workers))
     jax.config.update("jax_num_cpu_devices", local_workers)
     jax.config.update("jax_cpu_collectives_implementation", "gloo")
@@ -150,7 +151,8 @@ def start(
 def _bind_address(place: launchers.Place) -> str | None:
     """Return the address on which the coordinator listens, in process 0.
 
-    It is the one to which the others connect. JAX would listen on every interface.
+    This is the address to which the other processes connect. By default JAX would
+    listen on every interface.
     """
     if place.process.index:
         return None
@@ -197,9 +199,9 @@ def initialize(*, facts: Mapping[str, Any] | None = None, **options: Any) -> Non
         **options: options of ``jax.distributed.initialize``.
 
     Raises:
-        ValueError: in every process, if one differs from process 0; with its number,
-            and the names and values that differ. In process 0, if its address is not a
-            ``host:port`` on which this host can listen.
+        ValueError: in every process, if any process differs from process 0; the message
+            has that process's number, and the names and values that differ. In process
+            0, if its address is not a ``host:port`` on which this host can listen.
         ConnectionError: if the processes cannot be joined, but a new attempt may
             succeed: the coordinator's port is in use, or some processes are missing.
         RuntimeError: as ``jax.distributed.initialize``, if it was called before, or if
@@ -328,6 +330,6 @@ def leave(status: int) -> None:
     """
     if status and _has_started_joining:
         for stream in (sys.stdout, sys.stderr):
-            with contextlib.suppress(OSError):  # it may be a log on a full disk
+            with contextlib.suppress(OSError):  # e.g. a log file on a full disk
                 stream.flush()
         os._exit(status)

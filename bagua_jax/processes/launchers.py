@@ -11,7 +11,7 @@ from bagua_jax.processes import addresses, coordinator
 __all__ = ["PROCESS", "Place", "Process", "find", "local_number"]
 
 PROCESS = "BAGUA_JAX_PROCESS"
-"""`bagua-jax launch` sets it to the process's number and their count, such as "1/4"."""
+"""Variable that `bagua-jax launch` sets to "rank/process count", such as "1/4"."""
 ADDRESS = "JAX_COORDINATOR_ADDRESS"
 PORT = "JAX_COORDINATOR_PORT"
 _FIRST_PORT, _PORT_COUNT = 61440, 4096  # the same ports as in JAX
@@ -50,7 +50,7 @@ class Place(NamedTuple):
 
 
 def find(*, ask: bool = True) -> Place | None:
-    """Find the place of this process in the environment variables of its launcher.
+    """Read this process's rank and coordinator from its launcher's environment.
 
     ``JAX_COORDINATOR_ADDRESS`` and ``JAX_COORDINATOR_PORT`` override the launcher's
     address and port.
@@ -59,7 +59,8 @@ def find(*, ask: bool = True) -> Place | None:
         ask: whether JAX may query Kubernetes or a TPU pod's metadata.
 
     Returns:
-        Its place; ``None`` if there is no sign of other processes.
+        The :class:`Place` of this process; ``None`` if there is no sign of other
+        processes.
 
     Raises:
         ValueError: if variables contradict each other, or if ``mpiexec`` started the
@@ -124,7 +125,7 @@ def _detect_torchrun() -> Place | None:
 
 
 def _detect_mpi() -> Place | None:
-    # MPICH and Intel MPI, Open MPI, HPE Cray's PALS.
+    # These variables are set by MPICH or Intel MPI, Open MPI, and HPE Cray's PALS.
     if not {"MPI_LOCALNRANKS", "OMPI_COMM_WORLD_SIZE", "PALS_RANKID"} & set(os.environ):
         return None
     try:
@@ -183,7 +184,8 @@ def _detect_jax_cluster() -> Place | None:
 
 
 _DETECTORS: tuple[Callable[[], Place | None], ...] = (
-    # The innermost launcher first: torchrun and mpiexec may run inside of a job.
+    # The innermost launcher comes first, because torchrun and mpiexec may run inside a
+    # cluster job.
     _detect_launch,
     _detect_torchrun,
     _detect_mpi,

@@ -20,7 +20,7 @@ from bagua_jax.processes import addresses
 __all__ = ["Missing", "call", "listen", "meet"]
 
 _FIRST_WARNING_S = 5.0
-"""Seconds until the first warning about missing processes; the time then doubles."""
+"""Seconds until the first warning about missing processes; doubles after each one."""
 _MAX_MESSAGE_BYTES = 1024
 """Maximum bytes of a message; longer ones come from other programs."""
 
@@ -87,7 +87,7 @@ def call(server: socket.socket, count: int, seconds: float, where: str) -> None:
         where: the address to which the others connect, for messages.
 
     Raises:
-        Missing: if some processes are missing; the connected ones raise it too.
+        Missing: if some processes are missing; the connected processes raise it too.
     """
     start, next_warning = time.monotonic(), _FIRST_WARNING_S
     present: dict[int, tuple[socket.socket, str]] = {}  # connection and host, by number
@@ -130,7 +130,9 @@ def call(server: socket.socket, count: int, seconds: float, where: str) -> None:
         server.close()  # JAX's coordinator needs this port next
         _send(present.values(), {"all": count})
         deadline = time.monotonic() + 1.0
-        for peer, _ in present.values():  # the side that closes first blocks the port
+        # Let the peers close first, because the side that closes first keeps its port
+        # blocked.
+        for peer, _ in present.values():
             peer.settimeout(max(deadline - time.monotonic(), 0.001))
             with contextlib.suppress(OSError):
                 peer.recv(1)
@@ -147,7 +149,8 @@ def meet(address: str, index: int, count: int, seconds: float) -> None:
 
     Raises:
         Missing: if process 0 cannot be reached, or other processes are missing.
-        ValueError: if another process has the same number, or another count.
+        ValueError: if another process has the same number, or if process 0 expects a
+            different number of processes.
     """
     host, port = addresses.split(address)
     start, next_warning = time.monotonic(), _FIRST_WARNING_S

@@ -1,8 +1,8 @@
-"""Arrays of several processes in files: each process writes the shards that it holds.
+"""Save and load arrays that span processes; each process writes its own shards.
 
 The folder has one NumPy file per process, ``0-of-2.npz``. Its entry ``index`` lists the
-shards in that file. Any number of processes reads the arrays back, with any sharding.
-Versions up to format 3 wrote such a folder with orbax; reading it needs only
+shards in that file. Any number of processes can read the arrays back, with any
+sharding. Versions up to format 3 wrote such a folder with orbax; reading it needs only
 tensorstore.
 """
 
@@ -32,7 +32,7 @@ _ALIGNMENT = 64  # bytes, as XLA aligns buffers on a CPU
 
 
 class Stored(NamedTuple):
-    """An array in files.
+    """An array that is stored in files and read on demand.
 
     Attributes:
         shape: shape of the whole array.
@@ -122,7 +122,7 @@ def read(folder: Path, like: Mapping[str, Any] | None = None) -> dict[str, Any]:
 
 
 def place_like(stored: Stored, like: Any) -> Any:
-    """Read an array with the sharding of another, or into memory if that has none."""
+    """Read an array with the sharding of ``like``; without one, into host memory."""
     if getattr(like, "sharding", None) is None:
         return stored.part((slice(None),) * len(stored.shape))
     cache: dict[str, np.ndarray] = {}  # replicas request the same slice

@@ -55,7 +55,7 @@ def hosts() -> list[str]:
 
 
 def from_first(work: Callable[[], Any], error: type[Exception] = RuntimeError) -> Any:
-    """Call a function in process 0; return its result, or raise its error, in all.
+    """Call a function in process 0, and share its result or error with all processes.
 
     Every process must call it, in the same order.
 
@@ -80,7 +80,8 @@ def from_first(work: Callable[[], Any], error: type[Exception] = RuntimeError) -
             failure, outcome = caught, ["null", str(caught) or repr(caught)]
     text = json.dumps(outcome).encode()
     length = int(multihost_utils.broadcast_one_to_all(np.int32(len(text))))
-    size = max(1024, 1 << (length - 1).bit_length())  # few sizes: few compilations
+    # Round up to a power of two, because each new size needs a compilation.
+    size = max(1024, 1 << (length - 1).bit_length())
     padded = np.zeros(size, np.uint8)
     if is_first():
         padded[:length] = np.frombuffer(text, np.uint8)

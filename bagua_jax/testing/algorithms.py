@@ -35,8 +35,9 @@ class Case:
         factory: with the keyword ``axis_name``; returns an optax transform.
         placement: position of the transform in a chain.
         options: keyword arguments of the factory.
-        floor: remaining distance to the optimum, due to compression or heterogeneity. A
-            value above 1 is the distance between workers; their mean must come closer.
+        floor: allowed final distance to the optimum, due to compression or
+            heterogeneity. A value of 1 or more applies only to the individual workers;
+            their mean must then be within 0.05 of the optimum.
         sends: (n, sizes of buckets) -> bytes and messages of a worker per step;
             ``None`` skips the check.
         oracle: the same algorithm in NumPy, with its optimizer, as two functions:
@@ -59,7 +60,7 @@ class Case:
 
     @property
     def is_optimizer(self) -> bool:
-        """Whether it is used without another optimizer."""
+        """Whether the algorithm is a complete optimizer, used without another one."""
         return self.placement.endswith("optimizer")
 
     @property
@@ -88,7 +89,7 @@ class Case:
 
 
 def awkward(dtype=jnp.float32) -> dict[str, Any]:
-    """Return parameters with odd, empty, scalar and missing leaves."""
+    """Return parameters with odd-sized, empty, scalar and ``None`` leaves."""
     return {
         "nested": {"odd": jnp.linspace(-1, 1, 15, dtype=dtype).reshape(5, 3)},
         "scalar": jnp.asarray(0.5, dtype),
@@ -108,7 +109,7 @@ def long() -> dict[str, Any]:
 
 
 def targets(n: int) -> jax.Array:
-    """Return b_i [n]: heterogeneous, mean 1."""
+    """Return the workers' targets b_i [n], which differ and have mean 1."""
     b = jnp.arange(n, dtype=jnp.float32)
     return 1 + 0.25 * (b - b.mean())
 
@@ -141,7 +142,7 @@ class Training(NamedTuple):
     """A compiled training loop."""
 
     init: Callable
-    step: Any  # a function with attributes, as jax.jit gives it
+    step: Any  # a jitted function, with attributes such as `lower`
     specs: Any
 
 
@@ -284,7 +285,7 @@ def dtype_is_kept(case: Case, n: int) -> None:
 
 
 def promotion_may_be_strict(case: Case, n: int) -> None:
-    """It runs in float32 under ``jax_numpy_dtype_promotion="strict"``."""
+    """The algorithm runs in float32 under ``jax_numpy_dtype_promotion="strict"``."""
     with jax.numpy_dtype_promotion("strict"):
         _traced_step(case, {"a": jnp.ones((4, 3)), "b": jnp.zeros(3)}, n)
 
@@ -292,7 +293,7 @@ def promotion_may_be_strict(case: Case, n: int) -> None:
 def buffers_are_its_own(case: Case, n: int) -> None:
     """A state that was made without ``jax.jit`` can be donated with the parameters.
 
-    It shares no buffer with the parameters, and has none twice.
+    The state shares no buffer with the parameters, and no two of its leaves share one.
     """
     del n
     params = {"a": jnp.ones((4, 3)), "b": jnp.zeros(3)}

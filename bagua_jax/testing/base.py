@@ -34,7 +34,7 @@ def run_all(
 
     Args:
         subject: the thing that is checked.
-        checks: name, check and fix of each.
+        checks: for each check, its name, its function, and the suggested fix.
 
     Raises:
         AssertionError: if any fails; with its name, the reason and the fix.

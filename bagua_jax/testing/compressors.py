@@ -63,7 +63,10 @@ def zero_is_zero(compressor: Compressor) -> None:
 
 
 def errors_are_as_stated(compressor: Compressor) -> None:
-    """The mean square error is within omega or 1 - delta, without bias if so stated."""
+    """The mean squared error is within the stated bound, omega or 1 - delta.
+
+    A compressor that is declared unbiased also shows no bias.
+    """
     facts = compressor.facts
     assert not facts.unbiased or facts.delta is None, "unbiased ones state omega"
     for d in (7, 512, 5000):

@@ -27,7 +27,7 @@ def everybody_is_reached(topology: Topology) -> None:
 
 
 def pairs_are_permutations(topology: Topology) -> None:
-    """In one message no worker sends or receives twice, and all workers exist."""
+    """Within one ``Send``, no worker sends or receives twice, and all indices exist."""
     for t, step in enumerate(topology.steps):
         for send in step.sends:
             for side in zip(*send.pairs, strict=True):
@@ -64,7 +64,7 @@ def contraction_is_that_of_the_product(topology: Topology) -> None:
     values = np.sort(np.abs(np.linalg.eigvals(product)))[::-1]
     second = values[1] if topology.n > 1 else 0.0
     expected = second ** (1 / topology.period)
-    # For a radius of zero, rounding errors are large after the root.
+    # If the radius is zero, taking the root greatly amplifies rounding errors.
     assert abs(topology.contraction - expected) < 1e-6 or (
         topology.contraction == 0 and second < 1e-6
     ), f"stated {topology.contraction:.6g}, found {expected:.6g}"

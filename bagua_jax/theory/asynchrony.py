@@ -89,9 +89,9 @@ def largest_step_in_mean(n: int, shift: float, scale: float) -> float:
 def best_quorum(shift: float, scale: float) -> float:
     r"""Return the share of workers to wait for, to get gradients at the highest rate.
 
-    For many workers. To wait for one more than q takes b/(n - q) seconds. This is
-    worthwhile if it is less than the mean time per gradient so far. With the share f
-    and r = a/b:
+    The result holds for many workers. After q workers have finished, waiting for one
+    more takes b/(n - q) seconds. This is worthwhile if it is less than the mean time
+    per gradient so far. With the share f and r = a/b:
 
     .. math:: r - \ln(1 - f) = \frac{f}{1 - f}
 
@@ -216,7 +216,7 @@ class Arrivals(NamedTuple):
 
     @property
     def matrix(self) -> np.ndarray:
-        """The map of one message on the four moments, [4, 4]."""
+        """The linear map [4, 4] that one message applies to the four moments."""
         a, p = self.step, 1 / self.n
         x = np.array([1, -2 * a, a * a, 0])  # E x^2 after the message
         eye = np.eye(4)
@@ -254,7 +254,7 @@ class Arrivals(NamedTuple):
 
     @property
     def rate(self) -> float:
-        """Factor per message of the second moments, in the long run."""
+        """Long-run factor by which each message multiplies the second moments."""
         return float(np.abs(np.linalg.eigvals(self.matrix)).max())
 
     def steady(self) -> float:

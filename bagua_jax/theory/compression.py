@@ -95,7 +95,7 @@ def composed(outer: float, inner: float) -> float:
 
 
 def induced(omega: float, delta: float) -> float:
-    """Return omega of C(x) + Q(x - C(x)), for C with delta, and unbiased Q."""
+    """Return omega of C(x) + Q(x - C(x)), if C has delta and unbiased Q has omega."""
     return omega * (1 - delta)
 
 
@@ -116,9 +116,9 @@ def interval_omega(low: float, high: float) -> float:
 
 
 def subspace_contraction(singular_values: Any, rank: int) -> float:
-    r"""Return the factor per PowerSGD step of the angle to the leading subspace.
+    r"""Return how much a PowerSGD step shrinks the angle to the leading subspace.
 
-    :math:`(\sigma_{r+1}/\sigma_r)^2` on a fixed matrix.
+    On a fixed matrix the factor is :math:`(\sigma_{r+1}/\sigma_r)^2`.
 
     Args:
         singular_values: the matrix's singular values, the largest first.

@@ -23,7 +23,8 @@ class Spectrum(NamedTuple):
     r"""The modes of one normal mixing matrix, :math:`W = U \Lambda U^*`.
 
     Attributes:
-        eigenvalues: lambda [n], that of the mean first; real for symmetric W.
+        eigenvalues: lambda [n]; the first belongs to the mean mode. They are real if W
+            is symmetric.
         basis: U [n, n], unitary; column 0 is :math:`1/\sqrt n`.
         even: whether the projector on each eigenspace has a constant diagonal, as on
             circulant and other vertex-transitive graphs. Independent noise of any
@@ -83,7 +84,8 @@ def spectrum(topology: Topology, step: int = 0) -> Spectrum:
         basis = np.exp(2j * np.pi * np.outer(range(n), range(n)) / n) / np.sqrt(n)
         values = np.fft.fft(w[:, 0])
     elif np.allclose(w, w.T):
-        # Adding J raises the eigenvalue of the mean to 2, so that it comes first.
+        # Adding J = 11'/n raises the eigenvalue of the mean to 2, so that it comes
+        # first.
         values, basis = np.linalg.eigh(w + 1 / n)
         values, basis = values[::-1].copy(), basis[:, ::-1]
         values[0] -= 1
@@ -116,7 +118,7 @@ def _has_even_eigenspaces(values: np.ndarray, basis: np.ndarray) -> bool:
 
 
 def consensus_energy_factor(matrices: np.ndarray) -> float:
-    r"""Return the worst-case mean-square factor of disagreement, for a random W.
+    r"""Return the worst-case factor by which a random W shrinks squared disagreement.
 
     :math:`\lambda_{\max}(E[W^\top W] - J)`, where W is drawn in each step from the
     given matrices with equal probabilities.
@@ -135,7 +137,9 @@ def consensus_energy_factor(matrices: np.ndarray) -> float:
 
 
 def random_matching_energy_factor(n: int) -> float:
-    """Return the factor of disagreement energy if random pairs of all workers average.
+    """Return the factor by which a random matching shrinks squared disagreement.
+
+    All workers form random pairs, and each pair averages.
 
     A pair is matched with probability 1/(n-1), and W'W = W, so that E[W'W] = I/2 +
     (11' - I)/(2 (n-1)).
@@ -152,7 +156,9 @@ def random_matching_energy_factor(n: int) -> float:
 
 
 def pair_energy_factor(n: int) -> float:
-    """Return the factor of disagreement energy if one random pair averages (AD-PSGD).
+    """Return the factor by which one random pair shrinks squared disagreement.
+
+    The two workers of the pair average their models, as in AD-PSGD.
 
     Args:
         n: number of workers, at least 2.

@@ -15,8 +15,9 @@ vectors. The roots of a mode's polynomial are the eigenvalues of A.
 
 Arguments that many functions share:
 
-- ``n``: number of workers, if they average over all; ``eigenvalues``: those of W, for
-  gossip, with that of the mean first;
+- ``n``: number of workers, for algorithms that average over all workers;
+  ``eigenvalues``: for gossip, the eigenvalues of W, starting with that of the mean
+  mode;
 - ``curvature``: h;
 - ``learning_rate``: gamma of SGD; ``momentum``: its heavy-ball momentum beta;
 - ``message``: the compressor; ``common``: whether all workers draw the same mask;
@@ -120,7 +121,7 @@ class Modes(NamedTuple):
 
     @property
     def rate(self) -> float:
-        """Factor per step of the expected state's distance to its fixed point."""
+        """Factor by which a step shrinks the expected state's distance to its limit."""
         return float(np.abs(self.poles).max(initial=0.0)) ** (1 / self.steps)
 
     @property
@@ -140,7 +141,7 @@ class Modes(NamedTuple):
         )
 
     def without_mean(self) -> "Modes":
-        """Remove the mean if the algorithm conserves it: the pole at 1 of mode 0.
+        """Project out the conserved mean, that is, the pole at 1 of mode 0.
 
         Raises:
             ValueError: if the mean is not conserved, as with gradients; or if it is
@@ -174,7 +175,7 @@ class Modes(NamedTuple):
         """Return the expected state in the limit, [m, b, ...].
 
         Args:
-            offsets: b_k [m, ...], the workers' targets in modes.
+            offsets: b_k [m, ...], the workers' targets in the basis of the modes.
         """
         offsets = np.asarray(offsets)
         identity = np.eye(self.transition.shape[-1])
@@ -351,7 +352,7 @@ def _reachable_projector(a: np.ndarray, inputs: np.ndarray) -> np.ndarray:
 
 
 def largest_stable(is_stable: Callable[[float], bool], upper: float) -> float:
-    """Return the smallest positive parameter that is not stable.
+    """Return the stability threshold: the smallest unstable value of a parameter.
 
     Args:
         is_stable: a function of the parameter.
@@ -576,7 +577,7 @@ def decentralized(
 def d2(
     eigenvalues: Any, curvature: float, learning_rate: float, *, momentum: float = 0.0
 ) -> Modes:
-    """Model D2: W times the extrapolated models.
+    """Model D2, which mixes the extrapolated models with W.
 
     Example:
         >>> d2([1.0, 0.5], 1.0, 0.5).polynomials[1].round(6).tolist()
@@ -743,7 +744,8 @@ def deep_squeeze(
 def quantized_gossip(eigenvalues: Any) -> Modes:
     """Model gossip of models with an additive error e: x' = W (x + e).
 
-    The noise of the result is e, with any variance. The mean does a random walk.
+    In the returned modes, the noise input stands for e and may have any variance. The
+    mean does a random walk.
     """
 
     def step(ops, x):

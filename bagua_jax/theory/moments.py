@@ -224,9 +224,10 @@ def _arnoldi(apply: Callable, start: np.ndarray, size: int):
 
 
 def _spectral_radius(apply: Callable, start: np.ndarray, size: int = 40) -> float:
-    """Return the spectral radius of an operator that keeps matrices positive.
+    """Return the spectral radius of an operator that preserves positive definiteness.
 
-    By Perron and Frobenius it is a real eigenvalue with a positive eigenvector.
+    By the Perron-Frobenius theorem, the radius is a real eigenvalue with a positive
+    eigenvector.
     """
     found, previous = 0.0, math.inf
     for _ in range(50):
@@ -287,8 +288,9 @@ class ModeMoments(NamedTuple):
 
     The variance of a worker's compression error is v times the energy of its message.
     If workers draw different masks, and the eigenspaces of W are even (see
-    :class:`~bagua_jax.theory.mixing.Spectrum`), every mode gets the mean energy
-    :math:`\tfrac1n \sum_k E|z_k|^2`. If they share one mask, every mode gets its own.
+    :class:`~bagua_jax.theory.mixing.Spectrum`), the error in every mode is proportional
+    to the mean energy :math:`\tfrac1n \sum_k E|z_k|^2`. If they share one mask, the
+    error in each mode is proportional to that mode's own energy.
 
     Attributes:
         modes: the systems of all n modes.
@@ -338,7 +340,7 @@ class ModeMoments(NamedTuple):
 
     @property
     def rate(self) -> float:
-        """Mean-square factor per optimizer step."""
+        """Long-run factor by which each optimizer step multiplies the squared error."""
         modes = self.modes
         slowest = float(np.abs(modes.poles).max(initial=0.0)) ** 2
         v = modes.message.variance
@@ -381,7 +383,7 @@ class ModeMoments(NamedTuple):
     def largest_variance(self) -> float:
         """Return the smallest v for which second moments diverge.
 
-        For unbiased compressors, if workers draw different masks.
+        This holds for unbiased compressors, if workers draw different masks.
         """
         return 1 / self._error_gain(1.0)
 
@@ -524,8 +526,9 @@ def dcd_largest_variance(eigenvalues: np.ndarray) -> float:
 def choco_largest_consensus_step(eigenvalues: np.ndarray, keep: float) -> float:
     r"""Return the smallest consensus step for which CHOCO-gossip diverges.
 
-    Without gradients. Each element of a message is kept with probability q, and not
-    scaled. With :math:`a_k = \gamma_c (1 - \lambda_k)` it is stable if and only if
+    The result is for pure gossip, without gradients. Each element of a message is kept
+    with probability q, and not scaled. With :math:`a_k = \gamma_c (1 - \lambda_k)` it
+    is stable if and only if
 
     .. math:: \frac{1 - q}{q} \cdot \frac1n \sum_k
               \frac{2 q + (2 + q)\, a_k}{4 - 2 q - q\, a_k} < 1,

@@ -33,14 +33,14 @@ class Prediction(NamedTuple):
         rate: factor per step of :math:`E\|x - x^\star\|^2`, in the long run; at least 1
             if it diverges.
         floor: limit of :math:`\tfrac1n \sum_i E\|x_i - x^\star\|^2`; infinite if it
-            diverges. For local methods right after an average; on a graph that changes
-            with time, at the end of its period.
+            diverges. For local methods it is the value right after an average; on a
+            graph that changes with time, the value at the end of the period.
         consensus: the part of the floor that is
             :math:`\tfrac1n \sum_i E\|x_i - \bar x\|^2`.
         largest_learning_rate: the largest rate that is stable in mean square.
         bytes_per_step: bytes that a worker sends per step, on average.
-        steps_to_target: steps until the error is at most the target; infinite if it
-            never is; ``None`` without a target.
+        steps_to_target: steps until the error is at most the target; infinite if the
+            target is never reached; ``None`` without a target.
         bytes_to_target: bytes that a worker sends in these steps.
     """
 
@@ -256,7 +256,10 @@ def _broadcast_pairs(
 
 
 def _stack_results(results: list[Any], shape: tuple[int, ...]) -> Any:
-    """Join named tuples of numbers into one of arrays; a single one stays as it is."""
+    """Stack named tuples of numbers into one named tuple of arrays with this shape.
+
+    If the shape is ``()``, the only result is returned unchanged.
+    """
     if not shape:
         return results[0]
     fields = zip(*results, strict=True)

@@ -168,7 +168,7 @@ def logistic_gradient(
         features: a [m, d].
         labels: y [m], -1 or 1.
         l2: lambda of the term :math:`\tfrac\lambda2 \|w\|^2`.
-        xp: ``numpy`` or ``jax.numpy``, as the arrays.
+        xp: ``numpy`` or ``jax.numpy``, to match the arrays.
 
     Returns:
         [d].
@@ -219,7 +219,7 @@ class Logistic(NamedTuple):
             tolerance: limit for the gradient's largest element.
 
         Raises:
-            RuntimeError: if it is not reached in 50 steps.
+            RuntimeError: if the tolerance is not reached in 50 steps.
         """
         w = np.zeros(self.features.shape[1])
         for _ in range(50):

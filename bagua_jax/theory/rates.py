@@ -73,7 +73,7 @@ class Bound(NamedTuple):
 def gradient_descent_rate(
     learning_rate: float, smoothness: float, strong_convexity: float
 ) -> Bound:
-    r"""Return the factor per step of :math:`\|x - x^\star\|` in gradient descent.
+    r"""Return the factor by which a gradient step shrinks :math:`\|x - x^\star\|`.
 
     It is :math:`\max(|1 - \gamma \mu|, |1 - \gamma L|)`, and some quadratics reach it.
 
@@ -135,7 +135,7 @@ def qsgd_omega(d: int, levels: int) -> Bound:
         "E|C(x) - x|^2 / |x|^2",
         "L2 norm, s levels",
         "Alistarh et al., QSGD, 2017",
-        confirmed=True,  # the sharp constant, which is derived here, is below it
+        confirmed=True,  # our derived sharp constant is below this bound
     )
 
 
@@ -173,7 +173,7 @@ def diana_learning_rate(smoothness: float, omega: float, n: int) -> Bound:
 
 
 def diana_rate(learning_rate: float, strong_convexity: float, alpha: float) -> Bound:
-    r"""Bound DIANA's factor per step: :math:`\max(1 - \gamma \mu, 1 - \alpha/2)`.
+    r"""Bound DIANA's convergence factor: :math:`\max(1 - \gamma \mu, 1 - \alpha/2)`.
 
     ``alpha``: step of the shifts.
     """
@@ -193,7 +193,7 @@ def marina_learning_rate(
 
     :math:`1/(L (1 + \sqrt{(1 - p) \omega / (p n)}))`.
 
-    ``probability``: p of a dense step.
+    ``probability``: p, the probability of a dense step.
     """
     root = math.sqrt((1 - probability) * omega / (probability * n))
     return Bound(
@@ -257,7 +257,7 @@ def ef21_learning_rate(
 
 
 def ef21_rate(learning_rate: float, strong_convexity: float) -> Bound:
-    r"""Bound EF21's factor per step: :math:`1 - \gamma \mu`.
+    r"""Bound EF21's convergence factor per step: :math:`1 - \gamma \mu`.
 
     It is the factor of :math:`f - f^\star + \tfrac\gamma\theta \tfrac1n \sum_i \|g_i -
     \nabla f_i\|^2`, in every step if the compressor is deterministic.
@@ -302,7 +302,7 @@ def choco_consensus_step(gap: float, farthest: float, delta: float) -> Bound:
 
 
 def choco_energy_rate(gap: float, delta: float) -> Bound:
-    r"""Bound CHOCO's factor of the energy per step: :math:`1 - \rho^2 \delta/82`."""
+    r"""Bound CHOCO's energy decay factor per step: :math:`1 - \rho^2 \delta/82`."""
     return Bound(
         1 - gap**2 * delta / 82,
         "factor per step of E|x - mean|^2 + E|x - x_hat|^2",
@@ -335,7 +335,8 @@ def ecd_error_variance(variance: float, t: int) -> Bound:
     derived from the recursion. The paper's :math:`\tilde\sigma^2/t` is defined
     differently.
 
-    ``variance``: v, of a message's element. ``t``: step, at least 2.
+    ``variance``: v, the error variance of one element of a message. ``t``: step, at
+    least 2.
     """
     return Bound(
         4 * variance / t,

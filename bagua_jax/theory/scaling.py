@@ -1,8 +1,9 @@
-r"""Choose the number of workers that minimizes steps to the goal x seconds per step.
+r"""Choose the number of workers that reaches a goal in the shortest time.
 
-More workers average more gradients per step, so fewer steps are needed, until curvature
-and not noise limits them. But steps take longer, because workers wait for and exchange
-with more others. The number of steps is exact on quadratics (:class:`NoisyQuadratic`);
+The time is the number of steps times the seconds per step. More workers average more
+gradients per step, so fewer steps are needed, until curvature instead of noise limits
+progress. But each step takes longer, because there are more workers to wait for and to
+communicate with. The number of steps is exact on quadratics (:class:`NoisyQuadratic`);
 otherwise it follows from the gradient noise scale (:func:`noise_scale`,
 :func:`steps_by_noise_scale`).
 """
@@ -71,7 +72,7 @@ class NoisyQuadratic(NamedTuple):
         return high
 
     def best_step(self, target: float, n: int = 1) -> tuple[float, float]:
-        """Return the fewest steps to a loss, and the learning rate for them."""
+        """Return the fewest steps to a target loss, and the best learning rate."""
         largest = 2 / np.max(self.curvature)
         rates = (largest * np.geomspace(1e-4, 0.999, 200)).tolist()
         return min((self.steps_to(target, rate, n), rate) for rate in rates)

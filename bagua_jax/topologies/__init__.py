@@ -93,7 +93,7 @@ def require_known(topology: str | Topology, caller: str) -> None:
 
 
 def resolve(topology: str | Topology, n: int, caller: str) -> Topology:
-    """Build a topology named by a string for n workers; check one that is given.
+    """Build a topology for n workers from its name, or validate a given ``Topology``.
 
     Args:
         topology: a name in ``REGISTRY``, or a ``Topology``.

@@ -11,7 +11,7 @@ import numpy as np
 
 __all__ = ["MixingStep", "Send", "Topology"]
 
-MAX_MESSAGES = 2**20  # per period; to list them takes 1 s and 200 MB
+MAX_MESSAGES = 2**20  # per period; listing this many takes 1 s and 200 MB
 TOLERANCE = 1e-12  # for sums of weights in float64, and for exact averaging
 
 
@@ -34,8 +34,8 @@ class MixingStep(NamedTuple):
 
     Attributes:
         self_weights: ``self_weights[i]`` = w_ii.
-        sends: the permutations, one for each round of messages. If every worker is in
-            all of them, their number is also that of the messages that a worker sends.
+        sends: the permutations, one for each round of messages. If every worker takes
+            part in every round, each worker sends ``len(sends)`` messages.
     """
 
     self_weights: tuple[float, ...]
@@ -43,7 +43,7 @@ class MixingStep(NamedTuple):
 
     @property
     def is_mean(self) -> bool:
-        """Whether it is the exact mean over all workers, like an all-reduce."""
+        """Whether this step is the exact mean over all workers, like an all-reduce."""
         n = len(self.self_weights)
         weights = [self.self_weights, *(send.weights for send in self.sends)]
         if n == 1:
@@ -56,9 +56,9 @@ class MixingStep(NamedTuple):
 class Topology(NamedTuple):
     """The communication graph and its weights, for each step of a period.
 
-    Rows of W belong to receivers, columns to senders. Equal workers stay equal if rows
-    sum to 1; the sum over workers is preserved if columns sum to 1. Plain mixing needs
-    both (``doubly_stochastic``); push-sum needs the columns only.
+    Rows of W belong to receivers, columns to senders. Workers with equal values stay
+    equal if rows sum to 1; the sum over workers is preserved if columns sum to 1. Plain
+    mixing needs both (``doubly_stochastic``); push-sum needs the columns only.
 
     Attributes:
         name: as in ``topologies.REGISTRY``.
@@ -76,7 +76,7 @@ class Topology(NamedTuple):
         return len(self.steps)
 
     def mixing_matrix(self, step: int = 0) -> np.ndarray:
-        """Matrix W [n, n] float64 of one step; i weights the message of j by W_ij."""
+        """Return one step's W, [n, n] float64; W_ij is i's weight for j's message."""
         mixing = self.steps[step % self.period]
         w = np.diag(np.asarray(mixing.self_weights))
         for send in mixing.sends:
@@ -115,8 +115,8 @@ class Topology(NamedTuple):
     def steps_to(self, eps: float) -> float:
         """Return how many steps reduce any distance to the mean to eps times its value.
 
-        The smallest k with ``||W_{k-1} ... W_1 W_0 - J||_2 <= eps``. For graphs that
-        average exactly, eps = 0 returns the number of steps until then.
+        The result is the smallest k with ``||W_{k-1} ... W_1 W_0 - J||_2 <= eps``. For
+        graphs that average exactly, eps = 0 returns the number of steps until then.
 
         Args:
             eps: in [0, 1).
@@ -212,7 +212,7 @@ def _contraction(topology: Topology) -> float:
         product = _denoised_matmul(factor, product)
         if not product.any():
             return 0.0
-        scale = np.linalg.norm(product)  # long periods would underflow
+        scale = np.linalg.norm(product)  # rescale, or long periods would underflow
         product, log_scale = product / scale, log_scale + math.log(scale)
     power = product
     for _ in range(len(power).bit_length()):
@@ -227,7 +227,10 @@ def _contraction(topology: Topology) -> float:
 
 @lru_cache(maxsize=256)
 def _steps_to(topology: Topology, eps: float) -> float:
-    """Search the powers of one period by doubling: the norm never grows with k."""
+    """Find the number of steps by binary search over powers of one period's matrix.
+
+    This works because the norm never grows with the number of steps.
+    """
     n, period = topology.n, topology.period
     if n == 1:
         return 0
@@ -371,7 +374,7 @@ def _colour_edges(links: Iterable[tuple[int, int]]) -> list[list[tuple[int, int]
 
     A link takes a colour that is free at both ends. If there is none, let a be free at
     its source and b at its destination. Swapping both colours on the path that starts
-    at the destination with a, b, a, ... makes a free at both ends.
+    at the destination with a, b, a, ... makes colour a free at both ends.
     """
     outgoing = defaultdict(dict)  # outgoing[source][colour] = destination
     incoming = defaultdict(dict)  # incoming[destination][colour] = source
@@ -429,7 +432,7 @@ def require_few(name: str, messages: int) -> None:
     """Raise if a period has too many messages to list them.
 
     Raises:
-        ValueError: naming the topology and their number.
+        ValueError: the message names the topology and its number of messages.
     """
     if messages > MAX_MESSAGES:
         raise ValueError(

@@ -37,7 +37,8 @@ def load(path: str | Path) -> Topology:
       :func:`from_edges`;
     - a mixing matrix, whose rows and columns sum to 1: :func:`from_matrix`;
     - a list of edges, one per line: two workers, and optionally the weight of the edge.
-      With a header of ``source``, ``target`` and ``weight`` columns have any order;
+      If a header names ``source``, ``target`` and ``weight``, the columns may be in any
+      order;
     - GraphML, GEXF, GML or Pajek, if networkx is installed: :func:`from_networkx`.
 
     Worker i is the i-th name in sorted order, where 10 comes after 9; in a matrix it is

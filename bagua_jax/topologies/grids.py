@@ -19,7 +19,7 @@ def torus(n: int, shape: tuple[int, int] | None = None) -> Topology:
 
     Args:
         n: number of workers: a product a b of two factors of at least 2.
-        shape: (a, b); by default the a <= b nearest to a square.
+        shape: (a, b); by default the shape with a <= b that is nearest to a square.
 
     Returns:
         A symmetric topology of period 1; every worker sends four messages. On a side of

@@ -29,8 +29,11 @@ __all__ = [
 
 _CHUNK_ROWS = 256  # matrix rows that are processed together
 _MAX_DRAWS = 1000  # attempts to draw a connected graph
-_MAX_DRAWN_ENTRIES = 2**26  # limits n^2 times attempts, but ten are always allowed
-_MAX_EXPECTED_ISOLATED = 14.0  # isolated workers; then P(connected) is about e^-14
+# Limit on n^2 times the number of attempts. Ten attempts are always allowed.
+_MAX_DRAWN_ENTRIES = 2**26
+# No graph is drawn if this many isolated workers are expected, because the probability
+# of a connected graph is then about e^-14.
+_MAX_EXPECTED_ISOLATED = 14.0
 
 
 def from_edges(n: int, edges: Iterable[Any], *, name: str = "from_edges") -> Topology:
@@ -181,14 +184,16 @@ def path(n: int) -> Topology:
     .. math:: x_i' = \tfrac13 (x_{i-1} + x_i + x_{i+1}), \quad
               x_0' = \tfrac13 (2 x_0 + x_1)
 
-    and likewise at the other end: Metropolis weights. Two workers average.
+    and likewise at the other end. These are the Metropolis weights. With n = 2 both
+    workers get the mean.
 
     Args:
         n: number of workers, at least 1.
 
     Returns:
-        A symmetric topology of period 1; every worker sends two messages, those at the
-        ends one, in two rounds. Eigenvalues: (1 + 2 cos(pi k / n)) / 3 for n > 2.
+        A symmetric topology of period 1; in two rounds, inner workers send two messages
+        and the workers at the ends send one. Eigenvalues: (1 + 2 cos(pi k / n)) / 3 for
+        n > 2.
 
     Raises:
         ValueError: if n < 1.
@@ -204,8 +209,8 @@ def path(n: int) -> Topology:
 def binary_tree(n: int) -> Topology:
     r"""Mix with the parent :math:`\lfloor (i-1)/2 \rfloor` and the two children.
 
-    Metropolis weights: 1/4 on edges with an end of three neighbours, 1/3 or 1/2 on
-    others.
+    Metropolis weights: 1/4 on edges that touch a worker with three neighbours, 1/3 or
+    1/2 on other edges.
 
     Args:
         n: number of workers, at least 1; they fill the tree row by row from the root,
@@ -229,8 +234,8 @@ def binary_tree(n: int) -> Topology:
 def erdos_renyi(n: int, p: float | None = None, seed: int = 0) -> Topology:
     r"""Mix over a random graph G(n, p), which has each edge with probability p.
 
-    The graph is drawn on the host when the function is called, until it is connected.
-    It has Metropolis-Hastings weights, as in :func:`from_edges`.
+    The graph is drawn on the host when the function is called, and is redrawn until it
+    is connected. It has Metropolis-Hastings weights, as in :func:`from_edges`.
 
     Args:
         n: number of workers, at least 1.

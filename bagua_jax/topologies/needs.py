@@ -1,4 +1,4 @@
-"""Checks of the graphs that algorithms can use, shared with ``theory``."""
+"""Check that a graph suits an algorithm; ``theory`` uses the same checks."""
 
 from collections.abc import Callable, Mapping
 
@@ -96,4 +96,4 @@ NEEDS: Mapping[str, Callable[[Topology, str], None]] = {
     "noloco": require_doubly_stochastic,
     "stochastic_gradient_push": require_column_stochastic,
 }
-"""Checks for algorithms that ``theory.predict`` covers; others accept every graph."""
+"""Graph check of each algorithm that ``theory.predict`` covers, if it needs one."""

@@ -1,4 +1,4 @@
-"""Find the axis of each value in a traced program that holds the batch.
+"""Find the batch axis of each value in a traced program.
 
 :mod:`bagua_jax.training.global_view` divides this axis among the workers. A wrong guess
 costs time, but the gradient stays right.
@@ -34,7 +34,7 @@ LOST = -1
 PARAMS = -2
 """The value depends on parameters alone."""
 
-_GENERATORS = ("random_bits", "rng_bit_generator", "iota")  # of noise or labels
+_GENERATORS = ("random_bits", "rng_bit_generator", "iota")  # create noise or labels
 
 _PRODUCTS = ("dot_general", "conv_general_dilated", "gather")
 
@@ -55,10 +55,11 @@ def of_array(x: Any, batch: int | None) -> Axis:
 def guess_size(
     jaxpr: Any, consts: Sequence[Any], is_data: Sequence[bool], n: int
 ) -> int | None:
-    """Guess the number of rows: a leading length of data or noise that n divides.
+    """Guess the batch size from the leading dimensions of data and random noise.
 
-    Data may also hold weights, such as those of a teacher model. So the best guess is
-    the length that most products keep as an axis, and then the most frequent one.
+    Only lengths that n divides are candidates. The data may also hold weights, such as
+    those of a teacher model. So the best guess is the length that the most products
+    keep as an output axis; ties go to the most frequent length.
 
     Args:
         jaxpr: the jaxpr of the loss; its inputs are the parameters.
@@ -96,7 +97,8 @@ def follow(
         eqn: the equation.
         axes: batch axis of each input.
         batch: number of rows B; ``None`` if unknown.
-        kept: a list to which products are added whose output keeps the batch axis.
+        kept: if given, each product whose output keeps the batch axis is appended to
+            this list.
 
     Returns:
         The axis of each output.
@@ -223,8 +225,8 @@ def follow_product(eqn: Any, i: int, k: int) -> tuple[int | None, int] | None:
 
     Args:
         eqn: the equation.
-        i: index of the input with rows.
-        k: their axis.
+        i: index of the input that has the batch axis.
+        k: the batch axis of that input.
 
     Returns:
         The axis of the other input that is paired with the rows (``None`` if there is
@@ -271,7 +273,7 @@ def sums_rows(eqn: Any, rows: Sequence[tuple[int, int]]) -> bool:
 
 
 def longest_axis(eqn: Any, i: int, n: int) -> int | None:
-    """Return the longest axis of a product's input that n workers can divide."""
+    """Return the longest free axis of a product's input whose length n divides."""
     if eqn.primitive.name != "dot_general":
         return None
     contracted, batched = eqn.params["dimension_numbers"]

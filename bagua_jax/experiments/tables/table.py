@@ -12,8 +12,8 @@ from rich.text import Text
 
 __all__ = ["Table"]
 
-_GAP = 2  # blanks between columns
-_NAME_WIDTH = 12  # names are folded to this width if the other columns need the room
+_GAP = 2  # spaces between columns
+_NAME_WIDTH = 12  # names wrap at this width if the other columns need the room
 _TEXT_WIDTH = 30  # smallest width of a column of text
 
 
@@ -25,12 +25,13 @@ class Table:
 
     Args:
         headers: headers of the columns.
-        rows: cells as plain text (no markup), or styled. Missing last cells are empty.
+        rows: the cells of each row, as plain text (no markup) or as styled ``Text``.
+            Short rows are padded with empty cells.
         title: printed above the table.
         keys: number of leading columns that identify a row.
         words: headers of columns with text.
-        left: headers of further columns that are aligned to the left, as names and text
-            are; others are aligned to the right.
+        left: headers of additional left-aligned columns. Key columns and text columns
+            are always left-aligned; all other columns are right-aligned.
         optional: headers of columns that are left out, in this order, until each row
             fits on one line. A note names them.
 
@@ -70,7 +71,7 @@ class Table:
     def __rich_console__(
         self, console: Console, options: ConsoleOptions
     ) -> RenderResult:
-        """Yield the title, and the table or the list."""
+        """Yield the title, then the rows: as a table if it fits, else as a list."""
         if hidden := self._hidden_columns(options.max_width):
             kept = [i for i, header in enumerate(self.headers) if header not in hidden]
             yield Table(

@@ -93,7 +93,7 @@ def _target_cells(scored: Scored) -> list[str]:
 
 
 def facts(row: Row) -> dict[str, Any]:
-    """Return the numbers of a row, for JSON."""
+    """Return the results of one candidate as a dict for JSON output."""
     own, scored, scale = row
     found: dict[str, Any] = {
         "algorithm": own.run.label,
@@ -118,7 +118,7 @@ def draw(
     title: str,
     path: Path,
 ) -> None:
-    """Plot bytes against time per step for all candidates, and the trials' curves.
+    """Plot each candidate's bytes and time per step, and the trials' learning curves.
 
     Args:
         tried: all candidates.
@@ -158,7 +158,7 @@ def draw(
         if times.max() > 5 * times.min():
             left.set_xscale("log")
         if sizes.max() > 5 * sizes.min():
-            left.set_yscale("symlog", linthresh=1e3)  # one worker sends nothing
+            left.set_yscale("symlog", linthresh=1e3)  # a lone worker sends 0 bytes
         left.yaxis.set_major_formatter(lambda value, _: human_bytes(value))
         left.legend(fontsize=8)
         if finalists:

@@ -90,7 +90,7 @@ def table(rows: Sequence[Sent], place: Place) -> Table:
 
 
 def facts(rows: Sequence[Sent], place: Place) -> list[dict[str, Any]]:
-    """Return all numbers of the rows for JSON, with each collective."""
+    """Return the rows as dicts for JSON output, including every collective."""
 
     def to_json(counted: wire.WireCount) -> dict[str, Any]:
         found: dict[str, Any] = {

@@ -109,7 +109,7 @@ def load(name: str) -> Task:
     Args:
         name: a key of ``TASKS``, or ``package.module:attribute`` for a custom task. The
             working directory is searched last. Arguments of the function may follow in
-            brackets: ``language(text=books/*.txt, layers=4)``.
+            parentheses: ``language(text=books/*.txt, layers=4)``.
 
     Raises:
         ConfigError: if the task does not exist or does not take the arguments.

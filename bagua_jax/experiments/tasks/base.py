@@ -1,4 +1,4 @@
-"""The type of a task, and initial parameters."""
+"""The ``Task`` type, and a function that initializes parameters."""
 
 import math
 from collections.abc import Callable
@@ -20,8 +20,8 @@ class Task(NamedTuple):
     Attributes:
         title: shown in plots and tables.
         init: ``key -> params``, a tree of floating arrays.
-        loss: ``(params, batch) -> []`` scalar, a mean over the batch; ``batch`` is the
-            tree of ``Data.train`` with one worker's samples of a step.
+        loss: ``(params, batch) -> []`` scalar, a mean over the batch; ``batch`` has the
+            structure of ``Data.train`` and holds one worker's samples for one step.
         data: ``(seed, workers) -> Data``; most tasks ignore the number of workers.
         evaluate: ``(params, test) -> {name: [] scalar}``, jit-compiled; ``test`` is
             ``Data.test``. Tables show the first metric.
@@ -58,7 +58,8 @@ class Task(NamedTuple):
 def normal_init(key: jax.Array, shapes: Any, *, gain: float) -> Any:
     """Draw kernels from N(0, gain / fan-in); biases are zero.
 
-    All kernels come from one draw, because each draw costs a second of compilation.
+    All kernels come from a single random draw, because each draw takes a second to
+    compile.
 
     Args:
         key: PRNG key.

@@ -1,4 +1,4 @@
-"""Custom text as tokens: bytes, or tokens of a Hugging Face tokenizer."""
+"""Read custom text and tokenize it, as bytes or with a Hugging Face tokenizer."""
 
 import glob
 import os
@@ -14,7 +14,7 @@ from bagua_jax.experiments.config.messages import ConfigError, quote
 __all__ = ["MAX_BYTES", "Corpus", "read_corpus"]
 
 MAX_BYTES = 512 * 2**20
-"""Largest size of all files together, in UTF-8."""
+"""Maximum total size of all text files, in UTF-8 bytes."""
 _NUM_SECTIONS = 1_000
 _MIN_SAMPLES = 20
 _BATCH_CHARACTERS = 2**20  # approximate size of each piece that is tokenized
@@ -25,9 +25,9 @@ class Corpus(NamedTuple):
 
     Attributes:
         sections: tokens of each section.
-        labels: labels of each section, for ``sharding: label``.
+        labels: the label of each section, for ``sharding: label``.
         vocabulary: number of different tokens.
-        bytes_per_token: mean size in UTF-8.
+        bytes_per_token: mean size of a token, in UTF-8 bytes.
     """
 
     sections: Sequence[np.ndarray]

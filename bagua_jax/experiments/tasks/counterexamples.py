@@ -1,4 +1,4 @@
-"""Small problems on which signs, top-1 or plain means fail without a correction."""
+"""Small problems on which plain sign compression, top-1 or averaging fails."""
 
 import jax
 import jax.numpy as jnp
@@ -53,7 +53,8 @@ def sign_counterexamples() -> Task:
     r"""Three problems that the sign of the gradient cannot solve.
 
     - ``linear_loss``: x/4, whose gradient is 4 in one of four steps and -1 in the other
-      three. Signs ignore the sizes and move x up by half the step size per step.
+      three. Sign descent ignores the magnitudes and moves x up by half the step size
+      per step.
     - ``kink_loss``: :math:`\tfrac12 |x_1 + x_2| + |x_1 - x_2|` from (1, 1). The second
       term decides the signs, so :math:`x_1 + x_2` stays 2 and the loss at least 1. The
       slope at a kink is +1.

@@ -25,8 +25,9 @@ class Data(NamedTuple):
     Attributes:
         train: tree of numpy arrays with N samples along the leading axis.
         labels: [N] int, for ``sharding: label``.
-        test: any tree; the argument of ``evaluate``.
-        lengths: [N] size of each sample, if it differs; for ``sharding: balanced``.
+        test: any tree; it is passed to the task's ``evaluate``.
+        lengths: [N] length of each sample, if the lengths differ; for
+            ``sharding: balanced``.
     """
 
     train: Any
@@ -84,8 +85,8 @@ def shard(labels: np.ndarray, workers: int, sharding: str, seed: int) -> np.ndar
         sharding: ``"iid"`` assigns at random. ``"label"`` sorts by label and splits
             into equal parts, so that a worker sees about 1/n of the classes.
             ``"dirichlet(alpha)"`` draws label shares p ~ Dirichlet(alpha q) for each
-            worker, where q are the shares in all samples, and follows them until a
-            label is used up.
+            worker, where q are the shares in all samples, and assigns samples in these
+            proportions as long as each label has samples left.
         seed: seed of the draw.
 
     Returns:
@@ -123,8 +124,8 @@ def _dirichlet_shards(
     size = len(order) // workers
     members = np.empty((workers, size), order.dtype)
     for worker in range(workers):
-        # Normalized gamma draws are a Dirichlet draw. 1e-300 keeps their sum above
-        # zero.
+        # Normalized gamma draws are a Dirichlet draw. Adding 1e-300 keeps their sum
+        # above zero.
         shares = rng.gamma(alpha * counts / counts.sum()) + 1e-300
         taken: list[np.ndarray] = []
         while missing := size - sum(map(len, taken)):

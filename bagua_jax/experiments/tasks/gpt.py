@@ -26,8 +26,8 @@ def recomputed(
 class GPT(NamedTuple):
     """Sizes of a decoder-only transformer; its functions are pure.
 
-    Each matrix of all layers is one leaf [layers, in, out], so that only one layer is
-    compiled, however many there are.
+    Each kind of weight matrix is stacked over the layers into one leaf
+    [layers, in, out], so that only one layer is compiled, regardless of the depth.
 
     Attributes:
         vocabulary: number of different tokens.

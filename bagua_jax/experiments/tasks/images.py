@@ -1,4 +1,4 @@
-"""Images of digits: small classifiers, on data that come with the package."""
+"""Small classifiers for images of digits; the data ship with the package."""
 
 from importlib import resources
 from typing import Literal
@@ -32,7 +32,7 @@ def read_images(name: Literal["digits", "mnist5k"]) -> tuple[np.ndarray, np.ndar
 
 
 def _image_task(title: str, network: networks.Network, read) -> Task:
-    """Make a task of a network that returns logits: cross entropy and accuracy."""
+    """Make a classification task, with cross-entropy loss, from a logits network."""
 
     def init(key):
         return normal_init(key, network.shapes, gain=2)
@@ -103,7 +103,7 @@ def digits() -> Task:
         images, labels = read_images("digits")
         return (images.reshape(-1, 64) / 16).astype(np.float32), labels
 
-    shapes = networks.shapes_of(  # in stored runs the output layer has number 0
+    shapes = networks.shapes_of(  # Dense_0 is the output layer, as in saved runs
         Dense_0={"kernel": (64, 10), "bias": (10,)},
         Dense_1={"kernel": (64, 64), "bias": (64,)},
     )

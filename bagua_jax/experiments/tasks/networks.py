@@ -1,4 +1,4 @@
-"""Small networks as pure functions, with the parameter names that flax gives.
+"""Small networks as pure functions, with the same parameter names as in flax.
 
 Earlier versions used flax modules; these names keep their checkpoints and runs valid.
 """
@@ -18,7 +18,7 @@ Params = Mapping[str, Any]
 
 
 class Network:
-    """A network with the two methods that flax modules have.
+    """A network with ``init`` and ``apply`` methods, like a flax module.
 
     Args:
         shapes: tree of ``jax.ShapeDtypeStruct``, one for each parameter.
@@ -39,7 +39,7 @@ class Network:
 
 
 def shapes_of(**layers: Mapping[str, tuple[int, ...]] | tuple[int, ...]) -> Params:
-    """Return the float32 parameters of layers from their shapes.
+    """Convert the shapes of each layer's parameters to float32 ``ShapeDtypeStruct``.
 
     >>> shapes_of(Dense_0={"kernel": (3, 2)})
     {'Dense_0': {'kernel': ShapeDtypeStruct(shape=(3, 2), dtype=float32)}}

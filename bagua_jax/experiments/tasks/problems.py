@@ -90,7 +90,8 @@ def breast_cancer() -> Task:
     Logistic regression with l2 = 1/569 and no bias. ``sharding: label`` sorts by
     diagnosis. ``evaluate`` reports the distance to the optimum of all samples
     (``theory.stored_optimum``) and the excess loss. All workers get the same number of
-    samples; the few that are left over count only for the optimum.
+    samples; the few that are left over are not used for training, but the optimum
+    includes them.
     """
     return _dataset_task("breast cancer", 30, 569, "breast_cancer")
 
@@ -123,7 +124,10 @@ def _dataset_task(title: str, dim: int, samples: int, name: Any) -> Task:
 
 
 def _logistic_data(rows: np.ndarray, labels: np.ndarray, optimum: np.ndarray) -> Data:
-    """Make data from rows y a, the labels times the features."""
+    """Make the data of a logistic task from signed feature vectors.
+
+    Each row is a sample's features times its class, -1 or 1.
+    """
     test = {"rows": rows.astype(np.float32), "optimum": optimum.astype(np.float32)}
     return Data({"rows": test["rows"]}, labels, test)
 
@@ -141,7 +145,8 @@ def _logistic_task(title: str, dim: int, decay: float, data: Any) -> Task:
 
     def evaluate(x, test):
         difference = x - test["optimum"]
-        # Subtract the tangent at the optimum, whose mean slope is 0: no cancellation.
+        # To avoid floating-point cancellation, subtract each term's tangent at the
+        # optimum. The result is the same, because the total gradient is 0 there.
         slope = jax.nn.sigmoid(-test["rows"] @ test["optimum"])
         change = -test["rows"] @ difference
         excess = jnp.log1p(slope * jnp.expm1(change)) - slope * change

@@ -46,7 +46,7 @@ class Chapter(NamedTuple):
 
     @property
     def text(self) -> str:
-        """The verses, joined by blanks."""
+        """The verses, joined by spaces."""
         return " ".join(self.verses)
 
 
@@ -68,7 +68,7 @@ def chapters() -> list[Chapter]:
 def transformer(
     kinds: int, *, window: int, width: int, heads: int, layers: int
 ) -> Network:
-    """Make a causal transformer of characters, with learned positions and no biases.
+    """Make a character-level causal transformer with learned positions and no biases.
 
     Args:
         kinds: number of different characters.
@@ -166,11 +166,11 @@ def language(
 ) -> Task:
     """Predict the next token of custom text with a decoder of any size.
 
-    A config has ``text: books/*.txt`` next to ``task: language``. The files are joined
-    in the order of their names and cut into a thousand sections. The run's seed draws
-    one section in twenty for testing. Labels are files, or sections if there is only
-    one file. ``evaluate`` reports the loss in nats per token, and in bits per byte,
-    which is comparable between tokenizers.
+    In a config, write ``text: books/*.txt`` next to ``task: language``. The files are
+    joined in the order of their names and cut into a thousand sections. The run's seed
+    draws one section in twenty for testing. A sample's label is its file, or its
+    section if there is only one file. ``evaluate`` reports the loss in nats per token,
+    and in bits per byte, which is comparable between tokenizers.
 
     Args:
         text: a file, a folder with .txt files, or a pattern; the King James Bible if
@@ -199,7 +199,7 @@ def kjv_gpt_1b() -> Task:
     Text, split and labels are those of ``kjv``, in windows of 2,049 characters. The
     decoder has 24 layers of width 2,048 and multiplies matrices in bfloat16.
     Parameters, gradients and Adam's moments take 22 GB; ``bagua-jax plan`` compiles the
-    task without such a device.
+    task without needing a device with that much memory.
     """
     title, corpus = _load_corpus("", "", 2048)
 
@@ -217,9 +217,10 @@ def verses() -> Task:
     """Predict the next character of verses, which have different lengths.
 
     The text is that of ``kjv``. Verses have 132 characters on average and 528 at most;
-    the first 257 are used. A worker's step takes as long as the longest verse of its
-    batch, rounded up to a multiple of 64 characters, and the other workers wait.
-    ``sharding: balanced`` gives all workers verses of similar length in each step.
+    the first 257 are used. The time of a worker's step depends on the length of the
+    longest verse in its batch, rounded up to a multiple of 64 characters. Faster
+    workers wait for the slowest. ``sharding: balanced`` gives all workers verses of
+    similar length in each step.
 
     Chapters are drawn for testing as in ``kjv``, and 128 of their verses are used. The
     transformer is that of ``kjv``, with 122,880 parameters. Use ``where: devices`` or
@@ -240,7 +241,7 @@ def verses() -> Task:
         return jnp.where(read, losses, 0).sum() / read.sum()
 
     def loss(params, batch):
-        # Workers may take different branches, because none has a collective.
+        # Workers may take different branches, because no branch has a collective.
         needed = jnp.searchsorted(jnp.array(_PADDED_LENGTHS), batch["length"].max())
         branches = [functools.partial(truncated_loss, edge) for edge in _PADDED_LENGTHS]
         return jax.lax.switch(needed, branches, params, batch)

@@ -32,7 +32,7 @@ def read_images(name: Literal["digits", "mnist5k"]) -> tuple[np.ndarray, np.ndar
 
 
 def _image_task(title: str, network: networks.Network, read) -> Task:
-    """Make a classification task, with cross-entropy loss, from a logits network."""
+    """Make a task with cross-entropy and accuracy; the network returns logits."""
 
     def init(key):
         return normal_init(key, network.shapes, gain=2)

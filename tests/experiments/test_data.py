@@ -1,4 +1,4 @@
-"""Data and tasks: split, shards, order, and the facts that tasks promise."""
+"""Test data splits, shards and sample order, and the properties of built-in tasks."""
 
 import hashlib
 
@@ -93,7 +93,7 @@ def test_images_are_those_that_stored_runs_were_trained_on(name, digest):
 
 
 def test_networks_compute_what_their_flax_modules_did():
-    """The same programs, so that stored runs continue bit for bit."""
+    """Both have the same jaxpr, so that stored runs resume bit for bit."""
 
     class Layers(nn.Module):
         @nn.compact
@@ -158,7 +158,7 @@ def test_classifiers_have_the_stated_sizes(name, train, test, numbers):
     judged = task.evaluate(params, data.test)
     assert list(judged)[0] == "accuracy"
     assert 0 <= judged["accuracy"] <= 1
-    # Logits of unit scale at the start: the loss is near that of a guess.
+    # The initial logits have unit scale, so the loss is near that of random guessing.
     assert abs(judged["loss"] - np.log(10)) < 1
 
 

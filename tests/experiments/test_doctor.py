@@ -64,7 +64,7 @@ def test_two_processes_find_each_other_past_a_stranger():
 
     thread = threading.Thread(target=listen)
     thread.start()
-    while True:  # until it listens
+    while True:  # retry until the thread is listening
         try:
             stranger = socket.create_connection(("127.0.0.1", port))
             break
@@ -132,7 +132,7 @@ def check_pair(first: dict, second: dict) -> list[list[connectivity.Finding]]:
     ],
 )
 def test_both_hosts_report_the_same_problem(monkeypatch, first, second, words):
-    """One host's address counts as public here; nobody connects to it."""
+    """The address 127.0.0.2 counts as public here, so no host connects to it."""
     monkeypatch.setattr(
         connectivity.addresses, "is_private", lambda at: at != "127.0.0.2"
     )
@@ -191,10 +191,10 @@ def may_make_namespaces() -> bool:
 @pytest.mark.skipif(not may_make_namespaces(), reason="needs network namespaces")
 @pytest.mark.slow
 def test_two_hosts_join_by_the_interfaces_that_the_doctor_approves():
-    """This host's name resolves to one address, which no other namespace reaches."""
+    """The host name resolves to one address, which the other namespace cannot reach."""
     words = ["unshare", "-rn", "bash", "-c", NAMESPACES, "bash", sys.executable, JOIN]
     ran = subprocess.run(words, capture_output=True, text=True)
     assert ran.stdout.count("status 0\n") == 2, ran
     assert "collectives can connect" in ran.stdout and "at 10.9.0.2\n" in ran.stdout
     assert "GLOO_SOCKET_IFNAME=b0 bagua-jax run" in ran.stdout
-    assert "2 ['" in ran.stdout, ran  # perhaps behind a word of Gloo's
+    assert "2 ['" in ran.stdout, ran  # Gloo may print on the same line first

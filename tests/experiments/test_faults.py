@@ -1,4 +1,4 @@
-"""What goes wrong inside a run is reported where it happens, and loses nothing."""
+"""A fault during a run is reported with its location, and no data is lost."""
 
 import contextlib
 import resource
@@ -24,7 +24,7 @@ BATCH = Shards.batch
 
 
 def poison(monkeypatch, steps, workers=(2,), value=np.nan) -> None:
-    """Spoil the batches of some workers in some steps, counted from 1."""
+    """Fill some workers' targets with `value` on the given steps (counted from 1)."""
 
     def batch(self, step, own=slice(None)):
         found = BATCH(self, step, own)
@@ -53,7 +53,7 @@ def test_a_skipped_step_is_as_if_it_had_not_been(lab, monkeypatch, label):
     skipped = lab.lines(label, "skips")[6]
     assert skipped["train/skipped_by"] == 1 and np.isfinite(skipped["train/loss"])
 
-    # The same batches without that step.
+    # Run again on the same batches, but leave out the batch of the skipped step.
     monkeypatch.setattr(
         Shards,
         "batch",
@@ -67,12 +67,12 @@ def test_a_skipped_step_is_as_if_it_had_not_been(lab, monkeypatch, label):
     assert ours == theirs and counts == [1, 0]
 
 
-HUGE = 1e6  # of a target: nothing overflows, and everybody can tell
+HUGE = 1e6  # A target of this size is easy to detect, but causes no overflow.
 
 
 @jax.custom_jvp
 def trap(x, kind):
-    """0 where a gradient is spoilt, infinity where a loss is, with gradient 0."""
+    """Return 0 with a NaN gradient for kind 1, infinity with gradient 0 for kind 2."""
     return jnp.where(kind == 2, jnp.inf, 0.0) + 0.0 * x
 
 
@@ -81,7 +81,7 @@ trap.defjvps(lambda dx, out, x, kind: jnp.where(kind == 1, jnp.nan, 0.0) * dx, N
 
 @pytest.mark.parametrize("kind", [1, 2])
 def test_gradients_and_losses_each_spoil_a_step_alone(lab, monkeypatch, kind):
-    """One worker's gradient is NaN where its loss is finite, or the other way round."""
+    """One worker has a NaN gradient and a finite loss, or the other way round."""
     task = TASKS["quadratic"]()
 
     def loss(params, batch):
@@ -98,7 +98,7 @@ def test_gradients_and_losses_each_spoil_a_step_alone(lab, monkeypatch, kind):
 
 
 def test_an_update_that_is_not_finite_is_skipped(lab, monkeypatch):
-    """Though every gradient is: the fault is nobody's."""
+    """Every gradient is finite here, so no worker is reported as the cause."""
     made = program.catalog.transform
 
     def overflows(config, axis_name, **options):
@@ -116,7 +116,7 @@ def test_an_update_that_is_not_finite_is_skipped(lab, monkeypatch):
 
 @pytest.mark.parametrize("where", ["simulate", "devices"])
 def test_a_step_that_is_bad_on_all_workers_is_skipped_too(lab, monkeypatch, where):
-    """Then nobody has a loss to record."""
+    """No worker has a finite loss on such a step, so no loss is recorded."""
     poison(monkeypatch, {6, 12}, workers=range(4))
     status, out, _ = lab.run("--on-nan", "skip", "--where", where)
     assert status == 0 and "step 6 is skipped: not finite on worker 0, worker 1" in out
@@ -141,13 +141,14 @@ def test_a_replica_that_drifts_is_named():
     workers = Workers.devices(4)
     sharding = NamedSharding(workers.mesh, P())
     same, spoilt = np.arange(6.0, dtype=np.float32), np.arange(6.0, dtype=np.float32)
-    spoilt[3] = np.nextafter(spoilt[3], 9)  # one bit
+    spoilt[3] = np.nextafter(spoilt[3], 9)  # change the last bit
     copies = [
         jax.device_put(spoilt if i == 2 else same, device)
         for i, device in enumerate(workers.mesh.devices.flat)
     ]
     drifted = jax.make_array_from_single_device_arrays((6,), sharding, copies)
-    own = workers.stack(np.arange(8.0, dtype=np.float32).reshape(4, 2))  # may differ
+    # Per-worker state may differ between workers.
+    own = workers.stack(np.arange(8.0, dtype=np.float32).reshape(4, 2))
     check = program.replica_checksums(workers, {"shared": P(), "own": workers.spec})
 
     def made(state):
@@ -170,7 +171,7 @@ def test_replicas_are_compared_every_so_many_steps(lab, monkeypatch):
 
 @contextlib.contextmanager
 def full_disk(room: int) -> Iterator[None]:
-    """Let no file grow beyond so many bytes."""
+    """Limit the size of every file to `room` bytes."""
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (room, hard))
     try:
@@ -213,7 +214,8 @@ def test_a_full_disk_stops_the_run_and_spoils_nothing(lab, monkeypatch):
 
 
 def test_a_full_disk_is_told_in_one_line(lab, monkeypatch):
-    monkeypatch.setenv("JAX_ENABLE_COMPILATION_CACHE", "false")  # it complains, too
+    # The compilation cache would also report the full disk.
+    monkeypatch.setenv("JAX_ENABLE_COMPILATION_CACHE", "false")
     changes = {"task": "digits", "output": str(lab.root / "runs")}
     command = [sys.executable, "-m", "bagua_jax.experiments", "run"]
     with full_disk(room=4000):
@@ -225,7 +227,7 @@ def test_a_full_disk_is_told_in_one_line(lab, monkeypatch):
     assert done.stderr.count("\n") == 1, done.stderr
 
 
-@pytest.mark.parametrize("room", [100, 3000, 35_000])  # of 36,000
+@pytest.mark.parametrize("room", [100, 3000, 35_000])  # the file needs 36,000 bytes
 def test_a_full_disk_gives_one_message_wherever_the_file_ends(tmp_path, room):
     state = {f"leaf {i}": jax.numpy.arange(600.0) + i for i in range(12)}
     with full_disk(room), pytest.raises(OSError) as caught:

@@ -1,4 +1,4 @@
-"""Finished runs are read back, whole and unaltered."""
+"""Finished runs are loaded as they were written; altered files are rejected."""
 
 import pytest
 

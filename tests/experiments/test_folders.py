@@ -1,4 +1,4 @@
-"""What a run folder must bear: no room, no permission, company, names, clocks."""
+"""Test run folders with full disks, no permissions, locks, odd names, clock changes."""
 
 import contextlib
 import errno
@@ -19,7 +19,7 @@ from bagua_jax.experiments.runs import asynchronous, integrity
 
 @contextlib.contextmanager
 def as_nobody(folder: Path):
-    """Own a folder and be no superuser, whom permissions do not bind."""
+    """Act as an ordinary user who owns `folder`, because root ignores permissions."""
     if os.geteuid():
         yield
         return
@@ -70,7 +70,7 @@ def test_a_read_only_folder_is_named_with_the_cure(lab, reachable, locked):
 
 @pytest.mark.parametrize("nth", [1, 2, 5, 8])
 def test_a_full_disk_is_named_and_loses_nothing(lab, monkeypatch, nth):
-    """Whichever append finds no room: what was written before stays whole."""
+    """Earlier records stay intact, no matter which append hits the full disk."""
     assert lab.run(output="whole")[0] == 0
     calls = iter(range(1, 10**6))
     sync = integrity.Journal.sync
@@ -112,7 +112,7 @@ def test_a_summary_for_which_there_is_no_room_is_made_by_the_next_command(
 
 
 def test_two_commands_in_one_folder_do_not_meet(lab):
-    """The second is refused at once, changes nothing, and may come again later."""
+    """The second command is rejected at once, changes nothing, and can run later."""
     assert lab.run()[0] == 0
     folder = lab.folder()
     before = {p: p.read_bytes() for p in folder.rglob("*") if p.is_file()}
@@ -124,7 +124,7 @@ def test_two_commands_in_one_folder_do_not_meet(lab):
         stdout=subprocess.PIPE,
     ) as other:
         assert other.stdout is not None
-        other.stdout.readline()  # it is inside
+        other.stdout.readline()  # wait until the other process holds the lock
         status, _, err = lab.run("--overwrite")
         other.communicate(b"\n")
     assert status == 1
@@ -132,7 +132,7 @@ def test_two_commands_in_one_folder_do_not_meet(lab):
     assert "--output" in err
     after = {p: p.read_bytes() for p in folder.rglob("*") if p.is_file()}
     changed = {p.name for p in before if after[p] != before[p]}
-    assert changed <= {"log.txt"}  # which says that it was refused
+    assert changed <= {"log.txt"}  # the log records the rejected command
     assert "finished before" in lab.run()[1]
 
 
@@ -164,7 +164,7 @@ def test_asynchronous_runs_in_a_folder_of_any_name(lab, monkeypatch):
 
 
 def test_a_clock_that_is_set_back_does_not_turn_records_round(tmp_path, monkeypatch):
-    """Neither while a worker runs nor between its runs."""
+    """Recorded times never decrease, within a worker's run or across its restarts."""
     like, wall = {"x": np.zeros(3)}, time.time()
     monkeypatch.setattr(time, "time", lambda: wall)
     for part in range(3):

@@ -1,4 +1,4 @@
-"""The study of recent relaxations: what it makes of finished runs."""
+"""Test how the frontier study computes speedups from finished runs."""
 
 from pathlib import Path
 
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.fast
 
 
 def finished(label: str, name: str, falls: float, elements: int) -> Finished:
-    """Make a run whose loss falls from 4, and that sends an all-reduce a step."""
+    """Make a run whose loss falls from 4 and that sends one all-reduce per step."""
     sent = {
         "kind": "all-reduce",
         "arrays": [["f32", elements]],
@@ -46,7 +46,7 @@ def test_who_is_sooner_by_how_much():
     assert found["adamw"] == dict.fromkeys(["tokens", *frontier.NETWORKS], [1.0, 1.0])
     assert found["twice"]["tokens"] == pytest.approx([2, 2])
     assert np.isnan(found["late"]["tokens"]).all()
-    # A ring of eight sends 14 messages of an eighth, one after the other.
+    # A ring of 8 workers sends 14 messages in sequence, each 1/8 of the vector.
     bits = 14 / 8 * 1000 * 4 * 8 * frontier.SCALE
     sent = 14 * 0.1 + bits / (1e8 * 1448 / 1538)
     slow = "100 Mbit/s, 100 ms"

@@ -18,9 +18,12 @@ ONE = [Failure(25, 0, 20)]
         (ONE, Recovery(10, 0, 5), 4 * (20 + 50)),
         (ONE, Recovery(10, 0, 5, shrinks=True), 4 * 20 + 3 * 15 + 4 * 50),
         (ONE, Recovery(10, 0, 5, groups=2), 2 * 100 + 2 * 70),
-        ([Failure(30, 0, 1), *ONE], Recovery(10, 0, 5), 4 * 70),  # while it is down
-        ([Failure(47, 1, 0), *ONE], Recovery(10, 0, 5), 4 * 68),  # in the restart
-        ([Failure(19, 0, math.inf)], Recovery(8, 2, 5), 4 * 8),  # in a save, for good
+        # The host fails again while it is down.
+        ([Failure(30, 0, 1), *ONE], Recovery(10, 0, 5), 4 * 70),
+        # Another host fails during the restart.
+        ([Failure(47, 1, 0), *ONE], Recovery(10, 0, 5), 4 * 68),
+        # The host fails during a save and is never replaced.
+        ([Failure(19, 0, math.inf)], Recovery(8, 2, 5), 4 * 8),
     ],
 )
 def test_worked_examples(failures, recovery, kept):

@@ -1,4 +1,4 @@
-"""Chained records and sealed documents: whatever is altered in them is seen."""
+"""Checksums detect every change to a file of records or to a document."""
 
 import errno
 import json
@@ -49,7 +49,8 @@ def test_every_flipped_bit_is_noticed_in_its_line(path):
         number = sum(start <= at for start in starts)
         kept = number - 1
         assert found.records == RECORDS[:kept], at
-        if at == len(text) - 1:  # the end of the last line: as a crash leaves it
+        # Without its final newline, the file looks as it would after a crash.
+        if at == len(text) - 1:
             assert found.fault == ""
         else:
             assert found.fault.startswith(f"{path}, line {number}, "), found.fault
@@ -121,7 +122,7 @@ def test_another_file_s_and_another_run_s_records_are_not_taken(path):
 
 
 def test_records_of_format_2_keep_their_marks_when_they_are_written_again(path):
-    """Else a checkpoint before them would be of no use after another interruption."""
+    """Otherwise an earlier checkpoint would be unusable after another interruption."""
     before, lines = path.name, []
     for record in RECORDS:
         line, before = integrity._encode_record(record, "run", before, None)

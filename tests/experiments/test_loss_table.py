@@ -1,4 +1,8 @@
-"""Studies from a common start: their trials, the guard, and the published pages."""
+"""Test the studies whose runs start from a common checkpoint.
+
+The tests cover the trials, the check that runs with too few rounds are not ranked, and
+the published pages.
+"""
 
 import dataclasses
 import shutil

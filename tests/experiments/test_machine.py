@@ -1,4 +1,4 @@
-"""What commands ask of the machine."""
+"""Test how commands configure the memory allocator and JAX's logging."""
 
 import logging
 import os
@@ -45,7 +45,7 @@ def test_freed_memory_is_kept():
 
 
 def test_a_cuda_plugin_without_a_gpu_is_no_traceback(monkeypatch, caplog):
-    """As jax logs it where the extra `plan` is installed; see also test_plan.py."""
+    """JAX logs this error if the extra `plan` is installed; see also test_plan.py."""
     said = "Jax plugin configuration error: Exception when calling %s.initialize()"
     log = logging.getLogger("jax._src.xla_bridge")
     machine.expect_no_accelerator()

@@ -1,4 +1,4 @@
-"""What measures algorithms does not misjudge them."""
+"""Test that `mean_square_rate` measures an algorithm's convergence rate correctly."""
 
 import optax
 import pytest
@@ -18,7 +18,10 @@ def choco(keep):
 
 
 def test_rounding_errors_of_replicas_are_not_taken_for_the_rate():
-    """The state shrinks by 1e-19 here, the error of an aggregate of copies does not."""
+    """The state shrinks by 19 orders of magnitude here.
+
+    The rounding error in the sum of the neighbours' copies does not shrink with it.
+    """
     n, q = 4, 0.75
     model = modes.choco_sgd(
         mixing.spectrum(topologies.ring(n)).eigenvalues,

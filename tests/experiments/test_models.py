@@ -1,4 +1,4 @@
-"""The workloads of BAGUA's evaluation: their sizes, and that they compute."""
+"""Test the sizes and the forward and backward passes of the BAGUA paper's models."""
 
 import jax
 import jax.numpy as jnp
@@ -13,7 +13,7 @@ from bagua_jax.experiments.studies.models.vgg16 import VGG16
 
 
 def bert(width: int, layers: int, hidden: int) -> int:
-    """Count by hand: embeddings and their norm, layers, and a head without a bias."""
+    """Count parameters: embeddings and their norm, layers, and a head without bias."""
     embeddings = (30522 + 512 + 2 + 2) * width
     attention = 4 * (width * width + width)
     perceptron = 2 * width * hidden + hidden + width
@@ -87,7 +87,7 @@ SMALL = {
 
 
 def drawn(network, *inputs) -> dict:
-    """Draw parameters in NumPy: initializers cost a compilation each."""
+    """Draw parameters in NumPy, because each initializer would need a compilation."""
     rng = np.random.default_rng(0)
     shapes = jax.eval_shape(network.init, jax.random.key(0), *inputs)
     return jax.tree.map(lambda x: rng.normal(0, 0.3, x.shape).astype(x.dtype), shapes)
@@ -114,7 +114,8 @@ def test_a_small_one_computes_and_every_parameter_matters(name):
     assert np.isfinite(value)
     for path, grad in jax.tree_util.tree_leaves_with_path(grads):
         assert np.isfinite(grad).all(), jax.tree_util.keystr(path)
-        # A softmax ignores what it adds to all: biases of keys have no gradient.
+        # Adding a constant to all logits does not change a softmax, so the biases of
+        # attention keys have no gradient.
         if not ("key" in str(path) and "bias" in str(path)):
             assert np.asarray(grad).any(), jax.tree_util.keystr(path)
 
@@ -131,6 +132,7 @@ def test_the_decoder_does_not_hear_the_future():
 
 
 def test_operations_of_a_sample_are_those_of_the_layers():
-    # Convolutions and dense layers of VGG16 at 224 x 224: 15.47e9 multiplications
-    # forward (known), two operations each, three times with the backward pass.
+    # The convolutions and dense layers of VGG16 at 224 x 224 are known to need 15.47e9
+    # multiply-adds in the forward pass. Each is two operations, and the backward pass
+    # triples the total.
     assert flops(WORKLOADS["vgg16"]) == pytest.approx(6 * 15.47e9, rel=0.05)

@@ -1,4 +1,4 @@
-"""The user's own text: files, folders and patterns, in bytes or by a tokenizer."""
+"""Test reading custom text from files, folders and patterns, as bytes or tokens."""
 
 import json
 
@@ -86,7 +86,7 @@ def test_a_config_names_text_and_size(books):
     data = task.data(0, 4)
     assert data.train["text"].shape[1] == 33 and data.test["text"].shape == (512, 33)
     other = config.parse_experiment({**raw, "task": small, "text": "other.txt"})
-    assert other.task != mine.task  # so that their runs have folders of their own
+    assert other.task != mine.task  # so their runs get separate folders
     plain = config.parse_experiment({**raw, "task": "kjv"})
     assert plain.task == "kjv"
 

@@ -1,4 +1,4 @@
-"""The page about finished runs: what it says, and what a browser makes of it."""
+"""Test the HTML report of finished runs: its text, and how a browser renders it."""
 
 import shutil
 
@@ -17,7 +17,7 @@ TWO = {
 
 
 def curve(name: str, losses: list[float], sent: float, final: float) -> dict:
-    """What the page knows of a run, as far as its summary reads it."""
+    """Return the fields of a run that `page.summary` reads."""
     facts = {"steady": sent, "warmup": sent, "warmup_steps": 0}
     return {
         "name": name,
@@ -38,7 +38,8 @@ def test_the_summary_is_made_from_the_numbers():
     )
     best, bytes_, networks = page.summary([fast, small])
     assert best == "Of 2 settings, fast ended with the best test accuracy, 91.0 %."
-    # Both reach .5: after 2 steps of 9 bytes, and 3 of 2. On wan every step costs 1.
+    # Both runs reach a loss of 0.5: `fast` after 2 steps of 9 bytes, `small` after 3
+    # steps of 2 bytes. On the network wan, every step of both runs costs 1.
     assert "(0.5), small sent the fewest bytes" in bytes_
     assert "small on 10gbit; fast on wan" in networks
     diverged = {**fast, "summary": {"diverged": True}}
@@ -63,17 +64,17 @@ def test_runs_that_differ_in_their_seed_are_one_setting(lab):
     own.write_text("between: {latency_seconds: 0.5, gbit_per_second: 1}")
     page.write(experiments.load(lab.root / "runs"), lab.root / "page.html", str(own))
     text = (lab.root / "page.html").read_text()
-    # An all-reduce of four passes its chunks on six times.
+    # A ring all-reduce of four workers has six hops, each with a latency of 0.5 s.
     assert f'"networks": {{"{own}": {{"steady": 3.0' in text
     assert '<th scope="row">byte</th><td data-value="2.0">2</td>' in text
     assert "seeds <b>0, 1</b>" in text and "seeds <b>0</b>" in text
-    assert "eval_every <b>" not in text  # all have the same
-    assert text.count('"name": "byte"') == 2  # the page averages them
+    assert "eval_every <b>" not in text  # it is the same in all runs
+    assert text.count('"name": "byte"') == 2  # the page averages the two seeds
 
 
 @pytest.fixture
 def shown():
-    """A page of a real browser."""
+    """Open a page in a real browser."""
     sync_api = pytest.importorskip("playwright.sync_api", reason="needs playwright")
     browser = shutil.which("chromium") or shutil.which("google-chrome")
     if not browser:
@@ -122,7 +123,8 @@ def test_a_browser_draws_sorts_and_asks_for_nothing(lab, shown):
     staleness = shown.locator("#charts figure").last
     assert "staleness, steps" in staleness.text_content()
     assert "late_by" in staleness.text_content()
-    for width in (390, 320):  # phones: nothing but tables is wider
+    # On phone screens, only tables may be wider than the screen.
+    for width in (390, 320):
         shown.set_viewport_size({"width": width, "height": 800})
         shown.reload()
         shown.wait_for_selector("body[data-drawn]")

@@ -1,4 +1,4 @@
-"""``bagua-jax plan``: what it prints, writes and refuses; the compiler is replaced."""
+"""Test the output, files and errors of ``bagua-jax plan`` with a mock compiler."""
 
 import gzip
 import json
@@ -24,7 +24,7 @@ ENTRY %main (x: f32[100]) -> f32[100] {
 
 @pytest.fixture
 def compiler(monkeypatch, tmp_path):
-    """Stands for XLA: times of a stored schedule, the slower the program is longer."""
+    """Replace XLA with a mock that returns a stored schedule; return its requests."""
     monkeypatch.setenv("BAGUA_JAX_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr(compiling, "_versions", lambda cluster: {"jax": "0"})
     schedule = planning.read_schedule(gzip.decompress(DUMP.read_bytes()).decode())
@@ -82,7 +82,8 @@ def test_a_table_of_algorithms_and_networks(lab, compiler):
         cost = network.all_reduce(net, 400)
         assert row["network_communication_seconds"] == pytest.approx(cost.seconds)
         assert row["bytes_inside"] + row["bytes_between"] == 2 * 400 * 7 / 8
-        assert row["bytes_between"] == 2 * 400 * 7 / 8 / 4  # a ring leaves a node once
+        # Only one of the four ring edges that start in a node leaves that node.
+        assert row["bytes_between"] == 2 * 400 * 7 / 8 / 4
         assert row["memory_bytes"] == 4 * 1000 - 1000
         assert row["xla_step_seconds"] == pytest.approx(171.4e-6, rel=1e-3)
         compute = row["xla_step_seconds"] - row["xla_exposed_seconds"]
@@ -159,7 +160,8 @@ def test_one_node_has_its_own_links(lab, compiler):
         ("--cluster v5e:2x4 --network wan", "network: v5e:2x4 is one node"),
         ("--cluster 8:h100 --hierarchy", "hierarchy: needs several nodes"),
         ("--cluster 2x4:h100 --ports 0", "ports: must be from 1"),
-        ("--cluster 3x3:h100 --network 10gbit", "shift_one"),  # 9 workers do not pair
+        # Nine workers cannot be split into pairs.
+        ("--cluster 3x3:h100 --network 10gbit", "shift_one"),
     ],
 )
 def test_bad_usage_is_refused(lab, compiler, flags, complaint):

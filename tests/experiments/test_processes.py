@@ -1,4 +1,4 @@
-"""Several processes: equal numbers, one supervisor, nothing lost and nothing left."""
+"""Test runs in several processes: results, supervision, restarts and cleanup."""
 
 import os
 import shutil
@@ -41,14 +41,16 @@ ALGORITHMS = [
         "warmup_steps": 2,
     },
 ]
-# gloo adds in another order than the host devices of one process: what sums in full
-# precision differs in its last bits, and what moves bytes or gossips does not.
+# Gloo sums in a different order than the host devices of one process. These algorithms
+# sum in full precision, so their results differ in the last bits. Algorithms that only
+# move bytes or gossip give identical results.
 SUMS = ("gradient_allreduce", "qadam", "async_model_average")
 
 
 def launch(*argv: str, **popen) -> subprocess.Popen:
-    """Start `bagua-jax launch`; what it and its processes print can be read."""
-    # A child of a background job inherits that Ctrl-C is ignored; here it may not be.
+    """Start `bagua-jax launch`, and capture its output and that of its processes."""
+    # Children of a background job inherit an ignored SIGINT. The tests send SIGINT, so
+    # restore the default handler.
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         return subprocess.Popen(
@@ -63,7 +65,7 @@ def launch(*argv: str, **popen) -> subprocess.Popen:
 
 
 def children(process: subprocess.Popen) -> list[int]:
-    """Processes that a process has started and that still are."""
+    """Return the ids of the child processes that still exist."""
     path = Path(f"/proc/{process.pid}/task/{process.pid}/children")
     return [int(number) for number in path.read_text().split()]
 
@@ -90,7 +92,7 @@ def test_all_six_are_the_same_in_two_processes(lab):
 
 
 def test_whoever_waits_for_the_report_does_not_hang(lab, monkeypatch):
-    """It may take as long as compiling, not only as long as a step."""
+    """Writing the report gets the long timeout of compilation, not that of a step."""
     read, write = os.pipe()
     monkeypatch.setenv(supervise._HEARTBEAT_ENV, str(write))
     assert lab.run()[0] == 0
@@ -141,7 +143,7 @@ def test_killed_stopped_and_continued_by_another_number_of_processes(lab):
     assert {path.name for path in left} == {"2880", "3000"}
 
 
-# --- what is refused ---
+# --- invalid input ---
 
 
 @pytest.mark.parametrize(
@@ -191,7 +193,7 @@ def test_a_host_name_that_collectives_cannot_use_is_refused(
         return [(addresses.socket.AF_INET, None, None, "", (resolved, 0))]
 
     monkeypatch.setattr(addresses.socket, "getaddrinfo", getaddrinfo)
-    if words == "a public address":  # as if it were this host's
+    if words == "a public address":  # pretend that this host has the address
         monkeypatch.setattr(addresses.socket.socket, "bind", lambda *args: None)
     with pytest.raises(ValueError, match=words) as refusal:
         processes.listening_address(hosts=hosts)
@@ -258,7 +260,7 @@ def test_a_taken_port_is_changed_for_another(lab, monkeypatch):
     assert "restart 2" not in said
 
 
-# --- what processes compare when they join ---
+# --- consistency checks when processes join ---
 
 
 DIFFERENT = """
@@ -286,7 +288,7 @@ except ValueError as error:
 
 
 def join_three(*others: tuple[str, str, Path]) -> list[str]:
-    """Join three processes, the last with another number of steps, version, or tree."""
+    """Join three processes; the last has the given steps, JAX version and sources."""
     port = supervise.free_addresses(1)[0].rpartition(":")[2]
     own = ("20", "", Path(__file__).parents[2])
     ran = []
@@ -347,7 +349,7 @@ sys.exit(cli.main([]))
 @pytest.mark.parametrize(("error", "status"), [("RunError", 1), ("KeyError", 3)])
 @pytest.mark.slow
 def test_a_process_ends_though_its_log_is_on_a_full_disk(error, status):
-    """It has others: leaving in the usual way would be to wait for them."""
+    """A normal exit would wait for the other process, so the process exits at once."""
     port = supervise.free_addresses(1)[0].rpartition(":")[2]
     words = [sys.executable, "-c", FAILS]
     with open("/dev/full", "w") as full:
@@ -361,7 +363,7 @@ def test_a_process_ends_though_its_log_is_on_a_full_disk(error, status):
                 process.wait()
 
 
-# --- the supervisor, over programs of a line or two ---
+# --- the supervisor, tested with tiny programs ---
 
 
 STORED = """
@@ -400,7 +402,7 @@ def test_programs_of_joined_processes_are_not_stored(tmp_path, join):
     )
     if join == "ours":
         assert ran.returncode == 0, ran.stderr
-        assert "[]\n" in ran.stdout  # among Gloo's own lines
+        assert "[]\n" in ran.stdout  # Gloo also prints to stdout
     else:
         assert ran.returncode == 1
         assert "On CPUs, programs of several" in ran.stderr
@@ -410,7 +412,7 @@ def test_programs_of_joined_processes_are_not_stored(tmp_path, join):
 def watch(
     tmp_path, program: str, count: int = 2, together=True, fatal=(), **policy
 ) -> int | list[int]:
-    """Supervise a program that may ``beat`` and knows its number and its attempt."""
+    """Supervise a program that can call ``beat`` and read ``me`` and ``attempt``."""
     start = (
         "import os, signal, sys, time\n"
         "from pathlib import Path\n"
@@ -458,7 +460,7 @@ def test_the_exit_status_is_that_of_the_first_failure(tmp_path, capfd):
     said = capfd.readouterr().err
     assert "process 1 (workers 2 to 3, host" in said
     assert "exit status 5 at step 7 of first" in said and "    why" in said
-    assert "restart" not in said  # it said itself that it could not go on
+    assert "restart" not in said  # the process reported a permanent error
 
 
 def test_a_signal_is_named_and_all_start_again(tmp_path, capfd):
@@ -482,15 +484,16 @@ def test_restarts_are_bounded(tmp_path, capfd):
 
 
 def test_one_that_dies_in_its_first_start_is_started_again(tmp_path, capfd):
-    # The other may be stopped before it has counted its attempt.
+    # Process 1 may be stopped before it has counted its attempt.
     program = "sys.exit(0 if me or attempt else 3)"
     assert watch(tmp_path, program, restarts=1) == 0
     assert "exit status 3 at starting" in capfd.readouterr().err
-    assert watch(tmp_path, "sys.exit(3)", restarts=9) == 3  # attempts count on
+    # The count of attempts continues from the first call.
+    assert watch(tmp_path, "sys.exit(3)", restarts=9) == 3
     assert "no new step since" in capfd.readouterr().err
 
 
-# --- teams of one ---
+# --- processes that are restarted independently ---
 
 
 ALONE = "other = count.with_name(f'attempts{1 - me}')\n"
@@ -524,9 +527,11 @@ def test_one_that_waits_for_others_does_not_hang(tmp_path):
         "beat('waiting' if me else 'step', 'first', 1)\n"
         "for k in range(110 * (1 - me)): time.sleep(0.1); beat('step', 'first', k)\n"
         "while me and not other.with_suffix('.end').exists(): time.sleep(0.01)\n"
-        "count.with_suffix('.end').touch(); time.sleep(me)"  # what it waited for ended
+        # Process 1 keeps running for a second after process 0 has ended.
+        "count.with_suffix('.end').touch(); time.sleep(me)"
     )
-    patience = {"start_within": 10.0, "stuck_after": 20.0}  # a busy machine stalls
+    # The timeouts are generous because a busy machine can stall.
+    patience = {"start_within": 10.0, "stuck_after": 20.0}
     found = watch(tmp_path, program, together=False, **patience)
     assert found == [0, 0]
 
@@ -542,7 +547,8 @@ def test_without_a_step_gained_it_gives_up(tmp_path, capfd):
 
 def test_a_process_that_hangs_is_found_among_those_that_wait(tmp_path, capfd):
     program = "while len([*count.parent.glob('*.pid')]) < 3: time.sleep(0.01)\n"
-    program += "beat('step', 'first', 3)\n"  # all at once, however slowly they started
+    # All processes report step 3 at the same time, however slowly they started.
+    program += "beat('step', 'first', 3)\n"
     program += "if me != 1: time.sleep(1); beat('step', 'first', 4)\n"
     program += "os.kill(os.getpid(), signal.SIGSTOP) if me == 1 else time.sleep(600)"
     assert watch(tmp_path, program, 3, stuck_after=3.0) == 128 + signal.SIGALRM
@@ -583,13 +589,13 @@ def is_alive(pid: int) -> bool:
 
 
 def clean_environment() -> dict[str, str]:
-    """Return the environment without what launchers leave in it."""
+    """Return the environment without the variables that launchers set."""
     ours = ("SLURM_", "MPI_", "OMPI_", "PMI_", "BAGUA_JAX_", "JAX_COORDINATOR")
     return {k: v for k, v in os.environ.items() if not k.startswith(ours)}
 
 
 def require_equal_to_devices(lab, output: str) -> None:
-    """Compare a run of gossip, on two workers, with that on two host devices."""
+    """Check that a gossip run on two workers equals the run on two host devices."""
     label = "low_precision_decentralized"
     assert lab.run(output="one", algorithms=[label], workers=2, steps=4)[0] == 0
     assert lab.lines(label, output) == lab.lines(label, "one")
@@ -597,7 +603,7 @@ def require_equal_to_devices(lab, output: str) -> None:
 
 
 def command(lab, output: str) -> list[str]:
-    """Return the command that every process runs, by whatever launcher."""
+    """Return the command that every process runs, under any launcher."""
     changes = {"algorithms": ["low_precision_decentralized"], "workers": 2, "steps": 4}
     changes |= {"output": str(lab.root / output), "where": "processes"}
     program = [sys.executable, "-m", "bagua_jax.experiments", "run"]
@@ -630,9 +636,9 @@ def test_processes_of_two_configs_do_not_start(lab):
 
 @pytest.mark.slow
 def test_slurm(lab):
-    """SLURM's variables as srun sets them; no SLURM was needed, and none was used."""
+    """Set SLURM's variables as srun would; SLURM itself is not used."""
     job = {
-        "SLURM_JOB_ID": str(os.getpid()),  # which chooses the port
+        "SLURM_JOB_ID": str(os.getpid()),  # the job id determines the port
         "SLURM_STEP_NODELIST": addresses.socket.gethostname(),
         "SLURM_NTASKS": "2",
         "SLURM_STEP_NUM_TASKS": "2",

@@ -1,4 +1,4 @@
-"""What people look at: progress, the table's numbers, curves."""
+"""Test the progress display, the results table and the smoothing of curves."""
 
 import io
 

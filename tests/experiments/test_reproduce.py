@@ -1,6 +1,7 @@
-"""BAGUA's public tables beside predictions: the counts, the model, the bounds to hold.
+"""Compare BAGUA's published tables with predictions: byte counts, model and errors.
 
-The bounds are those of the study that the model comes from; none is a time.
+The error bounds come from the study that the model is taken from. No test measures
+time.
 """
 
 import itertools
@@ -25,7 +26,7 @@ ROOT = Path(__file__).parents[2]
 NODES, PER_NODE = counts.NODES, counts.PER_NODE
 
 
-# --- what is sent ---------------------------------------------------------------------
+# --- bytes and messages sent ----------------------------------------------------------
 
 
 @pytest.fixture(scope="module")
@@ -60,7 +61,7 @@ def test_everything_is_counted(numbers):
 def test_compiled_programs_send_what_the_study_counts(
     numbers, workload, program, megabytes
 ):
-    """Ranges and scales, which the study leaves out, add at most 0.2 %."""
+    """The study omits the quantizers' ranges and scales, which add at most 0.2 %."""
     counted = numbers["programs"][workload][program]["bytes"] / 1e6
     assert megabytes - 0.05 <= counted <= 1.002 * megabytes + 0.05
 
@@ -84,13 +85,17 @@ def test_exact_means_and_pairs_send_what_arithmetic_says(numbers, workload):
         ("decentralized, all", 2 * 15 / 16),
         ("decentralized, shift_one", 1),
         ("async", 2 * 15 / 16),
-    ):  # shards are filled to whole elements
+    ):  # padding rounds each shard up to whole elements
         assert share * size <= sent[label] <= share * size + 2 * shards
 
 
 @pytest.mark.parametrize("workload", ["vgg16", "bert_large"])
 def test_bytegrad_sends_its_codes_and_ranges_to_the_byte(numbers, workload):
-    """From shapes alone: N -> shards of ceil(N/8) -> parts of ceil(N/8/16), 8 more."""
+    """Compute the bytes from the shapes alone.
+
+    A bucket of N elements is split into shards of ceil(N/8), and each shard into parts
+    of ceil(N/8/16). A part takes one byte per element and 8 bytes for its range.
+    """
     sizes = buckets.plan(parameters(WORKLOADS[workload])).sizes
     parts = [math.ceil(math.ceil(size / PER_NODE) / NODES) for size in sizes]
     expected = PER_NODE * sum(2 * (NODES - 1) * (part + 8) for part in parts)
@@ -98,7 +103,9 @@ def test_bytegrad_sends_its_codes_and_ranges_to_the_byte(numbers, workload):
     assert sent["bytes"] == expected
     assert sent["messages"] == 2 * len(sizes)
     assert sent["hops"] == (1 + NODES - 1) * len(sizes)
-    phases = (1, NODES - 1)  # a peer gets one part, the next in the ring all but one
+    # In the first phase a peer gets one part. In the second, the next node in the ring
+    # gets all parts but one.
+    phases = (1, NODES - 1)
     assert sent["busiest"] == PER_NODE * sum(sum(phases) * (part + 8) for part in parts)
 
 
@@ -151,7 +158,7 @@ ENTRY %main (x: f32[400]) -> f32[400] {
     ],
 )
 def test_between_nodes_agrees_with_the_wire_and_the_network(kind, groups):
-    """Bytes as wire counts them; seconds as the alpha-beta model of `network`."""
+    """The bytes match `wire`, and the seconds match `network`'s alpha-beta model."""
     text = HLO.replace("KIND", kind).replace("GROUPS", groups)
     count, nodes = wire.count(text), np.repeat([0, 1], 4)
     sent = counts.between_nodes(count, nodes)
@@ -163,7 +170,8 @@ def test_between_nodes_agrees_with_the_wire_and_the_network(kind, groups):
     expected = network.communication_time(count, net)
     costs = what_if_.communication(sent._asdict(), machine, fabric)
     assert sum(c.latency for c in costs) == pytest.approx(expected.latency)
-    if groups != "{0,1,2,3,4,5,6,7}":  # there the ring's slow edges hide its fast ones
+    # Skip the ring over all devices: its slow edges hide the time of its fast edges.
+    if groups != "{0,1,2,3,4,5,6,7}":
         assert sum(c.transfer for c in costs) == pytest.approx(expected.transfer)
 
 
@@ -231,7 +239,7 @@ def test_crossings_and_orders():
     assert reversed_.right == 0 and reversed_.pairs == len(reversed_.wrong) > 0
 
 
-# --- the bounds -----------------------------------------------------------------------
+# --- bounds on the prediction errors --------------------------------------------------
 
 
 def column(table: Table, *systems: str) -> list[int]:
@@ -300,7 +308,8 @@ def test_latency():
     assert (ddp > horovod).all() and (horovod > byteps).all()
     (published,), _ = found.crossovers["LPD / QAdam"]
     assert published == pytest.approx(1.28, abs=0.01)
-    # Little power out of sample: it must stay in sight.
+    # The model predicts held-out algorithms poorly. Assert this, so that the weakness
+    # stays visible.
     assert found.telling.cells == found.algorithm_out.cells == 28
     assert found.algorithm_out.median > found.telling.median > 0.09
 
@@ -329,7 +338,7 @@ def test_scaling():
     assert (found.predicted[1:].argmax(axis=1) == bagua).all()
 
 
-# --- what people see ------------------------------------------------------------------
+# --- pages, printed output and figures ------------------------------------------------
 
 
 def test_the_page_is_the_one_that_the_numbers_give():

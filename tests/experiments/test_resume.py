@@ -1,4 +1,4 @@
-"""A run that is stopped anywhere goes on bit for bit; what does not fit is refused."""
+"""An interrupted run resumes bit for bit; files that do not match it are rejected."""
 
 import gc
 import json
@@ -30,11 +30,11 @@ ALGORITHMS = {
 
 
 class Killed(BaseException):
-    """Stands for a kill: nothing in the program may catch it."""
+    """Simulates a kill signal; the program must not catch it."""
 
 
 def kill_at(monkeypatch, module, name: str, nth: int, *, before: bool) -> None:
-    """Die at the nth call of a function, before or after it has done its work."""
+    """Raise `Killed` at the nth call of a function, before or after the call runs."""
     original, calls = getattr(module, name), iter(range(1, 10**6))
 
     def deadly(*args, **kwargs):
@@ -77,7 +77,10 @@ def test_an_interrupted_run_equals_an_uninterrupted_one(lab, monkeypatch, label)
 
 
 def test_a_run_of_an_earlier_version_goes_on_as_it_began(lab, monkeypatch):
-    """Muon then took the gains of scanned layers for matrices, and has their state."""
+    """Earlier versions of Muon treated the gains of scanned layers as matrices.
+
+    A run that such a version started keeps that optimizer state when it resumes.
+    """
 
     def init(key):
         w = jax.random.normal(key, (2, 4, 3))
@@ -112,7 +115,7 @@ _UNCUT = []
 
 @pytest.fixture
 def uncut(lab) -> tuple:
-    """Metrics and state of a run that nobody interrupts, made once."""
+    """Return the metrics and state of an uninterrupted run, computed only once."""
     if not _UNCUT:
         lab.run(output="whole", algorithms=["bytegrad"])
         _UNCUT.append(
@@ -124,16 +127,16 @@ def uncut(lab) -> tuple:
 @pytest.mark.parametrize(
     ("module", "name", "nth", "before"),
     [
-        (folders, "write_json", 1, False),  # only the environment is there
-        (integrity, "write_text", 1, False),  # the config as well
+        (folders, "write_json", 1, False),  # only environment.json is written
+        (integrity, "write_text", 1, False),  # the config is written too
         (integrity.Journal, "append", 1, True),  # no metrics yet
         (integrity.Journal, "append", 2, False),  # metrics, no checkpoint
         (checkpoint, "save", 1, True),
         (checkpoint, "save", 1, False),
-        (checkpoint, "write_document", 1, True),  # arrays, no seal
+        (checkpoint, "write_document", 1, True),  # arrays, but no seal.json
         (checkpoint, "write_document", 3, True),
         (checkpoint, "save", 3, True),  # all metrics, the last checkpoint missing
-        (checkpoint, "save", 3, False),  # all but the summary
+        (checkpoint, "save", 3, False),  # only the summary is missing
         (integrity, "write_document", 1, True),
     ],
 )
@@ -159,7 +162,7 @@ def test_dying_again_and_again_gets_there_as_well(lab, monkeypatch):
 
 @pytest.mark.slow
 def test_kill_9_at_any_moment(tmp_path):
-    """Real processes, really killed, over three algorithms with state."""
+    """Kill real processes while they run three algorithms that have state."""
     labels = ["bytegrad", "low_precision_decentralized", "async_model_average"]
     entries = [{"name": label} | ALGORITHMS[label] for label in labels]
     flags = ["--algorithms", json.dumps(entries), "--workers", "3", "--steps", "240"]
@@ -181,7 +184,8 @@ def test_kill_9_at_any_moment(tmp_path):
         paths = (tmp_path / "cut").glob("*/*/metrics.jsonl")
         return sum(path.read_bytes().count(b"\n") for path in paths)
 
-    for goal in (60, 330, 600):  # one in each algorithm, if the machine is quick
+    # On a fast machine, this kills the run once during each algorithm.
+    for goal in (60, 330, 600):
         process = start("cut")
         while process.poll() is None and steps_done() < goal:
             time.sleep(0.002)
@@ -222,7 +226,10 @@ def journals(folder, name: str = "metrics.jsonl") -> list:
 
 @pytest.mark.parametrize("cut", [1, 20, 10**9])
 def test_a_torn_last_line_is_survived(lab, cut):
-    """A checkpoint is written after its records: those of step 12 were lost later."""
+    """Simulate losing the record of step 12 after that step's checkpoint was saved.
+
+    A checkpoint is always written after its records.
+    """
     lab.run()
     whole, state = lab.metrics(), lab.state()
     folder = unfinish(lab)
@@ -338,7 +345,7 @@ def test_a_config_whose_end_is_lost_is_restored_from_its_copy(lab):
 
 
 def damage(folder, how: str) -> None:
-    """Spoil a checkpoint: cut its data short, flip bits, or lose a part."""
+    """Damage a checkpoint: truncate it, flip a bit, delete data or break seal.json."""
     files = [p for p in folder.rglob("*") if p.is_file()]
     if how == "lost":
         shutil.rmtree(folder / "default")
@@ -407,7 +414,7 @@ def test_the_newest_checkpoint_is_read_or_refused(lab):
         checkpoint.newest(place)
 
 
-# --- another run's ---
+# --- files of another run ---
 
 
 def move_checkpoints(lab, source, target) -> None:
@@ -460,7 +467,7 @@ def test_a_config_of_another_run_is_refused(lab):
 
 @pytest.mark.parametrize("change", [("16", "8"), ("label", "lavel"), ("devices", "\0")])
 def test_a_config_that_was_altered_is_written_anew(lab, change):
-    """What else is in the folder says itself of which run it is."""
+    """Rewriting is safe, because the other files record which run they belong to."""
     lab.run()
     path = unfinish(lab) / "config.yaml"
     text = path.read_text()
@@ -471,7 +478,7 @@ def test_a_config_that_was_altered_is_written_anew(lab, change):
     assert "config.yaml was altered" in (lab.folder() / "log.txt").read_text()
 
 
-# --- what a checkpoint holds ---
+# --- contents of a checkpoint ---
 
 
 def test_every_kind_of_leaf_survives(tmp_path):
@@ -510,7 +517,7 @@ def test_all_workers_own_state_is_in_the_checkpoint(lab):
     lab.run(algorithms=[{"name": n} | ALGORITHMS[n] for n in names])
     _, byte = checkpoint.newest(lab.folder("bytegrad") / "checkpoints")
     error = np.stack([x for path, x in byte.items() if path.endswith(".worker")])
-    assert error.shape == (1, 4, 32)  # feedback of each of 4 workers
+    assert error.shape == (1, 4, 32)  # error feedback of each of the 4 workers
     assert len(np.unique(error[0], axis=0)) == 4
     _, gossip = checkpoint.newest(lab.folder(names[1]) / "checkpoints")
     replicas = [x for path, x in gossip.items() if ".replicas" in path]
@@ -531,7 +538,8 @@ def test_nothing_is_left_in_memory_by_a_checkpoint(tmp_path):
         return len(gc.get_objects())
 
     before = saved(range(1, 6))
-    assert saved(range(6, 26)) - before < 20  # fewer objects than checkpoints
+    # Fewer than one object is added per checkpoint.
+    assert saved(range(6, 26)) - before < 20
 
 
 def test_checkpoints_do_not_change_the_run(lab):

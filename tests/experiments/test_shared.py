@@ -1,4 +1,7 @@
-"""Runs of one program: as each would be alone, and alone where they must be."""
+"""Runs that are batched into one program give the same results as separate runs.
+
+Runs that cannot be batched are trained separately.
+"""
 
 import numpy as np
 import pytest
@@ -24,7 +27,7 @@ def sweep(lab, output: str, *grid: str, **changes) -> tuple[int, str]:
 
 
 def runs(lab, output: str) -> dict[str, bytes]:
-    """The records of each run, by the name of its folder."""
+    """Return the records of each run, keyed by the name of its folder."""
     paths = (lab.root / output).rglob("metrics.jsonl")
     own = {p.parent.name: p.read_bytes() for p in paths if p.parent.name != "copies"}
     assert own
@@ -46,7 +49,7 @@ def test_a_run_is_as_it_would_be_alone(lab, algorithm):
     assert status == 0 and "programs" not in out
     together = load(lab.root / "runs")
     assert len(together) == 4
-    for run in together[::3]:  # both numbers differ
+    for run in together[::3]:  # these two differ in seed and weight decay
         output = ("--output", str(lab.root / "alone" / run.folder.name))
         assert lab.main("run", str(run.folder / "config.yaml"), *output)[0] == 0
         (alone,) = load(output[1])
@@ -67,7 +70,7 @@ def test_it_goes_on_where_it_was_interrupted(lab, monkeypatch):
 
     def interrupted(*args):
         calls.append(args)
-        if len(calls) == 3:  # behind the checkpoint of step 4
+        if len(calls) == 3:  # after the checkpoint of step 4
             raise KeyboardInterrupt
         return gather(*args)
 
@@ -84,7 +87,7 @@ def test_it_goes_on_where_it_was_interrupted(lab, monkeypatch):
 
 @pytest.mark.slow
 def test_what_cannot_be_one_program_is_several_and_says_why(lab, monkeypatch):
-    # float() needs the number before the program runs: it is no input.
+    # float() needs a concrete value, so the learning rate cannot be a traced input.
     text = (
         "import optax\ndef own(learning_rate): return optax.sgd(float(learning_rate))"
     )

@@ -1,4 +1,4 @@
-"""A run that starts from the parameters and moments of a run of another algorithm."""
+"""Test starting a run from the parameters and optimizer moments of another run."""
 
 import shutil
 

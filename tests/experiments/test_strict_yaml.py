@@ -1,4 +1,4 @@
-"""YAML for configs: what no config needs is refused, fast and in few words."""
+"""YAML features that configs do not need are rejected quickly, with short messages."""
 
 import time
 
@@ -69,7 +69,8 @@ def test_what_no_config_needs_is_refused(name):
     assert len(message.encode()) < 2000
     for word in words:
         assert word in message
-    # Not how fast: that it does not grow as the aliases do, to minutes.
+    # This is not a speed test. It checks that the time does not grow with the expanded
+    # aliases, which would take minutes.
     assert took < 30
 
 

@@ -1,4 +1,4 @@
-"""The table of all algorithms is whole, and its numbers are those of the programs."""
+"""The table of algorithms is complete, and its numbers match the compiled programs."""
 
 import itertools
 from pathlib import Path
@@ -31,7 +31,8 @@ def test_the_page_has_every_algorithm_that_was_counted():
 
 def test_costs_are_those_of_the_benchmarks():
     gathered = COSTS["compressed_mean(compressor=topk(0.01), plan=all_gather)"]
-    # 8 bytes for each of 1 %, sent to n - 1 workers; the exact mean sends 8d(n-1)/n.
+    # Top-k sends 8 bytes for each of 1 % of the elements to n - 1 workers. An
+    # all-reduce sends 8d(n-1)/n bytes.
     assert gathered.growth == pytest.approx(1023 / 7)
     assert gathered.crossing == pytest.approx(100, rel=0.05)
     assert COSTS["gradient_allreduce"].crossing == float("inf")

@@ -1,4 +1,4 @@
-"""Sweeps: what they run, what they say, and what becomes of a run that fails."""
+"""Test sweeps: which runs they start, their output, and how they treat failed runs."""
 
 import contextlib
 import json
@@ -31,7 +31,7 @@ def test_a_sweep_from_grid_to_table(lab):
     status, out, err = lab.main(*argv)
     assert status == 0 and not err
     top = lab.root / "runs" / "small-sweep"
-    # qadam has no optimizer: a rate of it is no other run.
+    # qadam does not use the optimizer, so the optimizer's rates add no qadam runs.
     assert len([*top.glob("gradient_allreduce-*")]) == 6
     assert len([*top.glob("qadam-*")]) == 2
     found = json.loads((top / "sweep.json").read_text())["settings"]
@@ -41,7 +41,7 @@ def test_a_sweep_from_grid_to_table(lab):
         ("gradient_allreduce", {"optimizer.learning_rate": 1e30}, False),
         ("qadam", {}, True),
     ]
-    # A rate that ruins its runs has its row, and says so.
+    # A learning rate whose runs diverge still gets a row, which is marked as diverged.
     (gone,) = [row for row in found if row["diverged"]]
     assert (gone["diverged"], gone["mean"]) == (2, None) and "diverged" in out
     found.remove(gone)
@@ -53,7 +53,8 @@ def test_a_sweep_from_grid_to_table(lab):
         assert row["standard_error"] == pytest.approx(error)
     assert "gradient_allreduce *" in out and "8 of 8" in out
 
-    # Moved, and asked again, it repeats only what is missing. CONFIG may come last.
+    # After its folder is moved, a repeated sweep runs only the missing run. CONFIG may
+    # come last on the command line.
     shutil.move(top.parent, lab.root / "moved")
     missing = found[0]["runs"][0]
     (lab.root / "moved" / "small-sweep" / missing / "summary.json").unlink()
@@ -81,7 +82,8 @@ def test_arguments_of_algorithms_that_are_left_out_are_left_out(lab):
     argv = ("sweep", lab.config(**own), *flags, "algorithms=gradient_allreduce")
     status, out, err = lab.main(*argv, "seed=0")
     assert (status, err) == (0, "") and "1 of 1" in out
-    named = "algorithms.qadam.learning_rate=0.2"  # by the user, who may have slipped
+    # On the command line the same field may be a mistake, so it is an error.
+    named = "algorithms.qadam.learning_rate=0.2"
     status, _, err = lab.main(*argv, "seed=0", named)
     assert status == 2 and "qadam" in err
 
@@ -120,7 +122,7 @@ def test_a_job_array(lab, monkeypatch):
     written = lab.root / "runs" / "small" / "sweep.yaml"
     assert str(written) in script
 
-    # What a job does: its part of the runs, and no report.
+    # A job of the array runs its part of the sweep and prints no report.
     status, out, _ = lab.main("sweep", str(written), "--part", "1/4")
     assert status == 0 and "±" not in out
     done = [path.parent.name for path in written.parent.glob("*/summary.json")]

@@ -1,4 +1,4 @@
-"""Tables: whole on any width, and made in one place."""
+"""Tables lose no content at any terminal width, and one module creates all of them."""
 
 import io
 import random
@@ -61,8 +61,8 @@ def test_no_number_and_no_name_is_cut(seed, width):
     for row in rows:
         for cell in row[1:]:
             for part in cell.split():
-                left.remove(part)  # on one line, with blanks around it
-    names = "".join(left)  # folded, perhaps, between the rest
+                left.remove(part)  # the part is unbroken and surrounded by spaces
+    names = "".join(left)  # the names remain, possibly wrapped over several lines
     for row in rows:
         for letter in re.sub(r"\s", "", row[0]):
             assert letter in names

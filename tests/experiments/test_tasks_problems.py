@@ -1,4 +1,4 @@
-"""Problems with a known optimum, and those that compression cannot solve."""
+"""Test the problems with a known optimum, and the counterexamples for compression."""
 
 import importlib.util
 
@@ -78,7 +78,7 @@ def test_signs_are_fooled_by_construction():
         assert grads["linear"] == data.train["slope"][index]
         for name in ("kink", "least_squares"):
             signs = np.where(np.asarray(grads[name]) >= 0, 1, -1)
-            assert signs.sum() == 0  # x_1 + x_2 stays
+            assert signs.sum() == 0  # a sign step does not change x_1 + x_2
     shards = Shards.deal(data, 3, "label", 4, seed=0)
     slopes = shards.batch(0)["slope"]
     assert (slopes.mean(1) == 0.25).all() and (np.sign(slopes).mean(1) == -0.5).all()

@@ -1,4 +1,4 @@
-"""The King James text: no chapter on both sides of the split, no look ahead."""
+"""Test the King James tasks: the split keeps chapters whole, and models are causal."""
 
 import jax
 import jax.numpy as jnp
@@ -108,7 +108,7 @@ def test_the_scanned_decoder_is_causal_and_its_layers_are_layers():
     def pick(places):
         return params | {"layers": jax.tree.map(lambda x: x[places], params["layers"])}
 
-    # A layer whose matrices back into the stream are zero is none.
+    # A layer has no effect if its projections back to the residual stream are zero.
     layers = dict(params["layers"])
     for name in ("attended", "narrow"):
         layers[name] = layers[name].at[1].set(0)
@@ -148,7 +148,7 @@ def test_verses_are_read_to_their_ends(verses):
     alone = [
         loss(params, jax.tree.map(lambda x, i=i: x[i : i + 1], rows)) for i in (0, 1)
     ]
-    # Each verse counts by its characters, however far the batch is computed.
+    # Each verse is weighted by its length, regardless of the padding of the batch.
     np.testing.assert_allclose(
         together, np.average(alone, weights=rows["length"]), rtol=1e-5
     )
@@ -160,7 +160,7 @@ def test_balanced_workers_compute_equally_far(verses):
     for sharding in ("iid", "balanced"):
         shards = Shards.deal(data, 8, sharding, 4, seed=0)
         longest = np.stack([data.lengths[shards.indices(s)].max(1) for s in range(200)])
-        work = np.ceil(longest / 64)  # a worker goes on to the next multiple
+        work = np.ceil(longest / 64)  # lengths are rounded up to a multiple of 64
         seconds[sharding] = work.max(1).sum()
         waiting[sharding] = 1 - work.sum() / 8 / seconds[sharding]
         again = Shards.deal(data, 8, sharding, 4, seed=0)

@@ -1,4 +1,4 @@
-"""The command line on poor terminals, without a home, and under Ctrl-C at any time."""
+"""Test the command line on limited terminals, without a home folder, and on Ctrl-C."""
 
 import os
 import pty
@@ -76,7 +76,7 @@ def on_a_terminal(argv: list[str], cwd, **changes: str | None) -> tuple[int, str
     try:
         while part := os.read(ours, 65536):
             said += part
-    except OSError:  # Linux ends a terminal's stream in an error
+    except OSError:  # on Linux, reading from a closed terminal raises an error
         pass
     os.close(ours)
     return process.wait(timeout=1200), said.decode()
@@ -108,13 +108,13 @@ def test_no_home(tmp_path, home):
 
 @pytest.fixture(autouse=True)
 def heeded():
-    """A child of a background job inherits that Ctrl-C is ignored; here it may not."""
+    """Restore the SIGINT handler, because children of background jobs ignore SIGINT."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
     signal.signal(signal.SIGINT, before)
 
 
-# Ctrl-C comes while the given import is done: at exactly that point of the start.
+# This program sends itself Ctrl-C during its nth import, an exact point of start-up.
 STRUCK = """
 import os, signal, sys
 from bagua_jax.experiments.__main__ import main

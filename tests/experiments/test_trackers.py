@@ -1,4 +1,4 @@
-"""Where metrics go beside their file."""
+"""Test trackers, which receive the metrics in addition to metrics.jsonl."""
 
 import importlib.util
 import sys
@@ -62,7 +62,7 @@ def test_tensorboard_events(lab):
     assert lab.run(where="simulate", track="tensorboard")[0] == 0
     events = event_accumulator.EventAccumulator(
         str(lab.folder() / "tensorboard"),
-        size_guidance={"tensors": 0},  # all of them
+        size_guidance={"tensors": 0},  # 0 means: load all events
     )
     events.Reload()
     losses = {

@@ -1,4 +1,4 @@
-"""What configs say about training: rates, clipping, accumulation, numbers, shards."""
+"""Test training settings: learning rates, clipping, accumulation, dtypes, shards."""
 
 import math
 
@@ -34,7 +34,7 @@ def resolved(algorithm="gradient_allreduce", optimizer=None, **changes) -> confi
 
 
 def trained(run: config.Run) -> program.TrainState:
-    """Take the steps of a run, in simulation."""
+    """Train a run on simulated workers and return its final state."""
     workers = Workers.simulate(N)
     init, step = program.functions(run, TASK, workers.axis_name)
     start = TASK.init(jax.random.key(0))
@@ -48,7 +48,7 @@ def trained(run: config.Run) -> program.TrainState:
 
 
 def by_hand(run: config.Run, rates) -> np.ndarray:
-    """The same in NumPy, for SGD: [d] parameters."""
+    """Train the run with SGD in NumPy and return the parameters, [d]."""
     shards = Shards.deal(DATA, N, run.sharding, run.samples, run.seed)
     x = np.zeros(32)
 
@@ -142,7 +142,7 @@ def test_a_mask_of_decay_leaves_vectors_alone():
 @pytest.mark.parametrize("layers", [None, "blocks"])
 @pytest.mark.slow
 def test_the_task_says_which_leaves_are_stacked(layers):
-    """Each layer is trained as if it were alone; embeddings and gains are by Adam."""
+    """Each stacked layer is trained separately; embeddings and gains use Adam."""
     key = layers or "layers"
     rng = np.random.default_rng(0)
     draw = lambda *shape: jnp.asarray(rng.normal(size=shape), jnp.float32)  # noqa: E731
@@ -168,7 +168,8 @@ def test_the_task_says_which_leaves_are_stacked(layers):
     found = update(decay, params, zeros, task.stacks())
     assert not np.any(found[key]["gain"]) and np.all(found[key]["w"])
     galore = update({"name": "galore", "arguments": {"rank": 2}}, params, grads, (key,))
-    assert np.linalg.matrix_rank(galore[key]["gain"]) == 3  # projected on no two
+    # The gains are not projected to rank 2.
+    assert np.linalg.matrix_rank(galore[key]["gain"]) == 3
 
 
 def test_a_task_that_names_no_stack_is_refused():
@@ -178,7 +179,7 @@ def test_a_task_that_names_no_stack_is_refused():
 
 @pytest.mark.parametrize("accumulate", [1, 2, 4])
 def test_means_are_over_the_samples_of_all_workers_and_batches(accumulate):
-    """Where the task counts them; a batch without any may have a loss that is NaN."""
+    """This holds if the task counts its samples; an empty batch may have a NaN loss."""
     rng = np.random.default_rng(0)
     x = rng.normal(size=(N, 8, 5)).astype(np.float32)
     length = rng.integers(1, 6, (N, 8))
@@ -238,7 +239,7 @@ def test_dirichlet_shards(alpha):
     assert members.shape == (8, 125)
     assert len(np.unique(members)) == 1000
     shares = np.stack([np.bincount(labels[own], minlength=10) for own in members]) / 125
-    largest = shares.max(1).mean()  # of a worker's commonest label
+    largest = shares.max(1).mean()  # the share of a worker's most common label
     low, high = {0.05: (0.5, 1), 10.0: (0.2, 0.5), 1000.0: (0.1, 0.2)}[alpha]
     assert low < largest < high
 
@@ -276,7 +277,7 @@ def test_nodes_average_in_full_precision_and_the_algorithm_relaxes_between(lab):
     assert lab.run("--per-node", "2", output="nodes", **small)[0] == 0
     flags = ("--per-node", "2", "--where", "simulate")
     assert lab.run(*flags, output="simulated", **small)[0] == 0
-    # All workers in one node: the mean, whatever the algorithm.
+    # If all workers are in one node, every algorithm computes the exact mean.
     assert lab.run("--per-node", "4", output="one", **small)[0] == 0
 
     def ends(output, label):
@@ -292,7 +293,8 @@ def test_nodes_average_in_full_precision_and_the_algorithm_relaxes_between(lab):
         assert relaxed != pytest.approx(ends("flat", label), rel=1e-5)
         assert ends("simulated", label) == pytest.approx(relaxed, rel=1e-5)
     wire = lab.summary("bytegrad", "nodes")["wire"]
-    assert wire["bytes_per_worker"] < 4 * 32 * 2  # codes between nodes, floats inside
+    # Messages are compressed between nodes and in full precision inside a node.
+    assert wire["bytes_per_worker"] < 4 * 32 * 2
     status, _, err = lab.run("--per-node", "3")
     assert status == 2 and "per_node: must divide the 4 workers" in err
 

@@ -1,4 +1,4 @@
-"""The choices of `bagua-jax tune`."""
+"""Test how `bagua-jax tune` chooses settings."""
 
 import contextlib
 import dataclasses
@@ -44,13 +44,14 @@ def test_the_search_is_as_good_as_trying_everything():
         found = search.descend(start, own, opened, price)
         every = []
         for point in sweep.points(opened, 1, seed=0):
-            with contextlib.suppress(config.ConfigError):  # codes cannot be summed
+            # Some plans are invalid because compressed messages cannot be summed.
+            with contextlib.suppress(config.ConfigError):
                 every.append(search.Candidate.of(own, point, price).priced.step)
         assert len(every) == 12
         assert found.priced.step <= 1.05 * min(every)
         assert found.priced.step < start.priced.step < max(every)
         chosen.add(str(found.chosen))
-    assert len(chosen) > 1  # networks differ in what is best on them
+    assert len(chosen) > 1  # the best setting depends on the network
 
 
 @pytest.mark.slow
@@ -61,7 +62,7 @@ def test_small_buckets_are_found_where_their_exchanges_overlap():
     assert opened["overlap"] == [False, True] and 2**20 in opened[path]
 
     def price(run):
-        """Of an exchange as long as compute, a tenth longer for each bucket."""
+        """Model an exchange as long as the compute time, plus a tenth per bucket."""
         parts = max(1, 2**22 // run.algorithm.arguments["bucket_bytes"])
         waits = 1 + 0.1 * parts
         waits = clock.overlapped(waits, 1.0, parts) if run.overlap else waits
@@ -106,7 +107,7 @@ def test_workers_train_alike_wherever_they_are_placed(lab):
 
 
 def trainer(steps_to_learn, trained):
-    """Train by a formula: the loss is exp(-step / steps that it takes to learn)."""
+    """Return a mock training function whose loss is exp(-step / steps_to_learn)."""
 
     def train(run):
         trained.append(run)
@@ -127,7 +128,7 @@ def candidate(label: str, step_seconds: float, **fields) -> search.Candidate:
 
 
 def test_trials_find_who_is_first_and_most_end_early():
-    needs = {  # steps, and seconds of each: a4 is first
+    needs = {  # (steps needed, seconds per step); a4 reaches the target first
         f"a{i}": (6 + 3 * i, (1 + (i - 4) ** 2 / 4) / (2 + i)) for i in range(9)
     }
     needs["slow"] = 1, 100

@@ -1,4 +1,4 @@
-"""``bagua-jax wire``: the table and the JSON, and refusals; nothing is trained."""
+"""Test the table, the JSON and the errors of ``bagua-jax wire``; nothing is trained."""
 
 import json
 import re
@@ -12,7 +12,7 @@ from bagua_jax import planning
 from bagua_jax.experiments import cli
 from bagua_jax.experiments.commands.wire import WireCommand
 
-SENT = 2 * 128 * 3 / 4  # of a vector of 32 float32, by one of 4 workers
+SENT = 2 * 128 * 3 / 4  # bytes per worker to all-reduce 32 float32 over 4 workers
 WARM = {"name": "qadam", "learning_rate": 0.01, "warmup_steps": 3}
 EVERY = {"name": "async_model_average", "local_steps": 4, "staleness": 1}
 
@@ -45,7 +45,7 @@ def test_table_and_json(lab):
             assert sum(parts) == pytest.approx(nbytes)
             weighted = [c["weight"] * c["bytes_sent"] for c in row[side]["collectives"]]
             assert sum(weighted) == pytest.approx(nbytes)
-    # a ring of four over two nodes leaves them at two of its edges
+    # Two of the four edges of the ring cross between the two nodes.
     ring = found["steps"][0]["compiled"]
     assert ring["bytes_between_nodes"] == pytest.approx(SENT / 2)
     assert [label for label, _ in rows] in ([], ["async_model_average"])
@@ -68,7 +68,7 @@ def test_a_hierarchy_one_by_one(lab):
 
 
 def test_differences_are_named(lab):
-    """XLA joins the all-reduces of small buckets."""
+    """XLA combines the all-reduces of small buckets."""
     small = {"name": "gradient_allreduce", "bucket_bytes": 64}
     status, out, _, found = wire(lab, task="digits", algorithms=[small])
     (row,) = found["steps"]
@@ -79,7 +79,7 @@ def test_differences_are_named(lab):
 
 
 def test_clusters_compile_through_planning(lab, monkeypatch):
-    """What compiles is not installed here: a stored program stands for its answer."""
+    """The TPU compiler is not needed here: a stored program replaces its output."""
     asked = []
 
     def compile_lowered(lowered, cluster):

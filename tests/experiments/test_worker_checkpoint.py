@@ -1,4 +1,4 @@
-"""Checkpoints of asynchronous workers: whole or not at all, and refused else."""
+"""Checkpoints of asynchronous workers are saved atomically and rejected if damaged."""
 
 import builtins
 import errno
@@ -52,7 +52,7 @@ def test_a_save_says_whose_it_is(tmp_path):
 
 
 def test_every_damage_is_refused_and_nothing_else_is_raised(tmp_path):
-    """A flipped bit in a zip's directory used to be a KeyError or worse."""
+    """Even a flipped bit in the zip directory raises RunError, not KeyError."""
     save_worker(tmp_path, 0, 10, state())
     path = tmp_path / "saved-0.npz"
     whole, draw = path.read_bytes(), random.Random(0)
@@ -113,7 +113,7 @@ def test_where_there_is_no_room_the_last_one_stays(tmp_path, monkeypatch, at):
 
 @pytest.fixture
 def no_descriptor():
-    """Take every file descriptor of the process; calling it gives one back."""
+    """Use up all file descriptors, and yield a function that releases one."""
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     used = len(os.listdir("/dev/fd"))
     resource.setrlimit(resource.RLIMIT_NOFILE, (used + 50, limits[1]))

@@ -1,10 +1,11 @@
 """Every algorithm in NumPy, one file each, with the configurations that tests run.
 
-A file has the name of its algorithm and three things:
+Each file is named after its algorithm and defines three things:
 
-- ``CASES``: configurations for the contracts of ``tests/algorithms/test_contracts.py``;
+- ``CASES``: configurations that ``tests/algorithms/test_contracts.py`` checks;
 - ``oracle``: the algorithm with its optimizer, written from the equations;
-- ``RUNS``: configurations that ``tests/algorithms/test_equations.py`` compares with it.
+- ``RUNS``: configurations that ``tests/algorithms/test_equations.py`` compares with
+  the oracle.
 
 An oracle is a pair ``(init, step)``:
 
@@ -12,11 +13,12 @@ An oracle is a pair ``(init, step)``:
   parameters ``x`` ``[n, d]``;
 - ``step(state, grads, t, rounding)`` returns the next state. ``grads`` is ``[n, d]``,
   worker i's gradient at its own ``x[i]``; ``t`` counts steps from 0; ``rounding`` is
-  for codecs that test_trajectories.py follows code by code.
+  the quantizer's rounding function, with which test_trajectories.py reproduces every
+  quantized value exactly.
 
 Everything that a step needs is in the state and ``t``, so a step can be checked from
 any state. Compressors are functions of ``[..., d]`` that treat rows separately.
-``buckets`` and ``leaves`` list positions in the flat vector, of each bucket or leaf.
+``buckets`` and ``leaves`` list each bucket's or leaf's positions in the flat vector.
 Matrices are ``w[i, j]``, the weight that worker i gives to worker j's vector.
 """
 
@@ -43,7 +45,7 @@ class Run(NamedTuple):
 
     options: Mapping[str, Any] | Callable[[Any], Mapping[str, Any]]
     oracle: Callable[[Any], Oracle]
-    workers: tuple[int, int] = (5, 8)  # under vmap, and on devices
+    workers: tuple[int, int] = (5, 8)  # number of workers under vmap, and on devices
     resample: bool = False  # whether update gets gradient_fn
 
 
@@ -68,7 +70,7 @@ def trajectory(oracle, x0, gradient, steps):
 
 
 def mean_over_workers(x):
-    """Average `[n, ...]` over the workers; all rows equal."""
+    """Average `[n, ...]` over the workers and return the mean in every row."""
     total = np.zeros_like(x[0])
     for row in x:
         total = total + row

@@ -18,8 +18,8 @@ RUNS = {
 def oracle(lr):
     """theta' = theta - lr/2 (g(estimate) + g(theta)), estimate' = theta - lr g(est.).
 
-    Gradients of even steps are taken at the estimate, and of odd ones at theta; `x` is
-    where the next one is taken.
+    Gradients are evaluated at the estimate on even steps and at theta on odd steps. `x`
+    is the point at which the next gradient is evaluated.
     """
 
     def init(x0):

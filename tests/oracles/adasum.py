@@ -11,8 +11,9 @@ CASES = (
     Contract(
         {},
         floor=1e-3,
-        # An n-th of every leaf both ways, and its largest magnitude; per
-        # level three products of pairs and leaves.
+        # A worker sends 1/n of every leaf and its largest magnitude, in both
+        # directions. Each level of the tree also needs three dot products per pair and
+        # leaf.
         sends=lambda n, sizes: (
             2 * (n - 1) * 4 * sum(1 + math.ceil(d / n) for d in (4214, 13, 1))
             + 2 * (n - 1) / n * 4 * 3 * 3 * (n - 1),
@@ -34,7 +35,7 @@ def pairwise(a, b):
 
 
 def tree_of_pairs(vectors):
-    """Combine [n, d] by halves: the tree ((1 2) (3 4)) ((5 6) (7 8))."""
+    """Combine the rows of [n, d] in a binary tree: ((1 2) (3 4)) ((5 6) (7 8))."""
     if len(vectors) == 1:
         return vectors[0]
     half = len(vectors) // 2
@@ -42,7 +43,10 @@ def tree_of_pairs(vectors):
 
 
 def oracle(lr, scopes):
-    """Step along the tree of pairs, apart for each list of positions in `scopes`."""
+    """Step along the combined gradient, computed separately for each of `scopes`.
+
+    A scope is a list of positions in the flat vector.
+    """
 
     def init(x0):
         return {"x": x0}

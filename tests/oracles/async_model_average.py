@@ -1,4 +1,4 @@
-"""Averages that arrive late in NumPy, and the configurations that tests run."""
+"""Delayed model averaging in NumPy, and the configurations that tests run."""
 
 import numpy as np
 
@@ -19,9 +19,13 @@ CASES = (
 def oracle(sgd, period, staleness=0, warmup_steps=0):
     """Average the weights every `period` steps; the average arrives `staleness` late.
 
-    With k = t - warmup_steps. k < 0: x' = mean(x + u). Afterwards x += u; a snapshot y
-    taken at k - staleness arrives as x += mean(y) - y; on steps with
-    (k + 1) % period == 0 the next snapshot is taken. Staleness 0: x = mean(x) there.
+    Let k = t - warmup_steps. While k < 0, x' = mean(x + u). Afterwards x += u, and a
+    snapshot y of x is taken on steps with (k + 1) % period == 0. The snapshot of step k
+    - staleness is applied as x += mean(y) - y. With staleness 0, those steps set x =
+    mean(x) instead.
+
+    `y` in the state is the last snapshot. At most one snapshot is in flight, because
+    staleness <= period.
 
     `y` in the state is the last snapshot; at most one is under way, since
     staleness <= period.

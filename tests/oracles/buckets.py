@@ -1,4 +1,4 @@
-"""Which entries of the flattened parameters travel together, and in which order."""
+"""Assign the entries of the flattened parameters to buckets, in sending order."""
 
 import numpy as np
 
@@ -6,12 +6,13 @@ import numpy as np
 def split(leaves, bucket_bytes):
     """Split leaves into buckets.
 
-    The last leaf comes first, as its gradient does in the backward pass. Each dtype
-    has its own buckets; the dtype met first comes first. A bucket accepts the next
-    leaf while at least half of that leaf still fits, and always accepts one.
+    The last leaf comes first, as its gradient does in the backward pass. Each dtype has
+    its own buckets, and dtypes are ordered by first occurrence. A bucket accepts the
+    next leaf if at least half of that leaf still fits. An empty bucket accepts any
+    leaf.
 
     Args:
-        leaves: `(size, dtype)` of each leaf in flatten order; size 0 carries nothing.
+        leaves: `(size, dtype)` of each leaf in flatten order; empty ones are skipped.
         bucket_bytes: nominal bytes of a bucket.
 
     Returns:

@@ -24,7 +24,7 @@ CASES = (
 
 
 def zero_errors(kind, x0):
-    """Zero errors of the sides that `kind` names."""
+    """Return zero error-feedback buffers for the sides that `kind` names."""
     assert kind in ("none", "worker", "owner", "both"), kind
     errors = {}
     if kind in ("worker", "both"):
@@ -35,7 +35,7 @@ def zero_errors(kind, x0):
 
 
 def compressed_mean(values, state, buckets, rounding):
-    """C_LP_S bucket by bucket; errors are kept in flat order `[n, d]`."""
+    """Compute the compressed mean (C_LP_S) per bucket; errors are flat, `[n, d]`."""
     mean = np.zeros_like(values)
     errors = {
         name: np.zeros_like(values)
@@ -57,7 +57,7 @@ def compressed_mean(values, state, buckets, rounding):
 
 
 def oracle(sgd, buckets, error_feedback="none"):
-    """SGD on the C_LP_S mean of the gradients.
+    """SGD on the compressed mean (C_LP_S) of the gradients.
 
     `buckets` lists the flat positions of each bucket's entries, in bucket order.
     """

@@ -25,7 +25,7 @@ RUNS = {
 
 
 def oracle(sgd, matrix, gamma, compress, staleness=0):
-    """Gossip on public copies of ``staleness`` steps ago, all of them held here.
+    """Gossip on the public copies of ``staleness`` steps ago; the state keeps them.
 
     x_i += u_i; x_hat_i += C(x_i - x_hat_i); with the copies h = x_hat of t - staleness
     (0 before the start): x_i += gamma (sum_j W_ij h_j - h_i).

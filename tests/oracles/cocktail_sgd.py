@@ -15,7 +15,7 @@ CASES = (
     Contract(
         {"ratio": 0.5, "staleness": 1},
         floor=0.3,
-        # The default compressor on half of the places of each owner's part.
+        # The default compressor is applied to half of the entries of each owner's part.
         sends=lambda n, sizes: traffic.scatter_reduce(
             compressors.chain(compressors.topk(0.5), compressors.blockwise(8, 128))
         )(n, tuple(n * math.ceil(math.ceil(d / n) / 2) for d in sizes)),
@@ -35,16 +35,16 @@ RUNS = {
 
 
 def masked_scatter_reduce(mask, compress, delta, unsent):
-    """Send what is inside the mask of every part to its owner, and its mean back.
+    """Send the masked entries of each part to its owner, which sends their mean back.
 
     Args:
-        mask: places inside a part of ceil(size / n) entries.
-        compress: of what is inside, for each part by itself.
+        mask: the selected indices within a part of ceil(size / n) entries.
+        compress: compresses the selected entries, separately for each part.
         delta: [n, size], the workers' vectors.
-        unsent: [size], what owners have not sent; each entry has one owner.
+        unsent: [size], the owners' residuals; each entry has one owner.
 
     Returns:
-        The move [size], what workers hold back [n, size], and owners [size].
+        The update [size], the workers' residuals [n, size] and the owners' [size].
     """
     n, size = delta.shape
     length = -(-size // n)
@@ -69,10 +69,11 @@ def masked_scatter_reduce(mask, compress, delta, unsent):
 
 
 def oracle(lr, buckets, masks, compress, staleness):
-    """SGD on a shared copy; masks[t][k] lists the places that step t sends of bucket k.
+    """SGD on a shared copy; masks[t][k] lists the indices of bucket k sent on step t.
 
-    Staleness 0: all stand at the copy. 1: the copy moves by the last step's message,
-    and each worker stands at its own step from there.
+    With staleness 0, every worker's parameters equal the copy. With staleness 1, the
+    copy moves by the previous step's message, and each worker's parameters are the copy
+    plus its own update.
     """
 
     def init(x0):
@@ -96,7 +97,7 @@ def oracle(lr, buckets, masks, compress, staleness):
 
 
 def masks(ratio, p, bucket_bytes=None, seed=0):
-    """Draw the places inside an owner's part of each bucket, [steps][bucket]."""
+    """Draw the indices within an owner's part of each bucket, as [step][bucket]."""
     lengths = [-(-len(b) // p.n) for b in p.buckets(bucket_bytes)]
 
     def draw(t):

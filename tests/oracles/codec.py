@@ -1,7 +1,7 @@
-"""The min-max codec, twice: as BAGUA computes it, and as bagua_jax defines it.
+"""The min-max codec in two versions: BAGUA's original and that of bagua_jax.
 
-Every operation is a float32 operation, in the order of the equations. Chunks lie on
-the last axis; leading axes are independent chunks.
+Every operation is a float32 operation, in the order of the equations. A chunk is the
+last axis; leading axes index independent chunks.
 """
 
 from typing import NamedTuple
@@ -15,12 +15,12 @@ EXACT_INTEGERS = f32(2**24)  # beyond it float32 skips integers
 
 
 class BaguaCodec(NamedTuple):
-    """What the original code computes on one chunk.
+    """The result of BAGUA's original code for one chunk.
 
     Attributes:
         codes: float32 `[d]`, integers (or NaN) as they are *before* the conversion to
             u8; clamped above only.
-        decoded: float32 `[d]`, the decoding of `codes` as they stand.
+        decoded: float32 `[d]`, the decoding of these unconverted `codes`.
         well_defined: whether every code is an integer of 0..255, so that the
             conversion to u8, and hence the original, is defined on this input.
     """
@@ -33,11 +33,11 @@ class BaguaCodec(NamedTuple):
 class Rounding:
     """Round half to even, and remember which entries were close to a tie.
 
-    Two correct programs may differ in the last bit of a code's argument, because
-    compilers choose the order of sums and fuse multiplications. The code is then the
-    same unless the argument lies within a hair of a half-integer. An entry within
-    `window` of one is *near a tie*; its address is `(call, flat index)`, and a second
-    run with that address in `flips` rounds it the other way.
+    Two correct programs may differ in the last bit of a value that is rounded, because
+    compilers choose the order of sums and fuse multiplications. The rounded value is
+    still the same unless the value is very close to a half-integer. An entry within
+    `window` of a half-integer is *near a tie*. Its address is `(call, flat index)`, and
+    a second run with that address in `flips` rounds it the other way.
 
     Attributes:
         near: addresses of the near-ties of this run, in order.
@@ -86,11 +86,11 @@ def bagua_codec(x):
 
 
 def minmax_uint8(x, rounding=np.rint):
-    """Encode and decode chunks as bagua_jax defines it: defined on every input.
+    """Encode and decode chunks with bagua_jax's codec, which accepts every input.
 
-    The zero-aligned grid of the original, clamped at both ends, where its integers
-    are exact in float32; the grid that starts at the minimum elsewhere; NaN
-    everywhere in a chunk that holds a non-finite value.
+    It uses the original's zero-aligned grid, clamped at both ends, if the integers of
+    that grid are exact in float32. Otherwise the grid starts at the minimum. A chunk
+    with a non-finite value decodes to NaN everywhere.
 
     Args:
         x: float32 `[..., d]`.

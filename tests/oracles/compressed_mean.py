@@ -48,7 +48,7 @@ RUNS = {
 
 
 def oracle(lr, buckets, compress, exchange):
-    """SGD on the compressed mean with feedback wherever something is compressed."""
+    """SGD on the compressed mean, with error feedback at every compression."""
 
     def init(x0):
         return {"x": x0, "d": np.zeros_like(x0), "e": np.zeros_like(x0)}

@@ -38,5 +38,5 @@ def oracle(sgd, matrix):
 
 
 def lazy_ring(n):
-    """Return a ring with a weight of a half for oneself: no eigenvalue is negative."""
+    """Return a ring with self weight 1/2, so that no eigenvalue is negative."""
     return 0.25 * np.eye(n) + 0.75 * topologies.ring(n)

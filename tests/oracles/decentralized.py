@@ -66,7 +66,7 @@ def oracle(sgd, topology="ring", interval=1, combine="before"):
 
 
 def pairs(lr, matrix):
-    """x <- W_t x - lr g, with gradients at the x before averaging."""
+    """x <- W_t x - lr g, where g is evaluated at x before averaging."""
 
     def init(x0):
         return {"x": x0}

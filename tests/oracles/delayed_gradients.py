@@ -1,4 +1,4 @@
-"""Mean gradients of earlier steps in NumPy, and the configurations that tests run."""
+"""SGD with delayed gradients in NumPy, and the configurations that tests run."""
 
 import numpy as np
 
@@ -20,7 +20,7 @@ RUNS = {
 
 
 def oracle(lr, delays):
-    """Step along the mean of gradients of delays[t % period][i] steps ago."""
+    """Step along the mean gradient; worker i's is delays[t % period][i] steps old."""
 
     def init(x0):
         return {"x": x0, "seen": []}

@@ -11,21 +11,21 @@ CASES = (
     Contract(
         {"learning_rate": 0.015, "topk": 2},
         floor=0.1,
-        # 14 blocks of 43 x 7, one of 13, and a number: indices of 2, 1
-        # and 1 bytes, and a message each.
+        # The leaves are 14 blocks of 43 x 7, one block of 13, and a scalar. Their
+        # indices take 2, 1 and 1 bytes, and each leaf is one message.
         sends=lambda n, sizes: ((n - 1) * (14 * 2 * 6 + 2 * 5 + 5), 3),
         plain=None,
     ),
     Contract(
-        # A seed that does not draw early what stands at its optimum: signs
-        # of rounding.
+        # With this seed, the first steps do not select entries that are already at
+        # their optimum. The signs of such entries depend on rounding errors.
         {
             "learning_rate": 0.08,
             "compressor": compressors.randk(0.25, scaled=False),
             "seed": 1,
         },
         floor=0.2,
-        # A quarter of the elements, and the seed of their places.
+        # A message has a quarter of the elements and the seed that selects them.
         sends=lambda n, sizes: (
             2
             * (n - 1)
@@ -58,7 +58,10 @@ RUNS = {
 
 
 def _blocks(x, chunk):
-    """Views of the blocks of a vector or matrices; sides are divisors up to `chunk`."""
+    """Yield views of the blocks of a vector, a matrix or a stack of matrices.
+
+    Each side of a block is the largest divisor of the axis length up to `chunk`.
+    """
     if x.ndim > 2:
         for layer in x:
             yield from _blocks(layer, chunk)
@@ -74,7 +77,7 @@ def _blocks(x, chunk):
 
 
 def oracle(lr, leaves, shapes, decay, k, chunk, weight_decay):
-    """Send the k largest cosine coefficients of each block, step by signs of means."""
+    """Send each block's k largest DCT coefficients; step by the sign of their mean."""
 
     def init(x0):
         return {"x": x0, "delta": np.zeros_like(x0)}
@@ -108,7 +111,7 @@ def oracle(lr, leaves, shapes, decay, k, chunk, weight_decay):
 
 
 def in_turns(lr, turn, decay, weight_decay):
-    """Step by signs of the momenta's means where turn(t) says, which leave them."""
+    """Step by the sign of the mean momentum at the indices turn(t), then zero them."""
 
     def init(x0):
         return {"x": x0, "delta": np.zeros_like(x0)}

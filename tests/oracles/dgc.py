@@ -24,7 +24,7 @@ RUNS = {
 
 
 def oracle(lr, buckets, momentum, ratio, clip=None):
-    """Accumulate momenta, send the largest sums, forget what was sent."""
+    """Accumulate the momentum, send the largest sums, and zero the sent entries."""
 
     def init(x0):
         return {"x": x0, "u": np.zeros_like(x0), "v": np.zeros_like(x0)}

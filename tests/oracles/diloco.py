@@ -45,8 +45,9 @@ RUNS = {
 def oracle(sgd, local_steps, eta, beta, compress=None):
     """After H steps v = beta v + D; theta -= eta (D + beta v), D = mean(theta - x_i).
 
-    ``compress`` is linear, so that how owners partition a vector makes no difference;
-    errors of workers ``d`` and of owners ``e`` (once for all workers) are fed back.
+    ``compress`` is linear, so it does not matter how a vector is split among owners.
+    Error feedback uses the workers' errors ``d`` and the owners' errors ``e``, which
+    are the same for all workers.
     """
 
     def init(x0):
@@ -73,11 +74,13 @@ def oracle(sgd, local_steps, eta, beta, compress=None):
 
 
 def after_warmup(sgd, local_steps, warmup_steps, eta, beta, compress, memory):
-    """DiLoCo after ``warmup_steps`` averages, during which v follows the mean alone.
+    """DiLoCo after a warm-up that averages on every step.
 
-    Workers compress, nobody else. ``memory`` is (decay, smoothing, reset): of the
-    vector h = D_i + d, sent as C(h), d' = smoothing d + (1 - smoothing) decay (h - C),
-    and zero after every ``reset``-th end of H steps.
+    During the warm-up, the outer momentum v is updated but not applied.
+
+    Only workers compress. ``memory`` is (decay, smoothing, reset). A worker sends C(h)
+    with h = D_i + d, and keeps d' = smoothing d + (1 - smoothing) decay (h - C(h)). The
+    error d is set to zero after every ``reset`` rounds of H steps.
     """
     decay, smoothing, reset = memory
 

@@ -10,7 +10,8 @@ CASES = (
     Contract(
         {"learning_rate": 0.05, "momentum": 0.5},
         floor=0.3,
-        # P with the exact leaves, then R: rank 2 of a 602 x 7 matrix.
+        # One message has P and the uncompressed leaves, the next has R. P and R are the
+        # rank-2 factors of a 602 x 7 matrix.
         sends=lambda n, sizes: (
             2 * (n - 1) / n * 4 * (2 * (602 + 7) + 14),
             2,
@@ -31,7 +32,8 @@ RUNS = {
 def oracle(lr, matrices, mu, weight_decay, eps=1e-8):
     """Dion on the mean gradient, with one momentum; SGD on all other entries.
 
-    `matrices` lists positions, shape and first Q of every matrix, layers apart.
+    `matrices` lists the positions, shape and initial Q of every matrix. Each layer of a
+    stack is a separate matrix.
     """
 
     def init(x0):

@@ -12,7 +12,7 @@ CASES = (
     Contract(
         {"learning_rate": 0.015, "vote": "mean", "b2": 0.9},
         floor=0.3,
-        # Eight signs a byte, and a byte that says that they are finite.
+        # Each byte packs eight signs; one more byte says whether the input is finite.
         sends=lambda n, sizes: ((n - 1) * (math.ceil(sum(sizes) / 8) + 1), 1),
         plain=None,
     ),
@@ -30,7 +30,7 @@ RUNS = {
 
 
 def oracle(lr, vote, b1, b2, weight_decay, shapes):
-    """Vote on sign(b1 m + (1 - b1) g); zeros, and ties, take sides in turns."""
+    """Vote on sign(b1 m + (1 - b1) g); zeros and ties alternate between +1 and -1."""
 
     def init(x0):
         return {"x": x0, "m": np.zeros_like(x0)}

@@ -23,7 +23,11 @@ RUNS = {
 
 
 def oracle(lr, local_steps, eta, beta):
-    """G_i = mean of the last moves + (move_i - last move_i)/n; Nesterov outside."""
+    """G_i = mean of the last moves + (move_i - last move_i)/n.
+
+    A move is theta - x_i after the local steps. The outer optimizer applies Nesterov
+    momentum to G_i.
+    """
 
     def init(x0):
         zeros = np.zeros_like(x0)

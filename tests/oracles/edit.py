@@ -9,7 +9,7 @@ CASES = (
     Contract(
         {"local_steps": 3, "bucket_bytes": 4},  # a bucket for each leaf
         floor=2.0,
-        # Two numbers of each before the moves.
+        # The workers first average two scalars per leaf, then the parameter changes.
         sends=lambda n, sizes: (
             2 * (n - 1) / n * 4 * (sum(sizes) + 2 * len(sizes)) / 3,
             3 / 3,
@@ -26,7 +26,10 @@ RUNS = {
 
 
 def oracle(lr, local_steps, leaves, threshold, watch_rounds, eta, beta):
-    """Softmax of -norms over the moves that are like a worker's earlier ones."""
+    """Average the workers' parameter changes with the weights softmax(-norm).
+
+    A change is left out if its norm is an outlier among that worker's earlier norms.
+    """
 
     def init(x0):
         zeros, start = np.zeros_like(x0), np.zeros((len(leaves), len(x0)))

@@ -32,13 +32,13 @@ def sign_l2(x):
 
 
 def gathered(compress, x, worker, owner):
-    """All-gather: (mean, errors)."""
+    """Average by all-gather; return the mean, worker errors and owner errors."""
     sent = compress(x + worker)
     return sent.mean(0), x + worker - sent, owner
 
 
 def scatter_reduced(compress, x, worker, owner):
-    """ScatterReduce with error feedback at both ends; parts filled up with zeros."""
+    """ScatterReduce with error feedback at workers and owners, and zero padding."""
     n, size = x.shape
     length = -(-size // n)
     corrected = np.zeros((n, n * length))
@@ -54,7 +54,7 @@ def scatter_reduced(compress, x, worker, owner):
 
 
 def ring_reduced(compress, x, worker, owner):
-    """A ring all-reduce compressed at every hop; the last part filled up with zeros."""
+    """A ring all-reduce that compresses at every hop; the last part is zero-padded."""
     n, size = x.shape
     length = -(-size // n)
     corrected = np.zeros((n, n * length))
@@ -73,7 +73,10 @@ def ring_reduced(compress, x, worker, owner):
 
 
 def exchanged(compress, x, state, buckets):
-    """Average with feedback at both ends: the mean [d], and d and e."""
+    """Average with error feedback; return the mean [d] and the new errors.
+
+    The errors are "d" for the workers and "e" for the owners.
+    """
     mean, d, e = np.zeros(x.shape[1]), state["d"].copy(), state["e"].copy()
     for b in buckets:
         mean[b], d[:, b], e[:, b] = scatter_reduced(
@@ -83,6 +86,9 @@ def exchanged(compress, x, state, buckets):
 
 
 def sides(shapes, t):
-    """sign(0) of every element: a chessboard, turned by the 1s in t's binary digits."""
+    """Return the sign that a zero gets at each element on step t.
+
+    The signs form a checkerboard, which is flipped if t has an odd number of 1 bits.
+    """
     boards = [np.indices(shape).sum(0).ravel() for shape in shapes]
     return (-1.0) ** (np.concatenate(boards) + bin(t).count("1"))

@@ -8,7 +8,7 @@ CASES = (
     Contract(
         {"learning_rate": 0.1},
         floor=1e-4,
-        # Models and estimates in one message.
+        # The parameters and the gradient estimate are sent in one message.
         sends=lambda n, sizes: traffic.gossip()(n, (2 * sum(sizes),)),
         plain=None,
     ),

@@ -1,4 +1,4 @@
-"""Averages of groups in NumPy, and the configurations that tests run."""
+"""Hierarchical averaging in NumPy, and the configurations that tests run."""
 
 import math
 
@@ -11,8 +11,8 @@ CASES = (
     Contract(
         {"periods": {2: 2, 4: None}},
         floor=2.0,
-        # Everybody after every fourth step, pairs in two halves after every
-        # other.
+        # All workers average after every fourth step. After the other even steps, pairs
+        # average, with two messages of half the vector each.
         sends=lambda n, sizes: (
             (2 * (n - 1) / n * sum(sizes) + sum(2 * math.ceil(d / 2) for d in sizes)),
             (1 + 2 * len(sizes)) / 4,
@@ -21,7 +21,7 @@ CASES = (
     ),
 )
 RUNS = {
-    # 3 is no multiple of 2, nor 5 of either.
+    # No period is a multiple of another.
     "": Run(
         {"periods": {2: 2, 3: 4, 5: None}, "bucket_bytes": 400},
         lambda p: oracle(p.sgd, {2: 2, 3: 4, 5: p.n}),

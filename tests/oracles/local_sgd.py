@@ -20,7 +20,7 @@ RUNS = {
 
 
 def oracle(sgd, local_steps, warmup_steps=0):
-    """x_i += u_i; x_i = mean after every H-th step, before the start after each."""
+    """x_i += u_i; x_i = mean after every H-th step, and after every warm-up step."""
 
     def init(x0):
         return {"x": x0, **sgd.init(x0)}

@@ -27,7 +27,7 @@ def oracle(sgd, buckets, topology="ring"):
     """Gossip by compressed differences against replicas.
 
     Worker i holds `replicas[i, j]`, its copy of what j has published, for itself and
-    for every neighbour; rows of non-neighbours are NaN, so that using one shows.
+    for every neighbour; rows of non-neighbours are NaN, so that any use is detected.
 
     z_i = (x_i + u_i) + sum_j W_ij replicas[i, j] - 2 replicas[i, i]
     q_i = C(z_i) goes to the neighbours

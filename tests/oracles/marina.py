@@ -43,8 +43,8 @@ RUNS = {
 def oracle(lr, buckets, compress, dense, gradient=None):
     """Step along the mean gradient if dense[t], else along u + mean C(difference).
 
-    `gradient(x, t)` is taken at the last x on this step's sample; without it the last
-    step's gradients stand for that.
+    `gradient(x, t)` is evaluated at the previous x on this step's sample. If it is
+    None, the previous step's gradients are used instead.
     """
 
     def init(x0):
@@ -66,7 +66,7 @@ def oracle(lr, buckets, compress, dense, gradient=None):
 
 
 def coins(probability, steps, seed=0):
-    """Draw the steps on which MARINA sends whole gradients: the first, and by coin."""
+    """Draw the steps that send uncompressed gradients: step 0 and random others."""
 
     def draw(t):
         key = jax.random.fold_in(jax.random.key(seed), t)

@@ -10,7 +10,7 @@ CASES = (
     Contract(
         {"theta": 4.0},
         floor=2.0,
-        # A byte an element, and one that says that they are finite.
+        # Each element takes one byte; one more byte says whether the input is finite.
         sends=lambda n, sizes: (2 * (sum(sizes) + len(sizes)), 2 * len(sizes)),
     ),
 )

@@ -26,9 +26,9 @@ RUNS = {
 
 
 def oracle(lr, local_steps, partners, alpha, beta):
-    """As its authors write it: the pair's mean move, and its mean outer model.
+    """NoLoCo as in its paper, from a pair's mean change and its mean outer model.
 
-    `partners(k)` lists whom each worker meets in the k-th exchange.
+    `partners(k)` lists each worker's partner in the k-th exchange.
     """
 
     def init(x0):
@@ -49,6 +49,6 @@ def oracle(lr, local_steps, partners, alpha, beta):
 
 
 def partners(n):
-    """Return a function of the exchange that lists whom each worker meets."""
+    """Return a function that lists each worker's partner in the k-th exchange."""
     matchings = random_matching(n)
     return lambda k: np.argmax(matchings.mixing_matrix(k) - 0.5 * np.eye(n), axis=1)

@@ -25,7 +25,11 @@ RUNS = {
 
 
 def oracle(lr, buckets, warmup_steps, b1, b2, eps, compress=sign_l2):
-    """Adam for W steps; then momentum with two-sided feedback over sqrt(v_W)."""
+    """Adam for W steps; afterwards the variance v is frozen.
+
+    The momentum is then compressed, with error feedback at workers and owners, and
+    divided by sqrt(v_W).
+    """
 
     def init(x0):
         return {"x": x0} | {name: np.zeros_like(x0) for name in ("m", "v", "d", "e")}

@@ -47,7 +47,9 @@ RUNS = {
 def oracle(
     lr, buckets, leaves, warmup_steps, b1, b2, eps, decay, limits, compress=sign_l2
 ):
-    """LAMB for W steps; then momentum with two-sided feedback and frozen variances.
+    """LAMB for W steps; afterwards the variances are frozen.
+
+    The momentum is then compressed, with error feedback at workers and owners.
 
     `limits` is (max_coeff, min_coeff, coeff_beta, factor_max, factor_min, threshold).
     """

@@ -9,7 +9,8 @@ CASES = (
     Contract(
         {"learning_rate": 0.05, "rank": 1, "momentum": 0.5},
         floor=0.3,
-        # U with the exact leaves, then W: rank 1 of a 602 x 7 matrix.
+        # One message has U and the uncompressed leaves, the next has W. U and W are the
+        # rank-1 factors of a 602 x 7 matrix.
         sends=lambda n, sizes: (2 * (n - 1) / n * 4 * (602 + 14 + 7), 2),
         plain=None,
     ),
@@ -23,7 +24,7 @@ RUNS = {
 def oracle(lr, matrices, beta, weight_decay):
     """Orth-Dion on the mean gradient; SGD on all other entries.
 
-    `matrices` lists positions, shape and first V of every matrix.
+    `matrices` lists the positions, shape and initial V of every matrix.
     """
 
     def init(x0):

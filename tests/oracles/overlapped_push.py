@@ -32,7 +32,7 @@ RUNS = {
 
 
 def oracle(sgd, matrix, staleness):
-    """Keep W_ii of (y, w), and add what was sent to i ``staleness`` steps ago."""
+    """Worker i keeps the share W_ii of (y, w); the rest arrives ``staleness`` late."""
 
     def init(x0):
         return {

@@ -9,7 +9,8 @@ CASES = (
     Contract(
         {"rank": 1, "min_compression": 1.0},
         floor=0.05,
-        # P with the exact leaves, then Q: rank 1 of a 602 x 7 matrix.
+        # One message has P and the uncompressed leaves, the next has Q. P and Q are the
+        # rank-1 factors of a 602 x 7 matrix.
         sends=lambda n, sizes: (2 * (n - 1) / n * 4 * (602 + 14 + 7), 2),
         plain={"rank": 5},
     ),
@@ -20,7 +21,7 @@ RUNS = {
         OPTIONS,
         lambda p: oracle(p.lr, p.matrices("powersgd", OPTIONS), warmup_steps=5),
     ),
-    "rank2": Run(  # with one column, any normalization is orthogonal
+    "rank2": Run(  # rank 1 does not test the orthogonalization
         OPTIONS | {"rank": 2},
         lambda p: oracle(p.lr, p.matrices("powersgd", OPTIONS | {"rank": 2}), 5),
     ),
@@ -28,7 +29,7 @@ RUNS = {
 
 
 def oracle(lr, matrices, warmup_steps=0):
-    """Low-rank step of each matrix, exact step of the rest.
+    """Use a low-rank mean gradient for matrices and the exact mean for other leaves.
 
     `matrices` lists `(positions, (m, c), Q [c, r])`, one for each compressed leaf.
     """

@@ -40,7 +40,7 @@ def oracle(
     error_feedback="none",
     compressed=True,
 ):
-    """Adam for W steps; then v_hat stands still and only m travels, compressed.
+    """Adam for W steps; then v_hat is frozen and only m is sent, compressed.
 
     With t = 1, 2, ...:
 

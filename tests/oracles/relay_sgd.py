@@ -12,8 +12,8 @@ CASES = (
     Contract(
         {},
         floor=0.01,
-        # Each of n - 1 edges both ways; three rounds, as some have three
-        # neighbours.
+        # Each of the n - 1 edges is used in both directions. This takes three rounds,
+        # because some workers have three neighbours.
         sends=lambda n, sizes: (
             2 * (n - 1) / n * 4 * sum(sizes),
             3 * len(sizes),
@@ -32,7 +32,7 @@ RUNS = {
 
 
 def oracle(sgd, edges, n):
-    """Sums and counts along the edges of a tree, x_0 for workers not heard yet."""
+    """Relay sums and counts along a tree; x_0 replaces models that have not arrived."""
     ways = [(i, j) for i, j in edges] + [(j, i) for i, j in edges]
 
     def init(x0):

@@ -13,7 +13,10 @@ RUNS = {
 
 
 def oracle(lr, local_steps):
-    """In gradients' units: x -= lr (g - h); h += (mean - x) / (lr H) when they meet."""
+    """x -= lr (g - h); at every average, h += (mean - x) / (lr H).
+
+    The control variate h has the units of a gradient.
+    """
 
     def init(x0):
         return {"x": x0, "h": np.zeros_like(x0)}

@@ -1,8 +1,9 @@
 """C_LP_S by ScatterReduce: compress, exchange partitions, average, compress, gather.
 
-A partition is the slice of real entries that its owner gets: no padding exists here,
-so none can take part in a range. Padding a short tail partition with copies of the
-vector's last entry is the same thing (`padded_partitions`, and a test).
+A partition is the slice of the vector that one owner gets. Partitions are not padded
+here, so padding cannot affect a quantization range. Padding a short last partition with
+copies of the vector's last entry gives the same result; a test checks this with
+`padded_partitions`.
 """
 
 import numpy as np
@@ -11,13 +12,13 @@ from oracles.codec import f32, minmax_uint8
 
 
 def bounds(size, n):
-    """List the `n` slices of ceil(size / n) entries; tail slices short or empty."""
+    """List `n` slices of ceil(size / n) entries; the last may be short or empty."""
     m = -(-size // n)
     return [slice(min(k * m, size), min((k + 1) * m, size)) for k in range(n)]
 
 
 def padded_partitions(x, n):
-    """Cut `[N]` into `[n, ceil(N / n)]`, filled up with copies of the last entry."""
+    """Cut `[N]` into `[n, ceil(N / n)]`, padded with copies of the last entry."""
     m = -(-len(x) // n)
     return np.concatenate([x, np.repeat(x[-1:], n * m - len(x))]).reshape(n, m)
 
@@ -30,7 +31,7 @@ def c_lp_s(x, worker_error=None, owner_error=None, rounding=np.rint):
 
     Args:
         x: float32 `[n, N]`.
-        worker_error: d, float32 `[n, N]`, or None for no feedback there.
+        worker_error: d, float32 `[n, N]`, or None for no error feedback at workers.
         owner_error: e, float32 `[n, N]`, row k zero outside partition k, or None.
         rounding: see `codec.minmax_uint8`.
 

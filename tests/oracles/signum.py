@@ -12,7 +12,7 @@ CASES = (
     Contract(
         {"learning_rate": 0.015, "weight_decay": 1e-4},
         floor=0.3,
-        # Eight signs a byte, and a byte that says that they are finite.
+        # Each byte packs eight signs; one more byte says whether the input is finite.
         sends=lambda n, sizes: (
             2 * (n - 1) * (-(-math.ceil(sum(sizes) / n) // 8) + 1),
             2,

@@ -21,7 +21,7 @@ CASES = (
     ),
 )
 RUNS = {
-    # Vectors are sent whole.
+    # Leaves with fewer than two dimensions are sent uncompressed.
     "": Run(
         {"compressor": compressors.topk(0.3), "local_steps": 3, "decay": 0.7}
         | {"outer_learning_rate": 0.8, "bucket_bytes": 1},
@@ -39,9 +39,9 @@ RUNS = {
 
 
 def oracle(lr, local_steps, leaves, compress, beta, eta, vectors=()):
-    """e_i = beta e_i + move_i; send C(e_i); mean over senders of what is clipped.
+    """e_i = beta e_i + move_i; send C(e_i); clip, and average over the senders.
 
-    Of the leaves with the numbers in ``vectors`` everybody sends everything.
+    The leaves whose indices are in ``vectors`` are sent uncompressed.
     """
 
     def init(x0):

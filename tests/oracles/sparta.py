@@ -25,7 +25,7 @@ RUNS = {
 
 
 def oracle(lr, places, staleness):
-    """Average x on `places(t)`; what that changes is added `staleness` steps later."""
+    """Average x at indices `places(t)`; apply the change `staleness` steps later."""
 
     def init(x0):
         return {"x": x0, "moves": []}
@@ -45,7 +45,7 @@ def oracle(lr, places, staleness):
 
 
 def places(p, ratio):
-    """Return a function of the step that lists the places it averages."""
+    """Return a function that lists the indices that step t averages."""
     (bucket,) = p.buckets()
     count = math.ceil(ratio * len(bucket))
 

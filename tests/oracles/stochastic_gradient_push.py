@@ -24,7 +24,7 @@ RUNS = {
 
 
 def oracle(sgd, matrix):
-    """y += u; y = W y; w = W w; x = y / w; columns of W sum to 1; matrix(n, t)."""
+    """y += u; y = W y; w = W w; x = y / w. The columns of W = matrix(n, t) sum to 1."""
 
     def init(x0):
         return {"x": x0, "y": x0, "w": np.ones((len(x0), 1), f32), **sgd.init(x0)}

@@ -11,7 +11,7 @@ CASES = (
     Contract(
         {"local_steps": 4, "fragments": 2},
         floor=2.0,
-        # Two fragments, each after every fourth step.
+        # There are two fragments, and each is sent after every fourth step.
         sends=lambda n, sizes: (2 * (n - 1) / n * sum(sizes), 2 / 4),
         plain={
             "outer_momentum": 0.0,
@@ -37,8 +37,9 @@ def oracle(sgd, local_steps, parts, staleness, alpha, eta, beta, compress):
     """Send mean(theta - x_i) of a fragment; when it arrives, step and merge.
 
     ``parts[p]`` are the flat positions of fragment p. A message stays in ``sent`` until
-    it arrives. ``compress`` is linear, so that how owners partition a vector makes no
-    difference; errors of workers ``d`` and of owners ``e`` are fed back.
+    it arrives. ``compress`` is linear, so it does not matter how a vector is split
+    among owners. Error feedback uses the workers' errors ``d`` and the owners' errors
+    ``e``.
     """
     turns = [(p + 1) * local_steps // len(parts) for p in range(len(parts))]
 

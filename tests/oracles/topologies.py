@@ -4,7 +4,7 @@ import numpy as np
 
 
 def ring(n, step=0):
-    """A third each for oneself, the left and the right neighbour (n = 2: same one)."""
+    """Give weight 1/3 to the worker and to each neighbour; for n = 2 these coincide."""
     del step
     w = np.zeros((n, n))
     for i in range(n):
@@ -14,7 +14,7 @@ def ring(n, step=0):
 
 
 def complete(n, step=0):
-    """Everybody with equal weight."""
+    """Give every worker the same weight."""
     del step
     return np.full((n, n), 1 / n)
 
@@ -35,7 +35,7 @@ def static_exponential(n, step=0):
 
 
 def one_peer_exponential(n, step=0):
-    """At step s worker i sends to i + 2^(s mod ceil(log2 n)); one half each."""
+    """At step s worker i sends to i + 2^(s mod ceil(log2 n)); both weights are 1/2."""
     hops = []
     while 2 ** len(hops) < n:
         hops.append(2 ** len(hops))
@@ -48,7 +48,7 @@ def one_peer_exponential(n, step=0):
 
 
 def shift_one_peers(n, step):
-    """The original's pairing: each lower-half worker with a rotating upper-half one."""
+    """Pair workers as BAGUA does: the lower half with a rotating upper half."""
     if n % 2:
         raise ValueError(f"shift_one pairs workers: n must be even, got {n}.")
     half = n // 2
@@ -57,7 +57,7 @@ def shift_one_peers(n, step):
         if r < half:
             peers.append((step + r) % ((n + 1) // 2) + half)
         else:
-            peers.append((r - half - step) % half)  # Python's % is the Euclidean one
+            peers.append((r - half - step) % half)  # Python's % is never negative here
     return peers
 
 

@@ -1,7 +1,8 @@
 """Expected squared errors of random compressors, element by element, without sampling.
 
 Unbiased rounding of x between the grid points a <= x <= b has variance (x - a)(b - x).
-Vectors lie on the last axis; leading axes are independent vectors. All in float64.
+A vector is the last axis; leading axes index independent vectors. Everything is
+computed in float64.
 """
 
 import numpy as np
@@ -24,7 +25,10 @@ def between(u: np.ndarray, grid: np.ndarray) -> np.ndarray:
 
 
 def dithering(x: np.ndarray, grid: np.ndarray, norm: str, bucket: int | None = None):
-    """Magnitudes relative to the norm of their bucket, rounded to a grid of [0, 1]."""
+    """Variance of rounding magnitudes, divided by their bucket's norm, to `grid`.
+
+    The grid spans [0, 1].
+    """
     out = np.empty_like(x, float)
     for start in range(0, x.shape[-1], bucket or x.shape[-1]):
         part = slice(start, start + (bucket or x.shape[-1]))
@@ -36,7 +40,7 @@ def dithering(x: np.ndarray, grid: np.ndarray, norm: str, bucket: int | None = N
 
 
 def blockwise(x: np.ndarray, bits: int, block: int) -> np.ndarray:
-    """Stochastic rounding to 2^bits levels between the ends of each block."""
+    """Variance of stochastic rounding to 2^bits levels that span each block's range."""
     out = np.empty_like(x, float)
     grid = equidistant(2**bits - 1)
     for start in range(0, x.shape[-1], block):
@@ -49,14 +53,14 @@ def blockwise(x: np.ndarray, bits: int, block: int) -> np.ndarray:
 
 
 def natural(x: np.ndarray) -> np.ndarray:
-    """Rounding to the two powers of two around each magnitude."""
+    """Variance of rounding each magnitude to one of the two nearest powers of two."""
     mantissa, exponent = np.frexp(np.abs(x))  # mantissa in [1/2, 1)
     unit = np.where(x == 0, 0.0, (mantissa - 0.5) * (1 - mantissa))
     return unit * 4.0**exponent
 
 
 def random_subset(x: np.ndarray, kept: int, scaled: bool) -> np.ndarray:
-    """Squared error where each element is kept with probability kept/d."""
+    """Squared error if each element is kept with probability kept/d."""
     share = kept / x.shape[-1]
     return x**2 * (1 / share - 1 if scaled else 1 - share)
 

@@ -48,7 +48,10 @@ RUNS = {
 
 
 def variance_steps(kappa, before):
-    """List T_v: the gap doubles after every kappa refreshes; none from `before` on."""
+    """List T_v, the steps below `before` that update the variance.
+
+    The gap between them doubles after every `kappa` updates.
+    """
     steps, t, gap = [], 0, 1
     while t < before:
         steps.append(t)
@@ -59,7 +62,10 @@ def variance_steps(kappa, before):
 
 
 def sync_steps(start, scaler, clipper, total):
-    """List T_u: every step before `start`, then the multiples of a growing interval."""
+    """List T_u, the steps on which the workers synchronize.
+
+    These are all steps before `start`, then the multiples of a growing interval.
+    """
     steps, interval = [], 1
     for t in range(total):
         if t > start and (t - start) % scaler == 0:
@@ -70,7 +76,9 @@ def sync_steps(start, scaler, clipper, total):
 
 
 def oracle(lr, buckets, refreshes, syncs, b1, b2, eps, compress=sign_l2):
-    """Local Adam steps from the last common point, whose sum is averaged now and then.
+    """Take local Adam steps, and average their sum on the steps in `syncs`.
+
+    The average is applied to the parameters of the last synchronization.
 
     `lr` is a function of t. Nothing moves while v = 0.
     """

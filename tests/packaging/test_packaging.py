@@ -1,4 +1,4 @@
-"""The package as others get it: a wheel, an sdist, an editable install.
+"""Test the package as users install it: as a wheel, an sdist or an editable install.
 
 Everything is built from a copy of the sources, without leftovers of earlier builds, and
 without the network: build tools and dependencies are those of this environment.
@@ -58,7 +58,7 @@ def build(what: str, source: Path, target: Path) -> Path:
 
 
 def needed(requirements: Iterable[str]) -> set[str]:
-    """Names of the distributions that requirements bring, with theirs in turn."""
+    """Return the names of the required distributions, including transitive ones."""
     found: set[tuple[str, str]] = set()  # name and extra
     todo = [(Requirement(text), "") for text in requirements]
     while todo:
@@ -76,15 +76,15 @@ def needed(requirements: Iterable[str]) -> set[str]:
 def make_environment(folder: Path, only: Iterable[str] | None = None) -> Path:
     """Make an environment that has this one's packages but not its bagua_jax.
 
-    A path listed in a ``.pth`` file is searched, but ``.pth`` files found there are not
-    read, so that an editable bagua_jax does not come along.
+    Python searches a path that a ``.pth`` file lists, but does not read the ``.pth``
+    files in that path. An editable install of bagua_jax is therefore not visible.
 
     Args:
-        folder: where.
-        only: requirements; the packages that they bring, and no others, are linked.
+        folder: the folder in which the environment is created.
+        only: if given, link only these requirements and their dependencies.
 
     Returns:
-        Its ``python``.
+        The path of the environment's ``python``.
     """
     venv.create(folder, with_pip=False, symlinks=os.name != "nt")
     paths = {"base": str(folder), "platbase": str(folder)}
@@ -110,7 +110,7 @@ def install(python: Path, *what: str | Path, cwd: Path) -> None:
 
 @pytest.fixture(scope="module")
 def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Copy what a clean checkout has."""
+    """Copy the files that a build needs, as they are in a clean checkout."""
     copy = tmp_path_factory.mktemp("source")
     for name in FILES:
         shutil.copy(ROOT / name, copy)
@@ -188,7 +188,7 @@ def test_wheel_states_version_license_and_cuda(wheel: Path, source: Path):
 
 @pytest.mark.slow
 def test_wheel_works_in_a_clean_environment(wheel: Path, tmp_path: Path):
-    """From any folder, as an import, as a module and as the command."""
+    """The package works from any folder: imported, with ``-m``, and as a command."""
     python = make_environment(tmp_path / "env")
     install(python, wheel, cwd=tmp_path)
     elsewhere = tmp_path / "elsewhere"
@@ -206,7 +206,7 @@ def test_wheel_works_in_a_clean_environment(wheel: Path, tmp_path: Path):
     assert run(command, "list", cwd=elsewhere) == as_module
 
 
-# --- the core, and what extras bring ---
+# --- the core package and the extras ---
 
 
 def project() -> dict:
@@ -216,7 +216,7 @@ def project() -> dict:
 
 
 def refusal(*command: str | Path, cwd: Path) -> str:
-    """Run a command that lacks an extra; return what it says."""
+    """Run a command that needs a missing extra; return its error message."""
     ran = subprocess.run(command, cwd=cwd, env=ENV, capture_output=True, text=True)
     assert ran.returncode == 2 and not ran.stdout, ran
     return ran.stderr
@@ -234,7 +234,10 @@ for module in pkgutil.walk_packages(bagua_jax.__path__, "bagua_jax."):
 
 @pytest.mark.slow
 def test_the_core_alone_runs_the_first_example(wheel: Path, tmp_path: Path):
-    """With jax, optax, numpy and what these need; the command says what it needs."""
+    """Only jax, optax, numpy and their dependencies are installed.
+
+    The command reports which extra it needs.
+    """
     python = make_environment(tmp_path / "env", only=project()["dependencies"])
     install(python, wheel, cwd=tmp_path)
     absent = {m for modules in extras.EXTRAS.values() for m in modules}
@@ -270,7 +273,7 @@ def test_the_experiments_extra_brings_the_command_line(wheel: Path, tmp_path: Pa
 
 
 def test_messages_name_the_extra_that_brings_a_module():
-    """Every package of an extra has its modules in extras.EXTRAS, and no other has."""
+    """extras.EXTRAS lists modules of every package of an extra, and of no others."""
     optional, known = project()["optional-dependencies"], {}
     for module, names in importlib.metadata.packages_distributions().items():
         for name in map(canonicalize_name, names):
@@ -284,7 +287,7 @@ def test_messages_name_the_extra_that_brings_a_module():
 
 
 def test_every_package_that_a_module_needs_is_declared():
-    """Another package may stop requiring it: jax 0.12 does not install scipy."""
+    """Indirect dependencies can disappear: jax 0.12 does not install scipy."""
     declared = {m for modules in extras.EXTRAS.values() for m in modules}
     declared |= {Requirement(x).name for x in project()["dependencies"]}
     declared |= {"bagua_jax", "jaxlib", *sys.stdlib_module_names}

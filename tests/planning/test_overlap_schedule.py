@@ -1,7 +1,7 @@
-"""The schedule that XLA predicts hides an exchange that is tied at layer boundaries.
+"""XLA's predicted schedule overlaps exchanges that are tied to layer boundaries.
 
-The model and the forms are those of ``benchmarks/overlap.py``; every time here is a
-prediction of XLA's cost model, repeatable, and no time that a GPU took.
+The model and the variants of the exchange come from ``benchmarks/overlap.py``. All
+times are deterministic predictions of XLA's cost model, not measurements on a GPU.
 """
 
 import importlib.util
@@ -47,7 +47,7 @@ def test_all_buckets_but_the_last_are_hidden(predict):
 
 
 def test_exchanges_of_scanned_layers_are_hidden(predict):
-    """All but those of the first layer and of what is not scanned."""
+    """All exchanges overlap, except for the first layer and the unscanned leaves."""
     forms = ("stack-u8-hier-remat", "scan-u8-hier")
     after, inside = (next(predict(f, NODES, [100.0], layers=8)) for f in forms)
     assert inside["exposed_us"] < after["exposed_us"] / 3
@@ -59,7 +59,8 @@ def test_hierarchy_and_tie_are_faster_than_all_reduce(predict):
     gbits = [10.0, 25.0, 100.0]
     plain = predict("end-f32", NODES, gbits)
     tied = predict("tie-u8-hier", NODES, gbits)
-    study = [17_200, 11_100, 9_200]  # predicted for the first formulation, in us
+    # These times, in microseconds, were predicted for the first implementation.
+    study = [17_200, 11_100, 9_200]
     for a, b, best in zip(plain, tied, study, strict=True):
         assert b["end_us"] < a["end_us"]
         assert b["end_us"] < 1.05 * best
@@ -67,15 +68,16 @@ def test_hierarchy_and_tie_are_faster_than_all_reduce(predict):
 
 
 def test_ring_averages_over_nodes_and_devices(benchmark):
-    nodes, local, size = 4, 2, 1003  # neither divides the vector
+    nodes, local, size = 4, 2, 1003  # neither count divides the vector's size
     x = np.random.default_rng(0).standard_normal((nodes, local, size), np.float32)
     ring = lambda v: benchmark.ring_mean(v, ("node", "local"))  # noqa: E731
     for axis in ("local", "node"):
         ring = jax.vmap(ring, axis_name=axis)
     mean = np.asarray(jax.jit(ring)(x))
     assert (mean == mean[0, 0]).all()
-    # A sum of up to n nodes is rounded n times, each time by at most a step of its own
-    # range, which is below twice that of the whole sum; and the mean is an n-th of it.
+    # The sum over n nodes is rounded n times. Each rounding error is at most one
+    # quantization step of the partial sum's range, which is less than twice the range
+    # of the full sum. The mean divides the total error by n.
     step = 2 * np.ptp(x.mean(1).sum(0)) / 255
     error = np.abs(mean[0, 0] - x.mean((0, 1)))
     assert 0 < error.max() < nodes * step / nodes
@@ -85,5 +87,6 @@ def test_annotations_pair_collectives_with_products_of_the_layer_below(benchmark
     form = benchmark.Form.parse("tie-u8-hier-note")
     text = benchmark.lowered(form, NODES, 2, 64, "1x8").as_text()
     groups = Counter(re.findall(r'_scheduling_group_id = "(\d)"', text))
-    # A reduce-scatter and two gathers of the upper layer, each with one product.
+    # The upper layer has one reduce-scatter and two all-gathers. Each of them is
+    # grouped with one matrix product.
     assert groups == {"0": 2, "1": 2, "2": 2}

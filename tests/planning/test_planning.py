@@ -1,4 +1,4 @@
-"""Programs compiled ahead of time: lowered, kept, and their schedules read."""
+"""Test ahead-of-time compilation: lowering, the cache, and reading XLA's schedules."""
 
 import functools
 import gzip
@@ -29,7 +29,7 @@ def dump(name: str) -> str:
 
 
 def compiled(name: str, cluster: str = "2x2:h100") -> planning.Compiled:
-    """A program whose schedule is a stored dump of XLA's."""
+    """Return a program whose schedule is read from a stored XLA dump."""
     schedule = planning.read_schedule(dump(name))
     memory = planning.Memory(0, 0, 0, 0, 0)
     return planning.Compiled(
@@ -53,8 +53,8 @@ def deviation(x):
         (" 3x5:a100 ", 15, 3, "cuda"),
         ("v5e:4x4", 16, 1, "tpu"),
         ("v5p:4x4x4", 64, 1, "tpu"),
-        ("v4:4x4x4", 64, 1, "tpu"),  # one device a chip, as JAX counts them
-        ("tpu7x:4x4x4", 128, 1, "tpu"),  # two
+        ("v4:4x4x4", 64, 1, "tpu"),  # JAX counts one device per chip
+        ("tpu7x:4x4x4", 128, 1, "tpu"),  # two devices per chip
         ("tpu7x:2x2x1", 8, 1, "tpu"),
     ],
 )
@@ -95,7 +95,8 @@ def test_target_of_each_gpu_is_complete():
 def test_constants_from_a_network():
     net = network.preset("25gbit", 16, 8)
     found = Constants.of(net)
-    share = 25 / 8 * 1448 / 1538 / 8  # eight GPUs share a card; gigabytes per second
+    # Eight GPUs share one network card. The result is in gigabytes per second.
+    share = 25 / 8 * 1448 / 1538 / 8
     assert found.nic_speed_gbps == pytest.approx(share)
     assert found.rtt_us == pytest.approx(40)
     own = Constants.of(network.preset("25gbit", 16, 8, ports=8))
@@ -113,13 +114,14 @@ def test_constants_are_those_of_the_slowest_link():
 
 
 def test_times_are_the_stamps_of_the_dump():
-    """Expected numbers were read from the dump by hand: a - b of its timestamps."""
+    """The expected numbers are differences between timestamps in the dump."""
     line = planning.timeline(compiled("layers"))
     assert line.end == pytest.approx(171.389, abs=2e-3)
     first, second, third = line.collectives
     assert [c.kind for c in line.collectives] == ["all-reduce"] * 3
     assert [c.latency for c in line.collectives] == pytest.approx([22.6] * 3, abs=0.1)
-    # Between start and end: a matmul of 35.7; a copy of 0.01 in 21.64; 20.04 in 21.64.
+    # The first collective overlaps a matmul of 35.7 us. The other two last 21.64 us
+    # each, and overlap a copy of 0.01 us and 20.04 us of compute, respectively.
     assert [len(c.covered) for c in line.collectives] == [1, 1, 2]
     waits = [c.wait for c in line.collectives]
     assert waits == pytest.approx([0.0, 21.63, 1.6], abs=0.01)
@@ -234,7 +236,7 @@ def test_lowered_for_workers_that_shard_their_parameters():
     assert {c.groups for c in exchanged} == {((0, 4), (1, 5), (2, 6), (3, 7))}
     placed = workers.placed((state, batch), **given)
     found = [x.sharding.spec for x in jax.tree.leaves(placed)]
-    stacked = P("workers", "model")  # of each worker, and each of its shards
+    stacked = P("workers", "model")  # split over the workers and over their shards
     of_shards = [P("model"), P("model"), stacked]  # count, key, momentum
     assert found == [P(None, "model"), *of_shards, P(), P(), stacked]
     (rows,) = workers.placed((batch,), workers.batch, P("model"))
@@ -255,12 +257,12 @@ def test_abstract_workers_have_the_specs_and_shapes_of_real_ones(devices):
         Workers.simulate(8).placed((x,), WORKERS)
 
 
-# --- the cache, with a compiler that counts ---
+# --- the cache, with a mock compiler that counts its calls ---
 
 
 @pytest.fixture
 def compiler(monkeypatch, tmp_path):
-    """Stands for the process that compiles; keeps its requests."""
+    """Replace the compiler process with a mock; return the requests that it gets."""
     monkeypatch.setenv("BAGUA_JAX_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr(compiling, "_versions", lambda cluster: {"jax": "0"})
     requests = []
@@ -289,7 +291,7 @@ def test_what_was_compiled_is_not_compiled_again(compiler):
 
 
 def test_flags_that_only_save_time_may_be_unknown_to_xla(monkeypatch, tmp_path):
-    """XLA ends where it reads a flag that its version does not have."""
+    """XLA aborts when it reads a flag that its version does not know."""
     known, asked = "--xla_gpu_enable_analytical_sol_latency_estimator=false", []
 
     def start(folder, flags):
@@ -310,7 +312,7 @@ def test_flags_that_only_save_time_may_be_unknown_to_xla(monkeypatch, tmp_path):
     compile_("2:a100")
     assert len(asked) == 2 and asked[-1] == [known]
     compile_("4:a100")
-    assert len(asked) == 3  # it is remembered
+    assert len(asked) == 3  # the unsupported flags are remembered
     with pytest.raises(planning.CompileError, match="Unknown flags? .*=true"):
         compile_("2:h100")  # without these flags there is no timeline
 
@@ -432,7 +434,7 @@ print(wire.count(compiled))
 
 @pytest.mark.plan
 def test_compiled_as_jax_itself_would(cuda, monkeypatch, tmp_path):
-    """Against jax's own compilation for the same topology, in another process.
+    """Compare with JAX's own compilation for the same topology, in another process.
 
     Without a GPU jax loads its CUDA plugin only under JAX_PLATFORMS=cpu.
     """
@@ -461,7 +463,7 @@ def test_every_gpu_compiles(cuda, monkeypatch, tmp_path, chip):
 
 @pytest.mark.plan
 def test_another_network_uses_kernels_again(cuda, monkeypatch, tmp_path):
-    """And a damaged file of them is made anew."""
+    """The kernel cache is reused for another network, and rebuilt if it is damaged."""
     monkeypatch.setenv("BAGUA_JAX_CACHE", str(tmp_path))
     sizes = []
     for speed in (1, 10, 100):
@@ -486,7 +488,7 @@ def test_a_slower_network_takes_longer(cuda, monkeypatch, tmp_path):
         ).end
         for speed in (1.25, 12.5)
     ]
-    # A ring of 4 sends 1.5 x 4 MiB; most of it is bandwidth.
+    # A ring of 4 sends 1.5 x 4 MiB, so bandwidth determines most of the time.
     assert 5 < ends[0] / ends[1] < 10
 
 
@@ -501,7 +503,7 @@ def test_a_tpu_slice_compiles(monkeypatch, tmp_path):
     )
     assert found.bytes_inside == 2 * 4 * 4096 * 3 / 4 and found.bytes_between == 0
     assert found.timeline is None and found.compiled.memory.total >= 2 * 4 * 4096
-    rate = 200e9  # a v5e chip's links, each way
+    rate = 200e9  # bytes per second of a v5e chip's links, in each direction
     assert found.communication.transfer == pytest.approx(found.bytes_inside / rate)
     assert "it predicts no times for this chip" in str(found)
 
@@ -534,7 +536,7 @@ _OPERATIONS = {
 def test_latencies_of_an_earlier_study(
     cuda, monkeypatch, tmp_path, cluster, constants, operation, microseconds
 ):
-    """16 MiB of f32 on each device: what the model of jax 0.10.2 charged before."""
+    """Compare with the latencies that jax 0.10.2 predicted for 16 MiB per device."""
     if jax.__version__ != "0.10.2":
         pytest.skip("another version of XLA may have another model")
     monkeypatch.setenv("BAGUA_JAX_CACHE", str(tmp_path))

@@ -1,4 +1,4 @@
-"""What aggregators make of rows that hold anything, up to their breakdown point."""
+"""Test aggregators on rows with arbitrary values, up to their breakdown point."""
 
 import functools
 
@@ -30,21 +30,26 @@ def combine(name):
 
 
 def off(name, rows, honest):
-    """Distance to the honest mean, in units of one honest row's."""
+    """Return the distance to the honest mean, relative to that of one honest row."""
     found = np.asarray(combine(name)(rows), np.float64) - honest.mean(0)
     return np.linalg.norm(found) / np.linalg.norm(honest[0] - honest.mean(0))
 
 
 @pytest.mark.parametrize("name", ALL)
 def test_breakdown(name):
-    """Near the honest mean up to the stated number of wrong rows, and lost beyond."""
+    """The result is near the honest mean for up to `breakdown(N)` corrupt rows.
+
+    With a corrupt majority it is far away.
+    """
     bears = ALL[name].breakdown(N)
     assert bears == {"trimmed_mean": 2}.get(name, 4)
-    last = 3.0 if name == "median_norm_clip" else np.nan  # which it lets through
+    # median_norm_clip lets NaN through, so it gets a finite value instead.
+    last = 3.0 if name == "median_norm_clip" else np.nan
     for wrong in (1e9, -1e9, last):
         rows = HONEST.copy()
         rows[:bears] = wrong
-        # Four on one side of nine push the median to an end of the honest values.
+        # Four corrupt rows of nine, all on one side, push the median to the largest or
+        # smallest honest value.
         assert off(name, rows, HONEST[bears:]) < 2, wrong
     rows = HONEST.copy()
     rows[: N // 2 + 1] = 1e9
@@ -91,7 +96,7 @@ def test_senders_are_averaged_alone():
 
 
 def test_training_under_attack_and_its_bytes():
-    """Simulated and on devices: two of eight send their gradients a thousandfold."""
+    """Two of eight workers scale their gradients by -1000, simulated and on devices."""
     n, d = 8, 600
     targets = 1 + 0.1 * jax.random.normal(jax.random.key(0), (n, d))
     tx = alg.compressed_mean(

@@ -1,4 +1,4 @@
-"""Exchanges in parts: offer, mean and merge do what a compiled step does."""
+"""Separate calls of `offer`, `mean` and `merge` give the result of a compiled step."""
 
 import jax
 import jax.numpy as jnp
@@ -36,7 +36,7 @@ def worker(tree, i):
 @pytest.mark.parametrize("name", CHOICES)
 @pytest.mark.slow
 def test_an_exchange_in_parts_is_that_of_a_compiled_step(name):
-    """Two exchanges, so that what was not sent in the first one is sent later."""
+    """Run two exchanges, so that the second sends the residual of the first."""
     compressor, options = CHOICES[name]
     exchange = averaging(
         "test", compressor, AXIS, plan="all_gather", bucket_bytes=20_000, **options
@@ -74,7 +74,7 @@ def test_an_exchange_in_parts_is_that_of_a_compiled_step(name):
 
 
 def test_weights_of_messages():
-    """A mean over tokens, and one program however many workers take part."""
+    """Messages can be weighted, for example by tokens, and their number can vary."""
     exchange = averaging("test", None, AXIS)
     like = worker(MOVES, 0)
     messages = [

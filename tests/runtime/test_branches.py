@@ -1,4 +1,7 @@
-"""Branches on a schedule: their results, their shares, their mark in the program."""
+"""Test scheduled branches: their results, and their shares in the compiled program.
+
+The share of a branch is the fraction of steps that take it.
+"""
 
 import re
 
@@ -131,12 +134,13 @@ def test_every_states_its_share():
 
     args = jnp.int32(0), jnp.float32(1)
     (path,) = scopes_of_conditionals(program, *args, opcode="while")
-    assert "branch_shares(0.75,0.25)" in path  # rest first, act second
+    # The share of steps without the update comes first.
+    assert "branch_shares(0.75,0.25)" in path
     assert wire.scoped_trips(path) == 0.25
 
 
 def test_nothing_is_copied_while_it_is_not_due():
-    """A donated tree stays where it is: XLA writes what the loop makes over it."""
+    """XLA updates a donated tree in place, without a copy."""
 
     def program(due, x):
         return branches.update_every(due, 4, lambda x: jnp.cumsum(x), x)
@@ -149,7 +153,7 @@ def test_nothing_is_copied_while_it_is_not_due():
 
 @pytest.mark.parametrize("index, expected", [(0, 9.0), (1, 6.0), (-1, 3.0), (2, 3.0)])
 def test_one_of_changes_a_tree_in_one_way(index, expected):
-    """Each loop states its own share; what is missing to 1 is left alone."""
+    """Each loop is annotated with its share; the remaining steps change nothing."""
 
     def program(i, tree):
         acts = [lambda t: {"x": t["x"] ** 2}, lambda t: {"x": 2 * t["x"]}]
@@ -170,7 +174,7 @@ def test_shares_of_a_change_must_fit(shares):
 
 
 def test_each_worker_is_changed_when_it_is_due():
-    """Under ``vmap`` workers may differ; on devices they must not."""
+    """``due`` may differ between workers under ``vmap``, but not on devices."""
     due = jnp.array([True, False, True])
     change = jax.vmap(lambda due, x: branches.update_every(due, 3, jnp.negative, x))
     assert change(due, jnp.arange(1.0, 4)).tolist() == [-1, 2, -3]

@@ -1,4 +1,4 @@
-"""Buckets: exact inverses on any tree, and BAGUA's rule of division."""
+"""Packing and unpacking are exact inverses, and buckets follow BAGUA's size rule."""
 
 import jax
 import jax.numpy as jnp
@@ -74,7 +74,7 @@ def test_pack_and_unpack_are_exact_inverses(tree, bucket_bytes):
     plan, vectors = assert_exact_inverses(tree, bucket_bytes)
     values = jax.tree.leaves(tree)
     assert sorted(i for bucket in plan.buckets for i in bucket) == [*range(len(values))]
-    # every bucket is the concatenation, in the oracle's order and division
+    # Every bucket concatenates its leaves, grouped and ordered as in the oracle.
     expected = oracle.split([(v.size, v.dtype) for v in values], bucket_bytes)
     kept = [[i for i in bucket if values[i].size] for bucket in plan.buckets]
     assert [bucket for bucket in kept if bucket] == expected
@@ -112,11 +112,14 @@ def test_plan_under_tracing():
     np.testing.assert_array_equal(double(tree)["w"], 2 * tree["w"])
 
 
-# --- the rule ------------------------------------------------------------------------
+# --- the rule that assigns leaves to buckets -----------------------------------------
 
 
 def division(named_sizes, bucket_bytes=20_000_000):
-    """Name the buckets; sizes in Mi elements, in backward order; nothing allocated."""
+    """Return the names of the leaves in each bucket, without allocating arrays.
+
+    `named_sizes` is in backward order, with sizes in units of 2^20 elements.
+    """
     tree = [
         jax.ShapeDtypeStruct((size * MI,), dtype)
         for _, size, dtype in reversed(named_sizes)
@@ -152,7 +155,8 @@ def test_families_of_the_original(leaves_, expected):
 
 def test_default_is_ten_mebibytes():
     assert buckets.DEFAULT_BUCKET_BYTES == 10 * MI
-    tree = [jax.ShapeDtypeStruct((MI,), F)] * 6  # 4 MiB each: 4, 8, then 8 + 2 <= 10
+    # Each leaf has 4 MiB. A third leaf still joins a bucket because 8 + 4 / 2 <= 10.
+    tree = [jax.ShapeDtypeStruct((MI,), F)] * 6
     plan = buckets.plan(tree)
     assert [len(bucket) for bucket in plan.buckets] == [3, 3]
 
@@ -175,7 +179,7 @@ def test_rule_and_bounds_of_sizes(sizes, bucket_bytes):
         assert len({sizes[i][1] for i in bucket}) == 1  # one dtype
         assert bucket == sorted(bucket, reverse=True)  # backward order
         nbytes = [sizes[i][0] * np.dtype(sizes[i][1]).itemsize for i in bucket]
-        # within half a leaf of the wish, or one larger leaf
+        # A bucket exceeds bucket_bytes by at most half a leaf, or has a single leaf.
         assert len(bucket) == 1 or sum(nbytes) <= bucket_bytes + nbytes[-1] / 2
     per_dtype = {}
     for bucket in kept:
@@ -186,7 +190,7 @@ def test_rule_and_bounds_of_sizes(sizes, bucket_bytes):
             nbytes = (filled + sizes[following[0]][0] / 2) * np.dtype(
                 sizes[bucket[0]][1]
             ).itemsize
-            assert nbytes > bucket_bytes  # no earlier end than the rule demands
+            assert nbytes > bucket_bytes  # the next leaf did not fit
 
 
 @pytest.mark.parametrize("tree", [{}, [], None, {"a": None}, optax.MaskedNode()])
@@ -197,7 +201,7 @@ def test_trees_without_leaves(tree):
 
 
 def test_leaves_without_elements_take_no_room():
-    """They stand with others of their dtype, where there are any."""
+    """An empty leaf shares a bucket with other leaves of its dtype, if any exist."""
     empty, full = jnp.zeros((0, 3)), jnp.ones(8)
     tree = {"a": full, "z": empty}  # the empty leaf comes first in backward order
     plan = buckets.plan(tree, bucket_bytes=4)
@@ -226,7 +230,7 @@ def test_map_over_buckets():
 
 
 def test_map_keeps_another_dtype():
-    """A plan of bfloat16 leaves carries float32 state of the same shapes."""
+    """A plan for bfloat16 leaves also packs float32 state of the same shapes."""
     params = {"a": jnp.ones(3, jnp.bfloat16), "b": jnp.ones(2, jnp.bfloat16)}
     state = jax.tree.map(lambda x: x.astype(jnp.float32), params)
     (out,) = buckets.plan(params).map(lambda v: (v + 2.0**-20,), state)
@@ -281,7 +285,7 @@ def test_unpack_refuses_other_vectors(vectors):
 
 
 def instructions(leaves: int) -> int:
-    """Count what is compiled for leaves whose vector three others are made of."""
+    """Count the HLO instructions that pack, quantize and unpack this many leaves."""
     tree = {i: jnp.ones((4, 4 + i % 3)) for i in range(leaves)}
     plan = buckets.plan(tree)
 
@@ -294,12 +298,12 @@ def instructions(leaves: int) -> int:
 
 
 def test_leaves_are_joined_once_and_decoded_once():
-    """Else every reader of the vector, and every leaf's, has all of it again."""
+    """Otherwise XLA repeats the work for each use of the vector and for each leaf."""
     assert (instructions(40) - instructions(20)) / 20 <= 24
 
 
 def test_large_leaves_are_decoded_where_they_are_used():
-    """A decoded vector in between costs two passes over memory in every step."""
+    """An intermediate decoded vector would cost two passes over memory per step."""
     tree = {"a": jnp.ones((512, 512)), "b": jnp.ones(300_000)}
     plan = buckets.plan(tree)
 

@@ -1,4 +1,4 @@
-"""Workers add nothing to a program that is written with ``jax.shard_map`` by hand."""
+"""`Workers` adds no overhead compared with a hand-written ``jax.shard_map`` program."""
 
 import re
 
@@ -14,7 +14,7 @@ from bagua_jax.algorithms import bytegrad
 
 
 def instructions(lowered) -> str:
-    """Compile; leave out what names lines of source code."""
+    """Return the compiled HLO text without references to source lines."""
     text = lowered.compile().as_text()
     header, _, rest = text.partition("\n")
     body = rest[re.search(r"^.*\{$", rest, re.MULTILINE).start() :]
@@ -23,9 +23,10 @@ def instructions(lowered) -> str:
 
 
 def test_a_loop_compiles_to_the_program_by_hand(devices):
-    """Instruction by instruction, and with the same donated buffers.
+    """Both programs have the same instructions and the same donated buffers.
 
-    Dispatch and asynchrony are then those of ``jax.jit``: the next test.
+    Dispatch is therefore as asynchronous as with ``jax.jit``; the next test covers the
+    exception.
     """
     tx = optax.chain(
         bytegrad(axis_name="workers", error_feedback="both"), optax.sgd(0.1, 0.9)
@@ -67,7 +68,11 @@ def test_a_loop_compiles_to_the_program_by_hand(devices):
 
 
 def test_only_host_devices_wait_for_each_step(devices, monkeypatch):
-    """More host devices than cores can deadlock; whatever else computes ahead."""
+    """Only host devices block after each step.
+
+    They can deadlock if there are more of them than cores. All other workers keep JAX's
+    asynchronous dispatch.
+    """
     waits = []
     monkeypatch.setattr(jax, "block_until_ready", lambda x: waits.append(1) or x)
     for workers, expected in ((Workers.devices(2), 1), (Workers.simulate(2), 0)):

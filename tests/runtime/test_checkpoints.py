@@ -1,4 +1,4 @@
-"""saving.save and restore: a loop's state on another mesh, and in several processes."""
+"""Test saving a loop's state and restoring it on other meshes and across processes."""
 
 import json
 import os
@@ -27,7 +27,7 @@ KEY = jax.random.key(0)
 
 
 def loop_of(workers):
-    """Error feedback at both ends, its own moments, a key: some of each kind."""
+    """Build a loop with every kind of state: error feedback, momentum and a key."""
     axis = workers.axis_name
     exchange = compressed_mean(topk(0.1), axis_name=axis, plan="scatter_reduce")
     tx = optax.chain(exchange, optax.sgd(0.1, 0.9))
@@ -56,7 +56,7 @@ def test_a_state_moves_to_another_mesh_and_number_of_workers(devices, tmp_path):
     loop = loop_of(Workers.devices(4))
     state, _ = loop.step(loop.init(KEY), batch(4))
     saving.save(tmp_path / "1", state, loop)
-    kept = jax.tree.map(jnp.copy, state)  # a step writes over its state
+    kept = jax.tree.map(jnp.copy, state)  # a step donates its state
     _, ours = loop.step(state, batch(4))
 
     others = loop.on(Workers.devices(4, devices=devices[4:]))
@@ -75,7 +75,7 @@ def test_a_state_moves_to_another_mesh_and_number_of_workers(devices, tmp_path):
 
 
 def test_a_decorated_step_restarts_on_more_devices(devices, tmp_path):
-    """With errors that an eager ``tx.init`` has no rows for."""
+    """The state has per-worker errors, for which an eager ``tx.init`` has no axis."""
     exchange = compressed_mean(topk(0.5), axis_name="data", plan="all_gather")
     tx = optax.chain(exchange, optax.sgd(0.1))
     x = batch(4).reshape(64, 8)
@@ -117,7 +117,7 @@ def test_a_newer_format_is_refused_with_the_version_that_wrote_it(tmp_path):
 
 @pytest.mark.parametrize("workers", [2, 3])
 def test_a_checkpoint_of_earlier_fields_opens(tmp_path, workers):
-    """Also on another number of workers."""
+    """A state with an older set of fields loads, also on another number of workers."""
 
     def init():
         params = jnp.arange(3.0)
@@ -191,7 +191,7 @@ def test_arrays_are_read_with_another_sharding_and_every_dtype(devices, tmp_path
 
 
 def test_a_checkpoint_that_orbax_wrote_opens(tmp_path, monkeypatch):
-    """As versions up to file format 3 saved it."""
+    """Versions up to file format 3 saved checkpoints with Orbax."""
     loop = loop_of(Workers.simulate(2))
     state = loop.init(KEY)
     saving.save(tmp_path / "1", state, loop)
@@ -234,7 +234,7 @@ for state in resized, restored:
 
 @pytest.mark.slow
 def test_several_processes_write_and_resize(tmp_path):
-    """Two processes of two devices go on, with one worker each, as one process does."""
+    """Two processes resize from two workers each to one, and match a single process."""
     with socket.create_server(("localhost", 0)) as server:
         address = f"localhost:{server.getsockname()[1]}"
     settings = {

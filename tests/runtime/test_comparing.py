@@ -1,4 +1,4 @@
-"""`compare` finds out why an adopted program is not the plain one."""
+"""`compare` explains why a data-parallel step differs from the plain step."""
 
 import warnings
 
@@ -32,7 +32,11 @@ LOSSES = {
 
 
 def steps(loss_fn):
-    """The plain step, the one of a program of one worker, and that of two lines."""
+    """Return three versions of a step, and a batch.
+
+    The versions are the plain step, a per-worker step under `data_parallel`, and a step
+    that changes only two lines (`spread` and `value_and_grad`).
+    """
     mesh = jax.make_mesh((4,), ("data",), (AxisType.Auto,), devices=jax.devices()[:4])
     workers = Workers.on(mesh, "data")
     exact = optax.chain(gradient_allreduce(axis_name="data"), optax.sgd(0.1))
@@ -88,7 +92,7 @@ def test_it_notices_a_sum_another_start_and_wrong_gradients():
 
 @pytest.mark.parametrize("tx", [optax.sgd(0.1), optax.sgd(0.1, momentum=0.9)])
 def test_parameters_and_their_optimizer_are_one_state(tx):
-    """``(params, opt_state)`` is no pair of states; two of them are."""
+    """``(params, opt_state)`` counts as one state; two such tuples count as a pair."""
 
     def step(state, batch):
         params, opt_state = state

@@ -1,4 +1,4 @@
-"""Laws of compressors, walked over one table; then what each family promises by itself.
+"""Test the properties that all compressors share, then those of each family.
 
 Relative errors of random compressors are computed, not sampled: the variance of every
 element is known in closed form (``oracles.variances``). Sampling only shows that the
@@ -28,15 +28,15 @@ AXIS = "workers"
 
 
 class Row(NamedTuple):
-    """A compressor to hold to the laws.
+    """A compressor whose shared properties are tested.
 
     Attributes:
         factory: its name in the registry.
-        arguments: of the factory.
+        arguments: the keyword arguments of the factory.
         squared_error: x [..., d] float64 -> the expected squared error of each element,
-            of one that draws random numbers; ``None`` where there is no closed form.
-        seen: what a non-finite element makes non-finite: ``"element"`` by itself
-            alone, ``"part"`` its block, or ``"all"``.
+            for a random compressor; ``None`` if there is no closed form.
+        seen: which outputs a non-finite input element makes non-finite: only that
+            element (``"element"``), its block (``"part"``), or all (``"all"``).
     """
 
     factory: str
@@ -135,7 +135,7 @@ ALL = dict(zip(NAMES, BUILT, strict=True))
 
 
 def _draws(c: compressors.Compressor) -> bool:
-    """Whether it needs a key."""
+    """Return whether the compressor needs a random key."""
     try:
         jax.eval_shape(lambda x: c.compress(None, x, c.init(x)), jnp.zeros(64))
     except ValueError as error:
@@ -149,17 +149,18 @@ FIXED = [name for name in NAMES if name not in RANDOM]
 COMPUTED = [name for name in NAMES if ROWS[name].squared_error is not None]
 LINEAR = [name for name, c in ALL.items() if c.facts.linear]
 every_row = pytest.mark.parametrize("name", NAMES)
-every_factory = pytest.mark.parametrize(  # what takes long to compile
+# Tests that take long to compile use only one row per factory.
+every_factory = pytest.mark.parametrize(
     "name", {row.factory: name for name, row in reversed(ROWS.items())}.values()
 )
 
 SHAPES = [*((d, jnp.float32) for d in (1, 7, 64, 257)), (2, jnp.bfloat16)]
 KEY = jax.random.key(20260101)
 D, MANY = 64, 256
-fast_jit = functools.partial(  # these programs run for less time than they compile
+fast_jit = functools.partial(  # these programs take longer to compile than to run
     jax.jit, compiler_options={"xla_backend_optimization_level": 0}
 )
-SLACK = 1 + 2e-5  # float32 rounding of what is decoded
+SLACK = 1 + 2e-5  # allows for float32 rounding of the decoded values
 
 
 def there_and_back(name, x, key, state=None):
@@ -170,7 +171,7 @@ def there_and_back(name, x, key, state=None):
 
 @functools.cache
 def compiled(name):
-    """One program for the vectors of all SHAPES."""
+    """Compile one program that encodes and decodes vectors of all SHAPES."""
 
     @fast_jit
     def run(xs, key):
@@ -210,12 +211,12 @@ def relative(decoded: np.ndarray, x: np.ndarray):
 
 
 def bound(name: str, d: int) -> float:
-    """What the relative error must not exceed, in the mean over the draws."""
+    """Return the stated bound on the expected relative squared error."""
     facts = ALL[name].facts
     return facts.omega(d) if facts.unbiased else 1 - facts.delta(d)
 
 
-# --- the table, and what facts say ---------------------------------------------------
+# --- the table, and the declared facts -----------------------------------------------
 
 
 def test_every_compressor_has_a_row():
@@ -239,13 +240,14 @@ def test_every_factory_but_cast_has_defaults():
         assert REGISTRY[name]().facts.name.startswith(name)
 
 
-MULTIPLIES = ("hadamard", "powersgd", "dct_topk")  # matrices, in an order of its own
+# These compressors multiply matrices, and the order of the sums can vary.
+MULTIPLIES = ("hadamard", "powersgd", "dct_topk")
 
 
 @every_row
 @pytest.mark.slow
 def test_simulation_and_devices_have_the_same_bits(name):
-    """XLA multiplies by the reciprocal of what it knows to be one number."""
+    """Bits could differ, because XLA divides by a scalar using its reciprocal."""
     c, x = ALL[name], jax.random.normal(KEY, (2, 5000))
 
     def there_and_back(x):
@@ -293,7 +295,7 @@ def test_stated_bytes_for_many_lengths(name):
             assert isinstance(c.facts.payload_bytes(like), int)
 
 
-# --- laws of every row ---------------------------------------------------------------
+# --- properties of every compressor --------------------------------------------------
 
 
 @every_row
@@ -336,7 +338,7 @@ def test_a_non_finite_element_is_seen(name, bad):
             where = int(place * (len(x) - 1))
             assert not finite.all()
             if seen == "all" and "powersgd" not in name or len(x) > 100:
-                # what randk and chain do not send is zero, as ever
+                # Elements that randk and chain do not send decode to zero, as usual.
                 spoilt = np.isnan(np.float32(decoded)) | (decoded == 0)
                 assert spoilt.all() == (seen == "all")
             if seen != "all" or "rand" not in name and "round_robin" not in name:
@@ -358,12 +360,12 @@ def test_extremes_stay_finite(name):
                 xs.append((np.resize(values, d) * top).astype(dtype))
             for x, (_, decoded, _) in zip(xs, compiled(name)(xs), strict=True):
                 if name == "cast(bfloat16)" and x.dtype == np.float32 and not tiny:
-                    continue  # the format's own overflow is infinite: documented
+                    continue  # as documented, the cast overflows to infinity
                 assert np.isfinite(np.float32(decoded)).all()
 
 
 def assert_same(results, others):
-    """Equal codes, and equal to rounding what is decoded."""
+    """Check that integer codes are equal, and decoded values equal up to rounding."""
     np.testing.assert_allclose(results[1], others[1], rtol=1e-5, atol=1e-6)
     for a, b in zip(*map(jax.tree.leaves, (results[0], others[0])), strict=True):
         if np.issubdtype(b.dtype, np.integer):
@@ -386,7 +388,7 @@ def test_one_by_one_and_batched_agree(name):
 )
 @pytest.mark.slow
 def test_eager_and_compiled_agree(factory):
-    """One of each family: compiling operation by operation takes its time."""
+    """Test one compressor per family, because eager mode compiles every operation."""
     name = next(name for name, row in ROWS.items() if row.factory == factory)
     x = np.float32(np.random.default_rng(3).standard_normal(257))
     xs = [x if len(v) == 257 else v for v in normal(3)]
@@ -436,7 +438,7 @@ def inputs(rng, count: int, d: int) -> np.ndarray:
 
 
 def climb(measure, x, rng, steps: int, keep=lambda x: x) -> float:
-    """Move vectors wherever the measure grows; return the largest value found."""
+    """Maximize `measure` by random hill climbing; return the largest value found."""
     x = keep(x)
     best = measure(x)
     for step in range(steps):
@@ -473,7 +475,8 @@ def test_error_never_exceeds_the_constant(name):
     rng = np.random.default_rng(6)
     keys = many_keys()
 
-    def keep(x):  # in the range where constants are stated for cast and minmax_uint8
+    # Keep x in the range for which the bounds of cast and minmax_uint8 hold.
+    def keep(x):
         x = np.where(np.abs(x) < 1e-3, 0, np.clip(x, -1e3, 1e3))
         x[:, 0] += np.abs(x).max(axis=1) == 0
         return np.float32(x)
@@ -510,7 +513,7 @@ def test_attaining_vectors_reach_the_constant(name):
             if (d := len(x)) not in attaining or x.dtype != np.float32:
                 continue
             limit = bound(name, d)
-            rounding = 1e-6 * math.sqrt(limit) + 1e-12  # of what is decoded
+            rounding = 1e-6 * math.sqrt(limit) + 1e-12  # in the decoded values
             measured = relative(decoded, x)
             assert measured == pytest.approx(limit, rel=1e-6, abs=rounding)
 
@@ -527,7 +530,8 @@ def test_draws_have_the_computed_mean_and_variance(name):
     error = np.concatenate(rounds).astype(float) - x
     variance = ROWS[name].squared_error(np.float64(x))
     draws, scale = len(error), np.abs(x).max()
-    # Bernstein's inequality: one who is rarely rounded up has no normal distribution.
+    # Use Bernstein's inequality, because the mean error of an element that is rarely
+    # rounded up is not normally distributed.
     step = np.linalg.norm(x)
     allowed = 6 * np.sqrt(variance / draws) + 12 * step / draws + 1e-6 * scale
     if ALL[name].facts.unbiased:
@@ -541,7 +545,7 @@ def test_draws_have_the_computed_mean_and_variance(name):
 
 
 def test_draws_of_a_chain():
-    """Unbiased, and E|C(x) - x|^2 below the product of the constants."""
+    """A chain is unbiased, and E|C(x) - x|^2 is within the bound of its two parts."""
     (name,) = [n for n in RANDOM if n.startswith("chain")]
     x = np.float32(np.random.default_rng(9).standard_normal(D))
     x = np.broadcast_to(x, (MANY, D))
@@ -562,7 +566,7 @@ WORKERS = 4
 @pytest.mark.sampled(2)
 @pytest.mark.slow
 def test_error_feedback_telescopes_in_primitives(name):
-    """Nothing is lost: what was sent plus what is remembered is what was given."""
+    """The sent values plus the residuals add up to the inputs, so nothing is lost."""
     c, d = ALL[name], 37
     stateless = not jax.tree.leaves(jax.eval_shape(c.init, jnp.zeros(d)))
 
@@ -600,7 +604,7 @@ def test_error_feedback_telescopes_in_primitives(name):
 
 @every_factory
 def test_types_inside_shard_map(name):
-    """The mean is proved equal on all workers; errors and states belong to one."""
+    """JAX types the mean as replicated, and the errors and states as per-worker."""
     c = ALL[name]
 
     def exchange(x):
@@ -689,7 +693,10 @@ def test_packed_codes_come_back():
 
 
 def test_bytes_are_well_filled():
-    """Never more than whole bits; 8/5 and 8/3 bits where those waste more."""
+    """A code takes at most ceil(log2(alphabet)) bits.
+
+    It takes 8/5 bits for an alphabet of 3, and 8/3 bits for an alphabet of 5 or 6.
+    """
     for alphabet in range(2, 257):
         whole = (alphabet - 1).bit_length()
         each = 8 * packing.packed_bytes(alphabet, 120_000) / 120_000
@@ -753,7 +760,7 @@ def test_constants_of_the_paper_are_larger():
 @pytest.mark.parametrize("norm", ["l2", "max"])
 @pytest.mark.parametrize("d", [1, 2, 3, 5, 20, 60])
 def test_natural_dithering_constants(levels, norm, d):
-    """Climbing from many starts comes close, and never above."""
+    """Hill climbing from many starts gets close to omega, but never exceeds it."""
     facts = compressors.natural_dithering(levels, norm).facts
     grid = variances.binary(levels)
 
@@ -865,7 +872,7 @@ def test_threshold_sends_what_fits_and_nothing_below():
 
 
 def test_randk_draws_every_element_alike():
-    """Without values: which of 12 elements are kept, over 4000 draws of 5."""
+    """Count how often each element and pair is kept in 4000 draws of 5 out of 12."""
     c = compressors.randk(5 / 12, scaled=False)
     keys = jax.random.split(KEY, 4000)
     keep = fast_jit(jax.vmap(lambda k: c.decompress(c.compress(k, one, ())[0], one)))
@@ -906,7 +913,8 @@ def test_a_mask_is_common_under_linear_mean_and_not_under_gather_mean():
         return linear, primitives.gather_mean(x, c, **args)[0]
 
     linear, gathered = fast_jit(both)(x)
-    assert set(np.asarray(linear[0])) == {0.0, 1.0}  # all or none sent an element
+    # Each element was sent by all workers or by none.
+    assert set(np.asarray(linear[0])) == {0.0, 1.0}
     assert len(set(np.asarray(gathered[0]))) > 2
 
 
@@ -941,7 +949,7 @@ def test_powersgd_projects():
 
 
 def test_powersgd_constant_over_first_states():
-    """delta in the mean over Q; and for every Q with a flat spectrum."""
+    """delta holds on average over Q, and for every Q if the spectrum is flat."""
     c, d = compressors.powersgd(1), 64
     states = jax.random.normal(KEY, (2000, 8, 1))
 
@@ -1003,7 +1011,7 @@ def test_dct_topk_of_a_cosine_is_exact():
 
 @pytest.mark.parametrize("size", [1, 16, 1024])
 def test_the_rotation_is_sylvesters(size):
-    """Seen through identity(): the payload is H x / sqrt(p)."""
+    """With identity() as the inner compressor, the payload is H x / sqrt(p)."""
     c = compressors.hadamard(compressors.identity(), randomized=False)
     x = np.random.default_rng(22).standard_normal(size).astype(np.float32)
     payload, decoded = run(c, x)
@@ -1013,7 +1021,7 @@ def test_the_rotation_is_sylvesters(size):
 
 
 def test_a_random_rotation_spreads_one_element():
-    """sign() keeps 1/d of a single element; after a rotation nearly everything."""
+    """sign() keeps 1/d of a one-hot vector's energy; after a rotation, nearly all."""
     heavy = np.random.default_rng(23).standard_normal(256) ** 5
     x = np.float32([np.eye(1, 256, 5)[0], heavy])
     plain, turned = compressors.sign(), compressors.hadamard()
@@ -1026,7 +1034,8 @@ def test_a_random_rotation_spreads_one_element():
 
     before, after = (relative(decoded, x) for decoded in both(jnp.asarray(x)))
     assert before[0] > 0.99 and after[0] < 1e-5
-    assert after[1] < 0.5 < before[1]  # a Gaussian vector's is 1 - 2/pi = 0.363
+    # For a Gaussian vector, the relative error is 1 - 2/pi = 0.363.
+    assert after[1] < 0.5 < before[1]
 
 
 def test_chain_constants():

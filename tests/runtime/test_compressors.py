@@ -1,7 +1,8 @@
-"""What is particular to identity, cast and minmax_uint8.
+"""Test the properties that are specific to identity, cast and minmax_uint8.
 
-The laws that hold for all are those of ``test_compressor_laws``, whose table has a row
-of each. They are held here for the formats of cast that differ from it in range.
+``test_compressor_laws`` tests the properties that all compressors share, and covers
+cast only with bfloat16. This file repeats those tests for the formats of cast that have
+a different range.
 """
 
 import functools
@@ -19,12 +20,8 @@ from oracles import codec
 from bagua_jax import compressors
 
 PROPERTY = settings(derandomize=True, deadline=None, max_examples=100, database=None)
-FORMATS = {
-    "bfloat16": (
-        jnp.uint16,
-        8,
-        2.0**-126,
-    ),  # wire dtype, significand bits, least normal
+FORMATS = {  # name: (wire dtype, significand bits, smallest normal number)
+    "bfloat16": (jnp.uint16, 8, 2.0**-126),
     "float16": (jnp.uint16, 11, 2.0**-14),
     "float8_e4m3fn": (jnp.uint8, 4, 2.0**-6),
     "float8_e5m2": (jnp.uint8, 3, 2.0**-14),
@@ -74,7 +71,7 @@ def relative_error(row):
     return measure
 
 
-# --- laws, for formats of other ranges -----------------------------------------------
+# --- shared properties, for formats with other ranges --------------------------------
 
 
 @every_row
@@ -88,7 +85,7 @@ def test_round_trip_and_stated_bytes(row, dtype):
         assert decoded.shape == x.shape and decoded.dtype == x.dtype
         real = sum(leaf.nbytes for leaf in jax.tree.leaves(payload))
         assert c.facts.payload_bytes(x) == real
-        # within a few bits of the element
+        # Each decoded element is close to its input.
         assert np.abs(np.float32(decoded) - np.float32(x)).max() < 0.5
         zero = jnp.zeros_like(x)
         np.testing.assert_array_equal(compiled[row](zero)[1], zero)
@@ -130,7 +127,7 @@ def bound(row, d):
     return facts.omega(d) if facts.unbiased else 1 - facts.delta(d)
 
 
-SLACK = 1 + 1e-5  # float32 rounding of what is decoded
+SLACK = 1 + 1e-5  # allows for float32 rounding of the decoded values
 
 
 @every_row
@@ -142,7 +139,7 @@ def test_contraction_on_random_inputs(row, d):
     sparse[:, 0] += sparse[:, 0] == 0
     x = np.concatenate([normal, sparse, normal + 5, np.sign(normal), normal**3])
     x *= 2.0 ** rng.integers(0, 3, (len(x), 1))
-    # the stated range: normal numbers
+    # The bound holds only for normal numbers, so set small values to zero.
     x = np.where(np.abs(x) < 0.02, 0, x).astype(np.float32)
     x[:, 0] += (np.abs(x).max(-1) == 0) * np.float32(1)
     assert relative_error(row)(jnp.asarray(x)).max() <= bound(row, d) * SLACK
@@ -150,7 +147,7 @@ def test_contraction_on_random_inputs(row, d):
 
 @pytest.mark.parametrize("d", [2, 3, 64, 1000])
 def test_minmax_attains_its_delta(d):
-    """Ends half a level beyond the grid, everybody else half way between levels."""
+    """The extremes are half a level outside the grid; the rest are between levels."""
     x = np.full((1, d), 0.5, np.float32)
     x[0, :2] = -127.5, 127.5
     assert relative_error("minmax_uint8")(x)[0] == pytest.approx(
@@ -174,7 +171,7 @@ def test_hill_climbing_never_exceeds_the_bound(row):
     rng = np.random.default_rng(4)
     measure = relative_error(row)
 
-    def into_the_stated_range(x):  # normal numbers of all formats
+    def into_the_stated_range(x):  # values that are normal numbers in every format
         x = np.where(np.abs(x) < 0.02, 0.02, np.clip(x, -400, 400))
         return x.astype(np.float32)
 
@@ -187,7 +184,7 @@ def test_hill_climbing_never_exceeds_the_bound(row):
         better = ratio > best
         x[better], best = moved[better], np.maximum(best, ratio)
     assert best.max() <= bound(row, d) * SLACK
-    assert best.max() >= 0.9 * bound(row, d)  # the climb got somewhere
+    assert best.max() >= 0.9 * bound(row, d)  # the search came close to the bound
 
 
 # --- identity ------------------------------------------------------------------------
@@ -280,7 +277,7 @@ def minmax(x):
 
 
 def run(values, dtype=np.float32):
-    """Encode and decode up to D values; copies of the last fill up, as padding does."""
+    """Encode and decode up to D values, padded with copies of the last value."""
     x = np.asarray(values, np.float64)
     with np.errstate(over="ignore"):
         x = np.concatenate([x, np.repeat(x[-1:], D - len(x))]).astype(dtype)
@@ -351,7 +348,7 @@ def test_minmax_error_of_an_element_is_at_most_a_step(values):
 @settings(PROPERTY, max_examples=200)
 @given(st.lists(unit, min_size=1, max_size=D), st.integers(0, 20))
 def test_minmax_half_a_step_where_float32_has_room(values, exponent):
-    """Documented: 1/(2s), and half a step more only where an end was clamped."""
+    """As documented, the error is at most half a step, or one step at a clamped end."""
     x, _, decoded = run(np.array(values) * 2.0**exponent)
     error = np.abs(decoded.astype(np.float64) - x)
     inner = (x > x.min()) & (x < x.max())
@@ -384,7 +381,7 @@ def test_minmax_small_equal_values(value):
 
 @pytest.mark.parametrize("offset", [1e3, -1e3, 1e6, 1e30])
 def test_minmax_large_offset_small_range(offset):
-    """A range of 1e-3 on 1e3, and of 16 units in the last place elsewhere."""
+    """The range is 16 units in the last place of the offset: 1e-3 for offset 1e3."""
     unit_ = float(np.spacing(np.float32(abs(offset))))
     x, codes, decoded = run(offset + unit_ * np.linspace(0, 16, D).round())
     np.testing.assert_array_equal(decoded, x)

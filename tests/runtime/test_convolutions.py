@@ -1,4 +1,4 @@
-"""Simulated workers convolve in a loop, with the numbers of plain vmap."""
+"""Simulated workers run convolutions in a loop, with the same results as plain vmap."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""Diagnostics against NumPy, and against the changes that they must see."""
+"""Compare the diagnostics with NumPy, and check that they detect changes."""
 
 import jax
 import jax.numpy as jnp
@@ -55,14 +55,14 @@ def test_averaged_params(place, n):
     mean = program(tree)
     assert jax.tree.structure(mean) == jax.tree.structure(tree)
     for got, x in zip(jax.tree.leaves(mean), jax.tree.leaves(tree), strict=True):
-        assert got.shape == x.shape[1:] and got.dtype == x.dtype  # held once
+        assert got.shape == x.shape[1:] and got.dtype == x.dtype  # no worker axis
         np.testing.assert_allclose(got, x.mean(0), rtol=1e-6, atol=1e-7)
 
 
 @everywhere
 @pytest.mark.parametrize("dtype", [np.float32, np.float16, ml_dtypes.bfloat16])
 def test_consensus_distance(place, n, dtype):
-    """The formula holds whatever the dtype of params: measured wider than they are."""
+    """The distance is computed in float32, so the formula holds for narrow dtypes."""
     workers, tree = MAKE[place](n), random_tree(n, dtype)
     program = workers.spmd(
         lambda p: consensus_distance_sq(p, axis_name=workers.axis_name),
@@ -75,7 +75,7 @@ def test_consensus_distance(place, n, dtype):
 
 @pytest.mark.parametrize("dtype", [np.float16, ml_dtypes.bfloat16])
 def test_a_small_disagreement_is_measured(dtype):
-    """Narrow replicas one unit in the last place apart, which float32 resolves."""
+    """16-bit replicas differ by one unit in the last place; float32 resolves that."""
     n, size = 8, 64
     x = np.ones((n, size), dtype)
     x[::2] += ml_dtypes.finfo(dtype).eps
@@ -89,7 +89,7 @@ def test_a_small_disagreement_is_measured(dtype):
 @pytest.mark.parametrize("n", [1, 2, 3, 7, 8])
 @pytest.mark.parametrize("dtype", [np.float32, np.float16, ml_dtypes.bfloat16])
 def test_equal_replicas_have_distance_zero(n, dtype):
-    """To the rounding of a float32 mean, whatever the dtype of params."""
+    """The distance is zero up to the rounding of a float32 mean, for every dtype."""
     x = np.random.default_rng(1).standard_normal(500).astype(dtype)
     workers = bagua_jax.Workers.simulate(n)
 
@@ -99,7 +99,7 @@ def test_equal_replicas_have_distance_zero(n, dtype):
     stacked = np.broadcast_to(x, (n, 500))
     rounding = np.finfo(np.float32).eps ** 2 * (np.float64(x) ** 2).sum()
     assert float(workers.spmd(program, in_specs=workers.spec)(stacked)) <= rounding
-    assert float(workers.spmd(program)(x)) <= rounding  # params held once
+    assert float(workers.spmd(program)(x)) <= rounding  # replicated params
     if n in (1, 2):
         assert float(workers.spmd(program)(x)) == 0
 
@@ -208,7 +208,7 @@ def test_checksum_sees_leaves_exchanged():
 
 
 def test_checksum_does_not_collide_on_many_neighbours():
-    """One value changed a little, everywhere: 4000 trees, no two sums equal."""
+    """Checksums of 4000 vectors, each with one value changed a little, differ."""
     rng = np.random.default_rng(4)
     x = rng.standard_normal(40).astype(np.float32)
     trees = np.tile(x, (4000, 1))
@@ -250,7 +250,7 @@ def test_checksum_of_complex_numbers():
 
 
 def test_replicas_that_say_they_are_equal_are_found(devices):
-    """Error feedback leaves an untyped shard_map as if it were equal on all workers."""
+    """With check_vma=False, per-worker errors are returned marked as replicated."""
     tx = optax.chain(bytegrad(axis_name="w", error_feedback="both"), optax.sgd(0.1))
     mesh = jax.make_mesh((4,), ("w",), axis_types=(AxisType.Auto,))
 
@@ -266,7 +266,8 @@ def test_replicas_that_say_they_are_equal_are_found(devices):
     names = differing_replicas(out)
     assert names and all(".error" in name for name in names), names
     assert differing_replicas(jax.device_put(x, NamedSharding(mesh, P("w")))) == ()
-    with pytest.raises(ValueError, match="out_specs"):  # the types know it
+    # With type checks on, JAX rejects the same out_specs.
+    with pytest.raises(ValueError, match="out_specs"):
         jax.jit(jax.shard_map(step, out_specs=P(), **specs)).lower(params, state, x)
 
 
@@ -330,6 +331,6 @@ def test_compression_error_is_scale_free(exponent):
 
 
 def test_compression_error_of_what_is_lost_entirely():
-    """minmax_uint8 sends multiples of 1e-7/255: of 1e-24 nothing is left."""
+    """minmax_uint8 sends multiples of 1e-7/255, so it rounds 1e-24 to zero."""
     x = jnp.asarray([1e-24, -1e-24, 2e-24])
     np.testing.assert_allclose(compression_error(compressors.minmax_uint8(), x), 1.0)

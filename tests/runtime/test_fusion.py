@@ -1,4 +1,4 @@
-"""What XLA's CPU compiler makes of programs that are told what not to fuse."""
+"""Test how XLA's CPU compiler handles the barriers and hints that control fusion."""
 
 import re
 
@@ -12,7 +12,7 @@ from bagua_jax.compressors import blockwise, qsgd, sign, topk
 
 @pytest.mark.slow
 def test_a_donated_array_is_written_over_without_a_copy():
-    """As a worker's state is: with a leading axis that its own program does not see."""
+    """Like a worker's state, the array has a leading axis that the step removes."""
 
     def step(x, gradient):
         return in_place((in_place(x)[0] + 2 * gradient)[None])

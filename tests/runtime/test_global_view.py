@@ -1,4 +1,4 @@
-"""The workers' parts of a global loss's gradient: they always add up to it."""
+"""The mean of the workers' gradients always equals the gradient of the global loss."""
 
 import functools
 import warnings
@@ -44,7 +44,7 @@ TOGETHER = {
     "contracted_batch",
     "differential_equation",
 }
-"""Losses of which workers have equal parts somewhere."""
+"""Losses for which some gradient is the same on all workers; they cause a warning."""
 
 
 def loss(function):
@@ -106,7 +106,7 @@ def simclr(p, x):
 
 @loss
 def preferences(p, x):
-    """DPO: pairs of answers against a frozen model."""
+    """DPO loss: it scores pairs of answers relative to a frozen model."""
     frozen = jax.tree.map(lax.stop_gradient, p)
     score = lambda p, x: jax.nn.log_softmax(x @ p["v"])[:, 0]  # noqa: E731
     chosen, rejected = (score(p, y) - score(frozen, y) for y in (x, -x))
@@ -144,7 +144,7 @@ def ragged_tokens(p, x):
 
 @loss
 def advantages(p, x):
-    """PPO's: normalized over the batch, a clipped ratio."""
+    """PPO loss, with advantages normalized over the batch and a clipped ratio."""
     reward = x.sum(1)
     advantage = (reward - reward.mean()) / (reward.std() + 1e-8)
     logits = x @ p["v"]
@@ -298,7 +298,7 @@ product.defvjp(lambda v, w: (v @ w, (v, w)), lambda r, g: (g @ r[1].T, r[0].T @ 
 
 @loss
 def custom_rule_of_parameters(p, x):
-    """One of its two inputs has no gradient."""
+    """In the first call of `product`, one of the two inputs has no gradient."""
     w = product(p["w"], lax.stop_gradient(p["w"])) + product(p["w"], p["w"].T)
     return jnp.mean((x @ w) ** 2)
 
@@ -329,7 +329,7 @@ def _quantize(x, w):
 
 
 def _pass_quantized(residuals, g):
-    """Gradients on a grid whose step the whole batch decides."""
+    """Quantize the gradients with a step size that depends on the whole batch."""
     x, w = residuals
     g = jnp.round(g / jnp.abs(g).max() * 7) * jnp.abs(g).max() / 7
     return g @ w.T, x.T @ g
@@ -385,7 +385,7 @@ def as_people_write():
 
 
 def both(function, x=X, workers=WORKERS, params=PARAMS):
-    """Value and gradient by JAX, by workers, and whether something was averaged."""
+    """Return JAX's value and gradient, those of the workers, and any warnings."""
     expected = jax.jit(jax.value_and_grad(function))(params, x)
     said: list[str] = []
 
@@ -418,7 +418,7 @@ def test_the_parts_add_up_to_the_gradient(name):
 
 
 def test_each_worker_has_the_gradient_of_its_rows():
-    """Of a mean over rows: worker k's own gradient is that of the mean of its rows."""
+    """For a mean over rows, each worker gets the gradient of the mean of its rows."""
     _, found, _ = both(dense)
     rows = X.reshape(N, B // N, 6)
     own = jax.jit(jax.vmap(jax.grad(dense), (None, 0)))(PARAMS, rows)
@@ -426,9 +426,9 @@ def test_each_worker_has_the_gradient_of_its_rows():
         np.testing.assert_allclose(found[1][name], own[name], rtol=1e-4, atol=1e-6)
 
 
-# --- programs that nobody thought of ---
+# --- randomly generated programs ---
 
-OPERATIONS = {  # on rows h, a matrix w of parameters, a vector b of parameters
+OPERATIONS = {  # h has the rows of the batch; matrix w and vector b are parameters
     "dense": lambda h, w, b: (h @ w, w, b),
     "bias": lambda h, w, b: (h + b, w, b),
     "gain": lambda h, w, b: (h * jnp.exp(b), w, b),
@@ -467,7 +467,7 @@ OPERATIONS = {  # on rows h, a matrix w of parameters, a vector b of parameters
 @given(st.lists(st.sampled_from(sorted(OPERATIONS)), min_size=3, max_size=8))
 @pytest.mark.slow
 def test_random_programs(names):
-    """Whatever is computed, value and sum of parts are those of the program."""
+    """For any program, the value and the workers' mean gradient match plain JAX."""
 
     def function(p, x):
         h, w, b = x, p["w"] / 3, p["b"]

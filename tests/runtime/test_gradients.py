@@ -1,4 +1,4 @@
-"""value_and_grad: one rule in every place, whatever collectives the loss holds."""
+"""`value_and_grad` is correct under vmap, pmap and shard_map, with any collectives."""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -34,7 +34,10 @@ def params():
 
 
 def batch(n) -> Batch:
-    """The whole batch; worker 2 (or 0 of two) has no sample, worker 1 two of six."""
+    """Return the global batch, in which some rows are padding.
+
+    Worker 2 (worker 0 if n = 2) has no samples, and worker 1 has two of six.
+    """
     rng = np.random.default_rng(n)
     real = np.ones((n, ROWS), np.float32)
     if n > 1:
@@ -45,7 +48,7 @@ def batch(n) -> Batch:
     return Batch(x, y, real.ravel())
 
 
-# --- losses: what a worker computes, and the same on the whole batch -----------------
+# --- losses: per worker, and the equivalent on the whole batch -----------------------
 
 
 def squares(p, b, normalize=lambda h: h):
@@ -57,7 +60,7 @@ def penalty(p):
 
 
 def normalizer(b, total):
-    """Batch normalization whose statistics are sums through ``total``."""
+    """Return a batch normalization that sums its statistics with ``total``."""
 
     def normalize(h):
         count = total(jnp.sum(b.real))
@@ -135,7 +138,7 @@ CASES = {
 }
 
 
-# --- places ---------------------------------------------------------------------------
+# --- ways to map over the workers -----------------------------------------------------
 
 
 def split(n, b):
@@ -185,7 +188,7 @@ def tokens(p, b):
 
 
 def taken(case):
-    """Value and gradient of this worker, then their means."""
+    """Return a function that averages the workers' values and gradients."""
 
     def fn(p, b):
         loss = lambda p, b: case.worker(p, b, over_workers)  # noqa: E731
@@ -229,7 +232,7 @@ def test_the_mean_gradient_is_that_of_the_whole_batch(place, n):
 
 
 def train(workers, tx, loss, own_params=False, steps=4, **options):
-    """Parameters after a few steps, averaged where workers have their own."""
+    """Return the parameters after a few steps, averaged if they are per-worker."""
     data = split(workers.num_workers, batch(workers.num_workers))
 
     def init():
@@ -272,7 +275,7 @@ def test_an_averaged_loss_trains_alike_simulated_and_on_devices(name):
     moved = float(jnp.abs(finals[0]["out"] - params()["out"]).max())
     assert moved > 100 * TOLERANCE
     for leaf in finals[0]:
-        # A code of 8 bits may fall on the other side of a rounding.
+        # A value near a rounding boundary may get a different 8-bit code.
         atol = 1e-2 * moved if name == "bytegrad" else TOLERANCE
         np.testing.assert_allclose(
             finals[0][leaf], finals[1][leaf], rtol=0, atol=atol, err_msg=leaf
@@ -292,7 +295,7 @@ def test_exact_averages_train_as_the_one_device_program(place):
         np.testing.assert_allclose(ours[leaf], p[leaf], rtol=0, atol=TOLERANCE)
 
 
-# --- its arguments --------------------------------------------------------------------
+# --- arguments of value_and_grad ------------------------------------------------------
 
 
 @both_places
@@ -346,7 +349,7 @@ def test_no_worker_has_a_sample(place):
 
 @both_places
 def test_a_fault_is_not_hidden(place):
-    """A NaN in the loss of a worker that counts, or in a number of samples, shows."""
+    """A NaN propagates from a weight, or from the loss of a worker that has samples."""
     workers = WORKERS[place](3)
 
     def run(x, w):
@@ -360,7 +363,8 @@ def test_a_fault_is_not_hidden(place):
         np.testing.assert_array_equal(jnp.isnan(out), [False, True, False])
     for out in run(ones, bad):
         assert jnp.isnan(out).all()
-    for out in run(bad, jnp.float32([1, 0, 1])):  # the fault of a worker without any
+    # A NaN in the loss of a worker without samples is ignored.
+    for out in run(bad, jnp.float32([1, 0, 1])):
         np.testing.assert_array_equal(out, [1.5, 0, 1.5])
 
 
@@ -372,11 +376,11 @@ def test_refusals_name_the_function():
         jax.vmap(lambda x: take(x), axis_name=AXIS)(jnp.ones(2))
 
 
-# --- what cannot be right is refused where types show it ------------------------------
+# --- mistakes that JAX's types reveal are rejected ------------------------------------
 
 
 def mistaken(tx, own_params, grads_of):
-    """Trace one step in a shard_map of the user's own."""
+    """Trace one step in a hand-written shard_map."""
 
     def body(p, b):
         p = bagua_jax.worker_local(p, AXIS) if own_params else p
@@ -439,7 +443,7 @@ def zeros(x):
 
 
 def test_a_weight_may_be_a_number():
-    """A constant weighs all workers alike; an array is this worker's own."""
+    """A constant gives all workers equal weight; an array is this worker's weight."""
     x = jnp.float32([1, 2, 3])
 
     def run(x, w, weight):

@@ -1,4 +1,7 @@
-"""skip_not_finite: who decides, what is kept, when it gives up; optax's own guards."""
+"""Test `skip_not_finite`: when it skips, which state it keeps, and when it gives up.
+
+The last tests cover optax's own guards.
+"""
 
 import functools
 
@@ -37,7 +40,7 @@ def gossip():
 
 
 def visited(place, tx, gradients, own_params=False):
-    """Updates and states after each step, time first, for gradients [n, steps, d]."""
+    """Return updates and states, stacked over steps, for gradients [n, steps, d]."""
     workers = PLACES[place](gradients.shape[0])
 
     def run(gradients):
@@ -60,14 +63,14 @@ def noise(n, steps, d, seed=0):
     return np.random.default_rng(seed).normal(size=(n, steps, d)).astype(np.float32)
 
 
-# --- the verdict ----------------------------------------------------------------------
+# --- the decision to skip a step ------------------------------------------------------
 
 
 @BAD
 @both_places
 @pytest.mark.parametrize("n", [1, 2, 3, 8])
 def test_any_element_of_any_worker_decides_for_all(n, place, bad):
-    """In vectors in which XLA's maximum would lose it."""
+    """The vectors are long enough for XLA's maximum to drop a NaN."""
     d, places = 5000, [0, 2500, 4999]
     gradients = noise(n, 2 * len(places), d)
     for k, at in enumerate(places):
@@ -83,7 +86,7 @@ def test_any_element_of_any_worker_decides_for_all(n, place, bad):
 
 @both_places
 def test_gradients_decide_though_the_outcome_is_finite(place):
-    """Not only what comes out: codes and clips can make finite numbers of a NaN."""
+    """Gradients are checked too, because quantizing or clipping can hide a NaN."""
     hides = optax.stateless(lambda u, _: jax.tree.map(jnp.nan_to_num, u))
     gradients = noise(4, 3, 5)
     gradients[2, 1, 3] = np.nan
@@ -96,7 +99,7 @@ def test_gradients_decide_though_the_outcome_is_finite(place):
 
 @both_places
 def test_the_outcome_decides_though_gradients_are_finite(place):
-    """Of one worker alone: the others are told."""
+    """Only one worker's update overflows, but all workers skip the step."""
 
     def overflow(u, _):
         return u * jnp.where(primitives.axis_index(AXIS) == 1, 1e30, 1.0)
@@ -111,7 +114,7 @@ def test_the_outcome_decides_though_gradients_are_finite(place):
 
 @both_places
 def test_an_infinity_in_the_state_is_no_bad_step(place):
-    """The best loss so far, of a scheduler for example, starts at infinity."""
+    """For example, a scheduler's best loss so far starts at infinity."""
     keeps = optax.GradientTransformation(
         lambda params: {"best": jnp.float32(jnp.inf), "key": jax.random.key(0)},
         lambda u, state, _: (u, state | {"key": jax.random.split(state["key"], 1)[0]}),
@@ -146,7 +149,7 @@ def test_nodes_of_a_hierarchy_decide_together():
 
 @pytest.mark.parametrize("checked", [True, False])
 def test_in_a_shard_map_of_ones_own(checked):
-    """Replicas agree by JAX's own check, or unchecked."""
+    """The guard works with and without JAX's check that outputs are replicated."""
     workers = Workers.devices(4)
     tx = skip_not_finite(optax.chain(gradient_allreduce(axis_name=AXIS)), AXIS)
 
@@ -176,7 +179,7 @@ def test_a_missing_axis_is_named():
         tx.update(jnp.ones(2), tx.init(jnp.ones(2)))
 
 
-# --- what it costs on the wire --------------------------------------------------------
+# --- communication cost ---------------------------------------------------------------
 
 
 def sent(tx, own_params=False):
@@ -205,7 +208,7 @@ def test_the_verdict_rides_with_an_all_reduce():
 
 
 def test_no_message_where_all_know_already():
-    """Behind the exchange all see the same."""
+    """After the all-reduce the workers already agree, so the guard sends nothing."""
     exchange = gradient_allreduce(axis_name=AXIS)
     behind = optax.chain(exchange, skip_not_finite(optax.adam(0.1), AXIS))
     assert sent(behind).bytes_per_worker == sent(exchange).bytes_per_worker
@@ -218,7 +221,8 @@ def test_no_message_where_all_know_already():
 @pytest.mark.parametrize("chain, own", [(bytegrad_adam, False), (gossip, True)])
 def test_it_gives_up_visibly_after_so_many(place, chain, own):
     gradients = noise(4, 8, 6)
-    gradients[1, [1, 2, 4, 5, 6], 3] = np.nan  # two in a row, a good step, then three
+    # Two bad steps are followed by a good step and then by three bad steps.
+    gradients[1, [1, 2, 4, 5, 6], 3] = np.nan
     updates, states = visited(
         place, skip_not_finite(chain(), AXIS, 2), gradients, own_params=own
     )
@@ -226,10 +230,11 @@ def test_it_gives_up_visibly_after_so_many(place, chain, own):
     np.testing.assert_array_equal(states.gave_up, [0, 0, 0, 0, 0, 0, 1, 1])
     np.testing.assert_array_equal(states.skipped[:7], [0, 1, 2, 2, 3, 4, 5])
     updates = np.asarray(updates)
-    assert np.isnan(updates[6:]).all()  # the last step, too: it was sound, and too late
+    # The last step has finite gradients, but the guard has already given up.
+    assert np.isnan(updates[6:]).all()
     assert not updates[[1, 2, 4, 5]].any() and updates[[0, 3]].any()
     for leaf in jax.tree.leaves(states.inner_state):
-        for t in range(4, 8):  # that of the last step taken
+        for t in range(4, 8):  # the state stays that of the last good step
             np.testing.assert_array_equal(leaf[t], leaf[3])
 
 
@@ -257,7 +262,7 @@ def test_the_bound_must_be_a_count(value):
 @both_places
 @pytest.mark.slow
 def test_around_accumulate_a_bad_micro_batch_is_dropped(place):
-    """The others make up the step."""
+    """The remaining micro-batches form the step."""
     k, gradients = 2, noise(4, 9, 6)
     gradients[1, 3, 2] = np.nan
     sound = np.delete(gradients, 3, axis=1)
@@ -288,7 +293,7 @@ def test_inside_accumulate_its_step_is_dropped(place):
 
 
 def test_an_eager_state_can_be_donated():
-    """No two leaves of it share a buffer."""
+    """No two leaves of the state share a buffer."""
     tx = optax.chain(gradient_allreduce(axis_name=AXIS), optax.sgd(0.1, momentum=0.9))
     tx = skip_not_finite(tx, AXIS)
     workers = Workers.devices(2)
@@ -306,7 +311,7 @@ def test_an_eager_state_can_be_donated():
 
 
 def test_workers_of_several_devices():
-    """Leaves sharded over a second axis of the mesh are seen whole."""
+    """The guard checks all shards of a leaf that is sharded over a second mesh axis."""
     workers = Workers.devices(2, shards={"model": 2})
     tx = skip_not_finite(
         optax.chain(gradient_allreduce(axis_name=AXIS), optax.sgd(0.1)), AXIS
@@ -322,7 +327,7 @@ def test_workers_of_several_devices():
 
 @both_places
 def test_an_exchange_in_the_backward_pass(place):
-    """Its state is chosen by the verdict of the guarded optimizer."""
+    """The exchange keeps its old state if the guarded optimizer skips the step."""
     exchange = bytegrad(axis_name=AXIS, error_feedback="both")
     optimizer = skip_not_finite(optax.sgd(0.1, momentum=0.9), AXIS)
     start = {"a": jnp.ones(3), "b": jnp.full(3, 0.5)}
@@ -351,7 +356,7 @@ def test_an_exchange_in_the_backward_pass(place):
     program = workers.spmd(run, in_specs=workers.spec)
     batches = noise(4, 6, 3)
     outs = []
-    for at in (2, 5):  # inside, and last
+    for at in (2, 5):  # the bad batch comes in the middle, or last
         order = [t for t in range(6) if t != 2]
         order.insert(at, 2)
         spoilt = batches[:, order].copy()
@@ -362,7 +367,7 @@ def test_an_exchange_in_the_backward_pass(place):
     assert int(outs[0][3]) == 1 and (outs[0][0]["a"] != 1).all()
 
 
-# --- optax's own ----------------------------------------------------------------------
+# --- optax's own guards ---------------------------------------------------------------
 
 
 def multi_steps(inner, **options):
@@ -404,7 +409,7 @@ OPTAX = {
 @pytest.mark.parametrize("chain", [bytegrad_adam, gossip])
 @pytest.mark.parametrize("wrapper", OPTAX)
 def test_optax_guards_around_an_exchange_name_the_cure(wrapper, chain, compiled):
-    """In a shard_map of one's own, too, before anything hangs."""
+    """The error is also raised in a hand-written shard_map, before a deadlock."""
     make, cure = OPTAX[wrapper]
     tx = make(chain())
     update = jax.jit(tx.update) if compiled else tx.update
@@ -423,7 +428,8 @@ def test_optax_guards_around_an_exchange_name_the_cure(wrapper, chain, compiled)
         out_specs=P(AXIS),
     )
     if wrapper == "MultiSteps varying" and chain is gossip:
-        jax.eval_shape(mapped, jnp.ones((4, 6)))  # all varies: right, if wasteful
+        # Every value is per-worker here, so the result is correct, though wasteful.
+        jax.eval_shape(mapped, jnp.ones((4, 6)))
         return
     with pytest.raises(ValueError, match=cure) as info:
         jax.eval_shape(mapped, jnp.ones((4, 6)))
@@ -431,7 +437,7 @@ def test_optax_guards_around_an_exchange_name_the_cure(wrapper, chain, compiled)
 
 
 def test_apply_if_finite_in_simulation_is_refused_too():
-    """There the others would take the NaN that one worker leaves out."""
+    """In simulation, the other workers would receive the NaN that one worker skips."""
     tx = optax.apply_if_finite(bytegrad_adam(), 5)
     step = jax.vmap(lambda g: tx.update(g, tx.init(g), g)[0], axis_name=AXIS)
     with pytest.raises(ValueError, match="or they take its NaN"):
@@ -439,7 +445,7 @@ def test_apply_if_finite_in_simulation_is_refused_too():
 
 
 def test_apply_if_finite_behind_the_exchange_protects_only_what_it_is_around():
-    """Why it is no cure: the memory of the exchange is not finite from then on."""
+    """This placement does not help: the error-feedback state stays non-finite."""
     exchange = bytegrad(axis_name=AXIS, error_feedback="both")
     behind = optax.chain(exchange, optax.apply_if_finite(optax.sgd(0.1), 99))
     gradients = noise(4, 6, 5)

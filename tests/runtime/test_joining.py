@@ -1,4 +1,4 @@
-"""How processes find one another: launchers' variables, addresses, and the missing."""
+"""Test how processes join: launcher variables, addresses and missing processes."""
 
 import os
 import re
@@ -27,7 +27,7 @@ HERE = socket.gethostname()
 
 @pytest.fixture(autouse=True)
 def no_launcher(monkeypatch):
-    """Take away what a launcher of the tests themselves may have left."""
+    """Remove variables that the launcher of the test run itself may have set."""
     ours = ("SLURM_", "MPI_", "OMPI_", "PALS_", "BAGUA_JAX_", "JAX_COORD", "KUBERNETES")
     torch = ("RANK", "WORLD_SIZE", "MASTER_", "LOCAL_", "TORCHELASTIC", "GLOO_")
     for name in list(os.environ):
@@ -56,7 +56,7 @@ TORCHRUN = {
     "MASTER_PORT": "29500",
 }
 EIGHT = "0,1,2,3,4,5,6,7"
-LINES = {  # line: variables, place, GPUs that each process takes
+LINES = {  # command line: (its variables, the expected Place, the process's GPUs)
     "srun --ntasks-per-node=8 --gpus-per-node=8": (
         SLURM | {"CUDA_VISIBLE_DEVICES": EIGHT},
         Place(Process(9, 32, "slurm", 4), 1, "gpu07:61586"),
@@ -67,7 +67,8 @@ LINES = {  # line: variables, place, GPUs that each process takes
         Place(Process(9, 32, "slurm", 4), 1, "gpu07:61586"),
         [0],
     ),
-    "a shell of salloc -n 32": (  # in a step of its own, with the job's SLURM_NTASKS
+    # This shell runs in its own SLURM step, but has the job's SLURM_NTASKS.
+    "a shell of salloc -n 32": (
         SLURM
         | {
             "SLURM_STEP_NODELIST": "gpu07",
@@ -79,7 +80,8 @@ LINES = {  # line: variables, place, GPUs that each process takes
         Place(Process(0, 1, "slurm", 1), 0, "gpu07:61586"),
         [0],
     ),
-    "torchrun --nnodes=2 --nproc-per-node=8": (  # which listens on MASTER_PORT itself
+    # torchrun itself listens on MASTER_PORT, so the coordinator uses the next port.
+    "torchrun --nnodes=2 --nproc-per-node=8": (
         TORCHRUN | {"TORCHELASTIC_USE_AGENT_STORE": "True"},
         Place(Process(9, 16, "torchrun", 2), 1, "10.0.0.1:29501"),
         [1],
@@ -134,7 +136,8 @@ def test_jax_is_told_what_the_caller_leaves_out(monkeypatch, line):
     )
     assert told.items() >= {**ours, "heartbeat_timeout_seconds": 9}.items()
     assert told["cluster_detection_method"] == "deactivate"
-    by_hand = "RANK=1" in line  # a process a host: JAX has all that it sees
+    # With one process per host, JAX uses all visible GPUs.
+    by_hand = "RANK=1" in line
     assert told["local_device_ids"] == (None if by_hand else gpus)
     own = {"coordinator_address": "a:1", "num_processes": 9, "process_id": 3}
     told = joining._with_detected_options(own)
@@ -154,7 +157,7 @@ def test_every_launch_line_of_the_page_is_tried():
     "launcher", ["MPI_LOCALNRANKS", "OMPI_COMM_WORLD_SIZE", "PALS_RANKID"]
 )
 def test_mpi_ranks_agree_on_the_address_of_the_first(monkeypatch, launcher):
-    """mpi4py is played by threads that exchange what ranks would."""
+    """A mock replaces mpi4py and returns the values that the ranks would exchange."""
     names, told = ["a", "a", "b", "b"], []
 
     class World:
@@ -226,10 +229,10 @@ def test_variables_that_contradict_one_another_are_refused(
 @pytest.mark.parametrize(
     ("visible", "count", "local", "own"),
     [
-        ("0,1,2,3", 2, 1, [2, 3]),  # two processes share four
-        ("0,1", 2, 3, [0, 1]),  # each sees its own
-        ("0", 2, 0, [0]),  # too few: JAX has fewer devices than workers
-        ("0,-1,2", 1, 1, [0]),  # CUDA stops reading there
+        ("0,1,2,3", 2, 1, [2, 3]),  # two processes share four GPUs
+        ("0,1", 2, 3, [0, 1]),  # each process sees only its own GPUs
+        ("0", 2, 0, [0]),  # too few GPUs: JAX gets fewer devices than workers
+        ("0,-1,2", 1, 1, [0]),  # CUDA ignores the list from -1 on
         ("", 1, 0, None),
         (None, 2, 1, [2, 3]),
     ],
@@ -317,11 +320,11 @@ def test_a_public_coordinator_needs_a_closed_network_or_encryption(monkeypatch):
     assert joining._bind_address(place) == "10.0.0.9:9000"
 
 
-# --- the roll call ---
+# --- the roll call, which waits until all processes have connected ---
 
 
 def meet_all(count: int, who: list[int], seconds: float = 20.0) -> list[str]:
-    """Let processes meet, each in a thread; what each of them got."""
+    """Run the roll call with one thread per process; return each thread's outcome."""
     server = roll_call.listen("127.0.0.1:0".replace(":0", f":{free_port()}"))
     where = addresses.join(*server.getsockname())
     outcome = [""] * len(who)
@@ -362,12 +365,12 @@ def test_all_meet_whatever_else_connects():
     for thread in others:
         thread.start()
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # one of them is named
+        warnings.simplefilter("ignore")  # one stray connection causes a warning
         roll_call.call(server, 3, 20.0, "here")
     for thread in others:
         thread.join()
     with socket.create_server(("127.0.0.1", port)):
-        pass  # the coordinator can listen where they met
+        pass  # the port is free again for the coordinator
     for one in noise:
         one.close()
 
@@ -421,7 +424,7 @@ sys.exit(cli.main([]))
 
 
 def test_a_run_whose_partner_never_comes_ends_with_status_3():
-    """jaxlib would abort it."""
+    """Without the roll call, jaxlib would abort the process."""
     variables = {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1"}
     ran = subprocess.run(
         [sys.executable, "-c", ALONE],
@@ -456,5 +459,6 @@ def test_two_processes_join_by_pytorchs_variables_past_a_proxy():
         subprocess.Popen(words, env=env | {"RANK": rank}, stdout=-1, text=True)
         for rank in "01"
     ]
-    said = [each.communicate(timeout=1200)[0] for each in ran]  # Gloo's words, too
+    # The output also contains Gloo's messages.
+    said = [each.communicate(timeout=1200)[0] for each in ran]
     assert "0 4 2 2\n" in said[0] and "1 4 2 2\n" in said[1], said

@@ -1,4 +1,4 @@
-"""States whose fields change: what a user's own algorithm declares, and what opens."""
+"""Test loading states whose fields have changed, as declared with `older_fields`."""
 
 import pickle
 from typing import Any, NamedTuple
@@ -19,7 +19,7 @@ def _total(old, like):
 @saving.older_fields("count first second speed", _total)
 @saving.older_fields("count speed")
 class State(NamedTuple):
-    """Its fields were two, then four, and are three."""
+    """A state that had two fields, then four, and now has three."""
 
     count: Any
     speed: Any
@@ -30,7 +30,7 @@ class State(NamedTuple):
 
 @jax.tree_util.register_pytree_node_class
 class Weights:
-    """Parameters in a class that names no leaves."""
+    """Parameters in a pytree class whose leaves have no names."""
 
     def __init__(self, *leaves):
         self.leaves = leaves

@@ -1,4 +1,4 @@
-"""Workers.loop: what a step makes each worker's own is stacked from the start."""
+"""In `Workers.loop`, state that becomes per-worker has a worker axis from the start."""
 
 import jax
 import jax.numpy as jnp
@@ -39,7 +39,7 @@ def loss_fn(p, x, y):
 
 
 def train(workers, tx, steps=3, own_params=False):
-    """A loop, its last state; shapes never change on the way."""
+    """Train, check that no shape changes, and return the loop and its final state."""
 
     def init():
         p = params()
@@ -92,7 +92,10 @@ FROZEN = {
 @pytest.mark.parametrize("name", FROZEN)
 @pytest.mark.slow
 def test_frozen_leaves_stay_and_keep_their_shapes(name, exchange):
-    """Held once where JAX proves them equal: with the exchange before."""
+    """Frozen leaves stay replicated if the exchange comes before the partition.
+
+    Only then can JAX prove that they are equal on all workers.
+    """
     finals = {}
     for place, make in PLACES.items():
         loop, state = train(make(3), FROZEN[name](exchange))
@@ -131,7 +134,7 @@ def test_an_optimizer_in_front_of_an_exchange_is_stacked(place):
 )
 @pytest.mark.slow
 def test_parameters_of_one_s_own_are_found(name):
-    """A gossip needs no worker_local in init; declared or not, the numbers are same."""
+    """Gossip needs no `worker_local` in init; the results are the same without it."""
     tx = {
         "decentralized": decentralized(axis_name=AXIS),
         "local_sgd": local_sgd(local_steps=2, axis_name=AXIS),
@@ -328,7 +331,7 @@ def test_forgotten_in_specs_are_refused(place, name):
     fn = lambda tree: jax.tree.map(COMMUNICATE[name], tree)  # noqa: E731
     with pytest.raises(ValueError, match=r"without in_specs .* Argument \[0\]\['a'\]"):
         workers.spmd(fn)(x)
-    workers.spmd(fn, in_specs=P())(x)  # as told
+    workers.spmd(fn, in_specs=P())(x)  # an explicit P() is accepted
     mean = workers.spmd(fn, in_specs=workers.spec)(x)["a"]
     np.testing.assert_allclose(mean, np.broadcast_to([3, 4], mean.shape))
 

@@ -1,4 +1,4 @@
-"""dynamic_loss_scale: halves, doubles, and the algorithm never sees the scale."""
+"""`dynamic_loss_scale` halves and doubles the scale; the algorithm never sees it."""
 
 import chex
 import jax
@@ -31,9 +31,10 @@ CHAINS = {"feedback": (feedback, False), "gossip": (gossip, True)}
 
 
 def trained(place, tx, targets, *, own=False, factor=1.0):
-    """Train in float16 on float32 weights; states after each step, time first.
+    """Train float32 weights in float16; return the results, stacked over steps.
 
-    ``factor`` multiplies the loss: gradients overflow, or vanish, in float16 alone.
+    ``factor`` multiplies the loss, so that gradients overflow or underflow in float16
+    but not in float32.
     """
     workers = PLACES[place](targets.shape[0])
 
@@ -69,10 +70,11 @@ def made_targets(steps, n=N, d=D):
 @both_places
 @pytest.mark.parametrize("chain", CHAINS)
 def test_overflow_at_one_worker_halves_the_scale_of_all(place, chain):
-    """And nothing else: later steps are those of a run that began with that scale."""
+    """Only the scale changes: later steps match a run that starts with that scale."""
     make, own = CHAINS[chain]
     targets = made_targets(8)
-    targets[2] *= 4.0  # of about 4: 2^15 and 2^14 overflow there, and only there
+    # Worker 2's gradients are about 4, so only they overflow at scales 2^15 and 2^14.
+    targets[2] *= 4.0
     tx = dynamic_loss_scale(make(), AXIS)
     x, state, losses = trained(place, tx, targets, own=own)
     scales = [2.0**14, *[2.0**13] * 7]
@@ -92,7 +94,7 @@ def test_overflow_at_one_worker_halves_the_scale_of_all(place, chain):
 
 @both_places
 def test_gradients_that_would_vanish_are_learnt(place):
-    """Below float16's smallest number; with a scale of one nothing moves."""
+    """The gradients underflow in float16, so nothing is learnt with a scale of 1."""
     targets, factor = made_targets(4), 1e-9
     kinds = {"factor": factor}
     make = lambda: optax.chain(  # noqa: E731
@@ -112,7 +114,8 @@ def test_gradients_that_would_vanish_are_learnt(place):
 def test_the_scale_doubles_after_so_many_good_steps():
     tx = dynamic_loss_scale(feedback(), AXIS, initial=1.0, growth_interval=3)
     targets = made_targets(12, d=5)
-    targets[1, 4] = np.inf  # in the middle of the second stretch: it begins again
+    # An overflow in the middle of the second growth interval restarts the count.
+    targets[1, 4] = np.inf
     _, state, _ = trained("simulate", tx, targets)
     expected = [1, 1, 2, 2, 1, 1, 1, 2, 2, 2, 4, 4]
     np.testing.assert_array_equal(state.scale, expected)
@@ -123,7 +126,7 @@ def test_the_scale_doubles_after_so_many_good_steps():
 
 
 def test_the_scale_stays_a_normal_number():
-    """Zero gradients let it grow for ever, and NaN shrink."""
+    """Zero gradients would grow the scale forever, and NaNs would shrink it forever."""
 
     def last(tx, gradient, steps=300):
         def step(state, _):
@@ -152,13 +155,17 @@ def test_it_gives_up_as_skip_not_finite_does():
 @both_places
 @pytest.mark.parametrize("around", [True, False])
 def test_with_micro_batches(place, around):
-    """Each is divided by its own scale; a mean of several by that of all."""
+    """Put the loss scale around `accumulate`, or inside it.
+
+    Around it, each micro-batch is divided by its own scale. Inside it, the mean of the
+    micro-batches is divided by their common scale.
+    """
     sync = optax.chain(gradient_allreduce(axis_name=AXIS), optax.sgd(0.1))
     make = lambda tx: dynamic_loss_scale(tx, AXIS, growth_interval=2)  # noqa: E731
     tx = make(accumulate(sync, 2)) if around else None
     if tx is None:
         inside = accumulate(make(sync), 2)
-        # The scale is read where `trained` looks for it.
+        # Wrap the state, because `trained` reads `state.scale`.
         tx = optax.GradientTransformationExtraArgs(
             lambda p: Outer(inside.init(p)),
             lambda u, s, p: (lambda v, t: (v, Outer(t)))(*inside.update(u, s.state, p)),
@@ -173,7 +180,7 @@ def test_with_micro_batches(place, around):
 
 @jax.tree_util.register_pytree_node_class
 class Outer:
-    """The state of accumulate around a scale."""
+    """A wrapper of the state of `accumulate` that exposes the inner loss scale."""
 
     def __init__(self, state):
         self.state = state
@@ -189,7 +196,7 @@ class Outer:
 
 
 def test_scale_gradient_keeps_the_value():
-    """Where a product would overflow, in the loss's own dtype and beside aux."""
+    """The value keeps its dtype and does not overflow when scaled; aux works too."""
     x = jnp.float16(200.0)
 
     def loss(x, scale):

@@ -1,4 +1,4 @@
-"""Payloads that are gathered: added one after the other, in memory without n."""
+"""Gathered payloads are added one by one, so memory does not grow with the workers."""
 
 import json
 import os
@@ -18,7 +18,7 @@ GATHERED = {
     c.facts.name: c
     for c in (
         C.topk(0.01),
-        C.block_topk(0.01, 999),  # the last block is longer than what is left
+        C.block_topk(0.01, 999),  # the last block is incomplete
         C.randk(0.01, "private"),
         C.chain(C.topk(0.1), C.blockwise(8)),
         C.sign(),
@@ -96,14 +96,18 @@ print(json.dumps(found))
 
 @pytest.mark.slow
 def test_memory_grows_neither_with_the_workers_nor_with_the_buckets():
-    """In copies of the parameters, beside the payloads of two buckets out of six."""
+    """Measure temporary memory in copies of the parameters.
+
+    The gathered payloads of two of the six buckets are not counted.
+    """
     environment = {**os.environ, "JAX_NUM_CPU_DEVICES": "128", "JAX_PLATFORMS": "cpu"}
-    del environment["XLA_FLAGS"]  # conftest's spare optimizations that save memory
+    # The flags from conftest.py turn off optimizations that save memory.
+    del environment["XLA_FLAGS"]
     run = [sys.executable, "-c", MEMORY]
     out = subprocess.run(run, env=environment, capture_output=True, text=True)
     assert out.returncode == 0, out.stderr[-2000:]
     found = json.loads(out.stdout)
-    assert found.pop("mean")[0] < 0.6  # of a pmean of the leaves: 0.5
+    assert found.pop("mean")[0] < 0.6  # a plain pmean of the leaves needs 0.5
     for name, kept in found.items():
         assert max(kept) < 2.1, (name, found)
         assert max(kept) - kept[0] < 0.5, (name, found)

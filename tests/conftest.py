@@ -1,4 +1,4 @@
-"""Eight host devices, fixed keys, strict rank promotion for every test."""
+"""Set up all tests: eight host devices, strict rank promotion and test sampling."""
 
 import collections
 import gc
@@ -10,11 +10,12 @@ import sys
 from collections.abc import Iterator
 from importlib import metadata
 
-# Twice the host devices: with fewer threads jax 0.10 can deadlock if two steps overlap.
+# Use twice as many threads as host devices. With fewer threads, jax 0.10 can deadlock
+# if two steps overlap.
 os.environ.setdefault("NPROC", "16")
-# These make compilation four times faster. They change only the generation of machine
-# code: collectives are placed before, and XLA's float maximum drops NaN either way. Set
-# XLA_FLAGS= in the environment for the defaults.
+# These flags make compilation four times faster. They affect only the generation of
+# machine code: collectives are placed earlier, and XLA's float maximum drops NaN either
+# way. To get the defaults, set XLA_FLAGS= in the environment.
 os.environ.setdefault(
     "XLA_FLAGS",
     "--xla_backend_optimization_level=0 --xla_cpu_parallel_codegen_split_count=1"
@@ -29,7 +30,7 @@ from hypothesis import HealthCheck, settings
 
 jax.config.update("jax_num_cpu_devices", 8)
 jax.config.update("jax_numpy_rank_promotion", "raise")
-# Programs without source locations are lowered and compiled a tenth faster.
+# Programs without source locations are lowered and compiled 10% faster.
 jax.config.update("jax_traceback_in_locations_limit", 0)
 # Used if JAX_COMPILATION_CACHE_DIR is set: see CONTRIBUTING.md.
 jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.05)
@@ -47,12 +48,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--all", action="store_true", help="all cases of sampled tests")
 
 
-@pytest.hookimpl(tryfirst=True)  # before -k and -m, so that they select from the sample
+# Run before -k and -m are applied, so that they select from the sample.
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list) -> None:
     """Keep one case in k of each test with the mark ``sampled(k)``, unless --all.
 
-    A hash of the case's name chooses, because every k-th case would often have the
-    same value of some argument. Tests that are chosen by name run in full.
+    Cases are chosen by a hash of their name, because every k-th case would often have
+    the same value of some argument. Tests that are chosen by name run in full.
     """
     if config.getoption("--all") or any("::" in word for word in config.args):
         return
@@ -93,7 +95,7 @@ def bounded_memory() -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def own_cache() -> Iterator[None]:
-    """Hide the cache from processes that tests start: they compile as a user's do."""
+    """Hide the compilation cache from subprocesses, so they compile as for a user."""
     with pytest.MonkeyPatch.context() as patch:
         patch.delenv("JAX_COMPILATION_CACHE_DIR", raising=False)
         yield

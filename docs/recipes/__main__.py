@@ -51,7 +51,7 @@ def plain(program: str) -> str:
 
 
 def count(program: str) -> int:
-    """Count the lines that change, each once; imports are not counted."""
+    """Count the changed lines, except imports. A replaced line counts once."""
     changed = r"^ *# (?:was|gone): |^(?!from |import ).*  # new$"
     return len(re.findall(changed, program, re.MULTILINE))
 

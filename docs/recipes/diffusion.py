@@ -20,7 +20,7 @@ tx = spread(optax.chain(gradient_allreduce(axis_name="data"), tx), workers)  # n
 
 
 def loss_fn(params, images, key):
-    """Predict the noise in images at random times, [0, 1)."""
+    """Return the loss of predicting the noise added at a random time in [0, 1)."""
     at_time, at_noise = jax.random.split(key)
     time = jax.random.uniform(at_time, (len(images), 1))
     noise = jax.random.normal(at_noise, images.shape)

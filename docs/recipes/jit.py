@@ -24,7 +24,7 @@ tx = spread(optax.chain(gradient_allreduce(axis_name="data"), tx), workers)  # n
 def loss_fn(params, x, y, key):
     hidden = jnp.tanh(x @ params["in"])
     hidden *= jax.random.bernoulli(key, 0.9, hidden.shape) / 0.9  # dropout
-    real = x[:, 0] > -1  # a mean over some of the rows
+    real = x[:, 0] > -1  # a mask: the loss averages only these rows
     return jnp.sum((hidden @ params["out"] - y) ** 2 * real) / real.sum()
 
 

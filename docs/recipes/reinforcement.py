@@ -37,7 +37,7 @@ def improve(state, key):
     logits = log_policy(params, seen)
     action = jax.random.categorical(for_action, logits)
     before = jnp.take_along_axis(logits, action[:, None], 1)[:, 0]
-    reward = jnp.take_along_axis(seen, action[:, None], 1)[:, 0]  # the largest is best
+    reward = jnp.take_along_axis(seen, action[:, None], 1)[:, 0]  # the chosen feature
     batch = seen, action, before, reward
     # was: loss, grads = jax.value_and_grad(loss_fn)(params, *batch)
     loss, grads = value_and_grad(loss_fn, workers)(params, *batch)
@@ -52,5 +52,5 @@ params = {
 state, losses = (params, tx.init(params)), []
 for t in range(60):
     state, reward = improve(state, jax.random.key(t))
-    losses.append(1.1 - float(reward))  # what is missing to a little more than the best
+    losses.append(1.1 - float(reward))  # 1.1 is just above the best mean reward
 print(f"reward {1.1 - losses[0]:.3f}, then {1.1 - losses[-1]:.3f}")

@@ -1,4 +1,4 @@
-"""Casts to 8 bits have no scale: what they hold, and what feedback around them does."""
+"""Casts to 8-bit floats have no scale: test their range and their error feedback."""
 
 import warnings
 
@@ -29,7 +29,7 @@ def made(dtype, **options):
 
 
 def updates(tx, grads):
-    """Updates and errors of two workers with equal gradients [steps, d]."""
+    """Return the updates and residuals when two workers both get grads [steps, d]."""
 
     @jax.jit
     @jax.vmap
@@ -74,7 +74,8 @@ def test_it_warns_once_with_the_cure(dtype):
     with pytest.warns(UserWarning, match=r"needs a scale.*blockwise\(8, 256\)") as seen:
         tx = compressed_mean(compressors.cast(dtype), axis_name="workers")
     assert len(seen) == 1 and seen[0].filename == __file__
-    grads = jnp.ones((2, 4097))  # no second warning, and no feedback
+    # The update neither warns again nor uses error feedback.
+    grads = jnp.ones((2, 4097))
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         u, error = updates(tx, grads)
@@ -87,7 +88,8 @@ def test_wide_formats_are_taken_as_they_are(dtype):
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         tx = compressed_mean(compressors.cast(dtype), axis_name="workers")
-    assert updates(tx, jnp.ones((1, 7)))[1] is not None  # with feedback
+    # Error feedback keeps a residual.
+    assert updates(tx, jnp.ones((1, 7)))[1] is not None
 
 
 @every_format
@@ -120,20 +122,26 @@ def test_without_feedback_small_gradients_are_lost(dtype):
 @every_format
 @pytest.mark.parametrize("share", [0.3, 0.01, 1e-3])
 def test_feedback_loses_no_mass_below_the_range_but_jumps(dtype, share):
-    """Why it is refused: the size of a step is absolute, however small the gradient."""
+    """Show why error feedback is refused for these casts.
+
+    A nonzero update is at least the smallest value of the format, however small the
+    gradient is.
+    """
     smallest, _ = held(dtype)
     steps = 1500
     grads = np.full((steps, 5), share * smallest, np.float32)
     tx = made(dtype, error_feedback="worker", unsafe=True)
     u, error = updates(tx, jnp.asarray(grads))
-    assert np.abs(error).max() <= smallest / 2 * (1 + 1e-3)  # however small g is
-    np.testing.assert_array_equal(np.unique(u), [0, smallest])  # nothing between
+    # This bound does not depend on the size of the gradient.
+    assert np.abs(error).max() <= smallest / 2 * (1 + 1e-3)
+    np.testing.assert_array_equal(np.unique(u), [0, smallest])
     due = np.cumsum(np.float64(grads), axis=0) - error
     np.testing.assert_allclose(
         np.cumsum(u, axis=0), due, rtol=1e-4, atol=1e-5 * smallest
     )
     first = np.argmax(u[:, 0] > 0) + 1
-    assert abs(first - 0.5 / share) <= 2  # waits for s/2 to have come together
+    # The first update is sent when the residual reaches smallest / 2.
+    assert abs(first - 0.5 / share) <= 2
 
 
 @every_format

@@ -1,4 +1,4 @@
-"""Which compressor fits which algorithm: the rule, its table, every cell at work."""
+"""Test which compressors each algorithm accepts, and train with each combination."""
 
 import functools
 import warnings
@@ -19,7 +19,8 @@ AXIS = "workers"
 PAGE = Path(__file__).parents[2] / "docs" / "compressors.md"
 by_label = pytest.mark.parametrize("user", fits.USERS, ids=lambda user: user.label)
 
-# Verdicts by class, in the order of ``fits.CLASSES``: works, warned, refused.
+# Each row has one verdict per class in ``fits.CLASSES``, in that order: "w" means
+# works, "!" means warned and "r" means refused.
 FED_BACK = "w w r r w w ! ! r"
 VERDICTS = {
     "compressed_mean(error_feedback=worker)": "w w r r w w ! ! w",
@@ -66,7 +67,10 @@ def test_the_page_is_current():
 
 
 def without_work(compressor):
-    """The same facts and kind of state; it sends the vector, which is traced faster."""
+    """Return a compressor with the same facts and state that sends the vector as is.
+
+    It is faster to trace than the real compressor.
+    """
     whole = compressors.identity()
     return whole._replace(
         init=compressor.init,
@@ -78,7 +82,8 @@ def without_work(compressor):
 @by_label
 @pytest.mark.slow
 def test_the_registry_is_judged_by_class(user):
-    share = user.options.get("ratio", 1)  # of a vector, that is compressed
+    # The fraction of each vector that is compressed.
+    share = user.options.get("ratio", 1)
     for compressor in map(without_work, fits.registered()):
         kind = fits.classify(compressor, int(share * 2**16))
         verdict = VERDICTS[user.label].split()[list(fits.CLASSES).index(kind)]
@@ -86,11 +91,11 @@ def test_the_registry_is_judged_by_class(user):
         assert found == WORDS[verdict], compressor.facts.name
 
 
-# --- every cell at work ---------------------------------------------------------------
+# --- training with every combination --------------------------------------------------
 
 N, D, STEPS = 4, 300, 80
 TARGETS = 1 + jax.random.normal(jax.random.key(5), (N, D))
-# What every class but those without constants has in the registry.
+# One built-in compressor per class, except for classes that state no error bound.
 AT_WORK = {
     "omega < 1/2": compressors.natural(),
     "omega < 1": compressors.randk(0.6, mask="private"),
@@ -101,8 +106,9 @@ AT_WORK = {
     "keeps state": compressors.powersgd(1),
 }
 LONGER = {"warmup_steps": 20, "b2": 0.9}
-SHORT = {"local_steps": 4, "ratio": 0.5}  # so that 80 steps exchange enough
-TUNED = {  # rates at which the error has a limit: the class alone does not give it
+SHORT = {"local_steps": 4, "ratio": 0.5}  # so that 80 steps communicate enough
+# Step sizes that keep the error bounded; the class of a compressor is not enough.
+TUNED = {
     **dict.fromkeys(
         ["diloco", "streaming_diloco"],
         {"outer_learning_rate": 0.3, "outer_momentum": 0.5},
@@ -118,7 +124,7 @@ TUNED = {  # rates at which the error has a limit: the class alone does not give
 
 
 def largest(user, compressor):
-    """Train on a heterogeneous quadratic; the largest element ever seen."""
+    """Train on a heterogeneous quadratic; return the largest parameter magnitude."""
     short = {k: v for k, v in SHORT.items() if k in user.options}
     options = {**user.options, **short, **TUNED.get(user.algorithm, {})}
     user = user._replace(options=options)
@@ -144,7 +150,9 @@ def largest(user, compressor):
     return float(np.max(train(TARGETS)))
 
 
-LARGER = {  # the class of the next larger error: what bears that bears this
+# For each class, the class with the next larger error. An algorithm that tolerates the
+# larger error also tolerates the smaller one.
+LARGER = {
     "omega < 1/2": "omega < 1",
     "omega < 1": "omega >= 1",
     "delta > 1/2": "delta > 0",
@@ -177,17 +185,18 @@ def test_what_works_stays_bounded_and_what_does_not_says_so(user):
             assert compressor.facts.name in text and "Use " in text
         elif verdicts.get(LARGER.get(kind)) != "w":
             size = largest(user, compressor)
-            assert size < 20, (kind, size)  # targets are up to 4 from 1
+            assert size < 20, (kind, size)  # the targets are within 1 ± 4
 
 
 ONE_BIT = ("one_bit_adam", "zero_one_adam", "one_bit_lamb")
-PUBLISHED = {(name, "delta <= 0") for name in ONE_BIT}  # their papers' own sign("l2")
+# The papers of these algorithms use sign("l2").
+PUBLISHED = {(name, "delta <= 0") for name in ONE_BIT}
 
 
 @pytest.mark.parametrize("name", ["choco_sgd", "diloco", "one_bit_adam"])
 @pytest.mark.slow
 def test_a_refusal_is_no_whim(name):
-    """What the rule refuses diverges, with the same settings, if its facts lie."""
+    """A refused compressor does diverge if false facts get it past the check."""
     user = next(user for user in fits.USERS if user.algorithm == name)
     bad = compressors.randk(0.1, mask="private")
     lying = bad._replace(facts=bad.facts._replace(omega=lambda d: 0.5))
@@ -198,7 +207,7 @@ def test_a_refusal_is_no_whim(name):
 
 
 def test_a_length_is_refused_where_it_is_traced():
-    """qsgd(8) contracts vectors of 64 elements, and none of 65,536."""
+    """qsgd(8) is a contraction on 64 elements, but not on 65,536."""
     tx = alg.choco_sgd(
         compressors.qsgd(8), axis_name=AXIS, consensus_step_size=0.1, topology="ring"
     )
@@ -214,7 +223,7 @@ def test_a_length_is_refused_where_it_is_traced():
 
 
 def test_parts_of_a_vector_are_what_is_judged():
-    """Eight owners compress 64 elements each, where one worker has all 512."""
+    """With eight workers each compresses 64 elements; one worker compresses all 512."""
     tx = alg.diloco(
         compressors.qsgd(8), axis_name=AXIS, local_steps=1, error_feedback="both"
     )
@@ -251,7 +260,10 @@ def test_what_is_no_compressor_is_refused():
 
 @pytest.mark.parametrize("plan", ["scatter_reduce", "all_gather", "ring"])
 def test_an_end_without_feedback_counts(plan):
-    """Feedback at the worker alone leaves the bias of owners that compress."""
+    """With feedback only at the workers, the second compression stays biased.
+
+    In scatter_reduce, the owner of each part compresses the mean of that part again.
+    """
     make = functools.partial(
         alg.compressed_mean,
         compressors.topk(0.01),
@@ -270,7 +282,7 @@ def test_an_end_without_feedback_counts(plan):
 @pytest.mark.parametrize("rounding", ["nearest", "stochastic"])
 @pytest.mark.parametrize("bits", [2, 3, 4, 8])
 def test_no_element_of_a_block_is_wrong_by_more_than_the_facts_say(bits, rounding):
-    """Which is why its error may be fed back where delta is negative."""
+    """This bound per element makes error feedback safe even if delta is negative."""
     compressor = compressors.blockwise(bits=bits, rounding=rounding)
     rng = np.random.default_rng(bits)
     noise = rng.standard_normal(5_000).astype("f4")

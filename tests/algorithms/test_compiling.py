@@ -1,4 +1,4 @@
-"""What a further leaf adds to a step's program stays what its page says."""
+"""An extra leaf grows the compiled step no more than the benchmark recorded."""
 
 import importlib
 import json
@@ -22,7 +22,7 @@ def benchmark():
 @pytest.mark.sampled(6)
 @pytest.mark.slow
 def test_a_leaf_adds_no_more_than_it_did(devices, benchmark, name):
-    """A kernel for each leaf would make compiling grow faster than Adam's."""
+    """With a kernel per leaf, compile time would grow faster than it does for Adam."""
     added, known = benchmark.growth(name), PAGE[name]["growth"]
     assert added["instructions"] <= 1.2 * known["instructions"]
     assert added["kernels"] <= max(0, known["kernels"])

@@ -1,4 +1,4 @@
-"""What every algorithm promises: the public checks, on every row of the registry."""
+"""Run the public contract checks on every algorithm of the registry."""
 
 import inspect
 import re
@@ -18,13 +18,15 @@ from bagua_jax import algorithms as alg
 AXIS = "workers"
 every_row = pytest.mark.parametrize("row", ROWS, ids=ids(ROWS))
 every_algorithm = pytest.mark.parametrize("row", ONE_EACH, ids=ids(ONE_EACH))
-EQUAL = [row for row in ONE_EACH if not row.own_params]  # parameters on all workers
+# The algorithms whose parameters are equal on all workers.
+EQUAL = [row for row in ONE_EACH if not row.own_params]
 
-# Where nothing is coded, simulation and devices differ by the order of sums alone. A
-# flipped code moves an element by a step of the grid, of 255 over a range of about 1.
+# Without quantization, simulation and devices differ only in the order of summation.
+# With it, a different rounding moves an element by one level: 1/255 of a range of about
+# 1.
 EXACT = ("gradient_allreduce", "decentralized", "async_model_average")
 
-# One of each placement, for `make check`.
+# `make check` runs these: one algorithm for each placement in the optimizer chain.
 FAST = ("bytegrad", "decentralized", "demo-learning_rate=0.015-topk=2")
 
 
@@ -33,7 +35,7 @@ def test_the_table_holds_every_algorithm():
 
 
 def marked(row):
-    """A row with its marks; further configurations of an algorithm are sampled."""
+    """Attach pytest marks to a row; extra configurations are only sampled."""
     marks = [pytest.mark.fast if row.id in FAST else pytest.mark.slow]
     if row.id not in ids(ONE_EACH):
         marks.append(pytest.mark.sampled(4))
@@ -42,14 +44,17 @@ def marked(row):
 
 @pytest.mark.parametrize("row", [marked(row) for row in ROWS])
 def test_all_contracts(row):
-    """As users check their own; one test a row, whose checks share its programs."""
+    """Run the checks that users run on custom algorithms.
+
+    Each row is a single test, so that its checks share the compiled programs.
+    """
     if row.id in ids(ONE_EACH):
         skip = ["non_finite_values_are_seen"]  # test_nothing_hidden is stricter
-    else:  # these do not depend on options
+    else:  # the skipped checks do not depend on the options
         skip = ["wrappers_compose", "any_class_of_parameters"]
     if row.plain is not None or row.algorithm == "zero_one_adam":
-        # Where one worker must come to something known, test_golden compares with it;
-        # alone zero_one_adam ends 0.3 off.
+        # If the result for one worker is known, test_golden compares with that result.
+        # With one worker, zero_one_adam ends 0.3 away from the optimum.
         skip.append("one_worker_trains")
     testing.check_algorithm(
         alg.REGISTRY[row.algorithm].factory,
@@ -65,7 +70,7 @@ def test_all_contracts(row):
 
 @every_row
 def test_state_is_found_by_optax_as_params_like_where_it_is(row):
-    """Sharding rules map over a state's params-like parts with map_params."""
+    """Sharding rules use map_params to find state that is shaped like the params."""
     tx = row.make(AXIS)
     state = tx.init(params())
     marked = optax.tree.map_params(
@@ -84,7 +89,7 @@ def test_state_is_found_by_optax_as_params_like_where_it_is(row):
 
 @every_algorithm
 def test_in_nodes_jax_proves_that_replicas_agree(row):
-    """Gradient side and optimizers, on two nodes of four."""
+    """With two nodes of four devices, JAX infers which parameters are replicated."""
     workers = Workers.devices((2, 4))
     loop = training(workers, row)
     for spec in jax.tree.leaves(loop.specs[0], is_leaf=lambda s: isinstance(s, P)):
@@ -117,7 +122,7 @@ def test_pmap():
     "row", [r for r in ROWS if r.algorithm == "decentralized"], ids=lambda r: r.id
 )
 def test_consensus_contracts(row):
-    """Without gradients, disagreement shrinks to nothing and the mean stays."""
+    """Without gradients, the workers converge to their initial mean."""
     workers = Workers.simulate(8)
     tx = row.make(AXIS)
 
@@ -140,7 +145,7 @@ OPTIMIZERS = [row for row in ONE_EACH if row.is_optimizer]
 @pytest.mark.parametrize("row", OPTIMIZERS, ids=ids(OPTIMIZERS))
 @pytest.mark.slow
 def test_a_learning_rate_can_be_injected(row):
-    """And changed between steps, without another compilation."""
+    """An injected learning rate can change between steps without recompiling."""
     factory = alg.REGISTRY[row.algorithm].factory
     static = set(inspect.signature(factory).parameters) - {"learning_rate"}
     injected = optax.inject_hyperparams(factory, static_args=static)
@@ -149,7 +154,7 @@ def test_a_learning_rate_can_be_injected(row):
     @jax.jit
     @lambda f: jax.vmap(f, in_axes=(0, None), axis_name=AXIS)
     def moved(grads, rate):
-        """Where three steps with the same gradients lead."""
+        """Return the parameters and the rate after three steps with fixed gradients."""
 
         def step(carry, _):
             x, state = carry
@@ -194,7 +199,7 @@ def test_numbers_can_be_injected_unless_their_docs_call_them_static(row):
 
 
 class TestRefusals:
-    """Gradients that JAX has already summed over the workers."""
+    """Gradients that JAX has already summed over the workers are refused."""
 
     @pytest.mark.parametrize("row", EQUAL, ids=ids(EQUAL))
     def test_the_message_names_the_algorithm_and_the_cure(self, row):
@@ -202,7 +207,7 @@ class TestRefusals:
 
         def step(target):
             x = params()
-            grads = jax.grad(loss)(x, target)  # x is replicated: summed by JAX
+            grads = jax.grad(loss)(x, target)  # JAX sums the gradient: x is replicated
             return tx.update(grads, tx.init(x), x)[0]
 
         with pytest.raises(ValueError, match=r"already summed over 'workers'") as info:

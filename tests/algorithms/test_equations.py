@@ -1,4 +1,4 @@
-"""Every algorithm does what its oracle in ``tests/oracles`` does, at every step."""
+"""Every algorithm matches its reference in ``tests/oracles`` at every step."""
 
 import jax
 import optax
@@ -15,10 +15,11 @@ RUNS = [
 ]
 
 
-@pytest.mark.filterwarnings("ignore:powersgd.* as one matrix")  # on purpose
+# The tests cause this warning on purpose.
+@pytest.mark.filterwarnings("ignore:powersgd.* as one matrix")
 @pytest.mark.parametrize(("name", "run"), RUNS)
 def test_oracle(name, run):
-    """In float64, where no choice is a near-tie: under vmap, and on eight devices."""
+    """Compare under vmap and on devices, in float64 so that no choice is a near-tie."""
     entry, sgd = REGISTRY[name], optax.sgd(exact_problem(8).lr)
     for place, n in zip(("vmap", "devices"), run.workers, strict=True):
         problem = exact_problem(n)

@@ -1,4 +1,4 @@
-"""MARINA, Adasum, CocktailSGD, traces of delays: reductions and invariants."""
+"""Special cases and invariants of MARINA, Adasum, CocktailSGD and delay traces."""
 
 import inspect
 
@@ -36,7 +36,7 @@ def once(tx, grads):
 
 
 def on_nodes(step):
-    """Map a function of one device to nodes of devices, [node, local, ...]."""
+    """Map a per-device function over the two leading axes [node, local, ...]."""
     mapped = jax.vmap(jax.vmap(step, axis_name="local"), axis_name="node")
     return jax.jit(mapped)
 
@@ -63,7 +63,10 @@ class TestMarina:
         np.testing.assert_allclose(out[:, 0], means, atol=5e-6)
 
     def test_moments(self):
-        """E|y|^2 of y = x - x*, from the linear map of (E|y|^2, E|e|^2, E<y, e>)."""
+        """The mean of |y|^2 follows the linear recursion of (E|y|^2, E|e|^2, E<y, e>).
+
+        Here y = x - x*, and e is the error of the gradient estimate.
+        """
         n, d, runs, steps = 2, 4, 4000, 8
         h, lr, p, omega = 1.0, 0.3, 0.3, 1.0
         targets = jnp.float32(np.random.default_rng(5).standard_normal((n, d)))
@@ -127,7 +130,7 @@ class TestAdasum:
         np.testing.assert_array_equal(out, np.tile(np.float32(np.diag(g)), (8, 1)))
 
     def test_parallel_gradients_are_averaged(self):
-        """Opposite ones, too; powers of two, so that it is exact."""
+        """Opposite gradients are averaged too. Powers of two keep the result exact."""
         base = np.float32([1, -3, 0.5, 2])
         step = per_worker(lambda g: alg.adasum(**one).update(g, optax.EmptyState())[0])
         for scales in ([1, 1, 1, 1], [1, -2, 4, -8], [2, 8, 0.5, 1]):
@@ -136,20 +139,20 @@ class TestAdasum:
             np.testing.assert_array_equal(out, np.tile(expected, (4, 1)))
 
     def test_the_norm_between_the_extremes(self):
-        """(1 - 3/4 rho^2) (|a|^2 + |b|^2) + 1/2 rho^3 |a| |b|."""
+        """The squared norm is (1 - 3/4 rho^2) (|a|^2 + |b|^2) + 1/2 rho^3 |a| |b|."""
         step = per_worker(lambda g: alg.adasum(**one).update(g, optax.EmptyState())[0])
         rng = np.random.default_rng(0)
         for angle in np.linspace(0, np.pi, 7):
             u, v = np.linalg.qr(rng.standard_normal((9, 2)))[0].T
             a, b = 1.5 * u, 0.4 * (np.cos(angle) * u + np.sin(angle) * v)
-            pair = np.float32([a, b, 0 * a, 0 * b])  # zeros leave a pair as it is
+            pair = np.float32([a, b, 0 * a, 0 * b])  # the zero gradients have no effect
             squared = (np.asarray(step(pair)[0], float) ** 2).sum()
             rho, aa, bb = np.cos(angle), 1.5**2, 0.4**2
             norm = (1 - 0.75 * rho**2) * (aa + bb) + 0.5 * rho**3 * np.sqrt(aa * bb)
             assert squared == pytest.approx(norm, rel=1e-5)
 
     def test_every_scope_has_its_own_angle_and_buckets_change_nothing(self):
-        """Leaf by leaf one is added and one averaged; as one vector neither."""
+        """Only with scope="leaf" is "cross" added and "same" averaged."""
         g = {"cross": jnp.eye(2, 3), "same": jnp.ones((2, 5))}
 
         def run(**options):
@@ -173,7 +176,10 @@ class TestAdasum:
     @pytest.mark.parametrize(("n", "scope"), [(2, "leaf"), (4, "whole"), (8, "leaf")])
     @pytest.mark.slow
     def test_every_magnitude_has_the_same_angles(self, n, scope, dtype):
-        """Squares of 1e-25 and 1e25 are no float32; workers and leaves differ, too."""
+        """The squares of 1e-25 and 1e25 are outside the range of float32.
+
+        The magnitudes also differ between workers and between leaves.
+        """
         rng = np.random.default_rng(n)
         shared = rng.standard_normal((1, 4500))
         base = jnp.asarray(shared + rng.standard_normal((n, 4500)), "float32")
@@ -215,7 +221,7 @@ class TestAdasum:
 
 class TestCocktailSGD:
     def walk(self, tx, steps=12, d=37, n=(N,)):
-        """Apply updates; return params [n, d], the mean of updates and the state."""
+        """Apply updates; return params [n, d], the total mean update and the state."""
         mapped = per_worker if len(n) == 1 else on_nodes
         x = jnp.zeros((*n, d))
         state = mapped(tx.init)(x)
@@ -234,7 +240,7 @@ class TestCocktailSGD:
 
     @pytest.mark.parametrize("staleness", [0, 1])
     def test_the_shared_copy_is_equal_everywhere_and_nothing_is_lost(self, staleness):
-        """With the default chain; bit for bit."""
+        """With the default compressor, the shared copies are equal bit for bit."""
         tx = alg.cocktail_sgd(**one, staleness=staleness)
         x, due, state = self.walk(tx)
         shared = np.asarray(state.shared)
@@ -251,13 +257,17 @@ class TestCocktailSGD:
     def test_nothing_is_lost_between_nodes(self):
         tx = alg.cocktail_sgd(topk(0.5), axis_name=("node", "local"), ratio=0.3)
         x, due, state = self.walk(tx, n=(2, 2))
-        # Each device holds its shard of its node's error: devices add, nodes average.
+        # Each device holds a shard of its node's residual, so sum over the devices and
+        # average over the nodes.
         held = np.asarray(state.error.worker, float).sum(1).mean(0)
         held = held + np.asarray(state.error.owner, float).sum((0, 1))
         np.testing.assert_allclose(x[0, 0] + held, due, atol=2e-5)
 
     def test_the_mask_is_common_and_the_same_in_every_part(self):
-        """40 entries are 4 parts of 10, of which 3 places move; then time others."""
+        """The 40 entries form 4 parts of 10, and the same 3 positions move in each.
+
+        The next step chooses other positions.
+        """
         tx = alg.cocktail_sgd(identity(), **one, ratio=0.3)
         first, _, state = self.walk(tx, steps=1, d=40)
         places = (first[0] != 0).reshape(N, 10)

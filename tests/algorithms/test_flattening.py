@@ -1,4 +1,4 @@
-"""Buckets in the place of leaves: the same training, with few arrays."""
+"""Replacing leaves by buckets gives the same training with fewer arrays."""
 
 import chex
 import jax
@@ -24,7 +24,7 @@ def test_the_docstring_names_what_looks_at_leaves():
 @pytest.mark.sampled(6)
 @pytest.mark.slow
 def test_training_is_the_same(row):
-    """Simulated; what looks at elements or buckets cannot tell the difference."""
+    """Algorithms that work per element or per bucket are not changed by flattening."""
     workers = Workers.simulate(4)
     size = row.options.get("bucket_bytes", buckets.DEFAULT_BUCKET_BYTES)
     flat = bagua_jax.flattened(row.chain(AXIS), AXIS, bucket_bytes=size)
@@ -34,7 +34,7 @@ def test_training_is_the_same(row):
 
 
 def tree(workers, kernel=jnp.float32):
-    """Leaves for several buckets of 20 kB; the same for all but their numbers."""
+    """Return random leaves, stacked by worker, that fill several buckets of 20 kB."""
     keys = jax.random.split(jax.random.key(0), 9)
     shapes = [(70, 65), (65,), (33, 40), (), (0, 3), (2, 30, 31), (65, 70), (1,), (9,)]
     leaves = [
@@ -48,7 +48,7 @@ def tree(workers, kernel=jnp.float32):
 @pytest.mark.sampled(4)
 @pytest.mark.slow
 def test_draws_and_messages_are_the_same_on_devices(n):
-    """Stochastic codes of several buckets, with feedback; each has its own key."""
+    """Use stochastic quantization with error feedback; each bucket has its own key."""
     size, workers = 20_000, Workers.devices(n)
     code = compressors.qsgd(8, bucket=128)
     tx = alg.compressed_mean(
@@ -85,7 +85,7 @@ def test_dtypes_are_kept_and_the_state_is_few_arrays():
 
 @pytest.mark.slow
 def test_updates_are_as_precise_as_without():
-    """Gradients may be narrower than parameters, and what moves these is not."""
+    """Updates keep the precision of the parameters, even with bfloat16 gradients."""
     tx = optax.chain(optax.adam(0.1), alg.local_sgd(axis_name=AXIS, local_steps=1))
     params = tree(2)
     grads = jax.tree.map(lambda x: jnp.sin(x).astype(jnp.bfloat16), params)

@@ -1,4 +1,4 @@
-"""Relaxations of 2023 to 2026: what they keep, and what they reduce to."""
+"""Invariants and special cases of the algorithms published from 2023 to 2026."""
 
 import functools
 import math
@@ -33,12 +33,15 @@ def before(*transforms):
 
 @pytest.mark.parametrize("beta", [0.0, 0.5, 0.9])
 def test_where_many_eager_workers_are_stable(beta):
-    """eta^2 beta^2 + eta (1 - beta^2) < 1 - beta, of rounds that end at the optimum."""
+    """The stability condition is eta^2 beta^2 + eta (1 - beta^2) < 1 - beta.
+
+    It assumes that the local steps of every round reach the optimum.
+    """
     roots = np.roots([beta**2, 1 - beta**2, beta - 1])
     limit = roots[roots > 0].min()
 
     def growth(eta):
-        """How much larger the last of 600 rounds are than those before them."""
+        """Return the size of x in the last 50 rounds relative to the 50 before them."""
         tx = alg.eager_diloco(
             axis_name=AXIS, local_steps=1, outer_learning_rate=eta, outer_momentum=beta
         )
@@ -46,7 +49,7 @@ def test_where_many_eager_workers_are_stable(beta):
         def run(x):
             def step(carry, _):
                 x, state = carry
-                updates, state = tx.update(-x, state, x)  # all the way to 0
+                updates, state = tx.update(-x, state, x)  # the local step reaches 0
                 return (x + updates, state), x
 
             return jax.lax.scan(step, (x, tx.init(x)), length=600)[1]
@@ -62,10 +65,10 @@ def test_where_many_eager_workers_are_stable(beta):
 
 
 class TestSparseLoCo:
-    """Biases, and gains of scanned layers, beside matrices."""
+    """Test trees that hold matrices and vectors: biases and gains of scanned layers."""
 
     def moved(self, **options):
-        """What stays of a move in the errors, and how many bytes a worker sends."""
+        """Return the unsent share of each leaf's squared norm, and the bytes sent."""
         layer = {"gain": (64, 64), "widen": (64, 64, 64)}
         shapes = {"layers": layer, "bias": (8192,)}
         is_shape = lambda x: isinstance(x, tuple)  # noqa: E731
@@ -104,7 +107,7 @@ class TestSparseLoCo:
 
 class TestDion:
     def test_the_mean_momentum_is_that_of_the_mean_gradient(self):
-        """Whatever the workers' own momenta are, which differ."""
+        """The momenta of the workers differ, but their mean matches the reference."""
         with jax.enable_x64(True):
             see = lambda state: {"momentum": state.momentum["a"].ravel()}  # noqa: E731
             tx = alg.dion(**dion.OPTIONS, axis_name=AXIS)
@@ -117,7 +120,7 @@ class TestDion:
         assert np.ptp(found, axis=0).max() > 0.5
 
     def test_at_full_rank_it_comes_to_the_nearest_orthonormal_matrix(self):
-        """Muon's step, exactly: without its polynomial."""
+        """The result is Muon's step, computed exactly instead of with a polynomial."""
         g = np.random.default_rng(0).standard_normal((7, 5)).astype("f4")
         tx = alg.dion(1.0, axis_name=AXIS, rank_fraction=1.0, weight_decay=0.0)
 
@@ -157,11 +160,11 @@ class TestDion:
         assert np.abs(np.asarray(updates["w"])).max() < 0.01
 
 
-# --- what they reduce to, and what they keep -----------------------------------------
+# --- special cases and invariants ----------------------------------------------------
 
 
 def same(one, other):
-    """Two transforms between which SGD makes no difference give one trajectory."""
+    """Assert that two transforms give the same trajectory when chained after SGD."""
     pair = [simulated(lambda make=make: before(make())) for make in (one, other)]
     assert np.ptp(pair[0], axis=0).max() > 0.5
     np.testing.assert_allclose(*pair, rtol=0, atol=1e-12)
@@ -191,7 +194,7 @@ def test_reduction(name):
 
 
 def test_the_mean_moves_as_diloco_whatever_the_pairs():
-    """With gradients that do not depend on the models, as the moves must be alike."""
+    """The updates do not depend on the models, so both algorithms get the same ones."""
     rng = np.random.default_rng(1)
     x, u = rng.standard_normal((6, 9)), 0.1 * rng.standard_normal((6, 24, 9))
 
@@ -217,13 +220,14 @@ def test_the_mean_moves_as_diloco_whatever_the_pairs():
 
 
 class TestNoiseOfSmallBatches:
-    """EF21 with topk rests off the optimum however small its steps; momentum cures."""
+    """EF21 with topk stalls away from the optimum at any step size; momentum helps."""
 
-    # Of mean zero, and top-1 of it is not: Fatkhullin et al., 2023, theorem 1.
+    # This noise has mean zero, but its top-1 compression does not (Fatkhullin et al.,
+    # 2023, theorem 1).
     noise = np.array([[2.0, 0.0], [0.0, 1.0], [-2.0, -1.0]])
 
     def rest(self, tx, rate, workers=400):
-        """Train |x|^2 / 2 at batch size 1 on many workers: their mean is the bias."""
+        """Minimize |x|^2 / 2 with batch size 1 on many workers; return the bias."""
         tx = optax.chain(tx, optax.sgd(rate))
         steps = int(12 / rate)
 
@@ -255,7 +259,7 @@ class TestNoiseOfSmallBatches:
 
 
 def test_sparta_under_diloco():
-    """Weight-side transforms in a row: a few parameters always, all of them rarely."""
+    """In a chain, sparta averages a few parameters per step and diloco all, rarely."""
     tx = lambda: optax.chain(  # noqa: E731
         optax.sgd(LR),
         alg.sparta(axis_name=AXIS, ratio=0.3),
@@ -269,7 +273,7 @@ def test_sparta_under_diloco():
 @pytest.mark.parametrize("place", [Workers.simulate, Workers.devices])
 @pytest.mark.sampled(2)
 def test_demo_can_step_late(place):
-    """A step's update in the next step, as Psyche applies it."""
+    """Apply each update one step late, as Psyche does."""
     tx = alg.demo(0.1, axis_name=AXIS, topk=4, signs=True)
     late = optax.chain(varying(tx, AXIS), alg.delayed_gradients(axis_name=AXIS))
 
@@ -285,7 +289,7 @@ def test_demo_can_step_late(place):
 
     grads = np.random.default_rng(0).standard_normal((2, 5, 70, 65)).astype("f4")
     soon, later = place(2).spmd(run, in_specs=P(AXIS))(grads)
-    assert soon.shape == (5, 70, 65)  # equal on all workers, and held once
+    assert soon.shape == (5, 70, 65)  # replicated, so it has no worker axis
     for own in later:
         np.testing.assert_array_equal(own[0], 0)
         np.testing.assert_array_equal(own[1:], soon[:-1])
@@ -293,7 +297,7 @@ def test_demo_can_step_late(place):
 
 
 def test_demo_sends_signs_of_coefficients():
-    """What is received is signs; what leaves the momentum is the values."""
+    """Workers receive only signs, but the full values are removed from the momentum."""
     g = np.random.default_rng(3).standard_normal((3, 11)).astype("f4")
     tx = alg.demo(0.1, axis_name=AXIS, topk=4, signs=True)
     step = jax.jit(jax.vmap(lambda g: tx.update(g, tx.init(g)), axis_name=AXIS))
@@ -311,7 +315,7 @@ def test_demo_sends_signs_of_coefficients():
 
 
 def test_scaffnew_comes_to_the_optimum_where_local_sgd_does_not():
-    """Workers of unequal curvature: sum h b / sum h, and something else."""
+    """With unequal curvatures the optimum is sum(h b) / sum(h); local SGD misses it."""
     h, b = jnp.array([0.5, 2.0, 1.0]), jnp.array([3.0, -1.0, 0.5])
     optimum = float(h @ b / h.sum())
 
@@ -338,7 +342,10 @@ def test_scaffnew_comes_to_the_optimum_where_local_sgd_does_not():
     ("config", "label"), [("frontier", "muloco"), ("muloco_bits", "two-bits")]
 )
 def test_the_recipe_of_muloco_steps_as_far_as_its_authors(config, label):
-    """QuantizedOuterSGD (facebookresearch/MuLoCo 15ee278): its rate counts twice."""
+    """MuLoCo's QuantizedOuterSGD applies its learning rate twice.
+
+    See facebookresearch/MuLoCo, commit 15ee278.
+    """
     (recipe,) = (a for a in load(config).algorithms if a.label == label)
     chosen = {**recipe.arguments, "compressor": half(), "local_steps": 1}
     tx = alg.diloco(**{**chosen, "memory": alg.Memory(0.9)}, axis_name=AXIS)
@@ -346,7 +353,8 @@ def test_the_recipe_of_muloco_steps_as_far_as_its_authors(config, label):
     *_, found, _ = steps_of(tx, 2, 9, 12, moves, x=np.zeros((2, 9), "f4"))
     theta, error, v = np.zeros(9), np.zeros((2, 9)), np.zeros(9)
     for move, x in zip(moves, found, strict=True):
-        error = 0.9 * error - 0.8 * move  # the pseudo-gradient is before less after
+        # The pseudo-gradient is the old model minus the new one.
+        error = 0.9 * error - 0.8 * move
         sent = error / 2
         error, v = error - sent, 0.9 * v + sent.mean(0)
         theta = theta - 0.8 * (sent.mean(0) + 0.9 * v)
@@ -357,7 +365,7 @@ def test_the_recipe_of_muloco_steps_as_far_as_its_authors(config, label):
     "outer", [None, optax.chain(optax.clip_by_global_norm(1.0), optax.adam(0.1))]
 )
 def test_edit_rests_where_all_workers_are_left_out(outer):
-    """One leaf jumps on all workers from the sixth exchange on, the other does not."""
+    """From the sixth exchange on, one of two leaves has outliers on all workers."""
     sizes = np.array([1.0, 1.1, 0.9, 1.0, 1.05, 50, 60, 70, 80], "f4")
 
     def train(threshold):

@@ -1,4 +1,4 @@
-"""Golden relations: with the relaxation switched off, what must be left is left."""
+"""With compression and delays switched off, algorithms match their exact baselines."""
 
 import chex
 import jax
@@ -64,11 +64,11 @@ synchronous = [
 @pytest.mark.parametrize("kind", ["simulate", "devices"])
 @pytest.mark.slow
 def test_reduces_to_synchronous_sgd(row, kind):
-    """SGD with momentum is linear, so that averaging x + u averages gradients."""
+    """SGD with momentum is linear, so averaging x + u equals averaging gradients."""
     workers = getattr(Workers, kind)(8)
     if row.algorithm == "low_precision_decentralized":
-        # Combine, then adapt: workers differ by what they did since the last mixing,
-        # and their mean is synchronous SGD.
+        # This algorithm mixes first and then applies the update. Workers therefore
+        # differ by their last update, and only their mean follows synchronous SGD.
         x, _ = run(workers, row, steps=30)
         x = jax.tree.map(lambda leaf: jnp.mean(leaf, axis=0, keepdims=True), x)
         expected = parallel_sgd(8, 30)
@@ -89,7 +89,7 @@ reducible += [("devices", row) for _, row in reducible[::5]]
 )
 @pytest.mark.sampled(4)
 def test_one_worker_is_the_inner_optimizer(kind, row):
-    """Exactly, where nothing is quantized; else with the identity compressor."""
+    """The results match if algorithms that quantize use the identity compressor."""
     options = {**row.options, **row.plain}
     row = row._replace(options=options)
     workers = getattr(Workers, kind)(1)
@@ -104,7 +104,7 @@ def test_one_worker_is_the_inner_optimizer(kind, row):
 
 
 def test_one_worker_rounds_nothing_in_float64():
-    """Trees that an algorithm computes in and keeps are as wide as the parameters."""
+    """Algorithms compute and keep their state in the precision of the parameters."""
     rows = [row for kind, row in reducible if kind == "simulate"]
     # dgc's codec sends float32.
     rows = [row for row in rows if not row.is_optimizer and row.algorithm != "dgc"]
@@ -181,7 +181,7 @@ def test_qadam_with_identity_is_adam_with_a_frozen_variance(n, decay):
 
 @pytest.mark.parametrize("decay", [0.0, 0.01])
 def test_qadam_warm_up_is_optax_adamw(decay):
-    """All W steps, the W-th included."""
+    """The results match for all warm-up steps, including the last one."""
     row = Row(
         "qadam",
         {"learning_rate": 0.05, "warmup_steps": 20, "weight_decay": decay},
@@ -195,10 +195,14 @@ def test_qadam_warm_up_is_optax_adamw(decay):
 
 @pytest.mark.slow
 def test_qadam_keeps_its_step_size_after_the_switch():
-    """The original's step grows by 1/sqrt(1 - b2^W): 10 times at W = 10."""
+    """The original QAdam's step grows by 1/sqrt(1 - b2^W) after W warm-up steps.
+
+    That is a factor of 10 for W = 10.
+    """
     row = Row("qadam", {"learning_rate": 1e-3, "warmup_steps": 10}, 0)
     workers = Workers.simulate(4)
-    big = {"x": jnp.full((64,), 50.0)}  # far off: gradients are about constant
+    # Far from the optimum, the gradients are almost constant.
+    big = {"x": jnp.full((64,), 50.0)}
     before = run(workers, row, steps=10, start=big)[0]["x"]
     at_switch = run(workers, row, steps=11, start=big)[0]["x"]
     much_later = [run(workers, row, steps=t, start=big)[0]["x"] for t in (200, 201)]
@@ -238,7 +242,7 @@ def test_low_precision_mixing_with_identity_is_full_precision(name):
 
 
 def test_low_precision_decentralized_with_identity_is_decentralized():
-    """On any symmetric graph: x' = W x + u when replicas are exact."""
+    """With exact replicas, the step is x' = W x + u on any symmetric graph."""
     for topology in ("ring", "complete"):
         exact = Row("decentralized", {"topology": topology}, 0)
         coded = Row(
@@ -270,7 +274,7 @@ def test_interval_longer_than_the_run_is_local_training():
 
 
 def test_the_schedule_counts_communications_not_steps():
-    """With interval 3, shift_one's pairs move on at steps 0, 3, 6."""
+    """With local_steps=3, shift_one changes its pairs at steps 0, 3, 6, ..."""
     tx = alg.decentralized(axis_name=AXIS, topology="shift_one", local_steps=3)
     graph = topologies.shift_one(8)
     x = np.asarray(jax.random.normal(jax.random.key(3), (8, 5)))
@@ -290,7 +294,7 @@ def test_the_schedule_counts_communications_not_steps():
 
 
 class TestConservation:
-    """The mean over workers moves by the mean update alone."""
+    """The mean over workers changes only by the mean update."""
 
     @pytest.mark.parametrize(
         "row",
@@ -342,7 +346,7 @@ class TestConservation:
 
 
 class TestReplicas:
-    """My copy of a neighbour equals its own, bit for bit."""
+    """A worker's replica of a neighbour equals the neighbour's own, bit for bit."""
 
     @pytest.mark.parametrize("kind", ["simulate", "devices"])
     @pytest.mark.parametrize("topology", ["ring", "complete"])
@@ -371,7 +375,7 @@ class TestReplicas:
 
 
 class TestHierarchy:
-    """Two axes: the node averages exactly, nodes run the relaxation."""
+    """With two axes, nodes average internally and the algorithm runs between them."""
 
     @pytest.mark.parametrize("kind", ["simulate", "devices"])
     def test_gradient_allreduce_is_the_same_mean(self, kind):
@@ -390,7 +394,7 @@ class TestHierarchy:
             chex.assert_trees_all_close(flat, nested, atol=5e-3)
 
     def test_devices_of_a_node_stay_together(self):
-        """Gossip between nodes: devices differ by their own last update alone."""
+        """Nodes gossip, so the devices of a node differ only by their last update."""
         workers = Workers.simulate((4, 2))
         row = Row("decentralized", {}, 0)
         inner = optax.sgd(LEARNING_RATE)

@@ -1,6 +1,7 @@
-"""Gossip on estimates, residues, trees and late messages; averages of groups and parts.
+"""Invariants and special cases of gossip variants and of partial averaging.
 
-Invariants, and what each reduces to.
+The gossip variants send estimates, residues, relayed sums or delayed messages. Partial
+averaging covers groups of workers and fragments of the model.
 """
 
 import functools
@@ -41,13 +42,10 @@ def path_edges(n):
     return list(itertools.pairwise(range(n)))
 
 
-# Of the flat vector of 23: "bias", then "block", then "vector".
+PERIODS = {2: 2, 3: 4, 5: None}  # The periods are not multiples of each other.
 
 
-PERIODS = {2: 2, 3: 4, 5: None}  # 3 is no multiple of 2, nor 5 of either
-
-
-# --- what they reduce to --------------------------------------------------------------
+# --- special cases --------------------------------------------------------------------
 
 before = alg.decentralized(axis_name=AXIS)
 after = alg.decentralized(axis_name=AXIS, combine="after")
@@ -99,7 +97,7 @@ def test_reduction(name):
 
 
 def test_quantized_gossip_stays_at_the_floor_and_its_mean_walks():
-    """Of C(x) = x + N(0, 1): each mode of W settles, and the mean adds up noise."""
+    """With C(x) = x + N(0, 1), the disagreement settles and the mean drifts."""
     n, d, steps = 8, 5000, 60
     noisy = compressors.identity()._replace(
         compress=lambda key, x, state: (x + jax.random.normal(key, x.shape), state)
@@ -115,7 +113,10 @@ def test_quantized_gossip_stays_at_the_floor_and_its_mean_walks():
 
 
 def test_many_bits_are_decentralized_within_the_quantization_step():
-    """Of two errors of theta / (2^b - 1) a step, gossip with 1/3 keeps at most two."""
+    """Each step adds two errors of theta / (2^b - 1), and gossip damps old errors.
+
+    With mixing weights of 1/3, at most two such errors remain.
+    """
     theta, bits = 8.0, 16
     tx = alg.moniqua(axis_name=AXIS, theta=theta, bits=bits)
     same(tx, before, atol=20 * theta / (2**bits - 1))
@@ -130,7 +131,7 @@ def test_two_workers_relay_nothing():
 
 
 class TestOneWorker:
-    """Quasi-global momentum of one worker, by hand."""
+    """Compare quasi-global momentum on one worker with its explicit formulas."""
 
     rate, beta = 0.1, 0.6
 
@@ -167,7 +168,7 @@ class TestOneWorker:
         np.testing.assert_allclose(self.moves(mu, -self.rate * g), due, atol=1e-6)
 
     def test_the_direction_outlives_a_fall_of_the_rate_and_a_rate_of_zero(self):
-        """Units of gradients: 1, then beta of it, at a tenth of the rate a tenth."""
+        """The momentum is in units of gradients, so its step scales with the rate."""
         rates = jnp.array([1.0, 0.0, 0.1])
         tx = alg.quasi_global_momentum(
             axis_name=AXIS,
@@ -179,7 +180,7 @@ class TestOneWorker:
         updates = np.zeros((3, 1, 1), "f4")
         updates[0] = 1.0
         *_, later, states = steps_of(tx, 1, 1, 3, updates, x=np.zeros((1, 1), "f4"))
-        # m_hat = -0.5, -0.25, and moves of -rate / 2 m_hat.
+        # m_hat is -0.5, then -0.25, and each later update is -(rate / 2) * m_hat.
         np.testing.assert_allclose(later[:, 0, 0], [1, 1, 1.0125], atol=1e-6)
 
 
@@ -201,7 +202,7 @@ MEAN_PRESERVING = {
 
 @pytest.mark.parametrize("name", MEAN_PRESERVING)
 def test_mean_moves_by_the_mean_update(name):
-    """As a model recovered by its owner and by its neighbours is the same."""
+    """The mean is kept because a worker and its neighbours decode the same model."""
     assert_mean_moves_by_mean_update(MEAN_PRESERVING[name], atol=2e-5)
 
 
@@ -219,7 +220,7 @@ def test_the_mean_moves_as_one_worker_with_quasi_global_momentum():
 
 
 class TestEstimates:
-    """What ECD-PSGD believes of a model, and how wrong it is."""
+    """Test the errors of the model estimates that ECD-PSGD keeps."""
 
     def noisy(self, variance):
         whole = compressors.identity()
@@ -239,18 +240,18 @@ class TestEstimates:
         found = (wrong**2).mean((1, 2))
         t = np.arange(2, steps + 1)
         due = [4 * v, *(2 * v / 3 * (2 * t - 1) / (t * (t - 1)))]
-        # The error of an estimated variance is sqrt(2/d) = 0.7% of it.
+        # The relative error of a sample variance is sqrt(2/d) = 0.7%.
         np.testing.assert_allclose(found, due, rtol=0.04)
 
     def test_they_stay_exact_without_noise(self):
-        """Also where coefficients are -1, 2 and 0, 1, and after many steps."""
+        """Check the first steps (coefficients -1, 2 and 0, 1) and much later ones."""
         tx = alg.ecd_psgd(compressors.identity(), axis_name=AXIS, topology="path")
         *_, later, states = steps_of(tx, 1, 9, 300)
         np.testing.assert_allclose(states.mixed_estimates, later, atol=2e-5)
 
 
 class TestResidues:
-    """What receivers make of models modulo a bound."""
+    """Test how Moniqua recovers models that are sent modulo a bound."""
 
     def mixed(self, x, theta, bits):
         tx = alg.moniqua(axis_name=AXIS, theta=theta, bits=bits, topology="complete")
@@ -259,7 +260,7 @@ class TestResidues:
 
     @pytest.mark.parametrize("bits", [1, 3, 8, 13])
     def test_within_the_bound_they_are_exact_up_to_a_step(self, bits):
-        """However far from zero, and at the bound itself."""
+        """Include models far from zero, and differences equal to the bound."""
         theta = 0.25
         rng = np.random.default_rng(bits)
         far = 40 * rng.standard_normal(500)
@@ -272,7 +273,7 @@ class TestResidues:
         assert np.abs(error).max() > 0.5 * allowed or bits == 13
 
     def test_beyond_the_bound_they_are_wrong_by_the_modulus(self):
-        """As in the paper: nothing tells."""
+        """As in the paper, nothing detects this error."""
         theta, bits = 1.0, 8
         modulus = 2 * theta / (1 - 2.0**-bits)
         x = np.array([[0.0], [1.2 * theta]], "f4")
@@ -288,7 +289,7 @@ class TestResidues:
         assert not np.isfinite(self.mixed(x, 1.0, 2)).any()
 
     def test_bits_are_packed(self):
-        """Three bits an element and a byte a message, on the wire of the program."""
+        """The compiled step sends three bits per element plus a byte per message."""
         row = Row("moniqua", {"theta": 4.0, "bits": 3})
         start = {"w": jnp.zeros(801)}
         loop = training(Workers.devices(8), row, start=start)
@@ -297,7 +298,7 @@ class TestResidues:
         assert wire.count(compiled).bytes_per_worker == 2 * (packed + 1)
 
     def test_a_schedule_of_bounds(self):
-        """A bound that halves: the same numbers from a finer grid."""
+        """When the bound halves, the finer grid decodes to the same values."""
         x = np.array([[0.0], [0.6]], "f4")
         tx = alg.moniqua(
             axis_name=AXIS,
@@ -305,11 +306,11 @@ class TestResidues:
             bits=2,
             topology="complete",
         )
-        # B = 8/3 and a step of 2/3: 0.6 is sent as 2/3, recovered as 2/3.
+        # The modulus is 8/3 and the grid spacing 2/3, so 0.6 is decoded as 2/3.
         zero = np.zeros((2, 2, 1), "f4")
         *_, later, _ = steps_of(tx, 2, 1, 2, zero, x)
         np.testing.assert_allclose(later[0, :, 0], [1 / 3, 0.6 - 1 / 3], atol=1e-6)
-        # B = 4/3 and a step of 1/3: 1/3 is a point, 4/15 is nearest to it as well.
+        # The modulus is 4/3 and the grid spacing 1/3, so both 1/3 and 4/15 become 1/3.
         np.testing.assert_allclose(later[1], later[0], atol=1e-6)
 
 
@@ -326,7 +327,7 @@ class TestRelay:
 
     @pytest.mark.parametrize("topology", ["binary_tree", "path", topologies.star(8)])
     def test_models_are_means_of_models_as_old_as_their_way(self, topology):
-        """x_i = mean_j x_half_j (t - max(d_ij - 1, 0)), x_0 before the start."""
+        """Check x_i(t) = mean_j x_half_j(t - max(d_ij - 1, 0)), with x_0 for t < 0."""
         edges = {"binary_tree": self.edges, "path": path_edges(8)}
         edges = edges.get(topology, [(0, i) for i in range(1, 8)])
         x0 = np.broadcast_to(np.float32([0.5, -2.0]), (8, 2))
@@ -345,7 +346,7 @@ class TestRelay:
             np.testing.assert_allclose(later[t], due, atol=1e-5)
 
     def test_counts_reach_everybody_after_as_many_steps_as_the_tree_is_wide(self):
-        """Of the oracle: what the algorithm knows from the start."""
+        """The oracle relays these counts; the algorithm knows them in advance."""
         edges = path_edges(5)
         oracle = relay_sgd.oracle(SGD, edges, 5)
         state = oracle.init(np.zeros((5, 1), "f4"))
@@ -370,7 +371,7 @@ class TestRelay:
 
 
 class TestExactness:
-    """Where workers differ, relays come to the optimum, and gossip does not."""
+    """With heterogeneous workers, RelaySGD reaches the optimum and gossip does not."""
 
     def test_on_a_path(self):
         gossip_floor = distance_to_optimum(
@@ -381,7 +382,7 @@ class TestExactness:
 
     @pytest.mark.parametrize("topology", ["path", "binary_tree"])
     def test_relays_are_as_stable_as_the_workers_by_themselves(self, topology):
-        """At a rate of 0.97 times 2 / max h, on any tree."""
+        """RelaySGD converges at 97% of the stability limit 2 / max(h)."""
         tx = alg.relay_sgd(axis_name=AXIS, topology=topology)
         assert distance_to_optimum(tx, rate=0.97) < 1e-5
 
@@ -402,7 +403,7 @@ class TestOverlappedPush:
 
     @pytest.mark.parametrize("staleness", [1, 4])
     def test_they_agree_on_the_mean_and_masses_settle(self, staleness):
-        """At 1 / (1 + tau / 2) where half of everything is kept."""
+        """If workers keep half of their mass, it settles at 1 / (1 + staleness / 2)."""
         tx = alg.overlapped_push(axis_name=AXIS, staleness=staleness)
         zero = np.zeros((200, 8, 3), "f4")
         x, _, later, states = steps_of(tx, 8, 3, 200, zero)
@@ -420,7 +421,7 @@ class TestOverlappedPush:
 
 class TestGroups:
     def test_group_mean(self):
-        """Under vmap and on devices, for sizes that do not divide the vector."""
+        """Test under vmap and on devices, with sizes that do not divide the length."""
         x = np.random.default_rng(0).standard_normal((8, 5)).astype("f4")
 
         def means(v):
@@ -473,7 +474,7 @@ class TestGroups:
 
 class TestFragments:
     def test_each_has_its_turn_and_is_merged_later(self):
-        """Which leaf of which step is pulled to the others."""
+        """Check at which steps each leaf is merged with the other worker's."""
         tx = alg.streaming_diloco(
             axis_name=AXIS,
             local_steps=4,
@@ -496,12 +497,13 @@ class TestFragments:
             return jnp.stack(jax.lax.scan(step, (x, tx.init(x)), length=9)[1])
 
         seen = train(jnp.array([1.0, -1.0]))[0]
-        # Turns after 2, 6 and after 4, 8; merged a step later, when they are forgotten.
+        # One fragment is sent after steps 2 and 6, the other after steps 4 and 8. Each
+        # is merged one step later, which discards the local progress.
         np.testing.assert_allclose(seen[0], [1, 2, 0, 1, 2, 3, 0, 1, 2])
         np.testing.assert_allclose(seen[1], [1, 2, 3, 4, 0, 1, 2, 3, 0])
 
     def test_four_bits_on_the_wire(self):
-        """Parts to their owners and back, of a leaf at each of two turns in four."""
+        """Each leaf is sent once in four steps: in parts to their owners, and back."""
         codes = compressors.blockwise(bits=4)
         options = {"local_steps": 4, "fragments": 2, "compressor": codes}
         start = (jnp.zeros(801), jnp.zeros((40, 3)))
@@ -560,7 +562,7 @@ def test_streaming_over_a_hierarchy_is_that_of_all_workers():
 
 
 def test_many_bits_over_a_hierarchy_are_decentralized():
-    """Devices of a node are averaged before they mix, and then step by themselves."""
+    """The devices of a node are averaged before mixing, then take their own steps."""
     workers = Workers.simulate((2, 4))
     fine = Row("moniqua", {"theta": 8.0, "bits": 16})
     x, y = (
@@ -572,7 +574,7 @@ def test_many_bits_over_a_hierarchy_are_decentralized():
 
 
 def test_unmixed_workers_stay_apart_and_move_the_outer_model():
-    """With mixing 1 only the outer model hears of the others."""
+    """With mixing=1, the other workers affect only the outer model."""
     tx = alg.streaming_diloco(
         axis_name=AXIS,
         local_steps=2,

@@ -1,4 +1,4 @@
-"""Gradient-side algorithms: reductions and invariants."""
+"""Special cases and invariants of the algorithms that exchange gradients."""
 
 import jax
 import jax.numpy as jnp
@@ -30,7 +30,7 @@ def test_half_precision_is_a_cast_before_an_all_reduce_and_one_after():
     workers, full = Workers.devices(N), alg.gradient_allreduce(axis_name=AXIS)
     half = optax.chain(cast("float16"), full, cast("float32"))
     grads = np.random.default_rng(0).standard_normal((N, 1000)).astype("f4")
-    grads[:, 0] = 60_000  # their sum is no float16
+    grads[:, 0] = 60_000  # the sum would overflow float16
 
     def program(tx):
         return workers.spmd(lambda g: tx.update(g, tx.init(g))[0], workers.spec)
@@ -39,7 +39,7 @@ def test_half_precision_is_a_cast_before_an_all_reduce_and_one_after():
     rounded = grads.astype("f2").astype("f8")
     assert got.dtype == np.float32 and got[0] == rounded[0, 0]
     np.testing.assert_array_equal(got, got.astype("f2"))
-    np.testing.assert_array_less(  # an addition rounds to 11 bits; there are three
+    np.testing.assert_array_less(  # each of three additions rounds to 11 bits
         np.abs(got - rounded.mean(0)), 3 * 2.0**-11 * np.abs(rounded).mean(0) + 1e-7
     )
     sent = [
@@ -76,7 +76,7 @@ class TestCompressedMean:
         ("compressor", "plan"),
         [
             (identity(), "linear_sum"),
-            (cast("bfloat16"), "scatter_reduce"),  # bits of bf16 as integers
+            (cast("bfloat16"), "scatter_reduce"),  # bf16 is sent as integer bits
             (randk(0.1, mask="shared"), "linear_sum"),
             (minmax_uint8(), "scatter_reduce"),
             (sign(), "scatter_reduce"),
@@ -159,7 +159,7 @@ class TestCompressedMean:
         ids=["all_gather", "linear_sum", "scatter_reduce", "ring"],
     )
     def test_nothing_is_lost(self, compressor, plan):
-        """Sum of updates = sum of mean gradients - what the errors hold."""
+        """The updates plus the residuals add up to the sum of the mean gradients."""
         tx = alg.compressed_mean(compressor, axis_name=AXIS, plan=plan)
         out, means, state = feed(tx, 40)
         held = np.asarray(state.error.worker, float).mean(0)
@@ -187,7 +187,8 @@ class TestCompressedMean:
         alone, _, _ = feed(tx, 1, n=1, d=512, make=same)
         assert np.abs(out[0] - out[1]).max() > 0.1
         variance = lambda u: np.mean((u[0, 0] - np.asarray(x)) ** 2)  # noqa: E731
-        assert variance(out) < variance(alone) / 8  # a 16th, if noises are independent
+        # Independent noise on 16 workers divides the variance by 16.
+        assert variance(out) < variance(alone) / 8
 
     def test_a_stateful_compressor_keeps_its_state(self):
         tx = alg.compressed_mean(
@@ -215,7 +216,7 @@ class TestDelayedGradients:
 
     @pytest.mark.parametrize(("tau", "steps"), [(0, 400), (1, 2000), (4, 3000)])
     def test_stability_limit(self, tau, steps):
-        """gamma lambda < 2 sin(pi / (2 (2 tau + 1))), from both sides."""
+        """Test both sides of the limit gamma lambda = 2 sin(pi / (4 tau + 2))."""
         limit = 2 * np.sin(np.pi / (2 * (2 * tau + 1)))
         tx = alg.delayed_gradients(axis_name=AXIS, staleness=tau)
         curvature = 3.0
@@ -233,7 +234,7 @@ class TestSignum:
     @pytest.mark.parametrize("n", [1, 3, 4, 8])
     @pytest.mark.slow
     def test_the_vote_is_the_sign_of_the_sum_of_signs(self, n):
-        """Bit for bit, ties and zeros included."""
+        """The vote matches bit for bit, including ties and zeros."""
         rng = np.random.default_rng(n)
         g = rng.integers(-1, 2, (n, 203)).astype(np.float32)
         for ties, zero in {
@@ -252,7 +253,7 @@ class TestSignum:
     @pytest.mark.sampled(2)
     @pytest.mark.slow
     def test_two_workers_do_not_drift_on_noise(self, name):
-        """Half of the votes are tied: always +1, they moved parameters by -5."""
+        """Half of the votes are ties; counting them as +1 causes a drift of -5."""
         rate, steps, d = 0.01, 1000, 4100
         drift = {}
         for ties in ("alternate", "positive"):
@@ -303,7 +304,10 @@ class TestOneBitAdam:
             np.testing.assert_allclose(update[0], expected, atol=2e-6)
 
     def test_with_identity_it_is_preconditioned_heavy_ball(self):
-        """x'' = x' - gamma (m / sqrt v): z^2 - (1 + b1 - (1 - b1) gamma h) z + b1."""
+        """The iterates have the polynomial z^2 - (1 + b1 - (1 - b1) h) z + b1.
+
+        Here h is the curvature times rate / sqrt(v), and v is the frozen variance.
+        """
         b1, rate, warmup = 0.8, 0.05, 5
         tx = alg.one_bit_adam(
             rate,
@@ -387,7 +391,7 @@ class TestEF21:
         np.testing.assert_allclose(out[:, 0], means, atol=2e-6)
 
     def test_the_lyapunov_function_falls_at_every_step(self):
-        """By 1 - gamma mu, at the largest step of the theorem."""
+        """It shrinks by the factor 1 - gamma mu, at the theorem's largest step size."""
         d, ratio, curvature = 10, 0.2, np.linspace(0.5, 2.0, 10)
         theta = 1 - np.sqrt(1 - ratio)
         beta = (1 - ratio) / theta
@@ -434,7 +438,7 @@ class TestDGC:
         np.testing.assert_array_equal(state.velocity, 0)
 
     def test_nothing_is_lost(self):
-        """What was sent and what waits add up to the sum of all momenta."""
+        """The sent values plus the residual add up to the sum of all momenta."""
         momentum, ratio = 0.9, 0.1
         tx = alg.dgc(axis_name=AXIS, momentum=momentum, ratio=ratio)
         step = per_worker(tx.update, N)
@@ -466,7 +470,7 @@ class TestPowerSGD:
         left, right = jax.random.split(jax.random.key(seed))
         a = jax.random.normal(left, (N, self.shape[0], rank))
         b = jax.random.normal(right, (rank, self.shape[1]))
-        return a @ b  # a common row space: the mean has this rank, too
+        return a @ b  # All workers share a row space, so their mean has the same rank.
 
     def run(self, tx, grads, steps):
         state = jax.vmap(tx.init, axis_name=AXIS)(jnp.zeros((N, *self.shape)))
@@ -493,7 +497,7 @@ class TestPowerSGD:
         assert parts == pytest.approx((mean**2).sum(), rel=1e-5)
 
     def test_the_angle_shrinks_by_the_squared_ratio_of_singular_values(self):
-        """Without feedback: the first step after a reset of errors."""
+        """The residual is reset before every step, so error feedback has no effect."""
         u, _ = np.linalg.qr(np.random.default_rng(3).standard_normal((12, 9)))
         v, _ = np.linalg.qr(np.random.default_rng(4).standard_normal((9, 9)))
         values = np.array([4.0, 2.0, *([0.0] * 7)])
@@ -559,7 +563,7 @@ class TestPowerSGD:
 )
 @pytest.mark.slow
 def test_nodes_of_two_find_the_mean_of_a_constant_gradient(make):
-    """In the mean over time, for odd sizes; shards and their state fit together."""
+    """The time average of the updates is the mean gradient, even with uneven shards."""
     axes = ("node", "local")
     tx = make(axes)
     g = jax.random.normal(jax.random.key(1), (2, 2, 5, 3))

@@ -1,4 +1,4 @@
-"""Guards around algorithms: one bad step leaves no trace."""
+"""With skip_not_finite, a non-finite step has no effect on any algorithm."""
 
 import chex
 import jax
@@ -17,7 +17,7 @@ N, STEPS, BAD = 4, 9, 4
 
 
 def batches(bad_step, value=jnp.nan, worker=2):
-    """[n, STEPS]: the same sound steps in both orders, with the bad one where told."""
+    """Return batches [n, STEPS] with a bad batch inserted at index ``bad_step``."""
     drift = np.linspace(0, 0.5, STEPS - 1, dtype=np.float32)
     sound = np.asarray(targets(N))[:, None] + drift
     bad = np.asarray(targets(N)).copy()
@@ -26,7 +26,7 @@ def batches(bad_step, value=jnp.nan, worker=2):
 
 
 def trained(row, tx, place, start):
-    """Compile a scan over steps; a function of the batches: parameters and state."""
+    """Return a compiled function that maps batches to the final params and state."""
     workers = PLACES[place](N)
 
     def init():
@@ -49,7 +49,10 @@ def trained(row, tx, place, start):
 
 
 def assert_no_trace(inside, last, start):
-    """A bad step inside a run is as one after it, bit for bit; yet the model moved."""
+    """Assert that a bad step in the middle gives the same bits as one at the end.
+
+    Also assert that the model has moved.
+    """
     (x, opt), (same_x, same_opt) = inside, last
     assert np.all(opt.last_finite) and np.all(opt.consecutive == 0)
     assert not np.any(same_opt.last_finite) and np.all(same_opt.consecutive == 1)
@@ -64,8 +67,9 @@ def assert_no_trace(inside, last, start):
 
 
 DTYPES, VALUES = (jnp.float32, jnp.bfloat16, jnp.float16), (jnp.nan, jnp.inf)
-# The guard does not know the algorithm: some of them in simulation, dtypes in turn, and
-# others on devices, where JAX checks that replicas agree.
+# The guard is the same for every algorithm, so a sample is enough. Some algorithms are
+# simulated, with alternating dtypes. Others run on devices, where JAX checks that the
+# replicas agree.
 RUNS = [(row, "simulate", DTYPES[i % 3]) for i, row in enumerate(ONE_EACH[1::3])]
 RUNS += [(row, "devices", jnp.float32) for row in ONE_EACH[::6]]
 
@@ -78,9 +82,10 @@ RUNS += [(row, "devices", jnp.float32) for row in ONE_EACH[::6]]
 @pytest.mark.sampled(4)
 @pytest.mark.slow
 def test_one_bad_step_leaves_no_trace(row, place, dtype):
-    """The run with it equals, bit for bit, the one in which it comes last.
+    """A bad step in the middle of a run gives the same bits as one at the end.
 
-    Inside ``lax.scan``, so that types hold, and under donation.
+    The run uses ``lax.scan``, which checks that types do not change, and donates its
+    state.
     """
     start = params(dtype)
     run = trained(row, skip_not_finite(row.chain(AXIS), AXIS), place, start)

@@ -1,7 +1,7 @@
-"""Which keys compressors draw from: their own for every step, bucket, worker and part.
+"""Compressors get a different random key for every step, bucket, worker and part.
 
-A compressor that sends everything writes down each key it is given. Every algorithm of
-the registry that takes a compressor is held to the same contract.
+A test compressor sends its input unchanged and records each key that it gets. The same
+checks apply to every algorithm of the registry that takes a compressor.
 """
 
 import functools
@@ -19,7 +19,7 @@ from bagua_jax.buckets import plan
 from bagua_jax.experiments.studies import fits
 
 AXIS, N, STEPS = "workers", 3, 8
-LEAVES = {"a": 65, "b": 65}  # two buckets, alike but for their keys
+LEAVES = {"a": 65, "b": 65}  # two buckets that differ only in their random keys
 EARLY = {"warmup_steps": 2, "local_steps": 2, "fragments": 1, "var_freeze_step": 4}
 PLANS = [
     fits.User("compressed_mean", {"plan": plan}, f"compressed_mean(plan={plan})")
@@ -36,7 +36,7 @@ by_label = pytest.mark.parametrize("user", USERS, ids=lambda user: user.label)
 
 
 def revealing(seen: list, linear: bool) -> compressors.Compressor:
-    """Send everything, and write down the keys."""
+    """Return an identity compressor that appends its keys to ``seen``."""
 
     def compress(key, x, state):
         jax.debug.callback(
@@ -51,7 +51,7 @@ def revealing(seen: list, linear: bool) -> compressors.Compressor:
 
 
 def spied(user):
-    """Compile a step of all workers: a function of a seed that lists steps' keys."""
+    """Return a function that lists, for a seed, the keys used in each step."""
     seen: list[tuple[int, ...]] = []
     parameters = inspect.signature(alg.REGISTRY[user.algorithm].factory).parameters
     early = {k: v for k, v in EARLY.items() if k in parameters}
@@ -64,7 +64,7 @@ def spied(user):
     @jax.jit
     @functools.partial(jax.vmap, axis_name=AXIS, in_axes=(0, None, None))
     def step(x, count, key):
-        # From the first state, as if steps had passed: only counters and keys matter.
+        # Only the count and the key matter, so set them in the initial state.
         state = tx.init(x)._replace(count=count, key=key)
         return tx.update(x, state, x)[0]
 
@@ -89,12 +89,14 @@ def test_every_draw_has_a_key_of_its_own(user):
     assert len(exchanges) >= 3
     for keys in exchanges:
         assert set(Counter(keys).values()) == {1}
-        if user.label in SHARED:  # sums need a common mask: vmap calls once for all
+        # Summed payloads need a common mask, so vmap calls the compressor once for all
+        # workers.
+        if user.label in SHARED:
             assert len(keys) == len(LEAVES)
         else:
             assert len(keys) >= N * len(LEAVES)
             assert len(keys) % (N * len(LEAVES)) == 0
-    # No step draws what another one drew.
+    # No key is used in two steps.
     distinct = [set(keys) for keys in exchanges]
     assert len(set.union(*distinct)) == sum(map(len, distinct))
 
@@ -114,7 +116,8 @@ def test_every_algorithm_that_takes_a_compressor_takes_a_seed():
     assert {user.algorithm for user in fits.USERS} <= SEEDED
 
 
-# Others draw the basis of their first step. The places of sparta are in its oracle.
+# The other seeded algorithms use the seed for their first low-rank basis. The exception
+# is sparta, whose random positions are checked by its oracle.
 LOW_RANK = sorted(SEEDED - {user.algorithm for user in USERS} - {"sparta"})
 
 
@@ -132,19 +135,20 @@ def test_first_bases_differ_by_leaf_and_seed(name):
 
 
 def test_the_coin_of_marina_is_tossed_anew():
-    """It falls on either side, alike for all workers, unlike for another seed."""
+    """The coin shows both sides, is shared by all workers and depends on the seed."""
     user = next(user for user in USERS if user.label == "marina")
     keys_of, tosses = spied(user), []
     for seed in range(4):
         called = [len(keys) for keys in keys_of(seed)]
         assert set(called) <= {0, N * len(LEAVES)}  # all workers, or none
-        tosses.append(tuple(count > 0 for count in called[1:]))  # the first is dense
+        # The first step is always dense, so it is left out.
+        tosses.append(tuple(count > 0 for count in called[1:]))
     assert len(set(tosses)) > 1
     assert 0 < np.mean(tosses) < 1
 
 
 def test_the_mask_of_cocktail_sgd_is_drawn_anew():
-    """Other places in every bucket and at every step, the same for all workers."""
+    """The mask differs per bucket and per step, and is the same for all workers."""
     options = {"axis_name": AXIS, "ratio": 0.5, "bucket_bytes": 4}
 
     def moved(seed, count):
@@ -177,5 +181,5 @@ def test_map_derives_a_key_for_each_bucket():
     data = [jax.random.key_data(k).tolist() for k in found]
     expected = [jax.random.fold_in(key, bucket) for bucket in (0, 1)]
     assert data == [jax.random.key_data(k).tolist() for k in expected]
-    (same,) = layout.map(lambda x: (x,), tree)  # and passes none without
+    (same,) = layout.map(lambda x: (x,), tree)  # without `keys`, no key is passed
     assert jax.tree.structure(same) == jax.tree.structure(tree)

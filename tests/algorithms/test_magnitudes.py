@@ -1,4 +1,4 @@
-"""Gradients of 1e-25 and of 1e25 train as those of 1 do: squares are no float32."""
+"""Gradients of size 1e-25 and 1e25 work, although float32 cannot hold their squares."""
 
 import jax
 import jax.numpy as jnp
@@ -8,9 +8,9 @@ import pytest
 from bagua_jax import algorithms as alg
 
 N = 4
-LARGE = 2.0**83  # about 1e25; a power of two changes no bits where nothing is lost
+LARGE = 2.0**83  # about 1e25; scaling by a power of two is exact
 
-LINEAR = {  # a change of scale is kept
+LINEAR = {  # the updates of these algorithms scale with the gradients
     "powersgd": lambda: alg.powersgd(rank=2, axis_name="workers"),
     "dgc": lambda: alg.dgc(ratio=0.1, axis_name="workers"),
     "sparse_loco": lambda: alg.sparse_loco(local_steps=1, axis_name="workers"),
@@ -41,7 +41,7 @@ def test_updates_have_the_magnitude_of_gradients(name):
 
 
 def test_orthonormal_steps_do_not_depend_on_large_gradients():
-    """Small ones meet epsilon, as in the original."""
+    """Tiny gradients are not tested: epsilon affects them, as in the original Dion."""
     tx = alg.dion(0.1, axis_name="workers", weight_decay=0.0)
     due, found = (two_steps(tx, np.float32(scale)) for scale in (1.0, LARGE))
     np.testing.assert_array_equal(found, due)

@@ -1,4 +1,4 @@
-"""What errors become between exchanges: forgotten in part, smoothed, rounded."""
+"""Test how error-feedback residuals are stored: decayed, smoothed or rounded."""
 
 import functools
 
@@ -20,7 +20,7 @@ GRADS = np.random.default_rng(0).standard_normal((N, STEPS, D)).astype("f4")
 
 
 def sent_and_kept(memory, codec=None):
-    """Average noise for STEPS steps: every mean, and the last errors, decoded."""
+    """Average random gradients; return each step's mean and the final residuals."""
     codec = compressors.topk(0.1) if codec is None else codec
     tx = alg.compressed_mean(codec, axis_name=AXIS, plan="all_gather", memory=memory)
 
@@ -39,7 +39,7 @@ def sent_and_kept(memory, codec=None):
 
 
 def test_decayed_errors_hold_what_was_not_sent_at_a_discount():
-    """sum decay^(T - t) (g_t - sent_t) = e / decay: all of it, where decay is 1."""
+    """Check e = sum_t decay^(T - t) (g_t - sent_t); with decay=1 nothing is lost."""
     for decay in (1.0, 0.8):
         sent, errors = sent_and_kept(alg.Memory(decay=decay))
         discount = decay ** np.arange(STEPS, 0, -1.0)
@@ -49,7 +49,7 @@ def test_decayed_errors_hold_what_was_not_sent_at_a_discount():
 
 
 def test_smoothed_errors_are_a_moving_average():
-    """e' = beta e + (1 - beta) (h - q), as written, of a codec that rounds."""
+    """Check e' = beta e + (1 - beta) (h - q), with h = g + e and q its quantization."""
     beta, codec = 0.8, compressors.blockwise(4, 100)
     _, errors = sent_and_kept(alg.Memory(smoothing=beta), codec)
     coded = jax.jit(
@@ -59,7 +59,7 @@ def test_smoothed_errors_are_a_moving_average():
     for g in np.moveaxis(GRADS, 1, 0):
         h = g + e
         e = np.float32(beta) * e + np.float32(1 - beta) * (h - np.asarray(coded(h)))
-    # A rounding error that falls on the other side of a tie is a level away.
+    # A value near a tie may round the other way and differ by a whole level.
     assert np.quantile(np.abs(errors - e), 0.999) < 1e-4
     assert np.abs(errors).max() > 0.01
 
@@ -75,7 +75,7 @@ def test_errors_are_forgotten_after_a_reset():
 @pytest.mark.sampled(3)
 @pytest.mark.slow
 def test_fewer_bytes_train_alike(dtype):
-    """In simulation and on devices; the state keeps its types."""
+    """Test in simulation and on devices; the residuals keep their storage dtype."""
     memory = alg.Memory(dtype=dtype)
     tx = optax.chain(
         alg.compressed_mean(
@@ -106,7 +106,8 @@ def test_fewer_bytes_train_alike(dtype):
             state = jax.block_until_ready(loop.step(state, targets))
         x = np.concatenate([np.ravel(leaf) for leaf in jax.tree.leaves(state[0])])
         off.append(np.sqrt(np.mean((x - targets.mean(0)) ** 2)))
-    assert max(off) < 0.15  # errors that wait are sent late, and sent at once
+    # Some error remains because residuals are sent late and in bursts.
+    assert max(off) < 0.15
     assert off[0] == pytest.approx(off[1], rel=0.3)
 
 
@@ -123,7 +124,7 @@ def test_bytes_are_right_on_average_and_hide_nothing():
     draws = np.asarray(rounded(jax.random.split(jax.random.key(0), 400)), np.float64)
     level = np.abs(x).max() / 127
     assert np.abs(draws - x).max() < level * 1.001
-    # The deviation of a mean is at most half a level over sqrt(400).
+    # The standard deviation of the mean is at most half a level over sqrt(400).
     assert np.abs(draws.mean(0) - x).max() < 6 * level / 2 / np.sqrt(400)
     assert (draws[:, 7] == 0).all()
     x[4096] = np.nan
@@ -162,7 +163,10 @@ def test_bytes_are_resized_with_their_mean():
 @pytest.mark.parametrize("codec", [compressors.minmax_uint8(), compressors.sign("l1")])
 @pytest.mark.slow
 def test_an_owner_may_keep_its_part_alone(codec):
-    """Bit for bit what a tree of zeros and that part gives, and after a resize."""
+    """Storing only the owner's part gives the same bits as a zero-padded full tree.
+
+    This also holds after a resize.
+    """
 
     def loop_of(n, owners):
         memory = alg.Memory(owners=owners)
@@ -183,7 +187,8 @@ def test_an_owner_may_keep_its_part_alone(codec):
         found = [
             np.asarray(jax.tree.leaves(s[1].error.owner)[0]) for s in (state, after)
         ]
-        assert found[0].size == (N * 1667 if is_part else N * D)  # 5,000 and one more
+        # 3 * 1667 is 5,000 elements plus one of padding.
+        assert found[0].size == (N * 1667 if is_part else N * D)
         whole = [found[0].sum(0), found[1][0]]
         unsent.append([x.ravel()[:D] for x in found] if is_part else whole)
         means += [state[0], new.step(after, GRADS[:2, 3])[0]]
@@ -194,7 +199,7 @@ def test_an_owner_may_keep_its_part_alone(codec):
 
 
 def test_parts_in_bytes_are_resized():
-    """Eleven elements, and what fills them up, from three owners to two."""
+    """Resize eleven elements plus padding from three owners to two."""
 
     def state_of(rows):
         errors = Errors(None, OwnParts((rows,)))

@@ -1,7 +1,7 @@
-"""Leaves that vary over a second axis, and leaves that do not: experts and their gate.
+"""Test trees in which only some leaves vary over a second mesh axis.
 
-Workers stand along one axis of a mesh and experts along another, as in a mixture of
-experts. The gate is equal on all experts, and must stay so through every exchange.
+As in a mixture of experts, one mesh axis holds the workers and the other holds the
+experts. The gate is replicated over the experts and must stay so after every exchange.
 """
 
 import jax
@@ -27,7 +27,7 @@ def grid() -> Mesh:
 
 
 def leaves(seed: int) -> dict[str, np.ndarray]:
-    """A gate for each worker, between leaves of experts whose sizes differ."""
+    """Return a gate per worker, and two expert leaves whose scale differs by expert."""
     rng = np.random.default_rng(seed)
     size = np.array([1, 9], "f4").reshape(1, 2, 1, 1)
     return {
@@ -38,10 +38,10 @@ def leaves(seed: int) -> dict[str, np.ndarray]:
 
 
 def steps(tx, count: int):
-    """A function of one device's leaves [1, (1,) ...] that takes ``count`` steps."""
+    """Return a function that takes ``count`` steps on leaves [1, (1,) ...]."""
 
     def program(params, grads):
-        lead = {"ex": 2, "gate": 1, "last": 2}  # axes of length 1, of the mesh
+        lead = {"ex": 2, "gate": 1, "last": 2}  # the number of leading mesh axes
         cut = lambda x, axes: x.reshape(x.shape[axes:])  # noqa: E731
         params, grads = (jax.tree.map(cut, tree, lead) for tree in (params, grads))
 
@@ -60,7 +60,7 @@ def steps(tx, count: int):
 
 @every_algorithm
 def test_jax_proves_that_the_gate_stays_equal_on_all_experts(row):
-    """``out_specs`` of the gate does not name the axis; states keep their types."""
+    """The gate's ``out_specs`` omit the expert axis, and states keep their types."""
     tx = row.make(AXIS)
     mapped = jax.shard_map(
         steps(tx, 2), mesh=grid(), in_specs=(SPECS, SPECS), out_specs=SPECS
@@ -68,7 +68,7 @@ def test_jax_proves_that_the_gate_stays_equal_on_all_experts(row):
     jax.eval_shape(mapped, leaves(0), leaves(1))
 
 
-MIXING = [  # whose codecs mix the elements of a bucket
+MIXING = [  # rows whose compressors mix the elements of a bucket
     row
     for row in ROWS
     if row.algorithm in ("qadam", "choco_sgd", "cocktail_sgd", "diloco", "demo")
@@ -80,8 +80,8 @@ MIXING = [  # whose codecs mix the elements of a bucket
 @pytest.mark.sampled(3)
 @pytest.mark.slow
 def test_the_gate_stays_equal_where_jax_tracks_no_types(row):
-    """With ``check_vma=False`` nobody knows what varies: every leaf travels alone."""
-    apart = {**SPECS, "gate": P((AXIS, EXPERT))}  # one from every device
+    """With ``check_vma=False`` varying axes are unknown, so each leaf is sent alone."""
+    apart = {**SPECS, "gate": P((AXIS, EXPERT))}  # return the gate of every device
     overrides = {"warmup_steps": 2} if "warmup_steps" in row.options else {}
     mapped = jax.shard_map(
         steps(row.make(AXIS, **overrides), 5),
@@ -93,12 +93,13 @@ def test_the_gate_stays_equal_where_jax_tracks_no_types(row):
     out = jax.device_get(jax.jit(mapped)(leaves(0), leaves(1)))
     gate = out["gate"].reshape(2, 2, 12, 19)  # [workers, experts, ...]
     np.testing.assert_array_equal(gate[:, 0], gate[:, 1])
-    assert not np.array_equal(gate[0, 0], leaves(0)["gate"][0])  # it has moved
+    # The gate has been updated.
+    assert not np.array_equal(gate[0, 0], leaves(0)["gate"][0])
     assert np.isfinite(gate).all()
 
 
 def plan_of(tree, axis_name=AXIS, **kwargs):
-    """The buckets of a tree of "g", one for each worker, and "e", for each device."""
+    """Return the buckets of leaves that vary by worker ("g") or device ("e")."""
     found = []
 
     def look(gate, expert):
@@ -126,7 +127,7 @@ def test_buckets_hold_leaves_of_one_varying_type():
     tree = {"a": "e", "b": "g", "c": "e", "d": "g"}
     assert plan_of(tree) == ((3, 1), (2, 0))
     assert plan_of(tree, check_vma=False) == ((3,), (2,), (1,), (0,))
-    # Where both axes are the workers', there is no other to vary over.
+    # If both axes are worker axes, leaves cannot vary over any other axis.
     both = (AXIS, EXPERT)
     assert plan_of(tree, both, check_vma=False) == ((3, 2, 1, 0),)
 
@@ -163,7 +164,7 @@ def test_a_bucket_of_unlike_leaves_is_refused(check_vma):
 
 
 def test_a_codec_that_keeps_state_is_made_where_it_is_used():
-    """Outside shard_map nobody knows that some leaves will vary over experts."""
+    """Outside shard_map, init cannot know that some leaves will vary over experts."""
     tx = alg.compressed_mean(compressors.powersgd(1), axis_name=AXIS)
     both_kinds(tx)
     shapes = {"ex": jnp.zeros((12, 19)), "gate": jnp.zeros((12, 19))}

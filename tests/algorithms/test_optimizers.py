@@ -1,4 +1,4 @@
-"""Optimizers that communicate: reductions and invariants."""
+"""Special cases and invariants of the optimizers that communicate."""
 
 import functools
 import importlib
@@ -53,7 +53,7 @@ def float64(x):
 
 class TestZeroOneAdam:
     def test_schedules(self):
-        """The closed forms are the loops that the paper describes."""
+        """The closed-form schedules match the loops that the paper describes."""
         module = importlib.import_module("bagua_jax.algorithms.zero_one_adam")
         t = jnp.arange(600)
         for kappa in (1, 3, 16):
@@ -85,7 +85,7 @@ class TestZeroOneAdam:
             np.testing.assert_allclose(xs[t + 1], np.tile(x, (N, 1)), atol=2e-5)
 
     def test_synchronizations(self):
-        """Workers part between them, and meet bit for bit; no momentum is lost."""
+        """Workers drift apart, agree at each synchronization, and lose no momentum."""
         start, steps = 6, 30
         tx = alg.zero_one_adam(
             LR,
@@ -120,7 +120,7 @@ class TestZeroOneAdam:
         np.testing.assert_array_equal(*frozen)
 
     def test_a_learning_rate_that_starts_at_zero(self):
-        """Nothing moves, and the momentum waits for a rate to be sent with."""
+        """While the rate is 0, nothing moves and the momentum is not sent."""
         rate = lambda t: jnp.where(t < 2, 0.0, LR)  # noqa: E731
         xs, states = feed(alg.zero_one_adam(rate, **axis), 4)
         np.testing.assert_array_equal(xs[2], 1)
@@ -140,7 +140,7 @@ class TestZeroOneAdam:
 
 class TestOneBitLamb:
     def test_the_warm_up_is_lamb(self):
-        """Of optax, which has no bounds on the ratio."""
+        """Compare with optax.lamb, which does not clip the trust ratio."""
         tx = alg.one_bit_lamb(
             LR, **axis, weight_decay=0.1, max_coeff=1e9, min_coeff=0.0, eps=1e-6
         )
@@ -154,7 +154,7 @@ class TestOneBitLamb:
             np.testing.assert_allclose(xs[t + 1], jnp.tile(x, (N, 1)), atol=2e-6)
 
     def test_one_scale_fits_layers_of_all_sizes(self):
-        """What compression leaves of a layer's momentum is relative to its size."""
+        """The compression error of each layer is proportional to its momentum."""
 
         def step(noise, carry):
             x, state = carry
@@ -175,12 +175,12 @@ class TestOneBitLamb:
         assert 1 / 3 < ratio < 3
 
     def test_the_factor_follows_the_gradients_within_its_limits(self):
-        """It grows as gradients shrink, in steps of a tenth at most, and stops."""
+        """As gradients shrink, the factor grows by up to 10% per step to factor_max."""
         make = lambda t, n, d: gradients(t, n, d) * np.float32(1 if t < 10 else 1e-3)  # noqa: E731
         tx = alg.one_bit_lamb(LR, **axis, warmup_steps=10, b2=0.5, factor_max=2.0)
         _, states = feed(tx, 40, make)
         firsts = [jax.tree.leaves(state.layers)[0] for state in states]
-        factor = np.stack(firsts)[:, 0, 2]  # of worker 0
+        factor = np.stack(firsts)[:, 0, 2]  # the factor on worker 0
         np.testing.assert_array_equal(factor[:11], 1)
         change = factor[1:] / factor[:-1] - 1
         assert np.abs(change).max() <= 0.1 + 1e-6 and change.max() > 0.09
@@ -198,7 +198,7 @@ class TestOneBitLamb:
 class TestDeMo:
     @pytest.mark.parametrize("shape", [(), (13,), (30,), (6, 10), (2, 9, 4), (0, 3)])
     def test_blocks(self, shape):
-        """Transforms are scipy's of each block; blocks tile the array."""
+        """Each block matches scipy's DCT, and the blocks tile the array."""
         x = np.random.default_rng(0).standard_normal(shape).astype("f4")
         y = np.asarray(dct.block_dct(x, 5))
         h, w = dct.block_sides(shape, 5)
@@ -234,7 +234,7 @@ class TestDeMo:
 
     @pytest.mark.parametrize("names", [AXIS, ("node", "local")])
     def test_whole_blocks_are_the_sign_of_the_mean_gradient(self, names):
-        """Nothing stays; a node sends what its devices have on average."""
+        """No momentum is left over, and a node sends the mean of its devices."""
         tx = alg.demo(0.5, axis_name=names, topk=10**6)
         g = jax.random.normal(jax.random.key(0), (4, 6, 5))
         g = g.at[:, 1].set(0)
@@ -253,7 +253,10 @@ class TestDeMo:
 
     @pytest.mark.parametrize("names", [AXIS, ("node", "local")])
     def test_drawn_elements_are_those_of_all_workers(self, names):
-        """They leave every momentum; all of them at once are the mean's signs."""
+        """All workers send the same random elements and clear them from their momentum.
+
+        If all elements are drawn, the update is the sign of the mean gradient.
+        """
         g = np.random.default_rng(5).standard_normal((4, 5000)).astype("f4")
 
         def run(ratio):
@@ -283,7 +286,7 @@ class TestDeMo:
             alg.demo(0.1, **axis, compressor=randk(0.1))
 
     def test_devices_of_a_node_share_its_message(self):
-        """Seven bytes on two devices: parts of four, whose filling is dropped."""
+        """Two devices split a 7-byte message into 4-byte parts, with padding."""
         mean = jnp.arange(15, dtype=jnp.uint8).reshape(3, 5)
         payload = {"a": mean, "b": jnp.float16([1.5, -2, 3])}
 
@@ -306,7 +309,7 @@ class TestDeMo:
         np.testing.assert_array_equal(xs, 1)
 
     def test_what_is_not_sent_stays(self):
-        """Momenta sum to the gradients' transforms less what was sent, per worker."""
+        """Each worker's momentum is the DCT of its gradient minus the sent part."""
         tx = alg.demo(1.0, **axis, decay=0.0, topk=2, chunk=5)
         _, states = feed(tx, 1, d=35)
         spectrum = jax.vmap(lambda g: dct.block_dct(g, 5))(gradients(0, d=35))
@@ -323,7 +326,7 @@ class TestDeMo:
 
 class TestGradientTracking:
     def test_means(self):
-        """The estimates' mean is the gradients', and moves the models' mean."""
+        """The mean estimate equals the mean gradient, and the mean model follows it."""
         tx = alg.gradient_tracking(LR, **axis)
         xs, states = feed(tx, 20, n=5)
         for t in range(20):
@@ -341,7 +344,7 @@ class TestGradientTracking:
 
     @pytest.mark.parametrize("topology", ["ring", "one_peer_exponential"])
     def test_exact_with_a_constant_step(self, topology):
-        """Where workers differ in curvature and optimum; plain gossip is far off."""
+        """Workers differ in curvature and optimum, so plain gossip is biased."""
         rng = np.random.default_rng(2)
         h = rng.uniform(0.3, 1.5, (8, 6)).astype("f4")
         b = rng.standard_normal((8, 6)).astype("f4")
@@ -364,7 +367,7 @@ class TestGradientTracking:
         assert end(optax.chain(optax.sgd(0.3), gossip)) > 0.1
 
     def test_rate(self):
-        """Of equal curvatures: the slowest root of the modes' polynomials."""
+        """With equal curvatures, the rate is the largest root over all modes of W."""
         n, gh = 8, 0.5
         roots = [
             np.abs(np.roots([1, -z * (2 - gh), z * (z - gh)])).max()

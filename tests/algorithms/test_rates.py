@@ -1,4 +1,4 @@
-"""Every algorithm with a learning rate, under schedules that reach 0, or nearly."""
+"""Test every algorithm with a learning rate under schedules that get to or near 0."""
 
 import inspect
 
@@ -21,7 +21,7 @@ def cosine(t, steps):
     return 0.5 * (1 + np.cos(np.pi * np.minimum(t / steps, 1)))
 
 
-# Shares of the peak.
+# Learning rates, as fractions of the peak rate.
 SCHEDULES = {
     "constant": np.ones(STEPS),
     "ends early": cosine(t, 80),
@@ -47,7 +47,8 @@ def train(row):
     b = (2 + rng.standard_normal((N, D))).astype("f4")
     noise = 0.3 * rng.standard_normal((N, STEPS, D)).astype("f4")
     peak = row.options["learning_rate"]
-    steps_of_count = 2 if row.algorithm == "acco" else 1  # it counts commits
+    # The schedule of acco advances once per two steps.
+    steps_of_count = 2 if row.algorithm == "acco" else 1
 
     def run(shares):
         def rate(count):
@@ -76,7 +77,7 @@ def train(row):
 @pytest.mark.parametrize("row", WITH_A_RATE, ids=ids(WITH_A_RATE))
 @pytest.mark.slow
 def test_schedules_that_reach_zero(row):
-    """Models stay finite, never go far off, and rest while the rate is 0."""
+    """Models stay finite, stay near the optimum, and do not move at rate 0."""
     models, optimum = train(row)
     off = dict(zip(SCHEDULES, np.abs(models - optimum).mean(-1), strict=True))
     largest = {name: found.max() for name, found in off.items()}
@@ -85,13 +86,14 @@ def test_schedules_that_reach_zero(row):
     assert max(largest.values()) <= 1.05 * np.abs(optimum).mean(), largest
     for name in ("touches 0", "nearly touches 0"):
         assert last[name] < last["constant"] + 0.1, last
-    resting = models[[*SCHEDULES].index("ends early"), 100:]  # synchronized since then
+    # By step 100, the workers have synchronized since the rate reached 0.
+    resting = models[[*SCHEDULES].index("ends early"), 100:]
     np.testing.assert_allclose(resting, resting[:1].repeat(60, 0), atol=1e-6)
 
 
 @pytest.mark.parametrize("name", ["slowmo", "quasi_global_momentum", "zero_one_adam"])
 def test_a_rate_that_is_set_from_outside_may_be_zero(name):
-    """As by ``optax.inject_hyperparams``, which tells algorithms one number a step."""
+    """Pass a new scalar rate at every step, as ``optax.inject_hyperparams`` does."""
     (row,) = [row for row in WITH_A_RATE if row.algorithm == name]
     rates = jnp.array([0.1, 0.1, 0.1, 0, 0, 0, 0, 0, 0, 0.1, 0.1, 0.1], "f4")
 

@@ -1,4 +1,4 @@
-"""Runs of DiLoCo that torchft and MaxText recorded: ours take the same steps."""
+"""Our DiLoCo takes the same steps as recorded runs of torchft and MaxText."""
 
 import jax
 import jax.numpy as jnp
@@ -13,7 +13,8 @@ from bagua_jax import algorithms as alg
 # test_diloco_mocked_updates_{0..5}.json. Two workers move each of two layers by -2 at
 # every step, from 1. Every third step ends with the synchronization of one layer, the
 # first, the second, the first, ...; its outer optimizer is SGD with a rate of 2.
-TORCHFT = {  # (delay, alpha): that layer, after steps 3, 6, 9, 12 and 15; its outer one
+# The values are those after steps 3, 6, 9, 12 and 15.
+TORCHFT = {  # (delay, alpha): (synchronized layer, its outer parameter)
     (0, 0.0): ([-11, -23, -35, -47, -59], [-11, -23, -35, -47]),
     (0, 0.5): ([-8, -17, -24.5, -32, -40.25], [-11, -23, -29, -35]),
     (0, 1.0): ([-5, -11, -17, -23, -29], [-11, -23, -23, -23]),
@@ -23,11 +24,12 @@ TORCHFT = {  # (delay, alpha): that layer, after steps 3, 6, 9, 12 and 15; its o
 }
 
 
-# MaxText e591f30: what its build_streaming_diloco_train_step returns for two workers
+# The output of build_streaming_diloco_train_step in MaxText e591f30, for two workers
 # that move by -2 and 6, three fragments, a period of 6, an overlap of 1 step, and an
-# outer learning rate and momentum of 0.5. (Its counter is unsigned: with an overlap of
-# more steps it may merge before the first turn. With a signed one that agrees, too.)
-MAXTEXT = [  # a fragment of both workers, after steps 3, 5, 7, ...
+# outer learning rate and momentum of 0.5. (MaxText's step counter is unsigned, so with
+# a longer overlap it may merge before the first synchronization. With a signed counter,
+# those runs agree with ours too.)
+MAXTEXT = [  # the merged fragment on both workers, after steps 3, 5, 7, ...
     [-1.5, 10.5],
     [-2.0, 18.0],
     [-2.5, 25.5],
@@ -40,7 +42,7 @@ MAXTEXT = [  # a fragment of both workers, after steps 3, 5, 7, ...
 
 
 def replay(tx, moves, fragments, start, steps, count=0):
-    """Move every fragment of a worker by its number at every step.
+    """Add ``moves[i]`` to every fragment of worker i at every step.
 
     Returns:
         The workers' models [steps, n, fragments], and the outer one [steps, fragments].
@@ -62,7 +64,7 @@ def replay(tx, moves, fragments, start, steps, count=0):
 
 
 def recorded(merged, every, first, moves, fragments, start):
-    """Return models like those of `replay`: merged values, and moves between them."""
+    """Expand recorded merge results into models per step, as `replay` returns them."""
     x = np.full((len(moves), fragments), start)
     seen = []
     for t in range(1, first + every * (len(merged) - 1) + 1):
@@ -76,9 +78,10 @@ def recorded(merged, every, first, moves, fragments, start):
 
 @pytest.mark.parametrize(("delay", "alpha"), TORCHFT)
 def test_torchft(delay, alpha):
-    """There a message leaves ``delay`` steps before the turn that merges it.
+    """torchft sends a fragment ``delay`` steps before its scheduled synchronization.
 
-    Here it leaves at the turn: the same, if our count begins so far ahead.
+    We send it at the scheduled step and merge it later. The runs are the same if our
+    step count starts at ``delay``.
     """
     tx = alg.streaming_diloco(
         axis_name=AXIS,
@@ -113,9 +116,10 @@ def test_maxtext_streaming():
 
 
 def test_maxtext_diloco():
-    """The losses of a worker that tests/integration/diloco_test.py expects (e591f30).
+    """Match the losses that MaxText's tests/integration/diloco_test.py expects.
 
-    Three local steps of SGD on a linear model, one synchronization, one more step.
+    The run (commit e591f30) takes three local SGD steps on a linear model,
+    synchronizes, and takes one more step.
     """
     inputs = jnp.array([[[0.0, 1.0], [1.0, 0.0]], [[1.0, 0.0], [0.0, 1.0]]])
     labels = jnp.array([[1.0, 2.0], [2.0, 3.0]])

@@ -1,4 +1,4 @@
-"""Bad input gets an error that names the function, the rule, the value and the cure."""
+"""Bad input gets an error that names the function, the rule, the value and the fix."""
 
 import jax
 import jax.numpy as jnp
@@ -392,7 +392,7 @@ def test_workers_without_devices():
 
 @pytest.mark.parametrize("factory", [alg.powersgd, alg.dgc, alg.delayed_gradients])
 def test_hyperparameters_are_injected_with_the_static_args_that_errors_name(factory):
-    """What ``optax.inject_hyperparams`` traces is named at once, and then it works."""
+    """The error lists all arguments that must be static, and that list is enough."""
     x = jnp.ones((4, 8))
 
     def trace(**options):

@@ -1,4 +1,4 @@
-"""Names of arguments: one for one quantity, one order, and old ones with a warning."""
+"""Arguments have consistent names and order, and old names work with a warning."""
 
 import inspect
 import warnings
@@ -17,7 +17,7 @@ from bagua_jax.compressors import dct
 from bagua_jax.experiments.runs import supervise
 from bagua_jax.experiments.studies.reproduce import what_if
 
-# What several algorithms have, in the order of their signatures.
+# The arguments that several algorithms share, in the order of their signatures.
 ORDER = (
     "learning_rate",
     "compressor",
@@ -41,7 +41,8 @@ ORDER = (
 )
 POSITIONAL = ("learning_rate", "compressor")
 
-# Of each renamed argument its name now, and two values that make a difference.
+# For each old argument name: the current name, and two values that give different
+# results.
 VALUES = {
     "period": ("local_steps", 2, 3),
     "communication_interval": ("local_steps", 2, 3),

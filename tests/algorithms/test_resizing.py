@@ -1,4 +1,4 @@
-"""Another number of workers: what a state of n keeps when m go on."""
+"""Test what is preserved when the state of n workers is resized to m workers."""
 
 import re
 from typing import NamedTuple
@@ -17,7 +17,7 @@ from bagua_jax import algorithms as alg
 from bagua_jax.primitives import Errors
 
 AXIS = "workers"
-# One of each algorithm, and all with errors or messages under way.
+# The tests use one row per algorithm, and all rows with residuals or delayed messages.
 MEMORY = [r for r in ROWS if {"error_feedback", "staleness"} & {*r.options}]
 KINDS = list({row.id: row for row in [*ONE_EACH, *MEMORY]}.values())
 every_kind = pytest.mark.parametrize("row", KINDS, ids=ids(KINDS))
@@ -25,9 +25,9 @@ every_algorithm = pytest.mark.parametrize("row", ONE_EACH, ids=ids(ONE_EACH))
 
 
 def fits(row, n: int) -> bool:
-    """Whether a row's own graph or trace of delays exists for n workers."""
+    """Return whether the row's topology or delay trace supports n workers."""
     try:
-        run(Workers.simulate(n), row, steps=1)  # compiled for the tests, too
+        run(Workers.simulate(n), row, steps=1)  # the tests reuse this compilation
     except ValueError:
         return False
     return True
@@ -62,7 +62,7 @@ def test_the_mean_model_is_kept_and_training_goes_on(row):
     push = masses_of(state[1])
     if push is None:
         before = mean(state[0], row.own_params)
-    else:  # by mass, with what is under way
+    else:  # weight the models by mass, and include the messages in flight
         parcels = getattr(push, "in_flight", ())
         mass = np.asarray(push.mass, np.float64)
         whole = mass.sum() + sum(np.sum(p.mass) for p in parcels)
@@ -107,7 +107,7 @@ def test_resizing_twice_is_resizing_once(row, n, m):
 
 
 def without_rows(state, specs, gone):
-    """Put what must not be read into the rows of lost workers."""
+    """Fill the rows of lost workers with invalid values, to detect any use of them."""
 
     def spoil(x, spec):
         if spec == P() or jnp.issubdtype(x.dtype, jax.dtypes.prng_key):
@@ -158,10 +158,12 @@ def errors_of(tree) -> Errors:
 @pytest.mark.sampled(3)
 @pytest.mark.slow
 def test_unsent_errors_are_kept(n, m):
-    """5,003 elements in several buckets: the recursion of the virtual iterate goes on.
+    """The virtual iterate of error feedback continues unchanged across a resize.
 
-    With equal gradients on all workers p - gamma (mean d + E) takes exact steps of SGD,
-    whatever the number of workers. In nodes each device has a part of their d.
+    The model has 5,003 elements in several buckets. With equal gradients on all
+    workers, x - gamma (mean worker residual + owner residual) takes exact SGD steps for
+    any number of workers. In a hierarchy, each device holds a part of its node's
+    residual.
     """
     gamma, d = 0.05, 5003
     codec = compressors.topk(0.02)
@@ -269,7 +271,8 @@ def test_what_is_no_number_must_be_equal():
         bagua_jax.resize((state[0], keys), (P(AXIS), P(AXIS)), state, workers=2)
 
 
-ROUNDED = {"compressor": compressors.cast("bfloat16")}  # alike in parts and whole
+# Casting gives the same result on shards as on the whole vector.
+ROUNDED = {"compressor": compressors.cast("bfloat16")}
 
 
 @pytest.mark.parametrize(
@@ -285,7 +288,7 @@ ROUNDED = {"compressor": compressors.cast("bfloat16")}  # alike in parts and who
 @pytest.mark.sampled(3)
 @pytest.mark.slow
 def test_devices_of_a_node_hold_parts_of_its_state(name, options):
-    """Two nodes of two devices that see the same are what two workers are."""
+    """Two nodes whose devices get the same data resize like two plain workers."""
     row = next(r for r in ONE_EACH if r.algorithm == name)
 
     def loop_of(shape):
@@ -318,7 +321,7 @@ def test_devices_of_a_node_hold_parts_of_its_state(name, options):
 
 
 def test_a_device_of_a_node_is_lost_with_its_part():
-    """What the node has whole stays; of what it holds in parts, one part is missing."""
+    """State replicated in a node survives; sharded state loses that device's shard."""
     whole, parts = jnp.full((4, 2), 3.0), jnp.eye(4)[:, :2] + jnp.eye(4)[:, 2:]
     state = whole, Errors(worker=parts)
     like = jnp.zeros((2, 2)), Errors(worker=jnp.zeros((2, 2)))
@@ -337,7 +340,7 @@ def test_workers_in_nodes_need_their_number():
 
 
 class OwnState(NamedTuple):
-    """State of someone's own algorithm: a mean, and a memory that begins anew."""
+    """The state of a custom algorithm: resizing averages momentum and resets memory."""
 
     momentum: jax.Array
     memory: jax.Array

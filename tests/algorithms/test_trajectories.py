@@ -1,25 +1,25 @@
-"""Every algorithm against its NumPy oracle, wherever workers live.
+"""Every algorithm matches its NumPy oracle, in simulation and on devices.
 
 The problem: worker i holds f_i(x) = (x - b_i)' H_i (x - b_i) / 2 with dense H_i, plus
 fresh noise in its gradient at every step, over a tree of odd-sized, 0-d, nested and
-None leaves. The places: a bare `jax.vmap`, `Workers.simulate`, `Workers.devices` (and
-`jax.pmap` for one algorithm).
+None leaves. Workers run under a bare `jax.vmap`, `Workers.simulate` and
+`Workers.devices` (and `jax.pmap` for one algorithm).
 
-Three kinds of comparison, because codes are decided at ties:
+There are three kinds of comparison, because quantization is sensitive to ties:
 
 1. *Unquantized* trajectories are run freely by both sides and must agree at every step
    to a few units in the last place; the maps contract, so nothing accumulates.
 2. *Quantized* trajectories on general values are followed step by step: the oracle
    starts every step from the JAX state (hidden state included) and must arrive at the
    next one. A free run would prove less: an entry that lies within rounding noise of a
-   tie gets another code in another compiler's order of additions, and error feedback
+   tie is rounded differently if the order of additions changes, and error feedback
    and gossip carry that difference on for ever. Such a flip is accepted only where the
-   oracle itself saw the entry within `WINDOW` of a tie and where turning just those
+   oracle itself saw the entry within `WINDOW` of a tie and where flipping just those
    entries reproduces the whole next state; flips are counted and must be few.
 3. *Quantized trajectories on a dyadic problem* are run freely and must agree bit for
    bit. Everything there is a small multiple of a power of two and two pinned entries
-   make each range 255 of them, so that sums are exact in any order, scales are powers
-   of two, and the ties, now frequent, are ties for everybody.
+   make each range 255 such units. So sums are exact in any order, scales are powers
+   of two, and the frequent ties are exact ties in both implementations.
 """
 
 import functools
@@ -45,7 +45,7 @@ from bagua_jax.algorithms import (
 )
 
 SEED = 7
-WINDOW = 3e-4  # in codes; the noise of a code's argument is about a tenth of it
+WINDOW = 3e-4  # in quantization levels; float32 noise is about a tenth of this
 ATOL = 4e-6  # states are of order 1 to 10, one quantum is 1e-3 or more
 
 TREE = {
@@ -55,7 +55,7 @@ TREE = {
 }
 SIZES = [leaf.size for leaf in jax.tree.leaves(TREE)]
 D = sum(SIZES)
-WHOLE, SPLIT, MANY = 10 * 2**20, 72, 40  # bucket_bytes: one bucket; two; four
+WHOLE, SPLIT, MANY = 10 * 2**20, 72, 40  # bucket_bytes for one, two and four buckets
 
 
 # --- problems ------------------------------------------------------------------------
@@ -63,12 +63,12 @@ WHOLE, SPLIT, MANY = 10 * 2**20, 72, 40  # bucket_bytes: one bucket; two; four
 
 @functools.cache
 def general(n, bucket_bytes=WHOLE, steady=False):
-    """Draw a problem; two gradient entries of each partition stay far apart.
+    """Draw a random problem in which two gradient entries per partition are far apart.
 
-    Without them a partition of a few entries has a small range now and then; its grid
-    is then so fine that the noise of float32 alone decides codes. The two change roles
-    at every step, so that parameters stay small, unless they are to be `steady`, for a
-    momentum that travels.
+    Without these entries, a small partition sometimes has a tiny range. Its grid is
+    then so fine that float32 noise decides the rounding. The two entries swap signs at
+    every step, so that the parameters stay small. With `steady` they keep their signs,
+    for algorithms that send the momentum.
     """
     rng = np.random.default_rng([SEED, n])
     root = rng.standard_normal((n, D, D)) / np.sqrt(D)
@@ -113,8 +113,8 @@ def dyadic(n, pinned, pin_scale=1):
 
 
 def runs(make_tx, problem, *, weight_side=False, places=None, **how):
-    """Run everywhere; yield `(place, {name: [T + 1, n, D]})`."""
-    if places is None:  # compilation is what these tests spend their time on
+    """Run on each backend in ``places``; yield `(place, {name: [T + 1, n, D]})`."""
+    if places is None:  # compilation dominates the test time, so use few backends
         places = ["vmap", "devices", "simulate"][: 3 if problem.n == 8 else 2]
     for place in places:
         yield place, record(place, make_tx(), problem, own=weight_side, **how)
@@ -152,7 +152,7 @@ def close(got, expected, atol):
 
 
 def explain(take_step, expected, atol):
-    """Find near-ties whose turning leads to `expected`; None if there are none."""
+    """Find near-ties that give `expected` if rounded the other way, or None."""
     tried = {frozenset()}
     frontier = [frozenset()]
     for _ in range(4):  # flips in one step
@@ -182,7 +182,8 @@ def assert_follows(
         assert close(own, at_start, 0), f"{place}: the initial states differ"
         flipped = 0
         for t in range(STEPS):
-            # from the JAX state; what it does not show, the oracle carries itself
+            # Start from the JAX state. Entries that it does not expose come from the
+            # oracle.
             start = {**own, **{name: x[t] for name, x in seen.items()}}
             start |= rebuild(own, start)
             arrival = {name: x[t + 1] for name, x in seen.items()}
@@ -336,7 +337,7 @@ def test_qadam(n, warmup_steps, weight_decay, error_feedback, bucket_bytes):
 
 
 def test_qadam_uncompressed():
-    """Other betas and eps, and no codes: the whole switch in a free run."""
+    """Run past the warm-up without compression, with non-default betas and eps."""
     settings = dict(warmup_steps=7, weight_decay=0.2, b1=0.8, b2=0.95, eps=1e-3)
     oracle = ORACLES["qadam"].oracle(3e-2, [], compressed=False, **settings)
 
@@ -427,7 +428,7 @@ def test_low_precision_decentralized(n, sgd, topology, bucket_bytes):
 def test_low_precision_decentralized_bit_for_bit():
     n, sgd = 4, Sgd(0.25)
     split = buckets.indices(SIZES, SPLIT)
-    # the pinned entries of z are -lr g
+    # The pinned entries of the transmitted difference are -lr * g.
     problem = dyadic(n, [bucket[1::-1] for bucket in split], pin_scale=-4)
     oracle = ORACLES["low_precision_decentralized"].oracle(sgd, split, "complete")
     make_tx = functools.partial(make_lpd, sgd, "complete", SPLIT)
@@ -435,7 +436,7 @@ def test_low_precision_decentralized_bit_for_bit():
 
 
 def test_low_precision_decentralized_uncompressed_is_decentralized():
-    """With nothing lost, w = x and the difference coding cancels: x' = W x + u."""
+    """Without compression, replicas equal the models and the step is x' = W x + u."""
     sgd = Sgd(0.1)
     make_tx = functools.partial(
         make_lpd, sgd, "ring", WHOLE, compressor=compressors.identity()

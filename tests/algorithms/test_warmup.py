@@ -1,4 +1,4 @@
-"""A warm-up of local-step methods: exact means at first, then the method as if new."""
+"""Local-step methods average exactly during the warm-up, then start as if new."""
 
 import jax
 import numpy as np

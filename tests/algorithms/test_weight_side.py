@@ -1,4 +1,4 @@
-"""Weight-side algorithms: invariants, and what they reduce to."""
+"""Invariants and special cases of the algorithms that exchange parameters."""
 
 import functools
 
@@ -67,7 +67,7 @@ class TestLocalSteps:
         )
 
     def test_any_outer_optimizer(self):
-        """After one step of SGD with rate 1 it sees the mean gradient."""
+        """After one SGD step at rate 1, the outer optimizer gets the mean gradient."""
         x0, rng = np.zeros((8, 5), "f4"), np.random.default_rng(2)
         grads = rng.standard_normal((12, 8, 5)).astype("f4")
         outer = optax.chain(optax.clip_by_global_norm(0.5), optax.adam(0.1))
@@ -80,7 +80,7 @@ class TestLocalSteps:
             np.testing.assert_allclose(later[t], np.tile(x, (8, 1)), atol=1e-5)
 
     def test_slow_velocity_outlives_a_fall_of_the_learning_rate(self):
-        """In units of gradients: a tenth of the rate makes a tenth of the step."""
+        """The velocity is in units of gradients, so its step scales with the rate."""
         tx = alg.slowmo(
             axis_name=AXIS,
             local_steps=1,
@@ -92,7 +92,10 @@ class TestLocalSteps:
         np.testing.assert_allclose(later[:, 0, 0], [1, 1.05, 1.075], atol=1e-6)
 
     def test_fixed_point_of_unequal_curvatures(self):
-        """sum q_i b_i / sum q_i with q_i = 1 - (1 - lr h_i)^H, not sum h_i b_i / ..."""
+        """Local SGD converges to sum(q b) / sum(q), with q = 1 - (1 - lr h)^H.
+
+        The optimum is sum(h b) / sum(h).
+        """
         h, b, rate, steps = np.array([0.5, 2.0, 1.0]), np.array([3.0, -1, 0.5]), 0.2, 5
         tx = optax.chain(
             optax.sgd(rate), alg.local_sgd(axis_name=AXIS, local_steps=steps)
@@ -116,7 +119,11 @@ class TestLocalSteps:
     @pytest.mark.parametrize(("factor", "stable"), [(0.97, True), (1.03, False)])
     @pytest.mark.parametrize("name", ["slowmo", "diloco"])
     def test_outer_stability_limits(self, name, factor, stable):
-        """alpha s < 2 (1 + beta); eta s < (2 + 2 beta) / (1 + 2 beta)."""
+        """Test both sides of the stability limit of the outer learning rate.
+
+        With s = 1 - (1 - rate)^steps, SlowMo needs alpha s < 2 (1 + beta), and DiLoCo
+        needs eta s < (2 + 2 beta) / (1 + 2 beta).
+        """
         rate, steps, beta = 0.3, 4, 0.5
         s = 1 - (1 - rate) ** steps
         if name == "slowmo":
@@ -188,9 +195,10 @@ GOSSIP = {
 
 @pytest.mark.parametrize("name", GOSSIP)
 def test_mean_moves_by_the_mean_update(name):
-    """Whatever is compressed or late.
+    """The mean is preserved despite compression and delays.
 
-    Methods with a memory remember rounding, too, and add it up twice.
+    D2 and exact diffusion need a larger tolerance, because their state stores rounding
+    errors and sums them twice.
     """
     remembers = name in ("d2", "exact_diffusion")
     assert_mean_moves_by_mean_update(GOSSIP[name], atol=1e-4 if remembers else 1e-5)
@@ -226,7 +234,7 @@ def test_delayed_choco_without_delay_is_choco_sgd():
 
 
 def test_memory_methods_on_the_complete_graph_are_parallel_sgd():
-    """D2 at once; exact diffusion after it has forgotten half of it at every step."""
+    """Only D2 is compared, because it matches parallel SGD from the first step."""
     parallel = alg.local_sgd(axis_name=AXIS, local_steps=1)
     same(alg.d2(axis_name=AXIS, topology="complete"), parallel)
 
@@ -240,7 +248,7 @@ def test_the_aggregate_is_what_neighbours_published():
 
 
 class TestExactness:
-    """Where workers differ, memory comes to the optimum and plain gossip does not."""
+    """With heterogeneous workers, only D2 and exact diffusion reach the optimum."""
 
     @pytest.mark.parametrize("combine", ["before", "after"])
     def test_decentralized_has_a_floor(self, combine):
@@ -252,7 +260,7 @@ class TestExactness:
         assert distance_to_optimum(GOSSIP[name]) < 1e-5
 
     def test_d2_refuses_the_marginal_ring(self):
-        """n even, weights 1/3: the smallest eigenvalue is exactly -1/3."""
+        """For even n and weights 1/3, the smallest eigenvalue is exactly -1/3."""
         tx = alg.d2(axis_name=AXIS, topology="ring")
         with pytest.raises(ValueError, match=r"self_weight=0.5"):
             steps_of(tx, 8, 3, 1)
@@ -260,12 +268,12 @@ class TestExactness:
 
 
 def disagreement(x):
-    """Distance from consensus at each of [T, n, d]."""
+    """Return the distance from consensus at each step of x [T, n, d]."""
     return np.sqrt(((x - x.mean(1, keepdims=True)) ** 2).sum((1, 2)))
 
 
 def agree(tx, steps, d=5):
-    """Gossip without updates; the disagreement after each step."""
+    """Gossip without updates, and return the disagreement after each step."""
     *_, later, _ = steps_of(tx, 8, d, steps, updates=np.zeros((steps, 8, d), "f4"))
     return disagreement(later)
 
@@ -312,7 +320,7 @@ def lifted_radius(w, gamma, staleness):
 
 
 def largest_step(w, staleness):
-    """The consensus step size at which the lifted matrix stops to contract."""
+    """Find the consensus step size at which the lifted matrix stops contracting."""
     low, high = 0.01, 4.0
     for _ in range(50):
         middle = (low + high) / 2
@@ -331,7 +339,7 @@ class TestDelayLimit:
 
     @pytest.mark.parametrize("factor", [0.95, 1.05])
     def test_from_both_sides(self, staleness, factor):
-        """It shrinks below the limit and grows above, at the rate of the matrix."""
+        """Disagreement shrinks below the limit and grows above it, as predicted."""
         gamma = factor * largest_step(ring(), staleness)
         rate = lifted_radius(ring(), gamma, staleness)
         tx = alg.delayed_choco(
@@ -343,7 +351,7 @@ class TestDelayLimit:
         apart = agree(tx, 240)
         grown = (apart[160:240].mean() / apart[80:160].mean()) ** (1 / 80)
         assert grown < 1 if factor < 1 else grown > 1
-        if apart[-1] > 1e-4:  # else rounding is all there is
+        if apart[-1] > 1e-4:  # smaller values are only rounding noise
             assert grown == pytest.approx(rate, abs=3e-3)
 
     def test_codes_agree_well_below_it(self, staleness):
@@ -398,7 +406,7 @@ def test_nodes_of_a_hierarchy_act_as_workers(name):
 
 
 def test_exact_diffusion_on_a_hierarchy_mixes_by_nodes_times_devices():
-    """W of the nodes, with the mean inside each: a graph of all workers."""
+    """The hierarchy equals a flat graph whose W is kron(W of nodes, mean in a node)."""
     w = np.kron(ring(NODES), np.full((PER_NODE, PER_NODE), 1 / PER_NODE))
     whole = topologies.from_matrix(w)
     row = Row("exact_diffusion", {}, 0)

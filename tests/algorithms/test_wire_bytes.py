@@ -1,6 +1,6 @@
-"""Codes travel as codes, buckets as messages, shards between nodes.
+"""Test the dtypes, the number of messages and the bytes that compiled steps send.
 
-That each algorithm sends what it states is one of the contracts.
+test_contracts checks that each algorithm sends the bytes that it declares.
 """
 
 import math
@@ -43,15 +43,17 @@ def test_buckets_are_messages():
     counted = wire.count(compiled(row, Workers.devices(N)))
     plan = buckets.plan(START, 64)
     assert len(plan.buckets) == 2
-    # XLA may combine all-reduces of several buckets into one; bytes stay.
+    # XLA may combine the all-reduces of several buckets, which does not change the
+    # bytes.
     assert 1 <= counted.messages_per_worker <= len(plan.buckets)
     assert counted.bytes_per_worker == pytest.approx(2 * (N - 1) / N * 4 * D)
 
 
 def test_hierarchy_sends_shards_between_nodes():
-    """Two nodes of four: codes of a quarter of the vector cross between nodes.
+    """With two nodes of four, each device sends a quantized quarter between nodes.
 
-    Inside the node gradients are added in float32, and codes gathered.
+    Inside a node, gradients are summed in float32 and the quantized results are
+    gathered.
     """
     row = Row("bytegrad", {}, 0)
     counted = wire.count(compiled(row, Workers.devices((2, 4))))
@@ -71,8 +73,8 @@ def test_hierarchy_in_codes_sends_a_quarter_between_nodes():
         name: wire.count(compiled(Row(name, {}, 0), workers)).bytes_between(nodes)
         for name in ("gradient_allreduce", "bytegrad")
     }
-    ranges = 2 * 8  # of one part each way
+    ranges = 2 * 8  # 8 bytes for the min and max of one part, in each direction
     assert between["bytegrad"] - ranges == pytest.approx(
         between["gradient_allreduce"] / 4,
-        abs=2,  # the shard's last part is filled up
+        abs=2,  # the last part of the shard is padded
     )

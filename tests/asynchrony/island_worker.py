@@ -1,4 +1,4 @@
-"""Processes of the tests of islands: a learner in NumPy, or a part of a team."""
+"""Processes for island tests: a NumPy learner, or half of a two-process learner."""
 
 import sys
 from pathlib import Path
@@ -11,7 +11,7 @@ from bagua_jax.asynchrony import Island
 
 
 def plain(store: str) -> None:
-    """Train as learner 1 until a signal comes."""
+    """Train as learner 1 until the process is killed."""
     from asynchrony.plain import Learner
 
     Learner(store, 1, until=10**9, pace_s=0.01, learner=1).end()
@@ -28,7 +28,7 @@ def train(params, data):
 
 
 def together(store, start, learner: int):
-    """Train with one other learner, in fragments that arrive late."""
+    """Train with one other learner, exchanging delayed fragments."""
     options = OPTIONS | {"fragments": 2, "staleness": 1, "first_quorum": 2}
     with Island(store, start, learner=learner, last_move=False, **options) as island:
         for _ in range(6):
@@ -37,7 +37,7 @@ def together(store, start, learner: int):
 
 
 def alone(store, start):
-    """Leave in the middle of a round, and come back to a saved state."""
+    """Leave in the middle of a round, then rejoin from the saved state."""
     for count in (7, 9):
         with Island(store, start, **OPTIONS) as island:
             for block in island.blocks(count):
@@ -47,7 +47,7 @@ def alone(store, start):
 
 
 def team(store: str, index: str, port: str) -> None:
-    """Be one of two processes of learner 1."""
+    """Run one of the two processes of learner 1."""
     jax.config.update("jax_platforms", "cpu")
     jax.config.update("jax_num_cpu_devices", 1)
     jax.config.update("jax_cpu_collectives_implementation", "gloo")

@@ -1,4 +1,4 @@
-"""A link between two workers that a test can stop, heal and cut."""
+"""A TCP proxy between two workers that tests can pause, resume and cut."""
 
 import contextlib
 import random
@@ -6,17 +6,18 @@ import socket
 import struct
 import threading
 
-RESET = struct.pack("ii", 1, 0)  # SO_LINGER: closing resets, and drops what is queued
+# With this SO_LINGER value, closing resets the connection and drops queued data.
+RESET = struct.pack("ii", 1, 0)
 
 
 class Link:
-    """Pass on bytes from an address of its own to a worker's.
+    """Listen on a local port and forward its connections to a worker.
 
     Args:
         to: ``host:port`` of the worker.
-        cut_after: every connection is cut after a random number of bytes of this range;
-            never where ``None``.
-        seed: of these numbers.
+        cut_after: every connection is cut after a random number of bytes in this range.
+            With ``None``, connections are not cut.
+        seed: seed for the random numbers of bytes.
     """
 
     def __init__(self, to: str, cut_after: range | None = None, seed: int = 0):
@@ -33,11 +34,11 @@ class Link:
         self._accepting.start()
 
     def stop(self) -> None:
-        """Pass on nothing more; connections stay open, and nobody is told."""
+        """Stop forwarding, but keep the connections open: neither side is told."""
         self._flows.clear()
 
     def heal(self) -> None:
-        """Pass on what has waited, and all that follows."""
+        """Resume forwarding, starting with the data that was held back."""
         self._flows.set()
 
     def cut(self) -> None:
@@ -46,9 +47,9 @@ class Link:
         self._open.clear()
 
     def close(self) -> None:
-        """Cut everything, for good."""
+        """Stop listening and reset all connections."""
         _reset(self._listener)
-        self._accepting.join()  # it may be opening a last connection
+        self._accepting.join()  # the thread may be opening a last connection
         self.heal()
         self.cut()
 
@@ -63,7 +64,7 @@ class Link:
             try:
                 worker = socket.create_connection(self._to)
             except OSError:
-                client.close()  # nobody is there
+                client.close()  # the worker is not listening
                 continue
             self._open += [client, worker]
             budget = [self._random.choice(self._cut_after)] if self._cut_after else []
@@ -77,7 +78,7 @@ class Link:
             while data := source.recv(1000):
                 self._flows.wait()
                 if budget and len(data) > budget[0]:
-                    sink.sendall(data[: budget[0]])  # a message is torn apart
+                    sink.sendall(data[: budget[0]])  # cut in the middle of a message
                     self.cuts += 1
                     break
                 if budget:
@@ -90,5 +91,5 @@ def _reset(*connections: socket.socket) -> None:
     for one in connections:
         with contextlib.suppress(OSError):
             one.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
-            one.shutdown(socket.SHUT_RDWR)  # wakes who waits for it
+            one.shutdown(socket.SHUT_RDWR)  # wakes threads that block on this socket
         one.close()

@@ -23,7 +23,7 @@ def main(worker: int, folder: Path, addresses: list[str]) -> None:
         secret=(folder / "secret").read_bytes(),
         timeout_s=2.0,
     )
-    Trainer(worker)  # compiles before the others wait for this worker
+    Trainer(worker)  # compile now, so that the other workers need not wait for it
     with (
         open(folder / f"steps-{worker}.txt", "a", buffering=1) as progress,
         gossip,

@@ -1,6 +1,6 @@
-"""Learners in NumPy: islands without a compiler, for tests of faults.
+"""Island learners in NumPy, so that fault tests need no compilation.
 
-Elementwise operations of IEEE floats give the same bits on any processor.
+Elementwise IEEE float operations give the same bits on any processor.
 """
 
 import hashlib
@@ -16,9 +16,10 @@ from bagua_jax.asynchrony.outer import Outer
 
 
 class Plain:
-    """DiLoCo's outer steps with exact moves, as `OuterSteps` has them.
+    """A NumPy version of `OuterSteps`: DiLoCo's outer step without compression.
 
-    The state counts the merges, and ``digests`` has the outer model after each.
+    The state counts the merges. ``digests`` holds a hash of the outer model after each
+    merge.
     """
 
     def __init__(self, part, rounding: float = 0.0):
@@ -71,17 +72,17 @@ class Plain:
 
 
 class Trained(NamedTuple):
-    """What a learner has left."""
+    """The results of a learner that has finished."""
 
     params: Any
     digests: dict[int, str]
     steps: int
-    first: int  # the version that it began with
+    first: int  # the version of the outer model when the learner joined
     last: int
 
 
 class Learner(threading.Thread):
-    """Minimize |x - target|^2 with others until a version is reached."""
+    """A learner thread that minimizes |x - target|^2 until version `until`."""
 
     def __init__(self, store, target=0.0, until=8, pace_s=0.0, rounding=0.0, **options):
         super().__init__(daemon=True)
@@ -120,11 +121,11 @@ class Learner(threading.Thread):
 
     @property
     def version(self) -> int:
-        """The newest version that it has merged; -1 before it has joined."""
+        """The newest version that the learner has merged, or -1 before it joins."""
         return -1 if self.island is None else self.island.version
 
     def end(self) -> Trained:
-        """Wait for the end, and return what was trained."""
+        """Wait for the learner to finish, and return its results."""
         self.join(600)
         assert not self.is_alive()
         if self.error is not None:
@@ -143,7 +144,7 @@ def reach(learner: Learner, version: int) -> None:
 
 
 def assert_equal_outer_models(*found: Trained) -> None:
-    """Require that all held the same bits at every version that several merged."""
+    """Assert that all learners that merged a version got the same outer model."""
     every = set().union(*(one.digests for one in found))
     for version in every:
         digests = {one.digests[version] for one in found if version in one.digests}

@@ -20,7 +20,7 @@ def free_ports(count: int) -> list[int]:
 
 
 class Workers:
-    """Processes of one test; on leaving all are killed."""
+    """The processes of one test. Leaving the context kills all of them."""
 
     def __init__(self, program: str):
         self._command = [sys.executable, "-m", f"asynchrony.{program}"]

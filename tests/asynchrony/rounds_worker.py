@@ -1,7 +1,8 @@
-"""One process of the test of rounds: trains, mixes, and leaves model and events.
+"""One process of the Rounds test: it trains, then saves its model and its events.
 
-With a harm, it trains until that shows: ``cut`` closes the connections of worker 1's
-collectives, ``stopped`` stops its process.
+If ``harm`` is given, the process trains until that fault causes an error. ``cut``
+closes the connections that worker 1 uses for collectives, and ``stopped`` stops its
+process.
 """
 
 import contextlib
@@ -17,7 +18,7 @@ import numpy as np
 
 
 def cut(coordinator: int) -> None:
-    """Shut down every TCP connection but those to the coordinator."""
+    """Shut down all TCP connections except those to the coordinator."""
     for name in os.listdir("/proc/self/fd"):
         with contextlib.suppress(OSError), socket.socket(fileno=int(name)) as one:
             try:
@@ -25,7 +26,7 @@ def cut(coordinator: int) -> None:
                 if one.family != socket.AF_UNIX and coordinator not in ends:
                     one.shutdown(socket.SHUT_RDWR)
             finally:
-                one.detach()  # it is another's
+                one.detach()  # other code owns this descriptor, so do not close it
 
 
 def main(worker: int, n: int, port: int, folder: Path, harm: str = "") -> None:
@@ -70,7 +71,7 @@ def main(worker: int, n: int, port: int, folder: Path, harm: str = "") -> None:
             open(folder / f"{name}-{worker}.jsonl", "w") as log,
             Rounds(replica, ALGORITHMS[name](), Workers.devices(n), log=log),
         ):
-            for _ in range(40 - 12 * worker):  # they finish at different times
+            for _ in range(40 - 12 * worker):  # workers finish at different times
                 replica.step(slowly)
         np.savez(folder / f"{name}-{worker}.npz", steps=train.steps, **replica.params)
 

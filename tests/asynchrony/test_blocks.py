@@ -1,4 +1,4 @@
-"""Blocks of data: every one reaches the outer model, whoever dies."""
+"""Every block of data contributes to the outer model, even if learners die."""
 
 import itertools
 import threading
@@ -29,7 +29,7 @@ def train(island: Island, blocks, steps: int = 2) -> list[int]:
 
 
 class Forgetful(Folder):
-    """Loses the first answer to every seventh claim."""
+    """A folder that loses the reply to the first claim of every seventh block."""
 
     def __init__(self, path):
         super().__init__(path)
@@ -59,7 +59,10 @@ def test_every_block_has_one_learner(tmp_path):
 
 @pytest.mark.parametrize(("fragments", "again"), [(1, [4, 5]), (2, [2, 3, 4, 5])])
 def test_blocks_whose_steps_were_not_sent_are_offered_again(tmp_path, fragments, again):
-    """After 11 steps all were sent up to step 8, or one of two fragments up to 4."""
+    """The learner dies after step 11, and its progress up to step 8 has been sent.
+
+    With two fragments, one of them has been sent only up to step 4.
+    """
     options = {"local_steps": 8, "fragments": fragments}
     with pytest.raises(KeyboardInterrupt), learner(tmp_path, **options) as island:
         blocks = island.blocks(7)
@@ -71,7 +74,8 @@ def test_blocks_whose_steps_were_not_sent_are_offered_again(tmp_path, fragments,
 
 
 def test_the_block_of_a_silent_learner_is_taken_and_its_loss_named(tmp_path, caplog):
-    with learner(tmp_path) as silent:  # its next report is due after the test
+    # Its next heartbeat is due only after the test has ended.
+    with learner(tmp_path) as silent:
         train(silent, [next(silent.blocks(3))], steps=3)
         silent._members._write_heartbeat()
         with learner(tmp_path) as patient:

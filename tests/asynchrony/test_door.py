@@ -1,4 +1,8 @@
-"""The door: strangers are few and leave soon, peers come in, files can be opened."""
+"""Test the connection gate ("door") of a gossip worker.
+
+It limits the number and lifetime of unauthenticated connections ("strangers"), admits
+authenticated peers, and leaves file descriptors free for files.
+"""
 
 import contextlib
 import importlib
@@ -25,12 +29,12 @@ GREETING = b"\xff\0\0\0\0\0\0\0\x01\x7f\x03\x01CURVE".ljust(64, b"\0")
 
 @pytest.fixture(autouse=True)
 def patience(monkeypatch):
-    """A busy machine takes long for a handshake; tests of time set their own."""
+    """Allow slow handshakes on a busy machine. Timeout tests set their own limit."""
     monkeypatch.setattr(door, "PROOF_S", 300.0)
 
 
 class Echo:
-    """A server that answers every message by itself."""
+    """A server that sends every message back."""
 
     def __init__(self, most: int = 16):
         (port,) = free_ports(1)
@@ -57,7 +61,7 @@ class Echo:
 
 @contextlib.contextmanager
 def peer(echo: Echo, secret: bytes = SECRET):
-    """A client of its own worker; calling it returns the answer, or None."""
+    """Yield a function that sends data to ``echo`` and returns the reply, or None."""
     (port,) = free_ports(1)
     server = Server(f"127.0.0.1:{port}", secret, LARGEST)
     client = server.connect(f"{echo.address[0]}:{echo.address[1]}")
@@ -76,7 +80,7 @@ def peer(echo: Echo, secret: bytes = SECRET):
 
 @pytest.fixture
 def strangers():
-    """Connect strangers, which are closed at the end."""
+    """Yield a function that opens unauthenticated connections; close them later."""
     with contextlib.ExitStack() as stack:
 
         def connect(echo: Echo, says: bytes = b"") -> socket.socket:
@@ -96,7 +100,7 @@ def wait_for(condition):
 
 
 def is_closed(connection: socket.socket) -> bool:
-    """Read to the end, which comes, or the test fails by its timeout."""
+    """Read until the connection is closed. If it stays open, the read times out."""
     try:
         while connection.recv(1000):
             pass
@@ -105,7 +109,7 @@ def is_closed(connection: socket.socket) -> bool:
     return True
 
 
-# --- what ZMTP's messages tell the door ---
+# --- recognizing peers by their ZMTP messages ---
 
 
 def test_a_peer_is_recognized_and_is_no_stranger_any_more():
@@ -121,12 +125,12 @@ def test_large_messages_pass_both_ways_unchanged():
         assert ask(data) == data
 
 
-# --- strangers ---
+# --- unauthenticated connections ---
 
 
 @pytest.mark.parametrize("says", [b"", GREETING, GREETING[:10]])
 def test_one_stranger_too_many_closes_the_oldest(strangers, says):
-    """A peer that was there stays, and a new one comes in."""
+    """A connected peer stays connected, and a new peer can still connect."""
     with Echo() as echo, peer(echo) as old:
         assert old() == b"hello"
         held = [strangers(echo, says) for _ in range(door.MOST_STRANGERS + 20)]
@@ -163,7 +167,7 @@ def test_a_peer_has_all_the_time_it_wants(monkeypatch):
         monkeypatch.setattr(door, "PROOF_S", proof_s)
         with Echo() as echo, peer(echo) as ask:
             assert ask() == b"hello"
-            if echo.closed:  # a busy machine: the handshake took longer
+            if echo.closed:  # the machine is busy, and the handshake timed out
                 continue
             time.sleep(1.2 * proof_s)
             assert ask() == b"hello"
@@ -200,7 +204,7 @@ def test_a_frame_that_claims_to_be_huge_is_closed(strangers, size):
 
 
 def test_a_stranger_cannot_fill_the_memory_with_a_legal_frame(strangers):
-    """A model's size is legal only for who has proved the secret."""
+    """Only authenticated peers may send frames as large as a model."""
     with Echo() as echo:
         endless = strangers(echo, GREETING)
         endless.sendall(b"\x06" + LARGEST.to_bytes(8, "big") + bytes(5000))
@@ -216,7 +220,7 @@ def test_another_secret_is_counted_as_such():
 
 
 def test_a_recorded_handshake_opens_nothing(strangers, monkeypatch):
-    """All that a peer said is said again: its greeting, HELLO, INITIATE, a message."""
+    """Replay all that a peer sent: its greeting, HELLO, INITIATE and a message."""
     heard = []
 
     def between(listener, echo):
@@ -249,7 +253,8 @@ def test_a_recorded_handshake_opens_nothing(strangers, monkeypatch):
         assert b"HELLO" in said and b"INITIATE" in said
         monkeypatch.setattr(door, "PROOF_S", 1.0)
         assert is_closed(strangers(echo, said))
-        assert is_closed(strangers(echo, said[: 64 + 202]))  # waits for a WELCOME
+        # Replay only the greeting and HELLO, like a client that waits for WELCOME.
+        assert is_closed(strangers(echo, said[: 64 + 202]))
         wait_for(lambda: sum(echo.closed.values()) == 2)
         assert not echo.server.door._peers
 
@@ -279,15 +284,16 @@ def test_a_flood_of_connections_leaves_room_for_a_peer():
 
 
 def test_silent_peers_do_not_push_out_one_that_speaks():
-    """Those that know the secret are bounded, too: the longest silent one is closed."""
+    """Authenticated connections are limited too: the longest idle one is closed."""
     with Echo(most=3) as echo, peer(echo) as speaking, contextlib.ExitStack() as stack:
         assert speaking() == b"hello"
         for _ in range(6):
             silent = stack.enter_context(peer(echo))
-            silent(b"", wait_ms=20)  # it need not come in
+            silent(b"", wait_ms=20)  # this peer may fail to connect
             assert speaking() == b"hello"
             assert len(echo.server.door._peers) <= 3
-        wait_for(lambda: echo.closed["too many of peers"] >= 10)  # they come again
+        # The closed peers keep reconnecting.
+        wait_for(lambda: echo.closed["too many of peers"] >= 10)
         assert speaking() == b"hello"
 
 
@@ -310,7 +316,7 @@ server.close()
 
 
 def test_connections_never_take_the_descriptors_of_files():
-    """With so few descriptors, they run out before strangers are too many."""
+    """With this low limit, descriptors run out before MOST_STRANGERS is reached."""
     (port,) = free_ports(1)
     command = [sys.executable, "-c", STARVED, f"127.0.0.1:{port}"]
     with (
@@ -326,7 +332,7 @@ def test_connections_never_take_the_descriptors_of_files():
             with contextlib.suppress(OSError):
                 one = socket.create_connection(("127.0.0.1", port), timeout=10)
                 held.append(stack.enter_context(one))
-            if len(held) % 20 == 0:  # all ask for more descriptors at the same time
+            if len(held) % 20 == 0:  # make 20 connections need more descriptors at once
                 for one in held[-20:]:
                     with contextlib.suppress(OSError):
                         one.sendall(GREETING[:10])

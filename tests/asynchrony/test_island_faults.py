@@ -1,4 +1,4 @@
-"""Islands whose learners die, sleep and return, and whose store does the same."""
+"""Test islands when learners or the store crash, pause and come back."""
 
 import itertools
 import random
@@ -22,11 +22,11 @@ pytestmark = pytest.mark.filterwarnings(
 
 
 class Killed(BaseException):
-    """What a learner dies of; nothing in the package expects it."""
+    """The exception that kills a learner. The package has no handler for it."""
 
 
 class Watched:
-    """A store that does something before and after every call of one learner."""
+    """A store wrapper that runs hooks before and after every call of one learner."""
 
     def __init__(self, store, before=lambda: None, after=lambda: None):
         self._store, self._before, self._after = store, before, after
@@ -44,7 +44,7 @@ class Watched:
 
 
 class Eager(Folder):
-    """A folder whose listings bring new blobs, as those of a hub do."""
+    """A folder that returns new blobs together with each listing, as a hub does."""
 
     def news(self, place, known, wait_s, write):
         found = stores.news(Folder(self.path), place, known, wait_s, write)
@@ -56,11 +56,11 @@ both_kinds = pytest.mark.parametrize("kind", [Folder, Eager])
 
 
 def at_every_call(tmp_path, case, kind=Folder) -> None:
-    """Run a case for calls spread over the life of a learner, many at a time.
+    """Run a test case in parallel for a sample of a learner's calls to the store.
 
     Args:
-        tmp_path: where stores are made.
-        case: takes the number of the call, and a store of its own.
+        tmp_path: the folder in which the stores are created.
+        case: a function of the index of the call and a fresh store.
     """
     calls = itertools.count()
     store = Watched(kind(tmp_path / "count"), before=lambda: next(calls))
@@ -74,7 +74,7 @@ def at_every_call(tmp_path, case, kind=Folder) -> None:
 
 @pytest.mark.slow
 def test_a_learner_may_die_between_any_two_calls_of_the_store(tmp_path):
-    """Others go on, and agree on what it has left."""
+    """The other learners continue, and agree on the outer models."""
 
     def case(k, store):
         calls = itertools.count()
@@ -95,15 +95,16 @@ def test_a_learner_may_die_between_any_two_calls_of_the_store(tmp_path):
 @both_kinds
 @pytest.mark.slow
 def test_a_learner_may_sleep_between_any_two_calls_of_the_store(tmp_path, kind):
-    """Until the others have dropped all records that it knew.
+    """The learner sleeps until the others have deleted all records that it knew.
 
-    What it does next, such as writing a record that was decided long ago, is mended.
+    Its outdated actions after waking, such as writing a record that was decided long
+    ago, are repaired.
     """
 
     def case(k, store):
         calls, asleep, awake = itertools.count(), threading.Event(), threading.Event()
 
-        def sleep():  # before or after a call, whose answer is then outdated
+        def sleep():  # sleep before a call, or after it so that the reply is outdated
             if next(calls) == 2 * k + k % 2:
                 asleep.set()
                 assert awake.wait(600)
@@ -133,14 +134,14 @@ def test_a_store_that_loses_repeats_and_delays(tmp_path, kind):
             def call(*args, **options):
                 fate = (
                     chance.random() if next(self._calls) else 1.0
-                )  # a store must be there
+                )  # the first call always succeeds, because the store must be reachable
                 if fate < 0.1:
                     raise Unreachable("the question was lost")
                 found = act(*args, **options)
                 if fate < 0.2:
                     raise Unreachable("the answer was lost")
                 if fate < 0.3:
-                    found = act(*args, **options)  # the question arrived twice
+                    found = act(*args, **options)  # the request arrived twice
                 if fate < 0.4:
                     time.sleep(0.02)
                 return found
@@ -155,7 +156,7 @@ def test_a_store_that_loses_repeats_and_delays(tmp_path, kind):
 
 @pytest.mark.parametrize("arrives", [True, False])
 def test_a_move_is_lost_only_if_it_did_not_arrive(tmp_path, arrives):
-    """The connection breaks during its write, until the move would be too late."""
+    """The connection breaks while an update is written, until the update is too old."""
     has_broken, counts = threading.Event(), []
 
     class Breaks(Eager):
@@ -178,7 +179,8 @@ def test_a_move_is_lost_only_if_it_did_not_arrive(tmp_path, arrives):
     cut.until = other.until = 0
     cut.end(), other.end()
     assert cut.island.lost == (not arrives)
-    assert len(set(counts)) == len(counts)  # a lost move may still arrive
+    # Counts are never reused, because an update that seems lost may still arrive.
+    assert len(set(counts)) == len(counts)
 
 
 def test_one_of_two_learners_that_want_a_number_gets_it(tmp_path):
@@ -204,7 +206,7 @@ def test_numbers_are_given_again(tmp_path):
     reach(third, 1)
     assert third.island.learner == 0
     third.until = second.until = 0
-    assert third.end().first > 0  # it began with the newest model
+    assert third.end().first > 0  # the third learner started from the newest model
     second.end()
 
 
@@ -230,7 +232,7 @@ def test_late_moves_count_less_and_too_late_ones_are_not_sent(tmp_path):
 
 
 def test_unlike_processors_are_pulled_together(tmp_path):
-    """One rounds differently, so that its state differs when a state is written."""
+    """One learner rounds differently; loading a saved state makes them agree again."""
     options = {"until": 12, "first_quorum": 2, "lease_s": 60.0}
     one = Learner(tmp_path, 1, **options)
     other = Learner(tmp_path, 2, rounding=1e-6, **options)
@@ -242,7 +244,7 @@ def test_unlike_processors_are_pulled_together(tmp_path):
 
 @pytest.mark.slow
 def test_a_process_is_stopped_goes_on_is_killed_and_returns(tmp_path):
-    """The other learner wants everybody's moves, and goes on each time."""
+    """The other learner waits for all updates, yet continues after each fault."""
     other = Learner(tmp_path, until=10**9, pace_s=0.01, learner=0)
 
     def takes_part(process):
@@ -259,7 +261,9 @@ def test_a_process_is_stopped_goes_on_is_killed_and_returns(tmp_path):
             process = programs.start("plain", tmp_path)
             takes_part(process)
             process.send_signal(signal.SIGSTOP)
-            reach(other, other.version + 12)  # past the lease and all its records
+            # Wait until the lease has expired and all records that the process knew are
+            # gone.
+            reach(other, other.version + 12)
             process.send_signal(signal.SIGCONT)
             takes_part(process)
             process.kill()
@@ -277,7 +281,7 @@ START = [np.zeros(2, np.float32)]
 
 
 def test_a_dead_learner_is_waited_for_one_lease_and_only_once(tmp_path, monkeypatch):
-    """On a clock that only moves while the store is waited for."""
+    """The test uses a fake clock that advances only while waiting for the store."""
     from bagua_jax.asynchrony import members
 
     class Clock(Folder):
@@ -310,7 +314,7 @@ def test_a_learner_whose_number_was_taken_while_it_was_silent_ends(tmp_path):
     first = Learner(Watched(Folder(tmp_path), awake.wait), pace_s=0.01, **options)
     reach(first, 1)
     awake.clear()
-    while True:  # a report that was already under way refuses the second one
+    while True:  # retry: a heartbeat still in flight gets the second learner refused
         second = Learner(tmp_path, pace_s=0.01, **options)
         while second.version < 0 and second.is_alive():
             time.sleep(0.01)
@@ -329,7 +333,7 @@ def test_a_learner_whose_number_was_taken_while_it_was_silent_ends(tmp_path):
 
 @pytest.fixture
 def hub():
-    """Start hubs at one address, and connect to it."""
+    """Yield an object that starts, kills and connects to hubs at a fixed address."""
     pytest.importorskip("zmq")
     from bagua_jax.asynchrony.hub import Hub, Remote
 
@@ -352,7 +356,7 @@ def hub():
 
 @pytest.mark.parametrize("folder", ["a", "b"])
 def test_another_hub_takes_over(hub, tmp_path, folder):
-    """With the folder of the first one, or with an empty one, which learners fill."""
+    """The new hub gets the first hub's folder, or an empty one that learners refill."""
     hub.start(tmp_path / "a")
     learners = [Learner(hub.connect(), target, until=10**9) for target in (0, 1)]
     for learner in learners:
@@ -386,7 +390,7 @@ def test_steps_go_on_while_the_hub_is_away(hub, tmp_path):
 
 
 def test_connections_that_are_cut_lose_nothing(hub, tmp_path):
-    """Each carries some messages, and is then cut in the middle of one."""
+    """Each connection carries a few messages and is then cut in the middle of one."""
     hub.start(tmp_path)
     port = hub.connect()._where.removeprefix("tcp://")
     link = Link(port, cut_after=range(60_000, 200_000))
@@ -395,5 +399,5 @@ def test_connections_that_are_cut_lose_nothing(hub, tmp_path):
     near = Learner(tmp_path, 1, until=15, first_quorum=2, lease_s=60.0)
     assert_equal_outer_models(far.end(), near.end())
     assert link.cuts > 0
-    store.close()  # it would connect again
+    store.close()  # otherwise the store would reconnect
     link.close()

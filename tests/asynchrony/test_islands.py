@@ -1,4 +1,4 @@
-"""Islands: the numbers of compiled DiLoCo, in programs that share only a folder."""
+"""Islands are separate programs that share a folder, and match compiled DiLoCo."""
 
 import contextlib
 import functools
@@ -76,7 +76,7 @@ def flat(tree):
 
 
 def in_threads(count, work):
-    """Call ``work`` with the numbers from 0 on, all at once; return the results."""
+    """Call ``work(k)`` for each k < count in parallel threads; return the results."""
     results, failures = [None] * count, []
 
     def run(k):
@@ -109,7 +109,7 @@ CASES = {
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.slow
 def test_islands_are_compiled_diloco(case, tmp_path):
-    """With everybody's moves; all outer states are equal bit for bit."""
+    """Every merge includes all learners, and their outer models are bitwise equal."""
     compressor, options = CASES[case]
     algorithm = streaming_diloco if options else diloco
     plan = None if compressor is None else "all_gather"
@@ -128,7 +128,7 @@ def test_islands_are_compiled_diloco(case, tmp_path):
             params = island.params
             state = INNER.init(params)
             for t in range(H * ROUNDS):
-                params, state = train(params, state, k, t)  # it donates
+                params, state = train(params, state, k, t)  # donates params and state
                 params = island.step(params)
         return params, island.outer_params()
 
@@ -141,7 +141,7 @@ def test_islands_are_compiled_diloco(case, tmp_path):
 
 
 def test_a_run_is_repeated_from_its_records(tmp_path):
-    """Late moves and quorums are those of `virtual`."""
+    """The `virtual` simulator reproduces a run with late updates and quorums."""
     targets, until = (0.0, 1.0, 4.0), 45  # old records are dropped from version 40 on
     options = {"quorum": 2, "first_quorum": 3, "until": until, "most_late": 99}
     options |= {"discount": 0.5, "save_every": 10, "lease_s": 60.0}
@@ -203,7 +203,7 @@ def test_stateful_compressors_are_refused():
 @pytest.mark.parametrize("kind", ["Auto", "Explicit"])
 @pytest.mark.slow
 def test_an_island_may_have_several_devices(tmp_path, kind):
-    """Next to one with a single device; both hold the same outer model."""
+    """A sharded island and a single-device island hold the same outer model."""
     kinds = (getattr(jax.sharding.AxisType, kind),)
     mesh = jax.make_mesh((4,), ("shards",), axis_types=kinds)
     spec = jax.sharding.PartitionSpec("shards")
@@ -232,12 +232,16 @@ def test_an_island_may_have_several_devices(tmp_path, kind):
 
 @pytest.mark.slow
 def test_an_island_may_have_several_processes(tmp_path):
-    """It gives the numbers of an island of one; only its first process has a store."""
+    """An island of two processes gives the same results as an island of one.
+
+    Only its first process uses the store.
+    """
     [port], start = free_ports(1), island_worker.START
     with Processes("island_worker") as programs:
         team = [programs.start("team", tmp_path, k, port) for k in range(2)]
         found, arguments = [], (tmp_path / "a", start, 0)
-        other = threading.Thread(  # it would wait for ever if the team fails
+        # A daemon, because it waits forever if the team fails.
+        other = threading.Thread(
             target=lambda: found.append(island_worker.together(*arguments)), daemon=True
         )
         other.start()
@@ -260,7 +264,7 @@ PLAIN_MEAN = {"outer_learning_rate": 1.0, "outer_momentum": 0.0, "local_steps": 
 
 @pytest.mark.parametrize("steps", [2, 3])
 def test_a_learner_that_leaves_in_peace_sends_the_rest(tmp_path, steps):
-    """Its residual and its last steps count like one move in the next version."""
+    """The residual and the last steps are merged as one update in the next version."""
     way = np.linspace(1, 2, 5000, dtype=np.float32)
     options = PLAIN_MEAN | {"compressor": compressors.topk(0.1)}
     with Island(tmp_path, 0 * way, **options) as island:
@@ -281,7 +285,8 @@ def test_a_learner_that_diverges_does_not_spoil_the_outer_model(tmp_path):
         with Island(tmp_path, start, **PLAIN_MEAN) as island:
             island.step(island.step(start).at[1].set(jnp.inf))
     with Island(tmp_path, start, **PLAIN_MEAN) as island:
-        island.step(start * jnp.nan)  # this would be its last move
+        # The learner would send this update when it leaves.
+        island.step(start * jnp.nan)
     with Island(tmp_path, start, **PLAIN_MEAN) as island:
         assert island.step(island.step(start + 1, size=0), size=0).tolist() == [2] * 3
 
@@ -296,7 +301,7 @@ def test_no_step_waits_for_the_compiler(tmp_path, caplog):
 
 
 def test_the_outer_model_changes_only_with_the_version(tmp_path):
-    """Not when an exchange ends in the background."""
+    """The outer model stays the same when an exchange finishes in the background."""
     with Island(tmp_path, jnp.zeros(1), staleness=1, **PLAIN_MEAN) as island:
         params = island.step(island.step(jnp.ones(1)))
         island._fragments[0].exchange.result()
@@ -346,9 +351,9 @@ def test_a_learner_that_does_not_fit_is_refused(tmp_path, params, options, why):
 
 @pytest.mark.slow
 def test_the_host_holds_less_than_three_copies_of_the_model(tmp_path):
-    """While it sends exact moves, saves states and joins.
+    """Measure the peak while the island sends uncompressed updates, saves and joins.
 
-    Sharded arrays are copied to the host, as those of an accelerator are.
+    Sharded arrays are copied to the host, like arrays on an accelerator.
     """
     rows = jax.NamedSharding(jax.make_mesh((2,), ("shards",)), jax.P("shards"))
     start = [jax.device_put(np.full(1 << 18, k, "f4"), rows) for k in range(12)]
@@ -366,4 +371,5 @@ def test_the_host_holds_less_than_three_copies_of_the_model(tmp_path):
             tracemalloc.stop()
     assert 1 < peak / sum(x.nbytes for x in start) < 3
     np.testing.assert_array_equal(flat(late.params), flat(params))
-    assert len(Folder(tmp_path).names("0/arrays")) == 2 * 24  # of two states
+    # Two saved states have 24 arrays each.
+    assert len(Folder(tmp_path).names("0/arrays")) == 2 * 24

@@ -1,4 +1,4 @@
-"""Links that stop, heal, or are cut in mid message: noticed, named and survived."""
+"""Workers detect, report and survive links that stall, recover or are cut."""
 
 import contextlib
 import io
@@ -17,11 +17,11 @@ pytest.importorskip("zmq")
 
 
 class Pair:
-    """Two workers in threads, which train until told to stop; a link each way."""
+    """Two workers that train in threads until stopped, with one link per direction."""
 
     def __init__(self, timeout_s: float, cut_after: range | None = None):
         own = [f"127.0.0.1:{port}" for port in free_ports(2)]
-        # links[w]: on which worker w asks the other
+        # Worker w sends its requests to the other worker over links[w].
         self.links = [Link(own[1 - w], cut_after, seed=w) for w in (0, 1)]
         there = [[own[0], self.links[0].address], [self.links[1].address, own[1]]]
         self.replicas = [Replica(initial()) for _ in (0, 1)]
@@ -72,7 +72,7 @@ class Pair:
         )
 
     def numbers(self) -> list[list[int]]:
-        """Of the exchanges that each worker took part in."""
+        """Return the numbers of the exchanges that each worker took part in."""
         return [[event.exchange for event in parsed(log)] for log in self.logs]
 
     def __enter__(self) -> "Pair":
@@ -93,7 +93,10 @@ class Pair:
 
 @pytest.mark.slow
 def test_connections_that_are_cut_in_mid_message_tear_no_exchange_apart():
-    """Each lasts for its handshake and some messages; both sides apply, or neither."""
+    """Each connection lasts for a handshake and a few messages.
+
+    Every exchange is applied by both workers or by neither.
+    """
     with Pair(timeout_s=0.5, cut_after=range(2500, 6000)) as pair:
         pair.wait_until(lambda: sum(link.cuts for link in pair.links) >= 10)
         pair.wait_for_exchanges(3)
@@ -122,7 +125,7 @@ def test_a_link_that_stops_is_named_and_training_goes_on_until_it_heals(caplog):
         pair.wait_for_exchanges(3)
         pair.wait_until(lambda: not any(g.unreachable for g in pair.gossips))
     first, second = map(set, pair.numbers())
-    assert len(first ^ second) <= 1  # one may have been under way
+    assert len(first ^ second) <= 1  # one exchange may have been in progress
     said = [record.getMessage() for record in caplog.records]
     for w in (0, 1):
         named = f"worker {1 - w} ({pair.links[w].address}) has not answered worker {w}"
@@ -132,7 +135,7 @@ def test_a_link_that_stops_is_named_and_training_goes_on_until_it_heals(caplog):
 
 
 def test_exchanges_go_on_if_a_link_stops_in_one_direction():
-    """Who cannot ask is still asked."""
+    """A worker that cannot send requests can still answer those of its peer."""
     with Pair(timeout_s=0.3) as pair:
         pair.wait_for_exchanges(3)
         pair.links[0].stop()
@@ -159,4 +162,4 @@ def test_a_worker_finishes_although_its_link_is_down():
         for link in pair.links:
             link.stop()
         pair.wait_until(lambda: all(g.unreachable for g in pair.gossips))
-    # On leaving, each waits for the other for a timeout, and no longer.
+    # On leaving the context, each worker waits at most one timeout for the other.

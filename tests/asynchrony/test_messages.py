@@ -1,4 +1,4 @@
-"""Messages: what is written is read, and everything else is refused."""
+"""Encoded messages decode to the original, and all other data is refused."""
 
 import jax
 import jax.numpy as jnp
@@ -30,7 +30,7 @@ numbers = st.integers(0, 2**64 - 1)
 
 
 def arrays(kind: Kind, reference: int, raw: bytes) -> tuple[np.ndarray, ...]:
-    """Arbitrary bits in the shapes that a kind carries; NaNs among them."""
+    """Return arrays of arbitrary bits, including NaNs, for a kind of message."""
     found, start = [], 0
     for like in LAYOUT.carried(kind, reference):
         size = like.size * np.dtype(like.dtype).itemsize
@@ -75,7 +75,7 @@ def test_noise_is_refused(data):
 
 @given(messages(), st.data())
 def test_what_is_altered_is_refused_or_is_another_valid_message(message, data):
-    """Nothing but Refused is ever raised, and what passes is what encode writes."""
+    """decode raises only Refused, and any data that it accepts re-encodes the same."""
     sent = bytearray(encode(message, LAYOUT))
     for _ in range(data.draw(st.integers(1, 3))):
         place = data.draw(st.integers(0, len(sent) - 1))
@@ -84,7 +84,7 @@ def test_what_is_altered_is_refused_or_is_another_valid_message(message, data):
         found = decode(bytes(sent), LAYOUT)
     except Refused:
         return
-    if found.kind is Kind.FACTS:  # these are read whatever the fingerprint is
+    if found.kind is Kind.FACTS:  # FACTS messages are accepted with any fingerprint
         sent[4:20] = LAYOUT.fingerprint
     assert encode(found, LAYOUT) == sent
 

@@ -1,4 +1,4 @@
-"""Pair gossip: the mean is kept, messages are not believed, a worker may die."""
+"""Pair gossip preserves the mean, validates messages and survives a dead worker."""
 
 import fcntl
 import io
@@ -46,19 +46,19 @@ def addresses(n: int) -> list[str]:
     return [f"127.0.0.1:{port}" for port in free_ports(n)]
 
 
-# --- what a pair computes ---
+# --- the arithmetic of an exchange ---
 
 
 @pytest.mark.parametrize("compressor", [None, minmax_uint8(), topk(0.2)])
 def test_a_pair_agrees_exactly_and_keeps_its_mean(compressor: Compressor | None):
-    """With a compressor, too, in the limit: differences to the reference are sent."""
+    """Compressed pairs agree in the limit: they send differences from a reference."""
     x = jax.random.normal(jax.random.key(0), (2, 40)) * 3 + 10
     exchange = PairArithmetic(x[0], compressor).replayed()
     x = [x[0], x[1]]
     mean = (x[0] + x[1]) / 2
     distances = []
     for number in range(60):
-        if number == 3:  # progress that a compressor has to catch up with
+        if number == 3:  # add progress that later compressed exchanges must transfer
             x[0], mean = x[0] + 1.0, mean + 0.5
         first, second = exchange(number, (0, 1), x)
         np.testing.assert_array_equal(first, -second)
@@ -105,9 +105,9 @@ def train_in_threads(
     timeout_s: float = 5.0,
     bound: int | None = None,
 ):
-    """Run n workers of one process until it is enough, as their gossips say.
+    """Run n workers in threads until ``is_enough(gossips)`` is true.
 
-    Returns their replicas, gossips and events.
+    Returns their replicas, their PairGossip objects and their events.
     """
     where = addresses(n)
     replicas = [Replica(initial(), staleness=bound) for _ in range(n)]
@@ -154,7 +154,7 @@ def parsed(log: io.StringIO) -> list[Event]:
 
 
 def assert_replayed(replicas, events, compressor: Compressor | None, steps: list[int]):
-    """The events alone lead to the same parameters, bit for bit."""
+    """Assert that replaying the events gives the same parameters, bit for bit."""
     again = {w: Replica(initial()) for w in events}
     trainers = [Trainer(w) for w in range(len(events))]
     replay(
@@ -185,13 +185,13 @@ def test_the_replay_ends_bit_for_bit_where_the_run_did(compressor):
     assert not any(g.refused for g in gossips)
     assert any(event.in_step for own in events.values() for event in own)
     assert_replayed(replicas, events, compressor, [x.steps for x in replicas])
-    # The same run on the virtual clock is as stale.
+    # Replaying the run on the virtual clock gives the same staleness.
     late = staleness(event for own in events.values() for event in own)
     assert virtual.recorded(events).staleness == late
 
 
 def test_staleness_is_bounded_where_it_is_asked_for():
-    """Workers take steps quickly beside an exchange; they wait, and say how long."""
+    """Steps are faster than exchanges, so workers wait and report the waiting time."""
 
     def is_enough(gossips):
         return min(g.exchanges for g in gossips) > 20
@@ -203,12 +203,12 @@ def test_staleness_is_bounded_where_it_is_asked_for():
 
 
 def test_a_lost_message_tears_no_exchange_apart(monkeypatch):
-    """Every fifth question, payload, commitment and answer vanishes."""
+    """Every fifth message of each kind is dropped."""
     kinds = (Kind.ASK, Kind.GRANT, Kind.OFFER, Kind.GIVE, Kind.COMMIT, Kind.DONE)
     sent, send = dict.fromkeys(kinds, 0), pairs._send
 
     def lossy(socket, frames):
-        kind = frames[-1][20]  # in the header
+        kind = frames[-1][20]  # byte 20 of the header is the kind
         if kind in sent:
             sent[kind] += 1
             if sent[kind] % 5 == 0:
@@ -216,7 +216,7 @@ def test_a_lost_message_tears_no_exchange_apart(monkeypatch):
         return send(socket, frames)
 
     monkeypatch.setattr(pairs, "_send", lossy)
-    for timeout_s in (0.3, 3.0, 30.0):  # a busy machine may answer after them
+    for timeout_s in (0.3, 3.0, 30.0):  # a busy machine may need a longer timeout
         sent.update(dict.fromkeys(kinds, 0))
         replicas, _, events = train_in_threads(
             2, None, lambda _: min(sent.values()) >= 10, timeout_s=timeout_s
@@ -230,10 +230,11 @@ def test_a_lost_message_tears_no_exchange_apart(monkeypatch):
 
 
 def test_who_rests_wakes_when_the_rest_is_over(listening, monkeypatch):
-    """Else two workers that asked each other at the same time do it again and again."""
+    """Otherwise two workers whose requests collide would keep colliding."""
     gossip, _, _ = listening
     waits, attend, rested = [], gossip._handle_messages, threading.Event()
-    now = time.monotonic()  # and stays: on a busy machine a rest may be over at once
+    # Freeze the clock, because on a busy machine a pause may be over at once.
+    now = time.monotonic()
 
     def watched(wait_s):
         waits.append(wait_s)
@@ -248,11 +249,11 @@ def test_who_rests_wakes_when_the_rest_is_over(listening, monkeypatch):
     np.testing.assert_allclose(waits[1:20], 0.005, rtol=1e-3)
 
 
-# --- strangers and noise ---
+# --- unauthenticated peers and invalid messages ---
 
 
 class Stranger:
-    """Speaks to a worker over sockets of its own, in the name of worker 1."""
+    """A client that poses as worker 1 and talks to a worker over its own sockets."""
 
     def __init__(self, address: str, secret: bytes, largest: int = 10**6):
         (own,) = addresses(1)
@@ -260,7 +261,7 @@ class Stranger:
         self.socket = self._server.connect(address)
 
     def say(self, data: bytes | list[bytes], wait_ms: int = 300_000) -> bytes | None:
-        """Send something; the answer, if there is one."""
+        """Send data, and return the reply or None."""
         if not self.socket.poll(wait_ms, zmq.POLLOUT):
             return None
         frames = data if isinstance(data, list) else [data]
@@ -280,7 +281,7 @@ class Stranger:
 
 @pytest.fixture
 def listening():
-    """A worker that has begun, alone, with a model of four numbers."""
+    """Yield a running worker that has no peer and a model of four numbers."""
     where = addresses(2)
     replica = Replica(jnp.array([1.0, 2.0, 3.0, 4.0]))
     gossip = PairGossip(
@@ -293,7 +294,8 @@ def listening():
     )
     with gossip:
         yield gossip, replica, where[0]
-        gossip._timeout_s, gossip._granted = 0.5, None  # nobody is there to wait for
+        # There is no peer, so do not wait long on exit.
+        gossip._timeout_s, gossip._granted = 0.5, None
 
 
 def question(gossip, kind: Kind, number: int, *arrays, **fields) -> bytes:
@@ -335,14 +337,15 @@ def test_what_is_given_is_applied_once_however_often_it_is_given(listening):
         replica.step(lambda x: (x + 100, None))  # progress since the snapshot is kept
         given = question(gossip, Kind.GIVE, 5, theirs)
         assert peer.say(given, wait_ms=100) is None
-        assert replica.params.tolist() == [101, 102, 103, 104]  # until it is committed
+        # The exchange is not applied until it is committed.
+        assert replica.params.tolist() == [101, 102, 103, 104]
         for _ in range(3):
             done = answer(gossip, peer.say(question(gossip, Kind.COMMIT, 5)))
             assert (done.kind, done.exchange) == (Kind.DONE, 5)
             assert peer.say(given, wait_ms=50) is None
         assert replica.params.tolist() == [102, 102, 102, 102]
         late = answer(gossip, peer.say(question(gossip, Kind.COMMIT, 4)))
-        assert late.kind is Kind.EXPIRED  # never granted, so never applied
+        assert late.kind is Kind.EXPIRED  # exchange 4 was never granted
     assert replica.params.tolist() == [102, 102, 102, 102]
     assert gossip.exchanges == 1
 
@@ -367,7 +370,7 @@ def test_a_worker_that_differs_is_told_where_and_does_not_begin(listening, caplo
 
 
 def test_one_that_comes_later_and_differs_is_left_alone(caplog):
-    """The first trains already; the other says what differs to it, too."""
+    """A worker that is already training logs the mismatch and keeps running."""
     first = PairGossip(
         Replica(jnp.zeros(4)),
         worker=0,
@@ -415,13 +418,14 @@ def test_noise_is_refused_and_the_worker_goes_on(listening):
     rng = np.random.default_rng(0)
     valid = question(gossip, Kind.ASK, 5)
     with Stranger(address, SECRET) as peer:
-        assert answer(gossip, peer.say(question(gossip, Kind.PING, 1)))  # it is in
+        # Check that the peer is connected.
+        assert answer(gossip, peer.say(question(gossip, Kind.PING, 1)))
         for size in (0, 1, 47, 48, 49, 64):
             assert peer.say(rng.bytes(size), wait_ms=50) is None
         assert peer.say([valid, valid], wait_ms=50) is None
         assert peer.say(valid[:22] + b"\x00\x00" + valid[24:], wait_ms=50) is None
         assert peer.say(question(gossip, Kind.DONE, 5), wait_ms=50) is None
-        # An answer means that all that came before it has been judged.
+        # Once this reply arrives, all earlier messages have been processed.
         assert answer(gossip, peer.say(valid)).kind is Kind.GRANT
         assert sum(gossip.refused.values()) == 9
         assert gossip.refused["not one frame"] == 1
@@ -435,7 +439,8 @@ def test_a_message_that_is_too_large_closes_its_connection_unread(listening):
     with Stranger(address, SECRET) as peer:
         assert answer(gossip, peer.say(question(gossip, Kind.PING, 1))).exchange == 1
         assert peer.say(bytes(gossip._layout.largest + 1000), wait_ms=300) is None
-    assert not gossip.refused  # it never reached the program
+    # The transport dropped the message before the worker saw it.
+    assert not gossip.refused
     with Stranger(address, SECRET) as peer:
         assert answer(gossip, peer.say(question(gossip, Kind.PING, 2))).exchange == 2
 
@@ -504,7 +509,7 @@ def test_survivors_go_on_and_a_restarted_worker_takes_over_from_a_peer(tmp_path:
         return path.read_text().splitlines() if path.exists() else []
 
     def counts(worker: int) -> tuple[int, int]:
-        """Steps and exchanges, as the last whole line says."""
+        """Return the counts of steps and exchanges from the last complete line."""
         found = [x.split() for x in lines(worker) if x.count(" ") == 2]
         found = [x for x in found if x[0].isdigit()]
         return (int(found[-1][0]), int(found[-1][1])) if found else (0, 0)

@@ -1,4 +1,4 @@
-"""A replica loses nothing of what two threads add to it, and keeps what it promises."""
+"""Test Replica, which a training loop and an exchange thread update concurrently."""
 
 import threading
 
@@ -11,7 +11,7 @@ from bagua_jax.asynchrony import Replica
 
 
 def test_nothing_is_lost_between_a_loop_and_a_thread():
-    """Whole numbers, so that sums are exact in any order."""
+    """The values are integers, so that sums are exact in any order."""
     replica = Replica({"x": jnp.zeros(3), "y": jnp.zeros((2, 2))})
     ones = jax.tree.map(jnp.ones_like, replica.params)
     started = threading.Event()
@@ -46,7 +46,7 @@ def test_a_correction_during_a_step_is_kept_beside_the_step():
 
 
 def test_an_undisturbed_step_is_taken_over_bit_for_bit():
-    """x + (new - x) would round: the new parameters themselves are kept."""
+    """The new parameters are stored as they are, because x + (new - x) would round."""
     replica = Replica(jnp.array([1e8]))
     replica.step(lambda x: (jnp.array([0.1]), None))
     assert replica.params.tolist() == jnp.array([0.1]).tolist()
@@ -68,7 +68,7 @@ def test_a_step_waits_where_a_correction_would_be_too_late():
     thread.start()
     assert waiting.wait(1200) and not done.wait(0.2)
     assert replica.steps == 2
-    assert replica.apply(jnp.ones(2)).steps == 2  # as late as it may be
+    assert replica.apply(jnp.ones(2)).steps == 2  # the largest allowed staleness
     thread.join(1200)
     assert done.is_set() and replica.params.tolist() == [4, 4]
     assert replica.waited_s >= 0.1

@@ -1,4 +1,4 @@
-"""Rounds over two real processes: what they promise, and their replay in this one."""
+"""Test Rounds with two real processes, and replay their runs in this process."""
 
 import re
 import threading
@@ -20,7 +20,7 @@ N = 2
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory) -> Path:
-    """Two processes that train with every algorithm; the folder they leave."""
+    """Train with every algorithm in two processes, and return their output folder."""
     folder = tmp_path_factory.mktemp("rounds")
     (port,) = free_ports(1)
     with Workers("rounds_worker") as workers:
@@ -102,16 +102,16 @@ def test_a_log_with_a_hole_is_refused(run):
         )
 
 
-# --- what goes wrong between two processes ---
+# --- faults between two processes ---
 
 
 @pytest.mark.parametrize(("harm", "who"), [("cut", (0, 1)), ("stopped", (0,))])
 @pytest.mark.slow
 def test_a_link_that_is_lost_ends_training_with_a_message(tmp_path, harm, who):
-    """Local steps wait for nobody, and yet do not go on for ever without the others.
+    """Local steps do not wait for other workers, but they stop if those are lost.
 
-    gloo tells one side or both that a connection is lost; who is not told finds that a
-    round takes too long.
+    gloo reports a lost connection to one side or to both. A worker that gets no report
+    notices that a round takes too long.
     """
     failed = r"(round \d+ of worker {0} failed: .*link was cut|"
     waited = r"worker {0} has waited \d+ s for round \d+ to end.*link is cut)"
@@ -120,7 +120,8 @@ def test_a_link_that_is_lost_ends_training_with_a_message(tmp_path, harm, who):
         started = [workers.start(w, N, port, tmp_path, harm) for w in range(N)]
         for w in who:
             said = ""
-            # Not to its end: jax.distributed waits there for who is stopped.
+            # Do not wait for the exit: there jax.distributed waits for the stopped
+            # process.
             while line := started[w].stdout.readline():
                 said += line
                 if re.search("Rounds: " + (failed + waited).format(w), said, re.DOTALL):
@@ -129,7 +130,7 @@ def test_a_link_that_is_lost_ends_training_with_a_message(tmp_path, harm, who):
                 raise AssertionError(said)
 
 
-# --- what goes wrong, with one worker in this process ---
+# --- faults with a single worker in this process ---
 
 
 def alone(**options) -> tuple[Replica, Rounds]:

@@ -1,4 +1,4 @@
-"""Stores: one program writes a blob, and a wait ends when the list changes."""
+"""Test the stores: reading, writing once, and waiting for a listing to change."""
 
 import errno
 import itertools
@@ -22,7 +22,7 @@ SECRET = bytes(range(32))
 
 @pytest.fixture(scope="module")
 def client():
-    """A client of S3. The environment leads it, and all others, to a local port."""
+    """Yield an S3 client. The environment points all S3 clients to a local port."""
     boto3 = pytest.importorskip("boto3")
     with pytest.MonkeyPatch.context() as patch:
         for name in [name for name in os.environ if name.startswith("AWS_")]:
@@ -74,7 +74,7 @@ def bucket(client, tmp_path_factory):
 
 @pytest.fixture(params=["folder", "hub", "s3"])
 def stores(request, tmp_path):
-    """Two programs' views of one store, as of the same host or of two."""
+    """Yield two clients of the same store, as two programs would have them."""
     if request.param == "folder":
         yield Folder(tmp_path), Folder(tmp_path)
         return
@@ -91,7 +91,7 @@ def stores(request, tmp_path):
 
 
 def test_a_blob_is_read_as_it_was_written(stores):
-    """An empty one, a small one, and one that a hub sends in parts."""
+    """Test an empty blob, a small blob, and a blob that a hub sends in parts."""
     one, other = stores
     blobs = {f"a/{k}": os.urandom(size) for k, size in enumerate((0, 5, 3_000_001))}
     for name, data in blobs.items():
@@ -107,7 +107,7 @@ def test_a_blob_is_read_as_it_was_written(stores):
 
 @pytest.mark.parametrize("size", [10, 1_000_000])
 def test_one_of_many_writes_a_blob_that_is_written_once(stores, size):
-    """And its question is answered alike when it is repeated."""
+    """If the winner repeats its write, it gets the same answer."""
     data = [bytes([k]) * size for k in range(6)]
     won = [None] * 6
 
@@ -127,11 +127,12 @@ def test_a_list_is_waited_for_until_it_changes(stores):
     one, other = stores
     one.put("a/0", b"")
     known = one.names("a")
-    assert one.names("a", known, 0.05) == ["0"]  # the time is up
+    assert one.names("a", known, 0.05) == ["0"]  # returns after the timeout
     later = threading.Timer(0.2, other.put, ("a/1", b""))
     later.start()
     assert one.names("a", known, 60.0) == ["0", "1"]
-    assert one.names("a", known, 60.0) == ["0", "1"]  # it differs at once
+    # Returns at once, because the listing already differs.
+    assert one.names("a", known, 60.0) == ["0", "1"]
     later.join()
 
 
@@ -162,7 +163,8 @@ def test_a_write_may_depend_on_other_blobs(stores, size):
         assert (found.names, found.is_written) == (["0"], False)
     threading.Timer(0.5, stores[1].put, ("a/3", b"")).start()
     found = news(one, "a", ["0"], 60.0, Write("2", data, needs="0", unless="1"))
-    assert (found.names, found.is_written) == ([*"023"], True)  # it waited for another
+    # The call waited for a blob from the other client.
+    assert (found.names, found.is_written) == ([*"023"], True)
 
 
 @pytest.mark.parametrize("stores", ["hub"], indirect=True)
@@ -180,13 +182,13 @@ def test_news_and_deletions_may_exceed_a_message(stores):
 @pytest.mark.parametrize("stores", ["hub"], indirect=True)
 @pytest.mark.slow
 def test_a_version_takes_at_most_three_round_trips(stores, monkeypatch):
-    """Write the move, wait for the other one, and write the record."""
+    """The round trips write the update, wait for the other one and write the record."""
     ask, asked, versions = stores[0]._ask, itertools.count(), 200
     monkeypatch.setattr(stores[0], "_ask", lambda *x: (next(asked), ask(*x))[1])
     options = {"first_quorum": 2, "lease_s": 300.0, "save_every": 20}
     both = [Learner(x, k, until=versions, **options) for k, x in enumerate(stores)]
     assert_equal_outer_models(*(learner.end() for learner in both))
-    assert next(asked) < 3 * versions + 100  # joining, saving and tidying
+    assert next(asked) < 3 * versions + 100  # 100 for joining, saving and cleaning up
 
 
 @pytest.mark.parametrize("name", ["../a", "/etc/a", "a/../../b", ".a", "", "a//b"])
@@ -258,7 +260,7 @@ def test_a_full_disk_may_have_room_later(stores, monkeypatch, size):
 
 
 def test_an_upload_survives_the_death_of_its_hub(tmp_path):
-    """The next hub knows nothing of the parts, and is sent all of them again."""
+    """The new hub does not know the uploaded parts, so the client sends all again."""
     pytest.importorskip("zmq")
     from bagua_jax.asynchrony import hub as hubs
 
@@ -295,7 +297,7 @@ def test_islands_train_in_every_store(stores):
 
 
 def test_islands_train_through_a_hub_with_the_four_basic_calls_only(tmp_path):
-    """As that of version 0.3.0."""
+    """The hub of version 0.3.0 has only these four calls."""
     pytest.importorskip("zmq")
     from bagua_jax.asynchrony.hub import Hub, Remote
 
@@ -303,7 +305,7 @@ def test_islands_train_through_a_hub_with_the_four_basic_calls_only(tmp_path):
     with Hub(tmp_path, address, SECRET) as hub:
         del hub._verbs[b"news"], hub._verbs[b"drop_all"]
         assert Learner(Remote(address, SECRET), until=9).end().last == 9
-    assert "round.0" not in Folder(tmp_path).names("0")  # it was tidied
+    assert "round.0" not in Folder(tmp_path).names("0")  # old records were deleted
 
 
 def test_an_unknown_url_is_not_taken_for_a_folder():

@@ -1,4 +1,4 @@
-"""What the tests' workers train: a small net on data of their own, one batch a step."""
+"""The model that test workers train: a small net, with different data per worker."""
 
 import jax
 import jax.numpy as jnp
@@ -44,7 +44,7 @@ def _step(params, state, worker, step):
 
 
 class Trainer:
-    """One worker's optimizer, which goes on from step to step."""
+    """One worker's training step, which keeps the optimizer state between calls."""
 
     def __init__(self, worker: int, start: int = 0):
         self.worker, self.steps, self.state = worker, start, OPTIMIZER.init(initial())

@@ -1,3 +1,3 @@
-"""Programs of released versions are run by tests, and are no tests themselves."""
+"""Do not collect the programs of released versions: other tests run them."""
 
 collect_ignore_glob = ["*/pages/*", "*/programs/*"]

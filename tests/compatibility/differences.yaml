@@ -1,5 +1,5 @@
-# What programs written for a released version find different, and why that is right.
-# A name as programs import it, an argument in brackets; * stands for anything.
+# The allowed differences from released versions, each with its reason.
+# A key is an import path, with an argument name in parentheses; * is a wildcard.
 
 "*Workers.spmd(in_specs)": >-
   The default still means P(). It also lets spmd refuse a stack of workers that is passed

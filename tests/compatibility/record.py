@@ -1,4 +1,4 @@
-"""Record what programs can name in a version of the package.
+"""Record the public names and the stored data of a version of the package.
 
 ``python tests/compatibility/record.py COMMIT`` writes a folder next to this file:
 ``names.json`` holds the public names of that version, ``objects.pickle`` holds objects
@@ -35,13 +35,13 @@ PACKAGE = "bagua_jax"
 PAGES = (
     "README.md",
     "docs/own_algorithm.md",
-    # The guide to new algorithms names these as models.
+    # The guide to custom algorithms names these files as examples to follow.
     "algorithms/bytegrad.py",
     "algorithms/decentralized.py",
     "algorithms/low_precision_decentralized.py",
     "algorithms/qadam.py",
 )
-"""Programs of a version, and pages that hold some."""
+"""The example programs of a version, and the pages that contain such programs."""
 
 SCRIPTS = re.compile(r"\.notebooks\.")
 """Modules that compute when they are imported: only their path is recorded."""
@@ -50,8 +50,8 @@ SCRIPTS = re.compile(r"\.notebooks\.")
 def surface() -> dict[str, dict[str, str | None]]:
     """Return the signature of every public name of every public module.
 
-    A name is public if it has no underscore in front. A class brings its members, as
-    ``Class.member``. The signature of what cannot be called is None.
+    A name is public if it has no leading underscore. Members of classes are listed as
+    ``Class.member``. The signature of an object that is not callable is None.
     """
     found = {}
     for name in module_names():
@@ -73,7 +73,7 @@ def module_names() -> Iterator[str]:
 
 
 def public_names(module: types.ModuleType) -> list[str]:
-    """Return what a module defines or exports, without what it only imports."""
+    """Return the names that a module defines or exports, without its plain imports."""
     names = {*getattr(module, "__all__", ())}
     if source := getattr(module, "__file__", None):
         tree = ast.parse(Path(source).read_text("utf-8"))
@@ -113,12 +113,12 @@ def describe(name: str, thing: Any) -> Iterator[tuple[str, str | None]]:
 
 
 def is_ours(thing: Any) -> bool:
-    """Tell whether a class or function was made in the package."""
+    """Return whether a class or function is defined in the package."""
     return str(getattr(thing, "__module__", "")).split(".")[0] == PACKAGE
 
 
 def fields(thing: Any) -> tuple[dataclasses.Field, ...]:
-    """Return the fields of a dataclass, and none of anything else."""
+    """Return the fields of a dataclass, or () for any other object."""
     return dataclasses.fields(thing) if dataclasses.is_dataclass(thing) else ()
 
 
@@ -126,7 +126,7 @@ def signature(thing: Any) -> str | None:
     """Return the arguments of a callable with their defaults, without types."""
     try:
         found = inspect.signature(thing)
-    except (TypeError, ValueError):  # one that is written in C
+    except (TypeError, ValueError):  # a callable written in C has no signature
         return None
     factories = {
         f.name: f.default_factory()
@@ -143,7 +143,7 @@ def signature(thing: Any) -> str | None:
 
 
 class Text(str):
-    """A text that is written without quotes."""
+    """A string whose repr has no quotes."""
 
     __repr__ = str.__str__
 
@@ -180,7 +180,10 @@ def text(value: Any) -> str:
 
 
 def is_default(parameter: inspect.Parameter, value: Any) -> bool:
-    """Tell whether a field was left as it is; new fields are, in old defaults."""
+    """Return whether a field has its default value.
+
+    Such fields are omitted, so that adding a field does not change a recorded default.
+    """
     default = parameter.default
     return default is value or repr(default) == "<factory>" and not value
 
@@ -215,7 +218,7 @@ def runnable() -> list[str]:
 
 
 def names() -> dict[str, Any]:
-    """Return what programs can name in the package that is imported."""
+    """Return the version, public names, runnable modules and flags of the package."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         return {

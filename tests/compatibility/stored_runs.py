@@ -1,6 +1,6 @@
-"""Run folders that a version wrote, finished and killed, for ``test_stored_runs.py``.
+"""Record finished and killed runs of a version, for ``test_stored_runs.py``.
 
-``record`` makes them with the version that is imported, through its command line.
+``record`` creates the run folders through the command line of the imported version.
 """
 
 import json
@@ -28,7 +28,7 @@ CONFIG = {
     "keep_checkpoints": 1,
     "output": "runs",
     "optimizer": {"name": "sgd", "learning_rate": 0.02, "momentum": 0.5},
-    # In the names of 2ad59cb: two of these arguments have been renamed since.
+    # This uses the argument names of 2ad59cb; two of them have newer names.
     "algorithms": [
         {"name": "slowmo", "local_steps": 2, "learning_rate": 0.02}
         | {"slow_momentum": 0.3},
@@ -36,7 +36,7 @@ CONFIG = {
         {"name": "async_model_average", "period": 1, "label": "mean"},
     ],
 }
-"""Of all runs. ``bytegrad`` is killed on its way."""
+"""The config of all runs. The ``bytegrad`` run is killed before it finishes."""
 
 SHORT = ("--steps", "24", "--eval-every", "8", "--checkpoint-every", "4")
 """Flags of asynchronous runs."""
@@ -45,10 +45,10 @@ PAIRS = ("--exchange", "pairs")
 
 
 def record(folder: Path) -> None:
-    """Store run folders of this version, and how the killed runs should end.
+    """Store run folders of this version, and the expected results of killed runs.
 
     Args:
-        folder: of the version; the archive has less than 100 kB.
+        folder: the folder of the version, which gets an archive of under 100 kB.
     """
     with tempfile.TemporaryDirectory() as place:
         top = Path(place)
@@ -83,7 +83,7 @@ def record(folder: Path) -> None:
 
 
 def _run(top: Path, *words: str, until: str = "") -> None:
-    """Give a command; kill it and its workers once they have written some files."""
+    """Run a command. Kill it and its workers once files match the pattern ``until``."""
     command = [sys.executable, "-m", "bagua_jax.experiments", *words]
     with open(top / "log.txt", "a") as log:
         process = subprocess.Popen(

@@ -1,4 +1,4 @@
-"""What programs could name in a released version, they can name in this one.
+"""Every public name of a released version still works in this version.
 
 The folders next to this file hold the names of each released version; ``record.py``
 wrote them. ``differences.yaml`` lists the allowed differences, each with its reason.
@@ -35,8 +35,8 @@ class Argument(NamedTuple):
 
     Attributes:
         kind: ``/`` by position only, ``,`` by position or name, ``=`` by name only,
-            ``*`` and ``**`` any number of them.
-        default: its text; None if there is none.
+            ``*`` and ``**`` variadic.
+        default: the default value as text, or None if there is no default.
     """
 
     kind: str
@@ -63,11 +63,11 @@ def arguments(signature: str) -> dict[str, Argument]:
 
 
 def misfits(then: str, today: str, former: dict[str, str]) -> dict[str, str]:
-    """Say which arguments of a call that worked then do not work today, and why.
+    """Return the arguments whose change breaks an old call, each with the reason.
 
     Args:
-        then, today: signatures.
-        former: old names of arguments that the function takes, and their names today.
+        then, today: the recorded signature and the current one.
+        former: maps old argument names that are still accepted to the current names.
     """
     old, new = arguments(then), arguments(today)
     places = [name for name, each in new.items() if each.kind in "/,"]
@@ -96,7 +96,7 @@ def misfits(then: str, today: str, former: dict[str, str]) -> dict[str, str]:
 
 
 def faults(modules: dict[str, dict[str, str | None]]) -> dict[str, str]:
-    """Return the recorded names that programs cannot use as they did, and why."""
+    """Return the recorded names that no longer work as before, each with the reason."""
     found = {}
     for module, names in modules.items():
         short = module.removeprefix("bagua_jax.")
@@ -114,7 +114,7 @@ def faults(modules: dict[str, dict[str, str | None]]) -> dict[str, str]:
 
 
 def faults_of(path: str, then: str | None, module: Any, name: str) -> dict[str, str]:
-    """Compare one recorded name with what a module has by it."""
+    """Compare a recorded name with the module's current attribute of that name."""
     thing = module
     for part in name.split("."):
         fields = {field.name for field in record.fields(thing)}
@@ -128,7 +128,7 @@ def faults_of(path: str, then: str | None, module: Any, name: str) -> dict[str, 
         return {path: "cannot be called"}
     function = thing.__init__ if inspect.isclass(thing) else thing
     former = {}
-    if hasattr(function, "__wrapped__"):  # by renamed.takes_old_names
+    if hasattr(function, "__wrapped__"):  # wrapped by renamed.takes_old_names
         former = renamed.ARGUMENTS.get(thing.__name__, {})
     found = misfits(then, today, former)
     return {f"{path}({argument})": fault for argument, fault in found.items()}
@@ -157,7 +157,7 @@ def test_names_and_arguments(version):
 
 
 def test_every_listed_difference_exists():
-    """A line of ``differences.yaml`` that is not needed hides the next difference."""
+    """An unneeded entry in ``differences.yaml`` would hide a future difference."""
     found = [name for version in VERSIONS for name in differences(version)]
     assert [line for line in DIFFERENCES if not fnmatch.filter(found, line)] == []
 
@@ -173,9 +173,10 @@ def test_flags():
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("version", VERSIONS)
 def test_modules_that_python_runs(version, monkeypatch):
-    """As ``python -m`` looks for them, and Jupyter for the scripts of notebooks."""
-    monkeypatch.setattr(sys, "warnoptions", ["ignore"])  # as of python -W ignore
-    # To import the folder of this name hides the function.
+    """Find modules as ``python -m`` does, and notebook scripts as Jupyter does."""
+    monkeypatch.setattr(sys, "warnoptions", ["ignore"])  # like python -W ignore
+    # Importing the subpackage `notebooks` hides the function of that name, so have
+    # monkeypatch restore the function.
     monkeypatch.setattr(studies, "notebooks", studies.notebooks)
     scripts = filter(record.SCRIPTS.search, RECORDED[version]["modules"])
     for name in [*RECORDED[version]["runnable"], *scripts]:

@@ -1,4 +1,4 @@
-"""Old names work however Python comes to them, and warn with the name of today."""
+"""Old names work with every kind of import, and warn with the current name."""
 
 import importlib
 import pickle
@@ -39,7 +39,7 @@ assert bagua_jax.parts is parts
 
 
 def python(*words: str) -> tuple[str, str]:
-    """Run Python in a process of its own; return what it prints, and its warnings."""
+    """Run Python in a new process, and return its stdout and stderr."""
     ran = subprocess.run([sys.executable, *words], capture_output=True, text=True)
     assert ran.returncode == 0, ran.stderr
     return ran.stdout, ran.stderr
@@ -108,7 +108,7 @@ def test_entries_of_the_registry_have_the_fields_that_were_filled():
     with pytest.warns(renamed.OldName, match="Entry.examples is called .*SURVEY"):
         assert REGISTRY["bytegrad"].examples[1].options == {"error_feedback": "both"}
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # compressors that are only risky, too
+        warnings.simplefilter("ignore")  # also ignores warnings about risky compressors
         assert REGISTRY["diloco"].invariant == "replicas equal after each exchange"
         for name, entry in REGISTRY.items():
             module, _, function = entry.oracle.partition(".")

@@ -1,6 +1,7 @@
-"""Programs written for released versions run with this one.
+"""Programs written for released versions run with this version.
 
-``pages/`` holds what a version showed to its users, ``programs/`` other calls.
+``pages/`` holds the examples that a version published, and ``programs/`` holds other
+uses of its API.
 """
 
 import importlib.util
@@ -26,7 +27,7 @@ pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 @pytest.fixture(autouse=True)
 def own_registry():
-    """Remove the algorithms that these programs enter."""
+    """Remove the algorithms that these programs register."""
     known = set(algorithms.REGISTRY)
     yield
     for name in set(algorithms.REGISTRY) - known:
@@ -52,7 +53,7 @@ def test_programs(path):
 @pytest.mark.parametrize("page", PAGES, ids=named)
 @pytest.mark.slow
 def test_programs_of_pages(page, monkeypatch, tmp_path):
-    """Each block runs alone; one that begins with the name of its file is a module."""
+    """Run each code block. Blocks that start with a file name are saved as modules."""
     monkeypatch.syspath_prepend(tmp_path)
     text = page.read_text("utf-8")
     programs = re.findall(r"^```python\n(.*?)^```", text, re.M | re.S)
@@ -67,10 +68,10 @@ def test_programs_of_pages(page, monkeypatch, tmp_path):
 @pytest.mark.parametrize("path", MODELS, ids=named)
 @pytest.mark.slow
 def test_algorithms_written_like_those_of_a_released_version(path):
-    """They are a user's own, and do what this version's algorithm of that name does."""
+    """Loaded as user code, each matches the current algorithm of the same name."""
     spec = importlib.util.spec_from_file_location(f"own_{named(path)}", path)
     own = importlib.util.module_from_spec(spec)
-    sys.modules[spec.name] = own  # dataclasses and tuples look there
+    sys.modules[spec.name] = own  # dataclasses and NamedTuple look the module up
     spec.loader.exec_module(own)
     found, expected = (
         trained(getattr(module, path.stem)) for module in (own, algorithms)
@@ -79,7 +80,7 @@ def test_algorithms_written_like_those_of_a_released_version(path):
 
 
 def trained(factory) -> np.ndarray:
-    """Parameters of four workers after five steps towards targets of their own."""
+    """Return the parameters of four workers after five steps towards their targets."""
     is_optimizer = factory.__name__ == "qadam"
     options = {"learning_rate": 0.1, "warmup_steps": 2} if is_optimizer else {}
     tx = factory(axis_name="workers", **options)

@@ -1,4 +1,4 @@
-"""Run folders of released versions open in every command of this one.
+"""Every command of this version can open the run folders of released versions.
 
 ``stored_runs.py`` made the folders with each version: finished and killed runs, of one
 process, of several, and of asynchronous workers.
@@ -34,7 +34,7 @@ pytestmark = [
 
 
 class Runs:
-    """The stored runs of a version, and commands on them."""
+    """The stored runs of a version, with helpers to run commands on them."""
 
     def __init__(self, version: str, top: Path, capsys):
         self.version, self.top, self._capsys = version, top, capsys
@@ -42,7 +42,7 @@ class Runs:
         self.ends = json.loads((self.folder / "ends.json").read_text())
 
     def give(self, *words: str) -> str:
-        """Give a command; return what it says."""
+        """Run a command, and return its output."""
         self._capsys.readouterr()
         status = cli.main([*words])
         said = " ".join(" ".join(self._capsys.readouterr()).split())
@@ -50,7 +50,7 @@ class Runs:
         return said
 
     def run(self, *flags: str, command: str = "run") -> str:
-        """Give a command on the config that the runs are of."""
+        """Run a command on the config of the stored runs."""
         config = str(self.top / "config.yaml")
         return self.give(command, config, "--output", str(self.folder), *flags)
 
@@ -61,7 +61,7 @@ class Runs:
 
 @pytest.fixture(params=VERSIONS)
 def runs(request, tmp_path, capsys, devices, monkeypatch) -> Runs:
-    del devices  # started: a command in this process does not choose their number
+    del devices  # JAX has already started, so commands cannot change the device count
     monkeypatch.setenv("PYTHONPATH", str(HERE.parents[1]))
     return Runs(request.param, tmp_path, capsys)
 
@@ -80,7 +80,7 @@ def test_finished_runs_are_read_and_not_changed(runs):
     before = texts(runs.folder)
     found = {run.label: run for run in experiments.load(runs.folder)}
     assert {*found} == {"slowmo", "async-mean"}
-    # Arguments have the names of this version, whatever the file calls them.
+    # Arguments are read under their current names, even if the file has old names.
     assert found["slowmo"].settings["algorithm.outer_momentum"] == 0.3
     assert found["async-mean"].settings["async.pace"] == [0.05, 0.05]
     for run in found.values():
@@ -112,7 +112,7 @@ def test_a_killed_run_ends_as_if_nothing_had_happened(runs):
     records = integrity.peek(folder / "metrics.jsonl")
     assert [record["step"] for record in records] == [*range(401)]
     assert [record["train/loss"] for record in records[1:41]] == before
-    # All files now have the checksums and the number of this version.
+    # All files now have checksums and the current format number.
     assert {record["format"] for record in records} == {formats.FORMAT}
     stored = folders.read_run(folder)
     assert stored and stored.number == formats.FORMAT
@@ -145,7 +145,7 @@ def test_another_run_begins_with_the_state_of_a_stored_one(runs):
 @pytest.mark.sampled(3)
 @pytest.mark.slow
 def test_a_new_argument_does_not_change_which_run_a_folder_holds(runs, monkeypatch):
-    """Every algorithm gets one, as a later version may give it."""
+    """Add an argument to each algorithm, as a later version might."""
 
     def with_another(factory):
         @functools.wraps(factory)
@@ -171,7 +171,7 @@ def test_a_new_argument_does_not_change_which_run_a_folder_holds(runs, monkeypat
 
 
 def test_a_changed_default_does_not_train_a_run_again(tmp_path):
-    """The folder's run is found by its config, and goes on with its own method."""
+    """The stored run is found by its config, and continues with the old default."""
     text = """\
 experiment: lab
 task: quadratic
@@ -197,7 +197,8 @@ algorithms:
 def test_results_of_earlier_commands_are_kept(runs):
     results = runs.folder / "stored" / "results.json"
     (old,) = integrity.glance(results)["results"]
-    runs.run("--algorithms", "mean", "--steps", "20")  # conditions that do not compare
+    # The number of steps differs, so this run cannot be compared with the stored one.
+    runs.run("--algorithms", "mean", "--steps", "20")
     found = integrity.glance(results)
     assert [each["label"] for each in found["results"]] == ["mean"]
     (kept,) = found["not_compared"]
@@ -232,7 +233,7 @@ def test_overwrite_moves_the_folder_aside(runs):
 @pytest.mark.sampled(4)
 @pytest.mark.slow
 def test_a_newer_format_is_refused(runs, name):
-    """With the version that wrote it, and without a change of what it wrote."""
+    """The error names the version that wrote the file, and the files stay unchanged."""
     if runs.version != VERSIONS[-1]:
         pytest.skip("the folder is of this version by then")
     runs.run("--algorithms", "bytegrad", "--checkpoint-every", "100")

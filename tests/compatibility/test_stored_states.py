@@ -1,4 +1,4 @@
-"""States that released versions stored open in this one, and training goes on."""
+"""This version can load the states that released versions stored, and keep training."""
 
 import functools
 import pickle
@@ -73,7 +73,7 @@ def test_training_continues_as_it_did(name):
 
 
 def ways(state, folder):
-    """Yield what each way of saving gives back."""
+    """Yield the state as it is, and as restored by flax and by orbax."""
     yield state
     yield serialization.msgpack_restore(serialization.to_bytes(state))
     with ocp.StandardCheckpointer() as checkpointer:
@@ -83,7 +83,7 @@ def ways(state, folder):
 
 
 def test_a_new_state_can_open_several_stored_ones():
-    """A loop donates the first one, with the key that came from the new state."""
+    """Donating an upgraded state must not delete the key taken from the template."""
     run, like = STORED["2ad59cb"]["one_bit_adam"], loop_of("one_bit_adam").init()
     for x in jax.tree.leaves(saving.upgrade(run.state, like)):
         x.delete()

@@ -1,3 +1,3 @@
-"""The program that these tests launch trains when it is imported."""
+"""Do not collect program.py, because importing it starts training."""
 
 collect_ignore = ["program.py"]

@@ -1,7 +1,8 @@
-"""An elastic program that tests steer with files: python program.py ALGORITHM [STEPS].
+"""An elastic program controlled through files: python program.py ALGORITHM [STEPS].
 
-It trains until there is a file ``stop``. ``cut.PID``, ``hang.PID`` and ``fail.PID`` do
-that to a process; ``hold`` keeps all from beginning; ``save`` asks for a checkpoint.
+It trains until a file ``stop`` exists. The files ``cut.PID``, ``hang.PID`` and
+``fail.PID`` make that process close its connections, hang or raise an error. ``hold``
+keeps all processes from starting, and ``save`` requests a checkpoint.
 """
 
 import json
@@ -20,7 +21,7 @@ from bagua_jax import Workers, algorithms, elastic, processes, saving
 from bagua_jax.elastic import worker
 
 name, steps = sys.argv[1], int(*sys.argv[2:] or [10**9])
-BATCH = 24  # of all workers together
+BATCH = 24  # the global batch size
 AXIS = {"axis_name": "workers"}
 
 
@@ -45,7 +46,8 @@ def train(world):
         params |= {"b": jnp.zeros(100), "c": jnp.zeros(100)}
         if name == "mixed":
             params = bagua_jax.worker_local(params, "workers")
-        # Larger than a chunk that hosts send; it tells whose rows a mean is of.
+        # The mark shows which workers' rows went into a mean. In the "marked" case it
+        # is larger than one chunk of a transfer between hosts.
         mark = jnp.full(300_000 if name == "marked" else 1, 10.0)
         return params, tx.init(params), mark ** jax.lax.axis_index("workers"), key
 
@@ -90,7 +92,8 @@ def train(world):
         if len(sys.argv) > 2:
             continue
         time.sleep(0.03)
-        if world._supervisor.whole > (number, first):  # this world's progress is safe
+        # A complete copy of the state includes progress made in this world.
+        if world._supervisor.whole > (number, first):
             facts = {"first": first, "lost": world.lost}
             facts["marks"] = np.unique(workers.rows(state[2])).tolist()
             Path(f"part.{os.getpid()}").write_text(json.dumps(facts))

@@ -1,4 +1,4 @@
-"""Programs that one process has compiled serve the others, unless that is unsafe."""
+"""Processes reuse each other's compiled programs, unless that is unsafe."""
 
 import functools
 import time
@@ -18,7 +18,7 @@ from bagua_jax.elastic.memory import Mark
 
 @pytest.fixture
 def compilations(tmp_path, monkeypatch, devices):
-    """Share programs in this process; the list grows when XLA really compiles."""
+    """Enable program sharing; return a list that grows with each real compilation."""
     calls, original = [], compiler.backend_compile_and_load
 
     @functools.wraps(original)
@@ -47,7 +47,8 @@ def test_a_program_serves_other_devices_but_not_other_constants(compilations):
         own = jax.devices()[2 * k : 2 * k + 2][:: -1 if k else 1]
         out = call(lambda x, c=c: c * lax.psum(x, "workers") + x, own)
         np.testing.assert_array_equal(out, [3 * c + 1, 3 * c + 2])
-        assert len(compilations) <= count  # later versions pass constants as arguments
+        # Later JAX versions pass constants as arguments, and compile less often.
+        assert len(compilations) <= count
 
 
 def test_a_program_has_one_identity_in_a_world_and_another_in_the_next(compilations):

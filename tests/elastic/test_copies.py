@@ -1,4 +1,4 @@
-"""Copies of a state in the host's memory: whole or not there, and read as they were."""
+"""State copies in host memory count only when complete, and are restored exactly."""
 
 import os
 import re
@@ -23,7 +23,7 @@ KEY = jax.random.key(0)
 
 
 def loop_of(workers):
-    """Some leaves of each kind: shared, of each worker, a key, bfloat16, scalars."""
+    """Return a loop with replicated, per-worker, key, bfloat16 and scalar leaves."""
     axis = workers.axis_name
     exchange = compressed_mean(topk(0.1), axis_name=axis, plan="scatter_reduce")
     tx = optax.chain(exchange, optax.sgd(0.1, 0.9, accumulator_dtype=jnp.bfloat16))
@@ -90,15 +90,16 @@ def test_a_copy_counts_once_all_have_written_it(tmp_path):
     touch(tmp_path, 1, 20, (0, 2))
     (tmp_path / "1.writing").write_bytes(b"half")
     assert newest(tmp_path) == (1, 10)
-    touch(tmp_path, 2, 5, (0, 1), count=2)  # later, though of a smaller step
+    # A later world wins despite its smaller step.
+    touch(tmp_path, 2, 5, (0, 1), count=2)
     assert newest(tmp_path) == (2, 5)
 
 
 def test_a_process_keeps_the_newest_copy_of_all_and_what_is_later(tmp_path):
     workers = Workers.simulate(2)
     ours = Copies(tmp_path, 2, workers)
-    ours._count, ours._peers = 2, {0, 1}  # the other one writes nothing
-    touch(tmp_path, 1, 70, range(4), count=4)  # of a larger world
+    ours._count, ours._peers = 2, {0, 1}  # the other process writes nothing
+    touch(tmp_path, 1, 70, range(4), count=4)  # a copy from an earlier, larger world
     for step in range(3):
         ours.write(step, {"x": jnp.full((2, 5), step)})
     assert newest(tmp_path) == (1, 70)

@@ -27,7 +27,7 @@ TIMEOUT = 900
 
 
 class Launch:
-    """A launcher in a folder, and what it has recorded."""
+    """A launcher process in a folder, with access to its output and events."""
 
     def __init__(self, folder: Path, flags: str, words, inside=()):
         self.folder, self.copies = folder, folder / "copies"
@@ -63,7 +63,7 @@ class Launch:
         return self.wait(lambda: self.events("world")[after:])[-1]
 
     def training(self, count: int, after: int = 0) -> dict:
-        """Wait for a later world of so many that has made progress."""
+        """Wait for a later world that has ``count`` members and has made progress."""
 
         def found():
             world = self.formed(after)
@@ -77,9 +77,10 @@ class Launch:
         (self.folder / name).touch()
 
     def end(self, status: int = 0) -> None:
-        """Wait for the launcher, which must leave no process and no copy."""
+        """Wait for the launcher to exit; no process or state copy may be left."""
         assert self.process.wait(TIMEOUT) == status, self.text
-        for log in self.folder.glob("runs/*/processes/*.log"):  # a client of JAX leaked
+        # The message below would mean that a JAX client has leaked.
+        for log in self.folder.glob("runs/*/processes/*.log"):
             assert "cannot be freed" not in log.read_text(), self.text
         started = {event["pid"] for event in self.events("started")}
         started -= {event["pid"] for event in self.events("ended")}
@@ -123,7 +124,7 @@ def kill(pid: int, number: int = signal.SIGKILL) -> None:
 
 
 def require_as_alone(result: dict, folder: Path) -> None:
-    """An exact mean does not depend on who trains, up to rounding."""
+    """Compare with a single-process run: all-reduce gives the same up to rounding."""
     subprocess.run([*PROGRAM, "exact", str(result["step"])], cwd=folder, check=True)
     with np.load(folder / "result.npz") as alone:
         for name in alone:
@@ -133,11 +134,11 @@ def require_as_alone(result: dict, folder: Path) -> None:
 def test_a_spare_takes_over_and_the_result_is_the_same_bit_for_bit(launch):
     run = launch(f"--elastic 2:2 --spares 1 {PATIENT}", *PROGRAM, "mixed")
     world = run.training(2)
-    kill(pids(world)[0], signal.SIGTERM)  # which jax.distributed would trap
+    kill(pids(world)[0], signal.SIGTERM)  # jax.distributed would normally trap SIGTERM
     later = run.training(2, world["world"])
     assert later["first"] > 0
     result = run.result()
-    # Whichever of the three was ready last has been the spare.
+    # The spare is whichever of the three processes was ready last.
     (spare,) = {0, 1, 2} - {member["worker"] for member in world["members"]}
     assert "was killed by SIGTERM" in run.text and f"; new: worker {spare}" in run.text
     words = *PROGRAM, "mixed", str(result["step"])
@@ -203,7 +204,7 @@ def test_training_goes_on_after_every_kind_of_failure(launch, tmp_path):
 
 
 def resources(pid: int) -> np.ndarray:
-    """Threads, descriptors and megabytes; the least of a few samples."""
+    """Return a process's threads, descriptors and MB: the minimum of 3 samples."""
     samples, top = [], Path(f"/proc/{pid}")
     for _ in range(3):
         pages = int((top / "statm").read_text().split()[1])
@@ -224,7 +225,8 @@ def test_ten_broken_connections_cost_nobody_and_leak_nothing(launch):
         assert pids(world) == pids(first) and "a connection broke" in world["why"]
         used.append([resources(pid) for pid in (run.process.pid, *pids(world))])
     growth = np.min(used[-2:], 0) - np.max(used[:2], 0)
-    # gRPC's pool of threads varies; an old backend would keep 30 for each world.
+    # The size of gRPC's thread pool varies. A leaked backend would add 30 threads per
+    # world.
     assert (growth < (16, 4, 80)).all(), used
     assert len(os.listdir(run.copies)) == 1
     assert len([*run.copies.glob("*/*-of-*")]) <= 10
@@ -255,7 +257,7 @@ def test_a_checkpoint_outlives_the_launcher_and_a_bug_ends_all(launch):
 
 @pytest.fixture
 def two_hosts(monkeypatch):
-    """Two network namespaces with a cable; for each, the words that enter it."""
+    """Create two linked network namespaces; yield the command prefix to enter each."""
     pytest.importorskip("zmq")
     monkeypatch.setenv("BAGUA_JAX_SECRET", secrets.token_hex(32))
     with contextlib.ExitStack() as stack:
@@ -342,7 +344,7 @@ CONFIG = {
 
 @pytest.mark.slow
 def test_a_config_has_the_same_metrics_whoever_dies(launch, tmp_path, monkeypatch):
-    """The first process dies in the second run, before that has a checkpoint."""
+    """The first process dies in the second run, before that run has a checkpoint."""
     (tmp_path / "tracker.py").write_text(TRACKER)
     (tmp_path / "my.yaml").write_text(yaml.safe_dump(CONFIG))
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
@@ -370,7 +372,7 @@ def test_a_config_has_the_same_metrics_whoever_dies(launch, tmp_path, monkeypatc
     assert len(second["members"]) == 2
 
 
-# --- alone ---
+# --- without a launcher ---
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Launchers of several hosts: every event and order arrives once, and in order."""
+"""Between launchers on several hosts, every message arrives once and in order."""
 
 import contextlib
 import time

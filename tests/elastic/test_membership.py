@@ -1,4 +1,4 @@
-"""Who trains together, under random deaths, hangs and delays: no process is started."""
+"""Test membership decisions with fake workers that randomly die, hang and lag."""
 
 import random
 import signal
@@ -27,19 +27,19 @@ TICK = 0.1
 
 @dataclass
 class Fake:
-    """A worker: takes steps with others, and may die, hang or fail at any moment."""
+    """A fake worker that takes steps, and may die, hang or fail at any time."""
 
     starts_after: float
     phase: str = "starting"  # then ready, compiling, step, waiting, done, stuck
     world: World | None = None
     step: int = 0
-    until: float = 0.0  # when what it does now is done
+    until: float = 0.0  # the time at which the current phase ends
     pace: Pace = field(default_factory=lambda: Pace(0, 1))
     silent: bool = False
 
 
 class Fleet:
-    """Processes of one host, their copies, and a clock."""
+    """A simulation of worker processes, their state copies and a clock."""
 
     def __init__(self, seed: int, stubborn: float = 0, **options):
         self.random = random.Random(seed)
@@ -93,7 +93,8 @@ class Fleet:
             self.worlds[order.number] = order
             assert order.origin == self.newest()
             for name in order.members:
-                if name not in self.fakes:  # it has died, and this is not noticed yet
+                # It has died, but membership has not noticed yet.
+                if name not in self.fakes:
                     continue
                 fake = self.fakes[name]
                 assert fake.phase == "ready"
@@ -141,7 +142,7 @@ class Fleet:
                 self.obey(order)
 
     def advance(self, name: int, fake: Fake) -> None:
-        """Take a step if all others of the world are at it, too; else fail or wait."""
+        """Take a step if all other members have reached it; otherwise fail or wait."""
         assert fake.world
         if fake.phase == "compiling":
             fake.phase = "step"
@@ -316,7 +317,7 @@ happens = st.tuples(st.floats(0, 40), st.sampled_from(KINDS))
 )
 @pytest.mark.slow
 def test_whatever_happens_all_steps_are_taken(seed, most, spares, happening):
-    """There are enough restarts: then nothing but a fault of the program ends a run."""
+    """With enough restarts, only an error in the program can end a run early."""
     here, hosts = 1 + seed % most, []
     fleet = Fleet(seed, 0.1, least=1, most=most, spares=spares, restarts=60, here=here)
     for k, (moment, what) in enumerate(sorted(happening)):

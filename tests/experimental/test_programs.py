@@ -1,4 +1,7 @@
-"""A step in several programs: the same numbers, the same wire, exchanges apart."""
+"""A step split into several programs gives the same results and the same traffic.
+
+Its exchanges run in separate programs.
+"""
 
 import functools
 import re
@@ -16,7 +19,7 @@ from bagua_jax.algorithms import REGISTRY
 from bagua_jax.experimental.programs import split
 
 N, STEPS = 4, 5
-CASES = {  # algorithm, options, whether XLA contracts alike on both sides
+CASES = {  # algorithm, options, whether split and whole steps are bitwise equal
     "gradient_allreduce": ("gradient_allreduce", {}, True),
     "f16": ("compressed_mean", {"compressor": compressors.cast("float16")}, True),
     "bytegrad": ("bytegrad", {"bucket_bytes": 256, "error_feedback": "both"}, True),
@@ -71,7 +74,7 @@ def raw(x):
 
 
 def require_same(name, a, b):
-    """Compare bit for bit, unless XLA rounds a case's moments in another way."""
+    """Compare bit for bit, or with a tolerance if XLA rounds this case differently."""
     assert a.sharding == b.sharding and a.dtype == b.dtype
     if CASES[name][2]:
         np.testing.assert_array_equal(raw(a), raw(b))
@@ -79,7 +82,8 @@ def require_same(name, a, b):
         np.testing.assert_allclose(raw(a), raw(b), rtol=1e-5, atol=1e-6)
 
 
-IN_ROUNDS = [(name, 10) for name in ("f16", "bytegrad", "qadam")]  # of all-to-alls
+# These cases split their all-to-alls into rounds of 10-byte messages.
+IN_ROUNDS = [(name, 10) for name in ("f16", "bytegrad", "qadam")]
 
 
 @pytest.mark.parametrize(
@@ -104,7 +108,7 @@ def test_same_numbers_and_bytes_as_one_program(name, message_bytes, donated):
     )
     expected, got, sent = state, jax.tree.map(jnp.copy, state), []
     for t in range(STEPS):
-        if t >= STEPS - 2:  # a whole period
+        if t >= STEPS - 2:  # the last two steps cover a whole period
             sent.append(many.count(got, batch(t)).bytes_per_worker)
         expected, expected_loss = one(expected, batch(t))
         got, loss = many(got, batch(t))
@@ -157,7 +161,9 @@ def test_turns_of_a_loop_share_programs():
         found = many.programs(state, np.stack([batch(0)] * turns, 1))
         programs[turns] = len(found), len({id(program.run) for program in found})
     assert programs[8][0] > 1.9 * programs[4][0]
-    assert programs[8][1] <= programs[4][1] + 2  # of rows and losses, 4 or 8 of them
+    # Only the programs that slice the batches and stack the losses depend on the
+    # length.
+    assert programs[8][1] <= programs[4][1] + 2
 
 
 def test_next_forward_pass_starts_under_the_last_messages():
@@ -169,7 +175,7 @@ def test_next_forward_pass_starts_under_the_last_messages():
         error_feedback="none",
         bucket_bytes=4 * 64,
     )
-    weights = [np.full((8, 8), 0.1, np.float32)] * 4  # a bucket each
+    weights = [np.full((8, 8), 0.1, np.float32)] * 4  # one bucket per matrix
 
     def step(weights, x):
         def loss_fn(weights):
@@ -186,11 +192,11 @@ def test_next_forward_pass_starts_under_the_last_messages():
     xs = np.ones((N, 2, 3, 8), np.float32)
     many = split(workers, loop, (P(), workers.spec)).programs(weights, xs)
     gathers = [k for k, program in enumerate(many) if has(program, "all_gather")]
-    assert len(gathers) == 2 * 4  # a turn's buckets
+    assert len(gathers) == 2 * 4  # two steps of four buckets each
     (last,) = many[gathers[3]].makes
     is_read = next(k for k, program in enumerate(many) if last in program.reads)
     between = range(gathers[3], is_read)
-    # Three of four layers, before the last bucket has come.
+    # Three of the four layers of the next step run before the last bucket is needed.
     assert sum(count_dots(many[k]) for k in between) == 3
 
 
@@ -207,7 +213,8 @@ def test_a_vector_is_packed_and_filled_up_by_one_program():
     many = split(workers, step, specs).programs(*arguments)
     first = [program.kind for program in many].index("exchange")
     pack, encode = many[first - 2 : first]
-    assert [a.shape for a in encode.arguments] == [(N * 12,)]  # 11, filled up to 12
+    # 11 elements, padded to 12.
+    assert [a.shape for a in encode.arguments] == [(N * 12,)]
     assert has(pack, "concatenate") and has(pack, "_pad")
     assert has(encode, "reduce[") and not has(encode, "_pad")
 
@@ -320,7 +327,7 @@ def test_arguments_are_not_copied_from_program_to_program():
 
 
 def test_no_program_only_renames_what_nobody_else_reads():
-    """One vector is renamed by itself: others read it, too."""
+    """At most one program only reshapes a vector, which other programs also read."""
     workers, size = Workers.devices(N), 5000
     tx = REGISTRY["low_precision_decentralized"].factory(axis_name="workers")
 
@@ -347,7 +354,7 @@ def test_no_program_only_renames_what_nobody_else_reads():
 
 
 def whole_numbers():
-    """Make a user's compressor, whose decoding ends in a product."""
+    """Return a custom compressor whose decoding ends with a multiplication."""
 
     def compress(key, x, state):
         del key
@@ -405,7 +412,7 @@ def test_a_donated_argument_is_written_over_and_no_other():
 
 
 def test_what_an_exchange_reads_is_not_written_over():
-    workers = Workers.devices(1)  # its exchanges run on a thread
+    workers = Workers.devices(1)  # with one device, exchanges run on a thread
 
     def step(x):
         mean = primitives.c_fp_s(x, axis_name="workers")

@@ -27,11 +27,11 @@ SMALL = {
 
 
 class Lab:
-    """A folder to run experiments in, and eyes for what they leave behind."""
+    """A folder to run experiments in, with helpers to read their results."""
 
     def __init__(self, root: Path, capsys):
         self.root = root
-        self.draws = False  # figures take longer than these runs
+        self.draws = False  # drawing figures takes longer than these runs
         self._capsys = capsys
 
     def config(self, **changes) -> str:
@@ -45,7 +45,7 @@ class Lab:
         return str(path)
 
     def run(self, *flags: str, output: str = "runs", **changes) -> tuple[int, str, str]:
-        """Run a config; exit status, what was printed, and what was complained of."""
+        """Run a config, and return the exit status, stdout and stderr."""
         where = str(self.root / output)
         return self.main("run", self.config(output=where, **changes), *flags)
 
@@ -64,7 +64,7 @@ class Lab:
         return (self.folder(label, output) / "metrics.jsonl").read_bytes()
 
     def lines(self, label: str = "gradient_allreduce", output: str = "runs") -> list:
-        """The records, without what makes them checkable."""
+        """Return the metric records without their integrity fields."""
         read = [json.loads(x) for x in self.metrics(label, output).splitlines()]
         return [
             {k: v for k, v in record.items() if k not in ("format", "run", "check")}
@@ -83,10 +83,12 @@ class Lab:
 
 @pytest.fixture
 def lab(tmp_path, capsys, monkeypatch, devices) -> Lab:
-    del devices  # started: a command in this process does not choose their number
+    del devices  # JAX has already started, so commands cannot change the device count
     own, figures = Lab(tmp_path, capsys), report._draw_figures
-    monkeypatch.setenv("COLUMNS", "120")  # tables do not depend on who runs the tests
-    monkeypatch.setattr(train, "_WRITE_EVERY_S", 1e9)  # nor records on how fast it runs
+    # Make tables independent of the terminal, and records independent of the machine's
+    # speed.
+    monkeypatch.setenv("COLUMNS", "120")
+    monkeypatch.setattr(train, "_WRITE_EVERY_S", 1e9)
     monkeypatch.setattr(
         report, "_draw_figures", lambda *a: figures(*a) if own.draws else []
     )

@@ -1,4 +1,4 @@
-"""A run that begins with another run's state, on another number of workers."""
+"""Test runs that start from another run's state, with another number of workers."""
 
 import json
 import re
@@ -8,7 +8,7 @@ import pytest
 
 from bagua_jax.experiments.runs import integrity
 
-TASK = {"task": "breast_cancer"}  # whose data are the same for any number of workers
+TASK = {"task": "breast_cancer"}  # its data do not depend on the number of workers
 WEIGHTS = [{"name": "local_sgd", "local_steps": 4}]
 
 
@@ -45,7 +45,7 @@ def test_another_number_of_workers_goes_on(lab, parent, workers):
     (own,) = summary["ancestors"]
     assert (own["run"], own["step"], own["workers"]) == (str(parent), 20, 4)
 
-    status, out, _ = lab.run(*flags, output="child", **changes)  # it is finished
+    status, out, _ = lab.run(*flags, output="child", **changes)  # the run has finished
     assert status == 0 and "finished before" in out
     flags = ("--algorithms", "bytegrad", "--resume-from", str(child))
     status, _, complaint = lab.run(

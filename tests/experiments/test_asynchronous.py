@@ -26,7 +26,10 @@ PACE = ("--pace", "0.004", "0.008")
 
 @pytest.fixture
 def run_async(lab, monkeypatch):
-    """Run the command on a small quadratic; status, output, complaints, folder."""
+    """Return a function that runs the command on a small quadratic.
+
+    That function returns the exit status, stdout, stderr and the output folder.
+    """
     root = Path(__file__).parents[2]
     monkeypatch.setenv("PYTHONPATH", str(root))
 
@@ -49,14 +52,14 @@ def test_rounds_are_recorded_and_replayed(run_async):
     summary = json.loads((run / "summary.json").read_text())
     assert summary["replay/largest_difference"] < 1e-5, out
     assert summary["steps"] == summary["steps/max"] == 20
-    assert summary["consensus/distance_sq"] < 1e-9  # all have the last mean
+    assert summary["consensus/distance_sq"] < 1e-9  # all workers end with the last mean
     events = (run / "events-0.jsonl").read_text().splitlines()
     assert sum(summary["staleness"][0].values()) == len(events) > 1
     metrics = [json.loads(x) for x in (run / "metrics.jsonl").read_text().splitlines()]
     distance = [line["eval/distance_to_optimum"] for line in metrics]
     assert distance[-1] < distance[0]
     assert run_async(algorithms=[algorithm])[1].startswith("finished before")
-    # It is opened as others are, and its page shows its staleness.
+    # The run loads like any other run, and its report page shows its staleness.
     (own,) = load(folder)
     assert own.label == "async-mean" and own.settings["async.pace"] == [0.004, 0.008]
     assert sum(stretch["steps"] for stretch in own.timing) == 20
@@ -73,8 +76,9 @@ def test_islands_share_an_outer_model(run_async):
     run = folder / "async-islands-diloco-s0"
     summary = json.loads((run / "summary.json").read_text())
     assert summary["steps"] == summary["steps/max"] == 20
-    assert summary["consensus/distance_sq"] == 0  # all have the last outer model
-    assert summary["staleness"] == [{"0": 4}, {"0": 4}]  # exchanges after 5 steps each
+    assert summary["consensus/distance_sq"] == 0  # all end with the last outer model
+    # One exchange every 5 steps makes 4 exchanges.
+    assert summary["staleness"] == [{"0": 4}, {"0": 4}]
     assert len(read_records(Folder(run / "store"))) == 4
 
 
@@ -141,9 +145,10 @@ def test_a_worker_whose_loss_is_not_finite_leaves(tmp_path):
     ("lost", "left"),
     [
         ({"models-0.f32": b"half", "steps-0.jsonl": b'{"st'}, [1, 2]),
-        ({"models-0.f32": b"a model" + bytes(5)}, [1, 2]),  # no line tells of it
-        ({"models-0.f32": -12}, [1]),  # the machine lost power: its line is left
-        ({"steps-0.jsonl": -2}, [1, 2]),  # its copy has it
+        # No log line refers to this model.
+        ({"models-0.f32": b"a model" + bytes(5)}, [1, 2]),
+        ({"models-0.f32": -12}, [1]),  # a power failure: only the log line survived
+        ({"steps-0.jsonl": -2}, [1, 2]),  # the backup copy has the line
         ({"steps-0.jsonl": -2, "copies/steps-0.jsonl": -9}, [1]),
     ],
 )
@@ -191,7 +196,7 @@ def interrupted(run_async, monkeypatch, tmp_path):
 
 
 def saved_by(run) -> list[checkpoint.WorkerCheckpoint]:
-    """What the workers of a run have saved."""
+    """Return the checkpoints that the workers of a run have saved."""
     name = config.load_run(run / "config.yaml").key
     found = [checkpoint.load_worker(run, worker, name) for worker in range(2)]
     return [saved for saved in found if saved is not None]
@@ -230,7 +235,7 @@ def test_an_interrupted_run_goes_on(interrupted, exchange):
 
 @pytest.mark.slow
 def test_ctrl_c_ends_a_run_that_goes_on_by_the_same_command(run_async, lab):
-    """Elsewhere, too: its folder was moved meanwhile."""
+    """The run also continues after its folder has been moved."""
     algorithm = {"name": "async_model_average", "local_steps": 1, "label": "mean"}
     small = {"algorithms": [algorithm], "checkpoint_every": 2}
     run = lab.root / "runs" / "small" / "async-mean-s0"
@@ -276,7 +281,7 @@ if '--worker' in sys.orig_argv:
     ("exchange", "struck", "strike", "said"),
     [
         ("rounds", "1", KILL.format(9), "was killed by SIGKILL"),
-        # as gloo says that it has lost a connection
+        # This imitates the error that gloo raises for a lost connection.
         ("rounds", "1", "raise ValueError('lost')", "ended with exit status 3"),
         ("pairs", "1", KILL.format(int(signal.SIGSTOP)), "has made no progress for"),
         ("pairs", "01", KILL.format(9), "was killed by SIGKILL"),
@@ -287,7 +292,10 @@ if '--worker' in sys.orig_argv:
 def test_a_worker_that_dies_or_hangs_is_started_again(
     run_async, monkeypatch, tmp_path, exchange, struck, strike, said
 ):
-    """Alone in pairs; if all die at once, what each saved is what they go on from."""
+    """With pairs, only the failed worker restarts.
+
+    If all workers die at once, each continues from its own checkpoint.
+    """
     program = ONCE.format(folder=str(tmp_path), struck=tuple(struck), strike=strike)
     (tmp_path / "sitecustomize.py").write_text(program)
     monkeypatch.setenv("PYTHONPATH", f"{tmp_path}:{Path(__file__).parents[2]}")
@@ -297,13 +305,15 @@ def test_a_worker_that_dies_or_hangs_is_started_again(
     flags += ("--stuck-after", patience)
     status, out, err, folder = run_async(
         *flags,
-        *("--backoff", "0.1", "--timeout", "60"),  # the other one waits for it
+        # The other worker waits for the restart.
+        *("--backoff", "0.1", "--timeout", "60"),
         algorithms=[algorithm],
         checkpoint_every=4,
     )
     err = " ".join(err.split())
     assert status == 0, out + err
-    # Both end with the same status within a moment: chance says which is seen first.
+    # Both workers exit with the same status at almost the same time, so either may be
+    # reported first.
     seen = "01" if "exit status" in said else struck
     assert re.search(rf"\(worker [{seen}], host", err) and said in err, err
     assert ("; the others continue." in err) == (exchange == "pairs")
@@ -322,7 +332,7 @@ def test_a_worker_that_dies_or_hangs_is_started_again(
 def test_a_worker_that_cannot_go_on_is_not_passed_over(
     run_async, monkeypatch, tmp_path
 ):
-    """The others of pairs finish; the run has not, and the same command goes on."""
+    """The other worker finishes, but the run does not; the same command resumes it."""
     program = ONCE.format(folder=str(tmp_path), struck=("1",), strike="sys.exit(1)")
     (tmp_path / "sitecustomize.py").write_text(program)
     monkeypatch.setenv("PYTHONPATH", f"{tmp_path}:{Path(__file__).parents[2]}")
@@ -343,14 +353,14 @@ def test_a_worker_that_cannot_go_on_is_not_passed_over(
 @pytest.mark.filterwarnings("ignore:.*local_steps is 1,000,000")
 @pytest.mark.slow
 def test_rounds_go_on_from_the_mean(interrupted):
-    """Whose models are equal at the start: what algorithms assume."""
+    """Algorithms assume equal models at the start, so resumed workers average first."""
     algorithm = {"name": "async_model_average", "local_steps": 10**6, "label": "alone"}
     small = {"algorithms": [algorithm], "checkpoint_every": 4}
     status, _, err, folder = interrupted("--restarts", "0", **small)
     assert status == 1, err
     run = folder / "async-alone-s0"
     name = config.load_run(run / "config.yaml").key
-    # All steps are taken: what is left of the run is to begin, and to end.
+    # Save checkpoints at the last step, so that the resumed run only starts and ends.
     for worker, value in enumerate((1.0, 4.0)):
         with np.load(run / f"saved-{worker}.npz") as file:
             size = file[file.files[-1]].size
@@ -383,7 +393,7 @@ def test_a_run_folder_is_of_one_run_at_a_time(run_async, lab):
 def test_policy_for_a_worker_that_is_not_finite(
     run_async, monkeypatch, tmp_path, policy, expected
 ):
-    # Workers are processes: worker 1's batch is spoiled where Python starts.
+    # Workers are separate processes, so sitecustomize puts NaNs in worker 1's data.
     (tmp_path / "sitecustomize.py").write_text(
         "import sys\n"
         "if '--worker 1' in ' '.join(sys.orig_argv):\n"

@@ -1,4 +1,4 @@
-"""Configs and flags with any mistake are accepted or refused, and start nothing."""
+"""Randomly broken configs and flags cause no traceback and start no process."""
 
 import copy
 import dataclasses
@@ -14,13 +14,15 @@ from hypothesis import strategies as st
 
 from bagua_jax.experiments import cli, config
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # a command prints them
+# The command would only print warnings, so they must not fail these tests.
+pytestmark = pytest.mark.filterwarnings("ignore")
 
 TEXTS = [path.read_text("utf-8") for path in config.shipped().values()]
 TREES = [yaml.safe_load(text) for text in TEXTS]
 FIELDS = [field.name for field in dataclasses.fields(config.ExperimentConfig)]
 
-# What arbitrary values seldom are: names that mean something, and numbers near limits.
+# Values that random generation rarely produces: meaningful names and numbers near
+# limits.
 TELLING = [
     *(0, 1, -1, 65, 2**31, 2**63, 10**400, 1e-45, 1e300),
     *("nan", "1e-3", "null", "~", "..", "../x", "x" * 5_000, "\u202e", "a\nb"),
@@ -50,7 +52,7 @@ def places(tree: Any) -> Iterator[tuple[Any, Any]]:
 
 @st.composite
 def wrong_trees(draw) -> str:
-    """A shipped config in which values or names are others, or missing."""
+    """Draw a shipped config in which some values or keys are changed or removed."""
     tree = copy.deepcopy(draw(st.sampled_from(TREES)))
     for _ in range(draw(st.integers(1, 3))):
         found = list(places(tree))
@@ -70,7 +72,7 @@ def wrong_trees(draw) -> str:
 
 @st.composite
 def wrong_texts(draw) -> str:
-    """A shipped config with other characters somewhere."""
+    """Draw a shipped config in which a span is replaced by random text."""
     text = draw(st.sampled_from(TEXTS))
     start = draw(st.integers(0, len(text)))
     end = start + draw(st.sampled_from([0, 1, 9, len(text)]))
@@ -81,7 +83,7 @@ started: list[str] = []
 
 
 def watch(event: str, arguments: tuple) -> None:
-    """List processes that are started, and connections."""
+    """Record attempts to start a process or to open a connection."""
     starts = ("subprocess.Popen", "os.system", "os.exec", "os.posix_spawn", "os.fork")
     if event in (*starts, "socket.connect"):
         started.append(f"{event} {arguments}"[:200])
@@ -89,7 +91,7 @@ def watch(event: str, arguments: tuple) -> None:
 
 @pytest.fixture(scope="module")
 def answer(tmp_path_factory, devices):
-    """Judge a config by the command line, in an empty folder."""
+    """Yield a function that runs ``run --check`` on a config in an empty folder."""
     folder = tmp_path_factory.mktemp("broken")
     file = folder / "config.yaml"
     sys.addaudithook(watch)

@@ -1,4 +1,4 @@
-"""``bagua-jax calibrate``, on tiny vectors: what it measures, writes and says."""
+"""Test the measurements and output of ``bagua-jax calibrate`` on tiny vectors."""
 
 import numpy as np
 import pytest

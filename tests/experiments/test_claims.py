@@ -1,4 +1,4 @@
-"""Claims: what they can say, what they are refused for, and what becomes of them."""
+"""Test how the claims of a config are parsed, refused, evaluated and reported."""
 
 import dataclasses
 import io
@@ -40,7 +40,7 @@ def judge(text: str) -> Verdict:
     return verdict
 
 
-# A claim, what was measured, whether it holds.
+# Each row has a claim, the measured values, and whether the claim holds.
 JUDGED = [
     ("a-1.eval/loss < 1", "0.5 < 1", True),
     ("a-1.eval/loss <= 0.5 < 1", "0.5 <= 0.5 < 1", True),
@@ -58,7 +58,7 @@ JUDGED = [
     ("b.2.diverged", "b.2 diverged", True),
     ("b.2.steps < 4", "3 < 4", True),
     ("b.2.eval/loss@0 == 4", "4 == 4", True),
-    # What has no value does not hold, whichever way it is turned.
+    # A claim about a missing or undefined value never holds.
     ("b.2.eval/loss > 0", "b.2 diverged", False),
     ("b.2.eval/loss@1 > 0", "b.2 diverged before step 1", False),
     ("b.2.wire/bytes_per_worker > 0", "bytes of b.2 were not counted", False),
@@ -81,7 +81,7 @@ def test_a_logarithm_of_nothing_does_not_hold():
         math.log(0)
 
 
-# A claim, and the words that must be in its refusal.
+# Each row has a claim, and the words that its error message must contain.
 REFUSED = [
     ("a.eval/loss", ["compares nothing"]),
     ("a.eval/loss < ", ["not an expression"]),
@@ -185,7 +185,7 @@ def test_a_claim_that_does_not_hold_is_status_1(lab, monkeypatch):
     results = json.loads((lab.root / "runs/small/results.json").read_text())
     assert [v["claim"] for v in results["claims"]] == [right, wrong]
     assert [v["holds"] for v in results["claims"]] == [True, False]
-    # Of finished runs as well, and without a claim that fails the status is 0.
+    # Claims are also checked for finished runs. If all hold, the exit status is 0.
     status, out, _ = lab.run(*flags, claims=[right], **both)
     assert status == 0 and "finished before" in out
 
@@ -203,7 +203,7 @@ WILD = {
 def test_a_diverged_run_is_finished(lab):
     said = ["wild.diverged", "wild.steps > 2", "wild.eval/excess_loss < 1"]
     status, out, _ = lab.run(algorithms=[WILD], claims=said)
-    assert status == 1  # of the third claim
+    assert status == 1  # because the third claim fails
     assert "wild: diverged: the training loss is" in out and "failed" not in out
     summary, lines = lab.summary("wild"), lab.lines("wild")
     assert summary["diverged"] and summary["steps"] == lines[-1]["step"] < 12
@@ -304,7 +304,8 @@ def test_all_are_found():
     assert len(PUBLISHED) == 19
 
 
-@pytest.mark.filterwarnings("ignore:.*the code needs a scale")  # shown by fp8_scale
+# The config fp8_scale causes this warning on purpose.
+@pytest.mark.filterwarnings("ignore:.*the code needs a scale")
 @pytest.mark.parametrize("name", PUBLISHED)
 def test_published_configs_say_what_they_show_and_claim_it(name):
     path = config.shipped()[name]
@@ -334,6 +335,6 @@ def test_published_configs_say_what_they_show_and_claim_it(name):
 @pytest.mark.parametrize("name", ["ef_signsgd", "top1_divergence"])
 @pytest.mark.slow
 def test_the_fastest_published_claims_hold(lab, name):
-    """The others: ``make published``."""
+    """``make published`` checks the slower configs."""
     status, out, err = lab.main("run", name, "--output", str(lab.root))
     assert status == 0, out + err

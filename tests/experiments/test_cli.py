@@ -75,7 +75,7 @@ def test_stored_lists_are_those_of_the_registries():
     stored, computed = stored_lists.read(), lists.compute()
     assert stored, STORE_LISTS
     if stored["optimizers"]["caption"] != computed["optimizers"]["caption"]:
-        del computed["optimizers"]  # another version of optax
+        del computed["optimizers"]  # the installed optax has another version
     for kind, table in computed.items():
         assert stored[kind] == table, STORE_LISTS
 
@@ -107,7 +107,7 @@ def test_time_left_for_all_counts_only_runs_to_train(monkeypatch):
     clock = types.SimpleNamespace(monotonic=iter([0.0, 16.0]).__next__)
     monkeypatch.setattr(progress, "time", clock)
     series = progress.Series([True, False, True, False, True, True])
-    with series.at(2):  # two runs take 16 + 4 s, and two more follow
+    with series.at(2):  # The first two runs take 16 + 4 s, and two more runs follow.
         assert (series.place, series.left(4)) == ("3 of 6", "24 s left for all")
 
 
@@ -138,7 +138,7 @@ def test_list_one_kind(lab):
 
 
 def test_another_optimizer_leaves_the_former_ones_parameters_behind(lab):
-    """The config's sgd has a momentum, which lion has not."""
+    """The config sets a momentum for sgd, and lion has no such argument."""
     status, out, err = lab.main(
         "run", lab.config(), "--optimizer.name", "lion", "--check"
     )
@@ -181,7 +181,7 @@ def test_list_says_all_about_one_name(lab):
 
 @pytest.mark.slow
 def test_every_algorithm_has_a_command_that_tries_it_out(lab):
-    """All are built and traced; the last one trains."""
+    """All algorithms are built and traced, but only the last one is trained."""
     commands = [
         shlex.split(entry.command)
         for name in algorithms.REGISTRY
@@ -205,7 +205,7 @@ def test_formulas_are_written_for_a_terminal():
         assert not re.search(r"\\|:math:|\.\. math|[{}]", said), name
 
 
-# --- bad usage: status 2, the field and the value, no traceback ---
+# --- bad usage: exit status 2, a message with field and value, no traceback ---
 
 
 @pytest.mark.parametrize(
@@ -244,7 +244,8 @@ def test_formulas_are_written_for_a_terminal():
     ids=lambda x: " ".join(x) if isinstance(x, list) else "",
 )
 def test_bad_usage(lab, monkeypatch, argv, words):
-    if words is None:  # the counterpart: a good one gets as far as the task
+    # A valid command, for contrast: it gets as far as loading the task.
+    if words is None:
 
         def load(name):
             raise config.ConfigError(f"reached {name}")
@@ -316,7 +317,7 @@ def test_a_diverging_run_fails_and_the_others_are_reported(lab):
 
 
 def test_folders_are_named_as_they_are_called(lab):
-    """Paths that are printed can be copied, also with blanks and brackets."""
+    """Printed paths can be copied, even if they contain spaces and brackets."""
     output = "my runs [old]"
     status, out, _ = lab.run(output=output)
     assert status == 0 and f"In {lab.root / output / 'small'}: results.json" in out
@@ -345,7 +346,7 @@ def test_an_interrupt_says_how_to_go_on(lab, monkeypatch):
 
 
 def test_ctrl_c_saves_the_step_before_it_ends(lab, monkeypatch):
-    """Nothing is lost, and the run is that of one without an interruption."""
+    """No step is lost, and the metrics equal those of an uninterrupted run."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     rare = {"checkpoint_every": 1000}
     assert lab.run(output="whole", **rare)[0] == 0
@@ -395,7 +396,7 @@ def test_a_run_leaves_its_folder_behind(lab):
     assert environment["processor"] in " ".join(out.split())
     log = (folder / "log.txt").read_text()
     assert "starts" in log and log.rstrip().endswith("finished")
-    # What it did can be repeated from what it wrote.
+    # The run can be repeated from the config that it wrote.
     again = config.load_run(folder / "config.yaml")
     assert again.folder.name == folder.name
 
@@ -458,7 +459,8 @@ def test_the_report_compares_and_is_saved(lab):
     d, n = 32, 4
     assert plain["wire"]["bytes_per_worker"] == 2 * 4 * d * (n - 1) / n
     assert plain["wire"]["messages_per_worker"] == 1
-    # A quarter of the elements and 8 bytes of range for each part, there and back.
+    # Each part has d / n one-byte elements and 8 bytes for its range, and is sent to
+    # its owner and back.
     assert byte["wire"]["bytes_per_worker"] == 2 * (d / n + 8) * (n - 1)
     assert average["wire"]["bytes_per_worker"] == 2 * 4 * d * (n - 1) / n / 3
     assert average["wire"]["warmup_bytes_per_worker"] == 2 * 4 * d * (n - 1) / n
@@ -479,7 +481,7 @@ def test_simulation_and_devices_agree(lab):
         assert status == 0
     labels = [a if isinstance(a, str) else a["name"] for a in algorithms]
     for label in labels:
-        # A rounding that falls the other way moves a code by one step of the grid.
+        # If a value rounds the other way, it changes by one quantization level.
         rtol = 1e-2 if label == "bytegrad" else 1e-5
         one, other = (lab.lines(label, where) for where in ("simulate", "devices"))
         for a, b in zip(one, other, strict=True):
@@ -574,7 +576,7 @@ def test_a_broken_task_fails_without_a_traceback(lab, user_module, attribute, wo
 
 @pytest.mark.slow
 def test_a_process_makes_its_own_host_devices(tmp_path):
-    # Nothing set from outside: 3 workers on a machine with any number of cores.
+    # Without any environment variable, 3 workers run on any number of cores.
     flags = "--where devices --workers 3 --steps 4 --algorithms bytegrad".split()
     done = bagua_jax("run", "quadratic", *flags, cwd=tmp_path)
     assert done.returncode == 0, done.stderr

@@ -1,4 +1,4 @@
-"""Virtual seconds of a run, from the collectives that its summary holds."""
+"""Test the virtual time of a run, computed from the collectives in its summary."""
 
 import dataclasses
 
@@ -21,7 +21,10 @@ def run(algorithm: str) -> config.Run:
 
 
 def all_reduces(weight: float) -> list[dict]:
-    """Of 4 MB among four workers, on this share of the steps."""
+    """Return the record of a 4 MB all-reduce among four workers.
+
+    ``weight`` is the fraction of the steps that run it.
+    """
     return [
         {
             "kind": "all-reduce",
@@ -72,7 +75,8 @@ def test_an_exchange_hides_behind_the_backward_pass():
     plain = run("gradient_allreduce")
     overlaps = dataclasses.replace(plain, overlap=True)
     ends = [timed.seconds({"wire": facts}, own)[-1] for own in (plain, overlaps)]
-    # Behind two thirds of as much compute, but for the first of five parts.
+    # The exchange overlaps with the backward pass (2/3 of the compute time), except for
+    # the first of its five parts. Compute takes as long as the exchange.
     waits = 1, 1 - 2 / 3 * 4 / 5
     np.testing.assert_allclose(ends, [12 * took * (1 + w) for w in waits], rtol=1e-6)
 

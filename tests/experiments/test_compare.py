@@ -1,4 +1,4 @@
-"""Runs of any days, on common axes."""
+"""Test comparing runs from separate commands on common axes."""
 
 from pathlib import Path
 
@@ -68,7 +68,7 @@ def test_runs_of_two_days(lab):
         first = 2 if "qadam" in own.name else 0
         expected = [min(t, first) * warmup + max(t - first, 0) * steady for t in steps]
         np.testing.assert_allclose(axes["predicted"](steps), expected)
-        # 64 samples of a worker, 16 a step
+        # Each worker has 64 samples and uses 16 per step.
         np.testing.assert_allclose(axes["epochs"](steps), steps / 4)
         assert axes["seconds"](steps)[-1] > 0
 
@@ -95,7 +95,7 @@ def test_predicted_seconds_are_of_where_workers_are_placed(lab):
 
 
 def made(seed: int, folder: str = "runs/a", label: str = "byte", **changes) -> Finished:
-    """A run as far as its name needs it."""
+    """Return a fake finished run with just enough data to be named and tabulated."""
     settings = {"steps": 12, "eval_every": 5, "where": "simulate", "seed": seed}
     settings |= {"optimizer.name": "sgd", "optimizer.learning_rate": 0.1}
     settings |= {"algorithm.name": "bytegrad", "algorithm.seed": seed} | changes
@@ -116,17 +116,18 @@ def test_seeds_are_one_row_and_noise_names_nothing():
         ("byte, rate 0.1", 2),
         ("other", 1),
     ]
-    # What tells two of them apart is said of the third as well.
+    # A setting that distinguishes two of the runs is also shown for the third.
     rates = [{"optimizer.learning_rate": rate} for rate in (0.1, 0.2, 0.3)]
     runs = [made(0, **rates[0]), made(0, **rates[1]), made(0, steps=9, **rates[2])]
     assert "byte, steps 9, rate 0.3" in replicas.grouped(runs)
-    # The same twice: two rows, which their folders tell apart.
+    # Two runs with equal settings get two rows, named after their folders.
     again = replicas.grouped([made(0), made(0, "runs/b")])
     assert [*again] == ["byte, in runs/a", "byte, in runs/b"]
     shown = aligned.align([made(0), made(1)])
     table, said = aligned.table(shown, "eval/loss")
     (row,) = table.rows
-    # Ends 1 and 2; both are at 2 or below after 5 and 10 steps, of .2 s each.
+    # The runs end at losses 1 and 2. They reach a loss of 2 after 5 and 10 steps, at
+    # 0.2 s per step.
     assert [str(cell) for cell in row] == [
         "byte",
         "2",
@@ -152,7 +153,7 @@ def test_ties_are_those_of_a_paired_t_test():
         assert tie == (stats.ttest_rel(first, second).pvalue >= 0.05)
         seen.add(tie)
     assert seen == {True, False}
-    # An easy seed that only one setting has does not decide.
+    # A seed that only one setting has is ignored, even if its loss is the lowest.
     finals = {"a": {0: 5, 1: 6}, "b": {0: 6, 1: 7, 2: 0}, "diverged": {}}
     assert ranking.rank(finals, "loss") == ("a", [], [])
     assert ranking.rank(finals, "accuracy").best == "b"
@@ -255,9 +256,10 @@ def test_curves_of_other_programs_stand_next_to_ours(lab):
     status, out, err = lab.main("compare", *both, "--network", "10gbit", "--until", "3")
     assert status == 0, err
     rows = {line.split()[0]: line.split()[1:] for line in out.splitlines() if line}
-    # ends at 1, and is below 3 at step 10, one second after its start
+    # The curve ends at 1. It is below 3 at step 10, one second after its start.
     assert rows["torch"] == ["1", "10", "-", "-", "1", "-"]
-    assert rows["bytegrad"][1] != "-"  # its name holds no settings that torch lacks
+    # The row name includes no settings, although the torch curve lacks them.
+    assert rows["bytegrad"][1] != "-"
     assert (lab.root / "runs" / "compare.png").stat().st_size > 10_000
     assert lab.main("report", *both)[0] == 0
     written = (lab.root / "runs" / "report.html").read_text("utf-8")

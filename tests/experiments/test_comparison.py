@@ -1,4 +1,4 @@
-"""Later commands add to an experiment's comparison, and never mix unlike runs."""
+"""Later commands add runs to an experiment's comparison, if their settings match."""
 
 import json
 import shutil
@@ -37,7 +37,7 @@ def test_commands_on_parts_of_a_config_add_up(lab):
     assert labels(lab) == [("late", False)]
     status, out, _ = lab.run("--algorithms", "gradient_allreduce,byte", **MORE)
     assert status == 0
-    # In the config's order, whichever came first.
+    # The results are in the order of the config, not in the order of the commands.
     assert labels(lab) == [
         ("gradient_allreduce", False),
         ("byte", False),
@@ -48,7 +48,7 @@ def test_commands_on_parts_of_a_config_add_up(lab):
     assert ["late", "*"] in rows and ["byte", "*"] not in rows
     folders = {path.name for path in (lab.root / "runs/small").glob("*-s0")}
     assert {r["folder"] for r in results(lab)["results"]} == folders
-    # The whole config again repeats nothing and has nothing of an earlier command.
+    # Running the whole config trains nothing again, and marks no run as earlier.
     status, out, _ = lab.run(**MORE)
     assert labels(lab) == [
         ("gradient_allreduce", False),
@@ -84,7 +84,7 @@ UNLIKE = {
 
 
 def test_unlike_runs_are_named_and_left_out(lab):
-    """One run is made; what would stand next to it is only resolved."""
+    """Only one run is trained; the configs to compare it with are only resolved."""
     lab.run("--algorithms", "byte", **MORE)
     folder, output = lab.folder("byte").name, str(lab.root / "runs")
     for told, flags in UNLIKE.items():
@@ -163,9 +163,9 @@ def test_claims_are_judged_by_earlier_runs_too(lab):
     both = ["byte.steps == late.steps", "byte.steps == 5", "late.steps == 4"]
     changes = MORE | {"claims": [*both, "gradient_allreduce.steps > 0"]}
     status, _, _ = lab.run("--algorithms", "byte", **changes)
-    assert status == 1  # its own claim does not hold
+    assert status == 1  # a claim about "byte" does not hold
     status, out, _ = lab.run("--algorithms", "late", **changes)
-    assert status == 0  # that one is the other run's
+    assert status == 0  # the failing claim is only about the earlier run
     judged = {c["claim"]: c["holds"] for c in results(lab)["claims"]}
     assert judged == dict(zip(both, (True, False, True), strict=True))
     assert "1 claims are not judged" in out

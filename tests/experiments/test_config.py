@@ -1,4 +1,4 @@
-"""Configs: strict, and refused with the field, the value and the nearest valid name."""
+"""Invalid configs are refused with the field, the value and the closest valid name."""
 
 import dataclasses
 import inspect
@@ -57,7 +57,7 @@ def test_demo_compares_the_six_algorithms_on_eight_workers():
     ]
 
 
-# What is wrong, and the words that must be in the message.
+# Each row has an invalid line, and the words that its error message must contain.
 BAD_FIELDS = [
     ("stepz: 3", ["stepz", "= 3", "did you mean 'steps'"]),
     ("optimizer: {learning_rate: -1}", ["optimizer.learning_rate", "-1", "positive"]),
@@ -144,7 +144,7 @@ def test_a_folder_is_no_config_and_unknown_names_have_neighbours(tmp_path):
         config.load("dmo")
 
 
-# An algorithm's entry, and the words that must be in the message.
+# Each row has an algorithm entry, and the words that its error message must contain.
 BAD_ALGORITHMS = [
     ({"name": "3"}, ["unknown algorithm", "'3'"]),
     ({"name": "bytgrad"}, ["'bytgrad'", "'bytegrad'"]),

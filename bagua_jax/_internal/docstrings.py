@@ -1,5 +1,6 @@
 """The docstring lines that most algorithms share."""
 
+import functools
 import inspect
 import re
 import textwrap
@@ -138,6 +139,7 @@ def _extract_sections(text: str) -> tuple[str, dict[str, list[str]]]:
     return text, own
 
 
+@functools.cache  # most entries repeat, and this runs at import
 def _indent_entry(entry: str) -> str:
     """Indent an entry of a section; wrap it if it is one line."""
     if "\n" not in entry:

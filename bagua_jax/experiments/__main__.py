@@ -3,6 +3,7 @@
 If the extra ``experiments`` is not installed, the command says how to install it.
 """
 
+import gc
 import sys
 
 import bagua_jax
@@ -21,6 +22,8 @@ def main() -> int:
     if sys.argv[1:] == ["--version"]:
         print(f"bagua-jax {bagua_jax.__version__}")
         return 0
+    # Imports and tracing create many objects that stay: look for cycles less often.
+    gc.set_threshold(50_000)
     terminal.stop_at_once()
     terminal.degrade(sys.stdout, sys.stderr)
     try:

@@ -209,12 +209,15 @@ def _parse_with_config(where: str, argv: list[str]) -> Any:
             loaded = dataclasses.replace(loaded, experiment=name)
     if where:
         loaded = dataclasses.replace(loaded, where=where)
+    command: Any = None
     subcommands = []
     for name, (flags, _) in COMMANDS.items():
-        is_chosen = name in on_config and argv[:1] == [name]
-        default = {"default": flags(positional, loaded)} if is_chosen else {}
+        default = {}
+        if name in on_config and argv[:1] == [name]:
+            default["default"] = command = flags(positional, loaded)
         subcommands.append(Annotated[flags, tyro.conf.subcommand(name, **default)])
-    command: Any = _parse_flags(functools.reduce(operator.or_, subcommands), argv)
+    if not given or argv[2:]:  # without flags, the defaults are the result
+        command = _parse_flags(functools.reduce(operator.or_, subcommands), argv)
     if given:
         chosen = configs.select(loaded, command.experiment.algorithms)
         optimizer = configs.without_former(

@@ -71,6 +71,26 @@ def test_help_and_lists_need_no_jax(tmp_path):
 STORE_LISTS = "run python -m bagua_jax.experiments.tables.lists"
 
 
+@pytest.mark.parametrize("command", ["run", "sweep", "tune", "async", "plan", "wire"])
+def test_a_command_without_flags_equals_one_that_repeats_a_default(command):
+    """Without flags the parser is skipped, which must not change the result."""
+    for name in ("demo", "digits", "quadratic"):
+        seed = str(config.load(name).seed)
+        assert cli.parse([command, name]) == cli.parse([command, name, "--seed", seed])
+
+
+def test_training_starts_without_the_imports_of_the_report(tmp_path):
+    code = (
+        "import sys\n"
+        "from bagua_jax.experiments import cli\n"
+        "from bagua_jax.experiments.runs import train\n"
+        "slow = {'scipy', 'matplotlib', 'sklearn', 'flax'}\n"
+        "train.execute = lambda *_, **__: sys.exit(print(slow & set(sys.modules)))\n"
+        "cli.main(['run', 'digits'])\n"
+    )
+    assert python("-c", code, cwd=tmp_path).stdout.splitlines()[-1] == "set()"
+
+
 def test_stored_lists_are_those_of_the_registries():
     stored, computed = stored_lists.read(), lists.compute()
     assert stored, STORE_LISTS

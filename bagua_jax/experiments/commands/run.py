@@ -52,15 +52,7 @@ def main(command: RunCommand) -> int:
 
     from bagua_jax import processes
     from bagua_jax.experiments.config import catalog
-    from bagua_jax.experiments.runs import (
-        comparison,
-        devices,
-        program,
-        progress,
-        supervise,
-        train,
-    )
-    from bagua_jax.experiments.tables import curves, report
+    from bagua_jax.experiments.runs import devices, program, progress, supervise, train
     from bagua_jax.experiments.tasks import Shards, try_out, with_data
 
     devices.prepare(config)
@@ -102,6 +94,9 @@ def main(command: RunCommand) -> int:
             base.complain(failures[-1], base.FAILED)
 
     def write_report() -> bool:
+        from bagua_jax.experiments.runs import comparison
+        from bagua_jax.experiments.tables import curves, report
+
         compared = comparison.gather(config, runs, finished, command.listed, stated)
         report.write(
             config,

@@ -117,7 +117,7 @@ def prepare_host_devices(config: ExperimentConfig) -> None:
         home = os.environ.get("BAGUA_JAX_CACHE")
         home = Path(home or platformdirs.user_cache_dir("bagua-jax"))
         jax.config.update("jax_compilation_cache_dir", str(home / "programs"))
-        jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.1)
+        jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.01)
 
 
 def request_host_devices(count: int) -> None:

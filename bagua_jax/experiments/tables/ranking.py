@@ -5,8 +5,6 @@ from collections.abc import Mapping, Sequence
 from statistics import fmean
 from typing import NamedTuple
 
-from scipy.special import stdtrit
-
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.experiments.tables.replicas import over_seeds
 
@@ -62,9 +60,11 @@ def is_tie(first: Mapping[int, float], second: Mapping[int, float]) -> bool:
         )
         gap, error = means[0] - means[1], math.hypot(*errors)
         count = min(len(first), len(second))
-    return gap == 0 or (
-        count > 1 and abs(gap) <= float(stdtrit(count - 1, 0.975)) * error
-    )
+    if gap == 0 or count < 2:
+        return gap == 0
+    from scipy.special import stdtrit  # slow to import, and most runs have one seed
+
+    return abs(gap) <= float(stdtrit(count - 1, 0.975)) * error
 
 
 def rank(finals: Mapping[str, Mapping[int, float]], metric: str) -> Ranking:

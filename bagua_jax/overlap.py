@@ -36,7 +36,8 @@ def init(
 
     Args:
         exchange: a gradient-side transform of :mod:`bagua_jax.algorithms`.
-        params: the parts of the model by name, as for the chain.
+        params: the parameters of each layer or other part of the model, by name, as for
+            :class:`Chain`.
 
     Returns:
         The transform's state for each part. The new state is returned as a gradient,
@@ -58,8 +59,9 @@ def init(
 class Chain:
     r"""Exchange the gradients of layers during the backward pass of the layers below.
 
-    Let g_k be the gradient of layer k, y_k the exchanged one, and x_k its input. The
-    backward pass is
+    Let g_k be the gradient of layer k, y_k the exchanged one, and x_k its input. E is
+    ``exchange``, and :math:`\bar x_k` is the gradient with respect to x_k. The backward
+    pass is
 
     .. math::
         y_k = E(g_k),\qquad
@@ -73,8 +75,9 @@ class Chain:
             ``bucket_bytes`` above the largest part. ``None``: gradients are not
             exchanged. Use this for every micro-batch of a step except the last, and
             pass worker-local params then.
-        params: the parts by name: the layers, and all other parameters. A part is one
-            message, so put small leaves, such as a final norm, into a larger part.
+        params: a mapping from names to parts of the model. A part is the parameters of
+            one layer, or a group of other parameters. Each part is sent as one message,
+            so put small leaves, such as a final norm, into a larger part.
         state: from :func:`init`; ``None`` if the exchange has no state.
         axis_name: the workers' axis, or ``("node", "local")``.
         lag: number of layers of the backward pass that an exchange may overlap with;
@@ -161,7 +164,7 @@ class Chain:
 
         Args:
             layer: ``layer(params_k, x, *args)``; may be wrapped in ``jax.checkpoint``.
-            name: name of its part.
+            name: the key of the layer's parameters in ``params``.
             x: an array, or a tree: the output of the layer below.
             *args: other arguments of the layer.
 
@@ -225,8 +228,9 @@ def _exchange_hook(
 ) -> Callable:
     """Return an identity function whose backward pass runs the exchange.
 
-    The cotangents of the tokens signal, from layer to layer, that an exchange has
-    finished. Each call waits for the oldest token, and adds its own.
+    Tokens are dummy values that only create data dependences. Their cotangents signal,
+    from layer to layer, that an exchange has finished. Each call waits for the oldest
+    token, and adds its own.
     """
 
     @jax.custom_vjp
@@ -240,7 +244,9 @@ def _exchange_hook(
     def backward(residuals, cotangents):
         state, earlier = residuals
         grads, x, tokens = cotangents
-        if x is not None:  # nothing is computed below an embedding
+        # x is None for a part such as an embedding, which has no input gradient to
+        # delay.
+        if x is not None:
             grads, x = _delay_until(tokens[-1], (grads, x))
         if earlier is not None:
             grads = _add_earlier(grads, earlier)
@@ -299,8 +305,9 @@ def scan(
     r"""Scan stacked layers, and exchange their gradients during the backward pass.
 
     The forward pass is ``x = layer(params_k, x, *args)`` for k = 1 .. L, as in
-    ``lax.scan``. In the backward pass, with the exchange E, its state s_k, and the
-    gradient g_k of layer k, these two run at the same time:
+    ``lax.scan``. In the backward pass, let g_k be the gradient of layer k, and
+    :math:`\bar x_k` the gradient of its output. The exchange E has the state s_k and
+    returns the exchanged gradient y_k. These two computations run at the same time:
 
     .. math::
         y_{k+1}, s_{k+1} \leftarrow E(g_{k+1}, s_{k+1})
@@ -402,7 +409,7 @@ def _scan_with_lag(
     exchange: optax.GradientTransformation,
     axis_name: AxisName,
 ) -> Callable[..., Any]:
-    """Return a scan whose backward pass exchanges a layer in the next iteration."""
+    """Return a scan that exchanges a layer's gradients one backward iteration later."""
 
     def apply(part, x, args):
         return layer(replication.worker_local(part, axis_name), x, *args)

@@ -31,7 +31,8 @@ class Leaf:
     value: jax.Array  # [n, ...] if stacked, otherwise equal on all workers
     stacked: bool
     name: str
-    devices: int = 1  # per node, in a hierarchy; rows of a node are consecutive
+    # Devices per node in a hierarchy. The rows of a node's devices are consecutive.
+    devices: int = 1
     gone: tuple[int, ...] = ()  # rows of lost workers: zero, and excluded from means
 
     @property
@@ -61,7 +62,8 @@ def resize(
         e_k = \sum_i e_i \text{ on the part that } k \text{ owns},\qquad k = 1..m
 
     where x is a parameter or moment, d is a worker's error feedback, and e is the error
-    feedback of the worker that owns a part of the vector. Push-sum preserves its mass:
+    feedback of the worker that owns a part of the vector. Push-sum preserves its mass,
+    so it weights each model by the worker's mass w:
     :math:`x_k = \sum_i w_i x_i / \sum_i w_i` and :math:`w_k = 1`, including messages in
     flight. Copies of neighbours' models become the new model. Leaves that are equal on
     all workers do not change. Differences between the workers' models are lost. The
@@ -150,10 +152,11 @@ def resize(
 
 
 def walk(tree: Any, like: Any, params: Any, workers: int) -> Any:
-    """Resize a tree of :class:`Leaf`; states with their own resizing rule use it.
+    """Resize a tree of :class:`Leaf` to a new number of workers.
 
-    The rule of a state is its method ``resized(like, params, workers)``, where ``like``
-    is its own part of ``like``, and ``params`` are the new parameters.
+    Leaves are averaged, except in states that have their own rule: a method
+    ``resized(like, params, workers)``. That method gets the matching subtree of
+    ``like``, and the new parameters.
     """
     parts, structure = jax.tree.flatten(tree, is_leaf=lambda x: hasattr(x, "resized"))
     likes = structure.flatten_up_to(like)
@@ -190,10 +193,11 @@ def mean(tree: Any, workers: int) -> Any:
 
 
 def whole(tree: Any) -> Any:
-    """Reassemble vectors that are sharded over a node's devices, with zeros elsewhere.
+    """Reassemble vectors that are sharded over a node's devices.
 
-    Every device gets the whole vector, and reads its own part. Vectors that are already
-    whole, and those without a hierarchy, do not change.
+    In the input, each device's vector is zero outside its shard. In the result, every
+    device has the whole vector, of which it later reads its own shard. Vectors that are
+    already whole, and those without a hierarchy, do not change.
     """
 
     def join(leaf: Leaf):
@@ -234,10 +238,11 @@ def by_mass(params: Any, masses: Any, *in_flight: Any) -> Any:
     r"""Average models by their mass: :math:`\sum (w x + y) / \sum (w + m)`.
 
     Args:
-        params: tree of :class:`Leaf`, x.
-        masses: a list of :class:`Leaf`: first w, then the mass m of each tree in
-            flight.
-        *in_flight: trees like ``params``, y, of models times their mass.
+        params: x, the workers' models, as a tree of :class:`Leaf`.
+        masses: a list of :class:`Leaf`: first the workers' masses w, then the mass m of
+            each tree in ``in_flight``.
+        *in_flight: y, messages that were sent but not yet received. Each is a tree like
+            ``params``, with models multiplied by their mass.
 
     Returns:
         A tree of :class:`Leaf` of one worker.

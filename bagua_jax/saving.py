@@ -52,8 +52,9 @@ def _to_storable(x: Any) -> Any:
 def _cast_like(x: Any, like: jax.Array | None) -> Any:
     """Convert a stored array, or its description, to the dtype of ``like``.
 
-    NumPy stores bfloat16 as raw bytes without a dtype. Version 2ad59cb stored the
-    state of float64 parameters in float32.
+    Two cases need a conversion: NumPy stores bfloat16 as raw bytes without a dtype, and
+    an earlier version (commit 2ad59cb) stored the state of float64 parameters in
+    float32.
     """
     x = x if hasattr(x, "dtype") else np.asarray(x)
     if like is None:
@@ -67,7 +68,8 @@ def _cast_like(x: Any, like: jax.Array | None) -> Any:
         )
     if np.dtype(x.dtype).kind != "V":
         return x
-    is_void = np.dtype(x.dtype).name.startswith("void")  # ml_dtypes are "V", too
+    # Check the name, because the dtypes of ml_dtypes have the kind "V", like raw bytes.
+    is_void = np.dtype(x.dtype).name.startswith("void")
     return x.view(like.dtype) if is_void and x.itemsize == like.dtype.itemsize else x
 
 
@@ -114,7 +116,7 @@ def upgrade(stored: Any, like: Any) -> Any:
         ValueError: as :func:`from_arrays`.
 
     Example:
-        A state of version 2ad59cb, which had no key:
+        A state of an earlier version (commit 2ad59cb), which had no key:
 
         >>> from bagua_jax.algorithms import one_bit_adam
         >>> tx = one_bit_adam(0.1, axis_name="workers")
@@ -174,8 +176,8 @@ def from_arrays(arrays: Mapping[str, Any], like: Any) -> Any:
     """Restore a state from the arrays of :func:`to_arrays`.
 
     It also accepts states of earlier versions; see :func:`upgrade`. float32 is
-    converted to float64 if needed, because version 2ad59cb stored the state of float64
-    parameters in float32.
+    converted to float64 if needed, because an earlier version (commit 2ad59cb) stored
+    the state of float64 parameters in float32.
 
     Args:
         arrays: by path; NumPy or JAX arrays. They keep their sharding.
@@ -370,7 +372,8 @@ def assemble(
     if is_same:
         state = _restore_tree(caller, read(to_arrays(like)), like)
         return jax.tree.map(_place_like, state, like)
-    # Usually only the number of rows differs, and the step need not be traced again.
+    # First assume that the stored state differs only in the length of its worker axis.
+    # That is the usual case, and the step then need not be traced again.
     old = loop._replace(workers=Workers.simulate(shape, workers.axis_name))
     before, arrays = abstract_state(old), read({}) if is_current else {}
     if difference(arrays, jax.eval_shape(to_arrays, before)):
@@ -389,7 +392,8 @@ def assemble(
         resize, state, old.specs, workers=workers.num_workers, nodes=nodes, gone=gone
     )
     if is_current:
-        # The errors mean that a resizing rule needs values, but `like` has only shapes.
+        # Try without initializing a state. These errors mean that a resizing rule needs
+        # values, but `like` has only shapes.
         with contextlib.suppress(TypeError, AttributeError):
             return jax.tree.map(_place_like, convert(like), like)
         like = loop.init(*init_args)

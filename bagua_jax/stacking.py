@@ -41,7 +41,9 @@ def stacked(
 
     A model that scans its layers has one leaf for each kind of weight. A compressor
     treats it as one vector, with one range, norm or top k for all layers, and
-    ``powersgd`` as one matrix of L m rows. Here each layer is a tree of its own:
+    ``powersgd`` as one matrix with the rows of all L layers. This wrapper instead
+    applies ``tx`` separately to the gradients g_k of each layer k, and to the remaining
+    leaves, to get the updates u:
 
     .. math::
         u_k = \mathrm{tx}\big(g_k\big),\quad k = 1..L,\qquad
@@ -94,7 +96,10 @@ def stacked(
     names = (layers,) if isinstance(layers, str) else tuple(layers)
 
     def split(tree):
-        """Split into one tree per stack and one for the rest, padded with ``None``."""
+        """Split into one tree per stack, and one tree for all other leaves.
+
+        Each tree has the full structure, with ``None`` for leaves of the other trees.
+        """
         leaves, structure = jax.tree.flatten(tree)
         found = layers_of(tree, names, "stacked")
         return [
@@ -112,7 +117,7 @@ def stacked(
         return StackedState(tuple(map(init_layers, stacks)), tx.init(rest))
 
     def init_layers(stack):
-        if not jax.tree.leaves(stack):  # optax's placeholders
+        if not jax.tree.leaves(stack):  # the stack has only optax's placeholders
             return tx.init(stack)
         like = jax.eval_shape(lambda: tx.init(jax.tree.map(lambda x: x[0], stack)))
         leaves = jax.vmap(

@@ -69,7 +69,9 @@ class Network:
 
     Messages that are sent at the same time share links and ports. Let
     :math:`t_e = b_e / \beta_e` be the seconds that message e takes if nothing else is
-    sent, and p the ports per node. The load of e is the largest of these sums of t:
+    sent: its bytes divided by the bandwidth of its link. Let p be the number of ports
+    per node. The transfer time of e with sharing, called its load, is the largest of
+    these sums of t:
 
     - inside a node: over all messages from the same source, or to the same target,
       inside the node;

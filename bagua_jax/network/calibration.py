@@ -40,7 +40,9 @@ def calibrate(
 
     .. math:: t_i = \alpha + b_i / \beta + \varepsilon_i
 
-    The standard error of the bandwidth follows from that of 1/beta, to first order.
+    Message i has b_i bytes and takes t_i seconds; alpha is the latency, beta the
+    bandwidth, and epsilon_i the noise. The standard error of the bandwidth follows from
+    that of 1/beta, to first order.
 
     Args:
         measurements: for each kind of link, the size in bytes and the one-way time in
@@ -85,7 +87,7 @@ def _fit_lstsq(data: np.ndarray, noise: str, caller: str) -> LinkFit:
     require(np.ptp(size) > 0, rule, size.tolist())
 
     weight = 1 / seconds if noise == "relative" else np.ones_like(seconds)
-    unit = size.max()  # scales both columns to order one
+    unit = size.max()  # makes both columns of the design matrix similar in size
     design = np.stack([weight, weight * size / unit], axis=1)
     covariance = np.linalg.inv(design.T @ design)
     latency, slope = covariance @ design.T @ (weight * seconds)
@@ -167,8 +169,9 @@ def fit_network(
 ) -> Network:
     r"""Fit a network to collectives that were measured on it.
 
-    It uses the median of the repeats, so that a few outliers do not matter. The
-    links minimize the sum of relative errors over all sizes of message:
+    It uses the median of the repeats, so that a few outliers do not matter. The latency
+    alpha and bandwidth beta of a link minimize the sum of relative errors over all
+    message sizes b_i, with measured times t_i:
 
     .. math:: \min_{\alpha, \beta} \sum_i |1 - (\alpha + b_i / \beta) / t_i|
 
@@ -316,7 +319,8 @@ def fit_link(size: np.ndarray, seconds: np.ndarray) -> Link:
         size: [k] bytes.
         seconds: [k], above 0.
     """
-    # The best line passes through two points, or through one with latency 0.
+    # The best line passes through two measurements, or through one measurement and the
+    # origin (latency 0). So try all such lines.
     latencies, slopes = [np.zeros(len(size))], [seconds / np.maximum(size, 1)]
     for k in range(len(size)):
         other = size != size[k]

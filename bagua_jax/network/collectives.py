@@ -1,19 +1,19 @@
 r"""Predict the time of each collective with the alpha-beta model.
 
-:math:`\alpha_e` is the latency of edge e. :math:`\tau_e(b)` is its load in seconds if
-every message of a round has b bytes (:class:`bagua_jax.network.Network` defines how
-messages share links and ports). All groups of a collective run at the same time. In a
-ring of n devices, the latencies along the path of a chunk add up, and the slowest edge
-limits every round:
+:math:`\alpha_e` is the latency of edge e. :math:`\tau_e(b)` is the edge's transfer time
+in seconds (its load) if every message of a round has b bytes
+(:class:`bagua_jax.network.Network` defines how messages share links and ports). All
+groups of a collective run at the same time. In a ring of n devices, the latencies along
+the path of a chunk add up, and the slowest edge limits every round:
 
 .. math::
     R(h, b) = \sum_{k=1}^{h} \alpha_{s+k} + h \max_e \tau_e(b)
 
 is the time of h rounds, where s is the starting device whose path has the largest
 latency. It is an upper bound for a ring that sends each chunk as soon as possible, and
-at most twice the time of such a ring; on equal links it is exactly h(alpha + b/beta). A
-ring can use one port of a node for each of its devices in that node, like the rings of
-NCCL's channels.
+at most twice the time of such a ring; on equal links with bandwidth beta it is exactly
+h(alpha + b/beta). A ring can use one port of a node for each of its devices in that
+node, like the rings of NCCL's channels.
 
 If a network has measured collectives, each predicted time is multiplied by the factor
 for its kind and message size (:meth:`bagua_jax.network.Network.factor`).
@@ -77,8 +77,13 @@ def all_reduce(
         T_{tree} = 2 \sum_{r=1}^{\lceil \log_2 n \rceil}
         \max_{e \in r} (\alpha_e + \tau_e(S))
 
-    On equal links these are 2(n-1)(alpha + S/(n beta)) and 2 log2(n) (alpha + S/beta).
-    The tree is binomial, up and down, and not pipelined.
+    A group has n devices. R(h, b) is the time of h rounds of a ring with messages of b
+    bytes. Edge e has the latency alpha_e and the transfer time tau_e, and r is a round
+    of the tree.
+
+    On equal links with bandwidth beta, the two times are 2(n-1)(alpha + S/(n beta)) and
+    2 log2(n) (alpha + S/beta). The tree is binomial: it reduces to the root and
+    broadcasts back, without pipelining.
 
     Args:
         network: the network.
@@ -125,7 +130,7 @@ def reduce_scatter(
     *,
     dtype: str = "",
 ) -> Cost:
-    """Predict a ring reduce-scatter, R(n-1, S/n).
+    """Predict a ring reduce-scatter among n devices: n-1 rounds of S/n bytes.
 
     S is ``num_bytes``, the size of one device's operand; each device ends up with S/n
     bytes. Other arguments and errors are those of :func:`all_reduce`.
@@ -139,7 +144,7 @@ def reduce_scatter(
 def all_gather(
     network: Network, num_bytes: float, groups: Devices | None = None
 ) -> Cost:
-    """Predict a ring all-gather, R(n-1, S).
+    """Predict a ring all-gather among n devices: n-1 rounds of S bytes.
 
     S is ``num_bytes``, the size of one device's operand; each device ends up with nS
     bytes. Other arguments and errors are those of :func:`all_reduce`.
@@ -156,7 +161,8 @@ def all_to_all(
 
     .. math:: T = \max_{e} \big(\alpha_e + \tau_e(S/n)\big)
 
-    On equal links with one device per node: alpha + S(n-1)/(n beta).
+    Edge e has the latency alpha_e and the transfer time tau_e. With n devices, one per
+    node, on equal links with bandwidth beta, T is alpha + S(n-1)/(n beta).
 
     S is ``num_bytes``, the size of one device's operand; each device sends S/n bytes to
     every other device. Other arguments and errors are those of :func:`all_reduce`.
@@ -175,7 +181,9 @@ def broadcast(
 
     .. math:: T = \sum_{k=1}^{n-1} \alpha_{k} + \max_e \tau_e(S)
 
-    S is ``num_bytes``. Other arguments and errors are those of :func:`all_reduce`.
+    S is ``num_bytes``. The n devices of a group form a chain, whose edges have the
+    latencies alpha and the transfer times tau. Other arguments and errors are those of
+    :func:`all_reduce`.
     """
     at = _group_array(network, groups, "broadcast")
     source, target = at[:, :-1], at[:, 1:]
@@ -185,6 +193,8 @@ def broadcast(
 
 def permute(network: Network, num_bytes: float, pairs: Devices) -> Cost:
     r"""Predict a collective-permute: the time of its slowest edge.
+
+    Edge e has the latency alpha_e and the transfer time tau_e:
 
     .. math:: T = \max_{e} \big(\alpha_e + \tau_e(S)\big)
 
@@ -246,7 +256,9 @@ def hierarchical_all_reduce(network: Network, num_bytes: float) -> Cost:
 
     The three are a reduce-scatter among the m devices of each node, an all-reduce of
     S/m bytes across nodes between the devices that hold the same shard, and an
-    all-gather inside each node. On equal links, with k nodes of p <= m ports:
+    all-gather inside each node. Let there be k nodes with p <= m ports each, and equal
+    links with latency alpha and bandwidth beta inside nodes ("in") and between them
+    ("out"). Then:
 
     .. math::
         T = 2(m-1) \Big(\alpha_{in} + \frac{S}{m \beta_{in}}\Big) +
@@ -290,9 +302,10 @@ def _load_seconds(
     num_bytes: float,
     channels: np.ndarray | int = 1,
 ) -> np.ndarray:
-    """Return the load of each of these simultaneous messages, without latencies.
+    """Return the transfer time of each message if all are sent at the same time.
 
-    A message to another node is split over ``channels`` devices of a node.
+    Latencies are not included. A message to another node is split over ``channels``
+    devices of a node.
     """
     require_within("network", "num_bytes", num_bytes, 0)
     nodes = network.nodes
@@ -323,7 +336,7 @@ def _concurrent_cost(
 def _ring_cost(
     network: Network, groups: np.ndarray, num_bytes: float, hops: int
 ) -> Cost:
-    """Return R(hops, num_bytes) of the slowest group."""
+    """Return the time of ``hops`` rounds in the ring of the slowest group."""
     source, target = groups, np.roll(groups, -1, axis=1)
     nodes = network.nodes[groups]
     members = (nodes[:, :, None] == nodes[:, None, :]).sum(axis=2)

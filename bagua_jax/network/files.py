@@ -36,7 +36,8 @@ _UNIT_KEYS = {"latency": "latency_seconds", "bandwidth": "bytes_per_second"}
 _TABLE_SUFFIXES = (".csv", ".tsv", ".tab")
 _MATRIX_START = re.compile(r"^(latency_seconds|bytes_per_second)[ \t]*:", re.MULTILINE)
 _NEXT_FIELD = re.compile(r"^[^\s\[\]-]", re.MULTILINE)
-_COMPLEX_YAML = re.compile(r"[#&*\"'{}:!|>]")  # never occurs in a plain matrix
+# These characters of YAML syntax never occur in a plain matrix of numbers.
+_COMPLEX_YAML = re.compile(r"[#&*\"'{}:!|>]")
 
 
 def load(
@@ -73,7 +74,7 @@ def load(
       the output of iperf3 or nccl-tests. Without ``inside`` the devices of a node use
       NVLink, as in the presets; without ``between`` there is one node.
     - ``num_nodes``, ``per_node``, ``ports``, ``name``, ``origin``: as for
-      :meth:`Network.from_levels`; all but the first have defaults.
+      :meth:`Network.from_levels`; all but ``num_nodes`` have defaults.
     - ``latency``, ``bandwidth``: instead of ``inside`` and ``between``, the name of a
       file with a table, or one value for all pairs. ``nodes`` then lists the place of
       each worker, by its name in the table; ``round_trip: true`` halves the latencies.

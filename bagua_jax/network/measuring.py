@@ -117,7 +117,9 @@ def _make_benchmark(workers, kind, collective, dtype, pairs, size) -> _Benchmark
     """Compile a collective; choose how often a repeat runs it."""
     n, axis = workers.num_workers, workers.axes[0]
     elements = max(1, size // (n * np.dtype(dtype).itemsize))
-    if collective != "all-gather":  # its result has n times the elements
+    # Each worker passes the whole vector, except to an all-gather, whose result is n
+    # times as long as its input.
+    if collective != "all-gather":
         elements *= n
 
     def make_input():

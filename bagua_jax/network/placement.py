@@ -41,7 +41,7 @@ def embed(
     Minimizes the time of the slowest edge, or the sum over all edges; ties are broken
     by the other objective. An edge between workers u and v takes
     :math:`\alpha_{ij} + b/\beta_{ij}` on their devices i and j, as if no other edge
-    were used.
+    were used. Here alpha is the latency, beta the bandwidth, and b is ``num_bytes``.
 
     Up to 8 devices every placement is tried. For more, a local search is used:
     two workers are swapped, or a range of them is reversed (2-opt on a ring). The
@@ -121,7 +121,7 @@ def _argmin_row(scores: np.ndarray) -> int:
 def _local_search(
     score: Callable[[np.ndarray], np.ndarray], order: np.ndarray
 ) -> np.ndarray:
-    """Apply the best move of each worker in turn, until none improves the score."""
+    """Apply the best swap or reversal for each worker, until none lowers the score."""
     moves = [_candidate_orders(len(order), i) for i in range(len(order) - 1)]
     (current,), idle = score(order[None]), 0
     for move in itertools.cycle(moves):
@@ -139,7 +139,7 @@ def _local_search(
 
 
 def _candidate_orders(n: int, i: int) -> np.ndarray:
-    """Return the orders after moves of worker i: swaps, and reversals of a range."""
+    """Return the orders that result from a swap or a range reversal at worker i."""
     identity = np.arange(n)
     swaps, reversals = np.tile(identity, (2, n - 1 - i, 1))
     for row, j in enumerate(range(i + 1, n)):

@@ -12,7 +12,8 @@ from bagua_jax.topologies import Topology, from_matrix
 
 __all__ = ["LinksAlike", "by_speed", "topk_per_edge"]
 
-# Links form one group if the shares that they send differ by less than this factor.
+# Links form one group if the numbers of entries that they send differ by less than this
+# factor.
 ALIKE = 4.0
 
 
@@ -32,11 +33,12 @@ def topk_per_edge(
         r_e = r\, \frac{R_e}{\max_f R_f}, \qquad
         \rho = \frac{\text{value and index bytes}}{\text{value bytes}}
 
-    R is the predicted time of the dense message, sent alone. An edge stays dense, k =
-    d, if r_e <= 1 or if its sparse message would not be smaller. The slowest edge sends
-    1/r of the dense bytes. Faster edges send more, and without latencies take no longer
-    than the slowest one. So a step takes as long as with the ratio r on all edges, but
-    discards less.
+    Edge e sends k_e entries, and r_e is its compression ratio. R_e is the predicted
+    time of a dense message on that edge, if nothing else is sent. An edge stays dense,
+    k = d, if r_e <= 1 or if its sparse message would not be smaller. The slowest edge
+    sends 1/r of the dense bytes. Faster edges send more, and without latencies take no
+    longer than the slowest one. So a step takes as long as with the ratio r on all
+    edges, but discards less.
 
     A permutation is one collective, and all its messages have the same shape. Put edges
     with different k into separate permutations, or use the smallest k.
@@ -113,9 +115,10 @@ def by_speed(
 
     .. math:: W = I + \sum_c (W_c - I)
 
-    where :math:`W_c` has only the links of group c. A group sends the smallest share
-    that :func:`topk_per_edge` chooses for any of its links. Chain one gossip per group;
-    each may compress in a different way, and none changes the mean of the workers::
+    where W is the mixing matrix and :math:`W_c` has only the links of group c. A group
+    sends the smallest share that :func:`topk_per_edge` chooses for any of its links.
+    Chain one gossip per group; each may compress in a different way, and none changes
+    the mean of the workers::
 
         tx = optax.chain(optax.sgd(0.1), *(
             choco_sgd(topk(share), topology=links, axis_name="workers", ...)
@@ -162,7 +165,8 @@ def by_speed(
     left = sorted(zip(shares, links, strict=True))
     while left:
         least = left[0][0]
-        most = min(ALIKE * least, num_elements)  # dense links stay dense
+        # The upper limit keeps dense links out of groups that compress.
+        most = min(ALIKE * least, num_elements)
         group = [link for k, link in left if k == least or k < most]
         left = left[len(group) :]
         part = np.eye(topology.n)

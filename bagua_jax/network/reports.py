@@ -119,7 +119,9 @@ def _read_nccl_tests(text: str, columns: list[str], table: str, path: Path) -> R
     name, rounds_and_parts = _NCCL_KINDS[kind]
     rounds, parts = rounds_and_parts(n)
     inside = between = fit_link(size / parts, micros * 1e-6 / rounds)
-    if num_nodes > 1:  # the fit averages over all hops; most hops are inside a node
+    # The fitted latency is a mean over all hops of the ring. Subtract the hops inside
+    # nodes, with NVLink's latency, to get the latency between nodes.
+    if num_nodes > 1:
         hops = n * between.latency - (n - num_nodes) * NVLINK.latency
         between = Link(max(hops / num_nodes, 0.0), between.bandwidth)
         inside = Link(NVLINK.latency, max(NVLINK.rate, between.bandwidth))

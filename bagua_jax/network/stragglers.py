@@ -19,8 +19,8 @@ class ShiftedExponential:
         P(T > t) = e^{-(t - a)/b}, \quad t \ge a, \qquad
         E\,T = a + b, \qquad E \max_{i \le n} T_i = a + b \sum_{k=1}^n \tfrac1k
 
-    Synchronous workers wait in every step for the slowest of n draws; asynchronous ones
-    do not wait.
+    T is the compute time of one worker's step. Synchronous workers wait in every step
+    for the slowest of n workers; asynchronous ones do not wait.
 
     Args:
         shift: a, seconds that every step takes; at least 0.

@@ -38,12 +38,12 @@ class CommunicationTime(NamedTuple):
 
     @property
     def latency(self) -> float:
-        """Seconds per run that do not depend on message sizes."""
+        """Seconds per run of the program that do not depend on message sizes."""
         return math.fsum(c.weight * c.cost.latency for c in self.collectives)
 
     @property
     def transfer(self) -> float:
-        """Seconds per run that depend on message sizes."""
+        """Seconds per run of the program that depend on message sizes."""
         return math.fsum(c.weight * c.cost.transfer for c in self.collectives)
 
     @property

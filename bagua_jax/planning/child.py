@@ -38,7 +38,8 @@ def main(folder: Path) -> None:
         device_assignment=np.array([[device.id for device in devices]]),
         env_options_overrides=request["options"],
     )
-    # As in jax without out_shardings: XLA keeps the shardings of shard_map.
+    # Let XLA keep the output shardings of shard_map, as jax.jit does if no
+    # out_shardings are given.
     build = options.executable_build_options
     build.allow_spmd_sharding_propagation_to_output = [True]
     with mlir.make_ir_context():

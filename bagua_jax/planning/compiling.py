@@ -377,7 +377,7 @@ def _run(request: Mapping[str, Any], program: str) -> dict[str, Any]:
             ]
         done = _run_child(name, flags)
         output = _UNKNOWN_FLAGS_ERROR.search(done.stdout)
-        if output:  # versions of XLA have different flags
+        if output:  # retry without the optional flags that this XLA does not know
             lacking = {_name_of(f) for f in output[1].split()} & {*map(_name_of, speed)}
             if lacking:
                 _unsupported_flags.update(lacking)

@@ -192,7 +192,7 @@ def _parse_proto(text: str) -> tuple[list[dict[str, Any]], dict[int, str], str, 
                 times[scheduled] = [
                     (
                         int(t["id"]),
-                        t.get("start_timestamp_cycles", 0.0),  # 0 is not written
+                        t.get("start_timestamp_cycles", 0.0),  # the proto omits zeros
                         t.get("end_timestamp_cycles", 0.0),
                     )
                     for t in order

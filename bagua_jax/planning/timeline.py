@@ -119,7 +119,8 @@ def timeline(
     r"""Predict a step's timeline from the schedule that XLA made for a GPU cluster.
 
     Let :math:`s` and :math:`e` be the start and end of an instruction in XLA's
-    schedule. A collective with start instruction a and end instruction b waits
+    schedule. For a collective with start instruction a and end instruction b, the
+    device waits for the time
 
     .. math:: (s_b - e_a) - \sum_{a < i < b} (e_i - s_i),
 

@@ -34,7 +34,7 @@ __all__ = [
 
 def mean(x: jax.Array, axis: str) -> jax.Array:
     """Average over one axis by an all-reduce; the result is replicated."""
-    if x.dtype == jnp.float16:  # a sum may overflow
+    if x.dtype == jnp.float16:  # divide first, because the sum may overflow
         return lax.psum(x / axis_size(axis), axis)
     if not inside_shard_map(axis) and x.ndim and x.dtype in (jnp.float32, jnp.float64):
         # In simulation pmean is a reduction. Gradients end with a batched matrix
@@ -45,7 +45,8 @@ def mean(x: jax.Array, axis: str) -> jax.Array:
         return jnp.tensordot(ones, rows, 1, precision="highest") / len(rows)
     mesh = jax.sharding.get_abstract_mesh()
     if x.dtype == jnp.bfloat16 and set(mesh.axis_names) - set(mesh.manual_axes):
-        # XLA:CPU aborts on bfloat16 if the compiler partitions other axes of the mesh.
+        # Average in float32 on CPU, because XLA:CPU aborts on bfloat16 if the compiler
+        # partitions other axes of the mesh.
         wide = lambda x: lax.pmean(x.astype(jnp.float32), axis).astype(x.dtype)  # noqa: E731
         return lax.platform_dependent(x, cpu=wide, default=lambda x: lax.pmean(x, axis))
     return lax.pmean(x, axis)

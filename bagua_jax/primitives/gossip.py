@@ -46,8 +46,9 @@ def neighbours(
         axis_name: a name, or ``("node", "local")``, where nodes are the neighbours.
 
     Returns:
-        One array like x for each send of the step, in its order; zeros if this worker
-        has no neighbour in that send. Varying.
+        One array like x for each permutation in ``mixing.sends``, in the same order. An
+        array is zero if this worker receives nothing in that permutation. The arrays
+        are varying.
 
     Communication:
         One collective-permute for each send.
@@ -66,9 +67,9 @@ def mix(
     r"""Return the weighted sum of own and received vectors: :math:`\sum_j W_{ij} x_j`.
 
     Args:
-        own: [N] x_i.
-        received: x_j for each send of the step, as :func:`neighbours` returns them.
-        mixing: the step whose weights are used.
+        own: [N] x_i, the vector of this worker.
+        received: the neighbours' vectors x_j, as :func:`neighbours` returns them.
+        mixing: one step of a topology; it has the weights W.
         axis_name: as in :func:`neighbours`.
 
     Returns:
@@ -92,6 +93,8 @@ def d_fp_s(
 ) -> jax.Array:
     r"""Mix with neighbours in full precision (D_FP_S): :math:`\sum_j W_{ij} x_j`.
 
+    W is the topology's mixing matrix, i is this worker, and x_j is worker j's vector.
+
     Args:
         x: [N] this worker's vector.
         topology: for as many workers as the axis has (nodes in a hierarchy).
@@ -103,7 +106,7 @@ def d_fp_s(
 
     Communication:
         One collective-permute of N elements for each neighbour of the step; one
-        all-reduce if W is 11'/n.
+        all-reduce instead if all weights are 1/n.
 
     Raises:
         NameError: if the axis is not mapped here.
@@ -142,8 +145,9 @@ def d_lp_s(
 ) -> jax.Array:
     r"""Mix compressed vectors with neighbours (D_LP_S): :math:`\sum_j W_{ij} C(x_j)`.
 
-    By itself it does not converge: algorithms send compressed *differences*
-    (``low_precision_decentralized``).
+    W is the topology's mixing matrix, i is this worker, and C is the compressor.
+    Repeating this step alone does not converge, so algorithms send compressed
+    *differences* (``low_precision_decentralized``).
 
     Args:
         x: [N] floating, this worker's vector.
@@ -224,8 +228,9 @@ def exchange_compressed(
             worker's, then the neighbours' in the order of the sends.
 
     Returns:
-        1 + sends vectors [N]: C(x_i), and C(x_j) in the order of the sends, zero if
-        this worker has no neighbour there; added to the replicas, if there are any. The
+        Decoded vectors [N]: first this worker's, then one for each permutation in
+        ``mixing.sends``. A vector is zero if this worker receives nothing in that
+        permutation. If ``onto`` is given, each vector is added to its replica. The
         vector of a worker equals, bit for bit, its copies at the neighbours.
 
     Communication:

@@ -135,7 +135,8 @@ def _group_mean(x: jax.Array, size: int, n: int, axis: str) -> jax.Array:
         group = lax.axis_index(axis) // size
         rows = jnp.zeros((n // size, *x.shape), x.dtype).at[group].set(part)
         return lax.psum(rows, axis)[group]
-    # With type checks on, shard_map does not support an all-reduce within groups.
+    # Use a reduce-scatter and an all-gather, because shard_map with type checks does
+    # not support an all-reduce within groups.
     groups = np.arange(n).reshape(-1, size).tolist()
     part = pad(part, -(-part.size // size) * size, "zero")
     part = lax.psum_scatter(part, axis, axis_index_groups=groups, tiled=True)
@@ -155,6 +156,9 @@ def gather_mean(
     state: Any = (),
 ) -> tuple[jax.Array, jax.Array | None, Any]:
     r"""Average compressed vectors whose payloads cannot be summed.
+
+    Each of the n workers j adds its error d_j to its vector x_j, and applies the
+    compressor C. Its new error is d_j':
 
     .. math:: v = x_j + d_j,\quad c_j = C(v),\quad d_j' = v - c_j,\quad
               \bar x = \tfrac1n \sum_j c_j
@@ -199,6 +203,9 @@ def linear_mean(
     state: Any = (),
 ) -> tuple[jax.Array, jax.Array | None, Any]:
     r"""Average compressed vectors whose payloads may be summed.
+
+    Each of the n workers j adds its error d_j to its vector x_j, and compresses the sum
+    with C into a payload p_j. D decompresses, and d_j' is the new error:
 
     .. math:: v = x_j + d_j,\quad p_j = C(v),\quad d_j' = v - D(p_j),\quad
               \bar x = D\big(\tfrac1n \sum_j p_j\big)
@@ -263,8 +270,9 @@ def mean_and_own(
 
     .. math:: c_j = C(x_j),\quad \bar x = \tfrac1n \sum_j c_j
 
-    Use it for difference coding, which must update a replica by exactly the vector that
-    was sent.
+    C is the compressor, and x_j is the vector of worker j. Use this function for
+    algorithms that send compressed differences, which must update a replica by exactly
+    the vector that was sent.
 
     Args:
         x: [N] floating, this worker's vector.

@@ -20,7 +20,10 @@ _OVERSHOOT = 1 + 1 / 16  # decoded 8-bit values may exceed the maximum by this f
 
 
 def pack(payload: Payload) -> jax.Array:
-    """Pack a payload [k, ...] into bytes [k, b]; a single leaf is returned as is."""
+    """Pack k payloads, whose leaves are [k, ...], into k rows of bytes.
+
+    A payload with a single leaf is returned as is.
+    """
     leaves = jax.tree.leaves(payload)
     if len(leaves) == 1:
         return leaves[0]

@@ -62,7 +62,10 @@ class Errors(NamedTuple):
     owner: jax.Array | None = None
 
     def resized(self, like: "Errors", params: Any, workers: int) -> "Errors":
-        """Keep the mean of the workers' errors, and every owner's error."""
+        """Convert the errors for a new number of workers.
+
+        The mean of the ``worker`` errors and all ``owner`` errors are preserved.
+        """
         parts = getattr(self.owner, "resized", None)
         return Errors(
             resizing.mean(resizing.whole(self.worker), workers),
@@ -85,7 +88,9 @@ def c_lp_s(
 ) -> tuple[jax.Array, Errors]:
     r"""Average compressed vectors by ScatterReduce (C_LP_S).
 
-    The vector is split into n parts of ceil(N/n); worker k owns part k.
+    The vector is split into n parts of ceil(N/n) elements. Worker k owns part k, which
+    means that it averages this part for all workers. C is the compressor, d_j is the
+    error of worker j, e is the owner's error, and a prime marks a new error.
 
     .. math::
         \text{worker } j:\quad & v = x_j + d_j,\quad c_j = C(v),\quad d_j' = v - c_j
@@ -93,8 +98,9 @@ def c_lp_s(
         \text{owner}:\quad & v = \tfrac1n \sum_j c_j + e,\quad
         \bar x = C(v),\quad e' = v - \bar x
 
-    Every part has its own range or norm. Owners add up in float32. All workers, the
-    owner too, decompress the same bytes, so that results are equal bit for bit.
+    Every part is compressed separately, with its own range or norm. Owners add up in
+    float32. All workers, the owner too, decompress the same bytes, so that results are
+    equal bit for bit.
 
     Args:
         x: [N] floating, this worker's vector.
@@ -230,7 +236,8 @@ def ring_mean(
     r"""Average vectors in a ring all-reduce whose sums are compressed at every hop.
 
     The vector is padded and split into n parts of ceil(N/n). Part k starts at worker
-    k+1 and ends at worker k, its owner; j = 1..n are the workers in that order.
+    k+1 and ends at worker k, its owner; j = 1..n are the workers in that order. C is
+    the compressor, c_j is the partial sum that worker j sends, and d_j is its error.
 
     .. math::
         v_j = c_{j-1} + \tfrac1n (x_j + d_j),\quad c_j = C(v_j),\quad

@@ -30,7 +30,7 @@ def part_length(x: jax.Array, axis_name: AxisName) -> int:
 
 
 class NodeShard(NamedTuple):
-    """The part of a vector that this device handles for its node."""
+    """The s elements of a vector [N] that this device handles for its node."""
 
     value: jax.Array  # [s], mean over the node
     take: Callable[[Any], jax.Array]  # [N] -> [s], this device's shard

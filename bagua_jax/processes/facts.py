@@ -53,7 +53,9 @@ def environment() -> dict[str, Any]:
 def differences(
     own: Mapping[str, str], here: str, theirs: Mapping[str, str], there: str
 ) -> str:
-    """Describe the differences between the facts of two sides; empty if there are none.
+    """Describe how the facts ``own`` and ``theirs`` differ; empty if they are equal.
+
+    ``here`` and ``there`` name the two processes in the description.
 
     Example:
         >>> differences({"jax": "0.10"}, "worker 1", {"jax": "0.12"}, "worker 0")

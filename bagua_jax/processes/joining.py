@@ -143,7 +143,9 @@ def start(
         num_processes=count,
         process_id=place.process.index,
         local_device_ids=devices.own_gpus(local_workers, place.local),
-        cluster_detection_method="deactivate",  # JAX reads SLURM differently
+        # Disable JAX's own detection, because it interprets SLURM's variables
+        # differently.
+        cluster_detection_method="deactivate",
     )
     return place.process
 
@@ -162,7 +164,7 @@ def _bind_address(place: launchers.Place) -> str | None:
     try:
         address = addresses.resolve(host)
     except OSError:
-        return place.coordinator  # listening there raises a clear error
+        return place.coordinator  # the attempt to listen will raise a clear error
     hint = (
         "Set JAX_COORDINATOR_ADDRESS to host:port, the same in all processes, with an "
         "address of the first host in the cluster's own network: "

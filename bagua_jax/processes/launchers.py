@@ -111,7 +111,8 @@ def _detect_torchrun() -> Place | None:
         )
     host, port = os.environ["MASTER_ADDR"], _env_int("MASTER_PORT")
     if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True":
-        port += 1 if port < 2**16 - 1 else -1  # torchrun itself uses this port
+        # torchrun itself listens on MASTER_PORT, so use an adjacent port.
+        port += 1 if port < 2**16 - 1 else -1
     per_host = _env_int("LOCAL_WORLD_SIZE", 1)
     hosts = (
         1

@@ -165,7 +165,9 @@ def meet(address: str, index: int, count: int, seconds: float) -> None:
                 server.settimeout(max(remaining, 0) + 5.0)  # process 0 times out first
                 answer = _receive(server)
             if "all" in answer:
-                time.sleep(0.1)  # gRPC waits a second after a refused connection
+                # Give process 0 time to start the coordinator. If gRPC's first
+                # connection is refused, it waits a second before it tries again.
+                time.sleep(0.1)
                 return
             if "missing" in answer:
                 raise Missing(f"processes.initialize: {answer['missing']}")

@@ -2,8 +2,8 @@
 
 The folder has one NumPy file per process, ``0-of-2.npz``. Its entry ``index`` lists the
 shards in that file. Any number of processes can read the arrays back, with any
-sharding. Versions up to format 3 wrote such a folder with orbax; reading it needs only
-tensorstore.
+sharding. Earlier versions (up to file format 3) wrote the folder with orbax; reading
+such a folder needs only tensorstore.
 """
 
 import errno
@@ -148,7 +148,8 @@ def find(folder: Path) -> dict[str, Stored]:
     count = int(files[0].stem.rpartition("-")[2]) if files else 1
     if len(files) != count:
         raise ValueError(f"{folder} has {len(files)} of {count} files of arrays.")
-    load = functools.lru_cache(maxsize=1)(_load_array)  # slices may share a shard
+    # Cache the last shard, because consecutive slices may read the same one.
+    load = functools.lru_cache(maxsize=1)(_load_array)
     shards: dict[str, list[Shard]] = {}
     for file in files:
         for number, entry in enumerate(json.loads(str(_load_array(file, "index")))):

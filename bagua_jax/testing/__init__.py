@@ -5,7 +5,7 @@ A test needs three lines::
     from bagua_jax import testing
 
     def test_mine():
-        testing.check_algorithm(my_relaxation, "gradient")
+        testing.check_algorithm(my_algorithm, "gradient")
 
 The checks of algorithms and compressors need chex: ``pip install
 'bagua-jax[testing]'``.

@@ -32,14 +32,15 @@ class Case:
     It caches the compiled training loops, so that checks share them.
 
     Attributes:
-        factory: with the keyword ``axis_name``; returns an optax transform.
+        factory: takes the keyword ``axis_name``, and returns an optax transform.
         placement: position of the transform in a chain.
         options: keyword arguments of the factory.
         floor: allowed final distance to the optimum, due to compression or
             heterogeneity. A value of 1 or more applies only to the individual workers;
             their mean must then be within 0.05 of the optimum.
-        sends: (n, sizes of buckets) -> bytes and messages of a worker per step;
-            ``None`` skips the check.
+        sends: a function of the number of workers and the sizes of the buckets. It
+            returns the bytes and messages that a worker sends per step; ``None`` skips
+            the check.
         oracle: the same algorithm in NumPy, with its optimizer, as two functions:
             ``init(x [n, d]) -> state`` and ``step(state, grads [n, d], t) -> state``.
             The state is a mapping with the parameters under "x"; in a chain the
@@ -191,7 +192,7 @@ def run(workers: Workers, case: Case, steps: int, **kwargs):
 
 
 def stacked(n: int, case: Case, tree: Any) -> Any:
-    """Return parameters with a worker axis, for any placement."""
+    """Return parameters with a worker axis; replicated ones are broadcast to it."""
     if case.own_params:
         return tree
     return jax.tree.map(lambda x: np.broadcast_to(x, (n, *x.shape)), tree)
@@ -505,7 +506,7 @@ def bytes_are_as_stated(case: Case, n: int) -> None:
     compared = wire.compare(program, program.compile())
     for counted in (compared.intended, compared.compiled):
         np.testing.assert_allclose(counted.bytes_per_worker, nbytes, rtol=1e-6)
-    # XLA may combine messages that the program intends.
+    # Check the messages only after compilation, because XLA may combine them.
     found = compared.compiled.messages_per_worker
     np.testing.assert_allclose(found, messages, rtol=1e-6)
 
@@ -574,7 +575,7 @@ def check_algorithm(
     """Check that an algorithm passes all tests of the library's own algorithms.
 
     Args:
-        factory: with the keyword ``axis_name``; returns an optax transform.
+        factory: takes the keyword ``axis_name``, and returns an optax transform.
         placement: ``"gradient"`` (before the optimizer), ``"weight"`` (last in the
             chain), or without another optimizer: ``"optimizer"`` (parameters are equal
             on all workers) or ``"local optimizer"`` (workers have their own).

@@ -110,8 +110,8 @@ class Trials:
         self, config: ExperimentConfig, what: str, make: Callable[[Run], Any]
     ) -> Any:
         (algorithm,) = config.algorithms
-        # Use the arguments as written, so that the name stays the same if the algorithm
-        # gets more arguments.
+        # Name the result after the arguments in the config, without defaults. The name
+        # then stays the same if a later version of the algorithm has more arguments.
         written = config.run(algorithm, algorithm.optimizer or config.optimizer)
         start = self._start_config(config.seed)
         origin = start.run(start.algorithms[0], start.optimizer).key
@@ -225,7 +225,7 @@ class Trials:
 
 
 def _rate_schedule(run: Run) -> tuple[str, Callable[[Any], Any]]:
-    """Return the learning rate's owner (algorithm or optimizer) and its schedule."""
+    """Return where the rate is set ("algorithm" or "optimizer"), and its schedule."""
     own = run.algorithm.arguments.get("learning_rate")
     written = own or run.optimizer.learning_rate
     rate = optimizers.rate(written, run.steps, "learning_rate")

@@ -239,7 +239,7 @@ def draw(
         for i, own in enumerate(aligned):
             for row, key in zip(panels, ("train/loss", metric), strict=True):
                 if not all(len(_metric_curve(run, key)[0]) for run in own.runs):
-                    continue  # other programs may have recorded only evaluations
+                    continue  # curves from other programs may have no training loss
                 steps, values = _curves_by_seed(own, key)
                 for panel, axis in zip(row, shown, strict=True):
                     if all(axis in axes for axes in own.axes):

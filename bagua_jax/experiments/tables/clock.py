@@ -84,7 +84,9 @@ class Clock(NamedTuple):
     ) -> float:
         """Predict how many seconds workers wait for one exchange."""
         times = network.communication_time(sent, net).collectives
-        costs = {True: 0.0, False: 0.0}  # seconds, by whether the exchange may be late
+        # Seconds of collectives, keyed by whether their result is needed only in a
+        # later step.
+        costs = {True: 0.0, False: 0.0}
         for site, part in zip(sent.collectives, times, strict=True):
             crosses = any(len({*net.nodes[[*group]]}) > 1 for group in site.groups)
             may_be_late = late is not None and (late.inside or crosses)

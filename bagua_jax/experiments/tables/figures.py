@@ -55,10 +55,14 @@ def line_style(index: int) -> dict[str, Any]:
 
 
 def _color(index: int) -> str | tuple[float, float, float]:
-    """Return the style's eight colors, then dark and light ones that never repeat."""
+    """Return the color of a line.
+
+    The first eight colors come from the style sheet. Later ones alternate between dark
+    and light, and never repeat.
+    """
     if index < 8:
         return f"C{index}"
-    hue = (0.76 + (index - 8) * 0.381966) % 1  # the golden angle
+    hue = (0.76 + (index - 8) * 0.381966) % 1  # advance the hue by the golden angle
     return colorsys.hls_to_rgb(hue, (0.3, 0.62)[index % 2], 0.75)
 
 

@@ -37,7 +37,8 @@ class Kind(NamedTuple):
 
 def _doc_summary(thing: Any) -> str:
     line = (inspect.getdoc(thing) or "").partition("\n")[0]
-    return re.sub(r":? :math:`[^`]*`", "", line)  # `list NAME` shows formulas
+    # Remove formulas from the summary; `bagua-jax list NAME` shows them.
+    return re.sub(r":? :math:`[^`]*`", "", line)
 
 
 def _compressor_rows() -> list[Listed]:

@@ -96,4 +96,4 @@ def draw_all(first: Figure, others: Sequence[Figure]) -> None:
         first.draw()
     for figure, child in zip(others, children, strict=True):
         if child.returncode:
-            figure.draw()  # raises the error here, if it happens again
+            figure.draw()  # retry in this process, so that the error is raised here

@@ -112,7 +112,7 @@ def lower_each(
         init, step = functions(run, task, workers.axis_name)
         in_specs = (workers.specs(init, params), workers.spec)
         state = jax.eval_shape(workers.spmd(init), params)
-        # A training loop donates its old state.
+        # Donate the old state, as a training loop does.
         options: Any = {"donate_argnums": 0}
         if place.cluster is None:
             return workers.spmd(step, in_specs, **options).lower(state, batch)

@@ -303,7 +303,7 @@ def _compare_costs(runs: Sequence[Mapping[str, Any]]) -> list[str]:
     if len(curves) < 2:
         return []
     target = max(min(curve["value"]) for curve in curves.values())
-    needed = {  # steps, by run
+    needed = {  # steps that each run needs to reach the target
         name: next(s for s, v in zip(c["step"], c["value"], strict=True) if v <= target)
         for name, c in curves.items()
     }

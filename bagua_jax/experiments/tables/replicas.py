@@ -28,7 +28,9 @@ _SET_BY_SWEEP = "algorithm.may_diverge"  # a sweep sets it for all its runs
 
 
 def by_task(runs: Sequence[Finished]) -> dict[str, list[Finished]]:
-    """Split runs by task and text, because only runs of one task can be ranked.
+    """Split runs by task, because only runs of one task can be ranked.
+
+    Runs with a different ``text`` or ``tokenizer`` count as different tasks.
 
     Learning curves from files name no task. If all other runs have the same task, the
     curves are grouped with those runs.
@@ -132,7 +134,10 @@ _NAME_KEY_FILTERS: tuple[Callable[[str], bool], ...] = (
     lambda key: key == "in",
     lambda key: key == "folder",
 )
-"""Select the settings shown in names; each filter applies only if names still clash."""
+"""Filters that select the settings shown in the names of runs.
+
+They are applied in order. A later filter is used only if some names are still equal.
+"""
 
 
 def _distinct_names(runs: Sequence[Finished]) -> list[str]:

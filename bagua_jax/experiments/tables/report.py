@@ -90,7 +90,8 @@ def _write_all(
     before = integrity.glance(folder / "results.json")
     others = _other_results(before, own, compared.left_out)
     shown = {result["folder"] for result in before.get("results", [])}
-    if shown - {result["folder"] for result in own}:  # the figures show other runs
+    # If the existing figures show runs that are not in this report, move them aside.
+    if shown - {result["folder"] for result in own}:
         moved = [folders.put_aside(path) for path in folder.glob("loss_vs_*.*")]
         if moved:
             where = moved[0].parent
@@ -206,7 +207,8 @@ def _table(results: Sequence[Result], width: int) -> Table:
         short = {"messages /step": "msgs /step", "consensus distance²": "cons. dist.²"}
         short["workers' training loss"] = "train loss"
         columns = {short.get(name, name): show for name, show in columns.items()}
-    always_valid = ("/step", "/s")  # columns shown for diverged runs, too
+    # Columns whose headers have these endings are also shown for diverged runs.
+    always_valid = ("/step", "/s")
     rows = []
     for result in results:
         summary = result.found.summary

@@ -103,7 +103,7 @@ class Candidate(NamedTuple):
         return cls(run, config, chosen, price(run))
 
     def seconds(self, step: int) -> float:
-        """Return the time at which the workers have exchanged the result of a step."""
+        """Return the time at the end of the first exchange at or after this step."""
         every = self.run.algorithm.arguments.get("local_steps") or 1
         ends = self.priced.ends
         return float(ends[min(-(-step // every) * every, len(ends) - 1)])
@@ -374,7 +374,11 @@ def race(
 
 
 def _ranking_key(scored: Scored, budget: float = math.inf) -> tuple[float, float]:
-    """Return a sort key: time to the target, else the best metric within the budget."""
+    """Return a key that sorts candidates by their time to the target.
+
+    Candidates that do not reach the target within ``budget`` seconds come last, sorted
+    by their best metric within that time.
+    """
     if scored.mean <= budget and math.isfinite(scored.mean):
         return scored.mean, 0.0
     trial, time_at = scored.trials[0], scored.candidate.seconds
@@ -429,8 +433,8 @@ class Workforce(NamedTuple):
 
     Attributes:
         best: the number of workers.
-        low: the smallest result if each seed is evaluated separately.
-        high: the largest result if each seed is evaluated separately.
+        low: the smallest number of workers that is best for a single seed.
+        high: the largest number of workers that is best for a single seed.
         seconds: predicted time to the target by number of workers.
     """
 
@@ -452,9 +456,9 @@ def workforce(
 ) -> Workforce | None:
     r"""Choose the number of workers with the smallest predicted time to the target.
 
-    The number of steps is :math:`s (1 + B / n)` for n workers, fitted to trials with
-    the smallest, the largest and the config's number of workers. ``price`` gives the
-    time per step.
+    The number of steps is :math:`s (1 + B / n)` for n workers. The constants s and B
+    are fitted to trials with the smallest, the largest and the config's number of
+    workers. ``price`` gives the time per step.
 
     Returns:
         ``None`` if too few trials reach the target.

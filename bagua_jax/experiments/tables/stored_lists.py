@@ -29,7 +29,7 @@ def read() -> dict[str, dict[str, Any]]:
 
 
 def claims() -> dict[str, str]:
-    """Return the claim in the comments of each shipped config."""
+    """Return the text of the ``# Claim:`` comment of each shipped config, by name."""
     found = {
         name: re.search(r"^# Claim: (?:None\. )?(.*)$", path.read_text("utf-8"), re.M)
         for name, path in config.shipped().items()

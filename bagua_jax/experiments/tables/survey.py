@@ -304,7 +304,8 @@ def costs(results: Path = _RESULTS) -> dict[str, Costs]:
         own = compiling.get(name, {}).get(how, {}).get(_LEAVES)
         if not own:
             return math.nan
-        # Older results have no Adam timing of their own; use the entry ADAM for them.
+        # Divide by the compile time of Adam. Older results do not include it, so use
+        # the separate entry ADAM for them.
         adam = own.get("adam") or compiling[ADAM]["effort"][_LEAVES]["seconds"]
         return own["seconds"] / adam
 
@@ -415,7 +416,7 @@ def to_markdown(
     rows: Sequence[Surveyed] = SURVEY,
     costs: Mapping[str, Costs] | None = None,
 ) -> str:
-    """Return the page.
+    """Return the text of docs/algorithms.md.
 
     Args:
         numbers: as :func:`measure` returns them, by :func:`label`. A configuration
@@ -471,7 +472,7 @@ def _format_cell(number: float, form: str) -> str:
 
 
 def write_page(path: Path = _PAGE_PATH, results: Path = _RESULTS) -> None:
-    """Write the page from stored numbers."""
+    """Write docs/algorithms.md from stored numbers."""
     path.write_text(to_markdown(read(), costs=costs(results)), "utf-8")
 
 
@@ -501,7 +502,7 @@ def families(rows: Sequence[Surveyed] = SURVEY) -> str:
 
 
 def main() -> int:
-    """Count missing numbers, and write the page."""
+    """Count the traffic of configurations without stored numbers; write the page."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--page", type=Path, default=_PAGE_PATH)
     numbers = Path("bagua_jax/experiments/tables/survey.json")

@@ -61,7 +61,8 @@ def _compile_hlo(lowered: jax.stages.Lowered, place: Place) -> str:
     """Return optimized HLO for the cluster or for host devices."""
     if place.cluster:
         return planning.compile_lowered(lowered, place.cluster).as_text()
-    quick: Any = {"xla_backend_optimization_level": 0}  # changes no collective
+    # Compile faster; the optimization level does not affect the collectives.
+    quick: Any = {"xla_backend_optimization_level": 0}
     return lowered.compile(quick).as_text() or ""
 
 

@@ -13,14 +13,14 @@ __all__ = ["hostile_workers", "sign_counterexamples", "top1_counterexample"]
 def hostile_workers() -> Task:
     r"""Estimate a mean while a quarter of the workers send wrong gradients.
 
-    A sample is a point :math:`b \sim N(c, I)` in 32 dimensions, and the loss of a batch
-    is the mean of :math:`\tfrac12 |x - b|^2`. The last quarter of the workers, rounded
-    down, send -10 times their gradient, so the mean of all gradients points away from
-    the optimum. Each worker has 64 samples. The optimum is the mean of the honest
-    workers' samples; ``evaluate`` reports the distance to it and the excess loss. Use
-    ``sharding: label``, which keeps each worker's samples together, and a batch of 64
-    for exact gradients. The attack is from Karimireddy et al., `Learning from History
-    for Byzantine Robust Optimization`, 2021.
+    A sample is a point :math:`b \sim N(c, I)` in 32 dimensions, around a random center
+    c. For parameters x, the loss of a batch is the mean of :math:`\tfrac12 |x - b|^2`.
+    The last quarter of the workers, rounded down, send -10 times their gradient, so the
+    mean of all gradients points away from the optimum. Each worker has 64 samples. The
+    optimum is the mean of the honest workers' samples; ``evaluate`` reports the
+    distance to it and the excess loss. Use ``sharding: label``, which keeps each
+    worker's samples together, and a batch of 64 for exact gradients. The attack is from
+    Karimireddy et al., `Learning from History for Byzantine Robust Optimization`, 2021.
     """
     dim, samples = 32, 64
 
@@ -30,7 +30,9 @@ def hostile_workers() -> Task:
 
     def loss(x, batch):
         half = 0.5 * jnp.sum((x[None] - batch["point"]) ** 2, axis=-1)
-        sent = batch["factor"] * half  # changes the gradient, not the value
+        # Scale the gradient by the factor. The stop_gradient term restores the value of
+        # the loss.
+        sent = batch["factor"] * half
         return jnp.mean(sent + jax.lax.stop_gradient(half - sent))
 
     def data(seed, workers):
@@ -52,9 +54,9 @@ def hostile_workers() -> Task:
 def sign_counterexamples() -> Task:
     r"""Three problems that the sign of the gradient cannot solve.
 
-    - ``linear_loss``: x/4, whose gradient is 4 in one of four steps and -1 in the other
-      three. Sign descent ignores the magnitudes and moves x up by half the step size
-      per step.
+    - ``linear_loss``: the mean loss is x/4. Its stochastic gradient is 4 in one of four
+      steps and -1 in the other three. Sign descent ignores the magnitudes and moves x
+      up by half the step size per step.
     - ``kink_loss``: :math:`\tfrac12 |x_1 + x_2| + |x_1 - x_2|` from (1, 1). The second
       term decides the signs, so :math:`x_1 + x_2` stays 2 and the loss at least 1. The
       slope at a kink is +1.
@@ -110,12 +112,12 @@ def top1_counterexample() -> Task:
     r"""Three workers whose largest gradient entries point in the wrong direction.
 
     Worker i has :math:`f_i(x) = \langle a_i, x \rangle^2 + \tfrac14 |x|^2` with a =
-    (-3, 2, 2), (2, -3, 2), (2, 2, -3), and x starts at (1, 1, 1). On the diagonal the
-    largest entry of each gradient is the negative one, so top-1 without correction
-    moves x away from the optimum, which is 0: with step size gamma by a factor of
-    :math:`1 + \tfrac{11}{6} \gamma` per step. Use three workers,
-    ``sharding: label`` and a batch of 1. After Beznosikov et al., `On Biased
-    Compression for Distributed Learning`, 2020.
+    (-3, 2, 2), (2, -3, 2), (2, 2, -3), and x starts at (1, 1, 1). If all entries of x
+    are equal and positive, the entry of each gradient with the largest magnitude is
+    negative. So top-1 without correction moves x away from the optimum, which is 0.
+    With step size gamma, x grows by a factor of :math:`1 + \tfrac{11}{6} \gamma` per
+    step. Use three workers, ``sharding: label`` and a batch of 1. After Beznosikov et
+    al., `On Biased Compression for Distributed Learning`, 2020.
     """
     rows = np.array([[-3, 2, 2], [2, -3, 2], [2, 2, -3]], np.float32)
 

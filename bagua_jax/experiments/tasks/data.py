@@ -223,7 +223,7 @@ class Shards(NamedTuple):
 
 
 def _shuffled_order(seed: int, members: np.ndarray, epoch: int) -> np.ndarray:
-    """Draw the order of each worker's samples in an epoch: [n, m]."""
+    """Draw the order of each worker's samples in an epoch: [workers, samples]."""
     return np.stack(
         [
             generator(seed, "order", epoch, worker).permutation(own)
@@ -233,7 +233,7 @@ def _shuffled_order(seed: int, members: np.ndarray, epoch: int) -> np.ndarray:
 
 
 def _balanced_order(sampler: BalancedSampler, epoch: int) -> np.ndarray:
-    """Return the order of a balanced epoch: [n, steps * B]."""
+    """Return the sample indices of a balanced epoch: [workers, steps * batch size]."""
     count = sampler.steps_per_epoch
     steps = range(epoch * count, (epoch + 1) * count)
     return np.concatenate([sampler.indices(step) for step in steps], axis=1)

@@ -103,7 +103,8 @@ def digits() -> Task:
         images, labels = read_images("digits")
         return (images.reshape(-1, 64) / 16).astype(np.float32), labels
 
-    shapes = networks.shapes_of(  # Dense_0 is the output layer, as in saved runs
+    # The output layer is named Dense_0, because saved runs use that name.
+    shapes = networks.shapes_of(
         Dense_0={"kernel": (64, 10), "bias": (10,)},
         Dense_1={"kernel": (64, 64), "bias": (64,)},
     )

@@ -224,7 +224,8 @@ def verses() -> Task:
 
     Chapters are drawn for testing as in ``kjv``, and 128 of their verses are used. The
     transformer is that of ``kjv``, with 122,880 parameters. Use ``where: devices`` or
-    ``where: processes``: a simulation computes every batch at all four lengths.
+    ``where: processes``, because a simulation computes every batch at all four padded
+    lengths (64, 128, 192 and 256).
     """
     text, alphabet = _chapters_and_alphabet()
     longest = _PADDED_LENGTHS[-1]

@@ -47,19 +47,21 @@ def seconds(
         T = \max\Big(\frac{V}{g B},\; c + k + \frac{V}{C} +
         d\,\big(n_b H + \tfrac{2 V_c}{W}\big)\Big)
 
-    The transfer of bytes overlaps with compute and with the host's work. Latency and
-    the time that a connection waits for acknowledgements do not.
+    The first term is the time to transfer the bytes, which overlaps with all other
+    times. The second term adds up compute, compression, the host's work, latency, and
+    the time that a connection waits for acknowledgements.
 
     Args:
-        exchange: V, Vc, H, nb.
+        exchange: the bytes V that leave a node, the bytes Vc on its busiest connection,
+            the hops H per bucket, and the number of buckets nb.
         compute: c, seconds of the step without communication.
-        link: B, g and the one-way latency d between nodes.
-        processing: C, bytes/s that a node's host copies and passes to TCP, without
-            overlap.
+        link: the bandwidth B, the goodput g and the one-way latency d between nodes.
+        processing: C, bytes/s that a node's host copies and passes to TCP. This work
+            does not overlap with compute.
         window: W, bytes in flight on a connection.
         buckets: nb, if the exchange does not state it.
-        codec: k, seconds for compression and decompression, without overlap. Measure it
-            on the device; it is never fitted.
+        codec: k, seconds for compression and decompression, which do not overlap with
+            compute. Measure it on the device; it is never fitted.
 
     Example (ten megabytes at 10 Gbit/s overlap with 20 ms of compute):
         >>> link = Link(latency=0, bandwidth=1.25e9)
@@ -97,13 +99,13 @@ def fit(
     because a time and its inverse, a rate, then have equal errors.
 
     Args:
-        predict: constants -> predictions, shaped like ``published``.
-        published: cells; NaN cells are ignored.
+        predict: maps the constants theta to the predictions, shaped like ``published``.
+        published: y, the cells of the table; NaN cells are ignored.
         start: initial constants by name.
 
     Returns:
-        The constants. They are not identified if some change of them leaves all
-        predictions unchanged.
+        The constants, and whether the data determine them. The data do not determine
+        them if some change of the constants leaves all predictions unchanged.
 
     Example:
         >>> x = np.array([1.0, 2.0, 4.0])

@@ -341,7 +341,7 @@ Errors in %.
 {overview}
 """  # noqa: E501
 
-_BYTES_BY_FORMULA = {  # bytes relative to the model's size
+_BYTES_BY_FORMULA = {  # bytes that a node sends, divided by the model's bytes
     "allreduce": 2 * 127 / 128,
     "allreduce, hierarchical": 2 * 15 / 16,
     "ByteGrad": 2 * 15 / 16 / 4,

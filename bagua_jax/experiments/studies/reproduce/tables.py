@@ -1,4 +1,7 @@
-"""The four public tables with their traffic, fitted constants and stated constants."""
+"""The four published tables of BAGUA's evaluation, with a model of each.
+
+A model has the traffic of each system, and constants that are fitted or assumed.
+"""
 
 from __future__ import annotations
 
@@ -107,7 +110,9 @@ def _from_counts(
     return build
 
 
-_GPU_RING_FACTOR = 2 * (WORKERS - 1) / WORKERS  # the ring crosses each node once
+# Bytes that a node sends in a ring all-reduce, divided by the model's bytes. A ring of
+# all GPUs leaves each node once, so a node sends as much as one GPU.
+_GPU_RING_FACTOR = 2 * (WORKERS - 1) / WORKERS
 _NODE_RING_FACTOR = 2 * (NODES - 1) / NODES
 
 # These systems are not part of this package, so formulas give their traffic.
@@ -154,7 +159,9 @@ def _bandwidth_table() -> Table:
         step = seconds(
             _BERT_EXCHANGES[system]("bert_large"),
             compute=compute,
-            link=Link(0.0, goodput * row * GBIT),  # a fitted goodput may exceed 1
+            # Multiply by the goodput here, because a fitted value may exceed 1, which
+            # Link rejects.
+            link=Link(0.0, goodput * row * GBIT),
             processing=constants["processing"] * GBIT,
             codec=CODEC.get(system, 0.0),
         )

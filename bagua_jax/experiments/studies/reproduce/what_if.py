@@ -92,7 +92,10 @@ FABRICS: Mapping[str, Fabric] = {
     "100 Gbit/s a GPU": _ethernet(100, 8),
     "400 Gbit/s a GPU": Fabric(Link(4e-6, 400 * GBIT, goodput=RDMA), 8),
 }
-"""Networks by name; latencies are 20 us by default. The last one is InfiniBand."""
+"""Networks by name. The last one is InfiniBand; the others are Ethernet.
+
+Ethernet has a latency of 20 us unless the name states another.
+"""
 
 FAMILIES: Mapping[Family, str] = {
     "mean": "every step, replicas equal",
@@ -138,6 +141,9 @@ def communication(
     sent: Mapping[str, float], machine: Machine, fabric: Fabric
 ) -> tuple[Cost, Cost]:
     r"""Predict the time of a step's exchange between nodes, and inside them.
+
+    Let h be the number of hops, V the bytes, alpha the latency, beta the bandwidth, and
+    p the ports per node. The index "in" means inside a node. The two times are:
 
     .. math::
         \alpha h + \frac{V}{p \beta}, \qquad
@@ -198,7 +204,10 @@ def seconds(
 
 
 class Prediction(NamedTuple):
-    """Step times of every configuration, [rows, machines x networks] seconds."""
+    """Predicted step times in seconds.
+
+    There is one row per configuration, and one column per pair of machine and network.
+    """
 
     labels: tuple[str, ...]
     families: tuple[str, ...]
@@ -439,7 +448,7 @@ the compute.
 
 
 def to_markdown() -> str:
-    """Return the page."""
+    """Return the Markdown page with the predicted step times."""
     numbers = counts.read()["workloads"][counts.LIBRARY]
     families = list(FAMILIES.values())
     plain, hidden = predict("none"), predict("transfer")
@@ -485,7 +494,7 @@ def _fastest_rows(found: Prediction, families: Sequence[str]) -> Iterable[str]:
 
 
 def _summary_sentences(plain: Prediction, hidden: Prediction) -> Iterable[str]:
-    """Return sentences that summarize the numbers."""
+    """Summarize predictions without overlap (``plain``) and with it (``hidden``)."""
 
     def ratio(found: Prediction, label: str, column: tuple[str, str]) -> float:
         row, place = found.labels.index(label), found.columns.index(column)

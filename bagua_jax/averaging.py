@@ -7,8 +7,8 @@ worker, ``mean`` averages the messages that arrived, and :func:`merge` steps the
 model on that mean.
 
 Example:
-    Two workers have moved from the outer model 0 to 4 and 2. Each offers its move,
-    and both merge both offers::
+    The outer model is 0, and two workers have trained their own models to 4 and 2. Each
+    offers its difference from the outer model, and both merge both offers::
 
         model - own model  ->  offer  ->  (any network)  ->  mean  ->  merge
 
@@ -56,8 +56,8 @@ __all__ = [
     "merge",
 ]
 
-# Only wait for sums above this size; for smaller ones, waiting takes longer than
-# adding.
+# `mean` waits for each addition to finish only if the sum has more bytes than this. For
+# smaller sums, waiting takes longer than adding.
 _WAIT_BYTES = 1 << 20
 
 
@@ -72,10 +72,12 @@ class Averaging(NamedTuple):
     Attributes:
         init: tree -> (errors, codec), worker-local.
         average: (tree, errors, codec, key, exchanges) -> (mean, errors, codec). Runs
-            where the workers' axis is mapped, and communicates. The mean is invariant.
+            where the workers' axis is mapped, and communicates. The mean is typed as
+            equal on all workers.
         offer: (tree, errors, codec, key, exchanges, worker) -> (message, errors,
-            codec). Corrects and compresses the tree of worker number ``worker``. The
-            message is a pytree of arrays in their wire dtypes. May be jitted.
+            codec). Adds the residual to the tree of worker number ``worker``, and
+            compresses it. The message is a pytree of arrays in their wire dtypes. May
+            be jitted.
         mean: (messages, weights=None, *, like) -> mean. Decodes the messages of the
             workers that took part, and averages them, weighted by one number each.
             ``like`` is a tree with the structure and shapes of the offered ones. Call
@@ -209,7 +211,10 @@ class _Exchange:
         )
 
     def _init_buckets(self, tree, init):
-        """Call ``init`` on a zero vector per bucket; results keep its varying axes."""
+        """Call ``init`` on a zero vector for each bucket.
+
+        Each result is typed as varying over the same mesh axes as the bucket's leaves.
+        """
         layout = buckets.plan(tree, self.bucket_bytes, self.axis_name)
         leaves, states = jax.tree.leaves(tree), []
         for size, (first, *_) in zip(layout.sizes, layout.buckets, strict=True):
@@ -411,7 +416,10 @@ class _Exchange:
 
 
 def mean_together(arrays: Sequence[jax.Array], axis_name: AxisName) -> list[jax.Array]:
-    """Average arrays of any shapes exactly, in one message for each varying type."""
+    """Average arrays of any shapes over the workers, without compression.
+
+    Arrays that vary over the same mesh axes are sent together in one message.
+    """
     wide = precision.wide(list(arrays))
     plan = buckets.plan(wide, math.inf, axis_name)
     vectors = [primitives.c_fp_s(v, axis_name=axis_name) for v in plan.pack(wide)]

@@ -115,7 +115,8 @@ def update_if(
         except TypeError as error:
             if "manual axis types" not in str(error):
                 raise
-        # As in switch: if results vary, type the carry as varying, too.
+        # If `act` returns values that vary between workers, the loop needs a carry that
+        # is typed as varying, too.
         carry = replication.vary_like(carry, jax.eval_shape(act, carry))
         return loop(act_typed, carry)
 

@@ -24,8 +24,8 @@ __dir__ = __all__.copy  # tab completion shows public names only
 
 DEFAULT_BUCKET_BYTES = 10 * 2**20
 """Target size of a bucket: 10 MiB, as in BAGUA."""
-# Parts count as large if they have at least this many elements on average. At most ten
-# such parts fit into a bucket.
+# `_split_vector` treats the parts of a vector as large if they have at least this many
+# elements on average. A default bucket holds at most ten such parts in float32.
 _LARGE_PART_SIZE = 2**18
 
 
@@ -95,7 +95,8 @@ class Layout(NamedTuple):
             parts = delay_until(parts, after)
         if len(parts) == 1:
             return mark(parts[0])
-        # The step is split into several programs at this mark.
+        # `mark` tells `experimental.programs.split` to end a program at the packed
+        # vector.
         if not are_buckets_ordered():
             return mark(jnp.concatenate(parts))
         # XLA's CPU compiler makes fewer kernels if it joins arrays that are already in
@@ -263,7 +264,7 @@ def plan(
     groups: dict[Any, list[_Leaf]] = {}
     for leaf in sorted(reversed(leaves), key=lambda leaf: leaf.size == 0):
         kind = (leaf.dtype, types[leaf.index], kinds and kinds[leaf.index])
-        groups.setdefault(kind, []).append(leaf)  # empty leaves are last
+        groups.setdefault(kind, []).append(leaf)  # the sort puts empty leaves last
 
     buckets: list[tuple[int, ...]] = []
     for (dtype, *_), group in groups.items():

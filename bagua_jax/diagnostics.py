@@ -31,7 +31,7 @@ def averaged_params(params: Any, *, axis_name: AxisName) -> Any:
         axis_name: the axis, or axes, of the workers.
 
     Returns:
-        :math:`\bar x = \frac1n \sum_i x_i`, like params, equal on all workers.
+        The mean over the workers. It is a tree like params, equal on all workers.
 
     Communication:
         One all-reduce for each bucket of parameters.
@@ -41,7 +41,9 @@ def averaged_params(params: Any, *, axis_name: AxisName) -> Any:
 
 
 def consensus_distance_sq(params: Any, *, axis_name: AxisName) -> jax.Array:
-    r"""Return the mean squared distance :math:`\frac1n \sum_i \|x_i - \bar x\|^2`.
+    r"""Return the mean squared distance of the workers' models from their average.
+
+    This is :math:`\frac1n \sum_i \|x_i - \bar x\|^2` for the models x_i of n workers.
 
     Args:
         params: this worker's parameters.

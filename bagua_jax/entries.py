@@ -50,6 +50,8 @@ class Late(NamedTuple):
     def exposed(self, exchange: float, step: float) -> float:
         r"""Predict a step's waiting time: :math:`\max(0, k - s w / P)`.
 
+        Here s is ``self.steps``, and P is ``self.period``.
+
         Args:
             exchange: k, the mean seconds of communication per step.
             step: w, the seconds of a step without communication.
@@ -115,7 +117,8 @@ class Entry(NamedTuple):
         factory: takes the keyword ``axis_name`` and returns an optax transform.
         placement: place of the transform in a chain.
         family: how workers communicate.
-        invariant, oracle, examples, contracts: used by earlier versions.
+        invariant, oracle, examples, contracts: deprecated; kept for programs written
+            for earlier versions.
         late: a function that takes all arguments of the factory, and returns how long
             an exchange may take. It returns ``None`` if the result is needed in the
             same step.

@@ -83,7 +83,8 @@ def scatter_reduce(
 class Memory:
     r"""How errors are stored between exchanges.
 
-    If the vector h = g + e was sent as q, the next error is
+    Let g be the vector to send, and e the stored error. If h = g + e is compressed to
+    q, the next error is
 
     .. math:: e' = \beta e + (1 - \beta) \rho (h - q)
 
@@ -181,8 +182,8 @@ class Memory:
         """Return the errors to store after an exchange.
 
         Args:
-            old: e, as :meth:`recall` returned it.
-            unsent: h - q.
+            old: the errors before the exchange, as :meth:`recall` returned them.
+            unsent: the new compression error: the compressor's input minus its output.
             exchanges: [] int32, the number of exchanges before this one.
             key: PRNG key, equal on all workers; each worker derives its own key from
                 it.
@@ -205,9 +206,9 @@ class Memory:
 
 
 class OwnParts(NamedTuple):
-    """Errors of the parts that a worker owns."""
+    """Errors of the part of each bucket that this worker averages for all workers."""
 
-    buckets: tuple[jax.Array, ...]  # [ceil(N/n)] of each bucket
+    buckets: tuple[jax.Array, ...]  # each [ceil(bucket size / number of workers)]
 
     def resized(self, like, params, workers):
         """Keep the errors of all owners: join their parts, and split them again."""
@@ -221,7 +222,7 @@ class OwnParts(NamedTuple):
 
 
 class ByteErrors(NamedTuple):
-    """Errors in 8 bits: codes times the scale of their leaf."""
+    """Errors in 8 bits: each is an int8 code times the scale of its leaf."""
 
     codes: Errors  # each None, or int8 like params; worker-local
     scales: Errors  # each None, or [leaves] float32; worker-local

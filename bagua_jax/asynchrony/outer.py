@@ -1,4 +1,8 @@
-"""The computations of a DiLoCo exchange, split up for use by separate programs."""
+"""The computations of a DiLoCo exchange, split up for use by separate programs.
+
+Each program is a *learner*. Its *move* is the shared outer model minus its own
+parameters. The model may be exchanged in *fragments*, which are subsets of its leaves.
+"""
 
 import hashlib
 import itertools
@@ -18,20 +22,22 @@ from bagua_jax.error_feedback import ByteErrors
 
 __all__ = ["Outer", "OuterSteps", "Unsent", "digest_of", "on_host"]
 
-_SMALL = 1 << 16  # arrays up to this many bytes may keep their copy on the host
-# Fragments with more bytes than this return freed memory to the system.
+# `on_host` lets JAX cache the host copy of arrays up to this many bytes.
+_SMALL = 1 << 16
+# If a model fragment has more bytes than this, `OuterSteps.release` returns freed
+# memory to the operating system.
 _LARGE = 1 << 24
 
 
 class Outer(NamedTuple):
     """The state that is equal on all learners."""
 
-    model: Any  # theta, in float32 or wider
+    model: Any  # the outer model, in float32 or wider
     state: Any  # the outer optimizer's state
 
 
 class Unsent(NamedTuple):
-    """The part of a learner's moves that its messages have left out so far."""
+    """The part of a learner's parameter changes that compression has not sent yet."""
 
     errors: Any  # the residual of error feedback, as the exchange stores it
     codec: Any
@@ -46,6 +52,10 @@ class OuterSteps:
         \theta \leftarrow \theta + \mathrm{outer}\Big(\frac{\sum_i w_i m_i}{\sum_i
         w_i}\Big)
 
+    Here theta is the outer model and C the compressor. Learner i has the parameters
+    theta_i, the residual e_i of error feedback, and the weight w_i. Its *move* is
+    theta - theta_i, and its message is m_i.
+
     No compiled function depends on the number of learners, so nothing is compiled when
     one joins or leaves.
 
@@ -54,7 +64,8 @@ class OuterSteps:
         exchange: how moves are compressed and averaged.
         optimizer: the outer optimizer.
         seed: the seed of a stochastic compressor.
-        weighted: whether moves have weights; an aggregator takes none.
+        weighted: whether moves are averaged with weights. It must be false if the
+            exchange uses an aggregator, such as a median.
 
     Attributes:
         message: shapes and dtypes of the arrays of a message.
@@ -131,13 +142,15 @@ class OuterSteps:
         outer = self.start(part)
         own = jax.block_until_ready(self.blend(part, outer, mixing))
         jax.block_until_ready(self.offer(outer, own, self.nothing(outer), 0, 0, 0))
-        if self.is_linear:  # an aggregator compiles for each number of moves
+        # An aggregator is skipped, because it compiles again for each number of
+        # messages.
+        if self.is_linear:
             self.merge(
                 outer, [[np.zeros(x.shape, x.dtype) for x in self.message]], [1.0]
             )
 
     def release(self) -> None:
-        """Return the memory of a large fragment's temporary arrays to the system."""
+        """Return freed memory to the operating system, if the parameters are large."""
         if self._is_large:
             heap.trim()
 
@@ -173,7 +186,11 @@ class OuterSteps:
         return jax.tree.leaves(message), unsent
 
     def rest(self, outer: Outer, own: Any, unsent: Unsent) -> tuple[list, Unsent]:
-        """Return the exact move plus the residual, and an empty ``Unsent`` state."""
+        """Return everything that the learner has not sent yet, without compression.
+
+        The results are the leaves of ``outer.model - own`` plus the residual, and an
+        empty ``Unsent`` state.
+        """
         move, norm = self._rest(outer.model, _with_auto_axes(own), unsent.errors)
         return jax.tree.leaves(move), Unsent(None, (), norm)
 
@@ -184,7 +201,7 @@ class OuterSteps:
         weights: Sequence[float],
         exact: int = 0,
     ) -> Outer:
-        """Step the outer model on the weighted mean of messages.
+        """Take an outer optimizer step with the weighted mean of the messages.
 
         The last ``exact`` messages come from :meth:`rest`, and the others from
         :meth:`offer`.

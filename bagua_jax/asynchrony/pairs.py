@@ -42,6 +42,7 @@ Vectors = tuple[jax.Array, ...]
 class PairArithmetic:
     r"""The arithmetic of an exchange: the same on both sides, and in a replay.
 
+    Workers a and b have the models x_a and x_b, and send snapshots y_a and y_b of them.
     In full precision each side moves half way to the other's snapshot,
 
     .. math:: x_a \leftarrow x_a + \tfrac12 (y_b - y_a),\qquad
@@ -59,7 +60,8 @@ class PairArithmetic:
     is exactly how far the model is from the new reference, so it is sent the next time:
     the difference acts as error feedback. The compressed vector shrinks as the two
     models get closer, and for a contraction the only fixed point is exact agreement.
-    Compressing the models themselves would stop at the resolution of their range.
+    If the models themselves were compressed, they could only agree up to the
+    compressor's resolution.
 
     Args:
         params: one worker's parameters, for shapes and dtypes.
@@ -120,7 +122,7 @@ class PairArithmetic:
         self.compressed = tuple(jax.tree.leaves(payload))
 
     def code(self, y: Vectors, reference: Vectors, exchange: int, worker: int) -> tuple:
-        """Compress :math:`y - r`: return the arrays to send."""
+        """Compress the snapshot ``y`` minus ``reference``; return arrays to send."""
         low = np.uint32(exchange & 0xFFFFFFFF)
         payload = self._compress(y, reference, low, np.uint32(worker))
         return tuple(map(np.asarray, jax.tree.leaves(payload)))
@@ -200,7 +202,8 @@ class _Grant(NamedTuple):
     peer: int
     exchange: int
     until: float
-    reference_of: int  # the exchange that produced the reference, or 0
+    # Number of the exchange that produced `reference`; 0 if there is no reference.
+    reference_of: int
     taken: Moment
     mine: Vectors
     reference: Vectors
@@ -364,7 +367,8 @@ class PairGossip:
         self.unreachable: set[int] = set()
         self._min_steps: dict[int, int] = {}  # fewest steps that each peer reported
         self._finished_peers: set[int] = set()
-        self._pending_pull: int | None = None  # the request that a STATE must answer
+        # Number of the request for a peer's model, which the STATE reply must carry.
+        self._pending_pull: int | None = None
         self._finished_since = 0.0
         self._joined = threading.Event()
         self._leave_at_once = False
@@ -592,7 +596,8 @@ class PairGossip:
     def _apply_commit(self, message: Message) -> Kind:
         """Apply the peer's payload, because the peer has received the offer."""
         peer, number = message.worker, message.exchange
-        if self._last_applied.get(peer) == number:  # the answer was lost
+        if self._last_applied.get(peer) == number:
+            # The exchange was already applied, but our DONE reply was lost.
             return Kind.DONE
         granted = self._matching_grant(message)
         if granted is None or granted.theirs is None:
@@ -624,7 +629,7 @@ class PairGossip:
             return
         asked = self._requested
         if asked is None or message.exchange != asked.exchange:
-            return  # a pong, or the answer to an abandoned request
+            return  # the answer to a ping, or to an abandoned request
         if message.kind is Kind.GRANT and asked.give is None:
             self._send_payload(asked, message)
         elif message.kind is Kind.OFFER and asked.give and asked.theirs is None:
@@ -769,7 +774,11 @@ class PairGossip:
         return self._references.get(peer, (0, self._arithmetic.nothing))
 
     def _make_payload(self, number: int, ref_id: int, reference: Vectors):
-        """Take a snapshot; return the arrays to send, their decoding, and the time."""
+        """Take a snapshot of the model to send to a peer.
+
+        Returns the arrays to send, the vectors that the peer will decode from them, and
+        the ``Moment`` of the snapshot.
+        """
         params, taken = self._replica.send()
         y = self._arithmetic.pack(params)
         if not ref_id:

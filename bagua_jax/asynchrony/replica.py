@@ -1,4 +1,4 @@
-"""A worker's model, shared by the loop that trains it and the thread that mixes it."""
+"""A worker's model, shared by its training loop and its communication thread."""
 
 import threading
 import time
@@ -36,8 +36,10 @@ class Replica:
         x \leftarrow x + (\mathrm{step}(x_0) - x_0) \quad\text{and}\quad
         x \leftarrow x + (\text{mean} - \text{snapshot})
 
-    where :math:`x_0` is the model at the start of the step. If no correction is applied
-    during a step, the result is :math:`\mathrm{step}(x_0)` itself, bit for bit.
+    where x is the model, :math:`x_0` is the model at the start of the step, and the
+    *correction* (mean - snapshot) results from averaging with other workers. If no
+    correction is applied during a step, the result is :math:`\mathrm{step}(x_0)`
+    itself, bit for bit.
 
     Args:
         params: the initial parameters, a tree of floating arrays on this worker's
@@ -161,7 +163,7 @@ class Replica:
             return self.snapshot()
 
     def give_up(self) -> None:
-        """Stop expecting a correction."""
+        """Stop expecting a correction for the snapshot that :meth:`send` took."""
         with self._lock:
             self._sent = None
             self._lock.notify_all()
@@ -172,7 +174,7 @@ class Replica:
             return self._params, self._moment._replace(seconds=time.time())
 
     def apply(self, correction: Any) -> Moment:
-        """Add a correction, a float32 tree like the parameters; return the moment."""
+        """Add a float32 tree to the parameters; return the current :class:`Moment`."""
         with self._lock:
             self._params = jax.block_until_ready(self.add(self._params, correction))
             self.give_up()
@@ -188,7 +190,7 @@ class Replica:
             if self._moment != Moment(0, False):
                 raise RuntimeError(
                     f"Replica.adopt: {self._moment.steps} local steps would be lost. "
-                    "Pull before the first local step."
+                    "Call adopt before the first local step."
                 )
             cast = optax.tree.cast_like(params, self._params)
             self._params, self._moment = cast, Moment(steps, False)

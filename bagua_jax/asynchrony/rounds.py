@@ -23,7 +23,8 @@ class Exchange(NamedTuple):
     """The two programs that all workers run; arrays have a leading worker axis."""
 
     init: Callable[[Any], Any]  # models -> carry: the state for the next round
-    # (carry, models, finished [n]) -> carry, corrections, whether all have finished []
+    # Maps (carry, models, a "finished" flag per worker) to (carry, corrections, a
+    # scalar that says whether all workers have finished).
     step: Callable[[Any, Any, Any], tuple[Any, Any, Any]]
 
 
@@ -32,9 +33,11 @@ def make_exchange(
 ) -> Exchange:
     r"""Build the programs that run a weight-side algorithm in rounds.
 
+    A weight-side algorithm communicates models instead of gradients.
+
     The algorithm treats a round as one step. Its update is the worker's local progress
-    since the last round. With :math:`z_i` the model after the last round and
-    :math:`y_i` the worker's snapshot,
+    since the last round. With :math:`x_i` the current model of worker i, :math:`y_i`
+    its snapshot, and :math:`z_i` its model after the last round,
 
     .. math::
         z_i' = z_i + \mathrm{tx}(y_i - z_i;\ z_i),\qquad
@@ -46,8 +49,8 @@ def make_exchange(
     progress.
 
     Args:
-        tx: a weight-side algorithm over ``workers.axis_name``. Its numbers of steps
-            become numbers of rounds.
+        tx: a weight-side algorithm over ``workers.axis_name``. Its arguments that count
+            steps, such as ``local_steps``, then count rounds.
         workers: the workers that run it: devices of many processes, or one process that
             simulates or replays.
         params: one worker's parameters, for shapes and dtypes.
@@ -56,7 +59,7 @@ def make_exchange(
         The programs, not compiled yet.
 
     Communication:
-        That of one step of the algorithm, and one all-reduce of one number.
+        A round sends as much as one step of ``tx``, plus an all-reduce of one number.
     """
     axis = workers.axis_name
 
@@ -89,7 +92,7 @@ def make_exchange(
 
 
 class Rounds:
-    """Let a weight-side algorithm mix models in the background of training.
+    """Run an algorithm that averages models in a background thread during training.
 
     Every process creates one ``Rounds`` after :func:`bagua_jax.processes.initialize`,
     and has one worker on a single device. The rounds of all workers wait for one

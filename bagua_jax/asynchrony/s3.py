@@ -9,7 +9,8 @@ from bagua_jax.asynchrony.stores import Unreachable, checked, until_changed
 
 __all__ = ["S3"]
 
-# Shortest and longest pause; they are long because providers charge for each listing.
+# Shortest and longest pause between two requests that list blobs. The pauses are long
+# because providers charge for each such request.
 _POLL_INTERVALS_S = 0.05, 1.0
 _RETRYABLE = {408, 409, 429, 500, 502, 503, 504, 507}  # 409: concurrent writes
 _PRECONDITION_FAILED = 412
@@ -19,8 +20,9 @@ _PROBE = "written_once"
 class S3:
     """A store in an S3 bucket. ``If-None-Match`` decides which write came first.
 
-    A blob is written in one request, so it is limited to 5 GB on Amazon S3. Use
-    ``fragments`` if a move is larger.
+    A blob is written in one request, so it is limited to 5 GB on Amazon S3. If a
+    learner's message is larger, split the model with the island's ``fragments``
+    argument.
 
     Args:
         url: ``s3://BUCKET/PREFIX``. The bucket must exist.
@@ -69,7 +71,7 @@ class S3:
     def names(
         self, place: str, known: Sequence[str] | None = None, wait_s: float = 0.0
     ) -> list[str]:
-        """List a place; see :class:`~bagua_jax.asynchrony.stores.Store`."""
+        """List blob names; see :class:`~bagua_jax.asynchrony.stores.Store`."""
         prefix = f"{self._prefix}{checked(place)}/" if place else self._prefix
 
         def list_names() -> list[str]:

@@ -28,7 +28,8 @@ class LearnerStatus(NamedTuple):
         steps: local steps since it joined.
         steps_per_s: its current speed.
         waited_s: seconds that its steps have waited for exchanges.
-        moves: how many of its moves were merged in the most recent versions.
+        moves: how many of its moves (parameter changes) were merged into the most
+            recent versions of the outer model.
         latest: the largest delay of these moves, in versions.
         unsent_steps: steps that are not yet part of a move; lost if the learner has
             died.
@@ -73,7 +74,8 @@ def read_status(
     Args:
         store: the run's store, as :class:`Island` takes it.
         wait_s: seconds to watch the learners. It should be longer than a step, and
-            longer than an eighth of a lease.
+            longer than an eighth of the learners' ``lease_s``, which is the time
+            between their heartbeats.
 
     Example:
         >>> import tempfile
@@ -105,7 +107,8 @@ def read_status(
             state = "silent"
         else:
             state = "trains" if taken else "waits"
-        # A report is read some time after it was written: use the learner's clock.
+        # Measure the time with the learner's clock, because a heartbeat is read some
+        # time after it was written.
         took_s = heartbeat.get("age_s", passed_s) - earlier.get("age_s", 0.0)
         rate = taken / took_s if taken > 0 and took_s > 0 else 0.0
         waited_s = heartbeat.get("waited_s", 0.0)

@@ -47,7 +47,7 @@ __all__ = [
 _log = logging.getLogger(__name__)
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*(/[A-Za-z0-9][A-Za-z0-9_.-]*)*")
-_PAUSES_S = 0.0003, 0.05  # shortest and longest pause between two listings of a folder
+_PAUSES_S = 0.0003, 0.05  # shortest and longest pause when polling a folder
 _RETRY_S = 0.2  # delay before a retry, if the store did not answer
 _ABANDONED_S = 3600.0  # age after which an unfinished file counts as abandoned
 # Temporary errors: a full disk, or a network file system that is unavailable.
@@ -128,10 +128,11 @@ class Store(Protocol):
     def names(
         self, place: str, known: Sequence[str] | None = None, wait_s: float = 0.0
     ) -> list[str]:
-        """List the blobs of a place, sorted, by the last words of their names.
+        """Return the sorted names of the blobs in a directory, without the directory.
 
         Args:
-            place: such as ``"0"`` for ``"0/round.7"``; empty for names without a ``/``.
+            place: the directory, such as ``"0"`` for ``"0/round.7"``; empty for names
+                without a ``/``.
             known: an earlier result of this method.
             wait_s: seconds to wait, at most, until the list differs from ``known``.
         """
@@ -143,7 +144,7 @@ class Store(Protocol):
 
 
 class Write(NamedTuple):
-    """A blob that :func:`news` writes; names are relative to the listed place.
+    """A blob that :func:`news` writes. Names are relative to its ``place`` argument.
 
     Attributes:
         name: the blob's name.
@@ -160,7 +161,10 @@ class Write(NamedTuple):
     unless: str = ""
 
     def is_allowed(self, exists: Callable[[str], bool]) -> bool:
-        """Return whether both conditions hold. They may change before the write."""
+        """Return whether the conditions ``needs`` and ``unless`` hold.
+
+        The check is not atomic: another program may change the store before the write.
+        """
         is_missing = self.needs and not exists(self.needs)
         return not (is_missing or (self.unless and exists(self.unless)))
 
@@ -169,7 +173,7 @@ class News(NamedTuple):
     """The result of :func:`news`.
 
     Attributes:
-        names: the blobs of the place, as :meth:`Store.names` lists them.
+        names: the blob names in the directory, as :meth:`Store.names` returns them.
         blobs: the data of some new blobs, by name. Read the others with ``get``.
         is_written: the result of the write, as :meth:`Store.put` returns it.
     """
@@ -186,12 +190,12 @@ def news(
     wait_s: float = 0.0,
     write: Write | None = None,
 ) -> News:
-    """Write a blob if one is given, then list its place.
+    """Write a blob if one is given, then list the blobs in the directory ``place``.
 
     Args:
         store: any store. A hub replies in one round trip, and adds small new blobs.
-        place: such as ``"0"`` for ``"0/round.7"``.
-        known: an earlier list of the place.
+        place: the directory, such as ``"0"`` for ``"0/round.7"``.
+        known: the names that an earlier call returned for this directory.
         wait_s: the longest wait for the list to differ from ``known`` by more than the
             written blob, in seconds.
         write: the blob, and the conditions under which it is written.
@@ -212,7 +216,7 @@ def news(
 
 
 def put_if_allowed(store: Store, place: str, write: Write) -> bool:
-    """Check the conditions of a write by a listing; return whether it was written."""
+    """Write a blob if its conditions allow it; return whether it was written."""
     names = store.names(place) if write.needs or write.unless else []
     return write.is_allowed(names.__contains__) and store.put(
         f"{place}/{write.name}", write.data, write.once
@@ -272,7 +276,7 @@ class Folder:
                 _remove(part)
 
     def unfinished(self) -> Path:
-        """Return the path of a new file for :meth:`finish`, hidden from listings."""
+        """Return the path of a new, hidden temporary file to pass to :meth:`finish`."""
         self.path.mkdir(parents=True, exist_ok=True)
         return Path(self._unfinished())
 
@@ -313,7 +317,7 @@ class Folder:
     def names(
         self, place: str, known: Sequence[str] | None = None, wait_s: float = 0.0
     ) -> list[str]:
-        """List a place; see :class:`Store`."""
+        """List the blobs in the directory ``place``; see :class:`Store`."""
         return until_changed(lambda: self._list(place), known, wait_s, _PAUSES_S)
 
     def _list(self, place: str) -> list[str]:

@@ -44,7 +44,7 @@ class Alone:
         self._pool = concurrent.futures.ThreadPoolExecutor(threads, "island")
 
     def share(self, steps: OuterSteps, part: Any) -> Any:
-        """Return the arithmetic that a background thread may call."""
+        """Return a version of ``steps`` whose methods a background thread may call."""
         return steps
 
     def gather(self, tree: Any) -> Any:
@@ -61,7 +61,8 @@ class Alone:
         Args:
             work: a result of :meth:`begin`.
             limit_s: the longest wait, in seconds.
-            after: results of the user's program, which must end before a collective.
+            after: arrays that the user's program is computing. A :class:`Team` waits
+                for them before it starts a collective.
         """
         timeout = None if math.isinf(limit_s) else limit_s
         return bool(concurrent.futures.wait([work], timeout).done)
@@ -82,7 +83,8 @@ class Team(Alone):
         super().__init__(threads + 1)  # one extra thread for `run`
         self.talks = processes.is_first()
         self._shared: list[_SharedSteps] = []
-        self._requests = queue.SimpleQueue[Any]()  # None only wakes the reader
+        # A None in this queue only wakes the thread in `wait`.
+        self._requests = queue.SimpleQueue[Any]()
         self._closed = Future[None]()
 
     def share(self, steps: OuterSteps, part: Any) -> Any:
@@ -140,7 +142,11 @@ class Team(Alone):
     def _next_announcement(
         self, work: Future, until: float
     ) -> tuple[Any, Any, Future | None]:
-        """Return the next announcement, with the data and the answer of a request."""
+        """Wait for the next message that the first process broadcasts to the others.
+
+        If the message is a background thread's request for a computation, also return
+        its input data and the future for its result. Otherwise both are ``None``.
+        """
         heartbeat_at = min(time.monotonic() + _HEARTBEAT_S, until)
         with contextlib.suppress(queue.Empty):
             while not work.done():
@@ -168,9 +174,10 @@ class Team(Alone):
 
 
 class _SharedSteps:
-    """The :class:`OuterSteps` methods that a chain calls, run by all processes.
+    """The :class:`OuterSteps` methods that a ``Chain`` calls, run by all processes.
 
-    A chain only computes with its newest outer state, which every process keeps here.
+    A ``Chain`` only computes with its newest outer state. Every process keeps that
+    state in ``self.outer``, so the methods ignore their ``outer`` argument.
     """
 
     def __init__(self, steps: OuterSteps, part: Any, ask: Callable[..., Any]):
@@ -215,7 +222,11 @@ class _SharedSteps:
 
 
 def _broadcast(arrays: Sequence[np.ndarray] | None, like: Any) -> Iterable[np.ndarray]:
-    """Broadcast arrays as bytes, because a broadcast sums and would change -0.0."""
+    """Broadcast arrays from the first process, bit for bit.
+
+    They are sent as bytes, because a broadcast is a sum, which would turn -0.0 into
+    0.0.
+    """
     for k, leaf in enumerate(jax.tree.leaves(like)):
         x = np.zeros(leaf.shape, leaf.dtype) if arrays is None else arrays[k]
         data = multihost_utils.broadcast_one_to_all(x.reshape(-1).view(np.uint8))

@@ -1,4 +1,4 @@
-"""Sockets of pairs and hubs: addresses, authentication, and the size of messages.
+"""Sockets for pair gossip and hubs: addresses, authentication, and message sizes.
 
 Sockets are ZeroMQ's, encrypted and authenticated by CURVE in both directions. The key
 is derived from a secret that all programs of a run share, and is never sent.
@@ -139,7 +139,8 @@ class Server:
         self.socket.curve_server = True
         self.socket.curve_publickey = public
         self.socket.curve_secretkey = private
-        # Only this user can open the files in the folder.
+        # ZeroMQ listens on a Unix socket in a folder that only this user can open.
+        # `Door` forwards TCP connections to that socket.
         self._folder, self._lock = _make_locked_folder()
         inner = os.path.join(self._folder, "pairs")
         self.socket.handshake_ivl = round(1000 * PROOF_S)

@@ -1,4 +1,4 @@
-"""The interface of compressors: pure functions of a flat vector, and their facts."""
+"""The compressor interface: pure functions of a flat vector, and their properties."""
 
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple
@@ -15,6 +15,9 @@ Payload = Any
 class CompressorFacts(NamedTuple):
     r"""Properties of a compressor that hold for all data.
 
+    C(x) is the vector x after compression and decompression, and E is the expectation
+    over the compressor's random numbers.
+
     Attributes:
         name: as in ``compressors.REGISTRY``, with its parameters.
         unbiased: whether ``E C(x) = x``.
@@ -27,19 +30,20 @@ class CompressorFacts(NamedTuple):
             ``E|C(x) - x|^2 <= (1 - delta) |x|^2``; ``None`` if no such bound is known.
             Zero or less: the bound holds, but the compressor is not a contraction.
         linear: whether payloads may be summed elementwise and the sum decompressed.
-        padding: how to pad a vector to equal parts without changing the code of any
-            real element: ``"zero"``, or ``"edge"`` (copies of the last element) for
-            codes that depend on a range. Elementwise codes also use ``"edge"``, because
-            XLA fuses this padding into the packing, but copies the vector to add zeros.
+        padding: how to pad a vector to equal parts without changing how its real
+            elements are encoded: ``"zero"``, or ``"edge"`` (copies of the last element)
+            for compressors that depend on the range of the values. Elementwise
+            compressors also use ``"edge"``, because XLA fuses this padding into the
+            packing, but copies the vector to add zeros.
         attained: ``d -> x``, a vector of d elements whose relative error equals omega,
             or 1 - delta; ``None`` if no vector of that length attains the bound.
         max_error: a number m with ``max|C(x) - x| <= m max|x|`` for every x and every
             draw; below 1 it is a contraction in the maximum norm, whatever delta is.
         assumes: conditions for omega or delta, besides finite elements in the normal
             range of float32; empty if there are none.
-        range: for codes without a scale, the smallest and the largest magnitude that
-            they represent: values below half the smallest become zero, and values
-            beyond the largest are not finite. ``None`` if there is a scale.
+        range: for number formats without a scale, the smallest and the largest
+            magnitude that they represent: values below half the smallest become zero,
+            and values beyond the largest are not finite. ``None`` if there is a scale.
         quantizer: the compressor for the values that a sparsifier keeps, as
             in ``chain``.
     """

@@ -50,9 +50,11 @@ def blockwise(
         c_j = \mathrm{round}\Big(\frac{x_j - \min x}{\Delta}\Big),\quad
         C(x)_j = \min x + c_j \Delta
 
-    over the elements of one block, in float32. The error of an element is at most half
-    a level (a whole one with stochastic rounding). Extrema and blocks of equal elements
-    are exact. Zero is rarely a level: use ``minmax_uint8`` if it has to be one.
+    over the elements x of one block, in float32. Here b is ``bits``, and the integer
+    c_j is the *code* that is sent for element j. The error of an element is at most
+    half a level (a whole one with stochastic rounding). Extrema and blocks of equal
+    elements are exact. Zero is rarely a level: use ``minmax_uint8`` if it has to be
+    one.
 
     Args:
         bits: bits per code, 2 .. 8; static.

@@ -19,7 +19,7 @@ def cast(dtype: DTypeLike) -> Compressor:
 
     .. math:: C(x)_j = \mathrm{RN}_p(x_j)
 
-    with p significand bits, ties to even.
+    where RN_p rounds to the nearest number with p significand bits, ties to even.
 
     Args:
         dtype: ``"bfloat16"``, ``"float16"``, ``"float8_e4m3fn"`` or ``"float8_e5m2"``;

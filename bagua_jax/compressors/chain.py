@@ -28,7 +28,7 @@ def chain(
 
     .. math:: C(x) = S^\top Q(S x)
 
-    with S x the values that the sparsifier sends.
+    where S x are the values that the sparsifier sends, and Q is the quantizer.
 
     Args:
         sparsifier: a compressor whose payload has ``values``: ``topk``, ``block_topk``,

@@ -22,11 +22,11 @@ tracer, it is not checked.
 
 A cast to 8 bits has no scale. Let s be its smallest value: an entry g below s/2 becomes
 zero. With error feedback the entry accumulates in the error until the error reaches
-s/2; then s is sent. The error is thus at most s/2 and nothing is lost, but every entry
-of the iterate is off by up to rate * s/2 and changes by rate * s at once, and these
-numbers do not shrink with the gradient. An error beyond the largest value never becomes
-finite again. Such casts cause a warning without error feedback, and an exception with
-it.
+s/2; then s is sent. The error is thus at most s/2 and nothing is lost, but with the
+learning rate lr every parameter is off by up to lr * s/2, and changes in jumps of
+lr * s. These errors do not shrink with the gradient. An error beyond the largest value
+never becomes finite again. Such casts cause a warning without error feedback, and an
+exception with it.
 """
 
 import functools
@@ -77,7 +77,11 @@ Plan = Literal["scatter_reduce", "all_gather", "linear_sum", "ring"]
 
 
 ErrorFeedback = Literal["none", "worker", "owner", "both"]
-"""Which errors are fed back: of the workers, of the owners of parts, or of both."""
+"""Which compression errors are fed back: the workers', the owners', or both.
+
+With the plan ``"scatter_reduce"`` each worker *owns* one part of the vector. It
+averages that part, and compresses the mean again.
+"""
 
 
 class Limit(NamedTuple):
@@ -125,7 +129,10 @@ LEARNED = Needs(
     unbiased=Limit(),
     biased=None,
 )
-"""Algorithms that learn a shift, such as DIANA, need an unbiased compressor."""
+"""Requirements of algorithms that compress the difference from a learned vector.
+
+DIANA is an example. The compressor must be unbiased.
+"""
 
 WEIGHED = Needs(
     "estimates average noise out and would keep a bias, and messages grow with time",
@@ -143,7 +150,10 @@ REPLICATED = Needs(
     unbiased=Limit(math.nextafter(1.0, 2.0), "warned"),
     biased=Limit(1.0, "warned"),
 )
-"""Gossip of differences without a consensus step needs an error of about 1 at most."""
+"""Requirements of algorithms that gossip differences without a consensus step.
+
+The compressor's relative error may be at most about 1.
+"""
 
 CARRIED = Needs(
     "its error stays in the next input",
@@ -179,7 +189,7 @@ NEEDS: Mapping[str, Needs] = {
 
 
 class Verdict(NamedTuple):
-    """Result of the rule for a compressor and a length of vectors."""
+    """Whether an algorithm can use a compressor on vectors of a given length."""
 
     kind: Literal["works", "warned", "refused"]
     reason: str = ""
@@ -234,7 +244,7 @@ def is_stateful(compressor: Compressor) -> bool:
 
 
 def judge(compressor: Compressor, needs: Needs, d: int) -> Verdict:
-    """Apply the rule to a compressor and vectors of d elements.
+    """Decide whether a compressor meets ``needs`` for vectors of d elements.
 
     Args:
         compressor: any.
@@ -310,7 +320,8 @@ def require_compressor(
         cure: alternatives for messages, instead of those of ``needs``.
         published: the name of a compressor that is always accepted, because the paper
             of the method analyses it by other means.
-        unsafe: skip the rule, for experiments that show what goes wrong.
+        unsafe: skip the check of the compressor's error, for experiments that show what
+            goes wrong.
 
     Returns:
         A function of a vector's length that raises if the compressor is not suitable

@@ -27,7 +27,7 @@ __all__ = [
 
 @functools.cache
 def dct_matrix(size: int) -> np.ndarray:
-    r"""Return the matrix T of the orthonormal DCT-II, y = T x: [size, size] float32.
+    r"""Return the orthonormal DCT-II matrix T for s = ``size``, as [s, s] float32.
 
     .. math:: T_{kj} = \sqrt{\tfrac{2 - [k = 0]}{s}}
               \cos\frac{\pi k (2j + 1)}{2 s}
@@ -92,7 +92,8 @@ def join_blocks(blocks: jax.Array, shape: tuple[int, ...], chunk: int) -> jax.Ar
 def block_dct(x: jax.Array, chunk: int, *, inverse: bool = False) -> jax.Array:
     r"""Transform every block of an array separately: :math:`T_h B T_w^\top`.
 
-    T is :func:`dct_matrix`, which preserves norms.
+    B is a block of height h and width w. T_h and T_w are the :func:`dct_matrix` of
+    these sizes, which preserves norms.
 
     Args:
         x: float32 of any shape; see :func:`block_sides`.

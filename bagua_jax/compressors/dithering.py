@@ -68,7 +68,7 @@ def dithering(
 
     Args:
         name: name of the compressor, for its facts and errors.
-        grid: the levels.
+        grid: the levels v. Element j is sent as its sign and the index l_j of a level.
         norm: ``"l2"`` or ``"max"``, computed for each bucket.
         bucket: elements that share a norm; ``None`` for the whole vector.
         facts: ``payload_bytes -> CompressorFacts``.
@@ -113,7 +113,8 @@ def dithering(
         else:
             mean = length = over_power(largest, scale)
         scale = saturate(scale * mean, jnp.float32)
-        # The norm of the scaled row is at least 1, unless all elements are zero.
+        # Avoid dividing by zero. This changes only rows of zeros, because the norm of
+        # any other scaled row is at least 1.
         length = jnp.maximum(length, 1)
         below, fraction = grid.locate(jnp.minimum(unit / length, 1))
         level = jnp.minimum(below + randomly_up(key, fraction), top)

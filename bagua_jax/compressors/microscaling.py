@@ -40,7 +40,7 @@ class ScaledPayload(NamedTuple):
 
     codes: jax.Array  # uint8, one or two elements per byte
     scales: jax.Array  # [blocks] float32 or uint8
-    overall: Any = ()  # [1] float32, the scale of the scales, or ()
+    overall: Any = ()  # [1] float32 factor that multiplies all `scales`, or ()
 
 
 class _Format(NamedTuple):
@@ -146,6 +146,8 @@ def fp8(
 ) -> Compressor:
     r"""Send 8-bit floating-point numbers, scaled so that the largest one fits.
 
+    With max_8 the largest value of the 8-bit format, and RN_8 rounding to that format:
+
     .. math:: s = \max|x| / \mathrm{max}_8,\qquad C(x)_j = s\, \mathrm{RN}_8(x_j / s)
 
     Args:
@@ -191,7 +193,8 @@ def fp8(
             "None uses one scale for the whole vector.",
         )
     format = _FP8_FORMATS[element]
-    tie = 2.0**format.power * (1 + 2.0 ** -(format.mantissa + 1))  # rounds down
+    # Midway between two values of the format, where rounding goes down.
+    tie = 2.0**format.power * (1 + 2.0 ** -(format.mantissa + 1))
     tie_error = tie - 2.0**format.power
 
     def scale(rows, key):
@@ -203,7 +206,11 @@ def fp8(
         return quotient, relative * power
 
     def error(d: int) -> float:
-        """Return the worst error: one exact maximum, and all other elements at ties."""
+        """Return the worst relative error for d elements.
+
+        It occurs if the largest element is exact, and all others are midway between two
+        values of the format.
+        """
         others = min(d, block or d) - 1
         return others * tie_error**2 / (format.largest**2 + others * tie**2)
 
@@ -231,7 +238,8 @@ def mxfp8(element: Byte = "e4m3", rounding: Rounding = "nearest") -> Compressor:
     .. math:: s = 2^{\lfloor \log_2 \max|x| \rfloor - p},\qquad
               C(x)_j = s\, \mathrm{RN}_8(x_j / s)
 
-    with p the largest power of the format, 8 for ``"e4m3"`` and 15 for ``"e5m2"``.
+    where x is one block, RN_8 rounds to the 8-bit format, and p is the format's largest
+    exponent: 8 for ``"e4m3"`` and 15 for ``"e5m2"``.
 
     Args:
         element: ``"e4m3"`` or ``"e5m2"``; static.
@@ -275,7 +283,8 @@ def mxfp4(rounding: Rounding = "nearest") -> Compressor:
     .. math:: s = 2^{\lfloor \log_2 \max|x| \rfloor - 2},\qquad
               C(x)_j = s\, \mathrm{RN}_4(x_j / s)
 
-    with the values 0, 0.5, 1, 1.5, 2, 3, 4 and 6, and their negatives.
+    where x is one block, and RN_4 rounds to the values 0, 0.5, 1, 1.5, 2, 3, 4 and 6,
+    and their negatives.
 
     Args:
         rounding: ``"nearest"`` (ties to even), or ``"stochastic"``, which is unbiased
@@ -413,7 +422,8 @@ def nvfp4(rounding: Rounding = "nearest") -> Compressor:
               s_b = \mathrm{RN}_8\Big(\frac{\max|x_b|}{6 t}\Big),\quad
               C(x)_j = t s_b\, \mathrm{RN}_4\Big(\frac{x_j}{t s_b}\Big)
 
-    over the elements x_b of a block, with s_b at least 2^-6.
+    where t is the scale of the whole vector, and s_b, at least 2^-6, is the scale of
+    the block with the elements x_b. RN_8 and RN_4 round to the formats e4m3 and e2m1.
 
     Args:
         rounding: ``"nearest"`` (ties to even), or ``"stochastic"``, which is unbiased

@@ -84,8 +84,9 @@ def minmax_uint8() -> Compressor:
         c_j = \mathrm{clip}(\min(\mathrm{RN}(s x_j), u) - l,\ 0,\ 255),\quad
         C(x)_j = (c_j + l) / s
 
-    in float32, ties to even. The error of an element is at most 1/(2s), and half a step
-    more if rounding moves the lowest or the highest level inwards.
+    in float32, where RN rounds to the nearest integer, ties to even. The byte c_j is
+    sent for element j. The error of an element is at most 1/(2s), and half a step more
+    if rounding moves the lowest or the highest level inwards.
 
     Returns:
         A biased, deterministic compressor with one range for the whole vector. Payload:

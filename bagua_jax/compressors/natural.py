@@ -208,9 +208,10 @@ def natural_dithering(
 
 
 def _chord_endpoints(levels: int) -> tuple[float, float]:
-    """Return the two u at which the variance touches the chord of its concave envelope.
+    """Return the two relative magnitudes u = |x_j| / |x| that bound the cases of omega.
 
-    This requires more than one level.
+    Between them, the concave envelope of an element's variance, as a function of u^2,
+    is a straight line (a chord). This requires more than one level.
     """
     least = 2.0 ** (1 - levels)
     return 4 * least / (9 - 4 * least**2), 6 / (9 - 4 * least**2)

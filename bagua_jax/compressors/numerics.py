@@ -99,7 +99,8 @@ def largest_magnitude(x: jax.Array, axis: int | None = -1) -> jax.Array:
     """
     x, bits, infinity = magnitude_bits(x)
     axes = tuple(range(x.ndim)) if axis is None else (axis % x.ndim,)
-    # With one operand, or the same one twice, XLA makes several passes.
+    # Reduce the floats and their bits together, which takes one pass over the data.
+    # With a single operand, or the same one twice, XLA makes several passes.
     largest, top = lax.reduce(
         (jnp.abs(x), bits), (x.dtype.type(0), infinity * 0), _max_max_reducer, axes
     )
@@ -188,7 +189,8 @@ def joined(rows: jax.Array, count: int) -> jax.Array:
         >>> joined(as_rows(jnp.arange(5.0), 2), 5).tolist()
         [0.0, 1.0, 2.0, 3.0, 4.0]
     """
-    # Rows of a narrow dtype are codes, which are slower if XLA fuses them.
+    # Rows of a narrow dtype hold quantized values. Write them to memory first, because
+    # computing them is slower if XLA fuses it with the operations that follow.
     if rows.shape[0] > 1 and rows.dtype.itemsize < 4:
         rows = materialize(rows)
     return rows.reshape(-1)[:count]

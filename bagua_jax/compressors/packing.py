@@ -1,4 +1,4 @@
-"""Codes of few bits packed into bytes, and the narrowest dtype of indices."""
+"""Pack small integers (codes) into bytes, and choose the narrowest index dtype."""
 
 from typing import Any
 
@@ -76,7 +76,7 @@ def pack(codes: jax.Array, alphabet: int) -> jax.Array:
 
     Args:
         codes: [d] unsigned, each below ``alphabet``.
-        alphabet: 2 .. 65536, static.
+        alphabet: the number of different codes, 2 .. 65536; static.
 
     Returns:
         [``packed_bytes(alphabet, d)``] uint8. For alphabets above 32768, the unpacked
@@ -134,9 +134,10 @@ def unpack(packed: jax.Array, alphabet: int, count: int) -> jax.Array:
         if radix == 256:
             codes, place = field.astype(dtype), 256
             continue
-        # Concatenated instead of reshaped, so that XLA:CPU decodes whole vectors.
-        # Shifts by constants that are hidden from XLA share a kernel; divisions by
-        # hidden constants would be slow.
+        # The digits are concatenated instead of reshaped, so that XLA:CPU decodes whole
+        # vectors. If the radix is a power of two, digits are read by shifts. Hiding the
+        # shift amounts from XLA lets all shifts share a kernel. Other radices need
+        # divisions, which would be slow with hidden constants.
         places = range(per_byte)
         if radix & (radix - 1) == 0:
             places = hide_constants(places)

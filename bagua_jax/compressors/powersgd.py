@@ -29,9 +29,10 @@ def powersgd(rank: int = 2, seed: int = 0) -> Compressor:
     .. math::
         P = \mathrm{orth}(M Q),\quad Q' = M^\top P,\quad C(M) = P Q'^\top
 
-    M is the vector in m rows of c = ceil(sqrt(d)), padded with zeros. The iteration of
-    the next step starts from Q' (warm start), so that it finds the leading singular
-    vectors of a slowly changing M.
+    M is the vector of d elements, padded with zeros and reshaped to m rows and
+    c = ceil(sqrt(d)) columns. P and Q' are its low-rank factors. The iteration of the
+    next step starts from Q' (warm start), so that it finds the leading singular vectors
+    of a slowly changing M.
 
     Args:
         rank: r, 1 .. 4096; static.

@@ -112,7 +112,7 @@ def qsgd(levels: int = 127, norm: Norm = "l2", bucket: int | None = None) -> Com
 
 
 def _midway_vector(d: int, levels: int) -> np.ndarray | None:
-    """Find d odd numbers whose squares add up to 4 s^2.
+    """Find d odd numbers whose squares add up to 4 s^2, with s = ``levels``.
 
     Half of each number is midway between two levels. The numbers are 2a + 1 for d
     triangular numbers a(a+1)/2 that add up to (4 s^2 - d)/8. By Gauss's theorem, three

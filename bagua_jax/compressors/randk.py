@@ -41,7 +41,8 @@ def randk(
               \text{ for } j \in S,\quad 0 \text{ otherwise};\quad
               |S| = k = \lceil \rho d \rceil
 
-    Indices are not sent: the receiver draws S again from the seed, in O(k).
+    S is the set of the drawn indices. It is not sent, because the receiver draws it
+    again from the seed, in O(k).
 
     Args:
         ratio: rho, the kept fraction, in (0, 1]; at least one element is kept. Static.

@@ -1,4 +1,4 @@
-"""Round-robin sparsification: every element is sent once in s messages."""
+"""Round-robin sparsification: messages cycle through the parts of the vector."""
 
 import math
 from typing import Literal, NamedTuple
@@ -21,7 +21,7 @@ class RoundRobinPayload(NamedTuple):
     """The payload that :func:`round_robin` sends."""
 
     values: jax.Array  # [k] float32
-    turn: jax.Array  # [5] float32: the turn (0 to s - 1), as `packing.summable`
+    turn: jax.Array  # [5] float32: the sent part's index, as `packing.summable`
 
 
 def round_robin(
@@ -34,9 +34,10 @@ def round_robin(
               S_t = \{t, t + s, t + 2 s, \dots\} \text{ or }
               \{t k, \dots, t k + k - 1\}
 
-    The vector has s parts of k = ceil(d/s) elements; the *turn* is the index of the
-    part that is sent. All workers send the same part, so that payloads may be summed,
-    and neither indices nor masks are sent.
+    The vector has s parts of k = ceil(d/s) elements, and S_t holds the indices of part
+    t. Message t sends the part t mod s, and this number is called the *turn*. All
+    workers send the same part, so that payloads may be summed, and neither indices nor
+    masks are sent.
 
     Args:
         ratio: rho, the kept fraction, in (0, 1]: s = ceil(d / ceil(rho d)). Static.
@@ -73,13 +74,13 @@ def round_robin(
     )
     why = "Both send the same number of bytes."
     require_choice("round_robin", "cut", cut, ("strides", "slices"), why)
-    axis = 1 if cut == "strides" else 0  # axis of the turns in the matrix below
+    axis = 1 if cut == "strides" else 0  # axis of `shape(d)` that indexes the parts
 
     def num_turns(d: int) -> int:
         return -(-d // kept(ratio, d)) if d else 1
 
     def shape(d: int) -> tuple[int, int]:
-        """Return the shape of the padded vector with one row or column per turn."""
+        """Return a matrix shape for the padded vector, one row or column per part."""
         s = num_turns(d)
         return (-(-d // s), s) if axis else (s, -(-d // s))
 

@@ -14,11 +14,14 @@ from bagua_jax.compressors.numerics import hashed, magnitude_bits
 
 __all__ = ["draw_places", "largest_places"]
 
-_TOP_K_MAX_LENGTH = 2**17  # longest row for lax.top_k, which compiles faster
-_TOP_K_MAX_K = 512  # largest k for which lax.top_k is as fast as counting
+# Rows up to this length use lax.top_k, because it compiles faster than
+# _count_and_select.
+_TOP_K_MAX_LENGTH = 2**17
+_TOP_K_MAX_K = 512  # largest k for which lax.top_k is as fast as _count_and_select
 _DIGIT_BITS = 2  # bits that one pass of the radix select finds
 _WORD_BITS = 32
-# Words per leaf in the tree of bit counts. Using more than one saves memory.
+# Words per leaf in the tree of bit counts that `_find_words` builds. Using more than
+# one saves memory.
 _WORDS_PER_LEAF = 4
 _FEISTEL_ROUNDS = 8  # with 6 or fewer, short permutations are not uniform
 
@@ -63,7 +66,11 @@ def _abs_as_int(x: jax.Array) -> jax.Array:
 
 
 def _count_and_select(x: jax.Array, k: int) -> jax.Array:
-    """Return the positions of all elements that are not below the k-th largest."""
+    """Return the positions of the k largest magnitudes, without sorting.
+
+    It finds the k-th largest magnitude by counting, and then selects the elements that
+    reach it.
+    """
     words = _bit_masks(x, _kth_largest(x, k))
     word, n = _find_words(words, k)
     place = _nth_set_bit(words[word], n)
@@ -138,7 +145,10 @@ def _or_or_reducer(a, b):
 
 
 def _find_words(words: jax.Array, k: int) -> tuple[jax.Array, jax.Array]:
-    """Return the word of each of the first k set bits, and its rank in that word.
+    """Locate the first k set bits in an array of 32-bit words.
+
+    For each bit, return the index of its word, and the number of set bits before it in
+    that word.
 
     The search descends a binary tree of sums; node i has children 2i and 2i + 1.
     """
@@ -148,7 +158,7 @@ def _find_words(words: jax.Array, k: int) -> tuple[jax.Array, jax.Array]:
     levels = [bit_counts.reshape(-1, _WORDS_PER_LEAF).sum(1, bit_counts.dtype)]
     while len(levels[-1]) > 2:
         levels.append(levels[-1].reshape(-1, 2).sum(1, bit_counts.dtype))
-    # Nodes 0 and 1 are never read.
+    # The first `levels[-1]` only fills the nodes 0 and 1, which are never read.
     tree = jnp.concatenate([levels[-1], *reversed(levels)])
 
     def descend(_, at):
@@ -187,8 +197,10 @@ def draw_places(key: jax.Array, d: int, k: int) -> jax.Array:
     r"""Draw k of d positions in O(k): the first k elements of a random permutation.
 
     Up to d = 256 the permutation is drawn exactly. For larger d it is pseudorandom: a
-    Feistel network, keyed by the seeds, on the smallest power of two not below d.
-    Results of d or more are permuted again until they are below d.
+    Feistel network permutes the integers below the smallest power of two that is at
+    least d. Results of d or more are permuted again until they are below d. With a and
+    b the high and low bits of a position, and h_r a hash that depends on ``key``, round
+    r of the network computes
 
     .. math:: (a, b) \mapsto (a \oplus h_r(b),\, b) \text{ and }
               (a,\, b \oplus h_r(a)) \text{ alternately}

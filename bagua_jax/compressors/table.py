@@ -34,8 +34,9 @@ def table(bits: int = 2) -> Compressor:
         \Big) + 2^{b-1},\, 0,\, 2^b - 1\Big),\qquad
         C(x)_j = \mathrm{mean} \{x_k : c_k = c_j\}
 
-    with the standard deviation sigma (of d - 1 degrees of freedom). It is meant for the
-    values that a sparsifier keeps, which are large and of both signs: SparseLoCo uses
+    where c_j is the bin of element j, and sigma is the standard deviation of x (with
+    ``ddof=1``). The compressor is meant for the values that a sparsifier keeps, which
+    are large and of both signs: SparseLoCo uses
     ``chain(block_topk(64 / 4096), table(2))``.
 
     Args:

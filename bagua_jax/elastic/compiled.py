@@ -36,7 +36,8 @@ __all__ = ["IS_SUPPORTED", "ahead", "enter", "is_busy", "keeps_order", "share"]
 
 IS_SUPPORTED = True
 """Whether compiled programs are shared; true for every supported jaxlib."""
-# The mark has a fixed length, so that it can be replaced in stored programs.
+# This text marks a program with its world number. It has a fixed length, so that it can
+# be replaced in stored programs.
 _MARK = "bagua_jax_world_%08d"
 _MARK_PATTERN = re.compile(rb"bagua_jax_world_\d{8}")
 _COLLECTIVE = re.compile(
@@ -92,7 +93,11 @@ def is_busy() -> bool:
 
 
 def enter(world: int) -> None:
-    """Mark all later programs with this world; see the module's docstring."""
+    """Set the world number that is written into all programs compiled from now on.
+
+    A world is one set of workers that train together. The module's docstring explains
+    why programs need its number.
+    """
     global _current_world
     _current_world = world
 

@@ -1,9 +1,9 @@
 """Copies of a training state in the host's memory, which outlive their process.
 
-Every process writes a file for each copy. The file holds the rows of its own workers,
-and its share of the replicated values. A copy is valid only when all processes have
-written their files, because a process that dies in a collective can leave others with a
-wrong result.
+Every process writes a file for each copy. The file holds the per-worker state of the
+process's own workers (their *rows* of the stacked arrays), and its share of the
+replicated values. A copy is valid only when all processes have written their files,
+because a process that dies in a collective can leave others with a wrong result.
 """
 
 import contextlib
@@ -40,7 +40,8 @@ class Copies:
 
     Args:
         folder: holds the copies of all processes on this host.
-        world: the number of this world, greater than all earlier ones.
+        world: the number of the current world (one set of workers that train together),
+            greater than all earlier ones.
         workers: the workers that hold the state.
         peers: the processes on this host, which share the folder; by default all.
 
@@ -230,12 +231,12 @@ class Copy:
         mark: which copy.
         in_place: whether every process has the same rank and host as a process that
             wrote the copy. Each process then needs only the files of its own host, and
-            no rows are lost.
+            no worker's state is lost.
 
     Attributes:
         about: the JSON that each process stored with the copy, by its rank.
-        lost: workers whose rows are in no file. This assumes that all processes had the
-            same number of workers.
+        lost: workers whose per-worker state is in no file. This assumes that all
+            processes had the same number of workers.
         is_whole: whether all values are available. A state that all workers share is
             complete on each host.
     """
@@ -296,8 +297,8 @@ class Copy:
             *init_args: the arguments of ``loop.init``.
 
         Returns:
-            The state, placed as ``loop.init`` places it. Lost rows are treated like the
-            workers in ``gone`` of :func:`bagua_jax.resize`.
+            The state, placed as ``loop.init`` places it. Workers whose state is lost
+            are treated like the workers in ``gone`` of :func:`bagua_jax.resize`.
 
         Raises:
             ValueError: if a leaf has another shape or dtype than in the loop's state.

@@ -33,7 +33,7 @@ class _Process:
     popen: subprocess.Popen
     line: socket.socket
     log: Path
-    shown: int | None = None  # bytes of its log that were shown, if it has rank 0
+    shown: int | None = None  # log bytes shown so far; None unless it has rank 0
     received: bytes = field(default=b"", repr=False)
     unsent: bytes = field(default=b"", repr=False)
 

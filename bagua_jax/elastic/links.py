@@ -127,7 +127,7 @@ class Link:
         return time.monotonic() - self._reply_at
 
     def close(self) -> None:
-        """Tell the supervisor that this host leaves, if it answers within a second."""
+        """Tell the supervisor that this host leaves; wait up to 1 s for its reply."""
         last_request, deadline = self.answered + 2, time.monotonic() + _RESEND_AFTER_S
         self.exchange([{"bye": True}])
         while 0 < self.answered < last_request and time.monotonic() < deadline:

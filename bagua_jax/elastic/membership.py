@@ -85,7 +85,7 @@ class Tell(NamedTuple):
 
 
 class World(NamedTuple):
-    """Let workers form a world.
+    """An order to form a world, which is a set of workers that train together.
 
     Attributes:
         number: counted from 1.
@@ -140,7 +140,8 @@ class _CurrentWorld:
     formed: float = 0.0
     first: int = 0  # step at which it began
     copied: int = -1  # step of its newest copy that all members have made
-    cost: dict[int, float] = field(default_factory=dict)  # time of a copy, in steps
+    # The time that a copy takes, divided by the time of a step, for each worker.
+    cost: dict[int, float] = field(default_factory=dict)
     agreed: int = -1  # step at which all members leave or change the copy interval
     broken: str = ""  # why its members must leave it at once
     has_death: bool = False  # a member died, which explains the errors of the others
@@ -168,7 +169,8 @@ class Pace:
         self._next_copy_step, self._copy_interval = first, every
         self._copied: list[int] = []
         self._complete_step = -1  # newest copy that all members have made
-        self._changes: dict[int, Mapping[str, Any]] = {}  # by the step agreed on
+        # Changes that the supervisor announced, by the step at which they take effect.
+        self._changes: dict[int, Mapping[str, Any]] = {}
         self.leaves = False
 
     def heard(self, message: Mapping[str, Any]) -> None:
@@ -432,7 +434,8 @@ class Membership:
                 worker.error = ""
             return []
         for worker in at_fault.values():
-            worker.phase, worker.error = "training", ""  # until its process exits
+            # It counts as training until its process exits.
+            worker.phase, worker.error = "training", ""
         return [Tell(name, {"raise": True}) for name in at_fault]
 
     def _coordinate_copies(

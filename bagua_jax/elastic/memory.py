@@ -1,4 +1,4 @@
-"""The folder of copies in the host's memory: file names, and complete copies."""
+"""The in-memory folder of state copies: name its files, and find complete copies."""
 
 import os
 import re
@@ -90,7 +90,8 @@ def make_folder() -> Path:
     memory = Path("/dev/shm")
     default = memory if os.access(memory, os.W_OK) else tempfile.gettempdir()
     root = Path(os.environ.get(FOLDER, default))
-    # Containers may share this memory without seeing each other's processes.
+    # Add the PID namespace to folder names, because containers may share this memory
+    # without seeing each other's processes.
     namespace = Path("/proc/self/ns/pid")
     suffix = f"-{namespace.stat().st_ino if namespace.exists() else 0}"
     for folder in root.glob(f"bagua_jax-*-*{suffix}"):

@@ -80,7 +80,7 @@ class _Supervisor:
         now = time.monotonic()
         for event in self.host.events():
             self.handle_event(HERE, event, now)
-        if self.facts:  # without them, workers of other hosts cannot be checked
+        if self.facts:  # other hosts' workers are checked against these facts
             self.poll_hosts(now)
         if self.status is None:
             self.execute(self.membership.decide(now, self.newest))

@@ -1,5 +1,6 @@
 """The worker side of elastic training: call the training function once per world.
 
+A *world* is one set of workers that train together, until one of them dies or joins.
 Between two worlds the whole backend of JAX is torn down. That works only if nothing
 refers to its arrays any more, which is why the loop over the worlds is here, and not in
 the user's program.
@@ -62,8 +63,8 @@ class World:
         rank: the rank of this process, from 0.
         count: the number of processes.
         step: steps taken.
-        lost: ranks of the previous world whose rows were lost with their host; set by
-            :meth:`begin`.
+        lost: ranks of the previous world whose per-worker state was lost with their
+            host; set by :meth:`begin`.
     """
 
     def __init__(self, line: "Line | None" = None):
@@ -90,8 +91,8 @@ class World:
             *init_args: the arguments of ``loop.init``.
             restore: returns the step and state of your newest checkpoint, or ``None``.
                 It is called in every process if there is no copy yet.
-            ahead: takes a world size, and returns example inputs of this process for
-                ``workers.stack``. On CPUs the step for one worker fewer is then
+            ahead: takes a number of workers, and returns example inputs of this process
+                for ``workers.stack``. On CPUs the step for one worker fewer is then
                 compiled in the background, and is ready when one dies.
 
         Raises:
@@ -210,7 +211,9 @@ class _StepTimer:
 
 
 def run(train: Callable[[World], T]) -> T:
-    """Train in worlds: a new one is formed whenever a worker dies or joins.
+    """Run a training function, and call it again whenever a worker dies or joins.
+
+    Each set of workers that train together is called a *world*.
 
     Args:
         train: called once for each world. It must create everything that is on devices.
@@ -346,7 +349,7 @@ class Line(threading.Thread):
         number, folder = os.environ[LINE].split(maxsplit=1)
         self.folder = Path(folder)
         self.peers: set[tuple[int, Any]] = set()
-        # World sizes at which the step for one worker fewer was already compiled.
+        # Worker counts n for which the step for n - 1 workers was already compiled.
         self.prepared: set[int] = set()
         self.pace = Pace(0, 1)
         self._socket = socket.socket(fileno=int(number))
@@ -416,7 +419,10 @@ class Line(threading.Thread):
         return Mark(self.entry.world, self.pace.whole)
 
     def report(self, step: int | None) -> None:
-        """Report that a step or slow work begins; leave a world that has ended."""
+        """Tell the supervisor that a step begins; leave the world if it has ended.
+
+        ``None`` announces other work, which may take as long as compiling.
+        """
         if self._must_leave:
             self.leave()
         self.tell(step=step)

@@ -10,7 +10,7 @@ from bagua_jax.experimental.operations import FlatStep, is_exchange
 __all__ = ["Group", "group_operations"]
 
 _CASTS = ("pcast", "pvary")
-_ALIASES = (*_CASTS, "reshape", "squeeze")  # these change only the type
+_ALIASES = (*_CASTS, "reshape", "squeeze")  # these do not change the data
 
 
 class Group(NamedTuple):
@@ -31,8 +31,8 @@ class Group(NamedTuple):
 def group_operations(step: FlatStep, wanted: Sequence[Any]) -> list[Group]:
     """Group the operations that the wanted values need, in the order to run them.
 
-    Operations between two cuts are in one group. A group runs right before the first
-    exchange that needs it.
+    A cut (``step.cuts``) is a value at which a program must end. Operations between two
+    cuts are in one group. A group runs right before the first exchange that needs it.
     """
     ops = step.operations
     producer = {v: k for k, op in enumerate(ops) for v in op.makes}
@@ -105,7 +105,9 @@ def group_operations(step: FlatStep, wanted: Sequence[Any]) -> list[Group]:
     results = set(producers(wanted))
 
     def add_group(group: list[int]) -> None:
-        for k in group:  # a result that is an alias would be copied by a later program
+        # If an operation's only user is an alias (such as a reshape) that the step
+        # returns, add it to this group, because a later program would have to copy it.
+        for k in group:
             users = results.intersection(used_by.get(k, ())).difference(group)
             if len(used_by.get(k, ())) == 1 and all(map(is_alias, users)):
                 group = [*group, *users]
@@ -146,10 +148,12 @@ def _order_exchanges(
 ) -> list[int]:
     """Order the exchanges phase by phase, in the same order on all workers.
 
-    A phase starts with the exchange whose inputs are computed first. But if every
-    exchange of a phase only depends on exchanges of the previous phase, all inputs
-    arrive together. Then the result that is needed first comes first, so that the next
-    step's forward pass overlaps with the last messages of this one.
+    Phase 1 has the exchanges that depend on no other exchange, phase 2 those that
+    depend only on phase 1, and so on. Within a phase, exchanges normally run in the
+    order in which their inputs are computed. The exception is exchanges that each
+    depend on a single exchange of the previous phase. They run in the order in which
+    their results are needed, so that the next step's forward pass overlaps with the
+    last messages of this step.
     """
     depth: dict[int, int] = {}
     chained: set[int] = set()

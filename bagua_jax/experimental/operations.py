@@ -1,4 +1,8 @@
-"""A traced training step as one list of operations, and the places to cut it."""
+"""A traced training step as one list of operations, and the places to cut it.
+
+A *cut* is a value at which one compiled program ends. The library requests cuts with
+:func:`bagua_jax._internal.cut_marks.mark`. An *exchange* is a collective operation.
+"""
 
 import re
 from collections.abc import Iterable, Mapping
@@ -27,16 +31,16 @@ _COLLECTIVE = re.compile(
 
 
 class Operation(NamedTuple):
-    """An equation of the step. The values of the step are numbered."""
+    """A jaxpr equation of the step, with integer IDs for its inputs and outputs."""
 
     equation: Any
-    reads: tuple[Any, ...]  # numbers of values, or constants
-    makes: tuple[int, ...]  # numbers of values
+    reads: tuple[Any, ...]  # IDs of its input values, or constants
+    makes: tuple[int, ...]  # IDs of its output values
     path: tuple[int, ...]  # positions in nested jaxprs
 
     @property
     def numbers(self) -> list[int]:
-        """Numbers of the values that it reads, without constants."""
+        """IDs of the values that it reads, without constants."""
         return [v for v in self.reads if isinstance(v, int)]
 
 
@@ -279,7 +283,7 @@ def is_exchange(eqn: Any) -> bool:
 
 
 def _has_cuts(eqn: Any) -> bool:
-    """Return whether an equation contains a mark or an exchange."""
+    """Return whether an equation contains a ``cut_marks.mark`` or a collective."""
     return any(
         group_of(e) is not None or is_exchange(e) or _has_cuts(e)
         for e in _sub_eqns(eqn)

@@ -39,8 +39,8 @@ class Program(NamedTuple):
 
     kind: Literal["compute", "exchange"]
     run: Any  # jitted function of global arrays
-    reads: tuple[int, ...]  # numbers of its input values
-    makes: tuple[int, ...]  # numbers of its results
+    reads: tuple[int, ...]  # IDs of its input values
+    makes: tuple[int, ...]  # IDs of its results
     frees: tuple[int, ...]  # values that no later program needs
     arguments: tuple[jax.ShapeDtypeStruct, ...]
 
@@ -59,15 +59,15 @@ def split(
     process, where exchanges then overlap with compute. On GPU and TPU XLA overlaps them
     in a single program.
 
-    The traced function is cut at every exchange and at every mark. Operations between
-    two cuts are compiled together, and run right before the first exchange that needs
-    them. A branch with an exchange is chosen on the host: its condition is computed
-    first, and only the programs of this branch run. A ``lax.scan`` with exchanges and
-    up to 32 iterations is unrolled; its iterations share their compiled programs.
-    Longer loops, ``while_loop``, and branches whose condition depends on an exchange
-    stay a single program. If this process has one device, exchanges run on a thread, in
-    an order that only depends on the function; otherwise all programs run one after the
-    other.
+    The traced function is cut at every exchange (collective), and at every value that
+    the library has marked, such as a packed bucket. Operations between two cuts are
+    compiled together, and run right before the first exchange that needs them. A branch
+    with an exchange is chosen on the host: its condition is computed first, and only
+    the programs of this branch run. A ``lax.scan`` with exchanges and up to 32
+    iterations is unrolled; its iterations share their compiled programs. Longer loops,
+    ``while_loop``, and branches whose condition depends on an exchange stay a single
+    program. If this process has one device, exchanges run on a thread, in an order that
+    only depends on the function; otherwise all programs run one after the other.
 
     Args:
         workers: workers that run on devices, one device each.
@@ -94,9 +94,10 @@ def split(
         messages, and an all-to-all may be split into rounds.
 
     Differences from one program:
-        The operations are the same. Results are equal bit for bit, unless XLA fuses
-        other products and sums into single roundings. It does so for the moments of
-        ``qadam``, and for a decoded mean that plain SGD applies.
+        The operations are the same. Results are equal bit for bit, unless XLA picks
+        different products and sums to combine into fused multiply-adds, which round
+        only once. It does so for the moments of ``qadam``, and for a decoded mean that
+        plain SGD applies.
 
     Example:
         >>> import jax, jax.numpy as jnp
@@ -183,7 +184,7 @@ class Split:
         return self._planner_for(args).plan(jax.tree.leaves(args))[0]
 
     def parts(self, *args: Any) -> tuple[Part, ...]:
-        """Return :meth:`programs` in the form of earlier versions."""
+        """Return :meth:`programs` as ``Part`` tuples, as earlier versions did."""
         return tuple(Part(*program) for program in self.programs(*args))
 
     def count(self, *args: Any) -> WireCount:
@@ -275,7 +276,7 @@ class _Planner:
 
         Args:
             step: the step.
-            wanted: numbers of values, or constants.
+            wanted: IDs of values, or constants.
             reusable: values whose memory a program may reuse for its results.
         """
         ops, groups = step.operations, group_operations(step, wanted)
@@ -330,8 +331,10 @@ class _Planner:
             return self._workers.spec if varies(v) else P()
 
         # Between programs, the workers' arrays are concatenated along their first axis.
-        # A worker axis would need a reshape, which XLA fuses with concatenations into a
-        # slow loop over single elements. External values have a worker axis.
+        # A separate worker axis would need a reshape, which XLA fuses with
+        # concatenations into a slow loop over single elements. A per-worker scalar has
+        # no first axis, so it gets one. Values that enter or leave the step already
+        # have a worker axis.
         def is_scalar(v) -> bool:
             return varies(v) and v not in external and not step.types[v].shape
 

@@ -22,7 +22,8 @@ def main() -> int:
     if sys.argv[1:] == ["--version"]:
         print(f"bagua-jax {bagua_jax.__version__}")
         return 0
-    # Imports and tracing create many objects that stay: look for cycles less often.
+    # Run the garbage collector less often, because imports and tracing create many
+    # long-lived objects.
     gc.set_threshold(50_000)
     terminal.stop_at_once()
     terminal.degrade(sys.stdout, sys.stderr)

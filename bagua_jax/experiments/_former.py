@@ -301,7 +301,10 @@ class Shards(tasks.Shards):
     replaced_by = "bagua_jax.experiments.tasks.data.Shards"
 
     def __new__(cls, train: Any, members: np.ndarray, batch_size: int, seed: Any):
-        """Also accept a data order as ``seed``, because ``deal`` passes an order."""
+        """Accept as ``seed`` an integer, or a function that returns the data order.
+
+        The function is accepted because ``deal`` passes one.
+        """
         order: Any = seed
         if not callable(seed):
             order = tasks.Shards.seeded(train, members, batch_size, seed).order

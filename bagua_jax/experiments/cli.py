@@ -216,7 +216,7 @@ def _parse_with_config(where: str, argv: list[str]) -> Any:
         if name in on_config and argv[:1] == [name]:
             default["default"] = command = flags(positional, loaded)
         subcommands.append(Annotated[flags, tyro.conf.subcommand(name, **default)])
-    if not given or argv[2:]:  # without flags, the defaults are the result
+    if not given or argv[2:]:  # with only a CONFIG, there is nothing to parse
         command = _parse_flags(functools.reduce(operator.or_, subcommands), argv)
     if given:
         chosen = configs.select(loaded, command.experiment.algorithms)

@@ -35,7 +35,8 @@ __all__ = ["AsyncCommand", "main"]
 
 _SECRET_VARIABLE = "BAGUA_JAX_SECRET"
 _PROGRESS_SECONDS = 0.5  # seconds between two checks of a run's progress
-_XLA_THREADS = "2"  # per process; the last bits of sums depend on this number
+# XLA threads per process. The number is fixed because it affects the rounding of sums.
+_XLA_THREADS = "2"
 
 
 @dataclass(frozen=True)
@@ -193,7 +194,10 @@ def _open_run(
 
 
 def _report_fault(run: Run, folder: Path) -> str | None:
-    """Describe the damage in a run's report: "" if missing, None if it is intact."""
+    """Return what is wrong with a run's report.
+
+    The result is ``None`` if the report is intact, and "" if there is no report.
+    """
     from bagua_jax.experiments.runs import integrity
 
     try:
@@ -210,7 +214,10 @@ def _report_fault(run: Run, folder: Path) -> str | None:
 
 
 def _recover_state(run: Run, folder: Path, console) -> _State:
-    """Infer a run's state from the worker files; move them away if it must restart."""
+    """Infer the state of a run from the files of its workers.
+
+    If the run must start from the beginning, the old files are moved away.
+    """
     import jax
 
     from bagua_jax.experiments import tasks
@@ -263,7 +270,7 @@ def _make_setting(command: AsyncCommand, addresses: tuple[str, ...] = ()):
 
 
 def _result_affecting_flags(command: AsyncCommand) -> dict[str, Any]:
-    """Return the exchange, and the non-default flags that affect a run's results."""
+    """Return ``--exchange``, and the non-default flags that affect a run's results."""
     decisive = ("exchange", "compressor", "interval", "pace", "seconds")
     decisive += ("staleness_bound", "quorum", "grace")
     defaults = {f.name: f.default for f in dataclasses.fields(command)}
@@ -405,7 +412,8 @@ def _run_workers(
     words += ["--store", command.store] if command.store else []
     # Delete the compilation cache of earlier commands: damage in it would go unnoticed.
     shutil.rmtree(folder / "compiled", ignore_errors=True)
-    # A hub has a secret already, which the workers inherit.
+    # Make a new secret, except with --store: a hub already has a secret, which the
+    # workers inherit from the environment.
     secret = {} if command.store else {_SECRET_VARIABLE: secrets.token_hex(32)}
 
     def program(worker: int, addresses: Sequence[str], resumes: bool):

@@ -107,7 +107,7 @@ def watch(command: WatchCommand) -> int:
             str(one.unsent_steps),
             f"{one.residual:.3g}",
         ]
-        if one.state == "left":  # a learner deletes its report when it leaves
+        if one.state == "left":  # a learner deletes these numbers when it leaves
             reported = ["-"] * len(reported)
         rows.append([str(one.learner), one.state, *moves, *reported])
     title = (

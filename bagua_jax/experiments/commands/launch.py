@@ -168,7 +168,7 @@ def _launch_elastic(command: LaunchCommand) -> int:
         policy.start_within,
         command.leave_within,
     )
-    # The last bits of sums depend on the number of threads.
+    # Fix the number of XLA's threads (NPROC), because it affects the rounding of sums.
     options: dict[str, Any] = {"env": {"NPROC": str(2 * workers)}, "say": _notify}
     with supervise.exit_on_sigterm(), contextlib.ExitStack() as stack:
         if command.listen or command.join:
@@ -262,7 +262,8 @@ def _run_elastic_process(command: run.RunCommand, *, resizes: bool) -> int:
         try:
             with recovery.in_world(line):
                 return run.main(command)
-        except (ConfigError, RunError) as error:  # others may wait for this process
+        except (ConfigError, RunError) as error:
+            # Exit at once, because other processes may be waiting for this one.
             os._exit(base.complain(str(error), getattr(error, "status", base.USAGE)))
         finally:
             program.forget_compiled()

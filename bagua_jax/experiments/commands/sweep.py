@@ -256,10 +256,11 @@ def _train_runs(runs: Sequence[Run], console) -> list[str]:
 def _train_batched(
     runs: Sequence[Run], task: "Task", console
 ) -> Iterator[list[tuple[Run, dict[str, Any] | str]]]:
-    """Train runs of one ``shared.kind``; yield each with its summary, or why it failed.
+    """Train runs that can be batched into one program (equal ``shared.kind``).
 
-    Each list holds the runs of one program. Runs that cannot share a program are split
-    by setting, and then one by one.
+    Yield a list for each program, which pairs each run with its summary or with the
+    reason why it failed. If a batch fails, it is split into groups of runs that differ
+    only in their seed. If such a group fails, its runs are trained one by one.
     """
     from rich.console import Console
 

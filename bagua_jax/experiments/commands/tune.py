@@ -36,9 +36,10 @@ class TuneCommand(base.OnConfig):
 
     Arguments that the config gives to its algorithms are kept. The other arguments are
     tuned for the shortest predicted step: bucket sizes, communication plans, overlap
-    (on CPUs) and hierarchies (with --cluster). With --target, compressors and intervals
-    are searched as well, for the shortest predicted time to reach the target; short
-    trials measure the steps that this takes. See docs/sweeps.md.
+    (on CPUs) and hierarchies (with --cluster). With --target, compressors and
+    communication intervals are searched as well, for the shortest predicted time to
+    reach the target. Short trial runs measure how many steps that takes. See
+    docs/sweeps.md.
 
     Attributes:
         network: Network between the nodes: 10gbit to 400gbit, ib100 to ib400, wan, geo,

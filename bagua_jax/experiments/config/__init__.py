@@ -72,8 +72,9 @@ _MAX_COUNT = 2**31 - 1  # optax counts steps in int32
 _MAX_FLOAT = 3.4e38  # float32
 _MIN_POSITIVE = math.ulp(0.0)
 _MAX_ALGORITHMS = 100
-_MAX_WORKERS = 4_096  # a complete graph of n workers has n^2 messages
-# A folder name may have 255 bytes, and also contains a hash and the seed.
+_MAX_WORKERS = 4_096  # limited because n fully connected workers send n^2 messages
+# File systems allow 255 bytes in a folder name. This limit is lower because a run's
+# folder name also contains a hash and the seed.
 _MAX_NAME_BYTES = 100
 
 _COUNT_FIELDS = (

@@ -23,7 +23,8 @@ problem = problems.quadratic(n, [1.0], zeta=1.0, sigma=1.0)  # heterogeneous, no
 given = {"learning_rate": 0.2, "start": 3.0}
 
 # %% [markdown]
-# **Algorithms**: how each makes its optimizer, and its options for the theory.
+# **Algorithms.** Each has a function that builds its optimizer, and the options that
+# `theory` needs to predict it.
 
 
 # %%
@@ -41,8 +42,9 @@ algorithms = {
 }
 
 # %% [markdown]
-# **Measurement**: 200 replicas of all workers in one program give the mean squared
-# distance to the optimum, which is 0, and its standard error.
+# **Measurement.** One program simulates 200 independent runs (replicas) of all workers.
+# From them we estimate the mean squared distance to the optimum, and its standard
+# error. The optimum is at 0.
 
 # %%
 start = np.full((n, 1), 3.0)

@@ -7,7 +7,8 @@
 # *Prediction.* 1-bit Adam (Tang et al., 2021) freezes the second moment v after a
 # warm-up, and compresses the momentum with error feedback at both ends. After the
 # freeze the algorithm is linear. Without compression it is the heavy-ball method with
-# step size $\gamma' = (1-\beta_1)\gamma/\sqrt v$ and characteristic polynomial
+# step size $\gamma' = (1-\beta_1)\gamma/\sqrt v$, where $\gamma$ is the learning rate
+# and $\beta_1$ the momentum. Its characteristic polynomial is
 # $z^2 - (1 + \beta_1 - \gamma' h)z + \beta_1$ at curvature h. Noise of variance
 # $\sigma^2$ at each of n workers gives the steady-state error $E x^2 =
 # \frac{\gamma'\sigma^2 (1 + \beta_1)}{n h (1 - \beta_1)(2(1 + \beta_1) - \gamma' h)}$.
@@ -33,8 +34,8 @@ problem = theory.quadratic(n, np.geomspace(0.3, 1, d), zeta=20.0, sigma=1.0)
 h = problem.curvature[0]
 
 # %% [markdown]
-# **Algorithms.** All use the same Adam; `zeta` = 20 makes the workers' gradients at the
-# optimum about twice as large as their noise.
+# **Algorithms.** All use the same Adam hyperparameters. The heterogeneity `zeta` = 20
+# makes the workers' gradients at the optimum about twice as large as their noise.
 
 # %%
 given = {"axis_name": AXIS, "b1": b1, "b2": b2}
@@ -76,7 +77,7 @@ def observe(params, state):
 
 
 def measure(make):
-    """Return squared errors [R, T + 1, d], and the last second moment [R, d]."""
+    """Return squared errors [replicas, steps + 1, d], and the last v [replicas, d]."""
     x, nu = simulate(
         make,
         steps=steps,
@@ -97,7 +98,8 @@ at_rest = {name: average(x[:, rest].mean(1)) for name, (x, _) in measured.items(
 floor = {name: average(x[:, rest].mean((1, 2))) for name, (x, _) in measured.items()}
 
 # %% [markdown]
-# **Prediction** for the frozen algorithm, from the v that each replica froze.
+# **Prediction** for the steps after the warm-up. It uses the frozen second moment v of
+# each replica (independent run).
 
 
 # %%

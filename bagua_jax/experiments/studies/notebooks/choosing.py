@@ -8,10 +8,11 @@
 # counted in the compiled programs (`wire.count`), and the latency-bandwidth model of
 # `network` (Hockney, 1994; Thakur et al., 2005) gives their time. We add 5 ms of
 # compute and assume no overlap. A ring all-reduce of S bytes takes
-# $2(n-1)(\alpha + S/(n\beta))$, because its $2(n-1)$ messages are sent one after
-# another. Algorithms with fewer bytes help if S/β dominates, algorithms with fewer
-# messages help if α does, and algorithms that communicate every H steps help in both
-# cases. The number of steps that each algorithm needs is measured.
+# $2(n-1)(\alpha + S/(n\beta))$ for n workers with latency α and bandwidth β, because
+# its $2(n-1)$ messages are sent one after another. Algorithms with fewer bytes help if
+# S/β dominates, algorithms with fewer messages help if α does, and algorithms that
+# communicate every H steps help in both cases. The number of steps that each algorithm
+# needs is measured.
 
 # %%
 import jax
@@ -90,11 +91,12 @@ cases |= {
 if studies.FAST:
     few = ("all-reduce", f"local SGD, H = {H}", "D-PSGD, one peer")
     cases = {name: cases[name] for name in few}
-own = [name for name in cases if "SGD" in name or "DiLoCo" in name]  # local models
+# In these algorithms each worker has its own model.
+own = [name for name in cases if "SGD" in name or "DiLoCo" in name]
 
 # %% [markdown]
-# **Measuring the steps.** One program trains n simulated workers for all seeds; the
-# loss is that of the mean model on fixed samples.
+# **Measuring the steps.** One program trains n simulated workers for all seeds; we
+# evaluate the mean of the workers' models on fixed samples.
 
 
 # %%
@@ -220,8 +222,8 @@ studies.show(figure, "choosing")
 # %% [markdown]
 # **The claim.** The counted traffic equals the formulas. If latency dominates, the
 # algorithms with few messages are far ahead: local steps, or gossip with one peer. If
-# neither dominates, all-reduce is about as good as any other algorithm. One bit with
-# error feedback is unstable at the step size of the others.
+# neither latency nor bandwidth dominates, all-reduce is about as good as any other
+# algorithm. One bit with error feedback is unstable at the step size of the others.
 
 # %%
 d, Row = (inputs + 10) * hidden, studies.Row

@@ -6,15 +6,15 @@
 # correct, does any vector attain it, and is it typical in training?
 #
 # *Prediction.* `bagua_jax.compressors` states each constant with a vector that attains
-# it. The relative squared error of random-k is $d/k - 1$ for every vector. For a flat
-# vector (equal magnitudes), that of top-k is $1 - k/d$, and that of QSGD with s levels
-# (Alistarh et al., 2017) is $\sqrt d/s - 1$ if $d \ge 4s^2$. The constant is
-# $(\sqrt d - 1)/2$ for TernGrad (Wen et al., 2017), and 1/8 for powers of two (Horvath
-# et al., 2019). A sign scaled by the mean magnitude loses all but 1/d of a sparse
-# vector, and $1 - 2/\pi$ of a Gaussian one. Scaled by the root mean square, as in 1-bit
-# Adam, a sign is *not a contraction*: it loses $2 - 2/\sqrt d$ of a sparse vector.
-# BAGUA's min-max codec has a level at zero, so zeros stay zero; the textbook's grid
-# moves every zero by half a level.
+# it. The relative squared error of random-k is $d/k - 1$ for every vector of d
+# elements. If all magnitudes are equal, the error of top-k is $1 - k/d$, and the error
+# of QSGD with s levels (Alistarh et al., 2017) is $\sqrt d/s - 1$ if $d \ge 4s^2$. The
+# constant is $(\sqrt d - 1)/2$ for TernGrad (Wen et al., 2017), and 1/8 for powers of
+# two (Horvath et al., 2019). A sign scaled by the mean magnitude loses all but 1/d of a
+# sparse vector, and $1 - 2/\pi$ of a Gaussian one. Scaled by the root mean square, as
+# in 1-bit Adam, a sign is *not a contraction*: it loses $2 - 2/\sqrt d$ of a sparse
+# vector. BAGUA's min-max codec has a level at zero, so zeros stay zero; the textbook's
+# grid moves every zero by half a level.
 
 # %%
 import functools
@@ -161,7 +161,7 @@ studies.tell(rows)
 
 # %%
 assert all(studies.agree(row) for row in rows)
-for name, (value, error) in found.items():  # allow 5 s.e., as many vectors are tested
+for name, (value, error) in found.items():  # many vectors: allow 5 standard errors
     assert (value <= predicted[name] * 1.0001 + 5 * error).all(), name
 assert predicted["sign, root mean square"] > 1
 assert lost_bagua < lost_textbook / 1000

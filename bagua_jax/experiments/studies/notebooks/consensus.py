@@ -7,7 +7,9 @@
 #
 # *Prediction.* For independent random initial models, the disagreement after k steps is
 # exactly $E\|X_k - \bar X\|^2 / E\|X_0 - \bar X\|^2 = \|W_k \cdots W_1 - J\|_F^2 /
-# (n-1)$, $J = 11^\top/n$. In the long run it shrinks by the factor $\|W - J\|_2$ per
+# (n-1)$. Here X holds the models of the n workers, $\bar X$ is their mean, $W_k$ is the
+# mixing matrix of step k, and $J = 11^\top/n$.
+# In the long run the disagreement shrinks by the factor $\|W - J\|_2$ per
 # step (Xiao and Boyd, *Fast linear iterations for distributed averaging*, 2004). Two of
 # the graphs need only one message per step. BAGUA's rotating pairs (`shift_one`)
 # contract by $\cos(2\pi/n)$, like a directed ring of n/2 workers. The one-peer
@@ -35,7 +37,7 @@ graphs = {name: topologies.REGISTRY[name](n) for name in names}
 
 # %%
 def disagreement(graph, steps):
-    """Return E|X_k - mean|^2 after 0, 1, ... steps, relative to its initial value."""
+    """Return the expected squared distance to the mean per step, relative to step 0."""
     product, path = np.eye(graph.n), []
     for step in range(steps + 1):
         path.append(((product - 1 / graph.n) ** 2).sum() / (graph.n - 1))
@@ -52,7 +54,7 @@ predicted = {name: disagreement(graph, steps) for name, graph in graphs.items()}
 
 # %%
 def measure(graph, steps, replicas=32, d=32, seed=0):
-    """Run gossip alone; return each replica's relative disagreement, [R, steps + 1]."""
+    """Run gossip alone; return the relative disagreement, [replicas, steps + 1]."""
     start = np.random.default_rng(seed).standard_normal((replicas, graph.n, d))
     x = simulate(
         lambda: decentralized(axis_name=AXIS, topology=graph),

@@ -4,16 +4,17 @@
 # *Question.* How old can gradients be, how large can DiLoCo's outer step be, and to
 # which point does local SGD converge if workers differ?
 #
-# *Prediction.* On a quadratic with curvature h, gradients that are $\tau$ steps old
-# give the characteristic equation $z^{\tau+1} - z^\tau + \gamma h = 0$, which is stable
-# if and only if $\gamma h < 2\sin\frac{\pi}{2(2\tau+1)}$. DiLoCo (Douillard et al.,
-# 2023) takes an outer Nesterov step along the mean update of H local steps, which
-# covers the fraction $s = 1 - (1 - \gamma h)^H$ of the distance to the optimum. This
-# gives $z^2 - (1+\beta)(1 - \eta s)z + \beta(1 - \eta s) = 0$, which is stable if and
-# only if $\eta s < \frac{2 + 2\beta}{1 + 2\beta}$. Momentum reduces this limit from 2
-# to 4/3. Outer heavy-ball momentum (SlowMo, Wang et al., 2020) increases the limit to
-# $\alpha s < 2(1 + \beta)$. Local SGD converges to $\sum_i q_i b_i/\sum_i q_i$,
-# $q_i = 1 - (1 - \gamma h_i)^H$, not to the optimum.
+# *Prediction.* At curvature h and learning rate $\gamma$, gradients that are $\tau$
+# steps old give the characteristic equation $z^{\tau+1} - z^\tau + \gamma h = 0$, which
+# is stable if and only if $\gamma h < 2\sin\frac{\pi}{2(2\tau+1)}$. DiLoCo (Douillard
+# et al., 2023) takes an outer Nesterov step along the mean update of H local steps,
+# which covers the fraction $s = 1 - (1 - \gamma h)^H$ of the distance to the optimum.
+# With outer learning rate $\eta$ and momentum $\beta$ this gives
+# $z^2 - (1+\beta)(1 - \eta s)z + \beta(1 - \eta s) = 0$, which is stable if and only if
+# $\eta s < \frac{2 + 2\beta}{1 + 2\beta}$. Momentum reduces this limit from 2 to 4/3.
+# Outer heavy-ball momentum (SlowMo, Wang et al., 2020) increases the limit to
+# $\eta s < 2(1 + \beta)$. If worker i has the optimum $b_i$, local SGD converges to
+# $\sum_i q_i b_i/\sum_i q_i$ with $q_i = 1 - (1 - \gamma h_i)^H$, not to the optimum.
 
 # %%
 import matplotlib.pyplot as plt
@@ -32,8 +33,9 @@ n, steps = 2, 120
 
 # %% [markdown]
 # **Measuring a rate.** Each parameter of a run has its own curvature, so one run gives
-# a whole curve. The growth factor per step is the ratio of the largest values in two
-# windows. It is exact except for the phase of the oscillation at which a window begins.
+# a whole curve. The growth factor per step follows from the ratio of the largest values
+# in an early and a late window of steps. It is exact except for the phase of the
+# oscillation at which a window begins.
 
 
 # %%
@@ -52,7 +54,7 @@ def growth(make, curvature, local_steps=1):
 
 
 def rate(model, curvature):
-    """Largest modulus of the roots, for each curvature."""
+    """Predict the growth factor (largest modulus of the poles) for each curvature."""
     return np.array([np.abs(model(h).poles[0]).max(initial=0) for h in curvature])
 
 
@@ -106,7 +108,7 @@ def outer_make(name, beta):
 
 # %%
 def outer_model(name, beta):
-    """Return the theory's mode polynomial for DiLoCo or SlowMo."""
+    """Return a function from a curvature to the linear model of DiLoCo or SlowMo."""
     eta, m = outer[name], {"local_steps": H}
     if name == "DiLoCo":
         m |= {"outer_learning_rate": eta, "outer_momentum": beta}

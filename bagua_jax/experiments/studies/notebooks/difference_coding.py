@@ -8,12 +8,13 @@
 # *Prediction.* Random-k keeps the fraction q = k/d of the elements; $\lambda$ are the
 # eigenvalues of the mixing matrix W. In DCD (Tang et al., 2018; BAGUA's low-precision
 # decentralized algorithm) compression errors enter the models. On a circulant W with
-# unbiased compression, $\omega = 1/q - 1$, gossip alone is stable if and only if
-# $\omega < \omega^\star = n / \sum_{k \ge 2} \frac{1-\lambda_k}{1+\lambda_k}$. Beyond
-# this limit no step size helps. CHOCO (Koloskova et al., 2019) has a consensus step
-# $\gamma_c$ that can be chosen small enough for every q > 0. The largest stable
-# consensus step follows from an exact recursion of the second moments, and is far above
-# the bound in the paper's theorem (`theory.rates` marks its constants as unconfirmed).
+# n workers and unbiased compression of relative variance $\omega = 1/q - 1$, gossip
+# without gradients is stable if and only if $\omega < \omega^\star = n / \sum_{k \ge 2}
+# \frac{1-\lambda_k}{1+\lambda_k}$. Beyond this limit no step size helps. CHOCO
+# (Koloskova et al., 2019) has a consensus step $\gamma_c$ that can be chosen small
+# enough for every q > 0. The largest stable consensus step follows from an exact
+# recursion of the second moments, and is far above the bound in the paper's theorem
+# (`theory.rates` marks its constants as unconfirmed).
 
 # %%
 import matplotlib.pyplot as plt

@@ -5,16 +5,16 @@
 # it is right on average, or add the unsent rest to the next gradient (error feedback).
 # Which is better?
 #
-# *Prediction.* Take one worker and $f = \tfrac h2 x^2$; each element is kept with
-# probability q. Unbiased compression sends x/q: $E x^2$ changes by the factor
-# $(1-\gamma h)^2 + (\gamma h)^2\omega$ per step, $\omega = 1/q - 1$. The best factor is
-# $1 - q$, and steps are stable for $\gamma h < 2q$. Noise of variance $\sigma^2$ gives
-# the steady-state error $\gamma\sigma^2/(h(2q - \gamma h))$. Error feedback (Seide et
-# al., 2014; Stich et al., 2018) converges more slowly, with the best factor
-# $\sqrt{1 - q}$, and is stable only for $\gamma h < 2q/(2 - q)$. But its steady-state
-# error is $\gamma\sigma^2/(h(2 - \gamma h(2-q)/q))$. For small steps this is 1/q times
-# smaller, and as small as that of SGD without compression. Biased compressors need
-# error feedback. Without it, top-1 of three elements diverges on the example of
+# *Prediction.* One worker minimizes $\tfrac h2 x^2$ with step size $\gamma$, and keeps
+# each element with probability q. Unbiased compression sends x/q: $E x^2$ changes by
+# the factor $(1-\gamma h)^2 + (\gamma h)^2\omega$ per step, $\omega = 1/q - 1$. The
+# best factor is $1 - q$, and steps are stable for $\gamma h < 2q$. Noise of variance
+# $\sigma^2$ gives the steady-state error $\gamma\sigma^2/(h(2q - \gamma h))$. Error
+# feedback (Seide et al., 2014; Stich et al., 2018) converges more slowly, with the best
+# factor $\sqrt{1 - q}$, and is stable only for $\gamma h < 2q/(2 - q)$. But its
+# steady-state error is $\gamma\sigma^2/(h(2 - \gamma h(2-q)/q))$. For small steps this
+# is 1/q times smaller, and as small as that of SGD without compression. Biased
+# compressors need error feedback. Without it, top-1 diverges on the example of
 # Beznosikov et al. (*On biased compression*, 2020): the distance to the optimum grows
 # by the factor $1 + \tfrac{11}{6}\gamma$ per step.
 
@@ -72,9 +72,10 @@ predicted = {k: np.array([model(g, f).rate for g in grid]) for k, f in kinds.ite
 floors = {k: np.array([floor(g, f) for g in grid]) for k, f in kinds.items()}
 
 # %% [markdown]
-# **Measurement** of `compressed_mean`. Long runs give the steady-state error. Resampled
-# particles give the growth factors of the second moments (`measure.mean_square_rate`; a
-# plain mean of squares misses the rare events that dominate it).
+# **Measurement** of `compressed_mean`. Long runs give the steady-state error.
+# `measure.mean_square_rate` measures the growth factors of the second moments. It uses
+# population Monte Carlo, because a plain mean of squares misses the rare events that
+# dominate the second moments.
 
 
 # %%
@@ -153,7 +154,7 @@ def beznosikov(x, a, target, noise):
 
 
 def top1(feedback):
-    """Top-1 of three, with or without error feedback."""
+    """Send the largest of three elements, with or without error feedback."""
     memory = {} if feedback else {"error_feedback": "none", "unsafe": True}
     tx = algorithms.compressed_mean(
         compressors.topk(1 / 3), axis_name=AXIS, plan="all_gather", **memory
@@ -190,7 +191,8 @@ def paths(ratio, error_feedback):
 studies.explore(paths, ratio=(0.125, 0.25, 0.5, 1.0), error_feedback=("none", "worker"))
 
 # %% [markdown]
-# **The claim.**
+# **The claim.** The growth factors and steady-state errors are as predicted. Top-1
+# diverges without error feedback, and converges with it.
 
 # %%
 Row = studies.Row

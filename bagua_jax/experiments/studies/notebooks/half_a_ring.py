@@ -73,7 +73,7 @@ def gossip(graph):
 
 
 def distance(x):
-    """Return the distance of the models from their mean, [R, T + 1]."""
+    """Return the distance of the models from their mean, [replicas, steps + 1]."""
     x = np.asarray(x, np.float64)
     return np.sqrt(((x - x.mean(2, keepdims=True)) ** 2).sum((2, 3)))
 
@@ -135,7 +135,7 @@ grid = np.arange(8, max(sizes) + 1, 2)
 
 
 def per_message(n):
-    """Return the factor per message of a ring with weights 1/3 (two per step)."""
+    """Return a ring's contraction per message; it sends two per step (weights 1/3)."""
     return np.sqrt(1 - mixing.spectrum(topologies.ring(n)).gap)
 
 
@@ -159,14 +159,15 @@ studies.show(figure, "half_a_ring")
 
 # %% [markdown]
 # **Limits of this result.** The table gives the factor by which distances shrink per
-# step, and the remaining energy. `shift_one` equals the half-sized ring with weights
-# 1/2. A ring of n/2 workers with the usual weights 1/3 is slightly faster per message,
-# by a factor of 4/3 for large n. A ring of n workers, which sends two messages per
-# step, is three times slower. With two or four workers `shift_one` is exact as well. If
-# n is not a power of two, the one-peer exponential graph is not exact but converges
-# geometrically (row *n = 24*), many times faster than `shift_one`. A worker of
-# `shift_one` does meet all n/2 workers of the other half, but it always meets those
-# whose values have spread the least.
+# step, and the remaining energy. `shift_one` mixes exactly as fast as the directed ring
+# of n/2 workers with weights 1/2. A ring of n/2 workers with the usual weights 1/3 is
+# slightly faster per message, by a factor of 4/3 for large n. A ring of n workers,
+# which sends two messages per step, is three times slower. With two or four workers
+# `shift_one` also reaches the exact mean. If n is not a power of two, the one-peer
+# exponential graph does not reach the exact mean, but converges geometrically (row *n =
+# 24*), many times faster than `shift_one`. A worker of `shift_one` does meet all n/2
+# workers of the other half, but it always meets those whose values have spread the
+# least.
 
 # %%
 Row = studies.Row
@@ -214,4 +215,4 @@ assert all(studies.agree(row) for row in rows)
 times = np.arange(1, steps + 1)
 assert np.allclose(energy_left(n, times), predicted["shift_one"][1:], atol=1e-12)
 assert other["ring of n/2, weights 1/3"] ** 0.5 < same < other["ring of n, weights 1/3"]
-assert size < np.cos(2 * np.pi / 24) ** 3  # one step mixes more than 3 of shift_one
+assert size < np.cos(2 * np.pi / 24) ** 3  # one step beats three steps of shift_one

@@ -5,14 +5,15 @@
 # neighbours instead of averaging gradients. To which point does it converge with a
 # constant step size, and which later algorithms converge to the optimum?
 #
-# *Prediction.* On $f_i = \tfrac h2\|x - b_i\|^2$, in the eigenmode of the mixing matrix
-# W with eigenvalue $\lambda$, D-PSGD converges to a point
-# $\gamma h b_\lambda/(1 - \lambda + \gamma h)$ away from the optimum. If it mixes after
-# the step, the numerator and $\gamma h$ are multiplied by $\lambda$. This error grows
-# with the heterogeneity $\zeta$, and more steps do not remove it. Exact diffusion (Yuan
-# et al., 2019), D2 (Tang et al., 2018), gradient tracking (Di Lorenzo and Scutari,
-# 2016) and RelaySGD (Vogels et al., 2021) have no bias. They differ in how much noise
-# remains: see the right panel at $\zeta = 0$.
+# *Prediction.* Worker i minimizes $f_i = \tfrac h2\|x - b_i\|^2$ with step size
+# $\gamma$. Let $b_\lambda$ be the component of the $b_i$ along the eigenvector of the
+# mixing matrix W with eigenvalue $\lambda$. In this direction D-PSGD converges to a
+# point $\gamma h b_\lambda/(1 - \lambda + \gamma h)$ away from the optimum. If it mixes
+# after the step, the numerator and $\gamma h$ are multiplied by $\lambda$. This error
+# grows with the heterogeneity $\zeta$, and more steps do not remove it. Exact diffusion
+# (Yuan et al., 2019), D2 (Tang et al., 2018), gradient tracking (Di Lorenzo and
+# Scutari, 2016) and RelaySGD (Vogels et al., 2021) have no bias. They differ in how
+# much noise remains: see the right panel at $\zeta = 0$.
 
 # %%
 import matplotlib.pyplot as plt
@@ -50,9 +51,10 @@ exact = problems[-1]._replace(sigma=0.0)
 # %% [markdown]
 # **Prediction** by `theory.trajectory` and `theory.predict`, except for RelaySGD. In
 # RelaySGD a worker averages the half steps (models after the local update) of all
-# workers, $x_i' = \tfrac1n \sum_j x_j^{1/2}(t - \max(d_{ij} - 1, 0))$. The age of each
-# half step follows from the distance in the tree. This is a linear system whose state
-# is the last few half steps, and we solve for its steady-state covariance.
+# workers, $x_i' = \tfrac1n \sum_j x_j^{1/2}(t - \max(d_{ij} - 1, 0))$. Here $d_{ij}$ is
+# the distance between workers i and j in the tree, which determines the age of each
+# half step. This is a linear system whose state is the last few half steps, and we
+# solve for its steady-state covariance.
 
 
 # %%

@@ -7,11 +7,13 @@
 #
 # *Prediction.* The time to reach a target loss is steps(n) times the seconds per step.
 # The number of steps depends on noise and curvature. On a quadratic it follows exactly
-# from $E x^2 \leftarrow (1 - \gamma h)^2 E x^2 + \gamma^2 \sigma^2 / n$, with the
-# learning rate that needs the fewest steps. The time per step is that of the slowest of
-# n workers, $a + b H_n$, plus that of a ring all-reduce,
-# $2(n-1)(\alpha + S/(n \beta))$. The best number of workers minimizes the product, and
-# can be computed before any run.
+# from $E x^2 \leftarrow (1 - \gamma h)^2 E x^2 + \gamma^2 \sigma^2 / n$, for curvature
+# h, noise $\sigma$, and the learning rate $\gamma$ that needs the fewest steps. If a
+# gradient takes a plus b times an exponential random variable, the slowest of n workers
+# takes $a + b H_n$, where $H_n$ is the harmonic number. A ring all-reduce of S bytes
+# adds $2(n-1)(\alpha + S/(n \beta))$, for latency $\alpha$ and bandwidth $\beta$. The
+# best number of workers minimizes steps times seconds per step, and can be computed
+# before any run.
 
 # %%
 import jax
@@ -127,7 +129,8 @@ studies.show(figure, "how_many_workers")
 # the ring grows with n. The minimum is flat: half as many workers are only slightly
 # slower, and cost half as much. The prediction needs steps(n). If a loss is not
 # quadratic, two runs, one with few and one with many workers, determine the
-# approximation $s (1 + B/n)$, which matches the exact numbers within 8 % here;
+# approximation steps(n) = $s (1 + B/n)$, where s is the number of steps without noise
+# and B is the noise scale. Here it matches the exact numbers within 8 %.
 # `scaling.noise_scale` estimates B from the gradients of one run.
 #
 # Workers that never wait need a server, and all their messages go through its network

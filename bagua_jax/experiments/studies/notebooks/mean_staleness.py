@@ -6,9 +6,10 @@
 # a step size?
 #
 # *Prediction.* No. Let the time of a job (one gradient) be a plus b times an
-# exponential random variable, with a + b = 1. If a = 0, steps are stable in mean square
-# up to $\gamma h \approx \sqrt{2/n}$. If a > 0, the limit falls as 1/n:
-# $\gamma h = \tfrac1n\, \omega \sqrt{1 + b^2 \omega^2}$ with
+# exponential random variable, with a + b = 1. Let $\gamma$ be the step size and h the
+# curvature. If a = 0, steps are stable in mean square up to
+# $\gamma h \approx \sqrt{2/n}$. If a > 0, the limit falls as 1/n:
+# $\gamma h = \tfrac1n\, \omega \sqrt{1 + b^2 \omega^2}$ where $\omega$ solves
 # $a \omega + \arctan(b \omega) = \pi/2$. With 16 workers and $\gamma h = 0.2$, training
 # converges if job times are exponential. It diverges if they have the same mean but
 # half of it is constant, although such times vary *less*.
@@ -48,13 +49,14 @@ kinds = {"all exponential": 0.0, "half constant": 0.5, "nine tenths constant": 0
 # %% [markdown]
 # The stability limit then comes from randomness. In a unit of time n messages arrive,
 # and each moves x along the gradient of a random old model. This adds
-# $n (\gamma h)^2 E x_i^2$ to the energy. While x oscillates, $E x_i^2$ is half the
-# energy, so gain and loss are equal at $n (\gamma h)^2 = 2$.
+# $n (\gamma h)^2 E x_i^2$ to the energy, where $x_i$ is the old model of worker i.
+# While x oscillates, $E x_i^2$ is half the energy, so gain and loss are equal at
+# $n (\gamma h)^2 = 2$.
 #
 # If job times have a constant part, all gradients that were started at the same moment
-# arrive together, with the sign that x had at that moment. The root
-# $\lambda = -n \gamma h \hat f(\lambda)$ crosses the imaginary axis at a step size of
-# order 1/n, without any randomness.
+# arrive together, with the sign that x had at that moment. Let $\hat f$ be the Laplace
+# transform of f. A root of $\lambda = -n \gamma h \hat f(\lambda)$ then crosses the
+# imaginary axis at a step size of order 1/n, without any randomness.
 
 
 # %%
@@ -77,7 +79,7 @@ def schedules(shift, n, jobs, replicas):
 # %%
 @jax.jit
 def train(table, steps):
-    """Minimize sum h x^2/2 with step size 1; return the model at each report."""
+    """Run SGD with step size 1 on the curvatures `steps`; return the recorded x."""
 
     def gradient(x, own, worker, count):
         return steps * x, own
@@ -91,7 +93,7 @@ def train(table, steps):
 
 # %%
 def energies(shift, n, steps, jobs=12, replicas=replicas):
-    """Return x^2 after 0 to `jobs` messages of each worker, [R, jobs + 1, steps]."""
+    """Return x^2 after 0 to `jobs` jobs per worker, [replicas, jobs + 1, steps]."""
     paths = []
     for schedule in schedules(shift, n, jobs, replicas):
         table = virtual.turns(schedule, report=n * np.arange(jobs + 1), most=1)

@@ -8,12 +8,12 @@
 #
 # *Prediction.* Let the time of a gradient be a plus b times an exponential random
 # variable. If noise limits the step size, progress depends on the number of gradients
-# per second, $q / (a + b (H_n - H_{n-q}))$. Waiting for one more worker is worthwhile
-# if its extra time, $b/(n-q)$, is less than the time per gradient so far. For many
-# workers the best fraction f to wait for solves $a/b - \ln(1 - f) = f/(1 - f)$, which
-# depends on a/b but not on n. The advantage over waiting for all workers grows as
-# $\ln n$, without bound. Workers that never wait deliver $n/(a + b)$ gradients per
-# second, which is better by a constant factor.
+# per second, $q / (a + b (H_n - H_{n-q}))$, where $H_n$ is the n-th harmonic number.
+# Waiting for one more worker is worthwhile if its extra time, $b/(n-q)$, is less than
+# the time per gradient so far. For many workers the best fraction f to wait for solves
+# $a/b - \ln(1 - f) = f/(1 - f)$, which depends on a/b but not on n. The advantage over
+# waiting for all workers grows as $\ln n$, without bound. Workers that never wait
+# deliver $n/(a + b)$ gradients per second, which is better by a constant factor.
 
 # %%
 import jax
@@ -38,8 +38,8 @@ quorums = [n // 4, n // 2, 5 * n // 8, 3 * n // 4, 7 * n // 8, n]
 # average, so the q-th message arrives after $a + b \sum_{i=n-q+1}^{n} 1/i$. Call this
 # time T(q). Then q/T(q) grows with the next worker as long as
 # $T(q+1) - T(q) = b/(n-q) < T(q)/q$. In the limit $H_n - H_{n-q} \to -\ln(1-f)$, which
-# gives the equation. At the best fraction the rate is $n (1-f)/b$, proportional to n;
-# waiting for all gives $n/(a + b H_n)$.
+# gives the equation for f above. At the best fraction the rate is $n (1-f)/b$,
+# proportional to n; waiting for all gives $n/(a + b H_n)$.
 #
 # The number of gradients per second determines the speed only if noise limits the step
 # size. An update with the mean of q gradients has the variance $\sigma^2/q$, so the

@@ -43,15 +43,16 @@ Row = studies.Row
 # %% [markdown]
 # **Why.** The variance of a compression error is v times the energy (squared norm) of
 # the compressed vector. The error is uncorrelated with everything before it and
-# independent between workers. With such a W it is spread evenly over the modes. Suppose
-# that an error of energy 1 is added once to every mode. If the messages that follow
-# have the total energy G per worker, they cause errors of energy v G, and so on. All
-# terms are positive, so the second moments stay bounded if and only if v G < 1.
+# independent between workers. Because W treats all workers equally, the error is spread
+# evenly over the modes (the eigenvectors of W). Suppose that an error of energy 1 is
+# added once to every mode. If the messages that follow have the total energy G per
+# worker, they cause errors of energy v G, and so on. All terms are positive, so the
+# second moments stay bounded if and only if v G < 1.
 #
 # *DCD.* In mode k the message is $(\lambda_k - 1) x_k$, and
-# $x_k' = \lambda_k x_k + \nu$. An error becomes $\lambda_k^t$ after t steps, and the
-# resulting messages have the energy
-# $(1 - \lambda_k)^2 \sum_t \lambda_k^{2t} = \frac{1 - \lambda_k}{1 + \lambda_k}$; v is
+# $x_k' = \lambda_k x_k + \nu$, where $\nu$ is the compression error. An error of 1
+# becomes $\lambda_k^t$ after t steps, and the resulting messages have the energy $(1 -
+# \lambda_k)^2 \sum_t \lambda_k^{2t} = \frac{1 - \lambda_k}{1 + \lambda_k}$; v is
 # $\omega = 1/q - 1$.
 
 # %% [markdown]
@@ -172,14 +173,15 @@ studies.show(figure, "two_thresholds")
 # with a larger self-weight has its limit at $1 - \sqrt{w_0}$, and mixes less per step.
 # CHOCO with a *fixed* consensus step has such a limit as well (near q = 0.52 for
 # $\gamma_c = 1$), but $\gamma_c$ can be reduced with q. To first order in q its largest
-# step is $q/(1 - w_0)$. The fraction of W - I with which DCD is stable,
-# $(1 - (1-q)^2)/(1 - w_0)$, is twice as large to first order, but is the smaller of the
-# two for q above 0.7. The closed forms hold for independent masks and symmetric W. For
-# directed W, and with gradients, `moments.ModeMoments` finds the limits numerically. On
-# a ring of 8 with q = 1/2, $\gamma h = 0.1$ raises CHOCO's limit from 0.944 to 1.125;
-# $\gamma h = 0.05$ lowers DCD's largest $\omega$ from 1.366 to 1.214. All these values
-# are exact for random masks; a deterministic compressor, such as top-k, may be better
-# or worse.
+# step is $q/(1 - w_0)$. DCD can also take a smaller step, by scaling W - I. It is
+# stable up to the scale $(1 - (1-q)^2)/(1 - w_0)$. To first order this is twice CHOCO's
+# largest step, but for q above 0.7 it is smaller than CHOCO's. The closed forms hold
+# for independent masks and symmetric W. For directed W, and with gradients,
+# `moments.ModeMoments` finds the limits numerically. Let $\gamma h$ be the learning
+# rate times the curvature. On a ring of 8 with q = 1/2, $\gamma h = 0.1$ raises CHOCO's
+# limit from 0.944 to 1.125; $\gamma h = 0.05$ lowers DCD's largest $\omega$ from 1.366
+# to 1.214. All these values are exact for random masks; a deterministic compressor,
+# such as top-k, may be better or worse.
 
 # %%
 long = mixing.spectrum(topologies.ring(256)).eigenvalues
@@ -221,4 +223,5 @@ assert all(studies.agree(row) for row in rows)
 assert np.array_equal(found_dcd.value > 1, kept < q_star)
 assert np.array_equal(found_choco.value > 1, part_grid > 1)
 assert all(b.value < largest_step(q) for q, b in zip(grid, bound, strict=True))
-assert not any(b.confirmed for b in bound)  # so the figure labels it "recalled"
+# The bound's constants are unconfirmed, which is why the figure labels it "recalled".
+assert not any(b.confirmed for b in bound)

@@ -8,8 +8,8 @@
 # *Prediction.* A step takes as long as its slowest link, even though workers wait only
 # for their two neighbours. `network.embed` places the ring so that this link is as fast
 # as possible. `network.by_speed` lets faster links send more, as long as they stay
-# faster than the slowest. Steps then take no longer than before, and the workers'
-# models are closer to each other.
+# faster than the slowest. Steps then take no longer than with one compression ratio for
+# all links, and the workers' models are closer to each other.
 
 # %%
 import functools
@@ -70,12 +70,12 @@ pace = {name: seconds_a_step(np.array(o), sent) for name, (o, sent) in cases.ite
 # **Training.** We run CHOCO-SGD on quadratics with different optima, with 2,000
 # parameters that represent 25 million. We measure the distance of a worker's model from
 # the global optimum. If links send different fractions of the elements, we chain one
-# gossip transform per kind of link.
+# gossip transform for each fraction.
 
 
 # %%
 def gossips(links):
-    """Return a gossip transform for each kind of link."""
+    """Return a gossip transform for each (topology, fraction of elements to send)."""
     return [
         choco_sgd(
             topk(share) if share < 1 else identity(),

@@ -32,8 +32,9 @@ labels = np.sign(features @ rng.standard_normal(dim))
 data = jnp.asarray(features, jnp.float32), jnp.asarray(labels, jnp.float32)
 
 # %% [markdown]
-# Jobs take 10 ms plus Exp(5 ms). Links have a latency of 1 ms and a bandwidth of 10
-# MB/s, and the server's port receives one message of 4 kB at a time.
+# Computing a gradient takes 10 ms plus an exponential random time with mean 5 ms. Links
+# have a latency of 1 ms and a bandwidth of 10 MB/s, and the server's port receives one
+# message of 4 kB at a time.
 
 # %%
 link = Link(latency=1e-3, bandwidth=1e7)
@@ -71,7 +72,7 @@ def gradient(x, own, worker, count):
 
 
 def evaluate(x):
-    """Return the loss on all rows."""
+    """Return the loss on all samples."""
     return loss(x, data[0].reshape(-1, dim), data[1].reshape(-1))
 
 

@@ -6,13 +6,13 @@
 # textbook puts the first level at the minimum. BAGUA puts the levels at integer
 # multiples of D, so one of them is zero if the range contains it. Does this matter?
 #
-# *Prediction.* The largest $\|C(x) - x\|^2/\|x\|^2$ over all x is
+# *Prediction.* For the quantizer C, the largest $\|C(x) - x\|^2/\|x\|^2$ over all x is
 # $r = \frac{d - 2}{2 \cdot 255^2}$ on the textbook's grid, attained by (1, -1, 0, ...,
 # 0). On BAGUA's grid it is $\frac{d}{d - 2 + 2 \cdot 255^2}$, which is $r/(1 + r)$
 # except for the endpoints, and below 1 for every d: a contraction with
 # $\delta = \frac{2 \cdot 255^2 - 2}{d - 2 + 2 \cdot 255^2}$. The textbook's grid is not
 # a contraction for d = 130,052 or more. BAGUA's buckets of 10 MB have 2.6 million
-# elements, so with 8 workers each worker's part has 327,680.
+# elements, so with 8 workers each worker's share of a bucket has 327,680.
 
 # %%
 import jax
@@ -126,9 +126,9 @@ for _ in range(studies.choose(300, 30)):
 # $f = \tfrac12 \|(x_1, x_2) - (1.001, -1)\|^2$; all other elements have zero gradients.
 # (1.001 avoids ties.) On the textbook's grid zero is 0.436 D from a level, so each of
 # those other elements gets this error at every step, and moves by
-# $0.436\, D\, \gamma (1 - \gamma)^t$, in total 0.436 D. Descent therefore converges to
-# a point whose squared distance from the optimum is nearly r times the squared distance
-# from the start to the optimum.
+# $0.436\, D\, \gamma (1 - \gamma)^t$ in step t, at learning rate $\gamma$. These moves
+# add up to 0.436 D. Descent therefore converges to a point whose squared distance from
+# the optimum is nearly r times the squared distance from the start to the optimum.
 
 
 # %%
@@ -214,8 +214,8 @@ studies.show(figure, "zero_on_the_grid")
 # single elements below half a level are lost completely. The textbook's grid is as good
 # on dense vectors, does not diverge by itself, and is a contraction if fewer elements
 # share a range: blocks of 2,048 (r = 0.016) are safe. The bound assumes exact
-# arithmetic and codes that are clamped to 0..255, as ours are. In the original
-# implementation, codes wrap around (see `compressors.minmax_uint8`).
+# arithmetic and level indices that are clamped to 0..255, as ours are. In the original
+# implementation, the indices wrap around (see `compressors.minmax_uint8`).
 
 # %%
 assert all(studies.agree(row) for row in rows)

@@ -1,9 +1,14 @@
 """Theoretical predictions compared with measurements of this package's algorithms.
 
-Each row computes a statement with ``bagua_jax.theory`` and measures it on simulated
-workers with ``bagua_jax.experiments.studies.measure``. The two must agree within the
-standard error of the measurement and a stated rounding error. Tests check the rows, and
-this command writes them as a table::
+Each row of the results table predicts a quantity with ``bagua_jax.theory``, and
+measures it on simulated workers with ``bagua_jax.experiments.studies.measure``. The two
+must agree within four standard errors of the measurement plus a stated rounding error.
+
+The rows use these symbols: n is the number of workers, d the number of elements, x the
+model, x* the optimum, gamma the learning rate, h the curvature, sigma the standard
+deviation of the gradient noise, H the number of local steps, and W the mixing matrix.
+
+Tests check the rows, and this command writes the table::
 
     python -m bagua_jax.experiments.studies.predictions --out experiments/predictions.md
 """

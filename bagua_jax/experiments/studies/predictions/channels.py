@@ -1,4 +1,4 @@
-"""Compressors with known second moments and a strength that can be traced."""
+"""Compressors with known second moments, whose parameter may be a traced value."""
 
 from typing import Any
 

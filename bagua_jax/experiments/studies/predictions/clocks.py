@@ -1,4 +1,9 @@
-"""Workers with simulated clocks: step times, staleness, and stability on quadratics."""
+"""Workers with simulated clocks: step times, staleness, and stability on quadratics.
+
+A job is the computation of one gradient. It takes the time a + b Exp, where Exp is an
+exponential random variable with mean 1. SSP(s) is stale synchronous parallel training,
+in which a worker may be s jobs ahead of the slowest.
+"""
 
 import dataclasses
 import functools
@@ -68,7 +73,7 @@ for _n, _q in ((8, 8), (128, 128), (8, 6)):
 
 @row("D", MONTE_CARLO)
 def round_time_of_local_steps():
-    """A round of local SGD, H = 4, n = 8, takes a H + b E[max of n Erlang(4)]."""
+    """With job times a + b Exp, 4 local steps take 4a + b E[max of 8 Erlang(4)]."""
     n, h = 8, 4
 
     def predict():
@@ -85,7 +90,7 @@ def round_time_of_local_steps():
 
 @row("D", MONTE_CARLO, lambda: 8 / 1.5)
 def rate_of_asynchronous_workers(effort):
-    """8 workers that never wait send n/(a + b) messages per second."""
+    """Eight workers that never wait send 8/(mean job time) messages per second."""
     s = virtual.asynchronous(draw(SHIFTED, 8, 4000 * effort))
     edges = np.linspace(0.1, 1, 41) * s.time[-1]
     counts = np.diff(s.updates_by(edges)) / np.diff(edges)
@@ -104,7 +109,7 @@ def rate_of_a_busy_server(effort):
 
 @row("D", MONTE_CARLO, lambda: [(2 * s + 3) / (2 * s + 2) for s in (0, 1, 4)])
 def step_time_of_two_bounded_workers(effort):
-    """SSP, n = 2, exponential times: a step takes (2s + 3)/(2s + 2), s = 0, 1, 4."""
+    """With 2 workers and staleness bound s = 0, 1, 4, steps take (2s + 3)/(2s + 2)."""
     jobs = draw(EXPONENTIAL, 2, 20_000 * effort)
     return join(
         [seconds_per_update(virtual.bounded_clocks(jobs, s)) for s in (0, 1, 4)]
@@ -113,14 +118,16 @@ def step_time_of_two_bounded_workers(effort):
 
 @row("D", MONTE_CARLO, lambda: [asynchrony.bounded_seconds(8, s) for s in (1, 3)])
 def step_time_of_bounded_workers(effort):
-    """SSP(1) and SSP(3), n = 8: step times of a Markov chain with 330 states."""
+    """Step times of 8 workers with staleness bounds 1 and 3 match a Markov chain."""
+    # The chain for bound 3 has 330 states.
     jobs = draw(EXPONENTIAL, 8, 10_000 * effort)
     return join([seconds_per_update(virtual.bounded_clocks(jobs, s)) for s in (1, 3)])
 
 
 @row("D", AT_MOST, lambda: 1 + 0.5 * asynchrony.bounded_seconds(8, 1))
 def step_time_of_bounded_workers_with_a_constant_part(effort):
-    """SSP(1), times a + b Exp: a step takes at most a + b (step time for Exp)."""
+    """With job times a + b Exp, a step takes at most a + b (step time with Exp)."""
+    # The staleness bound is 1, and Exp is an exponential random variable with mean 1.
     jobs = draw(SHIFTED, 8, 4000 * effort)
     return seconds_per_update(virtual.bounded_clocks(jobs, 1))
 
@@ -130,7 +137,7 @@ def step_time_of_bounded_workers_with_a_constant_part(effort):
 
 @row("D", MONTE_CARLO, lambda: [7.0] * 3)
 def mean_staleness(effort):
-    """The mean staleness is n - 1: exponential, shifted and lognormal times."""
+    """The mean staleness is n - 1 for exponential, shifted and lognormal job times."""
     lognormal = np.random.default_rng(0).lognormal(0, 1, (8, 4000 * effort))
     jobs = [draw(x, 8, 4000 * effort) for x in (EXPONENTIAL, SHIFTED)]
     return join(
@@ -155,7 +162,7 @@ def staleness_is_geometric():
 
 @row("D", Rule("at most"), lambda: [35, 2])
 def largest_staleness(effort):
-    """SSP(2), n = 8: staleness is at most (2s + 1)(n - 1) updates, and s clocks."""
+    """With bound s = 2, staleness is at most (2s + 1)(n - 1) updates and s steps."""
     jobs = np.random.default_rng(0).lognormal(0, 2, (8, 2000 * effort))
     by_message = virtual.bounded(jobs, 2).staleness.max()
     return exact([by_message, virtual.bounded_clocks(jobs, 2).staleness.max()])
@@ -202,7 +209,7 @@ def _train(tables, learning_rate, sigma, draws):
 
 
 def add_given(name: str, scheme: Any) -> None:
-    """Register a row for a scheme: second moments are exact for a given schedule."""
+    """Register a row that checks the exact E x^2 for one fixed schedule of a scheme."""
 
     @functools.cache
     def schedule():
@@ -241,7 +248,7 @@ def _async_trajectories(n: int, step: float, sigma: float, replicas: int, update
 
 @row("D", MONTE_CARLO)
 def asynchronous_sgd_on_average():
-    """E x^2 after 5, 20 and 60 arrivals follows from four moments."""
+    """E x^2 after 5, 20 and 60 gradients matches a recursion of four second moments."""
     marks = [4, 19, 59]
 
     def measure(effort):
@@ -253,7 +260,8 @@ def asynchronous_sgd_on_average():
 
 @row("D", MONTE_CARLO, lambda: asynchrony.Arrivals(8, 0.1, 0.05).at(3.0))
 def asynchronous_sgd_in_virtual_time(effort):
-    """E x^2 after 3 mean job times, n = 8: exp(n t (M - I))."""
+    """E x^2 of 8 workers after t = 3 mean job times follows from exp(n t (M - I))."""
+    # M is the linear map that one gradient applies to the second moments.
     times, x = _async_trajectories(8, 0.1, 0.5, 1500 * effort, 60)
     chosen = np.array([np.sum(t <= 3.0) - 1 for t in times])
     return average(x[np.arange(len(x)), chosen] ** 2)
@@ -285,12 +293,12 @@ def largest_step_of_asynchronous_sgd():
 
 @row("D", SIDES)
 def largest_step_of_workers_in_turn():
-    """Largest stable gamma h at a fixed delay, n = 8: 2 sin(pi/(2(2n - 1)))."""
+    """At the fixed delay n - 1 = 7, SGD is stable for gamma h < 2 sin(pi/(4n - 2))."""
     threshold = asynchrony.largest_fixed_delay_step(7)
 
     def measure(effort):
         jobs = np.ones((8, 100))
-        jobs[:, 0] = np.arange(1, 9) / 8  # workers take turns
+        jobs[:, 0] = np.arange(1, 9) / 8  # stagger the first jobs of the workers
         found = []
         for side in (0.97, 1.03):
             x = np.abs(train([virtual.asynchronous(jobs)], side * threshold, 0.0)[0])
@@ -302,7 +310,7 @@ def largest_step_of_workers_in_turn():
 
 @row("D", MONTE_CARLO)
 def averages_in_pairs():
-    """AD-PSGD, n = 4, 25 steps: squared mean, and squared distance to the mean."""
+    """Squared mean model, and squared distance to it, after 25 AD-PSGD steps, n = 4."""
     n, steps, step = 4, 25, 0.3
     start = np.array([3.0, 1.0, 1.0, 1.0])
 
@@ -351,7 +359,7 @@ def _run_ad_psgd(exchanges, start, step):
 
 @row("D", MONTE_CARLO)
 def variance_of_partial_participation():
-    """A mean over 3 of 8 workers has the variance (1/3 - 1/8) S^2."""
+    """A mean over 3 of 8 workers has (1/3 - 1/8) times the sample variance of all 8."""
     data = np.random.default_rng(1).standard_normal(8)
 
     def measure(effort):

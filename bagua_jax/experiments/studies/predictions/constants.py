@@ -179,13 +179,13 @@ def _error_on_sparse_vector(compressor, d=200_000):
 
 @row("A", Rule("equal", 1e-2), lambda: (2 / 255) ** 2 / 4)
 def zero_aligned_min_max_is_contractive(effort):
-    """BAGUA's grid contains 0: (1, -1, 0, ...) has the relative error (step/2)^2."""
+    """BAGUA's grid contains 0, so (1, -1, 0, ...) has relative error (spacing/2)^2."""
     return _error_on_sparse_vector(compressors.minmax_uint8())
 
 
 @row("A", Rule("equal", 1e-2), quick=False)
 def textbook_min_max_is_not_contractive():
-    """The grid lo + j step lacks 0: relative error (d - 2)/(2 255^2) > 1."""
+    """On a grid without 0, (1, -1, 0, ...) has relative error (d - 2)/(2 255^2) > 1."""
     textbook = compressors.blockwise(8, 2**20)
 
     def predict():
@@ -209,7 +209,7 @@ def run_gossip(topology, start, steps):
 
 
 def slowest(topology) -> np.ndarray:
-    """Return W's slowest-decaying eigenvector as real and imaginary parts, [n, 2]."""
+    """Return the eigenvector that mixes slowest, [workers, 2] (real, imaginary)."""
     spectrum = theory.mixing.spectrum(topology)
     k = 1 + int(np.argmax(np.abs(spectrum.eigenvalues[1:])))
     vector = spectrum.basis[:, k]
@@ -268,7 +268,7 @@ def shift_one_is_a_ring_of_half_the_size(effort):
 
 @row("B", identity(1e-6), lambda: 0.0)
 def one_peer_exponential_is_exact(effort):
-    """N = 16: workers agree after log2 n = 4 steps with one message each."""
+    """Sixteen workers agree exactly after log2(16) = 4 steps with one message each."""
     return exact(run_gossip(topologies.one_peer_exponential(16), start(16), 4)[-1])
 
 

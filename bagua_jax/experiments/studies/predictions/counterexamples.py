@@ -32,7 +32,7 @@ top1_ef21 = with_sgd("ef21", compressor=compressors.topk(1 / 3))
 
 
 def skewed(x, h, b, noise):
-    """Return a noisy slope of x/4: 4 with probability 1/4, else -1."""
+    """Return a noisy gradient of f(x) = x/4: 4 with probability 1/4, else -1."""
     del h, b
     return jnp.where(noise < QUARTILE, 4.0, -1.0) + 0 * x
 
@@ -63,7 +63,8 @@ ONE = np.ones((1, 2), np.float32)
 
 @row("C.2", identity(0.0), lambda: [0.5, -0.25])
 def signs_drift_the_wrong_way(effort):
-    """Slopes 4, -1, -1, -1: signSGD moves up gamma/2 per step, EF down gamma/4."""
+    """Per step, signSGD moves gamma/2 uphill, and error feedback gamma/4 downhill."""
+    # The gradient is 4 with probability 1/4, else -1. gamma is the learning rate.
     gamma, steps = 0.01, 400
     drift = []
     for make in (signs, fed_back_signs):
@@ -82,7 +83,7 @@ def signs_drift_the_wrong_way(effort):
 
 @row("C.2", identity(1e-5), lambda: [2.0, 2.0])
 def signs_keep_x1_plus_x2_of_a_kink(effort):
-    """Eps |x1 + x2| + |x1 - x2| from (1, 1): signSGD keeps x1 + x2 = 2."""
+    """On |x1 + x2|/2 + |x1 - x2|, signSGD from (1, 1) never changes x1 + x2 = 2."""
     x = simulate(signs, steps=300, start=ONE, knobs=(0.0078125,), gradient=kink)
     total = x[0, :, 0].sum(-1)
     return exact([total.min(), total.max()])
@@ -97,14 +98,14 @@ def run_least_squares(make, gamma):
 
 @row("C.2", identity(1e-5), lambda: [2.0, 2.0])
 def signs_keep_x1_plus_x2_of_least_squares(effort):
-    """<a, x>^2, a = +-(1, -1) + eps (1, 1): signSGD keeps x1 + x2 = 2."""
+    """On <a, x>^2 with random a = +-(1, -1) + (1, 1)/2, signSGD keeps x1 + x2 = 2."""
     total = run_least_squares(signs, 0.0078125).sum(-1)
     return exact([total.min(), total.max()])
 
 
 @row("C.2", AT_MOST, lambda: 1e-10)
 def error_feedback_solves_least_squares(effort):
-    """|x| after 3000 steps of error feedback at gamma = 0.01, from (1, 1)."""
+    """Error feedback takes x from (1, 1) to the optimum in 3000 steps of size 0.01."""
     return exact(np.linalg.norm(run_least_squares(fed_back_signs, 0.01)[-1]))
 
 
@@ -123,21 +124,23 @@ def run_beznosikov(make):
 
 @row("C.2", identity(2e-6), lambda: np.full(100, 1 + 11 * 0.01 / 6))
 def top_1_grows_without_feedback(effort):
-    """<a_i, x>^2 + |x|^2/4 from (1, 1, 1): top-1 grows by 1 + 11 gamma/6 per step."""
+    """On Beznosikov's example, each top-1 step multiplies x by 1 + 11 gamma/6."""
+    # Worker i minimizes <a_i, x>^2 + |x|^2/4 from (1, 1, 1), with learning rate gamma.
     x = run_beznosikov(top1)[:101, 0]
     return exact(x[1:] / x[:-1])
 
 
 @row("C.2", AT_MOST, lambda: [0.05, 0.05])
 def top_1_converges_with_feedback(effort):
-    """|x| after 600 steps from |x| = 1.7, with error feedback and with EF21."""
+    """With error feedback or EF21, |x| falls from 1.7 to at most 0.05 in 600 steps."""
     ends = [run_beznosikov(make)[-1] for make in (top1_fed_back, top1_ef21)]
     return exact([np.linalg.norm(x) for x in ends])
 
 
 @row("C.2", identity(1e-5))
 def l2_scaled_signs_exceed_a_sparse_vector():
-    """Sign error, 1 nonzero in 64: 2 (1 - 1/sqrt(d)) > 1 with l2, 1 - 1/d with l1."""
+    """Signs of a one-hot vector have error 2 - 2/sqrt(d) (l2 scale) or 1 - 1/d (l1)."""
+    # The error is squared and relative; the vector has d = 64 elements.
 
     def measure(effort):
         x = jnp.zeros(64).at[5].set(3.0)

@@ -25,8 +25,8 @@ BOTH_WAYS = {"plan": "scatter_reduce", "error_feedback": "both"}
 ROUNDING = 3e-6
 """Rounding error of models of order 1 after 60 steps; each step rounds by 6e-8."""
 ADDED_UP = 4 * 6e-8 * STEPS
-"""Rounding error of D2's mean and Scaffnew's corrections. Their errors accumulate,
-because their recursions have the root 1, and each step rounds four times."""
+"""Rounding error of D2's mean and Scaffnew's corrections. Each step rounds four times.
+These errors add up instead of decaying, because the recursions have a root at 1."""
 
 
 def chain(name, **options):
@@ -266,10 +266,14 @@ def model_and_error(params, state):
 
 
 def virtual_iterate(make, owner):
-    """Measure how far x - gamma (mean e + E) is from exact gradient steps."""
+    """Measure how far x - gamma (mean(e) + E) is from taking exact gradient steps.
+
+    x is the model, gamma the learning rate, and e the residual of a worker. With
+    ``owner``, E is the residual from compressing the mean again; otherwise it is 0.
+    """
     x, errors = run(make, model_and_error, 0.0)
     virtual = x[:, 0] - GAMMA * errors[0].mean(1)
-    if owner:  # each worker has the error E of the part that it owns, zero elsewhere
+    if owner:  # each worker stores one shard of E and zeros elsewhere, so sum them
         virtual = virtual - GAMMA * errors[1].sum(1)
     gradient = np.stack([PROBLEM.gradient(now) for now in x[:-1]]).mean(1)
     return exact(np.abs(np.diff(virtual, axis=0) + GAMMA * gradient).max())
@@ -277,14 +281,15 @@ def virtual_iterate(make, owner):
 
 @row("C.3", identity(ROUNDING), lambda: 0.0)
 def error_feedback_virtual_iterate(effort):
-    """X - gamma mean(e) takes exact gradient steps: top-k, error at the worker."""
+    """With top-k and worker residuals e, x - gamma mean(e) takes exact SGD steps."""
     make = chain("compressed_mean", compressor=TOP, plan="all_gather")
     return virtual_iterate(make, owner=False)
 
 
 @row("C.3", identity(ROUNDING), lambda: 0.0)
 def double_squeeze_virtual_iterate(effort):
-    """X - gamma (mean(e) + E) takes exact gradient steps: top-k in both directions."""
+    """With top-k both ways, x - gamma (mean(e) + E) takes exact gradient steps."""
+    # e is the residual of a worker, and E the residual from compressing the mean.
     make = chain("compressed_mean", compressor=TOP, **BOTH_WAYS)
     return virtual_iterate(make, owner=True)
 
@@ -295,7 +300,7 @@ def model_and_correction(params, state):
 
 @row("C.3", identity(ROUNDING), lambda: 0.0)
 def gradient_tracking_mean(effort):
-    """The corrections W y - g have mean 0 at every step: mean(y) = mean(grad)."""
+    """The corrections have mean 0, so the mean tracker is the mean gradient."""
     make = MOVERS["gradient tracking"][0]
     return exact(np.abs(run(make, model_and_correction)[1].mean(1)).max())
 
@@ -308,7 +313,7 @@ def replicas(params, state):
 def replicas_are_bit_identical(effort):
     """DCD with 8 bits: neighbours' replicas equal the worker's own bit for bit."""
     make = chain("low_precision_decentralized")
-    held = run(make, replicas)  # [T, n, 3, d]: its own replica, then its neighbours'
+    held = run(make, replicas)  # [steps, workers, 3, d]; a worker's own copy is first
     own = held[:, :, 0]
     sends = topologies.ring(N).steps[0].sends
     off = 0.0
@@ -335,7 +340,7 @@ def ef21_mean_tracker(effort):
 
 @jax.jit
 def powersgd_step(matrices):
-    """Average [n, rows, columns]; return each worker's result and its error."""
+    """Average one matrix per worker with PowerSGD; return results and residuals."""
     tx = algorithms.powersgd(axis_name=AXIS, rank=2, min_compression=1.0)
 
     def worker(matrix):
@@ -364,7 +369,7 @@ def powersgd_pythagoras(effort):
 
 @row("C.3", identity(1e-5), lambda: 0.0)
 def powersgd_is_linear(effort):
-    """Compressing the mean equals averaging the products."""
+    """PowerSGD gives the same result on the workers' matrices as on their mean."""
     matrices, sent, _ = projected()
     same = np.broadcast_to(matrices.mean(0), matrices.shape)
     alone, _ = powersgd_step(jnp.asarray(same, jnp.float32))
@@ -376,7 +381,7 @@ def powersgd_is_linear(effort):
 
 @functools.partial(jax.jit, static_argnums=1)
 def dion_steps(gradients, rank_fraction):
-    """Step along gradients [T, n, rows, columns]; return each worker's updates."""
+    """Return Dion's updates for gradients [steps, workers, rows, columns]."""
     tx = algorithms.dion(
         1.0, axis_name=AXIS, rank_fraction=rank_fraction, weight_decay=0.0
     )
@@ -416,7 +421,7 @@ def dion_comes_to_the_orthonormal_factor(effort):
 
 @row("C.3", identity(1e-12), lambda: 28.0)
 def pair_gossip_conserves_the_sum(effort):
-    """1000 random pair events do not change the sum of x."""
+    """Averaging 1000 random pairs of workers does not change the sum of the models."""
     graph = topologies.random_matching(8, period=1000, seed=4, pairs=1)
     x = np.arange(8.0)
     for t in itertools.islice(itertools.count(), 1000):

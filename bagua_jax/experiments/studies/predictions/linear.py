@@ -1,4 +1,7 @@
-"""Linear algorithms: path, noise floor and stability limit from ``theory.predict``."""
+"""Check the trajectory, noise floor and stability limit of linear algorithms.
+
+The predictions come from ``theory.predict``.
+"""
 
 import functools
 from collections.abc import Callable
@@ -37,7 +40,7 @@ class Case(NamedTuple):
 
     @property
     def name(self) -> str:
-        """The prefix of the names of its rows."""
+        """The prefix of this case's row names in the predictions table."""
         return self.algorithm + (f" ({self.note})" if self.note else "")
 
     def problem(self, zeta: float = 2.0, sigma: float = 0.0) -> theory.Quadratic:
@@ -174,7 +177,10 @@ def threshold(index: int) -> float:
 
 
 def energies(x: np.ndarray) -> np.ndarray:
-    """Return the squared mean of models [R, T, n, d] and squared distances to it."""
+    """Return the squared norm of the mean model, and the mean squared distance to it.
+
+    ``x`` is [replicas, steps, workers, elements]; the result is [replicas, steps, 2].
+    """
     x = np.asarray(x, np.float64)
     mean = x.mean(2)
     consensus_error = ((x - mean[:, :, None]) ** 2).sum(-1).mean(2)
@@ -185,10 +191,11 @@ def energies(x: np.ndarray) -> np.ndarray:
 def experiment(index: int, effort: int) -> dict[str, np.ndarray]:
     """Run everything that a case's rows measure, as one program.
 
-    Groups of replicas: ``path`` has exact gradients, ``noisy`` has noise of variance 1,
-    ``below`` and ``above`` have learning rates 2 % from the stability threshold.
-    Cases with random compressors lack these two groups: their threshold is one of
-    mean-square stability, which ``mean_square.RATES`` measures.
+    The result maps each group of replicas to its models. The group ``path`` has exact
+    gradients, and ``noisy`` has noise of variance 1. The groups ``below`` and ``above``
+    have learning rates 2 % below and above the stability threshold. Cases with random
+    compressors lack these two groups, because they need a test of mean-square
+    stability, which ``mean_square.RATES`` provides.
     """
     case = CASES[index]
     count = {"path": 96 * effort if case.random else 1}
@@ -220,7 +227,7 @@ def stride(case: Case) -> int:
 
 
 def path_times(case: Case) -> list[int]:
-    """Return the steps at which a path is checked; only early steps if it is random."""
+    """Return the steps at which to check a trajectory; early ones if it is random."""
     return [stride(case) * k for k in ((1, 3, 8) if case.random else (1, 2, 5, 12, 40))]
 
 
@@ -296,7 +303,10 @@ def add_case(index: int) -> None:
 
 
 def _final_growth(case: Case, x: np.ndarray) -> float:
-    """Return how much squared updates grow at the end of a run; x is [1, T, n, d]."""
+    """Return how much squared updates grow at the end of a run.
+
+    ``x`` holds the models of one replica, [1, steps, workers, elements].
+    """
     moved = np.diff(x[0, :: stride(case)].astype(np.float64), axis=0)
     square = (moved**2).sum((1, 2))
     last = len(square) // 4

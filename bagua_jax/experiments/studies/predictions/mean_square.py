@@ -30,7 +30,7 @@ class Setting(NamedTuple):
         name: prefix of the names of its rows.
         knob: description of the knob.
         make: knob -> transform, with the optimizer.
-        model: knob -> modes for curvature 1.
+        model: knob -> the theory's linear model of the algorithm at curvature 1.
         n: number of workers.
         upper: a value of the knob that is unstable.
         burn: steps until the slowest part of the state dominates.
@@ -218,7 +218,7 @@ def add_setting(index: int) -> None:
         f"{setting.name}: mean-square rates",
         "C.1",
         "factors of E|s|^2 per step, 2 % below and above the threshold",
-        Rule("equal", 1e-5, 3e-4),  # error of a finite population: about 1/particles
+        Rule("equal", 1e-5, 3e-4),  # the sampling bias is about 1/(number of particles)
         predict_rates,
         measure,
         setting.quick,

@@ -19,7 +19,7 @@ BOUNDED = {
 
 
 def most_borne(aggregator, n):
-    """Return how many of n rows may be huge without moving the result far."""
+    """Return how many of n workers can send huge values without ruining the result."""
     for hostile in range(n + 1):
         rows = jnp.zeros((n, 3)).at[:hostile].set(1e9)
         if not jnp.abs(aggregator.combine(rows)).max() < 1e3:
@@ -46,7 +46,7 @@ for _name, _aggregator in BOUNDED.items():
 
 @row("C.2", Rule("equal", 1e-6), lambda: [f * 0.5 / 8 for f in (1, 2, 3)])
 def push_on_a_clipped_mean(effort):
-    """With f = 1, 2, 3 outliers among n, a mean clipped to tau moves by f tau/n."""
+    """Among n values, f = 1, 2, 3 outliers shift a mean with clip radius r by f r/n."""
     aggregator = aggregators.centered_clip(0.5, rounds=1)
     rows = [jnp.zeros((8, 1)).at[:f].set(1e6) for f in (1, 2, 3)]
     return exact([aggregator.combine(own)[0] for own in rows])

@@ -36,9 +36,10 @@ class Rule(NamedTuple):
     """The rule that decides whether a measurement agrees with its prediction.
 
     Attributes:
-        kind: ``"equal"``: within the tolerance. ``"at most"``: not larger by more than
-            the tolerance. ``"sides"``: the prediction is a threshold, and the measured
-            growth factors just below and just above it are below and above 1.
+        kind: with ``"equal"``, the two may differ by the tolerance. With ``"at most"``,
+            the measurement may exceed the prediction only by the tolerance. With
+            ``"sides"``, the prediction is a stability threshold. The measured growth
+            factor must be less than 1 just below it, and more than 1 just above it.
         relative: allowed rounding error, relative to the prediction.
         absolute: allowed rounding error, absolute.
     """

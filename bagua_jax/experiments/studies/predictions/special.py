@@ -47,7 +47,10 @@ def heavy_ball(learning_rate):
     lambda: modes.gradient_allreduce(N, 1.0, 0.5, momentum=0.5).variance[0] / N,
 )
 def heavy_ball_variance(effort):
-    """Gamma sigma^2 (1 + b)/(n h (1 - b)(2 (1 + b) - gamma h)), momentum b = 1/2."""
+    """The steady-state variance of SGD with momentum matches its closed form."""
+    # It is gamma sigma^2 (1 + b)/(n h (1 - b)(2 (1 + b) - gamma h)), for momentum b =
+    # 1/2, n workers, learning rate gamma, curvature h, and gradient noise of variance
+    # sigma^2.
     x = simulate(
         heavy_ball,
         steps=120,
@@ -68,7 +71,7 @@ diana = with_sgd("diana", compressor=PRIVATE)
 
 @row("C.1", AT_MOST, lambda: 1e-9, quick=False)
 def diana_comes_to_the_optimum(effort):
-    """E|x - x*|^2 after 200 steps; without DIANA it stays above 1."""
+    """Squared distance to the optimum after 200 steps; without DIANA it exceeds 1."""
     problem = theory.quadratic(4, [1.0] * 32, zeta=2.0, seed=1)
     x = simulate(
         diana,
@@ -86,7 +89,7 @@ marina = with_sgd("marina", compressor=PRIVATE, probability=0.3)
 
 @row("C.1", MONTE_CARLO)
 def marina_path():
-    """E|x - x*|^2 after 2, 4, 8 steps: a linear map of three second moments."""
+    """The squared error after 2, 4, 8 steps matches a recursion of 3 second moments."""
     a, n, times = 0.3, 4, [2, 4, 8]
     problem = theory.quadratic(n, [1.0] * 32, zeta=2.0, seed=1)
 
@@ -121,7 +124,10 @@ def model_and_tracker(params, state):
 
 @row("C.1", AT_MOST)
 def ef21_lyapunov_function_falls():
-    """Largest factor per step of f - f* + gamma/theta mean|h_i - grad f_i|^2."""
+    """In every step, EF21's Lyapunov function shrinks at least by the proven factor."""
+    # The function is f - f* + gamma/theta mean|h_i - grad f_i|^2. Here f* is the
+    # smallest loss, gamma the learning rate, h_i the tracker of worker i, and theta
+    # comes from rates.ef21_constants.
     rng = np.random.default_rng(3)
     problem = theory.quadratic(4, rng.uniform(0.2, 1, (4, 10)), zeta=2.0, seed=3)
     roots = np.sqrt((problem.curvature.max(1) ** 2).mean())
@@ -165,7 +171,9 @@ def one_bit_adam(learning_rate):
 
 @row("C.1", Rule("equal", 1e-4, 1e-6))
 def frozen_one_bit_adam_is_heavy_ball():
-    """Path after the freeze: z^2 - (1 + b1 - (1 - b1) gamma h/sqrt(v)) z + b1."""
+    """Once its second moment v is frozen, 1-bit Adam follows the heavy-ball method."""
+    # The characteristic polynomial is z^2 - (1 + b1 - (1 - b1) gamma h/sqrt(v)) z + b1,
+    # for momentum b1, learning rate gamma and curvature h.
     gamma, h, times = 0.1, 0.5, [2, 5, 20, 60]
 
     def predict():
@@ -223,7 +231,9 @@ def power_iterations(matrix, rank):
 
 @row("C.1", Rule("equal", 2e-3))
 def powersgd_angle():
-    """The tangent of the angle to the leading pair shrinks by (s3/s2)^2 per step."""
+    """The angle to the top two singular vectors shrinks by (s3/s2)^2 per step."""
+    # s2 and s3 are the second and third singular values. The factor applies to the
+    # tangent of the angle.
     s = np.array([3.0, 2.0, 1.0, 0.5])
 
     def measure(effort):
@@ -242,7 +252,7 @@ def powersgd_angle():
 
 @row("C.1", Rule("equal", 1e-4))
 def powersgd_error():
-    """The squared error on a fixed matrix tends to the sum of s_i^2 for i > rank."""
+    """The squared error tends to the sum of squares of the dropped singular values."""
     s = np.array([3.0, 2.0, 1.0, 0.5])
 
     def measure(effort):
@@ -255,7 +265,7 @@ def powersgd_error():
 
 @row("C.1", Rule("equal", 1e-5), lambda: np.full(3, 3 / 40), quick=False)
 def powersgd_on_a_flat_spectrum(effort):
-    """Rank 3 keeps 3/40 of the energy of an orthogonal 40 x 40 matrix."""
+    """Rank 3 keeps 3/40 of the squared norm of an orthogonal 40 x 40 matrix."""
     m = matrix_of(np.ones(40), 40, 40)
     found = np.asarray(power_iterations(jnp.asarray(m, jnp.float32), 3))[:3]
     return exact((found**2).sum((1, 2)) / 40)
@@ -288,13 +298,15 @@ def run_naive_gossip(effort):
 
 @row("C.1", MONTE_CARLO, lambda: 80 / N)
 def naive_gossip_walks(effort):
-    """Quantized gossip: the mean does a random walk of variance T v/n."""
+    """With error variance v, the mean model has variance T v/n after T gossip steps."""
     return average((run_naive_gossip(effort).mean(2)[:, -1] ** 2).mean(-1))
 
 
 @row("C.1", MONTE_CARLO)
 def naive_gossip_stalls():
-    """Quantized gossip stays v/n sum lambda^2/(1 - lambda^2) from consensus."""
+    """Quantized gossip keeps the squared disagreement v/n sum l^2/(1 - l^2)."""
+    # v is the variance of the compression error. The sum is over the eigenvalues l of
+    # the mixing matrix, except the eigenvalue 1.
 
     def predict():
         spectrum = mixing.spectrum(RING).eigenvalues
@@ -320,7 +332,8 @@ def model_and_estimates(params, state):
 
 @row("C.1", MONTE_CARLO, quick=False)
 def ecd_estimates():
-    """The estimates have the variance (2v/3)(2t - 1)/(t (t - 1))."""
+    """After t steps, ECD's model estimates have variance (2v/3)(2t - 1)/(t (t - 1))."""
+    # v is the variance of the compression error, here 1.
     times = [2, 5, 20]
     weight = 1 / 3
 
@@ -346,7 +359,9 @@ def moniqua():
 
 @row("C.1", AT_MOST, lambda: 4 / 3 / (2**4 - 1) + 1e-5, quick=False)
 def moniqua_error(effort):
-    """Models are recovered up to theta/(2^b - 1): largest error of a step, b = 4."""
+    """With b = 4 bits, a step has an error of at most (4/3) theta/(2^b - 1)."""
+    # Each model is recovered with an error of at most theta/(2^b - 1). theta is
+    # Moniqua's bound on the difference between neighbours' models, here 1.
     start = 5 + np.random.default_rng(0).uniform(-0.5, 0.5, (N, 4000))
     x = simulate(moniqua, steps=1, start=start, curvature=0.0)[0, 1]
     return exact(np.abs(x - RING.mixing_matrix() @ start).max())
@@ -379,7 +394,7 @@ def run_push_sum():
 
 @row("C.1", identity(1e-5))
 def push_sum_mass():
-    """Masses tend to n times the Perron vector of W, and their sum stays n."""
+    """Push-sum masses sum to n, and tend to n times the Perron vector of the graph."""
 
     def predict():
         values, vectors = np.linalg.eig(UNEVEN.mixing_matrix())
@@ -396,7 +411,7 @@ def push_sum_mass():
 
 @row("C.1", identity(1e-5), lambda: [0.0, 1.0])
 def push_sum_is_unbiased(effort):
-    """Z tends to the mean on directed edges; w z keeps the Perron vector's bias."""
+    """On a directed graph, the models and their mass-weighted mean tend to the mean."""
     z, mass = run_push_sum()
     mean = z[0, 0].astype(np.float64).mean(0)
     off = np.abs(z[0, -1] - mean).max()
@@ -409,7 +424,7 @@ relay = with_sgd("relay_sgd", 0.2, topology="path")
 
 @row("C.1", identity(2e-5), lambda: 0.0, quick=False)
 def relay_sgd_has_no_bias(effort):
-    """|x_i - x*| on a path of 8 workers with different targets, zeta = 2."""
+    """On a path of 8 workers with different optima, all reach the global optimum."""
     problem = theory.quadratic(N, [1.0, 0.5], zeta=2.0, seed=4)
     x = simulate(
         relay,
@@ -423,14 +438,14 @@ def relay_sgd_has_no_bias(effort):
 
 @row("C.1", Rule("equal", 0.0), lambda: mixing.random_matching_energy_factor(8))
 def random_matching_energy(effort):
-    """A random perfect matching of 8 keeps (n - 2)/(2 (n - 1)) of the energy."""
+    """Pairing n = 8 workers keeps (n - 2)/(2(n - 1)) of the squared disagreement."""
     graph = topologies.random_matching(8, period=1000 * effort, seed=11)
     return _remaining_energy(graph)
 
 
 @row("C.1", Rule("equal", 0.0), lambda: mixing.pair_energy_factor(8))
 def pair_gossip_energy(effort):
-    """One random pair of 8 (an AD-PSGD event) keeps 1 - 1/(n - 1) of the energy."""
+    """One AD-PSGD pair of n = 8 keeps 1 - 1/(n - 1) of the squared disagreement."""
     graph = topologies.random_matching(8, period=1000 * effort, seed=12, pairs=1)
     return _remaining_energy(graph)
 
@@ -450,7 +465,10 @@ d2_on_almost_too_eager_a_ring = with_sgd("d2", 0.2, topology=ALMOST)
 
 @row("C.1", Rule("equal", 1e-4), quick=False)
 def d2_near_its_limit():
-    """D2 near its limit lambda = -1/3: root of z^2 - l (2 - a) z + l (1 - a)."""
+    """D2 converges at the predicted rate if an eigenvalue is just above -1/3."""
+    # -1/3 is D2's stability limit. The rate is the largest modulus of a root of z^2 - l
+    # (2 - a) z + l (1 - a), where l is that eigenvalue of the mixing matrix, and a is
+    # the learning rate times the curvature.
     wave = (-1.0) ** np.arange(N)[:, None]
 
     def predict():
@@ -475,7 +493,7 @@ choco_with_shrinking_steps = with_sgd(
 
 @row("C.1", MONTE_CARLO, quick=False)
 def choco_sgd_has_the_rate_of_parallel_sgd():
-    """CHOCO-SGD with signs, gamma_t h = 1/(t + 1): E|mean x|^2 = 1/(n T)."""
+    """With signs and step sizes 1/(t + 1), the mean model has variance 1/(n t)."""
     times = [10, 160]
 
     def measure(effort):
@@ -522,7 +540,8 @@ def _applied_gradient_fraction(memory, effort):
 
 @row("C.1", Rule("equal", 1e-5))
 def errors_that_fade_lose_a_part():
-    """q/(1 - rho (1 - q)) of a constant gradient arrives, q = 1/4, rho = .5, .95, 1."""
+    """If residuals decay by r, q/(1 - r (1 - q)) of a constant gradient is applied."""
+    # q = 1/4 is the probability that an element is sent.
     decays = [0.5, 0.95, 1.0]
 
     def measure(effort):
@@ -550,7 +569,9 @@ local_sgd = with_sgd("local_sgd", local_steps=5)
 
 @row("C.1", Rule("equal", 1e-5, 1e-6))
 def local_sgd_fixed_point():
-    """Sum q_i b_i / sum q_i, q_i = 1 - (1 - gamma h_i)^H, for different curvatures."""
+    """Local SGD tends to the mean of the optima, weighted by 1 - (1 - gamma h_i)^H."""
+    # Worker i has its own optimum and curvature h_i, and takes H = 5 local steps with
+    # learning rate gamma.
     rng = np.random.default_rng(6)
     problem = theory.quadratic(N, rng.uniform(0.1, 1, (N, 4)), zeta=2.0, seed=6)
 
@@ -576,7 +597,7 @@ scaffnew = with_sgd("scaffnew", 0.5, local_steps=5)
 
 @row("C.1", identity(2e-5), lambda: 0.0, quick=False)
 def scaffnew_comes_to_the_optimum(effort):
-    """|x - x*| of Scaffnew, H = 5, for different curvatures and targets."""
+    """With 5 local steps, Scaffnew reaches the optimum although workers differ."""
     rng = np.random.default_rng(6)
     problem = theory.quadratic(N, rng.uniform(0.1, 1, (N, 4)), zeta=2.0, seed=6)
     x = simulate(
@@ -595,7 +616,8 @@ def sparta():
 
 @row("C.1", MONTE_CARLO)
 def sparta_energy():
-    """Averaging 1/4 of the parameters leaves (3/4)^t of the squared distance."""
+    """Averaging 1/4 of the parameters t times leaves (3/4)^t of the disagreement."""
+    # The disagreement is the squared distance of the models from their mean.
     times = [1, 4, 12]
     start = np.random.default_rng(3).standard_normal((N, 32))
 
@@ -649,7 +671,9 @@ def _growth_around_threshold(make, threshold):
 
 @row("C.1", SIDES)
 def slowmo_outer_threshold():
-    """Stable for alpha s < 2 (1 + beta), s = 1 - (1 - gamma h)^H = 7/8, beta = 1/2."""
+    """With momentum b = 1/2, outer rates below 2 (1 + b)/s are stable (s = 7/8)."""
+    # The local steps of a round cover s = 1 - (1 - gamma h)^H = 7/8 of the distance to
+    # the optimum (H = 3 steps of size gamma = 1/2, curvature h = 1).
 
     def model(k):
         return modes.slowmo(
@@ -664,7 +688,9 @@ def slowmo_outer_threshold():
 
 @row("C.1", SIDES)
 def diloco_outer_threshold():
-    """Stable for eta s < (2 + 2 beta)/(1 + 2 beta), s = 7/8, beta = 0.9."""
+    """Outer rates below (2 + 2b)/((1 + 2b) s) are stable for b = 0.9 and s = 7/8."""
+    # b is the outer momentum. The local steps of a round cover s = 7/8 of the distance
+    # to the optimum.
 
     def model(k):
         return modes.diloco(
@@ -682,7 +708,8 @@ def diloco_outer_threshold():
 
 @row("C.1", MONTE_CARLO, quick=False)
 def choco_gossip_path():
-    """Consensus energy after 3, 8, 16 steps, ring of 8, q = 1/2, gamma_c = 0.5."""
+    """Squared disagreement after 3, 8 and 16 steps of CHOCO gossip on a ring of 8."""
+    # Each element is sent with probability 1/2, and the consensus step size is 0.5.
     start = np.random.default_rng(8).standard_normal((N, 32))
     times = [3, 8, 16]
 

@@ -18,8 +18,8 @@ from bagua_jax.algorithms import REGISTRY
 
 AXIS = "workers"
 STEPS = 50
-# States are of order 1, and different summation orders add rounding errors over 50
-# steps.
+# This tolerance allows for 50 steps of rounding errors from different summation orders,
+# in states with values of about 1.
 ATOL = 1e-5
 SGD = Sgd(0.1, momentum=0.5)
 
@@ -54,7 +54,10 @@ def per_worker(step, n=4):
 
 
 class Problem:
-    """A problem with gradients H_i (x_i - b_i) + noise_i(t), different on each worker.
+    """A noisy quadratic problem that is different on each worker.
+
+    At step t, worker i has the gradient ``h[i] @ (x - b[i]) + noise[i, t]``. There are
+    n workers and d parameters, which start at x0.
 
     Shapes: x0 [d], h [n, d, d], b [n, d], noise [n, steps, d]. ``tree`` is a tree of
     zeros that gives the structure of the parameters. The other attributes are for
@@ -108,7 +111,7 @@ class Problem:
 
 
 def dense(tree, n, steps, seed, mean=0.0, kind=Problem, dtype="f4"):
-    """Draw a problem with dense H_i."""
+    """Draw a problem with a dense Hessian for each worker."""
     rng, d = np.random.default_rng(seed), sum(x.size for x in jax.tree.leaves(tree))
     root = rng.standard_normal((n, d, d)) / np.sqrt(d)
     h = 0.2 * np.eye(d) + 0.4 * root @ np.swapaxes(root, 1, 2)
@@ -138,7 +141,9 @@ def flat(tree):
 
 
 def record(place, tx, problem, own=True, observe=lambda state: {}, resample=False):
-    """Train, and return observations [T + 1, n, ...] before each step and at the end.
+    """Train, and return the observations before each step and at the end.
+
+    Each observation has the shape [steps + 1, workers, ...].
 
     Args:
         place: ``"vmap"``, ``"pmap"``, or a constructor of Workers.
@@ -243,7 +248,10 @@ def gradients(t, n=4, d=37):
 
 
 def feed(tx, steps, n=4, d=37, make=gradients):
-    """Feed gradients; return updates [T, n, d], the mean gradients and the state."""
+    """Apply tx to the gradients from ``make``.
+
+    Return the updates [steps, n, d], the mean gradients and the final state.
+    """
     state = jax.vmap(tx.init, axis_name=AXIS)(jnp.zeros((n, d)))
     step = per_worker(tx.update, n)
     out, means = [], []

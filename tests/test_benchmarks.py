@@ -29,7 +29,7 @@ def facts(**medians):
     return {"networks": {n: {"cases": cases} for n in ("100mbit", "1gbit", "unshaped")}}
 
 
-def test_ratios_are_of_medians_and_know_their_goals(versus_ddp):
+def test_ratios_use_medians_and_carry_their_targets(versus_ddp):
     rows = versus_ddp.ratios(facts(bytegrad=50.0, ddp=200.0, local_sgd=30.0))
     # Only pairs with both cases measured get a ratio.
     assert [row["ratio"] for row in rows] == [0.25] * 3
@@ -54,7 +54,7 @@ def test_steps_of_a_warm_up_take_the_time_of_an_all_reduce(versus_ddp):
     cases = cases["networks"]["100mbit"]["cases"]
     assert versus_ddp.seconds_to(None, "bytegrad", cases) is None
     assert versus_ddp.seconds_to(60, "bytegrad", cases) == pytest.approx(0.6)
-    # 50 steps of warm-up, ten after it
+    # qadam takes 50 warm-up steps of 100 ms, and then steps of 10 ms.
     assert versus_ddp.seconds_to(60, "qadam", cases) == pytest.approx(5.1)
     assert versus_ddp.seconds_to(30, "qadam", cases) == pytest.approx(3.0)
     del cases["gradient_allreduce"]
@@ -64,7 +64,9 @@ def test_steps_of_a_warm_up_take_the_time_of_an_all_reduce(versus_ddp):
 @pytest.mark.parametrize(
     ("losses", "found"), [([2.0, 1.004], 0), ([2.0, 1.02], 1), ([2.0, None], 1)]
 )
-def test_a_case_in_one_program_must_train_alike(versus_ddp, losses, found):
+def test_a_different_loss_curve_of_the_one_program_variant_is_reported(
+    versus_ddp, losses, found
+):
     def curve(values):
         return [(10 * k, loss) for k, loss in enumerate(values)]
 
@@ -78,7 +80,7 @@ def test_a_case_in_one_program_must_train_alike(versus_ddp, losses, found):
 
 @pytest.mark.slow
 def test_a_step_of_several_programs_is_predicted():
-    """The benchmark wraps private parts of `programs.split`."""
+    """The benchmark's prediction works; it uses private parts of `programs.split`."""
     program = """
 from benchmarks.network import alone, problem
 problem.SIZES = 784, 16, 10
@@ -143,7 +145,7 @@ def asynchronous_run(soak, root: Path, mode: str = "rounds"):
     return soak.Plan(mode, mode, 2, 2, 100), folder
 
 
-def test_a_soaked_run_is_judged(soak, tmp_path):
+def test_soak_test_detects_damaged_or_lost_results(soak, tmp_path):
     plan, folder = asynchronous_run(soak, tmp_path)
     assert soak.lost(plan, tmp_path) == []
 
@@ -188,7 +190,7 @@ def test_a_soaked_run_is_judged(soak, tmp_path):
     assert soak.lost(plan, tmp_path) == []
 
 
-def test_tables_of_soaks_add_up(soak, tmp_path):
+def test_soak_test_results_add_up_over_runs(soak, tmp_path):
     path = tmp_path / "soak.json"
     run = {"mode": "pairs", "machine": "some, 2 cores", "seconds": 60}
     for times in (3, 4):
@@ -208,7 +210,7 @@ def test_tables_of_soaks_add_up(soak, tmp_path):
     ("leak", "flat"),
     [({}, True), ({"rss_mb": 1e-3}, False), ({"descriptors": 1e-4}, False)],
 )
-def test_what_grows_over_a_long_run_is_noticed(monkeypatch, leak, flat):
+def test_resource_leaks_in_a_long_run_are_detected(monkeypatch, leak, flat):
     monkeypatch.syspath_prepend(Path(__file__).parents[1])
     endurance = importlib.import_module("benchmarks.endurance")
     start = {"rss_mb": 300.0, "descriptors": 20, "threads": 40}
@@ -222,7 +224,7 @@ def test_what_grows_over_a_long_run_is_noticed(monkeypatch, leak, flat):
 
 
 @pytest.mark.fast
-def test_every_mutation_fits_the_source_and_stands_on_the_page(monkeypatch):
+def test_every_mutation_fits_the_source_and_is_recorded_as_caught(monkeypatch):
     monkeypatch.syspath_prepend(Path(__file__).parents[1])
     mutations = importlib.import_module("benchmarks.mutations")
     assert len(mutations.MUTATIONS) >= 30
@@ -239,9 +241,7 @@ def test_every_mutation_fits_the_source_and_stands_on_the_page(monkeypatch):
     "exchange", ["bytegrad, feedback, in the scan", "streaming_diloco, 4 bits"]
 )
 @pytest.mark.slow
-def test_a_language_model_is_lowered_for_nodes_that_share_its_parameters(
-    exchange, monkeypatch
-):
+def test_a_language_model_is_lowered_with_sharded_parameters(exchange, monkeypatch):
     """Lower a tiny version of the program that ``benchmarks.large`` compiles."""
     monkeypatch.syspath_prepend(Path(__file__).parents[1])
     large = importlib.import_module("benchmarks.large")
@@ -263,7 +263,7 @@ def gpu(monkeypatch):
     return importlib.import_module("benchmarks.gpu")
 
 
-def test_what_differs_between_devices_is_found(gpu):
+def test_differences_between_devices_are_found(gpu):
     state = {"x": np.zeros((3, 2), np.float32), "y": np.arange(4, dtype=np.uint8)}
     assert gpu.differing(state, state) == (0.0, "")
     other = {
@@ -316,7 +316,7 @@ def row_of(growth, algorithm, **options):
     return next(row for row in rows if options.items() <= row.options.items())
 
 
-def test_growth_counts_bytes_for_workers_that_are_not_here(growth):
+def test_growth_counts_bytes_for_more_workers_than_devices(growth):
     found = growth.count(row_of(growth, "gradient_allreduce"), 1024, 512)
     assert found["bytes"] == 2 * 1023 / 1024 * 4 * 512**2
     assert found["messages"] == 1
@@ -324,7 +324,7 @@ def test_growth_counts_bytes_for_workers_that_are_not_here(growth):
     assert rounds < found["seconds"] < 1.01 * rounds
 
 
-def test_what_grows_faster_than_its_entry_states_is_named(growth):
+def test_traffic_that_grows_faster_than_its_formula_is_reported(growth):
     gathered = row_of(growth, "compressed_mean", plan="all_gather")
     scattered = row_of(growth, "compressed_mean", compressor="sign(l1)")
 
@@ -344,7 +344,7 @@ def test_what_grows_faster_than_its_entry_states_is_named(growth):
     for row in gathered, scattered:
         assert growth.grown(row, found(row)).unstated == []
         assert growth.grown(row, found(row, 1.5)).unstated == ["bytes with n"]
-    # Compared with the scatter formula, a gather grows too fast.
+    # An all-gather's bytes grow faster than the formula for scatter-reduce allows.
     assert growth.grown(scattered, found(gathered)).unstated == ["bytes with n"]
     # Indices into longer vectors need more bits. This growth is reported if the formula
     # does not include it.
@@ -353,7 +353,7 @@ def test_what_grows_faster_than_its_entry_states_is_named(growth):
     assert growth.grown(scattered, found(places)).unstated == ["bytes with N"]
 
 
-def test_memory_may_grow_by_what_is_gathered_alone(growth):
+def test_memory_may_grow_only_by_the_gathered_payloads(growth):
     few = {"temporary": 1.0, "gathered": 0.1}
     for temporary, is_named in ((2.5, False), (2.7, True)):
         many = {"temporary": temporary, "gathered": 1.7}

@@ -48,7 +48,7 @@ def run(*command: str, cwd: Path, **environment: object) -> tuple[int, list[str]
 @pytest.mark.parametrize(
     ("newest", "test", "status"), [(0, 0, 0), (2, 0, 2), (0, 1, 1), (2, 1, 1)]
 )
-def test_ci_ends_with_the_count_and_fails_if_a_part_does(
+def test_ci_prints_the_test_count_last_and_fails_if_any_part_fails(
     tmp_path: Path, newest: int, test: int, status: int
 ):
     shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
@@ -81,7 +81,7 @@ def test_ci_ends_with_the_count_and_fails_if_a_part_does(
         (True, 0, 0, 0, "0 failed"),
     ],
 )
-def test_the_newest_python_is_skipped_only_where_it_cannot_be_had(
+def test_the_newest_python_is_skipped_only_if_it_is_unavailable(
     tmp_path: Path, python: bool, missing: int, failed: int, status: int, last: str
 ):
     for name in ("Makefile", "pyproject.toml"):
@@ -117,8 +117,8 @@ def test_ci_has_the_oldest_supported_jax():
     assert oldest == [f"{name}=={bound.split('=')[1]}" for name in ("jax", "jaxlib")]
 
 
-def test_a_shim_is_no_python(tmp_path: Path):
-    """Version managers put a shim on the path for every version, even inactive ones."""
+def test_a_shim_is_not_accepted_as_python(tmp_path: Path):
+    """Skip the shims that version managers put on the path for inactive versions."""
     shims, kept = tmp_path / "shims", tmp_path / ".pyenv/versions/3.99.0/bin"
     script(shims / "python3.99", "#!/bin/sh\nexit 127\n")
     path = f"{shims}:{os.environ['PATH']}"
@@ -142,8 +142,8 @@ def test_a_shim_is_no_python(tmp_path: Path):
     != 0,
     reason="the distribution has no Python that can be used",
 )
-def test_the_distribution_s_python_comes_first(tmp_path: Path):
-    """That build is optimized; one built by a version manager is a third slower."""
+def test_the_system_python_is_preferred(tmp_path: Path):
+    """The system's build is optimized; a version manager's build is a third slower."""
     (tmp_path / "python3").symlink_to(sys.executable)
     path = f"{tmp_path}:{os.environ['PATH']}"
     find = str(ROOT / ".ci" / "find-python")

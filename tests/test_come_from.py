@@ -1,4 +1,4 @@
-"""Test that every replacement for another system's code in docs/adopt.md traces."""
+"""Trace each line that docs/adopt.md offers as a replacement for another library."""
 
 import re
 from pathlib import Path
@@ -23,7 +23,7 @@ NAMES = {
 }
 
 
-def test_every_row_has_a_line_of_ours():
+def test_every_table_row_has_a_bagua_jax_equivalent():
     tables = re.findall(r"^\| [^|]*`", TABLES, re.MULTILINE)
     assert len(ROWS) == len(tables) > 20
 

@@ -167,7 +167,7 @@ def test_links_and_figures_exist(name):
             assert (ROOT / name).parent.joinpath(target).exists(), target
 
 
-def test_the_folder_of_experiments_leads_to_the_package_and_names_all_results():
+def test_the_experiments_folder_links_to_the_package_and_lists_all_results():
     folder = ROOT / "experiments"
     inside = ROOT / "bagua_jax" / "experiments"
     assert (folder / "configs").resolve() == inside / "configs"
@@ -240,7 +240,7 @@ def test_commands_exist(page, monkeypatch):
         assert (ROOT / program).exists(), program
 
 
-def test_a_command_that_is_missing_is_found():
+def test_a_nonexistent_command_is_detected():
     assert unknown("bagua-jax run demo --steps 3") == []
     assert unknown("bagua-jax launch -n 2 -- rum demo") == ["rum"]
     assert unknown("bagua-jax run demo --stepz 3") == ["--stepz"]

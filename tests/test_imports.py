@@ -293,7 +293,10 @@ INTERNALS = {
 
 
 def _touches(module: str) -> set[str]:
-    """Every imported name, ``.attribute`` and ``'string`` of a module's code."""
+    """Return the imported names, attributes and strings in a module's code.
+
+    Attributes get the prefix ``.``, and strings get the prefix ``'``.
+    """
     tree = ast.parse(MODULES[module].read_text(encoding="utf-8"))
     found = {name for _, name in _uses_of(module)}
     documented = (ast.Module, ast.FunctionDef, ast.ClassDef)
@@ -308,7 +311,7 @@ def _touches(module: str) -> set[str]:
     return found
 
 
-def test_what_is_not_public_is_behind_few_modules():
+def test_private_apis_are_used_only_by_the_listed_modules():
     touched = {m: _touches(m) for m in MODULES}
     page = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
     for internal, modules in INTERNALS.items():
@@ -339,7 +342,7 @@ def _decisions(uses: Iterable[tuple[int, str]]) -> list[str]:
     ]
 
 
-def test_only_numerics_decide_what_is_finite():
+def test_only_numerics_checks_for_non_finite_values():
     places = {m: found for m in MODULES if (found := _decisions(_uses_of(m)))}
     # Medians need a sort, which puts NaN last.
     ordered = places.pop("bagua_jax.aggregators")
@@ -356,11 +359,11 @@ def test_only_numerics_decide_what_is_finite():
         ("from jax.numpy import isnan", "line 1: jax.numpy.isnan"),
     ],
 )
-def test_a_decision_is_seen_however_it_is_spelled(source: str, fault: str):
+def test_a_finiteness_check_is_detected_however_it_is_spelled(source: str, fault: str):
     assert _decisions(_uses(source, "bagua_jax.wire", is_package=False)) == [fault]
 
 
-def test_a_local_computation_is_no_collective():
+def test_a_local_computation_is_not_a_collective():
     source = "import jax\njax.lax.axis_index('i')\njax.lax.pcast(x)\nself.psum(x)"
     assert _collectives(_uses(source, "bagua_jax.wire", is_package=False)) == []
 
@@ -387,7 +390,7 @@ def test_an_upward_import_is_seen_however_it_is_spelled(source: str):
 
 
 def _python(code: str) -> str:
-    """Run code at the repository root, where a bare import would find a second copy."""
+    """Run code at the repository root, where a wrong import finds a second copy."""
     ran = subprocess.run(
         [sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True
     )

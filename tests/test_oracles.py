@@ -53,7 +53,7 @@ ORACLE_FILES = sorted(FOLDER.glob("oracles/*.py"))
 
 @pytest.mark.parametrize("path", ORACLE_FILES, ids=lambda path: path.stem)
 def test_oracles_use_neither_jax_nor_the_package(path):
-    """This includes helpers that oracles call, but not helpers that create inputs."""
+    """Oracles and the helpers they call are checked; input generators are exempt."""
     tree = ast.parse(path.read_text())
     functions = {f.name: f for f in tree.body if isinstance(f, ast.FunctionDef)}
     foreign = {name for name, package in imports(tree) if package not in NUMPY}
@@ -66,7 +66,7 @@ def test_oracles_use_neither_jax_nor_the_package(path):
 
 
 def test_every_algorithm_is_compared_with_its_oracle():
-    """See test_equations.py, or test_trajectories.py for code-by-code comparisons."""
+    """Each algorithm has cases for test_equations.py or is in test_trajectories.py."""
     followed = (FOLDER / "algorithms" / "test_trajectories.py").read_text()
     for name, module in ORACLES.items():
         assert callable(module.oracle), name
@@ -83,7 +83,7 @@ TABLE = [
 
 
 @pytest.mark.parametrize("x, codes, decoded, well_defined", TABLE)
-def test_codec_rows_of_the_original(x, codes, decoded, well_defined):
+def test_codec_matches_known_results_of_bagua(x, codes, decoded, well_defined):
     original = bagua_codec(np.array(x))
     np.testing.assert_array_equal(original.codes, codes)
     assert original.well_defined is well_defined
@@ -100,7 +100,7 @@ def test_symmetric_range_saturates_instead_of_wrapping():
 @pytest.mark.parametrize("size", [1, 2, 31, 32, 33, 1000])
 @pytest.mark.parametrize("shift", [-3.0, 0.0, 0.4, 20.0])
 @pytest.mark.parametrize("spread", [1e-3, 1.0, 1e4])
-def test_equals_the_original_where_that_is_defined(rng, size, shift, spread):
+def test_codec_equals_bagua_when_bagua_is_well_defined(rng, size, shift, spread):
     compared = 0
     for _ in range(20):
         x = f32(spread) * (f32(shift) + rng.standard_normal(size).astype(f32))
@@ -109,7 +109,7 @@ def test_equals_the_original_where_that_is_defined(rng, size, shift, spread):
         if original.well_defined and np.abs(x).max() * scale <= 2**24:
             np.testing.assert_array_equal(minmax_uint8(x), original.decoded)
             compared += 1
-    # A single entry has zero range, so the original is undefined unless it is tiny.
+    # A single entry has zero range, so BAGUA's result is defined only for tiny values.
     assert compared >= (0 if size == 1 else 15)
 
 
@@ -135,12 +135,13 @@ def test_zero_decodes_to_exactly_zero(rng):
 def test_constant_chunks(value):
     x = np.full(5, value, f32)
     decoded = minmax_uint8(x)
-    # above 2^24 / 2.55e9 the offset grid is used, and a zero range is exact there
+    # A zero range gives the scale 255 / 1e-7 = 2.55e9. Above 2^24 / 2.55e9 = 0.0066,
+    # the codec uses its offset grid, which represents a constant chunk exactly.
     atol = 0 if abs(value) > 0.0066 else 0.5 / 2.55e9
     np.testing.assert_allclose(decoded, x, rtol=0, atol=atol * (1 + 1e-6))
 
 
-def test_the_traps_are_traps():
+def test_bagua_codec_is_undefined_on_extreme_inputs():
     assert not bagua_codec(np.full(5, 2e29, f32)).well_defined
     assert not bagua_codec(np.array([-3e38, 3e38], f32)).well_defined
     assert not bagua_codec(np.array([0, np.nan], f32)).well_defined
@@ -178,7 +179,7 @@ def test_chunks_on_the_last_axis_are_independent(rng):
     np.testing.assert_array_equal(minmax_uint8(x), one_by_one)
 
 
-def test_rounding_remembers_near_ties_and_turns_them():
+def test_rounding_records_near_ties_and_can_flip_them():
     x = np.array([0.5, 1.5, 2.25, -0.5001, 3.0], f32)
     rounding = Rounding(window=1e-3)
     np.testing.assert_array_equal(rounding(x), np.rint(x))
@@ -221,7 +222,7 @@ def test_scatter_reduce_two_stage_bound(rng, n):
 
 
 def test_error_feedback_at_both_ends_conserves_mass(rng):
-    """Sum of the means sent = sum of the exact means - what the errors still hold."""
+    """The compressed means plus the final residuals add up to the exact means."""
     n, size = 4, 37
     d, e = np.zeros((n, size), f32), np.zeros((n, size), f32)
     sent, came = np.zeros(size), np.zeros(size)
@@ -335,7 +336,8 @@ def test_shift_one_contracts_by_its_closed_form(n):
 
 F, H = np.float32, np.float16
 SPLITS = [
-    # Leaves are (size, dtype). A bucket of 40 bytes holds 10 float32 entries.
+    # Each case is (leaves, bucket bytes, expected buckets); a leaf is (size, dtype).
+    # A bucket of 40 bytes holds 10 float32 entries. A leaf joins it if half of it fits.
     ([(4, F), (4, F), (4, F)], 40, [[2, 1, 0]]),  # 8 + 4/2 <= 10
     ([(5, F), (4, F), (4, F)], 40, [[2, 1], [0]]),  # 8 + 5/2 > 10
     ([(1, F), (100, F), (1, F)], 40, [[2], [1], [0]]),
@@ -366,7 +368,7 @@ D = 6
 
 
 class Quadratics:
-    """f_i(x) = (x - b_i)' H_i (x - b_i) / 2 with diagonal H_i."""
+    """Quadratic losses: worker i has (x - b[i])' diag(h[i]) (x - b[i]) / 2."""
 
     def __init__(self, rng, n):
         self.b = rng.standard_normal((n, D)).astype(f32)
@@ -439,7 +441,13 @@ def test_qadam_freezes_v_hat_and_keeps_the_decay(rng):
 @pytest.mark.parametrize("combine", ["before", "after"])
 @pytest.mark.parametrize("topology", ["ring", "static_exponential"])
 def test_decentralized_fixed_point(rng, topology, combine):
-    """before: (I - W + lr H) x = lr H b;  after: (I - W (I - lr H)) x = lr W H b."""
+    """The models x converge to the solution of a linear system.
+
+    W is the mixing matrix, and H and b hold the workers' curvatures and targets.
+
+    - combine="before": (I - W + lr H) x = lr H b
+    - combine="after": (I - W (I - lr H)) x = lr W H b
+    """
     n, lr = 8, 0.1
     problem = Quadratics(rng, n)
     oracle = ORACLES["decentralized"].oracle(Sgd(lr), topology, 1, combine)
@@ -481,7 +489,7 @@ def test_decentralized_interval_uses_the_communication_count(rng):
 
 
 @pytest.mark.parametrize("n", range(1, 9))
-def test_lpd_replicas_equal_what_they_replicate(rng, n):
+def test_lpd_replicas_equal_the_models_of_the_neighbours(rng, n):
     problem = Quadratics(rng, n)
     whole = [np.arange(D)]
     oracle = ORACLES["low_precision_decentralized"].oracle(Sgd(0.1), whole)

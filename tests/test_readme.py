@@ -39,7 +39,7 @@ class Block(NamedTuple):
 
 
 def fenced_blocks(markdown: str) -> list[Block]:
-    """Return every fenced block, also an indented one (in a list), dedented."""
+    """Return all fenced blocks, including indented ones, without their indentation."""
     blocks: list[Block] = []
     fence, indent, language, start = "", "", "", 0
     lines = markdown.splitlines()

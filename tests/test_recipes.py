@@ -1,4 +1,4 @@
-"""Test that each of docs/recipes matches its plain JAX form and changes few lines."""
+"""Test that each recipe in docs/recipes matches plain JAX and changes few lines."""
 
 import os
 import re
@@ -66,7 +66,7 @@ def test_page_holds_every_program():
 
 @pytest.mark.parametrize("name", [x for x in PAGE["ORDER"] if x != "gpt2"])
 @pytest.mark.slow
-def test_recipe_is_the_plain_program(name, monkeypatch):
+def test_recipe_matches_the_plain_program(name, monkeypatch):
     """Losses match at every step up to rounding, and stay close with quantization."""
     if name == "equinox_module":
         pytest.importorskip("equinox")
@@ -90,7 +90,7 @@ def test_recipe_is_the_plain_program(name, monkeypatch):
 
 
 @pytest.mark.slow
-def test_gpt2_is_the_plain_program(monkeypatch, tmp_path):
+def test_gpt2_matches_the_plain_program(monkeypatch, tmp_path):
     """Run one layer of GPT-2 with Hugging Face's weights, if they can be downloaded."""
     for package in ("huggingface_hub", "safetensors", "tokenizers"):
         pytest.importorskip(package)
@@ -105,7 +105,7 @@ def test_gpt2_is_the_plain_program(monkeypatch, tmp_path):
         program = program.replace(old, new)
     try:
         hf_hub_download("distilbert/distilgpt2", "model.safetensors")
-    # The library raises exceptions of several other libraries.
+    # Catch everything, because the download raises exceptions of several libraries.
     except Exception as error:
         pytest.skip(f"the hub is out of reach: {error}")
     (tmp_path / "book.txt").write_text("In the beginning was the word. " * 20, "utf-8")

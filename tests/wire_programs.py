@@ -94,7 +94,7 @@ def unchanging(x):
 
 
 def rotating(x):
-    """Permute with a partner that changes, six times."""
+    """Average with a changing partner, six times."""
     hops = [lambda v, by=2**k: (v + shift(v, by)) / 2 for k in range(2)]
     return lax.scan(lambda c, i: (lax.switch(i % 2, hops, c), None), x, jnp.arange(6))[
         0
@@ -158,7 +158,10 @@ def dtype(fn: Callable):
 def lower(
     fn: Callable, n: int | tuple[int, int] = 8, platform: str = "cpu"
 ) -> jax.stages.Lowered:
-    """Lower a program of workers on an abstract mesh: n, or (nodes, workers each)."""
+    """Lower a per-worker function on an abstract mesh.
+
+    ``n`` is the number of workers, or a pair (nodes, workers per node).
+    """
     workers = Workers.abstract(n)
     x = jax.ShapeDtypeStruct((workers.num_workers, D), dtype(fn))
     program = workers.spmd(fn, in_specs=workers.spec)

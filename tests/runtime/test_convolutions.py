@@ -46,7 +46,7 @@ def problem(case, n):
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize(("n", "shared"), [(1, 0), (2, 1), (3, 0), (8, 0)])
 @pytest.mark.slow
-def test_values_and_gradients_are_those_of_vmap(case, n, shared):
+def test_values_and_gradients_match_vmap(case, n, shared):
     train, kernels, batches = problem(case, n)
     workers, args = Workers.simulate(n), (kernels[0] if shared else kernels, batches)
     ours = workers.spmd(train, in_specs=(P() if shared else workers.spec, workers.spec))
@@ -54,7 +54,7 @@ def test_values_and_gradients_are_those_of_vmap(case, n, shared):
     chex.assert_trees_all_close(ours(*args), plain(*args), rtol=1e-4, atol=1e-3)
 
 
-def test_no_convolution_has_groups_or_another_layout():
+def test_convolutions_are_ungrouped_and_use_one_layout():
     train, *args = problem("strided", 3)
     workers = Workers.simulate(3)
     text = workers.spmd(train, in_specs=workers.spec).lower(*args).as_text()
@@ -63,7 +63,7 @@ def test_no_convolution_has_groups_or_another_layout():
     assert layouts == {"[b, 0, 1, f]x[0, 1, i, o]->[b, 0, 1, f]"}
 
 
-def test_a_simulation_can_be_differentiated_by_what_it_captures():
+def test_a_simulation_is_differentiable_in_closed_over_values():
     train, kernels, batches = problem("dilated", 2)
     workers = Workers.simulate(2)
 

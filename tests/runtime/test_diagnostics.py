@@ -75,7 +75,7 @@ def test_consensus_distance(place, n, dtype):
 
 @pytest.mark.parametrize("dtype", [np.float16, ml_dtypes.bfloat16])
 def test_a_small_disagreement_is_measured(dtype):
-    """16-bit replicas differ by one unit in the last place; float32 resolves that."""
+    """A difference of one unit in the last place of 16-bit replicas is measured."""
     n, size = 8, 64
     x = np.ones((n, size), dtype)
     x[::2] += ml_dtypes.finfo(dtype).eps
@@ -104,7 +104,7 @@ def test_equal_replicas_have_distance_zero(n, dtype):
         assert float(workers.spmd(program)(x)) == 0
 
 
-def test_distance_is_invariant_by_type():
+def test_distance_and_average_have_replicated_types():
     workers = bagua_jax.Workers.devices(4)
 
     def both(p):
@@ -168,7 +168,7 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("what", CHANGES)
-def test_checksum_sees(what):
+def test_checksum_detects_changes(what):
     first, other = checksum(base()), checksum(CHANGES[what])
     assert first.dtype == jnp.uint32 and first.shape == ()
     assert int(first) != int(other)
@@ -177,7 +177,7 @@ def test_checksum_sees(what):
 
 @PROPERTY
 @given(st.integers(0, 49), st.integers(0, 31))
-def test_checksum_sees_one_flipped_bit(index, bit):
+def test_checksum_detects_one_flipped_bit(index, bit):
     x = base()["f"]
     flipped = x.copy()
     flipped.view(np.uint32)[index] ^= np.uint32(1 << bit)
@@ -193,7 +193,7 @@ def test_checksum_sees_one_flipped_bit(index, bit):
         unique=True,
     )
 )
-def test_checksum_sees_two_flipped_bits(flips):
+def test_checksum_detects_two_flipped_bits(flips):
     x = np.random.default_rng(3).standard_normal(256).astype(np.float32)
     flipped = x.copy()
     for index, bit in flips:
@@ -201,13 +201,13 @@ def test_checksum_sees_two_flipped_bits(flips):
     assert int(checksum(x)) != int(checksum(flipped))
 
 
-def test_checksum_sees_leaves_exchanged():
+def test_checksum_detects_swapped_leaves():
     a, b = jnp.arange(4.0), jnp.arange(4.0) + 1
     assert int(checksum([a, b])) != int(checksum([b, a]))
     assert int(checksum([a, a])) != int(checksum([b, b]))
 
 
-def test_checksum_does_not_collide_on_many_neighbours():
+def test_checksum_does_not_collide_on_similar_vectors():
     """Checksums of 4000 vectors, each with one value changed a little, differ."""
     rng = np.random.default_rng(4)
     x = rng.standard_normal(40).astype(np.float32)
@@ -249,8 +249,8 @@ def test_checksum_of_complex_numbers():
     assert int(checksum(a)) != int(checksum(a.conj()))
 
 
-def test_replicas_that_say_they_are_equal_are_found(devices):
-    """With check_vma=False, per-worker errors are returned marked as replicated."""
+def test_differing_replicas_finds_arrays_wrongly_marked_as_replicated(devices):
+    """With check_vma=False, per-worker residuals are wrongly marked as replicated."""
     tx = optax.chain(bytegrad(axis_name="w", error_feedback="both"), optax.sgd(0.1))
     mesh = jax.make_mesh((4,), ("w",), axis_types=(AxisType.Auto,))
 
@@ -314,7 +314,7 @@ def test_compression_error_of_zero_is_zero(c):
     assert float(compression_error(c, jnp.zeros(5), jax.random.key(0))) == 0
 
 
-def test_compression_error_is_not_hidden():
+def test_compression_error_reveals_nan_and_overflow():
     c = compressors.minmax_uint8()
     assert not np.isfinite(float(compression_error(c, jnp.asarray([1.0, jnp.nan]))))
     overflowing = compressors.cast("float16")
@@ -330,7 +330,7 @@ def test_compression_error_is_scale_free(exponent):
     np.testing.assert_allclose(got, compression_error(c, x), rtol=1e-4)
 
 
-def test_compression_error_of_what_is_lost_entirely():
+def test_compression_error_of_a_vector_that_is_rounded_to_zero():
     """minmax_uint8 sends multiples of 1e-7/255, so it rounds 1e-24 to zero."""
     x = jnp.asarray([1e-24, -1e-24, 2e-24])
     np.testing.assert_allclose(compression_error(compressors.minmax_uint8(), x), 1.0)

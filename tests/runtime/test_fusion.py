@@ -12,7 +12,10 @@ from bagua_jax.compressors import blockwise, qsgd, sign, topk
 
 @pytest.mark.slow
 def test_a_donated_array_is_written_over_without_a_copy():
-    """Like a worker's state, the array has a leading axis that the step removes."""
+    """The compiled step updates the array in place.
+
+    Like a worker's state, the array has a leading axis that the step removes.
+    """
 
     def step(x, gradient):
         return in_place((in_place(x)[0] + 2 * gradient)[None])
@@ -37,7 +40,7 @@ def test_codecs_outside_of_jit_are_compiled_once(codec):
         around()
 
 
-def test_what_waits_is_compiled_once_outside_of_jit():
+def test_delay_until_and_zeros_after_are_compiled_once_outside_of_jit():
     after = {"a": jnp.ones(3)}
 
     def wait():

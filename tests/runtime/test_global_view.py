@@ -350,7 +350,7 @@ def fused(x, w, labels):
 
 
 def _gradient_at_once(x, w, labels):
-    """Make both gradients in the forward pass, as fused kernels do."""
+    """Compute the gradients of x and w in the forward pass, as fused kernels do."""
     logits = x @ w
     off = jax.nn.softmax(logits) - jax.nn.one_hot(labels, w.shape[1])
     off /= len(x)
@@ -411,7 +411,7 @@ def require_equal(expected, found, rtol=2e-6):
 
 
 @pytest.mark.parametrize("name", LOSSES)
-def test_the_parts_add_up_to_the_gradient(name):
+def test_the_mean_of_worker_gradients_is_the_global_gradient(name):
     expected, found, said = both(LOSSES[name])
     require_equal(expected, found)
     assert bool(said) == (name in TOGETHER), said
@@ -428,7 +428,7 @@ def test_each_worker_has_the_gradient_of_its_rows():
 
 # --- randomly generated programs ---
 
-OPERATIONS = {  # h has the rows of the batch; matrix w and vector b are parameters
+OPERATIONS = {  # h: activations of the batch; w (matrix), b (vector): parameters
     "dense": lambda h, w, b: (h @ w, w, b),
     "bias": lambda h, w, b: (h + b, w, b),
     "gain": lambda h, w, b: (h * jnp.exp(b), w, b),

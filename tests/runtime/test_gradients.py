@@ -16,8 +16,10 @@ from bagua_jax import Workers
 from bagua_jax.algorithms import bytegrad, decentralized, gradient_allreduce, local_sgd
 
 AXIS = "workers"
-ROWS, WIDTH, HIDDEN = 6, 5, 1000  # 6,000 parameters: over 4,096, several buckets
-TOLERANCE = 2e-6  # float32 sums in another order; gradients are of order 1
+# The model has 6,000 parameters. That is more than 4,096 and fills several buckets.
+ROWS, WIDTH, HIDDEN = 6, 5, 1000
+# Allow for float32 sums in a different order. The gradients have a size of about 1.
+TOLERANCE = 2e-6
 RATE = 1e-3
 
 
@@ -265,7 +267,7 @@ TRANSFORMS = {
 
 @pytest.mark.parametrize("name", TRANSFORMS)
 @pytest.mark.slow
-def test_an_averaged_loss_trains_alike_simulated_and_on_devices(name):
+def test_an_averaged_loss_trains_the_same_in_simulation_and_on_devices(name):
     finals = []
     for make in WORKERS.values():
         transform, own = TRANSFORMS[name]()
@@ -283,7 +285,7 @@ def test_an_averaged_loss_trains_alike_simulated_and_on_devices(name):
 
 
 @both_places
-def test_exact_averages_train_as_the_one_device_program(place):
+def test_exact_averages_match_single_device_training(place):
     p = params()
     whole = jax.jit(jax.grad(lambda p: normalized_per_token(p, batch(3), here)))
     for _ in range(4):
@@ -319,7 +321,7 @@ def test_argnums_aux_and_keywords(place):
 
 @both_places
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16", "float32"])
-def test_a_hierarchy_is_weighed_over_both_axes_in_the_dtype_of_the_loss(place, dtype):
+def test_weights_span_both_axes_of_a_hierarchy_and_keep_the_loss_dtype(place, dtype):
     workers = WORKERS[place]((2, 2))
     weights = np.float32([1, 0, 3, 4])
 
@@ -338,7 +340,7 @@ def test_a_hierarchy_is_weighed_over_both_axes_in_the_dtype_of_the_loss(place, d
 
 
 @both_places
-def test_no_worker_has_a_sample(place):
+def test_value_and_gradient_are_zero_if_no_worker_has_a_sample(place):
     workers = WORKERS[place](3)
     take = bagua_jax.value_and_grad(lambda p, w: p / w, AXIS, weight=lambda p, w: w)
     value, grad = workers.spmd(lambda w: take(1.0, w), in_specs=workers.spec)(
@@ -348,7 +350,7 @@ def test_no_worker_has_a_sample(place):
 
 
 @both_places
-def test_a_fault_is_not_hidden(place):
+def test_a_nan_weight_or_loss_is_not_hidden(place):
     """A NaN propagates from a weight, or from the loss of a worker that has samples."""
     workers = WORKERS[place](3)
 
@@ -422,13 +424,13 @@ def test_a_forgotten_average_is_refused(name):
 
 
 @pytest.mark.parametrize("name", ["decentralized", "local_sgd"])
-def test_gradients_of_replicated_params_are_refused_before_a_weight_side_one(name):
+def test_weight_side_algorithms_refuse_gradients_of_replicated_params(name):
     transform, _ = TRANSFORMS[name]()
     with pytest.raises(ValueError, match=f"{name}: the updates are equal on all"):
         mistaken(optax.chain(optax.sgd(RATE), transform), False, summed_gradient)
 
 
-def test_a_frozen_leaf_before_a_weight_side_one_is_not():
+def test_weight_side_algorithms_accept_a_frozen_leaf():
     frozen = {"in": True, "out": False, "unused": True}
     tx = optax.chain(
         optax.sgd(RATE),

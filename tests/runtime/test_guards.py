@@ -69,8 +69,8 @@ def noise(n, steps, d, seed=0):
 @BAD
 @both_places
 @pytest.mark.parametrize("n", [1, 2, 3, 8])
-def test_any_element_of_any_worker_decides_for_all(n, place, bad):
-    """The vectors are long enough for XLA's maximum to drop a NaN."""
+def test_one_bad_element_on_any_worker_skips_the_step_on_all(n, place, bad):
+    """Bad values are found even in vectors so long that XLA's maximum drops a NaN."""
     d, places = 5000, [0, 2500, 4999]
     gradients = noise(n, 2 * len(places), d)
     for k, at in enumerate(places):
@@ -114,7 +114,7 @@ def test_the_outcome_decides_though_gradients_are_finite(place):
 
 @both_places
 def test_an_infinity_in_the_state_is_no_bad_step(place):
-    """For example, a scheduler's best loss so far starts at infinity."""
+    """A valid state may be infinite, like the initial best loss of a scheduler."""
     keeps = optax.GradientTransformation(
         lambda params: {"best": jnp.float32(jnp.inf), "key": jax.random.key(0)},
         lambda u, state, _: (u, state | {"key": jax.random.split(state["key"], 1)[0]}),
@@ -148,7 +148,7 @@ def test_nodes_of_a_hierarchy_decide_together():
 
 
 @pytest.mark.parametrize("checked", [True, False])
-def test_in_a_shard_map_of_ones_own(checked):
+def test_the_guard_works_in_a_hand_written_shard_map(checked):
     """The guard works with and without JAX's check that outputs are replicated."""
     workers = Workers.devices(4)
     tx = skip_not_finite(optax.chain(gradient_allreduce(axis_name=AXIS)), AXIS)
@@ -193,7 +193,7 @@ def sent(tx, own_params=False):
     return wire.count(program.lower(jnp.ones((4, 5000))).compile())
 
 
-def test_the_verdict_is_one_small_message():
+def test_the_skip_decision_costs_one_small_message():
     for chain, own_params in ((bytegrad_adam(), False), (gossip(), True)):
         plain = sent(chain, own_params)
         guarded = sent(skip_not_finite(chain, AXIS), own_params)
@@ -201,13 +201,13 @@ def test_the_verdict_is_one_small_message():
         assert guarded.bytes_per_worker == plain.bytes_per_worker + 2 * 3 / 4 * 4
 
 
-def test_the_verdict_rides_with_an_all_reduce():
+def test_the_skip_decision_is_combined_with_an_all_reduce():
     chain = optax.chain(gradient_allreduce(axis_name=AXIS), optax.sgd(0.1))
     assert sent(chain).messages_per_worker == 1
     assert sent(skip_not_finite(chain, AXIS)).messages_per_worker == 1
 
 
-def test_no_message_where_all_know_already():
+def test_the_guard_sends_nothing_if_workers_already_agree():
     """After the all-reduce the workers already agree, so the guard sends nothing."""
     exchange = gradient_allreduce(axis_name=AXIS)
     behind = optax.chain(exchange, skip_not_finite(optax.adam(0.1), AXIS))
@@ -219,7 +219,7 @@ def test_no_message_where_all_know_already():
 
 @both_places
 @pytest.mark.parametrize("chain, own", [(bytegrad_adam, False), (gossip, True)])
-def test_it_gives_up_visibly_after_so_many(place, chain, own):
+def test_the_guard_gives_up_with_nan_after_too_many_bad_steps(place, chain, own):
     gradients = noise(4, 8, 6)
     # Two bad steps are followed by a good step and then by three bad steps.
     gradients[1, [1, 2, 4, 5, 6], 3] = np.nan
@@ -238,7 +238,7 @@ def test_it_gives_up_visibly_after_so_many(place, chain, own):
             np.testing.assert_array_equal(leaf[t], leaf[3])
 
 
-def test_none_is_borne_or_any_number():
+def test_the_default_tolerates_any_number_of_bad_steps_and_zero_tolerates_none():
     gradients = noise(2, 50, 3)
     gradients[:, 1:-1] = np.inf
     tx = optax.chain(gradient_allreduce(axis_name=AXIS), optax.sgd(0.1))
@@ -262,7 +262,7 @@ def test_the_bound_must_be_a_count(value):
 @both_places
 @pytest.mark.slow
 def test_around_accumulate_a_bad_micro_batch_is_dropped(place):
-    """The remaining micro-batches form the step."""
+    """Only the bad micro-batch is dropped; the remaining ones form the step."""
     k, gradients = 2, noise(4, 9, 6)
     gradients[1, 3, 2] = np.nan
     sound = np.delete(gradients, 3, axis=1)
@@ -277,7 +277,7 @@ def test_around_accumulate_a_bad_micro_batch_is_dropped(place):
 
 @both_places
 @pytest.mark.slow
-def test_inside_accumulate_its_step_is_dropped(place):
+def test_inside_accumulate_a_bad_micro_batch_drops_the_whole_step(place):
     k, gradients = 2, noise(4, 8, 6)
     gradients[1, 3, 2] = np.nan
     sound = np.delete(gradients, [2, 3], axis=1)
@@ -408,7 +408,9 @@ OPTAX = {
 @pytest.mark.parametrize("compiled", [False, True])
 @pytest.mark.parametrize("chain", [bytegrad_adam, gossip])
 @pytest.mark.parametrize("wrapper", OPTAX)
-def test_optax_guards_around_an_exchange_name_the_cure(wrapper, chain, compiled):
+def test_optax_guards_around_an_exchange_are_refused_with_a_fix(
+    wrapper, chain, compiled
+):
     """The error is also raised in a hand-written shard_map, before a deadlock."""
     make, cure = OPTAX[wrapper]
     tx = make(chain())
@@ -437,7 +439,7 @@ def test_optax_guards_around_an_exchange_name_the_cure(wrapper, chain, compiled)
 
 
 def test_apply_if_finite_in_simulation_is_refused_too():
-    """In simulation, the other workers would receive the NaN that one worker skips."""
+    """It is refused because the others would receive the NaN that one worker skips."""
     tx = optax.apply_if_finite(bytegrad_adam(), 5)
     step = jax.vmap(lambda g: tx.update(g, tx.init(g), g)[0], axis_name=AXIS)
     with pytest.raises(ValueError, match="or they take its NaN"):
@@ -445,7 +447,7 @@ def test_apply_if_finite_in_simulation_is_refused_too():
 
 
 def test_apply_if_finite_behind_the_exchange_protects_only_what_it_is_around():
-    """This placement does not help: the error-feedback state stays non-finite."""
+    """The error-feedback state stays non-finite, so all later steps are skipped."""
     exchange = bytegrad(axis_name=AXIS, error_feedback="both")
     behind = optax.chain(exchange, optax.apply_if_finite(optax.sgd(0.1), 99))
     gradients = noise(4, 6, 5)

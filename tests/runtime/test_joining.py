@@ -115,7 +115,7 @@ LINES = {  # command line: (its variables, the expected Place, the process's GPU
 
 
 @pytest.mark.parametrize("line", LINES)
-def test_a_launch_line_gives_its_place(monkeypatch, line):
+def test_launcher_variables_give_the_process_number_address_and_gpus(monkeypatch, line):
     variables, place, gpus = LINES[line]
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
@@ -125,7 +125,9 @@ def test_a_launch_line_gives_its_place(monkeypatch, line):
 
 
 @pytest.mark.parametrize("line", LINES)
-def test_jax_is_told_what_the_caller_leaves_out(monkeypatch, line):
+def test_options_that_the_caller_omits_are_detected_and_passed_to_jax(
+    monkeypatch, line
+):
     variables, (process, _, meeting), gpus = LINES[line]
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
@@ -145,7 +147,7 @@ def test_jax_is_told_what_the_caller_leaves_out(monkeypatch, line):
     assert told["local_device_ids"] == (gpus if "SLURM_LOCALID" in variables else None)
 
 
-def test_every_launch_line_of_the_page_is_tried():
+def test_every_launch_command_in_the_docs_is_tested():
     page = Path(__file__).parents[2] / "docs" / "processes.md"
     lines = re.findall(r"^\| `(srun|torchrun|RANK)([^`]*)` \|", page.read_text(), re.M)
     assert len(lines) == 4
@@ -156,7 +158,7 @@ def test_every_launch_line_of_the_page_is_tried():
 @pytest.mark.parametrize(
     "launcher", ["MPI_LOCALNRANKS", "OMPI_COMM_WORLD_SIZE", "PALS_RANKID"]
 )
-def test_mpi_ranks_agree_on_the_address_of_the_first(monkeypatch, launcher):
+def test_mpi_ranks_agree_on_the_address_of_rank_0(monkeypatch, launcher):
     """A mock replaces mpi4py and returns the values that the ranks would exchange."""
     names, told = ["a", "a", "b", "b"], []
 
@@ -285,7 +287,7 @@ def test_which_addresses_are_private(monkeypatch):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="asks Linux for interfaces")
-def test_another_interface_cures_a_host_name_without_root(monkeypatch):
+def test_the_listening_address_can_be_chosen_by_interface(monkeypatch):
     monkeypatch.setattr(addresses, "resolve", lambda host: "8.8.8.8")
     monkeypatch.setattr(addresses.socket.socket, "bind", lambda *args: None)
     with pytest.raises(ValueError, match="a public address.*BAGUA_JAX_NETWORK=closed"):
@@ -352,7 +354,7 @@ def free_port() -> int:
         return probe.getsockname()[1]
 
 
-def test_all_meet_whatever_else_connects():
+def test_the_roll_call_ignores_stray_connections():
     port = free_port()
     server = roll_call.listen(f"127.0.0.1:{port}")
     noise = [socket.create_connection(("127.0.0.1", port)) for _ in range(3)]
@@ -375,7 +377,7 @@ def test_all_meet_whatever_else_connects():
         one.close()
 
 
-def test_the_missing_are_named_in_all_that_came():
+def test_every_connected_process_reports_the_missing_ones():
     found = meet_all(5, [0, 2], seconds=0.5)
     for text in found:
         assert text.startswith(
@@ -384,7 +386,7 @@ def test_the_missing_are_named_in_all_that_came():
         assert "not connected to 127.0.0.1:" in text and HERE in text
 
 
-def test_two_with_one_number_are_told(monkeypatch):
+def test_a_duplicate_process_number_is_reported(monkeypatch):
     monkeypatch.setattr(roll_call, "warn", lambda message: None)
     first, *others = meet_all(3, [0, 1, 1], seconds=1.0)
     assert "process 2 of 3 has" in first
@@ -395,7 +397,7 @@ def test_two_with_one_number_are_told(monkeypatch):
     assert any("two processes have the number 1" in text for text in others)
 
 
-def test_who_is_awaited_is_said_early(monkeypatch):
+def test_an_early_warning_names_the_awaited_process(monkeypatch):
     said = []
     monkeypatch.setattr(roll_call, "warn", said.append)
     monkeypatch.setattr(roll_call, "_FIRST_WARNING_S", 0.2)
@@ -423,8 +425,8 @@ sys.exit(cli.main([]))
 """
 
 
-def test_a_run_whose_partner_never_comes_ends_with_status_3():
-    """Without the roll call, jaxlib would abort the process."""
+def test_a_run_exits_with_status_3_if_a_process_never_connects():
+    """The roll call gives a clean exit; without it, jaxlib would abort the process."""
     variables = {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1"}
     ran = subprocess.run(
         [sys.executable, "-c", ALONE],
@@ -445,7 +447,7 @@ print(place.index, workers.num_workers, len(workers.own), len(processes.hosts())
 """
 
 
-def test_two_processes_join_by_pytorchs_variables_past_a_proxy():
+def test_two_processes_join_by_pytorch_variables_despite_a_proxy():
     port = str(free_port())
     env = os.environ | {
         "WORLD_SIZE": "2",

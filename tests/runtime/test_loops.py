@@ -133,7 +133,7 @@ def test_an_optimizer_in_front_of_an_exchange_is_stacked(place):
     "name", ["decentralized", "local_sgd", "diloco", "declared decentralized"]
 )
 @pytest.mark.slow
-def test_parameters_of_one_s_own_are_found(name):
+def test_per_worker_parameters_are_detected(name):
     """Gossip needs no `worker_local` in init; the results are the same without it."""
     tx = {
         "decentralized": decentralized(axis_name=AXIS),
@@ -177,7 +177,7 @@ def test_the_state_alone_may_be_returned(place, n):
 
 
 @both_places
-def test_keys_and_numbers_of_one_s_own_are_worker_0_s_in_an_average(place):
+def test_average_takes_per_worker_keys_and_integers_from_worker_0(place):
     workers = PLACES[place](3)
 
     def step(state, x):
@@ -197,7 +197,7 @@ def test_keys_and_numbers_of_one_s_own_are_worker_0_s_in_an_average(place):
 
 
 @both_places
-def test_flat_batches_come_in_and_flat_outputs_leave(place):
+def test_flat_loops_take_and_return_arrays_without_a_worker_axis(place):
     workers = PLACES[place]((2, 2))
     axis = workers.axis_name
 
@@ -296,7 +296,7 @@ def test_a_carried_leaf_that_grows_is_refused_on_the_second_call(place):
 
 
 @both_places
-def test_honest_conversions_are_not_refused(place):
+def test_repeated_calls_of_worker_local_are_not_refused(place):
     workers = PLACES[place](4)
     declare = workers.spmd(lambda p: bagua_jax.worker_local(p, AXIS))
     for _ in range(2):

@@ -93,7 +93,7 @@ def test_overflow_at_one_worker_halves_the_scale_of_all(place, chain):
 
 
 @both_places
-def test_gradients_that_would_vanish_are_learnt(place):
+def test_scaling_preserves_gradients_that_would_underflow(place):
     """The gradients underflow in float16, so nothing is learnt with a scale of 1."""
     targets, factor = made_targets(4), 1e-9
     kinds = {"factor": factor}
@@ -111,7 +111,7 @@ def test_gradients_that_would_vanish_are_learnt(place):
     np.testing.assert_allclose(moved[2.0**20][-1], x, rtol=2e-2)
 
 
-def test_the_scale_doubles_after_so_many_good_steps():
+def test_the_scale_doubles_after_growth_interval_good_steps():
     tx = dynamic_loss_scale(feedback(), AXIS, initial=1.0, growth_interval=3)
     targets = made_targets(12, d=5)
     # An overflow in the middle of the second growth interval restarts the count.
@@ -126,7 +126,7 @@ def test_the_scale_doubles_after_so_many_good_steps():
 
 
 def test_the_scale_stays_a_normal_number():
-    """Zero gradients would grow the scale forever, and NaNs would shrink it forever."""
+    """The scale is bounded, although zero gradients grow it and NaNs shrink it."""
 
     def last(tx, gradient, steps=300):
         def step(state, _):
@@ -155,7 +155,7 @@ def test_it_gives_up_as_skip_not_finite_does():
 @both_places
 @pytest.mark.parametrize("around", [True, False])
 def test_with_micro_batches(place, around):
-    """Put the loss scale around `accumulate`, or inside it.
+    """The loss scale works both around `accumulate` and inside it.
 
     Around it, each micro-batch is divided by its own scale. Inside it, the mean of the
     micro-batches is divided by their common scale.
@@ -223,6 +223,6 @@ def test_scale_gradient_keeps_the_value():
         ({"max_consecutive": -1}, r"max_consecutive must be an integer >= 0, got -1"),
     ],
 )
-def test_arguments_are_refused(options, message):
+def test_invalid_arguments_are_refused(options, message):
     with pytest.raises(ValueError, match=message):
         dynamic_loss_scale(optax.sgd(0.1), AXIS, **options)

@@ -27,7 +27,7 @@ GATHERED = {
 
 
 @pytest.mark.slow
-def test_a_mean_of_payloads_is_that_of_what_they_decode_to():
+def test_the_mean_of_payloads_equals_the_mean_of_decoded_vectors():
     x = jax.random.normal(jax.random.key(0), (8, 5000))
     key = jax.random.key(1)
 
@@ -54,7 +54,7 @@ def test_a_mean_of_payloads_is_that_of_what_they_decode_to():
 
 @pytest.mark.parametrize("name", GATHERED)
 @pytest.mark.slow
-def test_adding_a_payload_is_adding_what_it_decodes_to(name):
+def test_adding_a_payload_equals_adding_its_decoded_vector(name):
     c, x = GATHERED[name], jnp.linspace(-1, 2, 5000)
     if c.add is not None:
         payload, _ = c.compress(jax.random.key(0), x, ())
@@ -96,9 +96,10 @@ print(json.dumps(found))
 
 @pytest.mark.slow
 def test_memory_grows_neither_with_the_workers_nor_with_the_buckets():
-    """Measure temporary memory in copies of the parameters.
+    """Temporary memory stays below 2.1 copies of the parameters, up to 128 workers.
 
-    The gathered payloads of two of the six buckets are not counted.
+    The receive buffers of the two largest all-gathers are not counted. There are six
+    buckets.
     """
     environment = {**os.environ, "JAX_NUM_CPU_DEVICES": "128", "JAX_PLATFORMS": "cpu"}
     # The flags from conftest.py turn off optimizations that save memory.

@@ -58,7 +58,7 @@ def test_every_code_is_decoded_as_the_format_says(name):
 
 
 @pytest.mark.parametrize("name", ELEMENTS)
-def test_rounding_is_that_of_ml_dtypes(name):
+def test_rounding_matches_ml_dtypes(name):
     """Ties and subnormals round as in ml_dtypes; values that are too large saturate."""
     element = ELEMENTS[name]
     x = np.concatenate([data(), np.float32([0, 5, -5, 2.5, 0.75, 0.25, 0.01, 1e-9])])
@@ -79,7 +79,7 @@ def by_definition(x, block, dtype, power, top):
     return (values * scale).reshape(-1)[: len(x)]
 
 
-def test_microscaled_vectors_are_those_of_the_definition():
+def test_microscaled_vectors_match_the_definition():
     x = data()
     for c, name, power in (
         (compressors.mxfp8(), "e4m3", 8),
@@ -111,7 +111,7 @@ def scaled_ties(largest: float) -> tuple[np.ndarray, np.ndarray]:
 
 @pytest.mark.parametrize("largest", [2688.0, 3.0, 7.0, 3 * 2.0**-70, None])
 def test_ties_of_scaled_values_go_to_even(largest):
-    """The reference divides in float64, which preserves the ties of the definition."""
+    """Ties round to even, as in a float64 reference that represents them exactly."""
     # bfloat16 values have many ties, as real gradients do.
     coarse = data().astype(ml_dtypes.bfloat16).astype("f4")
     x, y = (coarse, coarse) if largest is None else scaled_ties(largest)
@@ -142,8 +142,8 @@ def test_ties_of_scaled_values_go_to_even(largest):
     ],
     ids=lambda c: c.facts.name,
 )
-def test_random_rounding_is_unbiased_and_within_its_constant(c):
-    """This includes the largest elements, which must not be clipped."""
+def test_random_rounding_is_unbiased_and_within_its_variance_bound(c):
+    """Even the largest elements are unbiased, so they must not be clipped."""
     x = np.random.default_rng(4).standard_normal(100).astype("f4") ** 3
     x[[3, 50]] = 7.9, -6.4
     keys = jax.random.split(jax.random.key(1), 3000)
@@ -158,7 +158,7 @@ def test_random_rounding_is_unbiased_and_within_its_constant(c):
         c.compress(None, jnp.asarray(x), ())
 
 
-def test_small_gradients_survive_a_scale():
+def test_scaling_preserves_small_gradients():
     """The error is small at any magnitude; a plain 8-bit cast under- or overflows."""
     x = np.random.default_rng(5).standard_normal(4096).astype("f4")
     for c in (compressors.fp8(), compressors.mxfp8(), compressors.nvfp4()):
@@ -169,8 +169,11 @@ def test_small_gradients_survive_a_scale():
         assert max(off) < (0.13 if "nv" in c.facts.name else 0.05)
 
 
-def test_sparse_loco_codes_in_112_bytes():
-    """Keep 64 of 4096 elements: 12 bits per index, 2 per code, one shared table."""
+def test_sparse_loco_encodes_a_block_in_112_bytes():
+    """A block keeps 64 of 4096 elements, each with a 12-bit index and a 2-bit value.
+
+    All blocks share one lookup table of 16 bytes.
+    """
     c = compressors.chain(compressors.block_topk(64 / 4096), compressors.table(2))
     chunks = 8
     x = np.random.default_rng(6).standard_normal(4096 * chunks).astype("f4")

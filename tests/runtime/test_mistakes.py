@@ -56,7 +56,7 @@ def in_a_scan(p, x, key):
     ("loss_fn", "is_faulty"),
     [(noisy, True), (in_a_scan, True), (one_coin, False), (of_own_key, False)],
 )
-def test_equal_noise_for_unlike_rows_warns(devices, loss_fn, is_faulty):
+def test_equal_noise_for_different_rows_warns(devices, loss_fn, is_faulty):
     """Per-row noise from a shared key warns; one draw for the whole batch does not.
 
     The raw PRNGKey must be recognized as a key and not be split like a batch.
@@ -70,7 +70,7 @@ def test_equal_noise_for_unlike_rows_warns(devices, loss_fn, is_faulty):
 
 @pytest.mark.parametrize("is_own", [False, True])
 def test_workers_that_compute_the_same_warn(devices, is_own):
-    """The step draws its own batch, and the algorithm has per-worker state."""
+    """A step that draws its own batch warns if all workers use the same key."""
     data = jnp.arange(100.0)
 
     def loss_fn(p):
@@ -88,7 +88,7 @@ def masked(p, x, mask):
     return jnp.sum((p - x) ** 2 / 2 * mask) / jnp.sum(mask)
 
 
-def test_a_mean_over_a_worker_s_own_count_warns(devices):
+def test_dividing_by_a_per_worker_sample_count_warns(devices):
     x, mask = jnp.arange(8.0), jnp.array([1.0, 0, 1, 1, 1, 1, 1, 1])
     _, found = train(masked, x, mask)
     assert len(found) == 1 and "weight=count" in found[0]
@@ -119,12 +119,12 @@ def test_the_axis_in_a_spec_divides_the_rows(devices):
     assert (value, found, shapes[-1]) == (1.5, [], (1,))
 
 
-def test_a_key_that_is_divided_is_named(devices):
+def test_splitting_a_key_like_a_batch_is_refused(devices):
     with pytest.raises(ValueError, match="looks like a jax.random.PRNGKey"):
         train(noisy, jnp.zeros(32), jax.random.PRNGKey(0), in_specs=P("data"))
 
 
-def test_a_sum_of_gradients_in_a_scan_names_its_start(devices):
+def test_summing_gradients_in_a_scan_explains_the_right_initial_value(devices):
     mesh = jax.make_mesh((4,), ("data",), devices=jax.devices()[:4])
 
     def run(start):
@@ -146,7 +146,7 @@ def test_a_sum_of_gradients_in_a_scan_names_its_start(devices):
     assert run(own) == 15
 
 
-def test_a_summed_metric_is_named_or_added_up(devices):
+def test_a_summed_metric_warns_unless_it_is_declared_as_a_sum(devices):
     mesh = jax.make_mesh((4,), ("data",), devices=jax.devices()[:4])
 
     def run(**options):
@@ -210,7 +210,7 @@ def test_models_of_pmap_are_averaged(devices):
     assert float(bagua_jax.Models.of(models).mean()) == 3.5 != float(models[0])
 
 
-def test_a_state_among_the_inputs_is_named(devices):
+def test_a_per_worker_state_among_the_inputs_warns(devices):
     """An optimizer state that is passed as an input warns if it has a residual.
 
     Such a state would be returned like a batch and would not fit the second step.

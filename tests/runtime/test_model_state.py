@@ -51,7 +51,7 @@ def batches():
 
 
 def functions(model, tx, axis=AXIS):
-    """Return ``init`` and ``step`` of a worker; of one device if ``axis`` is None."""
+    """Return ``init`` and ``step`` for a worker, or one device if ``axis`` is None."""
 
     def init(key):
         params, drawn = jax.random.split(key)
@@ -116,7 +116,7 @@ TRANSFORMS = {
 @pytest.mark.parametrize("name", TRANSFORMS)
 @pytest.mark.sampled(3)
 @pytest.mark.slow
-def test_a_resnet_with_statistics_of_each_worker_s_own(name):
+def test_a_resnet_with_per_worker_statistics(name):
     """Per-worker statistics differ and keep their shapes, simulated or on devices."""
     found = {}
     for place, make in PLACES.items():
@@ -140,7 +140,7 @@ def test_a_resnet_with_statistics_of_each_worker_s_own(name):
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.sampled(2)
 @pytest.mark.slow
-def test_synchronized_statistics_are_those_of_one_device(place):
+def test_synchronized_statistics_match_one_device(place):
     """Loss, parameters and statistics match; the backward pass has collectives."""
     tx = optax.chain(gradient_allreduce(axis_name=AXIS), SGD)
     loop, state, losses = train(PLACES[place](N), ResNet(synchronized=True), tx)
@@ -157,7 +157,7 @@ def test_synchronized_statistics_are_those_of_one_device(place):
             np.testing.assert_allclose(a, b, rtol=0, atol=2e-5)
 
 
-def test_a_worker_key_drops_other_units_everywhere():
+def test_worker_key_gives_each_worker_a_different_dropout_mask():
     workers = Workers.simulate(8)
 
     def masks(key):

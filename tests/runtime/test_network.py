@@ -44,7 +44,7 @@ def cycle(n):
 # --- the Network class ----------------------------------------------------------------
 
 
-def test_a_network_does_not_change():
+def test_a_network_is_immutable():
     latency = np.ones((2, 2))
     net = Network.from_matrices(latency, np.ones((2, 2)), goodput=0.5)
     latency[0, 1] = 7
@@ -61,7 +61,7 @@ def test_nodes_are_numbered_from_zero():
 
 
 @pytest.mark.parametrize("name", network.PRESETS)
-def test_presets_say_that_they_are_stated(name):
+def test_presets_are_marked_as_not_measured(name):
     net = network.preset(name, 5, 2, ports=2)
     assert net.origin == "stated, not measured" and net.origin in str(net)
     assert (net.name, net.num_devices, net.num_nodes, net.ports) == (name, 10, 5, 2)
@@ -116,7 +116,7 @@ def test_importing_it_does_not_import_jax():
 def test_equal_links_give_the_textbook_formulae(n, size, alpha, beta):
     net = flat(n, alpha, beta)
     depth = math.ceil(math.log2(n))
-    link = np.array([alpha, size / beta])  # the latency and the transfer of S bytes
+    link = np.array([alpha, size / beta])  # (latency, transfer time) of a message
     part = np.array([alpha, size / n / beta])
     expected = [
         (network.all_reduce(net, size), 2 * (n - 1) * part),
@@ -158,7 +158,7 @@ def slowest_send(net, sends, size):
 
 @few
 @given(st.integers(0, 999), st.integers(1, 3), st.sampled_from([2, 3, 4, 6]))
-def test_sends_at_once_share_ports(seed, ports, width):
+def test_simultaneous_sends_share_ports(seed, ports, width):
     rng = np.random.default_rng(seed)
     net = uneven(seed, 12, nodes=rng.integers(0, 4, 12), ports=ports)
     groups = rng.permutation(12).reshape(-1, width)
@@ -202,13 +202,13 @@ def test_a_ring_is_bounded_by_its_simulation(seed, n):
     )
 
 
-def test_latency_adds_only_along_a_chunk_s_way():
+def test_latency_adds_only_along_the_path_of_a_chunk():
     """In a flat ring over 16 nodes of 8, at most 32 of 254 hops are between nodes."""
     net = Network.from_levels(16, 8, inside=FREE, between=Link(1e-3, math.inf))
     assert network.all_reduce(net, 1e6) == Cost(pytest.approx(0.032), 0.0)
 
 
-def test_what_a_network_card_carries_on_sixteen_nodes_of_eight():
+def test_network_card_traffic_on_sixteen_nodes_of_eight():
     """Check the MB that pass through one GPU's network card for 235 MB of gradients."""
     net = Network.from_levels(16, 8, inside=FREE, between=Link(0.0, 1.0), ports=8)
     rails = np.arange(128).reshape(16, 8).T
@@ -235,7 +235,7 @@ def test_what_a_network_card_carries_on_sixteen_nodes_of_eight():
     "kind", ["all-reduce", "all-gather", "reduce-scatter", "all-to-all"]
 )
 @pytest.mark.parametrize("ports", [1, 4])
-def test_transfer_is_what_the_wire_count_says_leaves_a_node(kind, ports):
+def test_transfer_time_matches_the_counted_bytes_that_leave_a_node(kind, ports):
     net = Network.from_levels(3, 4, inside=FREE, between=Link(0.0, 1e6), ports=ports)
     rails = "{" + ",".join(f"{{{i},{i + 4},{i + 8}}}" for i in range(4)) + "}"
     for groups in ("{}", rails):
@@ -253,7 +253,7 @@ def test_transfer_is_what_the_wire_count_says_leaves_a_node(kind, ports):
         assert predicted.transfer == pytest.approx(leaves / 1e6 / ports)
 
 
-def test_gossip_is_its_slowest_edge_on_average_over_the_period():
+def test_gossip_time_is_the_slowest_edge_averaged_over_the_period():
     net = uneven(1, 8)
     seconds = net.seconds(1e5)
     ring = network.gossip(net, 1e5, topologies.ring(8))
@@ -311,7 +311,7 @@ def test_each_collective_is_priced_by_its_formula():
     assert network.communication_time(WireCount(()), net).seconds == 0
 
 
-def test_a_placement_moves_the_mesh():
+def test_a_placement_maps_mesh_positions_to_devices():
     net = uneven(3, 5)
     program = WireCount((site("all-reduce", ((0, 1, 2),)),))
     placed = network.communication_time(program, net, placement=[4, 0, 2])
@@ -329,8 +329,8 @@ def test_rules_of_overlap():
     assert step(1, 4, "all") == 4.75 and step(8, 4, "all") == 8
 
 
-def test_two_constants_give_a_known_epoch():
-    """Match hand-computed times of a BERT-Large epoch: 116 steps, a ring of 128."""
+def test_step_time_reproduces_known_epoch_times():
+    """Match hand-computed times of a BERT-Large epoch of 116 steps on 128 devices."""
     net = network.preset("10gbit", 16, 8)
     sent = network.all_reduce(net, 334_094_336 * 4).transfer * net.bandwidth[0, 8]
     assert sent / 1e6 == pytest.approx(2651.9, abs=0.1)
@@ -368,7 +368,7 @@ def test_waiting_grows_with_the_harmonic_numbers():
 
 
 @pytest.mark.parametrize("noise", ["absolute", "relative"])
-def test_errors_of_a_fit_are_those_of_repeated_fits(noise):
+def test_standard_errors_of_a_fit_match_the_spread_of_repeated_fits(noise):
     """The mean of ((estimate - truth) / error)^2 matches Student's t distribution."""
     rng = np.random.default_rng(5)
     size = np.geomspace(1e3, 1e7, 12)
@@ -476,7 +476,7 @@ def test_small_graphs_are_placed_exactly(seed, n, objective):
 
 
 @pytest.mark.parametrize("objective", ["slowest", "total"])
-def test_large_rings_end_where_no_move_helps(objective):
+def test_large_rings_are_placed_at_a_local_optimum(objective):
     n, way = 10, 1 if objective == "slowest" else -1
     net = uneven(7, n)
     seconds, edges = net.seconds(1e5), cycle(n)
@@ -527,14 +527,14 @@ def test_slow_edges_compress_and_the_step_takes_no_longer(seed, d, ratio, index_
     assert list(k) == edges and all(1 <= kept <= d for kept in k.values())
     size = {e: 4 * d if kept == d else entry * kept for e, kept in k.items()}
     slowest = min(edges, key=lambda e: rate[e])
-    limit = max(4 * d / ratio, min(entry, 4 * d))  # bytes of a uniform ratio
+    limit = max(4 * d / ratio, min(entry, 4 * d))  # bytes if all edges use `ratio`
     assert size[slowest] <= limit * (1 + 1e-9)
     for e in edges:
         assert k[e] >= k[slowest] and size[e] <= 4 * d
         assert size[e] / rate[e] <= limit / rate[slowest] * (1 + 1e-9)
 
 
-def test_equal_edges_compress_alike_and_a_ratio_of_one_is_dense():
+def test_equal_edges_get_equal_ratios_and_a_ratio_of_one_is_dense():
     net = flat(4)
     assert set(network.topk_per_edge(net, cycle(4), 1000, 10).values()) == {50}
     assert set(network.topk_per_edge(net, cycle(4), 1000, 1).values()) == {1000}
@@ -564,7 +564,7 @@ def test_a_gossip_is_split_by_the_speed_of_its_links(graph):
     assert sum(shares) > len(shares) * shares[0]
 
 
-def test_what_cannot_be_split_by_speed_is_refused():
+def test_by_speed_refuses_unsuitable_topologies():
     geo = network.preset("geo", num_nodes=8)
     with pytest.raises(ValueError, match="symmetric and of period 1"):
         network.by_speed(geo, topologies.one_peer_exponential(8), 100, 10)

@@ -154,7 +154,7 @@ def test_presets_need_no_yaml():
     assert "network.save needs yaml" in done.stdout, done.stderr
 
 
-def test_numbers_are_those_that_people_write(tmp_path):
+def test_common_ways_to_write_numbers_and_units_are_accepted(tmp_path):
     path = tmp_path / "lab.yaml"
     path.write_text(
         "num_nodes: 010\nbetween: {latency: 68.2 ms, bandwidth: 1 Gbit/s}\n"
@@ -202,7 +202,7 @@ def test_a_half_matrix_is_mirrored(tmp_path):
         np.testing.assert_array_equal(network.load(path).latency, rows + rows.T)
 
 
-def test_a_wrong_matrix_is_not_printed():
+def test_the_error_for_a_bad_matrix_names_only_the_bad_entry():
     latency = np.full((60, 60), 0.01)
     latency[3, 5] = np.nan
     with pytest.raises(ValueError, match="nan from device 3 to 5") as refused:
@@ -212,7 +212,10 @@ def test_a_wrong_matrix_is_not_printed():
 
 @pytest.mark.parametrize("flow", [None, False, True])
 def test_matrices_in_any_style_of_yaml(flow, tmp_path):
-    """Earlier versions wrote matrices in PyYAML's style, wrapped at 88 characters."""
+    """All YAML styles load, including the wrapped lines that earlier versions wrote.
+
+    Those versions used PyYAML's style, wrapped at 88 characters.
+    """
     net, path = uneven(), tmp_path / "odd.yaml"
     fields = {
         "nodes": net.nodes.tolist(),

@@ -57,7 +57,7 @@ def test_links_ports_and_factors_are_found(shape):
             assert off == pytest.approx(1, abs=0.08), (formula, size)
 
 
-def test_residuals_say_how_well_sizes_explain_each_other():
+def test_residuals_compare_each_timing_with_a_prediction_from_the_others():
     link = Link(1e-3, 1e6)
     true = Network.from_levels(4, 1, inside=link, between=link)
     rows = timed(true, np.random.default_rng(1))
@@ -85,7 +85,7 @@ def test_a_dtype_has_its_own_factor():
     assert halves == pytest.approx(3 * plain.seconds, rel=1e-3)
 
 
-def test_two_that_send_to_each_other_may_take_longer():
+def test_sending_in_both_directions_may_take_longer():
     rows = timed(network.preset("10gbit", 4), np.random.default_rng(2), ())
     one_way = [(i, (i + 1) % 4) for i in range(4)]
     swapped = [(0, 2), (2, 0), (1, 3), (3, 1)]

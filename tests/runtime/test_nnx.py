@@ -143,7 +143,7 @@ def test_pmap(devices):
 
 @pytest.mark.parametrize("is_typed", [True, False])
 @pytest.mark.slow
-def test_in_place_in_a_shard_map_of_one_s_own(devices, is_typed):
+def test_in_place_updates_in_a_hand_written_shard_map(devices, is_typed):
     """``nnx.Optimizer`` with synchronized statistics matches whole-batch training."""
     n = 4
     mesh = Workers.devices(n).mesh
@@ -181,7 +181,7 @@ def test_in_place_in_a_shard_map_of_one_s_own(devices, is_typed):
 
 
 @pytest.mark.slow
-def test_weights_aux_and_what_to_differentiate(devices):
+def test_weight_has_aux_and_wrt_arguments(devices):
     """One worker has no samples, and only one layer is differentiated."""
 
     def loss(model, x, y):
@@ -250,7 +250,7 @@ def test_modules_are_refused_where_they_would_be_copied():
         bagua_jax.nnx_value_and_grad(loss_fn, AXIS)(params)
 
 
-def test_another_key_is_refused():
+def test_a_loss_that_replaces_the_module_key_is_refused():
     def loss(model, x):
         nnx.reseed(model, noise=7)
         return jnp.mean(model(x))

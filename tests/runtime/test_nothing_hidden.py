@@ -92,7 +92,7 @@ def test_numerics_see_every_value_that_is_not_finite(dtype, level, sizes):
 
     options: dict = {"xla_backend_optimization_level": level}
     if "fusion_emitters" in os.environ["XLA_FLAGS"]:
-        # The fusion emitters are also on by default, and conftest disables them too.
+        # conftest also disables XLA's fusion emitters, which are on by default.
         options["xla_cpu_use_fusion_emitters"] = level > 0
     run = jax.jit(run, compiler_options=options)
     xs = [jnp.linspace(-1, 1, d).astype(dtype) for d in sizes]
@@ -148,7 +148,7 @@ def test_an_empty_vector_is_finite():
     np.testing.assert_array_equal(numerics.largest_magnitude(empty), np.zeros((3, 1)))
 
 
-def test_places_are_drawn_without_repetition():
+def test_positions_are_drawn_without_repetition():
     for d, k in ((1, 1), (10, 3), (300, 299), (64, 64)):
         places = selection.draw_places(jax.random.key(d), d, k)
         assert len(set(places.tolist())) == k and int(places.max()) < d
@@ -215,7 +215,7 @@ def mean(name):
     return program
 
 
-def test_every_factory_is_here():
+def test_every_compressor_factory_is_tested():
     assert {name.partition("(")[0] for name in COMPRESSORS} == set(REGISTRY)
 
 
@@ -247,7 +247,7 @@ def test_a_receiver_sees_it_in_half_precision(name, dtype):
 @one_of_each_factory
 @pytest.mark.sampled(5)
 @pytest.mark.slow
-def test_every_worker_sees_it_in_a_compressed_mean(place, name):
+def test_every_worker_sees_a_bad_value_in_a_compressed_mean(place, name):
     workers = WORKERS[place](N)
     program = functools.partial(mean(name), workers.axis_name)
     run = workers.spmd(program, in_specs=(workers.spec, P(), P()))
@@ -294,7 +294,7 @@ SHORT = {"warmup_steps": 2, "var_freeze_step": 2}
 
 
 def defaults(row: Row) -> dict:
-    """Return all arguments of a row's factory: the defaults and the row's options."""
+    """Return all arguments of a test case's algorithm, including the defaults."""
     factory = bagua_jax.algorithms.REGISTRY[row.algorithm].factory
     known = inspect.signature(factory).parameters
     return {k: p.default for k, p in known.items()} | dict(row.options)
@@ -322,7 +322,7 @@ def told(row: Row) -> list[int]:
 
 
 def loop(workers: Workers, row: Row, shapes, bucket_bytes: int):
-    """Return a step that injects a bad value into chosen leaves, and a warm state."""
+    """Return a step that can inject a bad value, and a state after warm-up steps."""
     axis, changed = (
         workers.axis_name,
         {k: v for k, v in SHORT.items() if k in row.options},
@@ -375,8 +375,9 @@ def assert_seen(workers, row, shapes, bucket_bytes, together, cases):
     """Inject a bad value into each bucket of one worker; check that it spreads.
 
     Args:
-        together: number of leaves of the first bucket.
-        cases: the leaf of the first bucket, the place, and the value.
+        together: number of leaves that share the first bucket.
+        cases: tuples of a leaf index in the first bucket, a position in the leaf (an
+            index into ``PLACES``), and the bad value.
     """
     go, warm = loop(workers, row, shapes, bucket_bytes)
     alone = set(range(together, len(shapes)))
@@ -396,7 +397,7 @@ def assert_seen(workers, row, shapes, bucket_bytes, together, cases):
 @pytest.mark.parametrize("row", ONE_EACH, ids=ids(ONE_EACH))
 @pytest.mark.sampled(3)
 @pytest.mark.slow
-def test_all_see_it(row):
+def test_a_bad_value_reaches_other_workers(row):
     cases = itertools.product(range(TOGETHER), range(3), VALUES)
     assert_seen(Workers.simulate(N), row, LEAVES, BUCKET_BYTES, TOGETHER, cases)
 
@@ -404,7 +405,7 @@ def test_all_see_it(row):
 @pytest.mark.parametrize("row", ONE_EACH[::6], ids=ids(ONE_EACH[::6]))
 @pytest.mark.sampled(3)
 @pytest.mark.slow
-def test_all_see_it_on_devices(row):
+def test_a_bad_value_reaches_other_workers_on_devices(row):
     places = itertools.product(range(TOGETHER), range(3))
     cases = [(leaf, where, VALUES[(leaf + where) % 3]) for leaf, where in places]
     shapes = ((7,), (64, 64), (100, 50))
@@ -417,15 +418,15 @@ LARGE = ("bytegrad", "compressed_mean", "signum", "demo", "one_bit_adam", "choco
 @pytest.mark.slow
 @pytest.mark.parametrize("name", LARGE)
 @pytest.mark.sampled(6)
-def test_all_see_it_in_a_million_elements(name):
+def test_a_bad_value_among_a_million_elements_reaches_other_workers(name):
     row = next(row for row in ONE_EACH if row.algorithm == name)
     cases = [(0, i, value) for i, value in enumerate(VALUES)]
     assert_seen(Workers.simulate(N), row, ((1000, 1000),), 2**20, 1, cases)
 
 
 @pytest.mark.slow
-def test_an_entry_without_a_variance_hides_nothing():
-    """A NaN must show even in an entry that has had only zero gradients (v = 0)."""
+def test_an_entry_with_zero_variance_does_not_hide_a_nan():
+    """A NaN must show even in an entry whose earlier gradients were all zero."""
     for name in ("qadam", "one_bit_adam", "one_bit_lamb", "zero_one_adam"):
         row = next(row for row in ONE_EACH if row.algorithm == name)
         tx = row.make("workers", **{k: 2 for k in SHORT if k in row.options})

@@ -94,7 +94,7 @@ def train(workers, init_exchange, gradients, batch, steps=3):
 
 
 def at_end(exchange, axis):
-    """Return the default form, which exchanges gradients after the backward pass."""
+    """Return the reference, which exchanges gradients after the backward pass."""
 
     def gradients(params, state, batch):
         local = bagua_jax.worker_local(params, axis)
@@ -125,7 +125,7 @@ def assert_equal(found, expected):
 )
 @pytest.mark.sampled(3)
 @pytest.mark.slow
-def test_numbers_are_those_of_the_default_form(place, shape, name, lag):
+def test_results_match_an_exchange_after_the_backward_pass(place, shape, name, lag):
     """Three steps with error feedback match bit for bit if each part is one bucket.
 
     ``specs`` returns P() for params, so JAX has proved that the replicas stay equal.
@@ -165,7 +165,7 @@ def test_a_loss_that_is_averaged_inside_has_the_same_gradients(place):
 
 
 @pytest.mark.slow
-def test_state_of_whole_numbers_and_keys_is_carried():
+def test_integer_and_key_state_is_carried():
     """The step count advances, and each part uses its own key from overlap.init."""
     workers = Workers.simulate(4)
     axis = workers.axis_name
@@ -200,7 +200,7 @@ def test_a_nan_of_one_worker_is_seen_by_all():
     assert all(np.isnan(leaf).all() for leaf in jax.tree.leaves(new))
 
 
-def test_no_number_makes_the_tie_fire():
+def test_delay_until_keeps_its_input_for_any_token():
     patterns = [0, 1, 0x80000000, 0xFFFFFFFF, 0xFFFFFFFE, 0x7F800000, 0x7FC00000]
     patterns += [0xFF800000, 0x7FABCDEF, 0x7F7FFFFF, 0x3F800000]
     bits = np.array(patterns, np.uint32)
@@ -210,7 +210,7 @@ def test_no_number_makes_the_tie_fire():
 
 
 @pytest.mark.slow
-def test_what_is_sent_is_that_of_the_default_form():
+def test_traffic_matches_an_exchange_after_the_backward_pass():
     workers = Workers.devices(8)
     exchange = EXCHANGES["bytegrad"](workers.axis_name, PART_BYTES)
     counts = []
@@ -262,7 +262,7 @@ def test_micro_batches_are_exchanged_once():
 
 
 @pytest.mark.slow
-def test_a_recomputed_layer_gives_the_same():
+def test_a_recomputed_layer_gives_the_same_results():
     exchange = EXCHANGES["exact"]("workers", PART_BYTES)
 
     def loss(params, wrap, batch):

@@ -47,7 +47,10 @@ def layer(p, x, table):
 
 
 def loss_fn(run, params, batch):
-    """The layers get a shared table as an argument and by closure, and a constant."""
+    """Compute a loss whose layers use an argument, a closure and a constant.
+
+    The argument and the closure both refer to the same shared table.
+    """
     table, ones = params["rest"]["table"], jnp.ones(WIDTH)
     own = lambda p, x, given: layer(p, x, given + ones * table)  # noqa: E731
     x, _ = run(own, params["layers"], (batch, jax.random.key(5)), table)
@@ -95,7 +98,7 @@ def afterwards(exchange, states, batch):
 @pytest.mark.parametrize("name", EXCHANGES)
 @pytest.mark.sampled(2)
 @pytest.mark.slow
-def test_numbers_are_those_of_exchanges_after_the_backward_pass(name):
+def test_results_match_exchanges_after_the_backward_pass(name):
     exchange, shards = EXCHANGES[name]
     workers = Workers.devices(2, shards={"model": shards})
     rng = np.random.default_rng(1)
@@ -129,7 +132,7 @@ def test_numbers_are_those_of_exchanges_after_the_backward_pass(name):
 
 @pytest.mark.parametrize("lag", [0, 1])
 @pytest.mark.parametrize("layers", [1, 2])
-def test_layers_are_few_and_workers_a_hierarchy(layers, lag):
+def test_a_scan_over_few_layers_works_in_a_hierarchy(layers, lag):
     axis = ("node", "local")
     options = {"exchange": gradient_allreduce(axis_name=axis), "axis_name": axis}
 

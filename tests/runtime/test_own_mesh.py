@@ -83,7 +83,7 @@ def run(mesh, step, state):
 @pytest.mark.parametrize("sharded", [False, True])
 @pytest.mark.parametrize("kind", ["Auto", "Explicit"])
 @pytest.mark.slow
-def test_exact_averages_give_the_plain_program_s_numbers(kind, sharded, within):
+def test_exact_averages_match_the_plain_jax_program(kind, sharded, within):
     mesh = grid(kind)
     specs = SPECS if sharded else {"in": P(), "out": P()}
     expected, expected_loss = plain()
@@ -112,7 +112,7 @@ def test_exact_averages_give_the_plain_program_s_numbers(kind, sharded, within):
 
 @pytest.mark.parametrize("kind", ["Auto", "Explicit"])
 @pytest.mark.slow
-def test_an_eager_state_gets_the_axis_of_workers_it_lacks(kind):
+def test_an_eager_state_gets_its_missing_worker_axis(kind):
     mesh = grid(kind)
     tx = optax.chain(bytegrad(axis_name="data", error_feedback="both"), SGD)
     step = bagua_jax.data_parallel(mesh, axis="data")(train_step(tx))
@@ -141,8 +141,11 @@ def test_a_gossip_keeps_a_model_for_each_worker():
 
 
 @pytest.mark.slow
-def test_a_state_made_eagerly_is_that_of_init():
-    """This holds even if the optimizer branches on the step; a scan needs ``init=``."""
+def test_an_eager_state_trains_like_one_from_step_init():
+    """The results are equal even for an optimizer that branches on the step count.
+
+    A step that contains a scan raises an error that asks for ``init=``.
+    """
     mesh = grid("Auto", (4,), ("data",))
     tx = one_bit_adam(1e-3, axis_name="data", warmup_steps=2)
     step = bagua_jax.data_parallel(mesh, axis="data")(train_step(tx))
@@ -166,7 +169,7 @@ def test_a_state_made_eagerly_is_that_of_init():
     np.testing.assert_array_equal(p["in"], eager["in"])
 
 
-def test_a_decorated_step_goes_into_a_scan():
+def test_a_decorated_step_can_be_scanned():
     mesh = grid("Auto")
     tx = optax.chain(gradient_allreduce(axis_name="data"), SGD)
     step = bagua_jax.data_parallel(mesh, axis="data")(train_step(tx))
@@ -191,7 +194,7 @@ def test_an_axis_that_the_mesh_lacks_is_refused(axis):
         bagua_jax.data_parallel(grid("Auto"), axis=axis)
 
 
-def test_workers_stand_along_their_axis_in_any_order(devices):
+def test_worker_indices_follow_their_axes_in_any_mesh_order(devices):
     workers = Workers.on(
         grid("Explicit", (2, 2, 2), ("local", "model", "node")), "node"
     )
@@ -262,7 +265,7 @@ def regression(tx, **options):
     return step, (params, tx.init(params))
 
 
-def test_arguments_by_name_and_static_ones(devices):
+def test_keyword_and_static_arguments(devices):
     tx = optax.chain(gradient_allreduce(axis_name="data"), optax.sgd(0.1))
     x, y = jnp.ones((8, 3)), jnp.full(8, 3.0)
     step, state = regression(tx)
@@ -336,7 +339,7 @@ def test_a_batch_over_two_axes_has_one_axis_of_workers(devices):
         np.testing.assert_allclose(p[leaf], expected[leaf], rtol=0, atol=2e-6)
 
 
-def test_a_pair_of_axes_says_that_it_means_two_levels(devices):
+def test_a_pair_of_axes_warns_that_it_means_a_hierarchy(devices):
     mesh = grid("Auto", (2, 2), ("replica", "data"))
     with pytest.warns(UserWarning, match="a hierarchy: .*joined='data'"):
         assert Workers.on(mesh, ("replica", "data")).shape == (2, 2)

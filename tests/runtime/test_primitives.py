@@ -60,9 +60,9 @@ def random(n, size, dtype=np.float32, seed=0, offset=0.3):
 
 
 def vectors(n, row):
-    """Return the test vectors for a row.
+    """Return the test vectors for n workers and the primitive named ``row``.
 
-    For n = 3 and 8, some rows get sizes below, at and above n. For n = 3, some rows
+    For n = 3 and 8, some primitives get sizes below, at and above n. For n = 3, some
     also get 16-bit dtypes.
     """
     sizes = {5}
@@ -173,7 +173,7 @@ COUNTS = [1, 2, 3, 4, 8]
 
 @functools.cache
 def outputs(place, n):
-    """Run every row and the 8-bit C_LP_S on every vector, in one program."""
+    """Run each primitive in ROWS and the 8-bit C_LP_S on all vectors in one program."""
     rows = {name: apply for name, (apply, _) in ROWS.items()}
     rows["c_lp_s"] = axis(primitives.c_lp_s, MINMAX)
 
@@ -208,7 +208,7 @@ def test_equals_numpy(place, n, row):
 @both_places
 @pytest.mark.parametrize("n", COUNTS)
 def test_c_lp_s_equals_numpy(place, n):
-    """Results may differ by one quantization level if an owner's sum is at a tie."""
+    """Results match, except by one quantization level at a rounding tie."""
     same, total = 0, 0
     for name, x in vectors(n, "c_lp_s").items():
         got = np.float64(outputs(place, n)["c_lp_s"][name])
@@ -251,7 +251,7 @@ def test_plain_vmap_needs_no_workers():
     np.testing.assert_allclose(gossip, mixed("ring", 0, x), atol=1e-6)
 
 
-def test_a_tree_is_packed_where_its_leaves_would_travel_alone(monkeypatch):
+def test_a_tree_is_packed_if_its_leaves_would_be_sent_separately(monkeypatch):
     """Leaves are packed between CPU processes and in a hierarchy; means are equal."""
     tree = {"a": random(4, 6).reshape(4, 3, 2), "b": random(4, 5), "c": random(4, 0)}
     layout = buckets.plan(jax.tree.map(lambda x: x[0], tree))
@@ -362,7 +362,7 @@ def test_rows_go_to_their_owners_and_come_back_to_all(place, n):
 @pytest.mark.parametrize("shape", [5, (4, 2)])
 @pytest.mark.sampled(4)
 @pytest.mark.slow
-def test_a_long_ring_is_a_loop_of_the_same_hops(place, shape, monkeypatch):
+def test_a_long_ring_runs_as_a_loop_with_the_same_results(place, shape, monkeypatch):
     workers = PLACES[place](shape)
     x, key = random(workers.num_workers, 37), jax.random.key(0)
     hops = (shape if isinstance(shape, int) else shape[0]) - 1
@@ -389,10 +389,11 @@ def test_a_long_ring_is_a_loop_of_the_same_hops(place, shape, monkeypatch):
 
 @pytest.mark.slow
 def test_the_error_of_a_ring_grows_with_its_length():
-    """Compare the error of ring_mean with that of c_lp_s, for equal vectors.
+    """Compare the error of ring_mean with that of c_lp_s, for n equal vectors.
 
-    With a compressor of variance omega |v|^2, the error is proportional to the sum of
-    (j/n)^2 for the ring, and to 1 + 1/n for c_lp_s.
+    The compressor's variance is proportional to the squared norm of its input. The
+    squared error is therefore proportional to the sum of (j/n)^2 over the hops j = 1..n
+    for the ring, and to 1 + 1/n for c_lp_s.
     """
     found = {}
     for n in (3, 8):
@@ -469,7 +470,7 @@ def centralized(axis_name):
 
 
 @pytest.mark.parametrize("shape", [4, (2, 4)])
-def test_results_of_centralized_primitives_leave_as_invariant(shape):
+def test_results_of_centralized_primitives_have_replicated_types(shape):
     """With check_vma=True, out_specs=P() is accepted only for replicated results."""
     names = ("workers",) if isinstance(shape, int) else ("node", "local")
     sizes = (shape,) if isinstance(shape, int) else shape
@@ -589,7 +590,11 @@ def test_hierarchy_equals_the_flat_primitive_over_node_means(place, shape, row):
 
 @both_places
 def test_hierarchical_gossip_is_w_kron_mean(place):
-    """d_fp_s = (W kron J/L) x, on a directed graph that changes with the step."""
+    """Hierarchical d_fp_s multiplies x by kron(W, M).
+
+    W is the mixing matrix between nodes, here of a directed graph that changes with the
+    step. M is the matrix that averages the devices inside a node.
+    """
     shape, size = (4, 2), 6
     x = random(8, size)
     workers = PLACES[place](shape)
@@ -613,8 +618,12 @@ def test_hierarchical_gossip_is_w_kron_mean(place):
     "place, shape", [("simulate", 8), ("devices", (2, 4)), ("simulate", (8, 1))]
 )
 @pytest.mark.sampled(3)
-def test_padding_takes_no_part_in_a_range(place, shape):
-    """In [100, 101] a level is 1/255; with a zero in the range it would be 101/255."""
+def test_padding_does_not_affect_the_quantization_range(place, shape):
+    """Padding must not widen the quantization range.
+
+    The values are in [100, 101], so the quantization step is 1/255. If padding added a
+    zero to the range, the step would be 101/255.
+    """
     workers = PLACES[place](shape)
     rng = np.random.default_rng(0)
     xs = {size: np.float32(100 + rng.random((8, size))) for size in (3, 9, 67)}
@@ -639,7 +648,8 @@ def test_padding_takes_no_part_in_a_range(place, shape):
         for size, got in out.items():
             error = np.abs(got - xs[size].mean(0)).max()
             levels = 1.0
-            if name == "ring_mean":  # half a level of j/n at each hop j = 1..n
+            # Hop j = 1..n of a ring adds an error of up to j/n times half a level.
+            if name == "ring_mean":
                 n = shape if isinstance(shape, int) else shape[0]
                 levels = (n + 1) / 4
             assert error <= 1.1 * levels / 255, (name, size)
@@ -684,7 +694,10 @@ def test_zeros_that_fill_up_take_no_part_in_an_owners_scale(place, size):
 
 
 def test_filling_up_is_compiled_into_the_packing():
-    """Avoid zero padding if any value will do: XLA pads by copying the whole vector."""
+    """Zero padding is used only if the compressor needs it.
+
+    XLA pads with zeros by copying the whole vector.
+    """
     workers, like = Workers.devices(4), jnp.zeros((4, 1001))
 
     def program(compressor):
@@ -742,7 +755,10 @@ STEPS = 50
 
 @functools.cache
 def feedback(place, shape, sides, compressor):
-    """Run 50 steps; return inputs [T, n, N], outputs [T, n, N] and the final errors."""
+    """Run 50 steps; return the inputs, the outputs and the final errors.
+
+    Inputs and outputs have the shape [steps, workers, elements].
+    """
     workers, size = PLACES[place](shape), 19
     n = workers.num_workers
     x = random(n, STEPS * size).reshape(n, STEPS, size)
@@ -974,7 +990,7 @@ def test_every_payload_is_one_message_for_each_phase():
     [
         ([0] * 64, False),  # one node
         (range(64), False),  # one device per node
-        # With so few devices per node, the flat exchange still saves nearly half.
+        # With four devices per node, a flat exchange still saves nearly half the bytes.
         (np.arange(64) // 4, False),
         (np.arange(64) // 16, True),
     ],
@@ -999,8 +1015,10 @@ def test_a_flat_exchange_over_nodes_warns_once(nodes, warns):
     messages = trace()
     assert len(messages) == warns and trace() == []
     if warns:
-        # The three numbers, computed by hand: (48 + 63/16) parts of 1032 bytes; 2 x
-        # 63/64 x 4/16; and 2 x 3 parts.
+        # The numbers in the warning were computed by hand, per element:
+        # - 0.82 (flat exchange) from (48 + 63/16) parts of 1032 bytes,
+        # - 0.49 (all-reduce) from 2 x 63/64 x 4/16,
+        # - 0.09 (hierarchy) from 2 x 3 parts.
         assert re.search(
             r"4 nodes of 16 devices.* 0\.82 bytes.* all-reduce, 0\.49\..* 0\.09: "
             r"use Workers\.devices\(\(4, 16\)\)",
@@ -1057,7 +1075,7 @@ def all_primitives(place, shape):
 @pytest.mark.parametrize("shape", [4, (2, 2)])
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
 @pytest.mark.slow
-def test_one_bad_value_reaches_everybody(place, shape, bad):
+def test_one_bad_value_reaches_all_receivers(place, shape, bad):
     x = random(4, 21)
     x[2, 20] = bad
     for name, out in all_primitives(place, shape)(x).items():
@@ -1091,7 +1109,7 @@ AXIS_NEEDED = {
 
 
 @pytest.mark.parametrize("row", AXIS_NEEDED)
-def test_a_missing_axis_is_named_with_the_cure(row):
+def test_a_missing_axis_is_named_with_a_fix(row):
     caller = row.split(" ")[0]
     for run in (lambda f: f(jnp.ones(8)), lambda f: jax.jit(f)(jnp.ones(8))):
         with pytest.raises(NameError) as error:
@@ -1102,7 +1120,7 @@ def test_a_missing_axis_is_named_with_the_cure(row):
 
 
 @pytest.mark.parametrize("row", [row for row in AXIS_NEEDED if row[:2] in ("c_", "d_")])
-def test_half_a_hierarchy_is_named(row):
+def test_the_missing_axis_of_a_hierarchy_is_named(row):
     with pytest.raises(NameError, match="no mapped axis is named 'local' here"):
         jax.vmap(lambda x: AXIS_NEEDED[row](x, ("node", "local")), axis_name="node")(
             jnp.ones((4, 8))
@@ -1110,7 +1128,7 @@ def test_half_a_hierarchy_is_named(row):
 
 
 @pytest.mark.parametrize("name", [(), ("a", "b", "c"), (1, 2), 3, None])
-def test_names_of_axes(name):
+def test_invalid_axis_names_are_refused(name):
     with pytest.raises(ValueError, match="a mapped axis's name or a pair of names"):
         primitives.peer_axis(name)
 
@@ -1289,7 +1307,7 @@ def test_worker_local_is_the_identity_outside_shard_map(wrap):
 
 
 @pytest.mark.parametrize("shape", [4, (2, 2)])
-def test_worker_local_marks_what_is_not_marked_yet(shape):
+def test_worker_local_marks_only_unmarked_values(shape):
     workers = bagua_jax.Workers.devices(shape)
 
     def program(shared, own):
@@ -1413,7 +1431,7 @@ def one_way(n):
 
 @both_places
 @pytest.mark.parametrize("graph", ["ring", "static_exponential", "path"])
-def test_rows_equal_what_the_sender_holds_bit_for_bit(place, graph):
+def test_receivers_decode_the_same_bits_as_the_sender(place, graph):
     """Over 1,000 random vectors, replicas must never differ by a single bit."""
     n, size, rounds = 8, 13, 1000
     topology = one_way(n) if graph == "path" else topologies.REGISTRY[graph](n)
@@ -1449,7 +1467,7 @@ def test_rows_equal_what_the_sender_holds_bit_for_bit(place, graph):
     assert (error <= step + 2 * np.spacing(np.abs(x).max(-1))).all()
 
 
-def test_rows_of_an_empty_vector():
+def test_exchange_compressed_accepts_an_empty_vector():
     mixing = topologies.ring(4).steps[0]
     out = jax.vmap(
         lambda x: primitives.exchange_compressed(x, MINMAX, mixing, axis_name="w"),
@@ -1503,7 +1521,7 @@ def test_mean_and_own(place, name):
     assert (mean == mean[0]).all()
 
 
-def test_mean_and_own_sums_what_may_be_summed():
+def test_mean_and_own_uses_a_sum_for_linear_compressors():
     """With a shared mask all workers send the same positions, so all-reduce works."""
     x, shared = random(4, 40), compressors.randk(0.25)
 
@@ -1520,7 +1538,7 @@ def test_mean_and_own_sums_what_may_be_summed():
 
 @pytest.mark.parametrize("n", [1, 2, 3, 8])
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float16"])
-def test_a_simulated_mean_is_pmean_to_rounding(n, dtype):
+def test_a_simulated_mean_equals_pmean_up_to_rounding(n, dtype):
     x = np.random.default_rng(n).standard_normal((n, 5003)) * 100
     x = jnp.asarray(x, dtype)
     ours = jax.jit(

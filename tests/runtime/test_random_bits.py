@@ -49,7 +49,7 @@ def test_words_are_uniform_and_independent():
     assert max(map(abs, found.values())) < 6, found
 
 
-def test_rows_continue_one_another():
+def test_random_bits_do_not_depend_on_the_shape():
     seed = jnp.array([1, 2], jnp.uint32)
     rows = numerics.random_bits(seed, (3, 5)).reshape(-1)
     np.testing.assert_array_equal(rows, numerics.random_bits(seed, (15,)))

@@ -27,7 +27,7 @@ def test_a_step_is_a_function_of_seed_and_step():
     assert (first.indices(3) != other.indices(3)).any()
 
 
-def test_work_is_balanced_and_batches_are_alike():
+def test_work_is_balanced_and_batches_have_similar_lengths():
     sampler = sampling.balanced(LENGTHS, 8, 4)
     chosen = np.stack([sampler.indices(k) for k in range(sampler.steps_per_epoch)])
     lengths = LENGTHS[chosen]

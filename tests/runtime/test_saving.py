@@ -41,7 +41,7 @@ def through_flax(state, folder):
 
 @pytest.mark.parametrize("through", [through_savez, through_flax])
 @pytest.mark.slow
-def test_a_state_comes_back_bit_for_bit(tmp_path, through):
+def test_a_state_is_restored_bit_for_bit(tmp_path, through):
     state = trained()
     back = from_arrays(through(state, tmp_path), TX.init(PARAMS))
     assert jax.tree.structure(back) == jax.tree.structure(state)
@@ -64,7 +64,11 @@ def test_what_does_not_fit_is_refused():
 
 
 def test_states_of_float64_parameters_may_be_float32():
-    """Version 2ad59cb saved such states in float32; no other dtype is converted."""
+    """Saved float32 arrays load as float64, but float64 arrays do not load as float32.
+
+    Version 2ad59cb saved the state for float64 parameters in float32. No other dtype is
+    converted.
+    """
     with jax.enable_x64(True):
         like = {"mu": jnp.zeros(3, jnp.float64), "x": jnp.zeros(3, jnp.float32)}
         stored = {"['mu']": np.float32([1, 2, 3]), "['x']": np.ones(3, np.float32)}
@@ -78,8 +82,8 @@ def test_states_of_float64_parameters_may_be_float32():
 @pytest.mark.parametrize(
     "dtype", ["bfloat16", "float16", "float8_e5m2", "int4", "bool"]
 )
-def test_every_dtype_comes_back(tmp_path, through, dtype):
-    """NumPy files do not support bfloat16, and load it as two untyped bytes."""
+def test_every_dtype_is_restored(tmp_path, through, dtype):
+    """This includes bfloat16, which NumPy files load as two untyped bytes."""
     state = {"x": jnp.arange(-3, 4).astype(dtype), "scalar": jnp.ones([], dtype)}
     back = from_arrays(through(state, tmp_path), state)
     for name, x in state.items():

@@ -43,7 +43,7 @@ def expected(x, k):
     ],
 )
 @pytest.mark.slow
-def test_the_same_places_as_of_a_stable_sort(k, dtype):
+def test_selected_positions_match_a_stable_sort(k, dtype):
     find = jax.jit(functools.partial(largest_places, k=k))
     with jax.enable_x64(dtype == "f8"):
         for x in vectors():
@@ -52,7 +52,7 @@ def test_the_same_places_as_of_a_stable_sort(k, dtype):
 
 
 @pytest.mark.parametrize("d, k", [(D, 100), (D, 13_108), (700, 513), (5_000, 600)])
-def test_rows_are_as_vectors(d, k):
+def test_each_row_is_selected_like_a_separate_vector(d, k):
     rows = vectors()[:, -d:]
     with jax.numpy_dtype_promotion("strict"):
         found = jax.jit(functools.partial(largest_places, k=k))(rows)
@@ -60,7 +60,7 @@ def test_rows_are_as_vectors(d, k):
         np.testing.assert_array_equal(np.sort(places), expected(x, k))
 
 
-def test_workers_select_alike_in_simulation_and_on_devices():
+def test_selection_is_the_same_in_simulation_and_on_devices():
     x = jax.random.normal(jax.random.key(0), (2, D))
 
     def mean(x):
@@ -93,7 +93,7 @@ def test_selecting_takes_less_memory_than_the_vector(k):
     assert compiled.memory_analysis().temp_size_in_bytes < x.nbytes
 
 
-def test_drawing_takes_memory_for_what_is_drawn():
+def test_drawing_positions_needs_memory_only_for_those_drawn():
     draw = jax.jit(lambda key: draw_places(key, 2**27 + 1, 1000))
     memory = draw.lower(jax.random.key(0)).compile().memory_analysis()
     assert memory.temp_size_in_bytes < 2**17
@@ -103,7 +103,7 @@ def test_drawing_takes_memory_for_what_is_drawn():
 
 @pytest.mark.parametrize("d, k", [(257, 20), (600, 30)])
 @pytest.mark.slow
-def test_every_place_is_drawn_alike(d, k):
+def test_positions_are_drawn_uniformly(d, k):
     """All positions, the first position and pairs of positions are uniform."""
     seeds = jax.random.split(jax.random.key(1), 20_000)
     drawn = np.asarray(jax.jit(jax.vmap(lambda key: draw_places(key, d, k)))(seeds))
@@ -115,7 +115,7 @@ def test_every_place_is_drawn_alike(d, k):
     def score(counts, p):
         """Return the standardized chi-square statistic of counts with a fixed sum.
 
-        Each count has variance m p (1 - p).
+        Each count has variance m p (1 - p), for m draws with probability p.
         """
         chi = ((counts - m * p) ** 2).sum() / (m * p * (1 - p)) * (d - 1) / d
         return (chi - (d - 1)) / (2 * (d - 1)) ** 0.5

@@ -124,25 +124,25 @@ def assert_near(found, expected, tolerance):
 @pytest.mark.parametrize("name", CASES)
 @pytest.mark.sampled(3)
 @pytest.mark.slow
-def test_numbers_equal_those_of_the_shards_taken_one_by_one(name):
+def test_results_match_processing_the_shards_one_by_one(name):
     """Without a model axis, the same transform processes the shards one by one."""
     _, found, _ = train(on_mesh(), *CASES[name](sharded))
     _, expected, _ = train(Workers.simulate(NUM_WORKERS), *CASES[name](sharded))
-    # The loss is summed over the model axis in another order, so an 8-bit code may
-    # change.
+    # The loss is summed over the model axis in another order, so a value may round to
+    # a different 8-bit level.
     assert_near(found, expected, 2e-3 if name == "bytegrad" else 2e-6)
 
 
 @pytest.mark.parametrize("name", LINEAR)
 @pytest.mark.slow
-def test_numbers_equal_those_without_sharding(name):
+def test_results_match_those_without_sharding(name):
     _, found, _ = train(on_mesh(), *CASES[name](sharded))
     _, expected, _ = train(Workers.devices(NUM_WORKERS), *CASES[name](lambda tx: tx))
     assert_near(found, expected, 2e-6)
 
 
 @pytest.mark.slow
-def test_powersgd_left_to_gspmd_keeps_its_numbers_and_gathers_no_matrix():
+def test_powersgd_under_gspmd_keeps_its_results_and_gathers_no_matrix():
     tx, own = CASES["powersgd"](lambda tx: tx)
     _, found, program = train(on_mesh(), tx, own)
     _, expected, _ = train(Workers.devices(NUM_WORKERS), tx, own)
@@ -226,7 +226,7 @@ def test_refusals(specs, num_shards, words):
         tx.init({"w": jnp.zeros((6, 4))})
 
 
-def test_another_size_of_the_axis_is_refused():
+def test_num_shards_must_equal_the_size_of_the_axis():
     workers = on_mesh()
     tx = bagua_jax.sharded(gradient_allreduce(axis_name="workers"), SPECS, num_shards=1)
     grads = jax.tree.map(

@@ -81,7 +81,7 @@ def close(found, expected, atol=1e-6):
     ("kind", "n"),
     [("simulated", 1), ("simulated", 3), ("auto", 8), ("explicit", 4), ("two axes", 2)],
 )
-def test_the_exact_mean_is_the_plain_program(kind, n):
+def test_the_exact_mean_matches_the_plain_jax_program(kind, n):
     workers, place = places(kind, n)
     exact = alg.gradient_allreduce(axis_name="data")
     tx = bagua_jax.spread(optax.chain(exact, optax.adam(1e-2)), workers)
@@ -93,7 +93,7 @@ def test_the_exact_mean_is_the_plain_program(kind, n):
 
 @pytest.mark.parametrize("kind", ["simulated", "explicit"])
 @pytest.mark.slow
-def test_relaxations_are_those_of_a_program_of_one_worker(kind):
+def test_algorithms_match_the_same_step_written_per_worker(kind):
     """Check error feedback and local steps, with a loss that is a mean over rows."""
     workers, place = places(kind, 4)
     mean = lambda params, x: jnp.mean((jnp.tanh(x @ params["in"]) @ params["out"]) ** 2)  # noqa: E731
@@ -138,11 +138,11 @@ def test_relaxations_are_those_of_a_program_of_one_worker(kind):
         for _ in range(3):
             expected = loop.step(expected, jax.device_get(x))
             params, opt_state = step(params, opt_state, x)
-        close(params, expected[0], atol=1e-4)  # rounding may choose another code
+        close(params, expected[0], atol=1e-4)  # quantization may round differently
         close(opt_state, expected[1], atol=1e-3)
 
 
-def test_gradients_compute_as_people_expect():
+def test_gradients_support_ordinary_array_operations():
     workers, place = places("simulated", 4)
     x = jax.random.normal(KEY, (16, 8))
 
@@ -166,7 +166,7 @@ def test_gradients_compute_as_people_expect():
     np.testing.assert_allclose(plain, ours, rtol=1e-5)
 
 
-def test_what_a_gradient_cannot_do_names_the_cure():
+def test_unsupported_operations_on_gradients_explain_the_fix():
     gradient = bagua_jax.WorkerGradient(jnp.ones((4, 600)))
     for function in (jnp.sum, jax.lax.square, jax.jit(lambda x: x)):
         with pytest.raises(TypeError, match="each_worker"):
@@ -186,7 +186,7 @@ def test_ordinary_gradients_are_refused():
         tx.update(START, tx.init(START), START)
 
 
-def test_one_model_is_refused_where_models_differ():
+def test_a_single_model_is_refused_if_workers_need_their_own():
     workers, _ = places("simulated", 4)
     tx = optax.chain(optax.sgd(0.1), alg.decentralized(axis_name="data"))
     with pytest.raises(ValueError, match="bagua_jax.Models"):
@@ -229,7 +229,7 @@ def test_a_scan_over_micro_batches(kind):
 
 
 @pytest.mark.slow
-def test_norms_of_own_gradients_do_not_leave_a_step():
+def test_a_step_cannot_return_per_worker_gradient_norms():
     workers, _ = places("simulated", 4)
 
     @bagua_jax.each_worker(workers)
@@ -242,7 +242,7 @@ def test_norms_of_own_gradients_do_not_leave_a_step():
     assert "each_worker: the step returns" in "".join(error.value.__notes__)
 
 
-def test_it_warns_of_what_mixes_rows():
+def test_operations_that_mix_batch_rows_warn():
     workers, _ = places("simulated", 4)
     x = jax.random.normal(KEY, (8, 8))
     take = bagua_jax.value_and_grad(lambda w, x: jnp.mean(w * x), workers)
@@ -298,8 +298,11 @@ def test_objects_of_nnx_change_in_place():
     close(found[1], found[0])
 
 
-def test_the_batch_is_told_from_weights_of_others():
-    """The teacher has more arrays than the batch, with sizes also divisible by 4."""
+def test_the_batch_is_distinguished_from_weights_of_another_model():
+    """Only the batch is split, although the teacher's weights could also be split.
+
+    The teacher has more arrays than the batch, and their sizes are also divisible by 4.
+    """
     workers, _ = places("simulated", 4)
     shapes = (8, 32), (32, 32), (32, 32), (32, 4)
     student, teacher = (
@@ -327,7 +330,7 @@ def test_the_batch_is_told_from_weights_of_others():
 
 
 @pytest.mark.slow
-def test_settings_and_integers_of_a_module_are_no_parameters():
+def test_settings_and_integers_of_a_module_are_not_parameters():
     eqx = pytest.importorskip("equinox")
     workers, _ = places("simulated", 2)
 
@@ -363,8 +366,8 @@ def test_settings_and_integers_of_a_module_are_no_parameters():
         np.testing.assert_array_equal(new.order, net.order)
 
 
-def test_bfloat16_beside_an_axis_of_the_compiler():
-    """Without a workaround, XLA:CPU aborts the process on such an all-reduce."""
+def test_bfloat16_works_on_a_mesh_with_a_second_auto_axis():
+    """Without a workaround, XLA:CPU aborts on a bfloat16 all-reduce on this mesh."""
     mesh = jax.make_mesh((2, 2), ("data", "model"), axis_types=(AxisType.Auto,) * 2)
     workers = Workers.on(mesh, "data")
     exact = alg.gradient_allreduce(axis_name="data")
@@ -382,14 +385,14 @@ def test_bfloat16_beside_an_axis_of_the_compiler():
     np.testing.assert_allclose(*(v.astype(float) for v in (step(w, x), expected)), 1e-2)
 
 
-def test_a_number_has_a_gradient_for_each_worker():
+def test_a_scalar_parameter_has_a_gradient_for_each_worker():
     workers, _ = places("simulated", 4)
     take = bagua_jax.value_and_grad(lambda w, x: jnp.mean(w * x), workers)
     grads = take(jnp.ones(()), jnp.arange(8.0))[1]
     np.testing.assert_allclose(grads.workers, [0.5, 2.5, 4.5, 6.5])
 
 
-def test_complex_parameters_go_as_two():
+def test_complex_parameters_need_split_real_and_imaginary():
     workers, _ = places("simulated", 4)
     split, exact = optax.contrib.split_real_and_imaginary, alg.gradient_allreduce
     w, x = jnp.array([1 + 2j, 3 - 1j]), jnp.arange(16.0).reshape(8, 2)
@@ -406,7 +409,7 @@ def test_complex_parameters_go_as_two():
 
 
 @pytest.mark.parametrize("by_name", [False, True])
-def test_random_streams_of_nnx_beside_a_tree_of_parameters(by_name):
+def test_nnx_random_streams_work_with_a_plain_parameter_tree(by_name):
     """The stream's counter advances whether rngs is passed by position or by name."""
     nnx = pytest.importorskip("flax.nnx")
     workers, _ = places("simulated", 4)

@@ -79,7 +79,7 @@ def test_each_layer_is_exchanged_by_itself(name):
 
 
 @pytest.mark.slow
-def test_two_stacks_and_draws_of_their_own():
+def test_two_stacks_work_and_each_layer_gets_its_own_random_numbers():
     random = compressed_mean(compressors.qsgd(1), axis_name=AXIS, plan="all_gather")
     tx = bagua_jax.stacked(random, ("encoder", "decoder"))
     ramp = jnp.broadcast_to(jnp.linspace(0.0, 1.0, 64), (WORKERS, 3, 64))
@@ -131,8 +131,8 @@ def train(tx, params, moves, first=0):
     return jax.jit(jax.vmap(run, in_axes=(None, 0), axis_name=AXIS))(params, moves)
 
 
-def test_fragments_of_layers_are_diloco_each():
-    """Each of two fragments of five layers follows DiLoCo on its own schedule."""
+def test_each_fragment_of_layers_follows_diloco():
+    """Five layers form two fragments; each follows DiLoCo on its own schedule."""
     shapes = {"blocks": {"w": (LAYERS, 3, 4), "v": (LAYERS, 2)}, "embed": (7,)}
     params = jax.tree.map(lambda x: x[0], draws(shapes, 1))
     moves = draws(jax.tree.map(lambda x: (STEPS, *x.shape), params), 2)
@@ -149,7 +149,7 @@ def test_fragments_of_layers_are_diloco_each():
     assert np.ptp(found["blocks"]["w"], axis=0).max() > 0.1
 
 
-def test_fragments_of_layers_are_of_one_size():
+def test_fragments_of_layers_have_similar_sizes():
     """The size of a fragment's outer state shows how much the fragment sends."""
     params = {"blocks": jnp.zeros((6, 100)), "embed": jnp.zeros(60)}
 
@@ -184,7 +184,7 @@ def chosen(mask):
     }
 
 
-def test_gains_of_scanned_layers_are_no_matrices():
+def test_gains_of_scanned_layers_are_not_matrices():
     of_layers = {"layers/widen", "layers/narrow"}
     assert chosen(stacking.matrices(model())) == {"embed", *of_layers}
     assert chosen(stacking.layer_matrices(model())) == of_layers
@@ -194,7 +194,7 @@ def test_gains_of_scanned_layers_are_no_matrices():
     assert chosen(told) == {"embed", "blocks/widen", "blocks/narrow"}
 
 
-def test_layers_that_are_no_stack_count_as_they_are():
+def test_matrices_are_found_in_unstacked_layers():
     """Check unstacked layers with square kernels, and a model without layers."""
     square = {"kernel": jnp.ones((8, 8)), "scale": jnp.ones(8)}
     for layers in ([square] * 2, {"0": square, "1": square}, square):
@@ -208,7 +208,7 @@ def test_layers_that_are_no_stack_count_as_they_are():
     }
 
 
-def test_a_stack_without_a_known_key_is_warned_of():
+def test_a_stack_without_a_known_key_warns():
     with pytest.warns(UserWarning, match="stacking.matrices, layers='blocks'"):
         stacking.matrices(model("blocks"))
     with pytest.warns(UserWarning, match=r"^dion: .*gain.*stacked\(dion\(...\), 'bl"):
@@ -233,7 +233,7 @@ def test_dion_steps_gains_of_scanned_layers_as_vectors():
     np.testing.assert_allclose(updates["layers"]["gain"][0], expected, rtol=1e-4)
 
 
-def test_powersgd_says_that_it_compresses_nothing():
+def test_powersgd_warns_if_it_compresses_nothing():
     tx = powersgd(axis_name=AXIS)
     with pytest.warns(UserWarning, match="nothing is compressed.*has shape \\(5000,"):
         tx.init({"a": jnp.ones(5000), "b": jnp.ones((2, 3))})

@@ -82,7 +82,7 @@ HALVES = {
 
 
 @pytest.mark.parametrize("name", HALVES)
-def test_half_a_table_is_mirrored_and_says_so(name, tmp_path):
+def test_half_a_table_is_mirrored_and_this_is_reported(name, tmp_path):
     with pytest.warns(UserWarning, match="er half is filled; the missing values are"):
         found = load(tmp_path, HALVES[name]).latency
     assert sorted(found[np.triu_indices(3, 1)].tolist()) == [0.003, 0.004, 0.005]
@@ -121,7 +121,7 @@ def test_the_cause_is_named(text, words, tmp_path):
     assert len(str(refused.value)) < 600
 
 
-def test_what_a_table_does_not_say(tmp_path):
+def test_missing_information_in_a_table_warns(tmp_path):
     """If a unit, bandwidth or latency is missing, a warning names the assumed value."""
     with pytest.warns(UserWarning, match="no unit and are read as milliseconds"):
         assert load(tmp_path, "a,b\n0,30\n30,0\n").latency[0, 1] == 0.03
@@ -136,7 +136,7 @@ def test_what_a_table_does_not_say(tmp_path):
         np.testing.assert_allclose(found, MS / 2e3, rtol=1e-15)
 
 
-def test_workers_at_the_places_of_tables(tmp_path):
+def test_workers_are_assigned_to_the_sites_of_a_table(tmp_path):
     (tmp_path / "ms.csv").write_text(CLEAN)
     rates = "MB/s,München,Zürich,São Paulo\nMünchen,,9,7\nZürich,9,,8\nSão Paulo,7,8,\n"
     (tmp_path / "rates.csv").write_text(rates)
@@ -283,14 +283,14 @@ def test_edges_as_numpy_reads_them():
         ("0,2,1,1\n2,0,1,1\n1,1,0,1\n1,1,1,0\n", "'2' is neither 0 nor 1"),
     ],
 )
-def test_topologies_that_are_none(text, words, tmp_path):
+def test_invalid_topology_files_are_refused(text, words, tmp_path):
     (tmp_path / "graph.csv").write_text(text)
     with pytest.raises(ValueError, match=r"graph\.csv") as refused:
         topologies.load(tmp_path / "graph.csv")
     assert words in str(refused.value)
 
 
-def test_beyond_the_limits(tmp_path, monkeypatch):
+def test_tables_beyond_the_size_limits_are_refused(tmp_path, monkeypatch):
     monkeypatch.setattr(tabular, "MAX_SIDE", 2)
     with pytest.raises(ValueError, match="at most 2 rows; got 3"):
         load(tmp_path, CLEAN)

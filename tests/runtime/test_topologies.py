@@ -1,4 +1,7 @@
-"""Test the properties that must hold for every topology in one table."""
+"""Test the properties of every topology, using one table of expected values.
+
+W is a mixing matrix, and J is the exact averaging matrix, whose entries are all 1/n.
+"""
 
 import functools
 import math
@@ -38,7 +41,7 @@ def sides(n):
 
 
 def circle(n):
-    """Roots of unity w^k, k = 0..n-1."""
+    """Return the n complex n-th roots of unity."""
     return np.exp(2j * np.pi * np.arange(n) / n)
 
 
@@ -96,7 +99,8 @@ def pushes(n, seed=0):
 def de_bruijn(n):
     """Worker i receives from 2i and 2i+1 mod n; the mean is exact after log2 n steps.
 
-    The reason is that W - J is nilpotent.
+    The reason is that W - J is nilpotent, where W is the returned matrix and J is the
+    exact averaging matrix.
     """
     w = np.zeros((n, n))
     for i in range(n):
@@ -341,7 +345,7 @@ def matrices(topology):
 
 
 def period_product(topology):
-    """W_{T-1} ... W_1 W_0."""
+    """Return the product of one period's mixing matrices, the last step leftmost."""
     return functools.reduce(lambda p, w: w @ p, matrices(topology), np.eye(topology.n))
 
 
@@ -423,7 +427,7 @@ def test_symmetry_is_as_stated(row):
 
 
 @every_row
-def test_everybody_hears_of_everybody(row):
+def test_every_topology_is_strongly_connected(row):
     for topology in built(row):
         graph = nx.DiGraph([(i, i) for i in range(topology.n)])
         for w in matrices(topology):
@@ -474,11 +478,12 @@ def test_eigenvalues(row):
 @every_row
 def test_contraction_is_the_second_eigenvalue_of_the_period(row):
     for topology in built(row):
-        # These are the eigenvalues of W, not of W - J, so skip the eigenvalue 1.
+        # Skip the largest eigenvalue, 1, which belongs to the mean.
         found = np.sort(np.abs(np.linalg.eigvals(period_product(topology))))
         second = found[-2] if topology.n > 1 else 0.0
         power = topology.contraction**topology.period
-        # A defective eigenvalue 0 (de Bruijn) is found as eps^(1/multiplicity).
+        # The absolute tolerance is for de Bruijn graphs. Their eigenvalue 0 is
+        # defective, so NumPy computes it with an error of eps^(1/multiplicity).
         assert power == pytest.approx(second, rel=1e-6, abs=0 if power else 1e-3)
         assert topology.spectral_gap == 1 - topology.contraction
         if row.contraction is not None:
@@ -535,8 +540,8 @@ def test_messages_do_what_the_matrix_says(row, devices):
 
 
 @pytest.mark.parametrize("name", oracle.MATRICES)
-def test_matrices_are_the_oracle_s(name):
-    """The matrices also repeat after each period, including at negative steps."""
+def test_matrices_match_the_oracle(name):
+    """The matrices match and repeat after each period, even at negative steps."""
     for n in range(1, MOST + 1):
         if name == "shift_one" and n % 2:
             continue
@@ -547,7 +552,7 @@ def test_matrices_are_the_oracle_s(name):
             np.testing.assert_allclose(found, expected, atol=1e-15)
 
 
-def test_shift_one_peers_are_bagua_s():
+def test_shift_one_peers_match_bagua():
     for n in range(2, MOST, 2):
         topology = topologies.shift_one(n)
         for step in range(2 * n):
@@ -559,7 +564,7 @@ def test_shift_one_peers_are_bagua_s():
 
 
 def test_one_peer_is_exact_after_log2_n_consecutive_steps():
-    """This holds for any starting step."""
+    """The mean is exact after log2(n) steps, from any starting step."""
     for n in (2, 4, 8, 16):
         topology = topologies.one_peer_exponential(n)
         for start in range(4):
@@ -618,7 +623,7 @@ def test_graphs_and_matrices_of_networkx():
 
 
 @pytest.mark.parametrize("name", ["path", "star", "torus", "base_k", "from_matrix"])
-def test_compiled_bytes_are_the_messages(name, devices):
+def test_compiled_bytes_match_the_number_of_messages(name, devices):
     """On devices, a worker that is not part of a permutation sends nothing."""
     n, size = len(devices), 6
     columns = topologies.from_matrix(pushes(n), stochastic="column")
@@ -684,7 +689,7 @@ def test_base_k_periods(n, k, period):
     assert topologies.base_k(n, k).period == period
 
 
-def test_base_2_of_powers_of_two_is_the_hypercube_one_dimension_a_step():
+def test_base_2_for_powers_of_two_uses_one_hypercube_dimension_per_step():
     for d in range(1, 5):
         topology = topologies.base_k(2**d)
         met = [{abs(a - b) for a, b in s.sends[0].pairs} for s in topology.steps]
@@ -726,7 +731,7 @@ GRAPHS = {
 
 
 @pytest.mark.parametrize("name", GRAPHS)
-def test_networkx_is_the_oracle(name):
+def test_metropolis_weights_match_networkx_degrees(name):
     topology = topologies.from_networkx(GRAPHS[name])
     expected = metropolis(GRAPHS[name])
     np.testing.assert_allclose(topology.mixing_matrix(), expected, atol=1e-15)
@@ -734,7 +739,7 @@ def test_networkx_is_the_oracle(name):
 
 
 @pytest.mark.parametrize("n", range(1, MOST + 1))
-def test_named_graphs_are_networkx_s(n):
+def test_named_graphs_match_networkx(n):
     for name, graph in (
         ("path", nx.path_graph(n)),
         ("star", nx.star_graph(n - 1)),
@@ -749,7 +754,7 @@ def test_named_graphs_are_networkx_s(n):
 
 
 @pytest.mark.parametrize("shape", [(3, 3), (3, 5), (4, 4), (2, 3), (5, 2), (2, 2)])
-def test_torus_is_networkx_s_grid(shape):
+def test_torus_matches_the_networkx_grid(shape):
     graph = nx.grid_2d_graph(*shape, periodic=True)
     adjacency = nx.to_numpy_array(graph, nodelist=sorted(graph), dtype=bool)
     w = topologies.torus(math.prod(shape), shape).mixing_matrix()
@@ -769,7 +774,7 @@ def test_torus_contraction_for_large_sides():
     assert topologies.torus(24) == topologies.torus(24, (4, 6))
 
 
-def test_hypercube_is_networkx_s():
+def test_hypercube_matches_networkx():
     for d in range(1, 5):
         graph = nx.hypercube_graph(d)
         adjacency = nx.to_numpy_array(graph, nodelist=sorted(graph))
@@ -812,7 +817,7 @@ def test_energy_of_random_matchings(n, pairs):
     assert error < 0.01
 
 
-def test_matchings_are_drawn_alike():
+def test_matchings_are_drawn_uniformly():
     """The 15 perfect matchings of 6 workers pass a chi-square test at level 1e-6."""
     drawn = topologies.random_matching(6, period=3000, seed=7)
     counts = Counter(step.sends[0].pairs for step in drawn.steps)
@@ -826,7 +831,7 @@ def test_matchings_are_drawn_alike():
 def test_long_periods_do_not_underflow():
     """The product of 3000 matchings is below 1e-400, but the rate per step is found."""
     topology = topologies.random_matching(10, period=3000)
-    assert 0.5 < topology.contraction < 0.7  # 2/3 is the root mean square
+    assert 0.5 < topology.contraction < 0.7  # root mean square per step: 2/3
     assert topology.steps_to(0) == math.inf
     assert 5 < topology.steps_to(1e-3) < 60
 
@@ -855,7 +860,7 @@ def test_erdos_renyi_draws_again_until_connected():
 # --- matrices ------------------------------------------------------------------------
 
 
-def test_any_matrix_comes_back_from_as_many_sends_as_its_degree():
+def test_from_matrix_reproduces_any_matrix_with_as_many_sends_as_its_degree():
     rng = np.random.default_rng(0)
     for _ in range(300):
         n = int(rng.integers(2, 13))
@@ -880,7 +885,7 @@ def test_matrices_of_topologies_make_the_same_topologies():
 
 
 @pytest.mark.parametrize("n", [2, 5, 12])
-def test_push_sum_finds_the_mean_on_columns(n):
+def test_push_sum_finds_the_mean_with_column_stochastic_matrices(n):
     """Values are biased by the Perron vector; dividing by the mass removes the bias."""
     topology = topologies.from_matrix(pushes(n, seed=4), stochastic="column")
     w = topology.mixing_matrix()
@@ -896,7 +901,7 @@ def test_push_sum_finds_the_mean_on_columns(n):
     assert np.abs(mass - 1).max() > 0.05
 
 
-def test_disconnected_matrices_are_told():
+def test_disconnected_matrices_are_detected():
     apart = topologies.from_matrix(np.kron(np.eye(2), np.full((2, 2), 0.5)))
     assert not apart.connected and apart.contraction == pytest.approx(1)
     assert apart.steps_to(0.9) == math.inf
@@ -959,7 +964,7 @@ CURES = {
 
 
 @every_row
-def test_illegal_n_is_refused_with_the_cure(row):
+def test_illegal_n_is_refused_with_a_fix(row):
     illegal = [n for n in range(1, MOST + 1) if not row.legal(n)]
     if row.id not in topologies.REGISTRY:
         return
@@ -973,7 +978,7 @@ def test_illegal_n_is_refused_with_the_cure(row):
 
 
 @pytest.mark.parametrize("name", list(topologies.REGISTRY))
-def test_one_worker_meets_nobody_whatever_the_graph(name):
+def test_a_single_worker_sends_nothing_in_any_topology(name):
     alone = topologies.resolve(name, 1, "f")
     assert alone.steps == (topologies.MixingStep((1.0,), ()),)
 
@@ -1047,7 +1052,7 @@ def test_from_networkx_refuses(graph, words):
 
 
 @pytest.mark.parametrize("graph", [np.eye(3), [(0, 1)], None, "ring"])
-def test_from_networkx_refuses_what_is_no_graph(graph):
+def test_from_networkx_refuses_non_graphs(graph):
     with pytest.raises(
         TypeError, match="from_networkx: graph must be a networkx.Graph"
     ):
@@ -1080,18 +1085,18 @@ def test_unknown_names_get_a_suggestion(name, near):
         topologies.resolve(name, 4, "some_caller")
 
 
-def test_hopeless_names_list_the_known_ones():
+def test_names_without_a_close_match_list_the_known_ones():
     with pytest.raises(ValueError, match="one of ring, complete, .*; got '#'.$"):
         topologies.resolve("#", 4, "some_caller")
 
 
 @pytest.mark.parametrize("what", [None, 3, ["ring"], {"ring": 1}])
-def test_what_is_no_topology_is_refused(what):
+def test_non_topologies_are_refused(what):
     with pytest.raises(ValueError, match="must be a Topology or one of ring, complete"):
         topologies.require_known(what, "some_caller")
 
 
-def test_a_matrix_is_told_its_function():
+def test_the_error_for_a_matrix_suggests_from_matrix():
     words = r"^some_caller: topology must be a Topology or a name, .*from_matrix\(W\)"
     for matrix in (jnp.ones((2, 2)), np.ones((2, 2))):
         with pytest.raises(ValueError, match=words):
@@ -1108,8 +1113,8 @@ def test_resolve():
         topologies.resolve("shift_one", 5, "f")
 
 
-def test_theory_s_numbers():
-    """Values printed in the table of mixing matrices."""
+def test_contractions_match_known_values():
+    """Compare contraction factors and eigenvalues with tabulated values."""
     for topology, value in (
         (topologies.path(8), 0.9493),
         (topologies.ring(8), 0.8047),
@@ -1129,8 +1134,8 @@ def test_theory_s_numbers():
     assert matching_contracts(8, 4) == pytest.approx(0.4286, abs=5e-5)
 
 
-def test_exactness_is_told_from_fast_decay():
-    """W = a I + (1-a) J scales the disagreement by a, so it is inexact if a > 0."""
+def test_exact_averaging_is_distinguished_from_fast_decay():
+    """A matrix that multiplies the disagreement by a tiny a > 0 is still not exact."""
     for a in (1e-3, 1e-6):
         topology = topologies.from_matrix(a * np.eye(5) + (1 - a) / 5)
         assert topology.contraction == pytest.approx(a, rel=1e-6)
@@ -1200,7 +1205,7 @@ def test_base_k_of_4096_workers_is_the_hypercube():
     assert len(steps) == 12
 
 
-def test_a_graph_that_is_nearly_symmetric_is_not():
+def test_a_nearly_symmetric_graph_is_not_symmetric():
     w = np.array([[0.5, 0.5, 0], [0, 0.5, 0.5], [0.5, 0, 0.5]])
     assert not topologies.from_matrix(w).symmetric
     tilted = np.full((3, 3), 1 / 3) + 1e-9 * np.array(

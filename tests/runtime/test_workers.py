@@ -147,7 +147,7 @@ def test_simulation_equals_devices(shape):
 
 @both_places
 @shapes
-def test_workers_stand_in_row_major_order(place, shape):
+def test_workers_are_in_row_major_order(place, shape):
     workers = PLACES[place](shape)
     x = np.arange(8.0).reshape(4, 2)
 
@@ -164,7 +164,7 @@ def test_workers_stand_in_row_major_order(place, shape):
 
 @both_places
 @shapes
-def test_typed_keys_cross_both_ways(place, shape):
+def test_typed_keys_work_as_inputs_and_outputs(place, shape):
     workers = PLACES[place](shape)
     name = workers.axis_name
 
@@ -195,7 +195,7 @@ def test_typed_keys_cross_both_ways(place, shape):
 
 @both_places
 @shapes
-def test_odd_leaves_cross_the_boundary(place, shape):
+def test_unusual_leaves_work_as_inputs_and_outputs(place, shape):
     """Pass 0-d, empty, None, masked, bool and narrow leaves, numbers and an alias."""
     workers = PLACES[place](shape)
     varying = {
@@ -228,7 +228,7 @@ def test_odd_leaves_cross_the_boundary(place, shape):
 
 
 @both_places
-def test_a_function_of_nothing(place):
+def test_a_function_without_arguments(place):
     workers = PLACES[place](3)
     index, one = workers.spmd(lambda: (primitives.axis_index("workers"), 1))()
     np.testing.assert_array_equal(index, [0, 1, 2])
@@ -236,7 +236,7 @@ def test_a_function_of_nothing(place):
 
 
 @both_places
-def test_a_varying_branch_may_return_what_is_shared(place):
+def test_worker_local_adds_a_worker_axis_to_a_shared_value(place):
     """A value marked per worker gets a worker axis, even if vmap does not batch it."""
     workers = PLACES[place](4)
 
@@ -249,7 +249,7 @@ def test_a_varying_branch_may_return_what_is_shared(place):
 
 
 @pytest.mark.parametrize("names", ["w", ("outer", "inner")])
-def test_axis_names_are_the_user_s(names):
+def test_custom_axis_names_are_used(names):
     shape = 4 if isinstance(names, str) else (2, 2)
     for make in PLACES.values():
         workers = make(shape, axis_name=names)
@@ -321,7 +321,7 @@ def test_donated_arguments_are_donated(place):
 
 @both_places
 def test_branches_on_a_shared_counter_stay_in_the_program(place):
-    """In simulation too: the counter is not batched, so vmap keeps the branches."""
+    """Branches remain even in simulation, because vmap does not batch the counter."""
     workers = PLACES[place](8)
     peers = topologies.one_peer_exponential(8)
 
@@ -357,7 +357,7 @@ def test_a_scan_inside(place):
 
 @both_places
 def test_programs_inside_jit(place):
-    """spmd's result is a function like any other."""
+    """The function that spmd returns can be called inside jit."""
     workers = PLACES[place](4)
     mean = workers.spmd(
         lambda x: primitives.c_fp_s(x, axis_name="workers"), in_specs=workers.spec
@@ -436,7 +436,7 @@ def test_impossible_workers_are_refused(make, n, names):
 
 
 @pytest.mark.parametrize("n", [9, 16, (3, 3), (4, 4)])
-def test_too_few_devices_are_refused_with_the_cure(n):
+def test_too_few_devices_are_refused_with_a_fix(n):
     needed = int(np.prod(n))
     with pytest.raises(ValueError) as error:
         Workers.devices(n)
@@ -447,7 +447,7 @@ def test_too_few_devices_are_refused_with_the_cure(n):
     assert f'jax.config.update("jax_num_cpu_devices", {needed})' in text
 
 
-def test_no_devices_are_too_few():
+def test_an_empty_device_list_is_refused():
     with pytest.raises(ValueError, match="2 workers need 2 devices, and there are 0"):
         Workers.devices(2, devices=[])
 
@@ -496,7 +496,7 @@ def test_an_unknown_axis_inside_is_named():
 
 
 @both_places
-def test_errors_of_the_function_come_through(place):
+def test_errors_of_the_function_propagate(place):
     workers = PLACES[place](2)
 
     def fn(x):

@@ -130,7 +130,7 @@ def test_accumulating_equals_one_large_batch(place, chain):
 
 @both_places
 @pytest.mark.slow
-def test_every_one_is_the_transform_itself(place):
+def test_every_k_of_one_equals_the_inner_transform(place):
     chain = CHAINS["bytegrad feedback"]
     plain = run(place, chain(), targets())
     wrapped = run(place, bagua_jax.accumulate(chain(), 1), targets())
@@ -162,7 +162,7 @@ def micro_step_program(tx):
 
 
 @pytest.mark.parametrize("chain", ["allreduce sgd", "bytegrad adam"])
-def test_one_exchange_with_its_share(chain):
+def test_the_exchange_is_compiled_once_and_annotated_with_its_frequency(chain):
     text = micro_step_program(bagua_jax.accumulate(CHAINS[chain](), 4))
     (loop,) = [line for line in text.splitlines() if " while(" in line]
     assert "branch_shares(0.75,0.25)" in loop
@@ -174,14 +174,14 @@ def test_one_exchange_with_its_share(chain):
     assert len(collective.findall(plain)) == len(collective.findall(text))
 
 
-def test_every_one_has_no_loop():
+def test_every_k_of_one_has_no_loop():
     text = micro_step_program(bagua_jax.accumulate(CHAINS["allreduce sgd"](), 1))
     assert " while(" not in text and "branch_shares" not in text
 
 
 @pytest.mark.parametrize("k", [1, 3])
 def test_summed_gradients_are_still_refused(k):
-    """A summed gradient is n times too large, so it must not look local here."""
+    """accumulate must not hide that gradients are summed, and so n times too large."""
     workers = Workers.devices(N)
     tx = bagua_jax.accumulate(CHAINS["allreduce sgd"](), k)
 
@@ -240,7 +240,7 @@ def test_narrow_gradients_are_averaged_in_float32():
     params = {"w": jnp.zeros(2, jnp.bfloat16)}
     state = jax.jit(tx.init)(params)
     assert state.accumulated["w"].dtype == jnp.float32
-    # 256 + 1 is 256 in bfloat16; the mean of these four is 65
+    # The mean of these values is 65. A bfloat16 sum would round 256 + 1 to 256.
     for value in (256.0, 1.0, 1.0, 2.0):
         grads = {"w": jnp.full(2, value, jnp.bfloat16)}
         updates, state = jax.jit(tx.update)(grads, state, params)
@@ -314,7 +314,7 @@ def test_accumulating_in_a_hierarchy():
         np.testing.assert_allclose(a, b, atol=1e-6)
 
 
-def test_params_stay_proved_equal():
+def test_params_keep_a_replicated_type():
     """With a gradient-side algorithm, JAX's types prove that params stay replicated."""
     workers = Workers.devices(N)
     tx = bagua_jax.accumulate(CHAINS["bytegrad feedback"](), K)
@@ -331,7 +331,7 @@ def test_params_stay_proved_equal():
     assert set(jax.tree.leaves(optax.tree.get(state, "trace"))) == {P()}
 
 
-def test_multisteps_communicates_every_time_and_we_do_not():
+def test_multisteps_communicates_on_every_call():
     """optax.MultiSteps runs its collective on every call; accumulate avoids this."""
     inner = CHAINS["allreduce sgd"]()
     multi = optax.MultiSteps(bagua_jax.varying(inner, AXIS), 4)
@@ -385,7 +385,7 @@ def descend(updates, state, params, tx):
 
 
 @pytest.mark.parametrize("n", [1, 2, 3, 8])
-def test_micro_batches_weigh_as_much_as_their_tokens(devices, n):
+def test_micro_batches_are_weighted_by_their_token_counts(devices, n):
     """Run two groups of three micro-batches and flush the rest, after optax.clip."""
     exchange = optax.chain(gradient_allreduce(axis_name=AXIS), optax.sgd(0.5))
     tx = optax.chain(optax.clip(1e3), bagua_jax.accumulate(exchange, K))
@@ -464,7 +464,7 @@ def test_weights_of_a_global_batch_are_passed(place, devices):
     np.testing.assert_allclose(p, large_batches(x, lengths, K), atol=1e-5)
 
 
-def test_a_weight_that_stays_behind_is_missed():
+def test_a_weight_lost_inside_jit_warns():
     """A weight from inside another jitted function is lost, which gives a warning.
 
     The weight can be passed to ``update`` instead, and must be equal on all workers.
@@ -500,7 +500,7 @@ def test_a_weight_that_stays_behind_is_missed():
         run(lambda length: None)
 
 
-def test_states_without_a_weight_go_on_as_they_began():
+def test_states_without_a_weight_finish_their_cycle_unweighted():
     """States of earlier versions have no weight, so their cycle ends unweighted."""
     tx = bagua_jax.accumulate(optax.sgd(1.0), 3)
     state = tx.init(jnp.zeros(1))
@@ -707,7 +707,7 @@ def test_local_transforms_keep_a_state_for_each_worker(devices, n):
             assert all(leaf.shape[0] == n for leaf in jax.tree.leaves(state)), name
 
 
-def test_a_stock_transform_without_local_is_no_carry(devices):
+def test_a_stock_transform_without_local_fails_in_a_scan(devices):
     """Without local, JAX rejects the scan because the type of the carry changes."""
     tx = optax.chain(optax.trace(0.9), gradient_allreduce(axis_name=AXIS))
     workers = Workers.devices(2)
@@ -716,7 +716,7 @@ def test_a_stock_transform_without_local_is_no_carry(devices):
         workers.spmd(run, in_specs=workers.spec)(jnp.ones((2, 4, 3)))
 
 
-def test_local_behind_an_exchange_is_refused(devices):
+def test_local_after_an_exchange_is_refused(devices):
     workers = Workers.devices(2)
     tx = optax.chain(
         gradient_allreduce(axis_name=AXIS), bagua_jax.local(optax.trace(0.9), AXIS)

@@ -195,7 +195,7 @@ def test_a_faulty_algorithm_is_named(devices, name, factory, facts):
         )
 
 
-def test_a_state_outside_the_state_is_noticed(devices):
+def test_state_kept_in_python_is_detected(devices):
     """A counter in Python keeps advancing, so a restored state gives other results."""
     tree = {"step": 0}
 
@@ -270,7 +270,7 @@ def test_a_faulty_compressor_is_named(name, faulty):
         testing.check_compressor(faulty)
 
 
-def test_a_compressor_that_draws_by_itself_is_named():
+def test_a_compressor_with_its_own_random_generator_is_detected():
     rng = np.random.default_rng(0)
 
     def compress(key, x, state):
@@ -322,7 +322,7 @@ def test_shipped_topologies_pass(name, devices):
     testing.check_topology(topologies.REGISTRY[name](8))
 
 
-def test_a_loop_of_ones_own_can_walk_over_the_checks():
+def test_users_can_iterate_over_the_checks():
     case = testing.Case(GOOD, "gradient")
     found = testing.algorithm_checks(case, 2)
     assert [name for name, *_ in found] == [c.__name__ for c in testing.CHECKS]

@@ -99,7 +99,7 @@ def python(copy: Path, *arguments: str) -> str:
 
 
 @pytest.mark.slow
-def test_lists_and_runs_before_anything_is_counted(copy):
+def test_a_new_algorithm_is_listed_and_runs_before_its_bytes_are_counted(copy):
     listed = python(copy, "bagua_jax.experiments", "list", "algorithms")
     assert re.search(r"round_robin +\? .*Send every stride-th entry", listed)
     command = ("run", "quadratic", "--steps", "20", "--algorithms")
@@ -117,18 +117,18 @@ def test_lists_and_runs_before_anything_is_counted(copy):
 
 
 @pytest.mark.slow
-def test_pages_are_written_with_it(copy):
+def test_generated_pages_include_the_new_algorithm(copy):
     python(copy, "bagua_jax.experiments.tables.survey")
     page = (copy / "docs" / "algorithms.md").read_text()
     assert "| `round_robin` |" in page
     assert "`round_robin`" in page.partition("\n\n| gossip")[0]
     listed = python(copy, "bagua_jax.experiments", "list", "algorithms")
-    # A quarter of the exact mean's 7 bytes.
+    # round_robin sends a quarter of the 7 bytes per element of the exact mean.
     assert re.search(r"round_robin +1\.75", listed)
 
 
 @pytest.mark.slow
-def test_contracts_walk_over_it(copy):
+def test_contract_tests_cover_the_new_algorithm(copy):
     shown = python(
         copy,
         "pytest",

@@ -73,7 +73,7 @@ def test_the_contracts_of_the_page(folder, devices):
 
 
 @pytest.mark.slow
-def test_compressors_and_topologies_of_ones_own(folder):
+def test_custom_compressors_and_topologies(folder):
     algorithms = (
         "[{name: ef21, compressor: own_parts:coarse(0.3)},"
         " {name: decentralized, topology: own_parts:pull(own=0.4)}]"
@@ -82,7 +82,7 @@ def test_compressors_and_topologies_of_ones_own(folder):
 
 
 @pytest.mark.slow
-def test_an_optimizer_of_ones_own(folder):
+def test_a_custom_optimizer(folder):
     def metrics(label, **optimizer):
         flags = [f"--optimizer.{k.replace('_', '-')} {v}" for k, v in optimizer.items()]
         command = f"run quadratic --steps 5 --experiment {label} --algorithms bytegrad "

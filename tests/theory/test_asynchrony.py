@@ -9,7 +9,7 @@ from bagua_jax.theory import asynchrony, moments
 
 
 @pytest.mark.parametrize("n", [1, 3])
-def test_four_moments_are_the_lifted_second_moment(n):
+def test_four_moment_recursion_matches_the_full_second_moment(n):
     a, q = 0.4, 0.3
     arrivals = []
     for worker in range(1, n + 1):  # state: the server's model, then each worker's
@@ -23,7 +23,8 @@ def test_four_moments_are_the_lifted_second_moment(n):
     for k in range(30):
         assert found[k] == pytest.approx(second[0, 0], rel=1e-9)
         second = lifted.apply(second)
-        for worker in range(1, n + 1):  # the noise of an arrival is in both models
+        # The noise of an update enters both the server's model and the worker's.
+        for worker in range(1, n + 1):
             both = np.isin(np.arange(n + 1), (0, worker))
             second += q**2 / n * np.outer(both, both)
 
@@ -34,7 +35,7 @@ def test_poisson_times_are_a_mean_over_arrivals():
     assert model.at(3.0) == pytest.approx(weights @ model.energies(89), rel=1e-9)
 
 
-def test_bounded_workers_between_a_barrier_and_none():
+def test_bounded_staleness_is_between_synchronous_and_asynchronous_speed():
     seconds = [asynchrony.bounded_seconds(4, s) for s in range(5)]
     assert seconds[0] == pytest.approx(1 + 1 / 2 + 1 / 3 + 1 / 4)
     assert (np.diff(seconds) < 0).all() and seconds[-1] > 1

@@ -57,7 +57,7 @@ def test_dpsgd_after():
 
 @pytest.mark.parametrize("w", [RING, LAZY])
 @pytest.mark.parametrize("combine", ["before", "after"])
-def test_the_mean_does_not_know_the_network(w, combine):
+def test_the_variance_of_the_mean_is_independent_of_the_topology(w, combine):
     found = modes.decentralized(w, H, GAMMA, combine=combine).variance[0]
     close(found, GAMMA / (H * (2 - A)))
 
@@ -74,7 +74,10 @@ def test_d2():
 
 @pytest.mark.parametrize("smallest", [-0.345, -0.365])
 def test_d2_is_stable_above_its_exact_eigenvalue(smallest):
-    """-1/(3 - 2 gamma h) is -0.357 at gamma h = 0.1."""
+    """D2 is stable if the smallest mixing eigenvalue exceeds -1/(3 - 2 gamma h).
+
+    The learning rate gamma is 0.1 and the curvature h is 1, so the limit is -0.357.
+    """
     eigenvalues = np.array([1.0, 0.2, smallest])
     assert modes.d2(eigenvalues, 1.0, 0.1).stable is bool(smallest > -1 / 2.8)
     assert rates.d2_smallest_eigenvalue().value == -1 / 3
@@ -220,9 +223,10 @@ def test_error_feedback_on_one_worker(q):
 
 
 def test_unbiased_masks_on_one_worker():
-    """The best factor is 1 - q; with error feedback it is sqrt(1 - q).
+    """Check the rate and noise floor of a rescaled mask with keep probability q.
 
-    For small steps, the noise floor is 1/q times that with error feedback.
+    The best convergence factor is 1 - q; with error feedback it is sqrt(1 - q). For
+    small steps, the noise floor is 1/q times the floor with error feedback.
     """
     q, a = 0.36, 0.1
     scaled = Message(1.0, 1 / q - 1)
@@ -252,9 +256,10 @@ def test_compressed_gradients():
 
 
 def test_diana_is_a_map_of_three_energies():
-    """The energies are E|y|^2, mean E|u_i|^2 and E<y, mean u>.
+    """DIANA's second moments follow a linear recursion of three numbers.
 
-    Here y = x - x* and u_i = h_i - grad f_i(x*).
+    The numbers are E|y|^2, mean E|u_i|^2 and E<y, mean u>. Here y is the model minus
+    the optimum, and u_i is worker i's shift minus its gradient at the optimum.
     """
     n, omega, a, alpha = 4, 3.0, 0.2, 0.2
     noise = omega / n
@@ -289,7 +294,10 @@ def test_ef21_has_the_rate_of_error_feedback_for_linear_masks():
 
 
 def test_dcd():
-    """The largest omega is n / sum (1 - lambda)/(1 + lambda)."""
+    """DCD is stable up to a compressor variance of N / sum((1 - l) / (1 + l)).
+
+    The sum is over all eigenvalues l of the mixing matrix, except the eigenvalue 1.
+    """
     model = modes.low_precision_decentralized(
         RING, 0.0, 0.0, message=Message(1.0, 1.0)
     ).without_mean()
@@ -317,7 +325,11 @@ def test_thresholds_of_gossip_in_closed_form(name):
 
 @pytest.mark.parametrize("self_weight", [1 / 3, 0.6])
 def test_thresholds_on_a_long_ring(self_weight):
-    """Sums over modes become integrals: 1/mean of 1/(a + b cos) = sqrt(a^2 - b^2)."""
+    """On a long ring, the stability thresholds match their closed forms.
+
+    Sums over modes become integrals over an angle t, and the mean of 1/(a + b cos t) is
+    1/sqrt(a^2 - b^2).
+    """
     w = mixing.spectrum(topologies.ring(128, self_weight=self_weight)).eigenvalues
     root = math.sqrt(self_weight)
     close(moments.dcd_largest_variance(w), root / (1 - root))
@@ -335,7 +347,11 @@ def test_closed_thresholds_refuse_a_directed_graph():
 
 
 def test_dcd_with_gradients():
-    """e' = diag((l - a)^2) e + (omega/n) 1 (l - 1 - a)^2' e + gamma^2 (1 + omega)."""
+    """The energies e of DCD's modes follow a linear recursion.
+
+    With mixing eigenvalues l, learning rate gamma and compressor variance omega, the
+    next e is (l - gamma)^2 e + omega/N sum((l - 1 - gamma)^2 e) + gamma^2 (1 + omega).
+    """
     omega, gamma = 0.25, 0.1
     model = modes.low_precision_decentralized(
         RING, 1.0, gamma, message=Message(1.0, omega)
@@ -390,7 +406,11 @@ def test_interval_lemma():
 
 
 def test_rules_of_classes():
-    """An unbiased C is divided by 1 + omega; compositions multiply second moments."""
+    """Check the variance formulas for composed and for rescaled compressors.
+
+    Composing multiplies second moments. To rescale an unbiased compressor of variance
+    omega, divide it by 1 + omega.
+    """
     rng = np.random.default_rng(0)
     x, q, p = 1.0, 0.4, 0.7
     outer = (rng.random(10**6) < p) / p
@@ -405,7 +425,7 @@ def test_rules_of_classes():
     assert compression.induced(3.0, 0.25) == 2.25
 
 
-def test_constants_are_those_of_the_facts():
+def test_constants_match_the_compressor_facts():
     for name in ("qsgd", "topk", "sign", "identity", "minmax_uint8"):
         compressor = compressors.REGISTRY[name]()
         facts = compressor.facts
@@ -490,7 +510,7 @@ def test_random_matchings():
 # --- bounds ---------------------------------------------------------------------------
 
 
-def test_bounds_hold_and_say_how_sure_they_are():
+def test_bounds_hold_and_unconfirmed_ones_are_marked():
     spectrum = mixing.spectrum(topologies.ring(N))
     delta = 0.5
     step = rates.choco_consensus_step(spectrum.gap, spectrum.farthest, delta)

@@ -1,4 +1,8 @@
-"""Test the lifted operator against brute force, in both forms, on large networks."""
+"""Test the lifted operator, which advances second moments by one step.
+
+It is compared with brute force, per mode and for the whole network, and is also run on
+large networks.
+"""
 
 import itertools
 import time
@@ -13,7 +17,12 @@ from bagua_jax.theory.moments import ModeMoments
 
 
 def choco(w, q, gamma_c, a):
-    """CHOCO on the whole network: s = (all models x, all public copies)."""
+    """Return CHOCO's step for all workers: a fixed matrix, random matrices, and q.
+
+    The state holds all models, followed by all public copies. w is the mixing matrix, q
+    the probability of sending, gamma_c the consensus step size, and a the learning
+    rate.
+    """
     n = len(w)
     eye, zero = np.eye(n), np.zeros((n, n))
     mixing_part = gamma_c * (w - eye)
@@ -40,7 +49,7 @@ def test_the_operator_is_the_average_over_all_masks():
 
 
 def test_a_shared_mask_is_one_matrix():
-    """All workers keep or drop together: half the time each, at q = 1/2."""
+    """With a shared mask and probability 1/2, all workers send or none does."""
     fixed, random, _ = choco(topologies.ring(3).mixing_matrix(), 0.5, 0.6, 0.2)
     together = sum(random)
     start = np.eye(6)
@@ -73,7 +82,7 @@ def test_steady_states_agree_with_the_whole_network():
     graph = topologies.ring(n)
     w, eye, zero = graph.mixing_matrix(), np.eye(n), np.zeros((n, n))
     lifted = moments.lift(*choco(w, q, gamma_c, a)[:2], q)
-    # A gradient's noise moves x by -a u, and the message with it.
+    # Gradient noise, multiplied by -a, enters both the model and its message.
     step = gamma_c * (w - eye)
     through = np.block([[-a * (eye + q * step)], [-a * q * eye]])
     noise = through @ through.T
@@ -97,7 +106,7 @@ def test_steady_states_agree_with_the_whole_network():
     del zero
 
 
-def test_iteration_agrees_with_the_formed_operator(monkeypatch):
+def test_iteration_agrees_with_the_explicit_operator(monkeypatch):
     fixed, random, q = choco(topologies.ring(5).mixing_matrix(), 0.4, 0.5, 0.2)
     lifted = moments.lift(fixed, random, q)
     rate, steady = lifted.rate(), lifted.steady(np.eye(10))
@@ -125,7 +134,7 @@ def test_64_workers_with_two_states_take_seconds():
     assert by_modes < 2 and time.process_time() - begin < 20
 
 
-def test_irregular_graphs_go_by_the_whole_network():
+def test_irregular_graphs_use_the_full_operator():
     """A star's modes are uneven, so compare the full operator with a simulation."""
     n, q, gamma_c, a = 4, 0.5, 0.4, 0.3
     w = topologies.star(n).mixing_matrix()
@@ -145,7 +154,7 @@ def test_irregular_graphs_go_by_the_whole_network():
     assert abs(samples.mean() - np.trace(second[:n, :n])) < 4 * error
 
 
-def test_what_does_not_settle_is_refused():
+def test_models_without_a_steady_state_are_refused():
     lifted = moments.lift(np.array([[1.1]]), [np.zeros((1, 1))], 0.5)
     assert lifted.rate() == pytest.approx(1.21)
     with pytest.raises(ValueError, match="no steady state.*1.21"):

@@ -17,7 +17,7 @@ PRIVATE = compressors.randk(0.5, mask="private")
 
 
 @pytest.mark.parametrize("name", theory.COVERED)
-def test_options_are_those_of_the_factory(name):
+def test_options_match_the_factory(name):
     ours = inspect.signature(theory.COVERED[name]).parameters
     theirs = inspect.signature(REGISTRY[name].factory).parameters
     options = {k: p for k, p in ours.items() if k != "setting"}
@@ -45,8 +45,8 @@ for _row in ROWS:
 
 
 @pytest.mark.parametrize("row", COVERED_ROWS, ids=ids(COVERED_ROWS))
-def test_bytes_are_those_that_the_compiled_program_sends(row):
-    """``row.sends`` is the traffic that other tests count in compiled programs."""
+def test_bytes_match_the_compiled_program(row):
+    """Predicted bytes equal ``row.sends``, which other tests check after compiling."""
     found = theory.predict(row.algorithm, PROBLEM, row.options, learning_rate=0.1)
     nbytes, _ = row.sends(8, (PROBLEM.d,))
     assert found.bytes_per_step == pytest.approx(nbytes)
@@ -66,7 +66,7 @@ def test_bytes_of_compressed_means(plan):
     assert found.bytes_per_step == pytest.approx(expected)
 
 
-def test_the_tables_know_some_that_are_covered():
+def test_at_least_eight_algorithms_have_predictions():
     assert len({row.algorithm for row in COVERED_ROWS}) >= 8
 
 
@@ -183,7 +183,7 @@ def refusal_of(name: str, options: dict, problem) -> str:
 
 
 @pytest.mark.filterwarnings("ignore")  # warnings that no guarantee is known
-def test_what_an_algorithm_refuses_is_refused_in_its_words():
+def test_predict_raises_the_same_errors_as_the_algorithm():
     problem = theory.quadratic(8, np.ones(64), zeta=1.0, sigma=0.3)
     refused = 0
     for name, options in REFUSED:
@@ -230,7 +230,7 @@ def test_momentum_of_the_optimizer():
     assert found.rate == pytest.approx(0.5)  # |z|^2 = beta
 
 
-def test_divergence_is_said():
+def test_divergence_is_reported():
     found = theory.predict("decentralized", PROBLEM, learning_rate=0.7)
     assert found.rate > 1
     assert found.floor == math.inf
@@ -242,7 +242,8 @@ def test_bytes_to_a_target():
     found = theory.predict(
         "gradient_allreduce", exact, learning_rate=1.0, start=[1.0, 8.0], target=1e-3
     )
-    # The second element halves per step: 64/4^k <= 1e-3 from k = 8 on.
+    # The second element starts at 8 and halves per step. Its square after k steps,
+    # 64/4^k, is below the target from k = 8 on.
     assert found.steps_to_target == 8
     assert found.bytes_to_target == pytest.approx(8 * 2 * 7 / 8 * 4 * 2)
     there = theory.predict("gradient_allreduce", exact, learning_rate=1.0, target=1e-3)
@@ -253,7 +254,7 @@ def test_bytes_to_a_target():
     assert never.steps_to_target == never.bytes_to_target == math.inf
 
 
-def test_local_steps_count_in_steps():
+def test_steps_to_target_counts_local_steps():
     exact = PROBLEM._replace(sigma=0.0)
     options = {"local_steps": 4}
     found = theory.predict(
@@ -267,7 +268,7 @@ def test_local_steps_count_in_steps():
     assert found.bytes_per_step == 2 * 7 / 8 * 8 / 4
 
 
-def test_trajectory_comes_to_the_floor():
+def test_trajectory_converges_to_the_noise_floor():
     half = compressors.randk(0.5, mask="private", scaled=False)
     options = {"compressor": half, "consensus_step_size": 0.4}
     found = theory.predict("choco_sgd", PROBLEM, options, learning_rate=0.3)
@@ -297,7 +298,7 @@ def test_a_directed_graph_has_complex_modes():
     assert found.floor == pytest.approx(total)
 
 
-def test_arrays_of_rates_and_momenta_give_what_single_numbers_give():
+def test_arrays_of_rates_and_momenta_match_scalar_calls():
     rates, momenta = np.array([0.05, 0.2, 5.0]), [0.0, 0.5]
     grid = {"learning_rate": rates[:, None], "momentum": momenta, "topology": "ring"}
     found = theory.predict("decentralized", PROBLEM, **grid)

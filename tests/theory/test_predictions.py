@@ -37,7 +37,7 @@ def test_measurement_agrees_with_prediction(name):
         "error feedback virtual iterate",
     ],
 )
-def test_a_wrong_prediction_is_told(name):
+def test_a_wrong_prediction_fails(name):
     """A prediction that is 10 % too large, or 0.001 instead of 0, must fail."""
     row = ROWS[name]
     right = np.asarray(row.predict(), float)
@@ -73,15 +73,15 @@ def test_rules(rule, predicted, value, error, agrees):
     assert check(make_row(rule, predicted, value, error)).agrees is agrees
 
 
-def test_an_average_knows_its_error():
-    """Of 400 averages of 25 normals, all are within 4 errors, about 2/3 within 1."""
+def test_average_returns_its_standard_error():
+    """Nearly all averages are within 4 standard errors of 0, and about 2/3 within 1."""
     draws = np.random.default_rng(0).standard_normal((25, 400))
     value, error = average(draws)
     assert (np.abs(value) < rows.SIGMAS * error).mean() > 0.99
     assert 0.6 < (np.abs(value) < error).mean() < 0.75
 
 
-def test_a_ratio_knows_its_error():
+def test_ratio_returns_its_standard_error():
     rng = np.random.default_rng(1)
     below = rng.uniform(1, 2, (200, 300))
     above = 3 * below + rng.standard_normal(below.shape)

@@ -76,7 +76,7 @@ def test_one_region_alone_is_one_server(trip):
     np.testing.assert_allclose(levels.time[levels.rank == Rank.REGION], asp.time)
 
 
-def test_a_region_sends_nothing_while_it_is_away(trip):
+def test_a_region_sends_again_only_after_its_round_trip(trip):
     levels = virtual.two_levels(trip, [0, 0, 0, 1, 1, 1], between=2.0, every=2)
     for region in (0, 1):
         own = levels.region == region
@@ -116,7 +116,7 @@ def halos_by_events(trip, home, between, every, merge, targets, until):
     return model, sent
 
 
-def test_halos_drops_what_its_servers_drop(trip):
+def test_halos_drops_the_same_messages_as_the_reference(trip):
     home = [0, 0, 1, 1, 1, 2]
     levels = virtual.halos(trip, home, between=3.0, every=4)
     targets = np.random.default_rng(1).standard_normal((N, D)).astype(np.float32)

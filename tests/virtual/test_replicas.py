@@ -82,7 +82,7 @@ def test_replicas_train_as_a_plain_loop_does(scheme, trip):
     np.testing.assert_array_equal(found.own, np.bincount(steps))
 
 
-def test_neighbours_alone_meet_and_one_exchange_at_a_time(trip):
+def test_workers_pair_only_with_neighbours_and_one_at_a_time(trip):
     ring = topologies.ring(N)
     found = virtual.pairs(trip, np.random.default_rng(0), 0.4, 0.3, topology=ring)
     assert len(found.members) > 50
@@ -97,7 +97,7 @@ def test_neighbours_alone_meet_and_one_exchange_at_a_time(trip):
             busy.remove(worker)
 
 
-def test_a_recorded_run_is_as_stale_as_it_was(trip):
+def test_a_replayed_run_keeps_its_recorded_staleness(trip):
     """Rebuild the schedule from logged events, which hold step counts and times."""
     made = virtual.rounds(trip, seconds=1.3, rest=0.4)
     ended = collections.Counter()

@@ -18,7 +18,11 @@ def trip():
 
 
 def bounded_times(trip, staleness):
-    """T_i(t) = d_i(t) + max(T_i(t-1), max_j T_j(t-1-s)): starts and ends, [n, T]."""
+    """Return the start and end times [workers, steps] under bounded staleness.
+
+    Step t of a worker starts when its own step t - 1 has ended and all workers have
+    ended step t - 1 - staleness. It then lasts ``trip[worker, t]``.
+    """
     start, end = np.zeros_like(trip), np.zeros_like(trip)
     for t in range(trip.shape[1]):
         if t:
@@ -92,7 +96,9 @@ SCHEMES = {
 
 @pytest.mark.parametrize("scheme", SCHEMES)
 @pytest.mark.parametrize("busy", [False, True])
-def test_every_message_is_used_once_and_after_what_it_read(trip, scheme, busy):
+def test_every_message_is_used_once_and_after_the_model_it_is_based_on(
+    trip, scheme, busy
+):
     if busy:  # The server needs time to send and receive each message.
         nothing = np.zeros(N)
         trip = virtual.Trips(trip, nothing, nothing, sending=0.1, receiving=0.3)
@@ -130,7 +136,7 @@ def test_weights():
 
 
 @pytest.mark.parametrize("taking", [1, 3, 8])
-def test_masks_have_as_many_as_stated(taking):
+def test_masks_select_the_requested_number_of_workers(taking):
     rng = np.random.default_rng(0)
     for mask in (virtual.sampled(rng, N, 24, taking), virtual.cyclic(N, 24, taking)):
         assert (mask.sum(0) == taking).all()
@@ -138,7 +144,7 @@ def test_masks_have_as_many_as_stated(taking):
     assert (mask.sum(1) == 24 * taking / N).all()
 
 
-def test_a_network_states_the_trips():
+def test_round_trip_times_follow_from_the_network():
     """A fast server has one slow link, which does not block the server's port."""
     bandwidth = np.full((3, 3), 1e6)
     bandwidth[1, 0] = bandwidth[0, 1] = 1e5
@@ -147,7 +153,8 @@ def test_a_network_states_the_trips():
     np.testing.assert_allclose(trip.up, [10.5, 1.5])
     np.testing.assert_allclose(trip.down, [1.5, 0.6])
     assert (trip.sending, trip.receiving) == pytest.approx((0.1, 1.0))
-    # The second model leaves 0.1 s after the first: 0.1 + 0.6 + 1 + 1.5.
+    # The second worker finishes first. It waits 0.1 s for the server's port, downloads
+    # for 0.6 s, computes for 1 s and uploads for 1.5 s.
     assert virtual.asynchronous(trip).time[0] == pytest.approx(3.2)
 
 
@@ -191,7 +198,7 @@ def test_refusals(make, text):
         make()
 
 
-def test_turns_are_the_fewest_and_keep_every_version():
+def test_turns_use_few_slots_and_keep_every_needed_version():
     trip = ShiftedExponential(1.0, 1.0).sample(np.random.default_rng(5), (N, 40))
     for s in (virtual.asynchronous(trip), virtual.quorum(trip, 5, late="drop")):
         table = virtual.turns(s, report=[0, 7, 7, 30], most=10**6)

@@ -142,7 +142,7 @@ def summed(targets, model, own, worker, count):
 
 def test_a_worker_has_a_state_of_its_own_even_within_one_update(targets):
     trip = np.full((N, T), 7.0)
-    trip[0] = 1.0  # sends several messages into one buffer
+    trip[0] = 1.0  # worker 0 is fast, so one buffer gets several of its messages
     schedule = virtual.asynchronous(trip, buffer=5)
     table = virtual.turns(schedule, most=32)
     assert table.passes > 1
@@ -154,7 +154,7 @@ def test_a_worker_has_a_state_of_its_own_even_within_one_update(targets):
     np.testing.assert_array_equal(found.own, jobs)
 
 
-def test_compressed_messages_keep_what_they_do_not_send(trip, targets):
+def test_residuals_keep_the_unsent_part_of_compressed_messages(trip, targets):
     """The sent messages and the residuals add up to the uncompressed messages."""
 
     def constant(targets, model, own, worker, count):
@@ -174,7 +174,7 @@ def test_compressed_messages_keep_what_they_do_not_send(trip, targets):
     np.testing.assert_allclose(unsent - found.params["x"], total, atol=1e-3)
 
 
-def test_servers():
+def test_delayed_nesterov_server_optimizer():
     gradients = np.random.default_rng(0).standard_normal((12, 5)).astype(np.float32)
 
     def run(tx):
@@ -190,7 +190,7 @@ def test_servers():
     np.testing.assert_allclose(run(delayed), run(nesterov), rtol=1e-5)
     plain = virtual.delayed_nesterov(0.5, momentum=0.0, every=4)
     np.testing.assert_allclose(run(plain), -0.125 * gradients.sum(0), rtol=1e-5)
-    # Momentum is applied only once per four steps in total, however it is split.
+    # The shares of the momentum over four steps must not add up to more than 1.
     with pytest.raises(ValueError, match="apply it at most once"):
         virtual.delayed_nesterov(0.5, every=4, share=0.3)
 

@@ -8,7 +8,7 @@ from wire_programs import D, lower_here, quantized, rotating, scatter_gather
 
 from bagua_jax import Workers, wire
 
-ROW = D / 8 + 8  # bytes of one partition's codes and range
+ROW = D / 8 + 8  # bytes of one partition: its 8-bit values and their range
 
 
 @pytest.fixture(scope="module")
@@ -16,7 +16,7 @@ def counted():
     return wire.count(lower_here(quantized).compile())
 
 
-def test_every_form_of_a_program():
+def test_every_kind_of_program_object_is_accepted():
     lowered = lower_here(scatter_gather)
     compiled = lowered.compile()
     workers = Workers.devices(8)
@@ -30,7 +30,7 @@ def test_every_form_of_a_program():
         wire.assert_bytes(jitted, sent + 1, args=args)
 
 
-def test_parts(counted):
+def test_filters_by_kind_dtype_and_link(counted):
     at = np.repeat([0, 1], 4)
     wire.assert_bytes(counted, 14 * ROW, messages=2)
     wire.assert_bytes(counted, 7 * ROW, kind="all-to-all", messages=1)
@@ -43,7 +43,7 @@ def test_parts(counted):
     wire.assert_bytes(counted, (3 + 7 * 6 / 8) * ROW, link="inside", nodes=at)
 
 
-def test_exact_is_exact(counted):
+def test_the_comparison_is_exact_unless_rtol_is_given(counted):
     for wrong in (14 * ROW + 1, 14 * ROW - 1, 14 * ROW * (1 + 1e-9)):
         with pytest.raises(AssertionError):
             wire.assert_bytes(counted, wrong)
@@ -54,7 +54,7 @@ def test_exact_is_exact(counted):
         wire.assert_bytes(counted, 14 * ROW, messages=2.01, rtol=0.5)
 
 
-def test_weights_of_branches_round():
+def test_rounding_of_branch_weights_is_tolerated():
     """Two branches alternate over six iterations: 6 x 1/2 + 6 x 1/2 messages."""
     wire.assert_bytes(lower_here(rotating), 6 * 4 * D, messages=6)
 
@@ -86,7 +86,7 @@ def test_the_failure_shows_the_table(counted):
         ({"trip_counts": {"x": 1}}, "a WireCount already has its weights"),
     ],
 )
-def test_arguments_that_do_not_fit(counted, arguments, message):
+def test_invalid_arguments_are_refused(counted, arguments, message):
     with pytest.raises(ValueError, match=message):
         wire.assert_bytes(counted, 1, **arguments)
 

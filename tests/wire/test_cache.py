@@ -26,7 +26,7 @@ print(sent(4), sent(8))
 """
 
 
-def test_shares_are_not_those_of_another_program(tmp_path):
+def test_branch_shares_do_not_come_from_another_cached_program(tmp_path):
     """Compile two programs that differ only in how often a branch is taken."""
     cached = {
         "JAX_COMPILATION_CACHE_DIR": str(tmp_path),

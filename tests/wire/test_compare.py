@@ -25,7 +25,7 @@ def words(meant, sent):
     [
         ([site()], [site()], []),
         ([site(path="a"), site(path="b")], [site(path="b"), site(path="a")], []),
-        ([site()], [site(path="other")], []),  # XLA may rename what it keeps
+        ([site()], [site(path="other")], []),  # XLA may rename a collective
         ([site()], [], ["removed"]),
         ([site(groups=((0,), (1,), (2,), (3,)))], [], ["removed (sends nothing)"]),
         ([site(), site()], [site()], ["removed (another like it stays)"]),
@@ -33,7 +33,7 @@ def words(meant, sent):
         ([site(), site(weight=0.5)], [site()], ["removed"]),
         ([], [site()], ["added"]),
         ([site()], [site(path="b", groups=((0, 1), (2, 3)))], ["added", "removed"]),
-        # another dtype
+        # The dtype changes.
         ([site("all-reduce", ("bf16", 9))], [site("all-reduce", ("f32", 9))],
          ["widened bf16 -> f32"]),
         ([site("all-gather", ("s4", 9))], [site("all-gather", ("s8", 9))],
@@ -45,18 +45,18 @@ def words(meant, sent):
         # The paths differ, so nothing shows that the two collectives belong together.
         ([site("all-reduce", ("bf16", 9))], [site("all-reduce", ("f32", 9), path="b")],
          ["added", "removed"]),
-        # another kind
+        # The kind of collective changes.
         ([site("reduce-scatter")], [site("all-reduce", path="")],
          ["rewritten reduce-scatter -> all-reduce"]),
         ([site("all-gather", ("f32", 9))], [site("all-reduce", ("f32", 36))],
          ["rewritten all-gather -> all-reduce"]),
         ([site("reduce-scatter", ("bf16", 9))], [site("all-reduce", ("f32", 9))],
          ["rewritten reduce-scatter -> all-reduce", "widened bf16 -> f32"]),
-        # another number of runs
+        # The number of executions changes.
         ([site(weight=5)], [site()], ["moved 5 -> 1 runs"]),
         ([site(weight=6)], [site(weight=3), site(weight=3)], ["unrolled 1 -> 2"]),
         ([site(weight=7)], [site(weight=6), site(weight=1)], ["unrolled 1 -> 2"]),
-        # another number of messages
+        # The number of messages changes.
         ([site(), site("all-reduce", ("f32", 50))],
          [site("all-reduce", ("f32", 100), ("f32", 50))], ["combined 2 -> 1"]),
         ([site(), site("all-reduce", ("f32", 50))],
@@ -79,7 +79,7 @@ def words(meant, sent):
          [site("collective-permute", groups=((0, 1),))], []),
     ],
 )  # fmt: skip
-def test_words(meant, sent, expected):
+def test_descriptions_of_differences(meant, sent, expected):
     assert words(meant, sent) == expected
 
 
@@ -100,7 +100,7 @@ sites = st.lists(
 
 @settings(max_examples=200, deadline=None, derandomize=True)
 @given(sites, sites)
-def test_bytes_and_messages_add_up_whatever_the_pairs(meant, sent):
+def test_bytes_and_messages_add_up_for_any_pairing(meant, sent):
     compared = compare(WireCount(tuple(meant)), WireCount(tuple(sent)))
     assert sorted(compared.intended.collectives) == sorted(meant)
     assert sorted(compared.compiled.collectives) == sorted(sent)

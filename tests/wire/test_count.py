@@ -118,7 +118,7 @@ def test_quantized_mean():
     ]
     assert counted.bytes_per_worker == 114_800
     assert counted.by_kind() == {"all-to-all": (2, 57_400), "all-gather": (2, 57_400)}
-    # XLA on CPU splits the buffer: one message of 8 operands
+    # XLA on CPU splits the buffer into 8 operands, which count as one message.
     assert {c.operands for c in counted.collectives if c.kind == "all-to-all"} == {8}
 
 
@@ -178,7 +178,7 @@ def test_unknown_trip_count_is_refused():
     assert counted.messages_per_worker == 7
 
 
-def test_a_silent_loop_may_have_any_length():
+def test_a_loop_without_collectives_may_have_any_length():
     assert count(unknown_loop(jnp.sin)).collectives == ()
     counted = count(lambda x: c_fp_s(unknown_loop(jnp.sin)(x)))
     assert counted.messages_per_worker == 1
@@ -209,7 +209,10 @@ def test_the_condition_of_a_loop_runs_once_more():
 
 
 def branching(shares, *, inner=None):
-    """Return a program whose second branch communicates, under a scope of shares."""
+    """Return a program whose second branch communicates.
+
+    ``shares`` declares how often each branch runs.
+    """
 
     def fn(x):
         with jax.named_scope(f"branch_shares({shares})" if shares else "plain"):
@@ -240,7 +243,7 @@ def test_unequal_branches_without_shares_are_refused():
     assert counted.bytes_per_worker == pytest.approx(SMALL + 45_875.2)
 
 
-def test_the_callers_shares_win():
+def test_shares_from_the_caller_take_precedence():
     program = compiled(branching("0.75,0.25"))
     path = "jit(worker)/shard_map/branch_shares(0.75,0.25)/cond"
     by_path = wire.count(program, branch_shares={path: [0.5, 0.5]})
@@ -322,7 +325,7 @@ def test_combined_and_repeated_sums():
 
 
 @pytest.mark.parametrize("move", [lambda x: lax.psum(x, "w"), lambda x: shift(x, 1)])
-def test_bfloat16_travels_as_float32(move):
+def test_bfloat16_is_sent_as_float32(move):
     counted = count(lambda x: move(x * 2), dtype=jnp.bfloat16)
     assert facts(counted)[0][1:] == ("f32", VECTOR)
 
@@ -338,7 +341,7 @@ def test_bit_cast_payload_keeps_its_size():
     assert counted.bytes_per_worker == 2 * D
 
 
-def test_partial_permute_sends_from_some():
+def test_a_partial_permute_counts_only_workers_that_send():
     pairs = [(0, 1), (1, 2), (3, 3)]  # the last pair sends nothing
     counted = count(lambda x: lax.ppermute(x, "w", pairs))
     assert counted.bytes_per_worker == VECTOR * 2 / N
@@ -496,7 +499,7 @@ def test_branches_that_send_different_amounts_are_unequal():
     assert wire.count(module(conditional, one=once, two=once)).messages_per_worker == 1
 
 
-def test_a_reduction_is_no_site_of_its_own():
+def test_reducers_and_calls_without_collectives_are_not_counted():
     """An all-reduce's reducer and a call without collectives are not counted."""
     text = module(
         """
@@ -551,7 +554,7 @@ def test_ragged_exchange_counts_its_buffer():
 @pytest.mark.parametrize(
     "instruction, groups",
     [
-        # replicas [r], partitions [p]: device 2 r + p
+        # Partition p of replica r runs on device 2 r + p.
         ("all-reduce(%x), replica_groups={{0,1,2}}", [(0, 2, 4), (1, 3, 5)]),
         ("all-reduce(%x), channel_id=1, replica_groups={}", [(0, 1, 2, 3, 4, 5)]),
         (
@@ -767,7 +770,7 @@ def test_bytes_between_nodes_of_eight():
     assert between("all-reduce(%v)") == pytest.approx(2 * ring)
     assert between("reduce-scatter(%v)") == pytest.approx(ring)
     assert between("all-gather(%v)") == pytest.approx(ring * n)
-    # 120 of 127 peers, size / 128 for each
+    # 120 of the 127 peers are on other nodes, and each gets size / 128.
     assert between("all-to-all(%v)") == pytest.approx(size / n * 120)
 
 

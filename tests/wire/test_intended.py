@@ -128,7 +128,7 @@ def scan_like(
         (dict(add="%i, %k"), 5),  # a step that the loop carries and does not change
     ],
 )
-def test_loops_that_count(loop, trips):
+def test_trip_counts_of_counting_loops_are_found(loop, trips):
     (c,) = wire.intended(module(scan_like(**loop))).collectives
     assert c.weight == trips
 
@@ -284,7 +284,7 @@ def test_types(element, dtype, size):
         ),
     ],
 )
-def test_what_is_not_known_is_refused(body, message):
+def test_unknown_constructs_are_refused(body, message):
     with pytest.raises(ValueError, match=message):
         wire.intended(module(body))
 

@@ -8,7 +8,7 @@ import pytest
 from bagua_jax import Workers, compressors, network, primitives, topologies, wire
 
 CODEC = compressors.minmax_uint8()
-D = 58_725_376  # float32 elements: 234.9 MB, the gradients of the overlap study
+D = 58_725_376  # number of float32 gradient elements (234.9 MB)
 NODES, PER_NODE = 16, 8
 AT = np.repeat(np.arange(NODES), PER_NODE)
 MB = 1e6
@@ -33,14 +33,14 @@ def quantized(x, axis):
 
 
 FLAT, TWO_LEVELS = Workers.abstract(128), Workers.abstract((NODES, PER_NODE))
-S = 4 * D
-U8 = D / 128 + 8  # one row of codes with its range
+S = 4 * D  # bytes of the float32 gradients
+U8 = D / 128 + 8  # bytes of one of 128 partitions: 8-bit values and their range
 
 # Each row ends with the bytes that one GPU sends through its NIC, computed by hand, and
-# the MB that the study states.
+# the approximate value in MB.
 ROWS = {
-    # A ring of 128 leaves each node on one edge. That edge carries 2S/n in each of
-    # n - 1 rounds, shared by 8 GPUs.
+    # In a ring of 128, one edge leaves each node. That edge carries 2 S / 128 bytes in
+    # each of 127 rounds, and the node's 8 GPUs share this traffic.
     "flat mean": (FLAT, exact, 2 * S * 127 / 128 / 8, 58.7),
     # In the all-to-all, 120 of 128 peers are on other nodes; a ring all-gather follows.
     "flat u8": (FLAT, quantized, 120 * U8 + 127 * U8 / 8, 62.4),
@@ -51,7 +51,7 @@ ROWS = {
 
 
 @pytest.mark.parametrize("row", ROWS)
-def test_what_leaves_a_node_of_eight(row):
+def test_bytes_that_leave_a_node_of_eight(row):
     """Flat u8 sends no less between nodes than the exact mean; two levels send less."""
     workers, exchange, between, stated = ROWS[row]
     counted = count(exchange, workers)
@@ -59,13 +59,13 @@ def test_what_leaves_a_node_of_eight(row):
     assert counted.bytes_between(AT) / MB == pytest.approx(stated, rel=0.01)
     inside = counted.bytes_per_worker - between
     assert counted.bytes_inside(AT) == pytest.approx(inside)
-    # Inside a node there is a reduce-scatter, and then a gather of floats or codes.
+    # Inside a node, a reduce-scatter is followed by a gather of floats or 8-bit values.
     if workers is TWO_LEVELS:
         gathered = 7 * 16 * (D / 8 / 16 + 8) if exchange is quantized else S * 7 / 8
         assert inside == pytest.approx(S * 7 / 8 + gathered)
 
 
-def test_the_flat_count_ranks_them_otherwise():
+def test_total_and_inter_node_bytes_rank_the_exchanges_differently():
     """Flat u8 sends the fewest bytes in total, but not the fewest between nodes."""
     counts = {row: count(exchange, w) for row, (w, exchange, *_) in ROWS.items()}
     least = min(counts, key=lambda row: counts[row].bytes_per_worker)
@@ -107,7 +107,7 @@ def test_compiled_programs_have_the_same_links():
 
 
 @pytest.mark.parametrize("nodes", [[0, 0, 1], [[0, 0], [1, 1]], 3])
-def test_a_node_for_every_device(nodes):
+def test_nodes_must_be_given_for_every_device(nodes):
     counted = count(exact, Workers.abstract(4), 100)
     with pytest.raises(ValueError, match="node of each of the 4 or more devices"):
         counted.bytes_between(nodes)
@@ -120,7 +120,8 @@ def test_an_all_reduce_over_groups_of_unequal_size():
         axis_name="workers",
     ).lower(jax.ShapeDtypeStruct((8, d), jnp.float32))
     compiled, meant = wire.count(lowered.compile()), wire.intended(lowered)
-    sent = 2 * 4 * d * (2 + 3) / 8  # a ring in each group: 2 S (n - 1) in all
+    # Each group is a ring; a ring of n workers sends 2 (n - 1) vectors in total.
+    sent = 2 * 4 * d * (2 + 3) / 8
     # The rings 0-1-2 and 3-4-5-6 each have two edges between the two nodes.
     at = [0, 0, 1, 1, 1, 0, 0, 1]
     between = 2 * 4 * d * (2 * 2 / 3 + 3 * 2 / 4) / 8

@@ -12,7 +12,7 @@ from bagua_jax import Workers, wire
 from bagua_jax.algorithms import bytegrad
 
 
-def test_collectives_that_nobody_wrote():
+def test_collectives_added_by_the_partitioner():
     workers = Workers.devices(8)
     rows = NamedSharding(workers.mesh, P("workers"))
     x = jax.ShapeDtypeStruct((8, 100), jnp.float32, sharding=rows)
@@ -89,7 +89,7 @@ def test_workers_of_several_devices(hybrid):
     assert (added.kind, added.group_size) == ("all-reduce", 2)  # over "model"
 
 
-def test_what_is_left_to_the_partitioner_is_refused(hybrid):
+def test_intended_refuses_operands_that_the_partitioner_still_splits(hybrid):
     _, lower = hybrid
     with pytest.raises(ValueError, match="partitioner still divides.* into 2 parts"):
         wire.intended(lower(bytegrad(axis_name="workers")))

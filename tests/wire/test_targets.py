@@ -80,7 +80,7 @@ def check(comparison, target, name, n):
 
 
 @pytest.mark.parametrize("name", [k for k in INTENDED if k != "two_levels"])
-def test_here(name):
+def test_compiler_changes_on_the_local_cpu(name):
     lowered = lower_here(program(name))
     compiled = lowered.compile()
     comparison = wire.compare(lowered, compiled)
@@ -94,14 +94,14 @@ def test_here(name):
 
 
 @pytest.mark.parametrize("cluster, name", ELSEWHERE_ROWS)
-def test_elsewhere(cluster, name):
+def test_compiler_changes_in_stored_gpu_and_tpu_programs(cluster, name):
     fn, n = program(name), WORKERS[cluster]
     comparison = wire.compare(lower(fn, n), path_of(fn, cluster).read_text())
     check(comparison, cluster, name, n)
 
 
 @pytest.mark.parametrize("cluster, name", ELSEWHERE_ROWS)
-def test_what_is_left_alone_keeps_names_groups_and_weights(cluster, name):
+def test_unchanged_collectives_keep_names_groups_and_weights(cluster, name):
     fn, n = program(name), WORKERS[cluster]
     comparison = wire.compare(lower(fn, n), path_of(fn, cluster).read_text())
     for change in comparison.changes:
@@ -115,7 +115,7 @@ def test_what_is_left_alone_keeps_names_groups_and_weights(cluster, name):
 
 
 @pytest.mark.parametrize("name", ["rotating", "scanned_twice", "every_fourth"])
-def test_paths_are_those_of_the_compiled_program(name):
+def test_intended_paths_match_the_compiled_program(name):
     lowered = lower_here(program(name))
     meant, sent = wire.intended(lowered), wire.count(lowered.compile())
     paths = [  # For nested loops, jax 0.10 names only the innermost loop.
@@ -125,7 +125,7 @@ def test_paths_are_those_of_the_compiled_program(name):
     assert paths[0] == paths[1]
 
 
-def test_loops_state_their_trips_on_tpu_too():
+def test_trip_counts_are_found_on_tpu_too():
     """XLA for TPU writes no trip count, so it is read from the loop condition."""
     text = path_of(wire_programs.scanned_twice, "v5e:2x2").read_text()
     assert " while(" in text and "known_trip_count" not in text
@@ -146,7 +146,7 @@ def test_links_of_a_real_program_for_128_gpus():
 @pytest.mark.parametrize(
     "cluster, plugin", [("8:h100", "jax_cuda13_plugin"), ("v5e:2x2", "libtpu")]
 )
-def test_stored_programs_are_what_xla_makes(cluster, plugin, monkeypatch, tmp_path):
+def test_stored_programs_match_fresh_xla_output(cluster, plugin, monkeypatch, tmp_path):
     reason = "the extra bagua-jax[plan] is not installed"
     pytest.importorskip(plugin, reason=reason)
     monkeypatch.setenv("BAGUA_JAX_CACHE", str(tmp_path))

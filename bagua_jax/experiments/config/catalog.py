@@ -58,7 +58,7 @@ _OBJECT_ARGS = ("compressor", "topology", "memory", "aggregator", "matrices")
 _OBJECT_ARGS += _OPTIMIZER_ARGS
 _COMPRESSORS = compressors.REGISTRY
 _MAX_TRACED_STEPS = 16  # limit on traced steps of a time-varying topology
-_MAX_ROUNDS = 256  # limit on message rounds per step; each is one operation
+_MAX_ROUNDS = 256  # per step; each round of messages adds an operation to the program
 
 
 def resolve(config: ExperimentConfig) -> tuple[Run, ...]:
@@ -173,9 +173,9 @@ def registered(thing: Any) -> Any:
 
 
 def late(run: Run) -> Late | None:
-    """Return the delay that the algorithm of a run allows for its exchanges.
+    """Return how long an exchange of a run's algorithm may take before a step waits.
 
-    The run may come from an earlier version.
+    The run may have been saved by an earlier version of this package.
 
     Raises:
         ConfigError: if this version does not have the algorithm or its arguments.
@@ -252,8 +252,8 @@ def relaxation(
 ) -> Any:
     """Build the algorithm of one run without its optimizer.
 
-    Arguments and errors are those of :func:`transform`. If there is a ``factory``, it
-    is called with the same arguments, instead of the algorithm's own factory.
+    Arguments and errors are the same as in :func:`transform`. If ``factory`` is given,
+    it replaces the algorithm's own factory, and gets the arguments from the config.
     """
     algorithm, where = run.algorithm, f"algorithms.{run.label}"
     arguments = dict(algorithm.arguments)
@@ -394,8 +394,8 @@ def compressor(value: Any, where: str = "compressor") -> Compressor:
 
     Args:
         value: ``minmax_uint8``, ``topk(0.1)``, ``topk(ratio=0.1)``, or
-            ``{name: topk, ratio: 0.1}``. Arguments that are compressors have the same
-            forms.
+            ``{name: topk, ratio: 0.1}``. An argument that is itself a compressor is
+            written in the same way.
         where: name of the field, for error messages.
 
     Raises:
@@ -409,7 +409,7 @@ def compressor(value: Any, where: str = "compressor") -> Compressor:
 
 
 def topology(value: Any, workers: int, where: str = "topology") -> Topology:
-    """Build a topology, written in the same forms as a :func:`compressor`.
+    """Build a topology from its name and arguments, written as in :func:`compressor`.
 
     A file such as ``graph.csv`` is read by ``topologies.load``.
 

@@ -101,7 +101,7 @@ class _MissingMetric(Exception):
     """A metric has no value in these runs; the message says why."""
 
 
-# --- reading ---
+# --- parsing ---
 
 
 def parse(text: str) -> Claim:
@@ -247,13 +247,13 @@ def check(claims: Iterable[Claim], config: ExperimentConfig) -> None:
 def check_metrics(
     claims: Iterable[Claim], run: Run, known: Mapping[bool, Sequence[str]]
 ) -> None:
-    """Check that a run measures all metrics that the claims need.
+    """Check that a run will measure all metrics that the claims need.
 
     Args:
         claims: claims of the experiment.
         run: one run.
-        known: the run's metrics: final ones under ``False``, and per-step ones under
-            ``True``.
+        known: names of the run's metrics. The key ``False`` maps to the metrics of the
+            summary, and the key ``True`` to the metrics that are recorded per step.
 
     Raises:
         ConfigError: if a metric is missing. The message suggests the most similar
@@ -276,8 +276,8 @@ def check_metrics(
             if not is_measured:
                 raise ConfigError(
                     f"{where}: {metric} of {label} is not measured on step {step} of "
-                    f"{run.steps}. Steps from 1 have a training loss, and every "
-                    f"{run.eval_every}th has an evaluation."
+                    f"{run.steps}. The training loss is recorded from step 1, and the "
+                    f"model is evaluated on every {run.eval_every}th step."
                 )
 
 
@@ -317,7 +317,7 @@ def judge(
             summary, metric = summary["wire"], metric.removeprefix("wire/")
         if summary.get("diverged") and metric not in _DIVERGED_RUN_METRICS:
             raise _MissingMetric(f"{label} diverged")
-        if metric not in summary:  # the task gained this metric after the run
+        if metric not in summary:  # the metric was added to the task after the run
             raise _MissingMetric(f"{label} has no {metric}")
         return summary[metric]
 

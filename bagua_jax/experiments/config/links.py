@@ -1,4 +1,4 @@
-"""``by_speed(100, geo)`` as a compressor: gossip sends less over slow links."""
+"""The compressor ``by_speed`` of configs, which sends less over slow gossip links."""
 
 import functools
 import math
@@ -24,12 +24,12 @@ class BySpeed(NamedTuple):
 
 
 def by_speed(ratio: float, network: str) -> BySpeed:
-    """Send the largest entries in gossip: few over slow links, more over fast ones.
+    """Use top-k in gossip, with a small k on slow links and a larger k on fast ones.
 
     ``network.by_speed`` chooses the ratios so that no link takes longer than the
-    slowest one. There is one gossip step per kind of link. The ``consensus_step_size``
-    of the config applies to the slowest links. For links that send r times as much, the
-    step size is sqrt(r) times larger, but at most 1.
+    slowest one. Links with the same ratio share one gossip step. The
+    ``consensus_step_size`` of the config applies to the slowest links. For links that
+    send r times as much, the step size is sqrt(r) times larger, but at most 1.
 
     Args:
         ratio: factor by which the slowest link sends fewer bytes; at least 1.
@@ -43,7 +43,7 @@ def gossips(
     written: BySpeed,
     places: Sequence[int],
 ) -> Callable[..., optax.GradientTransformationExtraArgs]:
-    """Wrap the factory of a gossip algorithm to chain one gossip per kind of link.
+    """Wrap a gossip algorithm's factory to chain one gossip step per top-k ratio.
 
     Args:
         factory: factory of an algorithm with a compressor and a topology.
@@ -56,7 +56,7 @@ def gossips(
     """
 
     def chained(*, compressor: Any, topology: Topology, **arguments: Any):
-        del compressor  # replaced by one compressor per kind of link
+        del compressor  # each group of links gets its own compressor below
         name, n = written.network, topology.n
         loaded = network_of(name, n, places=places, flag="by_speed")
 

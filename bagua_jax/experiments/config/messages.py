@@ -1,4 +1,4 @@
-"""Error messages: limited in length, and with the most similar valid name."""
+"""Build error messages of limited length that suggest the most similar valid name."""
 
 import difflib
 import re
@@ -51,7 +51,7 @@ class Diverged(RunError):
     status = 4  # if an asynchronous worker exits with this, the others are stopped
 
 
-_ALIASES = {  # names in other libraries
+_ALIASES = {  # name in other libraries -> name in this package
     "lr": "learning_rate",
     "wd": "weight_decay",
     "beta1": "b1",

@@ -63,7 +63,7 @@ def find(name: str, registry: Mapping[str, Any], what: str, where: str) -> Any:
         raise ConfigError(f"{error} Write your own as package.module:name.")
     module_name, _, attribute = name.partition(":")
     if module_name.partition(".")[0] in sys.stdlib_module_names:
-        raise ConfigError(  # a config must not call, say, os:system
+        raise ConfigError(  # a config must not call functions such as os:system
             f"{where}: {quote(name)} is in Python's standard library. Name a module "
             "of your own."
         )
@@ -139,7 +139,7 @@ def bind(
         parameters: parameters of the function.
         given: arguments by name or position.
         where: name of the field, for error messages.
-        read: converts an argument from its form in the config.
+        read: converts the value of an argument in the config to the value to pass.
 
     Raises:
         ConfigError: if an argument is unknown or has the wrong type.
@@ -193,7 +193,7 @@ def build(
     parameters = dict(list(signature(factory).items())[len(supplied) :])
 
     def read(parameter: inspect.Parameter, argument: Any, path: str) -> Any:
-        """Build an argument recursively if its default is of the same kind."""
+        """Convert an argument; build it by name if its default has type ``kind``."""
         if isinstance(parameter.default, kind):
             return build(argument, registry, what, path, kind)
         return _checked(parameter, argument, path)

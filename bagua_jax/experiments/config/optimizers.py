@@ -57,9 +57,9 @@ def cosine(
               x = \frac{t - w}{T - w}
 
     Args:
-        peak: largest learning rate.
+        peak: eta, the largest learning rate.
         warmup_steps: w, steps before the peak.
-        end: learning rate at the end of the run.
+        end: eta_e, the learning rate at the end of the run.
         steps: T, steps of the run. A config does not set it.
 
     Example:
@@ -193,8 +193,8 @@ _MATRIX_AXES_ARGUMENTS = {
     "muon": ("muon_weight_dimension_numbers", stacking.muon_axes),
     "galore": ("weight_dimension_numbers", _galore_axes),
 }
-"""For each optimizer that treats matrices specially: the argument that selects them,
-and its value."""
+"""Optimizers that treat matrices specially. Each maps to the name of its argument that
+selects the matrices, and to the function that is passed for this argument."""
 
 
 def build(
@@ -228,8 +228,8 @@ def build(
         if name not in known:
             own, what = ["learning_rate", *known], f"parameter of {chosen.name}"
             raise unknown(f"{where}.{name} = {quote(value)}", name, own, what)
-    # If several runs share a program, some arguments are arrays (inputs of that
-    # program). Their values were already checked as numbers.
+    # If several runs are compiled as one program, some arguments are traced arrays. Do
+    # not check those here: their values were checked while they were still numbers.
     inputs = {k: v for k, v in given.items() if isinstance(v, jax.Array)}
     written = {k: v for k, v in given.items() if k not in inputs}
     arguments = names.bind(chosen.name, known, written, where) | inputs

@@ -92,7 +92,7 @@ def read_yaml(text: str, source: str = "config") -> Any:
         return loader.construct_document(root)
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark
-        if "expected ':'" in (error.problem or ""):  # PyYAML notices one line later
+        if "expected ':'" in (error.problem or ""):  # PyYAML reports the next line
             mark = error.context_mark or mark
         at = f" in line {mark.line + 1}" if mark else ""
         fix = _suggest_fix(f"{error.context} {error.problem}")

@@ -102,7 +102,7 @@ def algorithm_of(path: str, labels: Iterable[str]) -> str:
 
 
 def fields_of(label: str, grid: Mapping[str, Any], labels: Iterable[str]) -> dict:
-    """Return the fields of a sweep without arguments of other algorithms.
+    """Return the fields of a sweep that apply to one algorithm.
 
     Args:
         label: label of the algorithm.
@@ -124,7 +124,9 @@ def fields_of(label: str, grid: Mapping[str, Any], labels: Iterable[str]) -> dic
 
 
 def points(grid: Mapping[str, Any], draws: int, seed: int) -> Iterator[dict[str, Any]]:
-    """Yield all settings of a sweep: each random sample with all listed values.
+    """Yield all settings of a sweep.
+
+    Each random sample is combined with every combination of the listed values.
 
     Args:
         grid: values by field, as written in the config.
@@ -159,7 +161,7 @@ def _sample_value(rng: random.Random, kind: str, low: float, high: float) -> flo
         value = math.exp(rng.uniform(math.log(low), math.log(high)))
     else:
         value = rng.uniform(low, high)
-    return float(f"{value:.4g}")  # tables show four digits
+    return float(f"{value:.4g}")  # round to the four digits that tables show
 
 
 def expand(config: ExperimentConfig, point: Mapping[str, Any]) -> ExperimentConfig:

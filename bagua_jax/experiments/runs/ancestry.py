@@ -1,8 +1,8 @@
 """Start a run from the state of another run, on any number of workers.
 
 ``resume_from`` takes the whole state of a run of the same algorithm. ``start_from``
-takes parameters and moments of a run of any algorithm, and continues with that run's
-next batch.
+takes the parameters and the optimizer's moments from a run of any algorithm, and
+continues with that run's next batch.
 
 The earlier run, its step and its number of workers are recorded in the new run's
 summary, and in ``ancestry.json`` in the new run's folder. The new run counts its steps
@@ -108,8 +108,8 @@ def started(ancestor: Ancestor, run: Run, task: Task) -> TrainState:
     """Initialize a run from another run's parameters; their algorithms may differ.
 
     If both runs use an optimizer of the same name, its state is kept, except for the
-    step of its schedule. Every worker gets the mean over the earlier workers. The state
-    of the algorithm, such as residuals or an outer momentum, is reset.
+    step of its schedule. Every worker gets the mean over the ancestor's workers. The
+    state of the algorithm, such as residuals or an outer momentum, is reset.
 
     Returns:
         The train state of simulated workers.

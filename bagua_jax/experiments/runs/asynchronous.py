@@ -10,9 +10,12 @@ A run's folder has these files for each worker::
                     interrupted run continues
     log-0.txt       output of the process
 
-By default, the store of islands is the subfolder ``store``.
+With ``--exchange islands``, workers communicate through shared storage, by default the
+subfolder ``store``.
 
-Steps and events are journals with copies (:mod:`bagua_jax.experiments.runs.integrity`).
+The files of steps and events are journals: append-only files with checksums and a
+second copy (:mod:`bagua_jax.experiments.runs.integrity`).
+
 A mark is a journal's record count and last checksum. Each step record has the mark of
 the events before it, and a checkpoint has the marks of both journals. Records up to
 these marks must exist. If a power failure loses later records, the run continues
@@ -75,8 +78,9 @@ class Setting(NamedTuple):
     """How the workers of a run communicate.
 
     Attributes:
-        exchange: ``"rounds"`` or ``"islands"``, which use the config's algorithm, or
-            ``"pairs"``.
+        exchange: ``"rounds"`` (all workers exchange together), ``"islands"`` (workers
+            exchange through shared storage) or ``"pairs"`` (two workers average their
+            models). Only rounds and islands use the config's algorithm.
         addresses: ``host:port`` of every worker. With rounds, the first is the
             coordinator's.
         compressor: compressor for pairs, as written in a config; empty for full
@@ -88,9 +92,9 @@ class Setting(NamedTuple):
         staleness: maximum number of steps between sending the parameters and applying
             the result of the exchange. At this bound the worker waits.
         store: storage that islands share; empty for the run's folder.
-        quorum: number of moves (parameter changes of workers) that islands wait for;
-            ``None`` to wait for all workers.
-        grace_s: seconds that islands wait for more moves after the quorum is reached.
+        quorum: number of workers whose parameter changes islands wait for; ``None`` to
+            wait for all workers.
+        grace_s: seconds that islands wait for more workers after the quorum is reached.
     """
 
     exchange: Literal["rounds", "pairs", "islands"]
@@ -221,7 +225,7 @@ class Left(NamedTuple):
     Attributes:
         steps: its step records.
         events: its exchanges.
-        models: [k, d], one model for each record of a step.
+        models: [records, parameters], one flat model for each record of a step.
     """
 
     steps: Records
@@ -235,7 +239,7 @@ def left(folder: Path, worker: int, size: int, run: str) -> Left:
     Args:
         folder: folder of the run.
         worker: its index.
-        size: d, the number of parameters of a model.
+        size: the number of parameters of a model.
         run: the key of the run.
     """
     names = _journal_names(worker)
@@ -351,7 +355,7 @@ class Recorder:
             file.close()
 
     def start(self, steps: int) -> None:
-        """Record that the worker starts, at its own step count or that of a peer."""
+        """Record that the worker starts at step ``steps``, its own or a peer's."""
         self._append_record({"starts": steps})
 
     def stop(self, steps: int, waited_s: float = 0.0) -> None:
@@ -390,7 +394,8 @@ class Recorder:
         """Flush the records to disk, then save a checkpoint with their marks.
 
         Args:
-            save: writes the checkpoint; it is called with the marks by file name.
+            save: writes the checkpoint. It is called with each journal's mark (record
+                count and last checksum), by file name.
             steps: number of steps taken.
         """
         journals = (self._steps, self.events)
@@ -425,7 +430,7 @@ def work(
     With rounds, ``jax.distributed`` must be initialized. Every ``checkpoint_every``
     steps the worker saves its parameters, its optimizer's state and its number of
     steps. With pairs, each worker resumes from its own parameters. Rounds need equal
-    initial models, so all workers resume from :math:`\tfrac1n \sum_i x_i`. The state
+    initial models, so all workers resume from the mean of their saved models. The state
     that an algorithm keeps between rounds, such as an outer momentum, is reset, and so
     are the reference models of compressed pairs.
 
@@ -445,7 +450,8 @@ def work(
 
     Returns:
         The number of steps taken, and the number of messages that pairs refused, by
-        reason; with islands, instead, the number of moves that were too late.
+        reason. With islands, the second is replaced by the number of parameter changes
+        that arrived too late.
 
     Raises:
         Diverged: if the loss is not finite.
@@ -465,7 +471,7 @@ def work(
             params = _average_over_processes(params, Workers.devices(n))
     pace = setting.pace_s[worker] if setting.pace_s else 0.0
     if setting.exchange == "islands":
-        if saved is not None:  # the model comes from the store
+        if saved is not None:  # do not restore the model: islands read it from storage
             (_, train.state), steps = saved.state((params, train.state)), saved.steps
         place = run, setting, worker, folder, secret
         return _work_on_island(*place, train, params, steps, saved, recorded)
@@ -519,7 +525,7 @@ def _work_on_island(
     saved: WorkerCheckpoint | None,
     recorded: Callable[[Any], Any],
 ) -> dict[str, Any]:
-    """Train as one learner of islands, as :func:`work` describes.
+    """Train as one worker of a run with ``--exchange islands``; see :func:`work`.
 
     Args:
         run: the run.
@@ -680,7 +686,7 @@ class _ModelRecord(NamedTuple):
     steps: int
     seconds: float
     loss: float | None
-    model: np.ndarray  # [d]
+    model: np.ndarray  # all parameters as one flat vector
 
 
 def _read_all_worker_files(run: Run, folder: Path, size: int) -> list[Left]:
@@ -706,8 +712,8 @@ def averaged(
     """Evaluate the average of the workers' models over time.
 
     The average is evaluated at each record of the worker with the most records, and at
-    the end. The average uses the newest model of each worker at that time, or the
-    initial model if the worker has no record yet.
+    the end. It uses the last model that each worker recorded up to the time of that
+    record, or the initial model if the worker had no record yet.
 
     Args:
         run: the run.

@@ -7,9 +7,9 @@ of the run, hashes of all files, and the marks of the run's records (their numbe
 last checksum). So a checkpoint that is incomplete, damaged, from another run, or does
 not fit the records is recognized before it is used.
 
-Synchronous workers save one checkpoint. Each process writes the rows of its workers,
-and leaves that all workers share are written once. Any number of processes can read the
-checkpoint (:mod:`bagua_jax.processes.shard_files`). Asynchronous workers save
+Synchronous workers save one checkpoint. Each process writes the state of its own
+workers, and leaves that all workers share are written once. Any number of processes can
+read the checkpoint (:mod:`bagua_jax.processes.shard_files`). Asynchronous workers save
 separately, because they must not wait for one another. Each writes one NumPy file,
 followed by the SHA-256 of its bytes.
 """
@@ -115,7 +115,7 @@ def save(
         step: optimizer steps taken.
         state: tree of arrays.
         identity: identity of the run, as JSON.
-        marks: marks of the run's records, by file name.
+        marks: record count and last checksum of each file of records, by file name.
         keep: number of checkpoints to keep.
         run: the run's key.
 
@@ -171,8 +171,8 @@ def restore(
         folder: folder of the checkpoints.
         like: tree of arrays with the structure, dtypes and placement of the state.
         identity: identity of the run. A checkpoint must have the same identity or key.
-        trouble: returns why the run's records do not match the marks of a checkpoint,
-            or an empty string if they match.
+        trouble: takes the marks (record counts and last checksums) of a checkpoint.
+            Returns why the run's records do not match them, or an empty string.
         say: prints a message about each checkpoint that is skipped.
         run: the run's key.
 
@@ -255,7 +255,7 @@ def _delete_skipped(
 
 
 def _delete_checkpoint(place: Path) -> None:
-    # Delete the seal first, so that a partly deleted checkpoint counts as incomplete.
+    # Delete seal.json first, so that a partly deleted checkpoint counts as incomplete.
     (place / _SEAL).unlink(missing_ok=True)
     shutil.rmtree(place)
 
@@ -286,7 +286,7 @@ def newest(folder: Path) -> tuple[int, dict[str, np.ndarray]]:
 
 
 def _verify_seal(place: Path) -> tuple[Document | None, str]:
-    """Read the seal of a checkpoint, and compare all files with their hashes.
+    """Read a checkpoint's ``seal.json``, and check all files against its hashes.
 
     Returns:
         ``(seal, "")`` for an intact checkpoint, ``(None, first damaged file)`` for a
@@ -320,8 +320,8 @@ def _require_same_run(
 ) -> None:
     """Raise if a checkpoint belongs to another run.
 
-    A checkpoint of an earlier version has another identity, but the same key as the
-    folder.
+    An earlier version of this package may have stored a different identity for the same
+    run. A checkpoint is therefore also accepted if its key equals ``run``.
     """
     found = seal["identity"]
     if run and seal.get("key", key_of(found)) == run:
@@ -350,7 +350,8 @@ class WorkerCheckpoint(NamedTuple):
     Attributes:
         path: path of the file.
         steps: local steps taken.
-        marks: marks of the worker's records at that time, by file name.
+        marks: record count and last checksum of each of the worker's journals when the
+            checkpoint was saved, by file name.
         arrays: saved arrays, by path in the worker's state.
     """
 
@@ -384,7 +385,7 @@ def save_worker(
         steps: local steps taken.
         state: tree of arrays.
         run: the run's key.
-        marks: marks of the worker's records, by file name.
+        marks: record count and last checksum of each journal, by file name.
 
     Raises:
         OSError: if it cannot be written. The previous state is kept.

@@ -1,4 +1,4 @@
-"""Check whether processes on one or two hosts can connect."""
+"""Check whether processes can connect to each other, on one host or between two."""
 
 import contextlib
 import json
@@ -352,7 +352,7 @@ def _check_ephemeral_port(
     client: str,
     serves: bool,
 ) -> Iterator[Finding]:
-    """Connect to a port that the system chooses, as collectives do."""
+    """Test a connection to a port that the OS chooses; collectives use such ports."""
     if server["fault"]:
         yield Finding("WRONG", f"{name}: {server['fault']}")
         return

@@ -22,7 +22,7 @@ _EVAL_WORDS = ("eval", "test", "val", "valid", "validation", "dev")
 
 
 def is_curve(path: Path) -> bool:
-    """Return whether a path is a table, or a file or folder of TensorBoard events."""
+    """Return whether a path is a CSV or TSV file, or holds TensorBoard events."""
     if path.is_dir():
         return any(path.glob(_EVENT_FILE_GLOB))
     return path.is_file()
@@ -115,7 +115,7 @@ def _read_table(path: Path) -> dict[str, Iterator[tuple[float, float]]]:
     chosen: dict[str, int] = {"step": steps}
     for i, name in enumerate(header):
         ours = "seconds" if name.casefold() in _TIME_NAMES else _metric_name(name)
-        if name.casefold() == "value":  # TensorBoard's export
+        if name.casefold() == "value":  # TensorBoard exports: the file name has the tag
             ours = _metric_name(path.stem.rpartition("tag-")[2]) or "train/loss"
         if ours and not name.endswith(("__MIN", "__MAX")):
             chosen.setdefault(ours, i)
@@ -165,7 +165,7 @@ def _read_events(path: Path) -> dict[str, Iterator[tuple[float, float]]]:
 def _to_series(
     found: Mapping[str, tuple[np.ndarray, np.ndarray]],
 ) -> dict[str, Iterator[tuple[float, float]]]:
-    """Pair steps with values, start seconds at 0, and make accuracies fractions."""
+    """Return (step, value) pairs; times start at 0, and accuracies are in [0, 1]."""
     series = {}
     for name, (steps, values) in found.items():
         if name == "seconds":

@@ -27,7 +27,8 @@ __all__ = [
 ]
 
 _MAX_SIMULATED = 256
-"""Largest simulation that gets a host device per worker; more would take minutes."""
+"""Maximum number of simulated workers for which host devices are created, one per
+worker. More would take minutes."""
 
 
 class NotJoined(RunError):
@@ -45,7 +46,7 @@ def prepare(config: ExperimentConfig) -> None:
     """
     if config.where == "processes":
         if copies := recovery.current():
-            if copies.line:  # an elastic world has its devices already
+            if copies.line:  # in an elastic run the devices are already set up
                 return
             compiled.share(copies.folder / "compiled")
         join_processes(config.workers, facts_of(config))
@@ -53,7 +54,7 @@ def prepare(config: ExperimentConfig) -> None:
         prepare_host_devices(config)
     n, found = config.workers, jax.devices()
     too_few = config.where == "devices" and len(found) < n
-    # In several processes every device must have a worker.
+    # With several processes, the numbers of devices and workers must be equal.
     if too_few or (config.where == "processes" and len(found) != n):
         raise ConfigError(
             f"workers: {n} workers need {n} devices, and there are {len(found)} "
@@ -112,7 +113,8 @@ def prepare_host_devices(config: ExperimentConfig) -> None:
         request_host_devices(config.workers)
     elif config.workers <= _MAX_SIMULATED:
         _set_host_devices(config.workers)
-    # With several processes the cache stays off: see processes.require_own_programs.
+    # Runs with several processes do not call this function, so they do not use this
+    # cache: see processes.require_own_programs.
     if jax.config.values["jax_compilation_cache_dir"] is None:
         home = os.environ.get("BAGUA_JAX_CACHE")
         home = Path(home or platformdirs.user_cache_dir("bagua-jax"))
@@ -122,7 +124,7 @@ def prepare_host_devices(config: ExperimentConfig) -> None:
 
 def request_host_devices(count: int) -> None:
     """Make host devices for workers that run at the same time."""
-    # With fewer threads, collectives of jax 0.10 can deadlock.
+    # Ask for two threads per device. With fewer, collectives of jax 0.10 can deadlock.
     os.environ.setdefault("NPROC", str(2 * count))
     _set_host_devices(count)
 

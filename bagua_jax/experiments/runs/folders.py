@@ -95,8 +95,9 @@ class Stored(NamedTuple):
             with its folder and key on disk.
         asked: the run that the same config describes in this version. It differs from
             ``run`` if the default of an argument has changed.
-        number: file format of the folder.
-        fault: the damage in the config, if its second copy was read instead.
+        number: version number of the folder's file format.
+        fault: description of the damage in the config, if its second copy was read
+            instead.
     """
 
     run: Run
@@ -106,7 +107,7 @@ class Stored(NamedTuple):
 
 
 def write_config(folder: Path, run: Run) -> None:
-    """Write the config of a run, with the key that its records carry."""
+    """Write the config of a run, with the key that identifies the run's records."""
     stamp = f"# bagua-jax {formats.stamp()['version']}, format {formats.FORMAT}"
     text = f"{configs.dump(run)}{stamp}, run {run.key}\n"
     (folder / COPIES).mkdir(exist_ok=True)
@@ -158,8 +159,8 @@ def _find_intact_config(folder: Path) -> tuple[Path, re.Match | None, str]:
     """Find an undamaged copy of the config.
 
     Returns:
-        Its path, its version stamp, and, if it is the second copy, the damage in the
-        first.
+        Its path, its version stamp, and a description of the damage in the first copy.
+        The description is empty if the first copy is intact.
     """
     faults = []
     for path in (folder / CONFIG, folder / COPIES / CONFIG):
@@ -353,8 +354,9 @@ def open_run(run: Run, *, overwrite: bool, folder: Path | None = None) -> Path:
 def as_begun(task: "Task", folder: Path) -> "Task":
     """Return a task as it was defined in the version that started the run.
 
-    Formats 1 and 2 had neither sample weights nor stacked layers. Runs in these formats
-    continue without either, because the stored optimizer state has no place for them.
+    Versions that wrote file formats 1 and 2 had neither sample weights nor stacked
+    layers. Their runs continue without both features, because the stored optimizer
+    state does not fit a task that has them.
 
     Args:
         task: task of the run.
@@ -482,7 +484,10 @@ class RunFolder:
         return {k: integrity.read(self.path / k, self.run.key) for k in names}
 
     def differ_from(self, marks: Mapping[str, Mark]) -> str:
-        """Return why the records do not match the marks, or an empty string."""
+        """Return why the records differ from ``marks``, or an empty string.
+
+        A mark is the number of records in a file, and the checksum of the last one.
+        """
         faults = (
             self._old_records[name].differ_from(mark) for name, mark in marks.items()
         )
@@ -493,8 +498,8 @@ class RunFolder:
         """Open the records for writing, by file name.
 
         Args:
-            marks: records after these marks are dropped. Without marks all records are
-                dropped.
+            marks: count and last checksum of the records to keep, by file name. Later
+                records are dropped. Without marks all records are dropped.
         """
         with contextlib.ExitStack() as files:
             journals = {}
@@ -536,6 +541,6 @@ class RunFolder:
         return found.value
 
     def finish(self, summary: Mapping[str, Any], marks: Mapping[str, Mark]) -> None:
-        """Write the summary, with the marks of the records that it was made from."""
+        """Write the summary, with the count and last checksum of the run's records."""
         integrity.write_document(self.path / SUMMARY, summary, self.run.key, marks)
         log(self.path, "finished")

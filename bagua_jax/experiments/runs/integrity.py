@@ -11,7 +11,8 @@ Journals
 
 Marks
     A mark is the number of records in a journal, and the check of the last one.
-    Checkpoints and summaries state the marks of the journals that they belong to.
+    Checkpoints and summaries store the marks that the journals had when they were
+    written.
 
 Documents
     A JSON object has its checksum in its last key, ``seal``. A text has it in a comment
@@ -78,7 +79,7 @@ COMMENT = "# sha256: "
 """Prefix of the checksum in the last line of a text file."""
 
 Mark = tuple[int, str]
-"""Number of records, and the check of the last one."""
+"""Number of records in a journal, and the checksum of the last one."""
 
 
 class Unchecked(RunError):
@@ -162,9 +163,9 @@ class Records(NamedTuple):
         path: path of the file.
         records: the records as they were written.
         checks: the checksum of each record.
-        fault: file, line and damage of the next record, if both copies of it are
-            damaged; otherwise empty.
-        mended: the same, if only one copy is damaged.
+        fault: names the file, line and damage of the first record that is damaged in
+            both copies; empty if there is none.
+        mended: like ``fault``, but for a record that is damaged in only one copy.
         newer: whether the fault is a format number that this version cannot read.
     """
 
@@ -205,7 +206,7 @@ def read(path: Path, run: str) -> Records:
         _parse_journal(_copy_path(path), path.name, run),
     )
     best, other = (own, copy) if len(own.checks) >= len(copy.checks) else (copy, own)
-    if own.newer and copy.newer:  # a newer format in only one copy is damage
+    if own.newer and copy.newer:  # if only one copy is newer, it counts as damaged
         raise Newer(f"{best.fault}.")
     if best.fault:
         faults = (own.fault, copy.fault)
@@ -238,11 +239,11 @@ def _encode_record(
     before: str,
     number: int | None = formats.FORMAT,
 ) -> tuple[str, str]:
-    """Encode a record as a line of format ``number``; return it with its check.
+    """Encode a record as a line in file format ``number``; also return its checksum.
 
-    The check does not cover the format number, which format 2 does not have. So a
-    journal that is converted to a new format keeps its checks, and its marks stay
-    valid.
+    The checksum does not cover the format number, which format 2 does not have. So a
+    journal that is converted to a new format keeps its checksums, and the checkpoints
+    that refer to them stay valid.
     """
     text = json.dumps({**record, "run": run}, allow_nan=False)
     check = check_of(before, text)
@@ -314,7 +315,7 @@ class Journal:
         OSError: if it cannot be written.
 
     Attributes:
-        mark: mark of all records so far.
+        mark: the number of records so far, and the checksum of the last one.
     """
 
     def __init__(
@@ -402,7 +403,7 @@ class Journal:
 
 
 class Document(NamedTuple):
-    """A JSON object, and the marks of the journals that it belongs to, by file name."""
+    """A JSON object, with the record count and last checksum of related journals."""
 
     value: dict[str, Any]
     marks: dict[str, Mark]
@@ -420,7 +421,7 @@ def write_document(
         path: path of the file.
         value: JSON, without a key ``seal``.
         run: the run's key.
-        marks: marks of the journals that it belongs to, by file name.
+        marks: record count and last checksum of each related journal, by file name.
 
     Raises:
         OSError: if it cannot be written.

@@ -79,8 +79,10 @@ def keep_freed_memory() -> None:
     with contextlib.suppress(AttributeError, OSError, TypeError):
         set_option = ctypes.CDLL(None).mallopt
         set_option(mmap_max, 0)
-        if (os.cpu_count() or 1) <= 8:  # more threads would contend for one arena
-            set_option(arena_max, 1)  # arenas of threads cannot hold blocks above 64 MB
+        # Use only the main arena, because per-thread arenas cannot hold blocks above
+        # 64 MB. With more than 8 cores, threads would contend for a single arena.
+        if (os.cpu_count() or 1) <= 8:
+            set_option(arena_max, 1)
         set_option(trim_threshold, 1 << 30)
         set_option(top_pad, 1 << 26)
 

@@ -88,8 +88,8 @@ def today(path: Path) -> tuple[Run, Run, Run]:
 def _legacy_defaults(algorithm: AlgorithmConfig) -> Mapping[str, Any]:
     """Return values for new arguments whose defaults differ from the old behavior.
 
-    DiLoCo with a compressor always used a ScatterReduce with error feedback at both
-    ends. SparseLoCo treated vectors like matrices.
+    In earlier versions, DiLoCo with a compressor always used a ScatterReduce with error
+    feedback at both ends, and SparseLoCo treated vectors like matrices.
     """
     own = algorithm.arguments
     if algorithm.name == "sparse_loco":
@@ -218,7 +218,8 @@ def seal(run: Run, folder: Path) -> None:
     if not text.endswith(_CONVERSION_MARKER):
         integrity.write_whole(config, text + _CONVERSION_MARKER)
     found, marks = read(run, folder), {}
-    for name in (TIMING, METRICS):  # timing is computed from the old metrics
+    # Write the timing first, because it may be computed from the unconverted metrics.
+    for name in (TIMING, METRICS):
         if records := found.journals[name]:
             with Journal(folder / name, run.key, records) as journal:
                 marks[name] = journal.mark
@@ -242,7 +243,8 @@ def _seal_checkpoints(
             count = sum(record["step"] <= step for record in records)
             marks[name] = (count, checks[name][count - 1] if count else name)
         if not any(record["step"] == step for record in journals[METRICS]):
-            marks[METRICS] = (step + 1, "")  # records are missing: not usable
+            # Records are missing. This mark never matches, so the checkpoint is unused.
+            marks[METRICS] = (step + 1, "")
         integrity.write_document(path, value, path.parent.name, marks)
 
 

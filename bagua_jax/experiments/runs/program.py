@@ -62,6 +62,8 @@ class TrainState(NamedTuple):
 class Program(NamedTuple):
     """The compiled program of a run, or of several runs at once.
 
+    In the shapes below, n is the number of workers, and B the batch size of a worker.
+
     Attributes:
         workers: the workers.
         state: the initial state, on its devices.
@@ -87,7 +89,7 @@ class Program(NamedTuple):
     own: Any = None
 
     def feed(self, batches: Sequence[Any]) -> Any:
-        """Join the runs' batches (leaves [local workers, B, ...]) for one step."""
+        """Combine one batch per run (leaves [local workers, batch size, ...])."""
         if self.own is None:
             return self.workers.stack(batches[0])
         return jax.tree.map(lambda *rows: np.stack(rows), *batches)
@@ -123,7 +125,8 @@ def gradient(
             ``None`` for a single worker.
 
     Returns:
-        ``(params, batch) -> loss, gradient``, means over a batch [accumulate * B, ...].
+        ``(params, batch) -> loss, gradient``, both averaged over the batch. The batch
+        has ``run.accumulate * run.batch_size`` samples.
     """
     loss = task.loss if run.compute == "float32" else _in_bfloat16(task.loss)
     loss_and_grad, weight = take(loss), getattr(task, "weight", None)
@@ -136,7 +139,7 @@ def gradient(
             return None, run.accumulate
         weights = jax.vmap(weight)(parts).astype(jnp.float32)
         count = weights.sum()
-        if axis_name is not None:  # mean over the workers
+        if axis_name is not None:  # divide by the workers' mean total weight
             _, total = primitives.sample_weight_and_total(count, axis_name, "weight")
             count = total / primitives.axis_size(axis_name)
         return weights, jnp.where(count == 0, 1, count)
@@ -151,7 +154,7 @@ def gradient(
             means = loss_and_grad(params, part)
             if weight is None:
                 return means
-            # The loss and gradient of a micro-batch with weight 0 may be NaN.
+            # Use where(), because a micro-batch with weight 0 may give NaN.
             scale = lambda x: jnp.where(weight > 0, x * weight, 0)  # noqa: E731
             return jax.tree.map(lambda x: scale(x).astype(x.dtype), means)
 
@@ -190,9 +193,10 @@ def functions(
     Returns:
         ``params -> state`` and ``(state, batch) -> state, report``, per-worker
         functions for ``Workers.specs`` and ``Workers.spmd``. Leaves of the batch are
-        [B, ...]. The report is [3] float32: the loss of the worker's batch; 1 if loss
-        and gradient are finite, else 0; and the number of consecutive skipped steps up
-        to this one. Unless ``on_nan`` is "skip", the last two are always 1 and 0.
+        [batch size, ...]. The report has three float32 numbers. The first is the loss
+        of the worker's batch. The second is 1 if loss and gradient are finite, else 0.
+        The third is the number of consecutive skipped steps up to this one. Unless
+        ``on_nan`` is "skip", the last two are always 1 and 0.
 
     Raises:
         ConfigError: if ``on_nan`` is "drop".
@@ -253,7 +257,7 @@ def build(run: Run, task: Task, workers: Workers, batch: Any) -> Program:
         run: the run.
         task: the task to train.
         workers: the workers.
-        batch: one batch of this process's workers, with leaves [local workers, B, ...].
+        batch: one batch of this process, with leaves [local workers, batch size, ...].
 
     Raises:
         ConfigError: if ``overlap`` is set and the devices are not CPUs.
@@ -302,7 +306,7 @@ def host_text(run: Run, task: Task, initial: Any, batch: Any) -> str | None:
         run: the run.
         task: the task to train.
         initial: initial parameters.
-        batch: batch of one step, with leaves [n, B, ...].
+        batch: batch of one step, with leaves [workers, batch size, ...].
 
     Returns:
         Optimized HLO, or ``None`` if there are too few host devices.
@@ -354,7 +358,8 @@ def replica_checksums(workers: Workers, specs: Any) -> Callable[[Any], jax.Array
             ``P()``.
 
     Returns:
-        ``state -> [n]`` uint32. It compiles on first use, and communicates nothing.
+        A function from the state to one uint32 per worker. It compiles on first use,
+        and communicates nothing.
     """
     is_spec = lambda x: isinstance(x, P)  # noqa: E731
     shared = [spec == P() for spec in jax.tree.leaves(specs, is_leaf=is_spec)]
@@ -414,10 +419,10 @@ def wire_facts(
         params: parameters of one worker, or their shapes.
 
     Returns:
-        Bytes and messages per worker and step after the warm-up; the bytes during the
-        warm-up, and its length; all collectives of both phases, from which the time on
-        any network can be predicted; and ``parts``, the number of buckets of a
-        gradient.
+        A dict with the bytes and messages per worker and step after the warm-up, the
+        bytes during the warm-up, and the length of the warm-up. It also lists all
+        collectives of both phases, from which the time on any network can be predicted.
+        Its key ``parts`` is the number of buckets of a gradient.
     """
     if text is None:
         return None

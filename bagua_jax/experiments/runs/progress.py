@@ -62,7 +62,7 @@ def progress(console: Console, label: str, done: int, steps: int) -> Iterator[Sh
     Args:
         console: shows a live bar if it is a terminal, otherwise a line every 10 %.
         label: label of the run.
-        done: steps that an earlier command has taken.
+        done: steps already taken, if the run is resumed.
         steps: number of steps of the whole run.
 
     Yields:

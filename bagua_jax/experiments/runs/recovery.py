@@ -35,6 +35,9 @@ _elastic_recovery: "Recovery | None" = None
 class Recovery:
     """The in-memory copies of this process's state during one attempt or world.
 
+    An attempt lasts until the next restart. A world is the set of processes that train
+    together in an elastic run, until one of them joins or leaves.
+
     Args:
         folder: folder of this host's copies.
         world: number of the attempt or world.
@@ -45,7 +48,8 @@ class Recovery:
     def __init__(self, folder: Path, world: int, launch: str, line: Line | None = None):
         self.folder, self.line = folder, line
         self._world, self._launch = world, launch
-        # Steps summed over the runs of the command, without and with the current run.
+        # A command can train several runs. _steps_before is the sum of the steps of
+        # the earlier runs; _total_steps also includes the current run.
         self._steps_before = self._total_steps = 0
         self._copy_seconds = 0.0
         self._has_copied = False  # the first copy may compile, and is not timed
@@ -74,7 +78,10 @@ class Recovery:
     def restore(
         self, folder: RunFolder, step: int, state: Any, marks: dict[str, Mark]
     ) -> tuple[int, Any, dict[str, Mark]]:
-        """Replace the step, state and marks of a checkpoint with those of a newer copy.
+        """Continue from an in-memory copy if it is newer than the given checkpoint.
+
+        The arguments and results are the step, the state, and the count and last
+        checksum of the records in each file (``marks``).
 
         A copy that lacks the worker states of a lost host is not used. The run then
         continues from the checkpoint, so that its results stay exactly the same.
@@ -98,7 +105,11 @@ class Recovery:
         return step, state, marks
 
     def votes(self) -> tuple[float, float]:
-        """Return the seconds per state copy, and 1 if a process is joining, else 0."""
+        """Return the two numbers that :meth:`keep` needs from every process.
+
+        The first is the seconds that a state copy takes. The second is 1 if a new
+        process is joining, else 0.
+        """
         return self._copy_seconds, float(bool(self.line and self.line.pace.is_joined))
 
     def keep(
@@ -110,14 +121,14 @@ class Recovery:
         marks: Mapping[str, Mark],
         agreed: tuple[float, float, float],
     ) -> None:
-        """Copy the state if a copy is due, and leave the world if a process joins.
+        """Copy the state if a copy is due, and regroup if a new process is joining.
 
         Args:
             folder: folder of the run.
             workers: workers of the run.
             step: steps taken.
             state: the state after these steps.
-            marks: marks of the records up to that step.
+            marks: count and last checksum of the records up to ``step``, by file name.
             agreed: the seconds of the steps since the last call, and the two values of
                 :meth:`votes`. Each is the maximum over all processes, so that all
                 processes make the same decision.
@@ -144,7 +155,7 @@ class Recovery:
             self.line.leave()
 
     def _record_world(self, folder: RunFolder, step: int) -> None:
-        """Add this world to the run's record, with processes that joined or left."""
+        """Add the current processes to worlds.json, and those that joined or left."""
         assert self.line
         entry, found = self.line.entry, worlds(folder)
         is_later = found and found[-1]["launch"] == self._launch
@@ -190,7 +201,7 @@ def _get_recovery(attempt: str) -> Recovery | None:
 
 @contextlib.contextmanager
 def in_world(line: Line) -> Iterator[None]:
-    """Let runs use the copies and the supervisor of an elastic world."""
+    """Make runs in this context use the elastic supervisor and its state copies."""
     global _elastic_recovery
     _elastic_recovery = Recovery(line.folder, line.entry.world, line.entry.launch, line)
     try:

@@ -134,7 +134,7 @@ def build(
         runs: the runs.
         task: the task to train.
         workers: simulated workers.
-        batches: for each run a batch of one step, with leaves [n, B, ...].
+        batches: one batch per run, with leaves [workers, batch size, ...].
 
     Raises:
         Exception: if the algorithm needs the concrete value of an argument that is

@@ -47,7 +47,7 @@ CRASHED = 3
 ATTEMPT = "BAGUA_JAX_ATTEMPT"
 """Environment variable: the number of the attempt, and the folder of state copies."""
 
-_PROCESS_ENV = "BAGUA_JAX_PROCESS"  # also in bagua_jax.processes
+_PROCESS_ENV = "BAGUA_JAX_PROCESS"  # bagua_jax.processes uses the same variable
 _HEARTBEAT_ENV = "BAGUA_JAX_BEAT"
 _SUPERVISOR_ENV = "BAGUA_JAX_SUPERVISOR"
 _POLL_SECONDS = 0.05
@@ -173,7 +173,7 @@ class _Process:
     popen: subprocess.Popen
     pipe: int
     log: Path
-    read: int  # position in its log up to which lines were shown
+    read: int  # offset in its log file up to which lines were shown to the user
     shown: bool  # whether its messages are shown to the user
     phase: str = "starting"
     label: str = ""
@@ -266,7 +266,7 @@ def supervise(
         shown: whether the first process prints to the supervisor's stdout instead of
             its own log.
         fatal: exit statuses that end all teams.
-        look: a function that is called regularly.
+        look: a callback that is called regularly while the processes run.
 
     Returns:
         For each team 0, or the exit status of the process that failed: 128 plus the
@@ -287,7 +287,7 @@ def supervise(
         """Decide whether to restart a team."""
         nonlocal restarts
         if failure.status not in (CRASHED, *range(128, 256)):
-            return False  # a permanent error
+            return False  # a restart cannot fix this error
         team.stalls = 0 if reached > team.furthest else team.stalls + 1
         team.furthest = max(team.furthest, reached)
         if restarts == policy.restarts:
@@ -352,7 +352,7 @@ def exit_on_sigterm() -> Iterator[None]:
     report = sys.unraisablehook
 
     def send_again(ignored):
-        """Repeat the signal, because Python ignores exceptions in GC callbacks."""
+        """Send SIGTERM again if Python ignored its SystemExit, as in a GC callback."""
         if ignored.exc_type is SystemExit:
             threading.Timer(0.05, os.kill, (os.getpid(), signal.SIGTERM)).start()
         else:

@@ -137,7 +137,7 @@ def execute(
         folder.failed(str(error))
         raise (Stopped if several else RunError)(str(error)) from error
     except Exception as error:  # raised by the code of the task or the algorithm
-        if copies and copies.line:  # elastic: the supervisor checks for dead peers
+        if copies and copies.line:  # the elastic supervisor checks for dead peers
             raise
         folder.failed(traceback.format_exc())
         where = f"The traceback is in {folder.path / 'log.txt'}."
@@ -266,7 +266,7 @@ class Member:
             program: the program that took the steps.
             judge: the task's ``evaluate``, compiled.
             step: the last step of the group.
-            table: reports of the workers, [steps, n, 3].
+            table: loss, finite flag and skip count of each worker, [steps, workers, 3].
             model: parameters to evaluate, or ``None``.
             stretch: the number of steps in the group, and the seconds they took.
 
@@ -410,7 +410,7 @@ def train(members: Sequence[Member], task: Task, console: Console) -> None:
             votes = copies.votes() if copies else (0.0, 0.0)
             table, agreed = _gather(workers, pending, since, votes)
             seconds = agreed[0]
-            # Each run gets its share of the program's time.
+            # Divide the measured time equally among the runs that share the program.
             stretch = {"steps": len(pending), "seconds": seconds / len(members)}
             newest: dict[str, Any] = {}
             for i, member in enumerate(members):
@@ -520,7 +520,7 @@ def evaluate(
         ``eval/<name>`` for each metric of the task. If workers have their own
         parameters, these are metrics of the average model. ``eval/<name>_worker_min``
         and ``_max`` are then the extremes over workers, and ``consensus/distance_sq``
-        is (1/n) sum_i |x_i - mean|^2.
+        is the mean squared distance of the workers' models from their average.
 
     Raises:
         Diverged: if a metric is not finite.
@@ -569,9 +569,9 @@ def _gather(
     The message has the same shape for any number of steps, so it compiles once.
 
     Returns:
-        The reports, [steps, n, R, 3], and the maxima over all processes of the seconds
-        and of the two values of ``Recovery.votes``. All processes therefore end the
-        next group of steps together.
+        The reports, [steps, workers, runs, 3], and three numbers: the seconds since
+        ``since``, and the two ``votes``. Each number is the maximum over all processes,
+        so that all processes end the next group of steps together.
     """
     rows = [workers.rows(x).reshape(len(workers.own), -1, 3) for x in pending]
     message = np.zeros((len(rows[0]), _MAX_PENDING + 1, *rows[0].shape[1:]), np.float32)

@@ -65,7 +65,7 @@ ORDER = (
     "choosing",
     "virtual_time",
 )
-"""The studies, in the order of the page."""
+"""The studies on the page experiments/studies.md, in the order of its sections."""
 
 FINDINGS = (
     "half_a_ring",
@@ -204,7 +204,7 @@ def label_ends(axes: Any, gap: float = 11.0, width: float = 0.3) -> None:
 
 
 def _last_visible_point(points: np.ndarray, low: float, high: float) -> np.ndarray:
-    """Return the point where a polyline ends, or leaves the range between two heights.
+    """Return the point where a polyline ends, or where y leaves [low, high].
 
     >>> _last_visible_point(np.array([[0.0, 4.0], [2.0, 0.0]]), 1.0, 5.0).tolist()
     [1.5, 1.0]
@@ -221,7 +221,7 @@ def _last_visible_point(points: np.ndarray, low: float, high: float) -> np.ndarr
 def _spread_labels(
     heights: np.ndarray, gap: float, floor: float = -np.inf, ceiling: float = np.inf
 ) -> np.ndarray:
-    """Move sorted heights as little as possible, so that neighbors have a gap.
+    """Spread sorted y positions at least ``gap`` apart, with the smallest shifts.
 
     >>> _spread_labels(np.array([0.0, 1.0, 9.0]), 2.0).tolist()
     [-0.5, 1.5, 9.0]

@@ -51,7 +51,7 @@ class User(NamedTuple):
         return factory(compressor=compressor, axis_name=axis_name, **self.options)
 
 
-_FEEDBACK_VARIANTS = {  # the compatibility rules depend on error feedback
+_FEEDBACK_VARIANTS = {  # tested separately, since error feedback changes what fits
     "compressed_mean": (
         {"plan": "all_gather", "error_feedback": "worker"},
         {"plan": "all_gather", "error_feedback": "none"},
@@ -86,10 +86,10 @@ USERS = _algorithms_with_compressor()
 def claiming(
     *, unbiased: bool, error: float | None, stateful: bool = False
 ) -> Compressor:
-    """Make a lossless compressor that declares the given facts.
+    """Make a lossless compressor that pretends to have the given properties.
 
     Args:
-        unbiased: whether the facts state that it is unbiased.
+        unbiased: whether it declares itself unbiased.
         error: stated relative error at every length; ``None`` to state no error.
         stateful: whether it keeps state.
     """
@@ -120,7 +120,7 @@ CLASSES: dict[str, Compressor] = {
 
 
 def classify(compressor: Compressor, d: int = _VECTOR_LENGTH) -> str:
-    """Return the class of a compressor for vectors of d elements.
+    """Return the key in ``CLASSES`` that fits a compressor on vectors of length d.
 
     Example:
         >>> classify(compressors.randk(0.1)), classify(compressors.minmax_uint8())

@@ -1,9 +1,9 @@
-"""Compare losses at equal tokens: the page experiments/findings/side_by_side.md.
+"""Compare the losses of methods after training on the same number of tokens.
 
 ``python -m bagua_jax.experiments.studies.frontier`` trains the first quarter of the
 steps synchronously, tunes each method of the config ``loss_table`` from there
-(:mod:`.loss_table`), and writes the page. It stops after 40 minutes at most; run the
-same command again to continue.
+(:mod:`.loss_table`), and writes the page experiments/findings/side_by_side.md. It stops
+after 40 minutes at most; run the same command again to continue.
 """
 
 import argparse
@@ -31,7 +31,7 @@ from bagua_jax.network import GBIT, Link, Network
 __all__ = ["NETWORKS", "Curve", "main", "race", "step_seconds"]
 
 SCALE = 10_000
-"""Size of the model for predicted times, relative to that of the task ``kjv``."""
+"""Times are predicted for a model this many times as large as the task ``kjv``'s."""
 
 _KJV_PARAMETERS = 110_592
 
@@ -87,8 +87,9 @@ def step_seconds(run: Finished, there: Network) -> dict[str, float]:
     """Predict the time of a step for a model ``SCALE`` times as large as ``kjv``.
 
     All messages grow with the model. This overestimates the time of low-rank
-    compressors, whose factors grow with its square root. A step computes first, and
-    then waits for the part of the exchange that its algorithm needs.
+    compressors, whose factors grow with the square root of the model's size. A step
+    computes first, and then waits for the communication that its algorithm cannot
+    overlap with compute.
 
     Returns:
         Seconds per step during and after the warm-up, for :func:`curves.cumulative`.
@@ -348,7 +349,7 @@ def beyond(tried: Sequence[float], best: float) -> float | None:
     """Return the learning rate to try next: half the lowest, or twice the highest.
 
     Returns:
-        ``None`` if lower and higher learning rates have been tried.
+        ``None`` if rates both below and above ``best`` have been tried.
 
     Example:
         >>> beyond([0.1, 0.2, 0.4], 0.4), beyond([0.1, 0.2, 0.4], 0.2)

@@ -26,7 +26,7 @@ _NUM_FAILURES = 4000  # per sampled list
 
 
 class Failure(NamedTuple):
-    """A host fails at a time, and is replaced after ``down``; both in seconds."""
+    """A failure of ``host`` at ``time``; replacing it takes ``down`` seconds."""
 
     time: float
     host: int
@@ -112,7 +112,7 @@ def goodput(
                 saves, rest = divmod(time - resumes, recovery.interval + recovery.save)
                 unsaved = min(rest, recovery.interval) if is_back else 0.0
                 kept += (size - len(missing)) * (saves * recovery.interval + unsaved)
-            missing += {host: -1 if is_back else 1}  # drops hosts that are back
+            missing += {host: -1 if is_back else 1}  # += drops counts that reach 0
             resumes = time + recovery.pause
     return kept / (hosts * seconds)
 

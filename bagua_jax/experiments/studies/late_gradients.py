@@ -21,7 +21,7 @@ _START_STEPS, _STEPS, _BUDGET = 1280, 600, 7
 _CONFIG = {
     "experiment": "late_gradients",
     "task": "kjv(width=32)",
-    "workers": 1,  # equal to an exact mean over 8 workers with one sample each
+    "workers": 1,  # its batch of 8 equals an all-reduce of 8 workers with 1 sample each
     "batch_size": 8,
     "steps": _STEPS,
     "eval_every": _STEPS,
@@ -40,8 +40,9 @@ def extrapolated(
     r"""Make Adam or Muon with parameters extrapolated by ``ahead`` steps.
 
     With the optimizer's update u and k = ``ahead``, parameters move by
-    :math:`u_t + k (u_t - u_{t-1})`, which keeps them at :math:`x_t + k u_t`. The first
-    update is not extrapolated; with late gradients it is zero.
+    :math:`u_t + k (u_t - u_{t-1})`. This keeps them at :math:`x_t + k u_t`, where x is
+    the start plus the sum of the plain updates. The first update is not extrapolated;
+    with late gradients it is zero.
     """
     adam = optax.adam(learning_rate, b2=0.99)
     inner = optax.contrib.muon(learning_rate) if muon else adam
@@ -49,7 +50,7 @@ def extrapolated(
 
 
 def measure(trials: Trials) -> Results:
-    """Tune the rate for each delay, starting from the previous delay's best rate."""
+    """Tune the learning rate for each delay, from the best rate of the previous one."""
 
     def series(name: str, extrapolates: bool):
         best = (0,)

@@ -24,7 +24,7 @@ _MIN_ROUNDS = 100
 _MIN_SPARSE_ROUNDS = 2 * 64  # SparseLoCo sends one element in 64 per round
 
 ALONE = "alone"
-"""Label of the row in which one worker continues without the others."""
+"""Label of the run in which one worker continues training without the others."""
 
 
 class Row(NamedTuple):
@@ -35,7 +35,8 @@ class Row(NamedTuple):
         second: name and best value of the hyperparameter that is tuned in addition to
             the learning rate.
         tried: number of trials of the search.
-        settled: whether all four neighbors of the best setting were tried.
+        settled: whether the next lower and higher values of both hyperparameters were
+            tried around the best setting.
         seeds: the trial of the best setting for each seed.
         wire: the traffic of the best setting, from :meth:`.Trials.wire`.
     """
@@ -91,9 +92,10 @@ class Row(NamedTuple):
 def measure(trials: Trials, budget: int = BUDGET) -> dict[str, Row]:
     """Tune each algorithm of a config, and the first one also on a single worker.
 
-    The learning rate is doubled and halved. The config's ``sweep`` lists the seeds, and
-    the values of a second hyperparameter. That is a hyperparameter of the algorithm if
-    the sweep lists one, and otherwise a hyperparameter of the shared optimizer.
+    The search varies the learning rate by factors of 2, and one other hyperparameter.
+    The config's ``sweep`` lists the values of that hyperparameter, and the seeds. It is
+    an argument of the algorithm if the sweep lists one, and otherwise an argument of
+    the shared optimizer.
 
     Returns:
         Rows by label. The first one is the baseline.

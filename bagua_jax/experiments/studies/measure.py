@@ -1,5 +1,7 @@
 """Measure statistics of algorithms over many replicas of simulated workers.
 
+A replica is an independent repetition of a run with all its workers.
+
 One program trains all workers (a ``vmap`` with the workers' axis) of all replicas (a
 second ``vmap``), each with its own noise, keys and hyperparameters, and records the
 parameters of every worker at every step. NumPy computes the statistics in float64.
@@ -40,7 +42,7 @@ def average(samples: np.ndarray) -> Estimate:
     """Estimate a mean from independent replicas.
 
     Args:
-        samples: [R, ...], one for each replica.
+        samples: [replicas, ...], one sample for each replica.
 
     Example:
         >>> average(np.array([1.0, 2.0, 3.0])).value.item()
@@ -95,13 +97,13 @@ def simulate(
         make: knobs -> transform for the axis ``AXIS``, with the optimizer. Compiled
             programs are cached per function object, so reuse the same function
             instead of creating a new lambda.
-        steps: T.
-        start: x_0, [n, d] or [R, n, d].
+        steps: T, the number of steps.
+        start: initial parameters of n workers with d elements, [n, d] or [R, n, d].
         curvature: h; broadcast to the shape of ``start``.
-        target: b; broadcast to the shape of ``start``.
-        sigma: [] or [R].
+        target: b, each worker's optimum; broadcast to the shape of ``start``.
+        sigma: standard deviation of the gradient noise, a number or an array [R].
         knobs: numbers or arrays [R], hyperparameters of each replica.
-        replicas: R.
+        replicas: R, the number of independent repetitions of the run.
         observe: (params, state) -> tree of arrays to record; by default the params.
         gradient: (x, curvature, target, noise) -> gradient of one worker.
         seed: seed of noise and keys.
@@ -181,8 +183,8 @@ def mean_square_rate(
     that after some steps rare events, which no sample contains, dominate the mean. But
     a linear step does not depend on the scale of the state. Therefore each element of
     each replica is a particle. After each step, particles are resampled in proportion
-    to their energy and scaled to energy 1 (population Monte Carlo). The mean energy
-    after a step is then the growth factor, and its error stays small.
+    to their energy (squared norm) and scaled to energy 1 (population Monte Carlo). The
+    mean energy after a step is then the growth factor, and its error stays small.
 
     An algorithm may store a number twice, such as a public copy and a neighbour's
     replica of it, and never correct their difference. A rounding error in the
@@ -193,7 +195,8 @@ def mean_square_rate(
         make: knobs -> transform for the axis ``AXIS``, with the optimizer; linear in
             its state, element by element.
         n: number of workers.
-        knobs: numbers, or arrays with one value for each setting.
+        knobs: hyperparameters for ``make``, as numbers or as arrays with one value for
+            each setting to measure.
         curvature: h; gradients are h x.
         d: elements per replica.
         replicas: number of replicas in a population.
@@ -206,7 +209,7 @@ def mean_square_rate(
         seed: seed of the keys.
 
     Returns:
-        The rate for each setting.
+        The growth factor per step for each setting.
 
     Example:
         >>> def descent(learning_rate):
@@ -248,7 +251,7 @@ def _log_growth_factors(make, sizes, knobs, curvature, keys):
 
         workers = {"axis_size": n, "axis_name": AXIS}
         carry = jax.vmap(jax.vmap(init, in_axes=None, **workers))(keys[1:])
-        if conserved:  # random gradients make the models different
+        if conserved:  # take one step with random gradients, so that the models differ
             push = jax.random.normal(keys[0], (len(keys) - 1, n, d))
             carry = jax.vmap(jax.vmap(step, **workers))(carry, push)
         step = jax.vmap(jax.vmap(step, **workers))

@@ -1,6 +1,6 @@
 # Paper: Nabli et al., ACCO: Accumulate while You Communicate, 2024 (arXiv 2406.02613).
 # Claim: Gradients that are one step old diverge at step sizes at which synchronous SGD converges; ACCO overlaps its communication and converges.
-# Expected: at step size 1.8 distance 1e-7 for the exact mean and for ACCO; delayed gradients diverge, and converge at 0.5.
+# Expected: at step size 1.8 the distance to the optimum is 1e-7 for the all-reduce and for ACCO. Delayed gradients diverge at this step size, and converge at 0.5.
 # Cost: 10 s of CPU time on an AMD EPYC.
 # Command: bagua-jax run published/acco_delay
 experiment: acco_delay

@@ -1,6 +1,6 @@
 # Paper: Koloskova et al., Decentralized Stochastic Optimization and Gossip Algorithms with Compressed Communication, 2019 (arXiv 1902.00340).
 # Claim: CHOCO-SGD converges with compression at which DCD diverges; gossip of compressed models never converges.
-# Expected: distance 0.02 without compression, 0.05 and 0.08 for CHOCO with a tenth of the bytes; DCD diverges, and naive gossip stays at the initial 1.1.
+# Expected: the distance to the optimum is 0.02 without compression, and 0.05 and 0.08 for the two CHOCO runs, which send a tenth of the bytes. DCD diverges if it keeps a tenth of the elements. Naive gossip stays at the initial distance of 1.1.
 # Cost: 42 s of CPU time on an AMD EPYC, most of it compilation.
 # Command: bagua-jax run published/choco_compression
 experiment: choco_compression
@@ -25,7 +25,7 @@ algorithms:
 claims:
   - dcd-half.eval/distance_to_optimum < 2 * exact.eval/distance_to_optimum
   - dcd-tenth.diverged
-  # Naive gossip gets hardly closer to the optimum than the initial point, 0.
+  # Naive gossip ends almost as far from the optimum as it was at step 0.
   - min(naive-half.eval/distance_to_optimum, naive-sign.eval/distance_to_optimum) > 0.8 * exact.eval/distance_to_optimum@0
   - max(choco-tenth.eval/distance_to_optimum, choco-sign.eval/distance_to_optimum) < 0.1 * exact.eval/distance_to_optimum@0
   - choco-tenth.wire/bytes_per_worker < 0.15 * exact.wire/bytes_per_worker

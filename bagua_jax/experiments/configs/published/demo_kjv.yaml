@@ -1,6 +1,6 @@
 # Paper: Peng et al., DeMo: Decoupled Momentum Optimization, 2024 (arXiv 2411.19870).
-# Claim: Training a transformer with only the largest cosine coefficients of the momentum is almost as good as AdamW; the loss falls with their number.
-# Expected: test loss 2.29 for AdamW, 2.30, 2.35 and 2.49 with 128, 32 and 2 of 4096 coefficients; 19%, 5% and 0.3% of the bytes.
+# Claim: Training a transformer with only the largest cosine coefficients of the momentum is almost as good as AdamW; more coefficients give a lower loss.
+# Expected: the test loss is 2.29 for AdamW. With 128, 32 and 2 of 4096 coefficients it is 2.30, 2.35 and 2.49, and these runs send 19%, 5% and 0.3% of AdamW's bytes.
 # Cost: 140 s of CPU time on an AMD EPYC, a third of it compilation.
 # Command: bagua-jax run published/demo_kjv
 experiment: demo_kjv

@@ -1,6 +1,6 @@
 # Paper: Mishchenko et al., Distributed Learning with Compressed Gradient Differences, 2019 (arXiv 1901.09269); Richtarik et al., EF21, 2021 (arXiv 2106.05203).
 # Claim: If workers have different data, compressed gradients do not converge to the optimum, even with error feedback; compressed differences do.
-# Expected: distance 0.4 for random-2 and 0.13 for top-1 with error feedback; below 1e-6 for DIANA and EF21 with the same messages.
+# Expected: the distance to the optimum is 0.4 for random-k with k = 2, and 0.13 for top-1 with error feedback. It is below 1e-6 for DIANA and EF21 with the same two compressors.
 # Cost: 34 s of CPU time on an AMD EPYC, most of it compilation.
 # Command: bagua-jax run published/diana_ef21
 experiment: diana_ef21

@@ -1,6 +1,6 @@
 # Paper: Fatkhullin et al., Momentum Provably Improves Error Feedback!, 2023 (arXiv 2305.15155).
 # Claim: EF21 fails with batches of one sample; momentum before the compressor solves this.
-# Expected: distance 0.98 for EF21, 0.055 with momentum, 0.060 for the exact mean; a quarter of the bytes.
+# Expected: the distance to the optimum is 0.98 for EF21, 0.055 for EF21 with momentum, and 0.060 for the all-reduce. Both EF21 runs send a quarter of the all-reduce's bytes.
 # Cost: 11 s of CPU time on an AMD EPYC.
 # Command: bagua-jax run published/ef21_momentum
 experiment: ef21_momentum

@@ -1,6 +1,6 @@
 # Paper: Karimireddy et al., Error Feedback Fixes SignSGD and other Gradient Compression Schemes, 2019 (arXiv 1901.09847).
 # Claim: SignSGD fails on three small problems; with error feedback the same number of bits solves them.
-# Expected: signs increase the linear loss by half the step size per step, and stay at a loss of 1 on the others; with error feedback the losses fall below 0.02 and 1e-8.
+# Expected: on the linear problem, signSGD moves uphill by half the step size per step. On the other two problems its loss stays at 1; with error feedback these two losses fall below 0.02 and 1e-8.
 # Cost: 10 s of CPU time on an AMD EPYC, most of it compilation.
 # Command: bagua-jax run published/ef_signsgd
 experiment: ef_signsgd

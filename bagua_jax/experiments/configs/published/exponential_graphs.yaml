@@ -1,6 +1,6 @@
 # Paper: Ying et al., Exponential Graph is Provably Efficient for Decentralized Deep Training, 2021 (arXiv 2110.13363).
 # Claim: With one message per step, workers agree best on the one-peer exponential graph.
-# Expected: consensus distance² 0.022 one-peer, 0.026 shift_one, 0.06 static exponential, 0.5 ring; distance to the optimum 0.06, 0.04, 0.17, 0.22.
+# Expected: the squared consensus distance is 0.022 for the one-peer graph, 0.026 for shift_one, 0.06 for the static exponential graph, and 0.5 for the ring. In the same order, the distances to the optimum are 0.06, 0.04, 0.17 and 0.22.
 # Cost: 17 s of CPU time on an AMD EPYC, most of it compilation.
 # Command: bagua-jax run published/exponential_graphs
 experiment: exponential_graphs
@@ -8,7 +8,7 @@ task: logistic
 workers: 32
 where: simulate
 sharding: label
-# 400 is a multiple of all intervals, so every graph exchanges in the last step.
+# Counted from 0, the last step is 400. That is a multiple of every local_steps below, so all runs end with an exchange.
 steps: 401
 batch_size: 64
 seed: 0

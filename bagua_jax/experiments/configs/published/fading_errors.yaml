@@ -1,6 +1,6 @@
 # Paper: Sarfi et al., Communication Efficient LLM Pre-training with SparseLoCo, 2025 (arXiv 2508.15706), which decays errors by 0.95.
 # Claim: Decaying the residual of error feedback helps at large step sizes; at small ones it causes a bias.
-# Expected: distance 1.0 with decay and 2.1 without at step size 0.3; 0.56 and 0.27 at 0.03.
+# Expected: at step size 0.3 the distance to the optimum is 1.0 with decay and 2.1 without. At step size 0.03 it is 0.56 with decay and 0.27 without.
 # Cost: 12 s of CPU time on an AMD EPYC.
 # Command: bagua-jax run published/fading_errors
 experiment: fading_errors

@@ -1,6 +1,6 @@
 # Paper: Rouhani et al., Microscaling Data Formats for Deep Learning, 2023 (arXiv 2310.10537).
 # Claim: 8-bit floating point needs a scale; without one, training stalls when gradients are small.
-# Expected: distance 0.065 for the plain cast, 8e-4 with one scale for the whole vector, 1.6e-3 with one for every 32 elements.
+# Expected: the distance to the optimum is 0.065 for the plain cast, 8e-4 with one scale for the whole vector, and 1.6e-3 with one scale for every 32 elements.
 # Cost: 14 s of CPU time on an AMD EPYC.
 # Command: bagua-jax run published/fp8_scale
 experiment: fp8_scale

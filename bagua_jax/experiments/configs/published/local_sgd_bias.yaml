@@ -1,6 +1,6 @@
 # Paper: Stich, Local SGD Converges Fast and Communicates Little, 2019 (arXiv 1805.09767); Lin et al., Don't Use Large Mini-Batches, Use Local SGD, 2020 (arXiv 1808.07217).
 # Claim: If workers have different data, H local steps of size g cause an error proportional to g (H - 1).
-# Expected: distance 0.007, 0.021, 0.048, 0.098 at H = 2, 4, 8, 16; 3e-5 at H = 1.
+# Expected: the distance to the optimum is 0.007, 0.021, 0.048 and 0.098 for H = 2, 4, 8 and 16, and 3e-5 for H = 1.
 # Cost: 21 s of CPU time on an AMD EPYC, most of it compilation.
 # Command: bagua-jax run published/local_sgd_bias
 experiment: local_sgd_bias

@@ -1,6 +1,6 @@
 # Paper: Thérien et al., MuLoCo: Muon is a Practical Inner Optimizer for DiLoCo, 2025 (arXiv 2505.23725).
 # Claim: With Muon as inner optimizer, outer gradients with two bits per parameter and decayed errors cost almost no accuracy.
-# Expected: test loss 2.38, 2.37 with two bits, and 2.40 with AdamW as inner optimizer; 38% of the bytes, as an all-gather instead of an all-reduce.
+# Expected: the test loss is 2.38 without compression, 2.37 with two bits, and 2.40 with AdamW as inner optimizer. The two-bit run uses an all-gather instead of an all-reduce, and sends 38% of the uncompressed run's bytes.
 # Cost: 107 s of CPU time on an AMD EPYC.
 # Command: bagua-jax run published/muloco_bits
 experiment: muloco_bits

@@ -1,6 +1,6 @@
 # Paper: Kolehmainen et al., NoLoCo: No-all-reduce Low Communication Training Method for Large Models, 2025 (arXiv 2506.10911).
 # Claim: Outer steps towards the mean of a random pair of workers learn as well as DiLoCo's global mean; the models stay slightly different.
-# Expected: test loss 2.39 for the mean model, 2.40 for DiLoCo; 57% of the bytes.
+# Expected: the test loss is 2.39 for the mean of NoLoCo's models, and 2.40 for DiLoCo. NoLoCo sends 57% of DiLoCo's bytes.
 # Cost: 66 s of CPU time on an AMD EPYC.
 # Command: bagua-jax run published/noloco_pairs
 experiment: noloco_pairs

@@ -1,6 +1,6 @@
 # Paper: Vogels et al., PowerSGD: Practical Low-Rank Gradient Compression for Distributed Optimization, 2019 (arXiv 1905.13727).
 # Claim: Low-rank gradients with error feedback reach the accuracy of exact gradients with a fraction of the bytes.
-# Expected: test accuracy 93%, 95% and 96% at ranks 1, 2 and 4, and 96% for exact gradients; 2%, 4% and 8% of the bytes.
+# Expected: test accuracy 93%, 95% and 96% at ranks 1, 2 and 4, and 96% for exact gradients. The three ranks send 2%, 4% and 8% of the bytes of exact gradients.
 # Cost: 73 s of CPU time on an AMD EPYC.
 # Command: bagua-jax run published/powersgd_rank
 experiment: powersgd_rank

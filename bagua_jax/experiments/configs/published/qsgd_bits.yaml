@@ -1,6 +1,6 @@
 # Paper: Alistarh et al., QSGD: Communication-Efficient SGD via Gradient Quantization and Encoding, 2017 (arXiv 1610.02132).
 # Claim: Random rounding to 4 or 8 bits learns like full precision; at 1.6 bits accuracy drops.
-# Expected: test accuracy 97% at 8 and 4 bits, as in full precision, and 90% at 1.6 bits; 25%, 13% and 5% of the bytes.
+# Expected: test accuracy 97% at 8 and 4 bits, as in full precision, and 90% at 1.6 bits. These three runs send 25%, 13% and 5% of the bytes of full precision.
 # Cost: 40 s of CPU time on an AMD EPYC, most of it compilation.
 # Command: bagua-jax run published/qsgd_bits
 experiment: qsgd_bits

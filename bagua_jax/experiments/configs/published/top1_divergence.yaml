@@ -1,6 +1,6 @@
 # Paper: Beznosikov et al., On Biased Compression for Distributed Learning, 2020; Richtarik et al., EF21, 2021 (arXiv 2106.05203).
 # Claim: Top-1 without correction diverges on three convex quadratics by a known factor per step; with error feedback or EF21 it converges.
-# Expected: the distance grows by exactly 1 + 11/6 of the step size per step; 1e-5 with error feedback, EF21 and exact gradients.
+# Expected: with plain top-1, each step multiplies the distance to the optimum by exactly 1 + 11/6 * step size. With error feedback, EF21 or exact gradients the distance falls to 1e-5.
 # Cost: 12 s of CPU time on an AMD EPYC, most of it compilation.
 # Command: bagua-jax run published/top1_divergence
 experiment: top1_divergence

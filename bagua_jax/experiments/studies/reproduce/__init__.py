@@ -1,6 +1,7 @@
 """Predict BAGUA's evaluation from the traffic of our compiled programs.
 
-``published.json`` has the public tables, ``counts.json`` the counted traffic, ``model``
-the equations, ``tables`` the four comparisons, and ``page`` the documentation.
+``published.json`` has the public tables, and ``counts.json`` the counted traffic. The
+module ``model`` has the equations, ``tables`` defines the four comparisons, and
+``page`` writes the documentation.
 ``what_if`` makes the same predictions for every algorithm on current hardware.
 """

@@ -36,7 +36,8 @@ class Table(NamedTuple):
         predict: (constants, system, row) -> predicted cell.
         constants: fitted constants by name.
         stated: constants that are not fitted, with reasons.
-        baselines: constants of models without a fit.
+        baselines: constants of simpler predictions that are not fitted to this table,
+            by name.
         left_out: systems that are not fitted and not summarized, with reasons.
         exceptions: (system, row, or None for all rows) -> why the prediction is off.
         telling: rows on which the constants have an effect.

@@ -48,12 +48,13 @@ class Comparison(NamedTuple):
         telling: errors of fitted cells in the rows on which the constants have an
             effect (``Table.telling``).
         by_system: errors of each system.
-        baselines: errors of models without a fit.
+        baselines: errors of the predictions that are not fitted to this table.
         baseline_errors: predicted / published - 1 of each baseline, [rows, systems].
-        algorithm_out: errors in ``telling`` rows of each algorithm, with constants
-            fitted to the others.
-        row_out: errors of rows, or groups of rows, with constants fitted to the others;
-            ``None`` if the others do not determine the constants.
+        algorithm_out: cross-validation errors in the ``telling`` rows. Each algorithm
+            is predicted with constants fitted to the other algorithms.
+        row_out: cross-validation errors. Each row or group of rows is predicted with
+            constants fitted to the other rows; ``None`` if those rows do not determine
+            the constants.
         orders: correct and wrong orders of pairs of systems.
         crossovers: (published, predicted) points where two curves cross.
     """

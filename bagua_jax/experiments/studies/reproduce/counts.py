@@ -91,8 +91,9 @@ class Sent(NamedTuple):
         busiest: bytes between the busiest pair of nodes. Each branch of a schedule
             counts as a separate step, as does everything outside of branches.
         messages: number of collectives of a device that span several nodes.
-        hops: number of sequential hops between nodes without overlap: 1 for a permute
-            or all-to-all, and the longest path around a ring for others.
+        hops: number of sequential hops between nodes if collectives do not overlap. A
+            permute or all-to-all counts 1. Other collectives count the hops on the
+            longest path around their ring.
         inside: bytes that one device sends to others in its node.
         inside_hops: number of sequential hops inside a node.
     """
@@ -228,9 +229,9 @@ def measure_planned(program: Program, params: Any, cluster: str) -> Sent:
 
 
 def in_one_bucket(row: survey.Surveyed) -> Program:
-    """Return a configuration that sends the model in one bucket, if it has buckets.
+    """Configure an algorithm to send the model in one bucket, if it uses buckets.
 
-    Each phase is then one message with one latency.
+    Each phase of its exchange is then a single message, and pays the latency once.
     """
     from bagua_jax.algorithms import REGISTRY
 
@@ -261,7 +262,7 @@ def main() -> int:
     )
     arguments = parser.parse_args()
 
-    # LLVM's optimizations are slow and change no collective.
+    # Turn LLVM's optimizations off: they are slow, and do not change the collectives.
     os.environ.setdefault("XLA_FLAGS", "--xla_backend_optimization_level=0")
     import jax
 

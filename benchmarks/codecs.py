@@ -269,7 +269,7 @@ def measure_reductions(side: Side, repeats: int) -> dict[str, dict]:
 
 
 def show(result: dict) -> None:
-    """Print both tables."""
+    """Print the table of codecs and the table of reductions."""
     title = (
         f"{result['elements']:,} elements; {result['machine']}; load {result['load']}"
     )
@@ -291,7 +291,10 @@ def show(result: dict) -> None:
         )
     console.print(table)
     ms = (1e3 * result[k] for k in ("copy", "copy into new pages"))
-    console.print("Times in copies, bytes and memory of encoding in vectors.")
+    console.print(
+        "Times are multiples of the time of a plain copy. "
+        "Bytes and memory of encoding are multiples of the vector's size."
+    )
     console.print("A copy takes {:.0f} ms, and {:.0f} into new pages.".format(*ms))
     table = Table(title="reductions alone")
     for column in ("form", "CPU ms", "bytes", "temporary"):

@@ -49,7 +49,7 @@ class Size(NamedTuple):
 def program(
     name: str, leaves: int, wrap: Callable[..., Any] | None = None
 ) -> tuple[Any, tuple[Any, ...]]:
-    """Return a row's step, and its arguments: kernels [64, 64] and biases [64]."""
+    """Return an algorithm's step and its arguments, for leaves [64, 64] and [64]."""
     import jax
     import jax.numpy as jnp
     import optax
@@ -95,14 +95,14 @@ def size(text: str) -> Size:
 
 
 def _without_names(body: str) -> str:
-    """Number instructions in the order in which they appear."""
+    """Replace instruction names by numbers, in the order in which they appear."""
     names: dict[str, str] = {}
     body = re.sub(r", metadata=\{[^}]*\}", "", body)
     return re.sub(r"%[\w.-]+", lambda m: names.setdefault(m[0], str(len(names))), body)
 
 
 def count(name: str, leaves: int) -> Size:
-    """Return the size of a row's step with this many leaves, from a fast compile."""
+    """Return the size of an algorithm's step with this many leaves; compile quickly."""
     quick = {"xla_backend_optimization_level": 0}
     step, args = program(name, leaves)
     compiled = step.lower(*args).compile(compiler_options=quick)
@@ -120,8 +120,8 @@ def growth(name: str) -> dict[str, float]:
 def effort(name: str, leaves: int, flat: bool) -> dict[str, float]:
     """Return CPU seconds and MiB of tracing, lowering and compiling a step.
 
-    Adam's seconds are measured right afterwards, because a shared machine is sometimes
-    a third slower.
+    Adam's compile time is measured right afterwards for comparison, because a shared
+    machine is sometimes a third slower than usual.
     """
     first, args = program(ADAM, 2)
     first.lower(*args).compile()  # warm up, so that no setup is timed

@@ -125,7 +125,11 @@ def work(case: str) -> None:
 
 
 class Step(NamedTuple):
-    """A step of rank 0: its world's start time, its end time, and seconds in `keep`."""
+    """A training step, as rank 0 logged it.
+
+    ``world`` is the time at which the current group of workers started, ``time`` is the
+    time at which the step ended, and ``keep`` is the seconds spent in `world.keep`.
+    """
 
     world: float
     number: float
@@ -155,7 +159,7 @@ class Run:
         return found
 
     def kill(self, rank: int) -> float:
-        """Kill a member of the newest world; return the time."""
+        """Kill the worker of this rank in the current group; return the time."""
         (path,) = self.folder.glob("runs/*/processes/events.jsonl")
         events = map(json.loads, path.read_text().splitlines())
         *_, world = (event for event in events if event["event"] == "world")
@@ -183,7 +187,7 @@ def launched(case: str, flags: str) -> Iterator[Run]:
 
 
 def cost_of_death(run: Run) -> dict[str, float]:
-    """Kill a worker, and time the first step and the first new step after that."""
+    """Kill a worker; measure the time until training resumes and catches up."""
     killed = run.kill(1)
     again = run.first(lambda step: step.world > killed)
     reached = max(step.number for step in run.steps() if step.world < killed)
@@ -195,7 +199,7 @@ def cost_of_death(run: Run) -> dict[str, float]:
 
 
 def recovery(cases: list[str]) -> dict[str, dict[str, float]]:
-    """Kill two workers in turn: a spare replaces the first, but not the second."""
+    """Kill two workers, one after the other. A spare replaces only the first."""
     rows = {}
     for case in cases:
         print(f"{case} ...", flush=True)
@@ -209,7 +213,7 @@ def recovery(cases: list[str]) -> dict[str, dict[str, float]]:
 
 
 def soak(case: str, seconds: float, calm: float, every: float) -> dict[str, dict]:
-    """Kill a random worker periodically; a spare takes over, and a new one starts."""
+    """Kill a random worker periodically. A spare replaces it; a new spare starts."""
     flags, deaths = "--elastic 4:4 --spares 1 --restarts 100000", int(seconds // every)
     with launched(case, flags) as run:
         time.sleep(calm)
@@ -225,7 +229,7 @@ def soak(case: str, seconds: float, calm: float, every: float) -> dict[str, dict
     losses = {step.number: step.loss for step in steps}
     common = [step for step in usual if step.number in losses]
     if wrong := [step for step in common if losses[step.number] != step.loss]:
-        sys.exit(f"the loss of step {wrong[0].number:.0f} differs from the undisturbed")
+        sys.exit(f"the loss of step {wrong[0].number:.0f} differs between the two runs")
     span = usual[-1].time - usual[0].time
     worlds = [[*own] for _, own in itertools.groupby(steps, lambda step: step.world)]
     busy_s = sum(own[-1].time - own[0].time for own in worlds)

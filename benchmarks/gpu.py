@@ -50,7 +50,8 @@ from benchmarks.large import AXIS, EXCHANGES, placed
 
 HOME = Path(__file__).parents[1]
 RESULTS = HOME / "benchmarks" / "results"
-# Below this share of the copy's rate, a codec may be worth a custom kernel.
+# If a codec's throughput is below this share of the throughput of a plain copy, a
+# custom kernel may be worthwhile.
 SLOW = 0.7
 
 
@@ -60,10 +61,10 @@ class Size(NamedTuple):
     contracts: int  # run every k-th contract of the tests
     steps: int
     elements: int  # length of the vector that the codecs compress
-    codecs: int
+    codecs: int  # the most codecs to time
     model: GPT
     length: int  # tokens of the backward pass
-    programs: int
+    programs: int  # the most entries of PROGRAMS to time
 
 
 SIZES = {
@@ -116,7 +117,7 @@ def size_of(tree: Any) -> int:
 
 
 def tried(name: str, measure: Callable[..., dict], *args: Any) -> dict[str, Any]:
-    """Measure a row; if that fails, return the error in the row instead."""
+    """Return a named row of results, or a row with the error if measuring fails."""
     try:
         return {"name": name, **measure(*args)}
     except Exception as error:  # mostly from XLA: out of memory, or no kernel
@@ -174,7 +175,7 @@ def compared(case: Case, size: Size) -> dict[str, Any]:
 
 
 def differing(found: Any, expected: Any) -> tuple[float, str]:
-    """Return the share of numbers whose bits are not equal, and where the first is."""
+    """Return the share of elements whose bits differ, and the first differing leaf."""
     unequal, count, where = 0, 0, ""
     leaves = jax.tree_util.tree_leaves_with_path(found)
     for (path, a), b in zip(leaves, jax.tree.leaves(expected), strict=True):
@@ -243,7 +244,7 @@ WORKER = Workers.abstract(1)
 
 
 def program(name: str, size: Size, model: GPT) -> Program:
-    """Make an update of ``PROGRAMS``, or the backward pass that comes before it."""
+    """Make the named program: a model update, or the backward pass before it."""
 
     def parameters():
         key = jax.random.key(0, impl="rbg")  # threefry takes seconds to compile
@@ -363,7 +364,7 @@ def _predicted(name: str, size: Size, chip: str) -> dict[str, Any]:
 
 
 def work(part: str, size: str | None) -> None:
-    """Measure a part, and print a line for each row as it comes."""
+    """Run a part of the benchmark, and print each result as soon as it is measured."""
     keep_freed_memory()  # otherwise a copy's time on a CPU includes page faults
     device = jax.devices()[0]
     size = size or ("small" if device.platform == "cpu" else "full")

@@ -9,10 +9,10 @@ is saved at once, and the next call continues from there; pass ``--all`` or name
 algorithms to start again.
 
 Writes benchmarks/results/growth.json, the page docs/algorithms.md and its figure, and
-exits with status 1 if an algorithm's costs grow faster than the formula of its tests
-says: bytes may grow no faster than N or than the formula, temporary memory no faster
-than the gathered payloads. An index into a vector of more than 65,536 elements takes 32
-bits instead of 16, which the formulas include.
+exits with status 1 if an algorithm's costs grow faster than the formula in its tests.
+Bytes may always grow linearly with the number of parameters N. Temporary memory may
+grow no faster than the gathered payloads. An index into a vector of more than 65,536
+elements takes 32 bits instead of 16, which the formulas include.
 """
 
 import argparse
@@ -153,7 +153,7 @@ def stated(row: survey.Surveyed) -> Contract:
 
 
 class Growth(NamedTuple):
-    """Exponents of an algorithm's costs: bytes ~ n^p, and so on."""
+    """Exponents p of an algorithm's costs, such as bytes ~ n^p for n workers."""
 
     bytes: float  # exponent of bytes in the number of workers n
     messages: float
@@ -178,7 +178,7 @@ class Growth(NamedTuple):
 
 
 def grown(row: survey.Surveyed, found: Found) -> Growth:
-    """Fit the exponents of one row from its smallest and largest sizes."""
+    """Fit the exponents of one algorithm from its smallest and largest sizes."""
     few, many = found[at(FEW, LARGE)], found[at(MANY, LARGE)]
     small = found[at(FEW, SMALL)]["bytes"]
     formula = stated(row).sends

@@ -43,7 +43,7 @@ from bagua_jax.training.sharding import state_specs
 
 RESULTS = Path(__file__).parent / "results" / "large.json"
 AXIS, SHARDS = "workers", "fsdp"
-WHOLE = 2**40  # a bucket that holds any layer
+WHOLE = 2**40  # a bucket size, in bytes, that is large enough for any layer
 # The trip count of sparta's loop, which redraws a bucket's 80,000 indices until all are
 # in range. Each draw leaves fewer than half of them out of range.
 TRIPS = {
@@ -70,7 +70,7 @@ SIZES = {
 
 
 def _exchanges() -> dict[str, tuple[str, Callable[..., Any]]]:
-    """Map each name to its position relative to the optimizer, and its factory."""
+    """Map each name to (position relative to the optimizer, exchange factory)."""
     coded = algorithms.compressed_mean
     outer = {"local_steps": 30, "compressor": compressors.blockwise(4)}
 
@@ -157,7 +157,7 @@ class Training(NamedTuple):
 
 
 def training(size: Size, name: str, shards: int) -> Training:
-    """Make the loop of a decoder with one of the exchanges."""
+    """Make the training functions of a decoder that uses the named exchange."""
     place, factory = EXCHANGES[name]
     model, specs = size.model, specs_of(size.model)
 

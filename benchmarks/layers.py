@@ -46,7 +46,7 @@ def lost_by_signs(matrices: Sequence[np.ndarray]) -> float:
 
 
 def errors(layers: dict[str, np.ndarray]) -> list[dict[str, Any]]:
-    """Compress stacked matrices {name: [L, m, n]} as one leaf, and layer by layer."""
+    """Compress stacks {name: [layers, m, n]} as one leaf, and layer by layer."""
     stacks = [x.astype(np.float64) for x in layers.values() if x.ndim == 3]
     whole = [x.reshape(-1, x.shape[-1]) for x in stacks]
     each = [m for x in stacks for m in x]
@@ -68,7 +68,7 @@ def errors(layers: dict[str, np.ndarray]) -> list[dict[str, Any]]:
 
 
 def gradients(steps: Sequence[int], batch: int, seed: int = 0) -> dict[int, Any]:
-    """Gradients of the layers after some steps of training."""
+    """Return the gradients of the layers after the given numbers of training steps."""
     task = tasks.kjv_gpt()
     text = task.data(seed, 1).train
     tx = optax.adam(1e-3)

@@ -18,7 +18,7 @@ def normed(x, gain):
 
 
 def perceptron(rows: int):
-    """Parameters, loss and batch of a perceptron with 269,322 parameters."""
+    """Return parameters, loss and batch of a perceptron with 269,322 parameters."""
     widths = (784, 256, 256, 10)
     params = [(draw(i, *widths[i : i + 2]), jnp.zeros(widths[i + 1])) for i in range(3)]
 
@@ -33,7 +33,7 @@ def perceptron(rows: int):
 
 
 def decoder(rows: int = 32, layers: int = 4, width: int = 128, words: int = 512):
-    """Parameters, loss and batch of a GPT whose padded tokens do not count."""
+    """Return parameters, loss and batch of a GPT. The loss ignores padded tokens."""
     params = {
         "words": draw(0, words, width),
         "places": draw(1, LENGTH, width),
@@ -69,7 +69,7 @@ def decoder(rows: int = 32, layers: int = 4, width: int = 128, words: int = 512)
 
 
 def convolutions(rows: int = 64):
-    """Parameters, loss and batch of a network with batch statistics."""
+    """Return parameters, loss and batch of a CNN that uses batch statistics."""
     widths = (3, 32, 64, 128)
     params = {
         "kernels": [draw(i, 3, 3, *widths[i : i + 2]) * 10 for i in range(3)],

@@ -1,23 +1,23 @@
-"""Overlapping exchanges with the backward pass: predicted step times of several forms.
+"""Overlapping exchanges with the backward pass: predicted step times.
 
 ``python benchmarks/overlap.py`` compiles one training step of a transformer in several
-forms for clusters of H100s, without the cluster. Each program gives the bytes sent per
-kind of link, and XLA's schedule gives the step time and the share of communication that
-is hidden. Needs ``bagua-jax[plan]``; no GPU. Writes benchmarks/results/overlap.json and
-prints a table.
+variants ("forms") for clusters of H100s, without the cluster. Each program gives the
+bytes sent per kind of link, and XLA's schedule gives the step time and the share of
+communication that overlaps with compute. Needs ``bagua-jax[plan]``; no GPU. Writes
+benchmarks/results/overlap.json and prints a table.
 
 **Every time is a prediction of XLA's cost model. Nothing ran on a GPU.** Compare rows
 of one cluster and one network only. Earlier rows are kept unless they are compiled
 again.
 
-A form is ``PLACE-EXCHANGE``, where the place is
+A form is named ``PLACE-EXCHANGE``. The place says when gradients are exchanged:
 
 - ``end``: after the backward pass, packed buckets; needs no change of the model;
 - ``tie``, ``tie2``: in the backward pass, through ``overlap.Chain`` of lag 1 or 2;
 - ``stack``: like ``end``, for a model that stacks its layers and scans them;
-- ``scan0``, ``scan``: in that scan's backward pass, ``overlap.scan`` of lag 0 or 1;
+- ``scan0``, ``scan``: in that scan's backward pass, ``overlap.scan`` of lag 0 or 1.
 
-and the exchange is ``f32`` (gradient_allreduce), ``u8`` (bytegrad) or ``ring`` (8 bits,
+The exchange is ``f32`` (gradient_allreduce), ``u8`` (bytegrad) or ``ring`` (8 bits,
 encoded again at each hop of a ring; only with ``hier``). Suffixes add options: ``hier``
 runs the exchange between nodes only, with a reduce-scatter and a gather inside each
 node; ``remat`` recomputes each layer in the backward pass; ``nocombine`` keeps XLA from
@@ -64,12 +64,13 @@ from bagua_jax.compressors.minmax import MinMaxPayload
 RESULTS = Path(__file__).parent / "results" / "overlap.json"
 VOCABULARY, TOKENS = 8192, "8x512"  # sequences x length, per device
 MEBI = 2**20
-WHOLE = 2**40  # a bucket that holds any part
+WHOLE = 2**40  # a bucket size, in bytes, that is large enough for any layer
 NOCOMBINE = {
     "xla_gpu_all_gather_combine_threshold_bytes": "1",
     "xla_gpu_reduce_scatter_combine_threshold_bytes": "1",
 }
-# Leaves are averaged without buckets; XLA joins their messages up to 30 MiB.
+# Leaves are averaged without buckets. By default XLA joins their all-reduces up to 30
+# MiB; this option doubles that limit.
 JOINED = {"xla_gpu_all_reduce_combine_threshold_bytes": str(60 * MEBI)}
 
 
@@ -103,7 +104,11 @@ class Block(nn.Module):
 
 
 class Model(NamedTuple):
-    """Shapes of the parts, and a loss that gets the parts through two callbacks."""
+    """Parameter shapes by part of the model, and the loss ``loss(take, call, tokens)``.
+
+    ``take(name)`` returns the parameters of a part. ``call(layer, name, x)`` applies
+    ``layer`` to x with the parameters of the named part.
+    """
 
     params: dict[str, Any]
     loss: Callable[[Callable, Callable, jax.Array], jax.Array]
@@ -132,8 +137,8 @@ def transformer(
     apply = jax.checkpoint(apply) if remat else apply
 
     def loss(take, call, tokens):
-        # Take this part before the layers, because its gradient is complete only at the
-        # end of the backward pass.
+        # Get the embedding and the final norm before the layers, because their gradient
+        # is complete only at the end of the backward pass.
         rest = take("rest")
         table = rest["embedding"].astype(jnp.bfloat16)
         x = table[tokens[:, :-1]]
@@ -211,7 +216,10 @@ EXCHANGES = {"f32": gradient_allreduce, "u8": bytegrad, "ring": ring}
 
 
 class Form(NamedTuple):
-    """How gradients are exchanged, and where; see the module's docstring."""
+    """A variant of the step: how and when gradients are exchanged.
+
+    The module's docstring lists the variants.
+    """
 
     place: str
     exchange: str
@@ -223,7 +231,7 @@ class Form(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> "Form":
-        """Read ``tie-u8-hier-nocombine`` and the like."""
+        """Parse a name such as ``tie-u8-hier-nocombine``."""
         place, exchange, *rest = text.split("-")
         flags = "hier", "remat", "nocombine", "note", "joined"
         if (
@@ -251,7 +259,7 @@ class Form(NamedTuple):
 
     @property
     def options(self) -> dict[str, str]:
-        """The compiler options of this form."""
+        """The compiler options of this variant."""
         joined = JOINED if self.joined else {}
         return joined | (NOCOMBINE if self.nocombine else {})
 
@@ -259,8 +267,8 @@ class Form(NamedTuple):
         """Make the training step: params, tokens [B, T + 1] -> params, loss."""
         axis = self.axis_name
         factory = EXCHANGES[self.exchange]
-        # For exchanges after the backward pass, use the bucket size at which each
-        # exchange was fastest in the study.
+        # For exchanges after the backward pass, use the bucket size at which that
+        # exchange was found to be fastest.
         cap = (32 if self.exchange == "f32" else 64) * MEBI
         is_late = self.place in ("end", "stack")
         exchange = factory(axis_name=axis, bucket_bytes=cap if is_late else WHOLE)
@@ -336,7 +344,7 @@ def annotate(program: jax.stages.Lowered) -> None:
 def lowered(
     form: Form, cluster: planning.Cluster, layers: int, width: int, tokens: str
 ):
-    """Lower a form's step for a cluster; one lowering serves every network."""
+    """Lower the step for a cluster. The lowering is the same for every network."""
     batch, length = map(int, tokens.split("x"))
     model = transformer(layers, width, length, form.remat, form.is_stacked)
     n = cluster.num_devices
@@ -355,10 +363,11 @@ def lowered(
 
 
 def hidden_by_part(line: planning.Timeline) -> dict[str, float]:
-    """Return the hidden share of each part's exchange, in the order they begin.
+    """Return the share of each model part's exchange that overlaps with compute.
 
-    Only collectives that the chain has named are counted. If XLA has joined the
-    collectives of two parts, the result counts for the part that its path names.
+    Parts are in the order in which their exchanges begin. Only collectives that
+    ``overlap.Chain`` has named are counted. If XLA has joined the collectives of two
+    parts, the joined collective counts for the part that its path names.
     """
     found: dict[str, list[float]] = {}
     for c in sorted(line.collectives, key=lambda c: c.start):

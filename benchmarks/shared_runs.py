@@ -26,7 +26,7 @@ CASES = (  # task, workers, batch size
 
 
 def milliseconds(own: program.Program, batches: list) -> float:
-    """Take steps for a tenth of a second; return the time per run and step."""
+    """Take steps for a tenth of a second; return the CPU ms per run and step."""
     begun, runs = time.process_time(), 0
     while (spent := time.process_time() - begun) < 0.1:
         jax.block_until_ready(own.step(own.state, own.feed(batches)))

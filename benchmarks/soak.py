@@ -64,7 +64,7 @@ SAVES = {"launch": 25, "rounds": 50, "pairs": 50}
 PACE = 0.1
 """Seconds that a step of an asynchronous worker takes at least."""
 IN_A_START = 0.25
-"""Share of the restarts that are disturbed before a step is taken."""
+"""Share of restarts that are disturbed again before their first step."""
 STUCK_AFTER = 60.0
 """Seconds without a step after which a process counts as hung (the default)."""
 LATE = 1200.0
@@ -110,7 +110,7 @@ SHARES = {  # relative frequency of each kind of disturbance, in each mode
 
 
 class Unsound(Exception):
-    """A run lost something, hangs, or has left a process behind."""
+    """A run lost data or progress, hangs, or left a process running."""
 
 
 class Plan(NamedTuple):
@@ -365,7 +365,7 @@ class Soak:
             while self.launcher.poll() is None:
                 time.sleep(0.02)
                 if time.monotonic() - begun > LATE:
-                    raise Unsound("the disk is full, and the command goes on.")
+                    raise Unsound("the disk is full, but the command did not exit.")
         finally:
             filler.unlink(missing_ok=True)
         if self.launcher.returncode:  # 0: it finished before the disk was full
@@ -673,7 +673,7 @@ def main() -> None:
     with small_disk() as scratch:
         sound = soak_runs(arguments, scratch, console)
     if not sound:
-        raise SystemExit("a run did not come through as it should")
+        raise SystemExit("a disturbed run failed its checks")
 
 
 if __name__ == "__main__":

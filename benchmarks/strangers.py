@@ -240,7 +240,7 @@ KINDS = (
 
 
 def start(tree: Path, *arguments: Any, **options: Any) -> subprocess.Popen:
-    """Start this program in another role, with the package of a checkout."""
+    """Start this script as a subprocess that imports the package from ``tree``."""
     links = f"{tree}{os.pathsep}{ROOT}"
     own = os.environ | {"PYTHONPATH": links, "JAX_PLATFORMS": "cpu"}
     return subprocess.Popen(

@@ -70,7 +70,7 @@ def sides(n: int, events: int, short: int):
     times = jobs.tolist()
 
     def in_order(step: Callable, count: int):
-        """Pop the next message, and let the worker begin its next job."""
+        """Process ``count`` gradients in order of arrival; return the final model."""
         x, models, done = start, [start] * n, [1] * n
         heap = [(own[0], worker) for worker, own in enumerate(times)]
         heapq.heapify(heap)

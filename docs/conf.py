@@ -38,14 +38,15 @@ include_patterns = [
     "experiments/findings/*.md",
 ]
 exclude_patterns = [".*", "docs/_*", "runs", "tests"]
-# Absolute, because autosummary would look in the source folder.
+# The path is absolute, because autosummary resolves a relative one against the source
+# folder.
 templates_path = [str(Path(__file__).resolve().with_name("_templates"))]
 
 html_theme = "furo"
 html_title = f"bagua_jax {release}"
 html_static_path = ["_static"]
 html_css_files = ["site.css"]
-# This is es5/tex-svg-full.js of MathJax 3.2.2, which needs no other file.
+# mathjax.js is es5/tex-svg-full.js of MathJax 3.2.2, which needs no other file.
 mathjax_path = "mathjax.js"
 
 SIDEBAR = {
@@ -106,7 +107,8 @@ def described_before() -> dict[str, str]:
 
 autosummary_context = {"described_before": described_before()}
 
-# autosummary looks for `__all__` in dir(module), which our `__dir__` hides.
+# autosummary looks for `__all__` in dir(module), but our modules' `__dir__` omits it.
+# So make dir() list all attributes.
 for _name, _module in list(sys.modules.items()):
     if _name.startswith("bagua_jax.") and "__dir__" in vars(_module):
         _module.__dir__ = list({*vars(_module), *dir(_module)}).copy
@@ -137,7 +139,7 @@ def write_commands(app: object) -> None:
 
 
 def add_contents(app: object, name: str, source: list[str]) -> None:
-    """Append hidden tables of contents, which only Sphinx would understand."""
+    """Append hidden Sphinx toctrees, so that the Markdown files need none."""
     trees = [[":glob:", "", *BELOW[name].split()]] if name in BELOW else []
     if name == root_doc:
         trees = [

@@ -43,8 +43,8 @@ class Part(NamedTuple):
     kind: str  # "compute" or "exchange"
     seconds: float
     busy: float = 0.0  # CPU seconds that an exchange uses
-    reads: tuple[int, ...] = ()
-    makes: tuple[int, ...] = ()
+    reads: tuple[int, ...] = ()  # ids of the values that the program reads
+    makes: tuple[int, ...] = ()  # ids of the values that the program produces
 
 
 def finish(parts: Sequence[Part]) -> float:
@@ -78,7 +78,7 @@ class _Ran(NamedTuple):
 
 
 class Alone(ours.Lockstep):
-    """One case, without its exchanges."""
+    """A trainer that runs one benchmark case with its exchanges replaced by copies."""
 
     def __init__(self, case: ours.Case, images: problem.Images) -> None:
         super().__init__(case, images)
@@ -225,14 +225,14 @@ def trainer(case: ours.Case, images: problem.Images) -> Alone:
 
 
 def connect() -> None:
-    """Join the other workers, and exchange nothing with them from now on."""
+    """Connect to the other workers, then compile all collectives as local copies."""
     import jax
 
     from bagua_jax import processes
 
     ours.connect()
-    # Programs from JAX's cache may run their collectives in another order. The cache is
-    # safe here, because these programs have no collectives.
+    # Real runs avoid JAX's compilation cache, because cached programs may run their
+    # collectives in another order. It is safe here: these programs have no collectives.
     jax.config.update("jax_enable_compilation_cache", True)
     processes.require_own_programs = lambda caller: None
     _lower(_copy)

@@ -1,4 +1,4 @@
-"""Asynchronous averaging as a third side of `versus_ddp`."""
+"""The asynchronous-averaging trainer of `versus_ddp`, next to `ours` and `theirs`."""
 
 import time
 
@@ -9,13 +9,13 @@ CASES = {"asynchronous averaging": Case("async_model_average", {"local_steps": 1
 
 
 class Asynchronous:
-    """Local steps that wait for nobody, while a thread averages models.
+    """A trainer that takes local steps while a background thread averages the models.
 
     After the last step the workers wait for the last round of averaging, and this wait
     is included in the time. A measurement therefore uses many steps.
     """
 
-    steps_at_once = 25  # steps to take per step that is requested
+    steps_at_once = 25  # multiplies the number of steps that a measurement requests
 
     def __init__(self, case: Case, images: problem.Images) -> None:
         import jax

@@ -103,7 +103,7 @@ def work(repeats: int) -> None:
             x = process.global_array(np.ones(length, dtype), workers.spec, workers.mesh)
 
             def probe(x, run=operation):
-                """Read a little of every worker's part, or XLA sends less."""
+                """Use one element of each worker's part, so that XLA sends them all."""
                 parts = jnp.reshape(run(x), (N, -1))[:, :1]
                 return jnp.sum(parts.astype(jnp.float32))[None]
 

@@ -139,7 +139,7 @@ def training(k: int, store: str, fragments: int) -> dict:
             calls.append(time.perf_counter() - begun)
             losses.append(float(value))
     return found | {
-        # The second round, which neither compiles nor saves a state.
+        # Time only the second round, which neither compiles nor saves a state.
         "exchange_s": sum(calls[4:8]),
         "host_buffer_copies": tracemalloc.get_traced_memory()[1] / size,
         "process_copies": peak(),

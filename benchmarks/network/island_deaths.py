@@ -44,7 +44,7 @@ RESTART_S = 10.0
 BATCH, CONTEXT, WIDTH = 64, 12, 384
 SHAPES = (128, 24), (24 * CONTEXT, WIDTH), (WIDTH, WIDTH), (WIDTH, 128)
 INNER, CODEC = optax.adam(2e-3), blockwise(4)
-# Steps of a learner between two models that survive its death.
+# The number of steps between two models that survive a learner's death.
 SAFE_EVERY = dict.fromkeys(ISLANDS, H) | {"diloco": H, "data parallel": 5}
 
 
@@ -87,7 +87,10 @@ def load(path: Path) -> list[np.ndarray]:
 
 
 def ready(folder: Path, life: int) -> None:
-    """Signal that this process has compiled its step, and wait until it is needed."""
+    """Signal that this process has compiled its step, and wait until it is needed.
+
+    ``life`` is 0 for the first processes, and k for the spares of the k-th death.
+    """
     (folder / f"ready.{life}.{process.worker()}").touch()
     while not (folder / f"start.{life}").exists():
         time.sleep(0.05)
@@ -237,7 +240,7 @@ def measure(method: str, network: lab.Lab, text: np.ndarray, seconds: float) -> 
 
 
 def compute_s(text: np.ndarray) -> float:
-    """Time a local step alone."""
+    """Return the seconds of one local step, without communication."""
     params, batch, took = jax.device_put(first_params()), draw(text, 0), []
     state = INNER.init(params)
     for _ in range(20):
@@ -259,7 +262,7 @@ def predict(method: str, found: dict, restart_s: float | None) -> int:
     sent = {
         "diloco": (N - 1) * move,
         "data parallel": every * 2 * (N - 1) / N * 4 * size,
-    }.get(method, N * move)  # an island sends one move, and reads the others
+    }.get(method, N * move)  # an island sends one update and reads all others
     job_s = every * (SLEEP_S + found["compute_s"]) + 8e-6 * sent / found["link_mbit"]
     jobs = np.tile(job_s[:, None], int(found["seconds"] / job_s.min()) + 2)
     options = ISLANDS.get(method, {})

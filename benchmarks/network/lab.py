@@ -345,12 +345,12 @@ class Lab:
         if rate and not (0.9 * rate <= min(best) and max(best) <= rate):
             raise LabError(
                 f"{self.network.name}: workers received {best} Mbit/s, which is not "
-                f"what the name says. Nothing was run."
+                "the configured rate. Nothing was run."
             )
         if rtt < 1.98 * self.network.delay:
             raise LabError(
                 f"{self.network.name}: a round trip takes {rtt:.3f} ms, less than the "
-                "delays of the name. Nothing was run."
+                "configured delays. Nothing was run."
             )
         return {
             "throughput_mbit": round(min(best), 1),

@@ -9,7 +9,7 @@ __all__ = ["describe"]
 
 
 def describe() -> str:
-    """Name processor, cores, kernel and the versions that matter."""
+    """Describe the processor, cores, kernel and relevant software versions."""
     versions = [f"Python {platform.python_version()}"]
     for package in ("jax", "jaxlib", "torch"):
         try:

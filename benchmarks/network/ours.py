@@ -1,4 +1,4 @@
-"""The bagua_jax side of `versus_ddp`: a worker that trains on command."""
+"""The bagua_jax worker of `versus_ddp`: it trains when it receives a command."""
 
 import contextlib
 import time
@@ -12,7 +12,7 @@ LOCAL_STEPS = 8
 
 
 class Case(NamedTuple):
-    """One way to train."""
+    """A benchmark case: an algorithm, its options, and how its step is compiled."""
 
     algorithm: str
     options: dict[str, Any] = {}
@@ -37,7 +37,8 @@ OF_RINGS = Case(
     "compressed_mean", bucket_bytes=4 * MIB, steps_a_call=8, unshaped=ONE_BUCKET
 )
 HALF, WHOLE = {"compressor": ("cast", "float16")}, {"compressor": ("identity",)}
-# The number of owners equals the number of workers.
+# `owners` is the number of workers. With it, each worker stores the residual of only
+# the part of the mean that it computes.
 SIGN = {"compressor": ("sign",), "memory": {"owners": 4}}
 CASES = {
     "gradient_allreduce": Case(
@@ -100,8 +101,9 @@ def loss_fn(params, images, labels):
 
     x = images
     for k, (weight, bias) in enumerate(params):
-        # This form of a layer's three matrix products is the fastest on XLA:CPU. The
-        # barrier keeps XLA from fusing the transpose into the product.
+        # Written this way, a layer's three matrix products (one forward, two backward)
+        # are fastest on XLA:CPU. The barrier keeps XLA from fusing the transpose into
+        # the product.
         x = jax.lax.optimization_barrier(weight @ x.T).T + bias
         x = jax.nn.relu(x) if k < len(params) - 1 else x
     losses = optax.softmax_cross_entropy_with_integer_labels(x, labels)
@@ -178,7 +180,9 @@ class Lockstep:
             return jax.lax.scan(scanned, state, (images, labels))
 
         self._steps_a_call = case.steps_a_call
-        read = process.compiled_before  # several programs, each with one exchange
+        # A split step may use the compilation cache, because each of its programs has
+        # at most one exchange.
+        read = process.compiled_before
         self._compiling = read if case.split else contextlib.nullcontext
         step = train_step if case.steps_a_call == 1 else train_steps
         first = jax.tree.map(jnp.asarray, problem.first_weights())

@@ -78,7 +78,8 @@ def predict(files: dict[str, Path], arguments, console: Console) -> dict:
         side, work = Side(there, "alone", log), {}
         for case in alone.CASES:
             name = alone.UNSHAPED.get(case, case)
-            own = case in alone.UNSHAPED  # options for the unshaped network
+            # Whether this is the variant for the unshaped network.
+            own = case in alone.UNSHAPED
             fits = {
                 k: str(path)
                 for k, path in files.items()
@@ -89,7 +90,8 @@ def predict(files: dict[str, Path], arguments, console: Console) -> dict:
         # Alternate between the cases, because a machine's speed changes over time.
         for repeat in range(1 + REPEATS):
             for case, (name, _) in work.items():
-                side.order(case, steps=period(name))  # past QAdam's warm-up
+                # The timed repeats run after QAdam's warm-up.
+                side.order(case, steps=period(name))
                 if not repeat:
                     console.print(f"  {name}: warm", highlight=False)
         for case, (name, fits) in work.items():

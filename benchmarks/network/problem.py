@@ -1,4 +1,4 @@
-"""The training problem of both sides: one perceptron, the same weights and batches."""
+"""The perceptron, initial weights and batches that bagua_jax and PyTorch share."""
 
 from pathlib import Path
 

@@ -79,7 +79,7 @@ def compiled_before() -> Iterator[None]:
 
 
 def global_array(local, spec, mesh):
-    """Make an array of all workers' rows from this worker's [...]."""
+    """Stack each worker's ``local`` array into one global array [workers, ...]."""
     import jax
 
     sharding = jax.sharding.NamedSharding(mesh, spec)
@@ -98,7 +98,8 @@ def sent_bytes(device: str = "eth0", quiet_s: float = 0.3) -> int:
         columns = text.partition(f"{device}:")[2].split()
         return int(columns[8])
 
-    # The coordinator's heartbeats are some 100 bytes.
+    # Less than 1,000 new bytes counts as idle, because the coordinator's heartbeats
+    # (about 100 bytes each) never stop.
     last = now()
     while True:
         time.sleep(quiet_s)

@@ -18,9 +18,10 @@ import time
 
 TUNSETIFF, TUNSETOFFLOAD, TUNSETVNETHDRSZ = 0x400454CA, 0x400454D0, 0x400454D8
 IFF_TAP, IFF_NO_PI, IFF_VNET_HDR = 0x0002, 0x1000, 0x4000
-CHECKSUM, TSO4, TSO6 = 0x01, 0x02, 0x04  # the kernel may leave these to the receiver
+# Offload flags: the kernel may leave checksums and TCP segmentation to the receiver.
+CHECKSUM, TSO4, TSO6 = 0x01, 0x02, 0x04
 HEADER = 10  # bytes of a virtio header before each frame
-WAITING = 4 << 20  # bytes that a port holds back; more are dropped
+WAITING = 4 << 20  # the most bytes that a port queues; further frames are dropped
 
 
 class Port:

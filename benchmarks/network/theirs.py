@@ -1,4 +1,4 @@
-"""The PyTorch DDP side of `versus_ddp`: a worker that trains on command."""
+"""The PyTorch DDP worker of `versus_ddp`: it trains when it receives a command."""
 
 # PyTorch is needed only for this comparison, so it may not be installed.
 # pyright: reportMissingImports=false

@@ -49,7 +49,7 @@ SIDES = {
 
 
 class Pair(NamedTuple):
-    """Two cases to compare, and the largest ratio of step times that is on target."""
+    """Two cases to compare, and the target: the highest acceptable step-time ratio."""
 
     ours: str
     theirs: str
@@ -235,7 +235,7 @@ def _loss(losses: list) -> str:
 
 
 def ratios(facts: dict) -> list[dict]:
-    """Compare every pair on every network."""
+    """Return the step-time ratio of each pair of cases, on every network."""
     rows = []
     for name, network in facts["networks"].items():
         cases = network["cases"]
@@ -254,7 +254,8 @@ def show(facts: dict, console: Console) -> None:
     networks, target = facts["networks"], facts["target_loss"]
     table = Table(title="step time in ms: median (min to max) of repeats")
     loss = ("last loss", f"steps to {target}", *networks)
-    # What a step would take if it only computed, or only sent.
+    # Add columns for two limits: the time of a step that only computes, and the time of
+    # a step that only sends, on each rate-limited network.
     rates = {f"{name}'s wire": lab.NETWORKS[name].rate for name in networks}
     rates = {name: rate for name, rate in rates.items() if rate}
     limits = f"{facts['cores']} cores", *rates
@@ -304,7 +305,7 @@ def show(facts: dict, console: Console) -> None:
 
 
 def draw(facts: dict, path: Path) -> None:
-    """Draw ratios of every pair, network by network."""
+    """Plot the step-time ratio of each pair of cases, on every network."""
     rows = ratios(facts)
     networks = list(facts["networks"])
     pairs = [p for p in PAIRS if any(r["ours"] == p.ours for r in rows)]
@@ -343,7 +344,7 @@ def draw(facts: dict, path: Path) -> None:
 
 
 def keep(facts: dict, path: Path) -> None:
-    """Write the numbers."""
+    """Write the results to a JSON file."""
     path.parent.mkdir(exist_ok=True)
     path.write_text(json.dumps(facts, indent=1) + "\n")
 

@@ -1,8 +1,8 @@
 """Write the table of programs in docs/adopt.md: `python docs/recipes`.
 
-Each program also contains its plain form without this library. `# was: ...` is the
-plain form of the next line, `# gone: ...` is a line of the plain program only, and
-`# new` ends a line that the plain program lacks.
+Comments in each program describe the plain version, which does not use this library. `#
+was: ...` is the plain version of the next line, `# gone: ...` is a line that only the
+plain program has, and `# new` ends a line that the plain program lacks.
 """
 
 import ast

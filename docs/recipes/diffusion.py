@@ -1,6 +1,6 @@
 """Noise in the loss, as in diffusion models.
 
-One key draws the noise of the whole batch, as before.
+One key draws the noise of the whole batch, as in the plain program.
 """
 
 import jax

@@ -1,6 +1,7 @@
 """An explicit mesh.
 
-`jax.set_mesh` and axes of `AxisType.Explicit`. XLA handles the second axis.
+The program uses `jax.set_mesh` and axes of `AxisType.Explicit`. XLA handles the "model"
+axis.
 """
 
 import jax

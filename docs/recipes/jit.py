@@ -1,8 +1,8 @@
 """`jax.jit` over sharded arrays.
 
-The loss stays: one loss of the global batch, with masks and dropout. Pass `None` for
-the optimizer's state in `in_shardings` and `out_shardings`, because parts of it differ
-between workers.
+Keep your loss function: it still sees the global batch, with masks and dropout. Pass
+`None` for the optimizer's state in `in_shardings` and `out_shardings`, because parts of
+it differ between workers.
 """
 
 import jax

@@ -1,7 +1,7 @@
 """A step that adds up gradients itself.
 
-Put `@each_worker(workers)` above the step, below `jax.jit`. It adds up micro-batches
-and exchanges once.
+Put `@each_worker(workers)` above the step, below `jax.jit`. The step adds up the
+gradients of its micro-batches, and exchanges only their total.
 """
 
 import jax

@@ -1,6 +1,6 @@
 """flax NNX.
 
-The module and the optimizer change in place, as before.
+The module and the optimizer are updated in place, as usual in NNX.
 """
 
 import jax

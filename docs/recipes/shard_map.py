@@ -1,7 +1,7 @@
 """`jax.shard_map` by hand.
 
-A loss that ends in `lax.pmean` may stay. If the algorithm keeps state for each worker,
-such as error feedback, use [`data_parallel`](#one-program-per-worker) instead.
+You can keep a loss that ends in `lax.pmean`. If the algorithm keeps state for each
+worker, such as error feedback, use [`data_parallel`](#one-program-per-worker) instead.
 """
 
 import jax

@@ -60,7 +60,7 @@ def test_facts_state_the_range(dtype):
     assert not np.isfinite(decoded[4])
 
 
-def test_only_codes_without_a_scale_have_one():
+def test_only_casts_without_a_scale_have_a_limited_range():
     names = set(compressors.REGISTRY) - {"cast"}
     ranges = {n: compressors.REGISTRY[n]().facts.range for n in names}
     assert set(ranges.values()) == {None}
@@ -70,7 +70,7 @@ def test_only_codes_without_a_scale_have_one():
 
 
 @every_format
-def test_it_warns_once_with_the_cure(dtype):
+def test_an_8_bit_cast_warns_once_and_suggests_blockwise(dtype):
     with pytest.warns(UserWarning, match=r"needs a scale.*blockwise\(8, 256\)") as seen:
         tx = compressed_mean(compressors.cast(dtype), axis_name="workers")
     assert len(seen) == 1 and seen[0].filename == __file__
@@ -84,7 +84,7 @@ def test_it_warns_once_with_the_cure(dtype):
 
 
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16"])
-def test_wide_formats_are_taken_as_they_are(dtype):
+def test_16_bit_casts_use_error_feedback_without_a_warning(dtype):
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         tx = compressed_mean(compressors.cast(dtype), axis_name="workers")
@@ -105,7 +105,7 @@ def test_feedback_is_refused(dtype, feedback):
 
 
 @every_format
-def test_every_algorithm_that_feeds_back_refuses_it(dtype):
+def test_every_algorithm_with_error_feedback_refuses_8_bit_casts(dtype):
     with pytest.raises(ValueError, match="choco_sgd: the code needs a scale"):
         choco_sgd(compressors.cast(dtype), axis_name="workers", consensus_step_size=0.5)
     sparse = compressors.chain(compressors.topk(), compressors.cast(dtype))
@@ -122,10 +122,10 @@ def test_without_feedback_small_gradients_are_lost(dtype):
 @every_format
 @pytest.mark.parametrize("share", [0.3, 0.01, 1e-3])
 def test_feedback_loses_no_mass_below_the_range_but_jumps(dtype, share):
-    """Show why error feedback is refused for these casts.
+    """Below the format's range, error feedback loses nothing but updates in jumps.
 
     A nonzero update is at least the smallest value of the format, however small the
-    gradient is.
+    gradient is. This is why error feedback is refused for these casts.
     """
     smallest, _ = held(dtype)
     steps = 1500

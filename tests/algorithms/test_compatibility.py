@@ -55,7 +55,7 @@ def test_every_algorithm_that_takes_a_compressor_has_a_row():
 
 @by_label
 @pytest.mark.slow
-def test_a_compressor_of_ones_own_is_judged_by_its_facts(user):
+def test_a_custom_compressor_is_judged_by_its_facts(user):
     expected = [WORDS[letter] for letter in VERDICTS[user.label].split()]
     found = [fits.outcome(user, own, 300) for own in fits.CLASSES.values()]
     assert found == expected
@@ -81,7 +81,7 @@ def without_work(compressor):
 
 @by_label
 @pytest.mark.slow
-def test_the_registry_is_judged_by_class(user):
+def test_registered_compressors_get_the_verdict_of_their_class(user):
     # The fraction of each vector that is compressed.
     share = user.options.get("ratio", 1)
     for compressor in map(without_work, fits.registered()):
@@ -107,7 +107,8 @@ AT_WORK = {
 }
 LONGER = {"warmup_steps": 20, "b2": 0.9}
 SHORT = {"local_steps": 4, "ratio": 0.5}  # so that 80 steps communicate enough
-# Step sizes that keep the error bounded; the class of a compressor is not enough.
+# Step sizes that keep the error bounded. An accepted class of compressor alone does not
+# guarantee that.
 TUNED = {
     **dict.fromkeys(
         ["diloco", "streaming_diloco"],
@@ -195,7 +196,7 @@ PUBLISHED = {(name, "delta <= 0") for name in ONE_BIT}
 
 @pytest.mark.parametrize("name", ["choco_sgd", "diloco", "one_bit_adam"])
 @pytest.mark.slow
-def test_a_refusal_is_no_whim(name):
+def test_refused_compressors_really_diverge(name):
     """A refused compressor does diverge if false facts get it past the check."""
     user = next(user for user in fits.USERS if user.algorithm == name)
     bad = compressors.randk(0.1, mask="private")
@@ -206,8 +207,8 @@ def test_a_refusal_is_no_whim(name):
 # --- the rule -------------------------------------------------------------------------
 
 
-def test_a_length_is_refused_where_it_is_traced():
-    """qsgd(8) is a contraction on 64 elements, but not on 65,536."""
+def test_a_too_long_vector_is_refused_at_trace_time():
+    """qsgd(8) is accepted for 64 elements, where it contracts, but not for 65,536."""
     tx = alg.choco_sgd(
         compressors.qsgd(8), axis_name=AXIS, consensus_step_size=0.1, topology="ring"
     )
@@ -222,8 +223,8 @@ def test_a_length_is_refused_where_it_is_traced():
         trace(2**16)
 
 
-def test_parts_of_a_vector_are_what_is_judged():
-    """With eight workers each compresses 64 elements; one worker compresses all 512."""
+def test_the_error_bound_uses_the_length_of_each_part():
+    """qsgd(8) is accepted for 8 parts of 64 elements, but not for one part of 512."""
     tx = alg.diloco(
         compressors.qsgd(8), axis_name=AXIS, local_steps=1, error_feedback="both"
     )
@@ -238,7 +239,7 @@ def test_parts_of_a_vector_are_what_is_judged():
         trace(1)
 
 
-def test_a_traced_constant_passes_unread():
+def test_a_traced_error_bound_is_not_checked():
     @jax.jit
     def make(omega):
         whole = compressors.identity()
@@ -251,7 +252,7 @@ def test_a_traced_constant_passes_unread():
     make(9.0)
 
 
-def test_what_is_no_compressor_is_refused():
+def test_an_argument_that_is_not_a_compressor_is_refused():
     with pytest.raises(ValueError, match=r"ef21: compressor must be a Compressor, got"):
         alg.ef21(compressors.topk, axis_name=AXIS)  # the factory, not called
     with pytest.raises(ValueError, match=r"qadam: .*got 'topk'"):
@@ -259,7 +260,7 @@ def test_what_is_no_compressor_is_refused():
 
 
 @pytest.mark.parametrize("plan", ["scatter_reduce", "all_gather", "ring"])
-def test_an_end_without_feedback_counts(plan):
+def test_a_second_compression_without_feedback_is_refused(plan):
     """With feedback only at the workers, the second compression stays biased.
 
     In scatter_reduce, the owner of each part compresses the mean of that part again.
@@ -281,7 +282,7 @@ def test_an_end_without_feedback_counts(plan):
 
 @pytest.mark.parametrize("rounding", ["nearest", "stochastic"])
 @pytest.mark.parametrize("bits", [2, 3, 4, 8])
-def test_no_element_of_a_block_is_wrong_by_more_than_the_facts_say(bits, rounding):
+def test_blockwise_errors_stay_within_the_declared_bound_per_element(bits, rounding):
     """This bound per element makes error feedback safe even if delta is negative."""
     compressor = compressors.blockwise(bits=bits, rounding=rounding)
     rng = np.random.default_rng(bits)

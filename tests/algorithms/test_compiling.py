@@ -22,7 +22,10 @@ def benchmark():
 @pytest.mark.sampled(6)
 @pytest.mark.slow
 def test_a_leaf_adds_no_more_than_it_did(devices, benchmark, name):
-    """With a kernel per leaf, compile time would grow faster than it does for Adam."""
+    """An extra leaf adds no more kernels than recorded, and at most 20 % more code.
+
+    With a new kernel per leaf, compile time would grow faster than it does for Adam.
+    """
     added, known = benchmark.growth(name), PAGE[name]["growth"]
     assert added["instructions"] <= 1.2 * known["instructions"]
     assert added["kernels"] <= max(0, known["kernels"])

@@ -21,9 +21,9 @@ every_algorithm = pytest.mark.parametrize("row", ONE_EACH, ids=ids(ONE_EACH))
 # The algorithms whose parameters are equal on all workers.
 EQUAL = [row for row in ONE_EACH if not row.own_params]
 
-# Without quantization, simulation and devices differ only in the order of summation.
-# With it, a different rounding moves an element by one level: 1/255 of a range of about
-# 1.
+# These algorithms do not quantize, so simulation and devices differ only in the order
+# of summation. The others need a larger tolerance, because a different rounding moves
+# an element by one level: 1/255 of a range of about 1.
 EXACT = ("gradient_allreduce", "decentralized", "async_model_average")
 
 # `make check` runs these: one algorithm for each placement in the optimizer chain.
@@ -69,8 +69,8 @@ def test_all_contracts(row):
 
 
 @every_row
-def test_state_is_found_by_optax_as_params_like_where_it_is(row):
-    """Sharding rules use map_params to find state that is shaped like the params."""
+def test_optax_map_params_finds_params_like_state(row):
+    """map_params finds the state that is shaped like params; sharding rules need it."""
     tx = row.make(AXIS)
     state = tx.init(params())
     marked = optax.tree.map_params(
@@ -88,7 +88,7 @@ def test_state_is_found_by_optax_as_params_like_where_it_is(row):
 
 
 @every_algorithm
-def test_in_nodes_jax_proves_that_replicas_agree(row):
+def test_jax_infers_replicated_parameters_in_a_hierarchy(row):
     """With two nodes of four devices, JAX infers which parameters are replicated."""
     workers = Workers.devices((2, 4))
     loop = training(workers, row)

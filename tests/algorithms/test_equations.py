@@ -19,7 +19,10 @@ RUNS = [
 @pytest.mark.filterwarnings("ignore:powersgd.* as one matrix")
 @pytest.mark.parametrize(("name", "run"), RUNS)
 def test_oracle(name, run):
-    """Compare under vmap and on devices, in float64 so that no choice is a near-tie."""
+    """Compare with the reference under vmap and on devices.
+
+    The test uses float64, so that rounding errors do not decide near-ties.
+    """
     entry, sgd = REGISTRY[name], optax.sgd(exact_problem(8).lr)
     for place, n in zip(("vmap", "devices"), run.workers, strict=True):
         problem = exact_problem(n)

@@ -138,8 +138,12 @@ class TestAdasum:
             expected = np.float32(np.mean(scales)) * base
             np.testing.assert_array_equal(out, np.tile(expected, (4, 1)))
 
-    def test_the_norm_between_the_extremes(self):
-        """The squared norm is (1 - 3/4 rho^2) (|a|^2 + |b|^2) + 1/2 rho^3 |a| |b|."""
+    def test_the_norm_at_intermediate_angles(self):
+        """Check the squared norm of the result for two gradients a and b at any angle.
+
+        It is (1 - 3/4 rho^2) (|a|^2 + |b|^2) + 1/2 rho^3 |a| |b|, where rho is the
+        cosine of their angle.
+        """
         step = per_worker(lambda g: alg.adasum(**one).update(g, optax.EmptyState())[0])
         rng = np.random.default_rng(0)
         for angle in np.linspace(0, np.pi, 7):
@@ -151,8 +155,8 @@ class TestAdasum:
             norm = (1 - 0.75 * rho**2) * (aa + bb) + 0.5 * rho**3 * np.sqrt(aa * bb)
             assert squared == pytest.approx(norm, rel=1e-5)
 
-    def test_every_scope_has_its_own_angle_and_buckets_change_nothing(self):
-        """Only with scope="leaf" is "cross" added and "same" averaged."""
+    def test_angles_are_computed_per_scope_and_do_not_depend_on_buckets(self):
+        """Only scope="leaf" adds the orthogonal leaf and averages the parallel one."""
         g = {"cross": jnp.eye(2, 3), "same": jnp.ones((2, 5))}
 
         def run(**options):
@@ -175,8 +179,8 @@ class TestAdasum:
     @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
     @pytest.mark.parametrize(("n", "scope"), [(2, "leaf"), (4, "whole"), (8, "leaf")])
     @pytest.mark.slow
-    def test_every_magnitude_has_the_same_angles(self, n, scope, dtype):
-        """The squares of 1e-25 and 1e25 are outside the range of float32.
+    def test_angles_do_not_depend_on_the_magnitude(self, n, scope, dtype):
+        """Adasum works at 1e-25 and 1e25, although float32 cannot hold their squares.
 
         The magnitudes also differ between workers and between leaves.
         """

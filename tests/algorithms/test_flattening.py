@@ -15,7 +15,7 @@ AXIS, STEPS = "workers", 5
 ALIKE = [row for row in table.ONE_EACH if not alg.REGISTRY[row.algorithm].by_leaf]
 
 
-def test_the_docstring_names_what_looks_at_leaves():
+def test_the_docstring_lists_the_algorithms_that_work_per_leaf():
     for name, entry in alg.REGISTRY.items():
         assert (f"``{name}``" in bagua_jax.flattened.__doc__) == entry.by_leaf
 
@@ -48,7 +48,11 @@ def tree(workers, kernel=jnp.float32):
 @pytest.mark.sampled(4)
 @pytest.mark.slow
 def test_draws_and_messages_are_the_same_on_devices(n):
-    """Use stochastic quantization with error feedback; each bucket has its own key."""
+    """Flattening changes neither the updates nor the bytes and messages sent.
+
+    The test uses stochastic quantization with error feedback; each bucket has its own
+    key.
+    """
     size, workers = 20_000, Workers.devices(n)
     code = compressors.qsgd(8, bucket=128)
     tx = alg.compressed_mean(

@@ -22,7 +22,7 @@ LR = PROBLEM.lr
 
 
 def simulated(make):
-    """Record every worker's parameters after each step, [T, n, d]."""
+    """Return the parameters after each step, as [steps, workers, elements]."""
     with jax.enable_x64(True):
         return record("vmap", make(), PROBLEM)["x"][1:]
 
@@ -32,10 +32,11 @@ def before(*transforms):
 
 
 @pytest.mark.parametrize("beta", [0.0, 0.5, 0.9])
-def test_where_many_eager_workers_are_stable(beta):
-    """The stability condition is eta^2 beta^2 + eta (1 - beta^2) < 1 - beta.
+def test_the_stability_limit_of_eager_diloco_with_many_workers(beta):
+    """Eager DiLoCo is stable if eta^2 beta^2 + eta (1 - beta^2) < 1 - beta.
 
-    It assumes that the local steps of every round reach the optimum.
+    Here eta is the outer learning rate and beta the outer momentum. The condition
+    assumes that the local steps of every round reach the optimum.
     """
     roots = np.roots([beta**2, 1 - beta**2, beta - 1])
     limit = roots[roots > 0].min()
@@ -65,7 +66,7 @@ def test_where_many_eager_workers_are_stable(beta):
 
 
 class TestSparseLoCo:
-    """Test trees that hold matrices and vectors: biases and gains of scanned layers."""
+    """Test how SparseLoCo sends vectors, such as biases and gains of scanned layers."""
 
     def moved(self, **options):
         """Return the unsent share of each leaf's squared norm, and the bytes sent."""
@@ -119,7 +120,7 @@ class TestDion:
         np.testing.assert_allclose(found.mean(0), state["M"][0].ravel(), atol=1e-9)
         assert np.ptp(found, axis=0).max() > 0.5
 
-    def test_at_full_rank_it_comes_to_the_nearest_orthonormal_matrix(self):
+    def test_at_full_rank_it_converges_to_the_nearest_orthonormal_matrix(self):
         """The result is Muon's step, computed exactly instead of with a polynomial."""
         g = np.random.default_rng(0).standard_normal((7, 5)).astype("f4")
         tx = alg.dion(1.0, axis_name=AXIS, rank_fraction=1.0, weight_decay=0.0)
@@ -193,8 +194,8 @@ def test_reduction(name):
     same(*REDUCTIONS[name])
 
 
-def test_the_mean_moves_as_diloco_whatever_the_pairs():
-    """The updates do not depend on the models, so both algorithms get the same ones."""
+def test_the_mean_of_noloco_follows_diloco_for_any_pairs():
+    """NoLoCo's mean model equals DiLoCo's model if both get the same updates."""
     rng = np.random.default_rng(1)
     x, u = rng.standard_normal((6, 9)), 0.1 * rng.standard_normal((6, 24, 9))
 
@@ -273,7 +274,7 @@ def test_sparta_under_diloco():
 @pytest.mark.parametrize("place", [Workers.simulate, Workers.devices])
 @pytest.mark.sampled(2)
 def test_demo_can_step_late(place):
-    """Apply each update one step late, as Psyche does."""
+    """Chaining delayed_gradients applies each update one step late, as Psyche does."""
     tx = alg.demo(0.1, axis_name=AXIS, topk=4, signs=True)
     late = optax.chain(varying(tx, AXIS), alg.delayed_gradients(axis_name=AXIS))
 
@@ -314,8 +315,11 @@ def test_demo_sends_signs_of_coefficients():
     )
 
 
-def test_scaffnew_comes_to_the_optimum_where_local_sgd_does_not():
-    """With unequal curvatures the optimum is sum(h b) / sum(h); local SGD misses it."""
+def test_scaffnew_reaches_the_optimum_and_local_sgd_does_not():
+    """Scaffnew reaches the optimum sum(h b) / sum(h), and local SGD misses it.
+
+    The workers have unequal curvatures h and their own optima b.
+    """
     h, b = jnp.array([0.5, 2.0, 1.0]), jnp.array([3.0, -1.0, 0.5])
     optimum = float(h @ b / h.sum())
 
@@ -341,7 +345,7 @@ def test_scaffnew_comes_to_the_optimum_where_local_sgd_does_not():
 @pytest.mark.parametrize(
     ("config", "label"), [("frontier", "muloco"), ("muloco_bits", "two-bits")]
 )
-def test_the_recipe_of_muloco_steps_as_far_as_its_authors(config, label):
+def test_the_muloco_recipe_matches_the_step_size_of_the_original_code(config, label):
     """MuLoCo's QuantizedOuterSGD applies its learning rate twice.
 
     See facebookresearch/MuLoCo, commit 15ee278.
@@ -364,8 +368,11 @@ def test_the_recipe_of_muloco_steps_as_far_as_its_authors(config, label):
 @pytest.mark.parametrize(
     "outer", [None, optax.chain(optax.clip_by_global_norm(1.0), optax.adam(0.1))]
 )
-def test_edit_rests_where_all_workers_are_left_out(outer):
-    """From the sixth exchange on, one of two leaves has outliers on all workers."""
+def test_edit_freezes_a_leaf_if_all_workers_are_outliers(outer):
+    """A leaf and its outer momentum stay fixed while all workers are outliers in it.
+
+    From the sixth exchange on, that is the case for one of the two leaves.
+    """
     sizes = np.array([1.0, 1.1, 0.9, 1.0, 1.05, 50, 60, 70, 80], "f4")
 
     def train(threshold):

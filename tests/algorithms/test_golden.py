@@ -89,7 +89,7 @@ reducible += [("devices", row) for _, row in reducible[::5]]
 )
 @pytest.mark.sampled(4)
 def test_one_worker_is_the_inner_optimizer(kind, row):
-    """The results match if algorithms that quantize use the identity compressor."""
+    """One worker matches the inner optimizer, if compression is switched off."""
     options = {**row.options, **row.plain}
     row = row._replace(options=options)
     workers = getattr(Workers, kind)(1)
@@ -143,7 +143,7 @@ def test_one_worker_bytegrad_rounds_twice():
 
 
 def frozen_adam(b, steps: int, options):
-    """Adam on the mean objective whose corrected variance is frozen after W steps."""
+    """Run Adam on the mean objective; freeze its corrected variance after warm-up."""
     rate, warmup = options["learning_rate"], options["warmup_steps"]
     decay = options.get("weight_decay", 0.0)
     b1, b2, eps = 0.9, 0.999, 1e-8
@@ -242,7 +242,10 @@ def test_low_precision_mixing_with_identity_is_full_precision(name):
 
 
 def test_low_precision_decentralized_with_identity_is_decentralized():
-    """With exact replicas, the step is x' = W x + u on any symmetric graph."""
+    """With exact replicas, the step is x' = W x + u on any symmetric graph.
+
+    W is the mixing matrix, and u is the local update.
+    """
     for topology in ("ring", "complete"):
         exact = Row("decentralized", {"topology": topology}, 0)
         coded = Row(

@@ -42,7 +42,9 @@ def path_edges(n):
     return list(itertools.pairwise(range(n)))
 
 
-PERIODS = {2: 2, 3: 4, 5: None}  # The periods are not multiples of each other.
+# Map each averaging period to its group size (None: all workers). The periods are not
+# multiples of each other.
+PERIODS = {2: 2, 3: 4, 5: None}
 
 
 # --- special cases --------------------------------------------------------------------
@@ -96,8 +98,8 @@ def test_reduction(name):
     same(*REDUCTIONS[name])
 
 
-def test_quantized_gossip_stays_at_the_floor_and_its_mean_walks():
-    """With C(x) = x + N(0, 1), the disagreement settles and the mean drifts."""
+def test_quantized_gossip_has_a_noise_floor_and_its_mean_drifts():
+    """If compression adds N(0, 1) noise, disagreement settles and the mean drifts."""
     n, d, steps = 8, 5000, 60
     noisy = compressors.identity()._replace(
         compress=lambda key, x, state: (x + jax.random.normal(key, x.shape), state)
@@ -112,17 +114,18 @@ def test_quantized_gossip_stays_at_the_floor_and_its_mean_walks():
     assert np.mean(mean**2) == pytest.approx(steps / n, rel=0.08)
 
 
-def test_many_bits_are_decentralized_within_the_quantization_step():
-    """Each step adds two errors of theta / (2^b - 1), and gossip damps old errors.
+def test_16_bit_moniqua_is_close_to_decentralized():
+    """With 16 bits, Moniqua matches uncompressed gossip up to quantization errors.
 
-    With mixing weights of 1/3, at most two such errors remain.
+    Each step adds two errors of theta / (2^bits - 1), and gossip damps old errors. The
+    tolerance is 20 such errors.
     """
     theta, bits = 8.0, 16
     tx = alg.moniqua(axis_name=AXIS, theta=theta, bits=bits)
     same(tx, before, atol=20 * theta / (2**bits - 1))
 
 
-def test_two_workers_relay_nothing():
+def test_relay_sgd_with_two_workers_is_parallel_sgd():
     same(
         alg.relay_sgd(axis_name=AXIS, topology="path"),
         alg.local_sgd(axis_name=AXIS, local_steps=1),
@@ -167,7 +170,7 @@ class TestOneWorker:
             due.append(-step * (share * mean + (1 - share) * value))
         np.testing.assert_allclose(self.moves(mu, -self.rate * g), due, atol=1e-6)
 
-    def test_the_direction_outlives_a_fall_of_the_rate_and_a_rate_of_zero(self):
+    def test_the_momentum_survives_a_smaller_or_zero_learning_rate(self):
         """The momentum is in units of gradients, so its step scales with the rate."""
         rates = jnp.array([1.0, 0.0, 0.1])
         tx = alg.quasi_global_momentum(
@@ -243,8 +246,12 @@ class TestEstimates:
         # The relative error of a sample variance is sqrt(2/d) = 0.7%.
         np.testing.assert_allclose(found, due, rtol=0.04)
 
-    def test_they_stay_exact_without_noise(self):
-        """Check the first steps (coefficients -1, 2 and 0, 1) and much later ones."""
+    def test_estimates_stay_exact_without_noise(self):
+        """Without compression, the estimates equal the model at early and late steps.
+
+        The first two steps average the old estimate and the new message with the
+        weights (-1, 2) and (0, 1).
+        """
         tx = alg.ecd_psgd(compressors.identity(), axis_name=AXIS, topology="path")
         *_, later, states = steps_of(tx, 1, 9, 300)
         np.testing.assert_allclose(states.mixed_estimates, later, atol=2e-5)
@@ -259,8 +266,11 @@ class TestResidues:
         return steps_of(tx, n, d, 1, np.zeros((1, n, d), "f4"), x)[2][0]
 
     @pytest.mark.parametrize("bits", [1, 3, 8, 13])
-    def test_within_the_bound_they_are_exact_up_to_a_step(self, bits):
-        """Include models far from zero, and differences equal to the bound."""
+    def test_models_within_the_bound_are_exact_up_to_a_quantization_step(self, bits):
+        """Models within theta of each other are decoded up to one quantization step.
+
+        The test includes models far from zero, and differences of exactly theta.
+        """
         theta = 0.25
         rng = np.random.default_rng(bits)
         far = 40 * rng.standard_normal(500)
@@ -272,8 +282,11 @@ class TestResidues:
         assert np.abs(error).max() < allowed + 2e-5
         assert np.abs(error).max() > 0.5 * allowed or bits == 13
 
-    def test_beyond_the_bound_they_are_wrong_by_the_modulus(self):
-        """As in the paper, nothing detects this error."""
+    def test_models_beyond_the_bound_are_wrong_by_the_modulus(self):
+        """Models more than theta apart are decoded wrongly.
+
+        As in the paper, nothing detects this error.
+        """
         theta, bits = 1.0, 8
         modulus = 2 * theta / (1 - 2.0**-bits)
         x = np.array([[0.0], [1.2 * theta]], "f4")
@@ -326,8 +339,12 @@ class TestRelay:
         return far
 
     @pytest.mark.parametrize("topology", ["binary_tree", "path", topologies.star(8)])
-    def test_models_are_means_of_models_as_old_as_their_way(self, topology):
-        """Check x_i(t) = mean_j x_half_j(t - max(d_ij - 1, 0)), with x_0 for t < 0."""
+    def test_each_model_is_a_mean_of_models_delayed_by_their_distance(self, topology):
+        """Check x_i(t) = mean_j x_half_j(t - max(d_ij - 1, 0)), with x_0 for t < 0.
+
+        x_half_j is worker j's model after its local update, and d_ij is the distance
+        between workers i and j in the tree.
+        """
         edges = {"binary_tree": self.edges, "path": path_edges(8)}
         edges = edges.get(topology, [(0, i) for i in range(1, 8)])
         x0 = np.broadcast_to(np.float32([0.5, -2.0]), (8, 2))
@@ -345,8 +362,11 @@ class TestRelay:
             ]
             np.testing.assert_allclose(later[t], due, atol=1e-5)
 
-    def test_counts_reach_everybody_after_as_many_steps_as_the_tree_is_wide(self):
-        """The oracle relays these counts; the algorithm knows them in advance."""
+    def test_counts_are_complete_after_as_many_steps_as_the_tree_diameter(self):
+        """Each worker hears from all others after as many steps as the tree's diameter.
+
+        The oracle relays counts of workers; the algorithm knows them in advance.
+        """
         edges = path_edges(5)
         oracle = relay_sgd.oracle(SGD, edges, 5)
         state = oracle.init(np.zeros((5, 1), "f4"))
@@ -381,7 +401,7 @@ class TestExactness:
         assert relay < 1e-5 < 0.3 < gossip_floor
 
     @pytest.mark.parametrize("topology", ["path", "binary_tree"])
-    def test_relays_are_as_stable_as_the_workers_by_themselves(self, topology):
+    def test_relay_sgd_is_as_stable_as_independent_workers(self, topology):
         """RelaySGD converges at 97% of the stability limit 2 / max(h)."""
         tx = alg.relay_sgd(axis_name=AXIS, topology=topology)
         assert distance_to_optimum(tx, rate=0.97) < 1e-5
@@ -402,7 +422,7 @@ class TestOverlappedPush:
         np.testing.assert_allclose(total, due, atol=1e-4)
 
     @pytest.mark.parametrize("staleness", [1, 4])
-    def test_they_agree_on_the_mean_and_masses_settle(self, staleness):
+    def test_workers_agree_on_the_mean_and_masses_settle(self, staleness):
         """If workers keep half of their mass, it settles at 1 / (1 + staleness / 2)."""
         tx = alg.overlapped_push(axis_name=AXIS, staleness=staleness)
         zero = np.zeros((200, 8, 3), "f4")
@@ -473,7 +493,7 @@ class TestGroups:
 
 
 class TestFragments:
-    def test_each_has_its_turn_and_is_merged_later(self):
+    def test_fragments_are_sent_alternately_and_merged_later(self):
         """Check at which steps each leaf is merged with the other worker's."""
         tx = alg.streaming_diloco(
             axis_name=AXIS,
@@ -503,7 +523,11 @@ class TestFragments:
         np.testing.assert_allclose(seen[1], [1, 2, 3, 4, 0, 1, 2, 3, 0])
 
     def test_four_bits_on_the_wire(self):
-        """Each leaf is sent once in four steps: in parts to their owners, and back."""
+        """Each leaf is exchanged once in four steps, at four bits per element.
+
+        Each part of a leaf goes to the worker that averages it, and the mean comes
+        back.
+        """
         codes = compressors.blockwise(bits=4)
         options = {"local_steps": 4, "fragments": 2, "compressor": codes}
         start = (jnp.zeros(801), jnp.zeros((40, 3)))
@@ -552,7 +576,7 @@ def test_nodes_of_a_hierarchy_act_as_workers(name):
     assert_nodes_act_as_workers(BETWEEN_NODES[name])
 
 
-def test_streaming_over_a_hierarchy_is_that_of_all_workers():
+def test_streaming_diloco_over_a_hierarchy_matches_flat_workers():
     row = Row("streaming_diloco", {"local_steps": 3, "fragments": 2})
     flat = run(Workers.simulate(8), row, steps=12)[0]
     workers = Workers.simulate((2, 4))
@@ -561,7 +585,7 @@ def test_streaming_over_a_hierarchy_is_that_of_all_workers():
         np.testing.assert_allclose(one, other, rtol=0, atol=2e-6)
 
 
-def test_many_bits_over_a_hierarchy_are_decentralized():
+def test_many_bits_over_a_hierarchy_match_decentralized():
     """The devices of a node are averaged before mixing, then take their own steps."""
     workers = Workers.simulate((2, 4))
     fine = Row("moniqua", {"theta": 8.0, "bits": 16})

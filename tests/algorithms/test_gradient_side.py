@@ -53,7 +53,7 @@ def test_half_precision_is_a_cast_before_an_all_reduce_and_one_after():
 
 
 def descend(tx, hessian, targets, steps, start=0.0):
-    """Run f_i(x) = h (x - b_i)^2 / 2 from `start`; return x [n, d] and the state."""
+    """Minimize hessian (x - target)^2 / 2 per worker; return x [n, d] and the state."""
     n, d = targets.shape
     x = jnp.full((n, d), start)
 
@@ -216,7 +216,10 @@ class TestDelayedGradients:
 
     @pytest.mark.parametrize(("tau", "steps"), [(0, 400), (1, 2000), (4, 3000)])
     def test_stability_limit(self, tau, steps):
-        """Test both sides of the limit gamma lambda = 2 sin(pi / (4 tau + 2))."""
+        """Test both sides of the stability limit for gradients that are tau steps old.
+
+        The limit is learning rate * curvature = 2 sin(pi / (4 tau + 2)).
+        """
         limit = 2 * np.sin(np.pi / (2 * (2 * tau + 1)))
         tx = alg.delayed_gradients(axis_name=AXIS, staleness=tau)
         curvature = 3.0
@@ -304,9 +307,10 @@ class TestOneBitAdam:
             np.testing.assert_allclose(update[0], expected, atol=2e-6)
 
     def test_with_identity_it_is_preconditioned_heavy_ball(self):
-        """The iterates have the polynomial z^2 - (1 + b1 - (1 - b1) h) z + b1.
+        """The iterates have the characteristic polynomial of the heavy-ball method.
 
-        Here h is the curvature times rate / sqrt(v), and v is the frozen variance.
+        It is z^2 - (1 + b1 - (1 - b1) h) z + b1. Here h is the curvature times rate /
+        sqrt(v), and v is the frozen variance.
         """
         b1, rate, warmup = 0.8, 0.05, 5
         tx = alg.one_bit_adam(
@@ -391,7 +395,11 @@ class TestEF21:
         np.testing.assert_allclose(out[:, 0], means, atol=2e-6)
 
     def test_the_lyapunov_function_falls_at_every_step(self):
-        """It shrinks by the factor 1 - gamma mu, at the theorem's largest step size."""
+        """EF21's Lyapunov function shrinks by the factor 1 - gamma mu at each step.
+
+        gamma is the largest step size that the convergence theorem allows, and mu is
+        the smallest curvature.
+        """
         d, ratio, curvature = 10, 0.2, np.linspace(0.5, 2.0, 10)
         theta = 1 - np.sqrt(1 - ratio)
         beta = (1 - ratio) / theta
@@ -431,7 +439,7 @@ class TestDGC:
         np.testing.assert_allclose(state.error, same.error.worker, atol=1e-6)
 
     def test_at_full_density_it_is_plain_sgd(self):
-        """Masking empties the momentum of everything that was sent."""
+        """DGC clears the momentum of sent elements, so ratio=1 leaves no momentum."""
         tx = alg.dgc(axis_name=AXIS, momentum=0.9, ratio=1.0)
         out, means, state = feed(tx, 5)
         np.testing.assert_allclose(out[:, 0], means, atol=1e-6)
@@ -531,7 +539,7 @@ class TestPowerSGD:
         np.testing.assert_allclose(out[:2, 0], [mean, mean], atol=1e-6)
         assert np.linalg.matrix_rank(out[2, 0], tol=1e-4) == 1
 
-    def test_what_would_not_shrink_is_exact(self):
+    def test_matrices_too_small_to_compress_are_sent_exactly(self):
         tx = alg.powersgd(axis_name=AXIS, rank=3)  # (12 + 9) * 3 * 2 > 12 * 9
         g = jax.random.normal(jax.random.key(7), (N, *self.shape))
         with pytest.warns(UserWarning, match="^powersgd: nothing is compressed"):
@@ -562,7 +570,7 @@ class TestPowerSGD:
     ids=["dgc", "ef21", "diana", "compressed_mean", "powersgd"],
 )
 @pytest.mark.slow
-def test_nodes_of_two_find_the_mean_of_a_constant_gradient(make):
+def test_two_device_nodes_converge_to_the_mean_of_a_constant_gradient(make):
     """The time average of the updates is the mean gradient, even with uneven shards."""
     axes = ("node", "local")
     tx = make(axes)

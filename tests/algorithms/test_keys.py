@@ -134,7 +134,7 @@ def test_first_bases_differ_by_leaf_and_seed(name):
     np.testing.assert_array_equal(first, bases(0)[0])
 
 
-def test_the_coin_of_marina_is_tossed_anew():
+def test_marina_tosses_a_new_coin_at_every_step():
     """The coin shows both sides, is shared by all workers and depends on the seed."""
     user = next(user for user in USERS if user.label == "marina")
     keys_of, tosses = spied(user), []
@@ -147,7 +147,7 @@ def test_the_coin_of_marina_is_tossed_anew():
     assert 0 < np.mean(tosses) < 1
 
 
-def test_the_mask_of_cocktail_sgd_is_drawn_anew():
+def test_cocktail_sgd_draws_a_new_mask_for_each_step_and_bucket():
     """The mask differs per bucket and per step, and is the same for all workers."""
     options = {"axis_name": AXIS, "ratio": 0.5, "bucket_bytes": 4}
 

@@ -38,8 +38,11 @@ def sent_and_kept(memory, codec=None):
     return np.asarray(means[0], np.float64), np.asarray(errors, np.float64)
 
 
-def test_decayed_errors_hold_what_was_not_sent_at_a_discount():
-    """Check e = sum_t decay^(T - t) (g_t - sent_t); with decay=1 nothing is lost."""
+def test_decayed_errors_are_the_discounted_sum_of_unsent_gradients():
+    """Check residual = sum_t decay^(T - t) (gradient_t - sent_t) after T steps.
+
+    With decay=1 nothing is lost.
+    """
     for decay in (1.0, 0.8):
         sent, errors = sent_and_kept(alg.Memory(decay=decay))
         discount = decay ** np.arange(STEPS, 0, -1.0)
@@ -49,7 +52,10 @@ def test_decayed_errors_hold_what_was_not_sent_at_a_discount():
 
 
 def test_smoothed_errors_are_a_moving_average():
-    """Check e' = beta e + (1 - beta) (h - q), with h = g + e and q its quantization."""
+    """The residual e follows e' = beta e + (1 - beta) (h - q).
+
+    Here h is the gradient plus e, and q is h after quantization.
+    """
     beta, codec = 0.8, compressors.blockwise(4, 100)
     _, errors = sent_and_kept(alg.Memory(smoothing=beta), codec)
     coded = jax.jit(
@@ -75,7 +81,10 @@ def test_errors_are_forgotten_after_a_reset():
 @pytest.mark.sampled(3)
 @pytest.mark.slow
 def test_fewer_bytes_train_alike(dtype):
-    """Test in simulation and on devices; the residuals keep their storage dtype."""
+    """Low-precision residuals train equally well in simulation and on devices.
+
+    The residuals keep their storage dtype.
+    """
     memory = alg.Memory(dtype=dtype)
     tx = optax.chain(
         alg.compressed_mean(
@@ -111,7 +120,7 @@ def test_fewer_bytes_train_alike(dtype):
     assert off[0] == pytest.approx(off[1], rel=0.3)
 
 
-def test_bytes_are_right_on_average_and_hide_nothing():
+def test_int8_residuals_are_unbiased_and_keep_nans():
     memory = alg.Memory(dtype="int8")
     x = np.random.default_rng(3).standard_normal(4097).astype("f4")
     x[7] = 0
@@ -132,7 +141,7 @@ def test_bytes_are_right_on_average_and_hide_nothing():
     assert np.isnan(bad(jax.random.key(0)).worker).all()
 
 
-def test_bytes_are_resized_with_their_mean():
+def test_resizing_keeps_the_mean_of_int8_residuals():
     def loop_of(n):
         tx = alg.compressed_mean(
             compressors.topk(0.1),
@@ -162,7 +171,7 @@ def test_bytes_are_resized_with_their_mean():
 
 @pytest.mark.parametrize("codec", [compressors.minmax_uint8(), compressors.sign("l1")])
 @pytest.mark.slow
-def test_an_owner_may_keep_its_part_alone(codec):
+def test_an_owner_may_store_only_its_own_part(codec):
     """Storing only the owner's part gives the same bits as a zero-padded full tree.
 
     This also holds after a resize.
@@ -187,7 +196,7 @@ def test_an_owner_may_keep_its_part_alone(codec):
         found = [
             np.asarray(jax.tree.leaves(s[1].error.owner)[0]) for s in (state, after)
         ]
-        # 3 * 1667 is 5,000 elements plus one of padding.
+        # Three parts of 1667 elements hold 5,000 elements plus one of padding.
         assert found[0].size == (N * 1667 if is_part else N * D)
         whole = [found[0].sum(0), found[1][0]]
         unsent.append([x.ravel()[:D] for x in found] if is_part else whole)
@@ -198,7 +207,7 @@ def test_an_owner_may_keep_its_part_alone(codec):
         loop_of(2, 3)
 
 
-def test_parts_in_bytes_are_resized():
+def test_int8_residuals_of_owners_are_resized():
     """Resize eleven elements plus padding from three owners to two."""
 
     def state_of(rows):

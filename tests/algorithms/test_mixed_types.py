@@ -38,7 +38,10 @@ def leaves(seed: int) -> dict[str, np.ndarray]:
 
 
 def steps(tx, count: int):
-    """Return a function that takes ``count`` steps on leaves [1, (1,) ...]."""
+    """Return a function that takes ``count`` steps inside shard_map.
+
+    Its leaves have one leading axis of length 1 for each mesh axis that shards them.
+    """
 
     def program(params, grads):
         lead = {"ex": 2, "gate": 1, "last": 2}  # the number of leading mesh axes
@@ -149,7 +152,7 @@ def both_kinds(tx, **kwargs):
     ],
     ids=["adasum", "dgc"],
 )
-def test_a_number_of_all_leaves_is_refused(tx, cure, check_vma):
+def test_options_that_reduce_over_all_leaves_are_refused(tx, cure, check_vma):
     with pytest.raises(
         ValueError, match=rf"is one number computed from all leaves.*{cure}"
     ):
@@ -157,13 +160,13 @@ def test_a_number_of_all_leaves_is_refused(tx, cure, check_vma):
 
 
 @pytest.mark.parametrize("check_vma", [True, False])
-def test_a_bucket_of_unlike_leaves_is_refused(check_vma):
+def test_a_bucket_of_leaves_with_different_varying_axes_is_refused(check_vma):
     tx = bagua_jax.flattened(alg.gradient_allreduce(axis_name=AXIS), AXIS)
     with pytest.raises(ValueError, match=r"flattened: all leaves must vary over.*got"):
         both_kinds(tx, check_vma=check_vma)
 
 
-def test_a_codec_that_keeps_state_is_made_where_it_is_used():
+def test_a_stateful_codec_must_be_initialized_inside_shard_map():
     """Outside shard_map, init cannot know that some leaves will vary over experts."""
     tx = alg.compressed_mean(compressors.powersgd(1), axis_name=AXIS)
     both_kinds(tx)

@@ -233,8 +233,11 @@ class TestDeMo:
             np.testing.assert_allclose(found, total / np.maximum(count, 1), atol=1e-6)
 
     @pytest.mark.parametrize("names", [AXIS, ("node", "local")])
-    def test_whole_blocks_are_the_sign_of_the_mean_gradient(self, names):
-        """No momentum is left over, and a node sends the mean of its devices."""
+    def test_sending_whole_blocks_gives_the_sign_of_the_mean_gradient(self, names):
+        """If all coefficients are sent, the update is the sign of the mean gradient.
+
+        No momentum is left over, and a node sends the mean of its devices.
+        """
         tx = alg.demo(0.5, axis_name=names, topk=10**6)
         g = jax.random.normal(jax.random.key(0), (4, 6, 5))
         g = g.at[:, 1].set(0)
@@ -252,7 +255,7 @@ class TestDeMo:
         np.testing.assert_array_equal(state.momentum, 0)
 
     @pytest.mark.parametrize("names", [AXIS, ("node", "local")])
-    def test_drawn_elements_are_those_of_all_workers(self, names):
+    def test_all_workers_draw_the_same_elements(self, names):
         """All workers send the same random elements and clear them from their momentum.
 
         If all elements are drawn, the update is the sign of the mean gradient.
@@ -308,7 +311,7 @@ class TestDeMo:
         xs, _ = feed(alg.demo(LR, **axis), 2, lambda t, n, d: jnp.zeros((n, d)))
         np.testing.assert_array_equal(xs, 1)
 
-    def test_what_is_not_sent_stays(self):
+    def test_unsent_coefficients_stay_in_the_momentum(self):
         """Each worker's momentum is the DCT of its gradient minus the sent part."""
         tx = alg.demo(1.0, **axis, decay=0.0, topk=2, chunk=5)
         _, states = feed(tx, 1, d=35)
@@ -367,7 +370,11 @@ class TestGradientTracking:
         assert end(optax.chain(optax.sgd(0.3), gossip)) > 0.1
 
     def test_rate(self):
-        """With equal curvatures, the rate is the largest root over all modes of W."""
+        """With equal curvatures, the convergence rate matches the theory.
+
+        Each eigenvalue of the mixing matrix gives a characteristic polynomial. The rate
+        is the largest magnitude of their roots.
+        """
         n, gh = 8, 0.5
         roots = [
             np.abs(np.roots([1, -z * (2 - gh), z * (z - gh)])).max()

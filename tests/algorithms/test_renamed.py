@@ -86,7 +86,7 @@ def test_no_algorithm_has_an_old_name(name):
     assert not old & set(inspect.signature(REGISTRY[name].factory).parameters)
 
 
-def test_the_table_names_arguments_that_there_are():
+def test_the_table_of_renames_lists_only_existing_arguments():
     functions = {n: REGISTRY[n].factory for n in renamed.ARGUMENTS if n in REGISTRY}
     others = (
         arguments.require_at_least,
@@ -144,7 +144,7 @@ def test_an_old_name_of_the_mesh_axis():
         bagua_jax.sharded(exchange, {"w": P("rows")}, axis_name="rows", num_shards=2)
 
 
-def test_an_old_value():
+def test_error_feedback_none_is_a_deprecated_alias_of_auto():
     factory = REGISTRY["compressed_mean"].factory
     with pytest.warns(DeprecationWarning, match="error_feedback=None is called 'auto'"):
         by_none = factory(

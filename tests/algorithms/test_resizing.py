@@ -120,7 +120,7 @@ def without_rows(state, specs, gone):
 
 
 @every_algorithm
-def test_others_go_on_without_the_rows_of_a_lost_worker(row):
+def test_training_continues_without_the_state_of_a_lost_worker(row):
     n, gone = 4, (2,)
     if not (fits(row, n) and fits(row, n - 1)):
         pytest.skip("its graph or trace is of one number of workers")
@@ -160,10 +160,10 @@ def errors_of(tree) -> Errors:
 def test_unsent_errors_are_kept(n, m):
     """The virtual iterate of error feedback continues unchanged across a resize.
 
-    The model has 5,003 elements in several buckets. With equal gradients on all
-    workers, x - gamma (mean worker residual + owner residual) takes exact SGD steps for
-    any number of workers. In a hierarchy, each device holds a part of its node's
-    residual.
+    The virtual iterate is x - gamma (mean worker residual + owner residual), where x is
+    the model and gamma the learning rate. With equal gradients on all workers, it takes
+    exact SGD steps for any number of workers. The model has 5,003 elements in several
+    buckets. In a hierarchy, each device holds a part of its node's residual.
     """
     gamma, d = 0.05, 5003
     codec = compressors.topk(0.02)
@@ -261,7 +261,7 @@ def test_refusals(call, message):
         bagua_jax.resize(given.pop("state"), given.pop("specs"), **given)
 
 
-def test_what_is_no_number_must_be_equal():
+def test_non_float_leaves_must_be_equal_on_all_workers():
     state = jnp.zeros((2, 2)), {"seen": jnp.arange(2)}
     specs = P(AXIS), {"seen": P(AXIS)}
     with pytest.raises(ValueError, match=re.escape("leaf [1]['seen'] differs between")):
@@ -320,7 +320,7 @@ def test_devices_of_a_node_hold_parts_of_its_state(name, options):
                 np.testing.assert_allclose(a, b, atol=1e-5, err_msg=name)
 
 
-def test_a_device_of_a_node_is_lost_with_its_part():
+def test_losing_a_device_loses_only_its_shard():
     """State replicated in a node survives; sharded state loses that device's shard."""
     whole, parts = jnp.full((4, 2), 3.0), jnp.eye(4)[:, :2] + jnp.eye(4)[:, 2:]
     state = whole, Errors(worker=parts)
@@ -331,7 +331,7 @@ def test_a_device_of_a_node_is_lost_with_its_part():
     assert errors.worker.tolist() == [[1.0, 0.5]] * 2  # the mean of [1, 0] and [1, 1]
 
 
-def test_workers_in_nodes_need_their_number():
+def test_a_hierarchy_needs_the_number_of_nodes():
     state = jnp.zeros((6, 2)), jnp.zeros((6, 2))
     specs = (P(("node", "local")),) * 2
     for nodes in (None, 4):
@@ -350,7 +350,7 @@ class OwnState(NamedTuple):
         return OwnState(resizing.mean(self.momentum, workers), like.memory)
 
 
-def test_a_state_of_ones_own_has_its_own_rule():
+def test_a_custom_state_can_define_its_resize_rule():
     x = jnp.array([[0.0, 2.0], [4.0, 4.0]])
     state = x, {"mine": OwnState(2 * x, 3 * x)}
     specs = P(AXIS), {"mine": OwnState(P(AXIS), P(AXIS))}

@@ -93,9 +93,10 @@ def pins(n, bucket_bytes):
 
 
 def dyadic(n, pinned, pin_scale=1):
-    """Build a problem of few-bit numbers with constant gradients at pinned entries.
+    """Build a problem of few-bit numbers, on which float32 sums are exact.
 
-    `pinned` lists (position of the smallest entry, position of the largest entry).
+    `pinned` lists pairs of positions whose gradients are constant: that of the smallest
+    entry and that of the largest entry. They fix the quantization range.
     """
     rng = np.random.default_rng([SEED, n, 1])
     h = 0.25 * rng.integers(1, 5, (n, D))
@@ -155,7 +156,7 @@ def explain(take_step, expected, atol):
     """Find near-ties that give `expected` if rounded the other way, or None."""
     tried = {frozenset()}
     frontier = [frozenset()]
-    for _ in range(4):  # flips in one step
+    for _ in range(4):  # try sets of up to three flipped roundings
         grown = []
         for flips in frontier:
             rounding = Rounding(flips, WINDOW)
@@ -211,7 +212,7 @@ def assert_equal_bits(oracle, make_tx, problem, **kinds):
         np.testing.assert_array_equal(got["x"], expected, err_msg=place)
 
 
-def test_explain_accepts_turned_near_ties_and_nothing_else():
+def test_explain_accepts_only_flipped_near_ties():
     problem = general(3)
     oracle = ORACLES["bytegrad"].oracle(Sgd(0.1), buckets.indices(SIZES, WHOLE), "both")
     start = oracle.init(problem.x0)
@@ -428,7 +429,8 @@ def test_low_precision_decentralized(n, sgd, topology, bucket_bytes):
 def test_low_precision_decentralized_bit_for_bit():
     n, sgd = 4, Sgd(0.25)
     split = buckets.indices(SIZES, SPLIT)
-    # The pinned entries of the transmitted difference are -lr * g.
+    # This algorithm quantizes a model difference, whose pinned entries are -lr times
+    # the gradient. pin_scale=-4 cancels that factor.
     problem = dyadic(n, [bucket[1::-1] for bucket in split], pin_scale=-4)
     oracle = ORACLES["low_precision_decentralized"].oracle(sgd, split, "complete")
     make_tx = functools.partial(make_lpd, sgd, "complete", SPLIT)
@@ -436,7 +438,10 @@ def test_low_precision_decentralized_bit_for_bit():
 
 
 def test_low_precision_decentralized_uncompressed_is_decentralized():
-    """Without compression, replicas equal the models and the step is x' = W x + u."""
+    """Without compression, replicas equal the models and the step is x' = W x + u.
+
+    W is the mixing matrix, and u is the local update.
+    """
     sgd = Sgd(0.1)
     make_tx = functools.partial(
         make_lpd, sgd, "ring", WHOLE, compressor=compressors.identity()

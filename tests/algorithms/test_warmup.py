@@ -7,7 +7,7 @@ import pytest
 from bagua_jax import Workers, wire
 from bagua_jax import algorithms as alg
 
-N, WARM = 4, 4  # not a multiple of the period
+N, WARM = 4, 4  # WARM is not a multiple of local_steps
 H = {"local_steps": 3}
 OPTIONS = {
     "eager_diloco": H,
@@ -57,7 +57,7 @@ def test_des_loc_averages_in_the_warmup_and_counts_periods_from_its_end():
 
 @pytest.mark.parametrize("name", ["noloco", "sparse_loco", "streaming_diloco"])
 @pytest.mark.slow
-def test_its_bytes_are_counted_apart(name, devices):
+def test_warmup_bytes_are_counted_separately(name, devices):
     workers, x = Workers.devices(N, devices=devices[:N]), MOVES[:, 0]
 
     def text(tx):

@@ -79,7 +79,7 @@ class TestLocalSteps:
             x = x + updates
             np.testing.assert_allclose(later[t], np.tile(x, (8, 1)), atol=1e-5)
 
-    def test_slow_velocity_outlives_a_fall_of_the_learning_rate(self):
+    def test_slow_velocity_survives_a_drop_of_the_learning_rate(self):
         """The velocity is in units of gradients, so its step scales with the rate."""
         tx = alg.slowmo(
             axis_name=AXIS,
@@ -92,9 +92,10 @@ class TestLocalSteps:
         np.testing.assert_allclose(later[:, 0, 0], [1, 1.05, 1.075], atol=1e-6)
 
     def test_fixed_point_of_unequal_curvatures(self):
-        """Local SGD converges to sum(q b) / sum(q), with q = 1 - (1 - lr h)^H.
+        """Local SGD converges to sum(q b) / sum(q), with q = 1 - (1 - rate h)^steps.
 
-        The optimum is sum(h b) / sum(h).
+        h holds the workers' curvatures and b their optima. The true optimum is sum(h b)
+        / sum(h).
         """
         h, b, rate, steps = np.array([0.5, 2.0, 1.0]), np.array([3.0, -1, 0.5]), 0.2, 5
         tx = optax.chain(
@@ -121,8 +122,9 @@ class TestLocalSteps:
     def test_outer_stability_limits(self, name, factor, stable):
         """Test both sides of the stability limit of the outer learning rate.
 
-        With s = 1 - (1 - rate)^steps, SlowMo needs alpha s < 2 (1 + beta), and DiLoCo
-        needs eta s < (2 + 2 beta) / (1 + 2 beta).
+        Let eta be that rate, beta the outer momentum, and s = 1 - (1 - rate)^steps.
+        SlowMo needs eta s < 2 (1 + beta), and DiLoCo needs eta s < (2 + 2 beta) / (1 +
+        2 beta).
         """
         rate, steps, beta = 0.3, 4, 0.5
         s = 1 - (1 - rate) ** steps
@@ -234,12 +236,12 @@ def test_delayed_choco_without_delay_is_choco_sgd():
 
 
 def test_memory_methods_on_the_complete_graph_are_parallel_sgd():
-    """Only D2 is compared, because it matches parallel SGD from the first step."""
+    """On the complete graph, D2 matches parallel SGD from the first step."""
     parallel = alg.local_sgd(axis_name=AXIS, local_steps=1)
     same(alg.d2(axis_name=AXIS, topology="complete"), parallel)
 
 
-def test_the_aggregate_is_what_neighbours_published():
+def test_the_aggregate_of_choco_sgd_is_the_mix_of_public_models():
     tx = GOSSIP["choco_sgd"]
     *_, states = steps_of(tx, 8, 11, 60)
     public = np.asarray(states.public[-1], np.float64)
@@ -260,7 +262,7 @@ class TestExactness:
         assert distance_to_optimum(GOSSIP[name]) < 1e-5
 
     def test_d2_refuses_the_marginal_ring(self):
-        """For even n and weights 1/3, the smallest eigenvalue is exactly -1/3."""
+        """D2 refuses an even ring with weights 1/3: its smallest eigenvalue is -1/3."""
         tx = alg.d2(axis_name=AXIS, topology="ring")
         with pytest.raises(ValueError, match=r"self_weight=0.5"):
             steps_of(tx, 8, 3, 1)
@@ -309,7 +311,11 @@ class TestConsensus:
 
 
 def lifted_radius(w, gamma, staleness):
-    """Spectral radius of x_{t+1} = x_t + gamma (W - I) x_{t-tau} off consensus."""
+    """Return the factor by which delayed gossip shrinks the disagreement per step.
+
+    It is the spectral radius of x_{t+1} = x_t + gamma (w - I) x_{t - staleness},
+    without the direction in which all workers are equal.
+    """
     n, depth = len(w), staleness + 1
     off = np.eye(n) - 1 / n
     lifted = np.zeros((n * depth, n * depth))
@@ -320,7 +326,7 @@ def lifted_radius(w, gamma, staleness):
 
 
 def largest_step(w, staleness):
-    """Find the consensus step size at which the lifted matrix stops contracting."""
+    """Find the largest consensus step size at which delayed gossip still converges."""
     low, high = 0.01, 4.0
     for _ in range(50):
         middle = (low + high) / 2
@@ -338,8 +344,8 @@ class TestDelayLimit:
         assert largest_step(w, staleness) == pytest.approx(closed, rel=1e-6)
 
     @pytest.mark.parametrize("factor", [0.95, 1.05])
-    def test_from_both_sides(self, staleness, factor):
-        """Disagreement shrinks below the limit and grows above it, as predicted."""
+    def test_both_sides_of_the_stability_limit(self, staleness, factor):
+        """Disagreement shrinks below the critical step size, and grows above it."""
         gamma = factor * largest_step(ring(), staleness)
         rate = lifted_radius(ring(), gamma, staleness)
         tx = alg.delayed_choco(
@@ -375,7 +381,7 @@ HIERARCHICAL = [
 
 @pytest.mark.parametrize("row", HIERARCHICAL, ids=lambda row: row.id)
 @pytest.mark.slow
-def test_averages_over_a_hierarchy_are_those_of_all_workers(row):
+def test_averages_over_a_hierarchy_match_flat_workers(row):
     flat = run(Workers.simulate(8), row, steps=20)[0]
     workers = Workers.simulate((2, 4))
     nested = run(workers, row, steps=20, tx=row.chain(workers.axis_name))[0]

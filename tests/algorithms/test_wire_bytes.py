@@ -33,12 +33,12 @@ def compiled(row, workers):
     [r for r in ROWS if r.algorithm in ("bytegrad", "low_precision_decentralized")],
     ids=lambda r: r.id,
 )
-def test_codes_travel_as_bytes(row):
+def test_quantized_values_are_sent_as_uint8(row):
     counted = wire.count(compiled(row, Workers.devices(N)))
     assert {c.dtype for c in counted.collectives} == {"u8"}
 
 
-def test_buckets_are_messages():
+def test_each_bucket_is_at_most_one_message():
     row = Row("gradient_allreduce", {"bucket_bytes": 64}, 0)
     counted = wire.count(compiled(row, Workers.devices(N)))
     plan = buckets.plan(START, 64)
@@ -67,7 +67,7 @@ def test_hierarchy_sends_shards_between_nodes():
     assert len(kinds) == 4
 
 
-def test_hierarchy_in_codes_sends_a_quarter_between_nodes():
+def test_quantization_sends_a_quarter_of_the_bytes_between_nodes():
     workers, nodes = Workers.devices((2, 4)), np.arange(8) // 4
     between = {
         name: wire.count(compiled(Row(name, {}, 0), workers)).bytes_between(nodes)

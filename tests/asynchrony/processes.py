@@ -1,4 +1,4 @@
-"""Start the tests' worker programs, and never leave one behind."""
+"""Start the tests' worker programs, and kill them when the test ends."""
 
 import os
 import socket

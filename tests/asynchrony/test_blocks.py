@@ -73,8 +73,9 @@ def test_blocks_whose_steps_were_not_sent_are_offered_again(tmp_path, fragments,
         assert train(island, island.blocks(7)) == [*again, 6]
 
 
-def test_the_block_of_a_silent_learner_is_taken_and_its_loss_named(tmp_path, caplog):
-    # Its next heartbeat is due only after the test has ended.
+def test_the_block_of_a_silent_learner_is_reassigned_and_logged(tmp_path, caplog):
+    # This learner stays silent: its next heartbeat is due only after the test has
+    # ended.
     with learner(tmp_path) as silent:
         train(silent, [next(silent.blocks(3))], steps=3)
         silent._members._write_heartbeat()
@@ -89,7 +90,7 @@ def test_the_block_of_a_silent_learner_is_taken_and_its_loss_named(tmp_path, cap
     assert "learner 0 is silent. At its last report it had 3 unsent" in caplog.text
 
 
-def test_blocks_of_a_move_that_is_too_late_are_trained_on_again(tmp_path):
+def test_blocks_of_a_too_late_update_are_trained_on_again(tmp_path):
     with learner(tmp_path, most_late=1) as slow:
         with learner(tmp_path) as fast:
             train(fast, [None], steps=8)

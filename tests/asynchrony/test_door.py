@@ -112,7 +112,7 @@ def is_closed(connection: socket.socket) -> bool:
 # --- recognizing peers by their ZMTP messages ---
 
 
-def test_a_peer_is_recognized_and_is_no_stranger_any_more():
+def test_an_authenticated_connection_counts_as_a_peer():
     with Echo() as echo, peer(echo) as ask:
         assert ask() == b"hello"
         assert len(echo.server.door._peers) == 1
@@ -129,7 +129,7 @@ def test_large_messages_pass_both_ways_unchanged():
 
 
 @pytest.mark.parametrize("says", [b"", GREETING, GREETING[:10]])
-def test_one_stranger_too_many_closes_the_oldest(strangers, says):
+def test_too_many_unauthenticated_connections_close_the_oldest(strangers, says):
     """A connected peer stays connected, and a new peer can still connect."""
     with Echo() as echo, peer(echo) as old:
         assert old() == b"hello"
@@ -144,14 +144,14 @@ def test_one_stranger_too_many_closes_the_oldest(strangers, says):
 
 
 @pytest.mark.parametrize("says", [b"", GREETING[:7], GREETING])
-def test_a_stranger_that_takes_too_long_is_closed(strangers, monkeypatch, says):
+def test_a_slow_handshake_is_closed(strangers, monkeypatch, says):
     monkeypatch.setattr(door, "PROOF_S", 0.2)
     with Echo() as echo:
         assert is_closed(strangers(echo, says))
         wait_for(lambda: echo.closed == {"no proof within 0.2 s": 1})
 
 
-def test_a_byte_now_and_then_buys_no_time(strangers, monkeypatch):
+def test_occasional_bytes_do_not_extend_the_handshake_timeout(strangers, monkeypatch):
     monkeypatch.setattr(door, "PROOF_S", 0.5)
     with Echo() as echo:
         slow = strangers(echo)
@@ -162,7 +162,7 @@ def test_a_byte_now_and_then_buys_no_time(strangers, monkeypatch):
         wait_for(lambda: echo.closed == {"no proof within 0.5 s": 1})
 
 
-def test_a_peer_has_all_the_time_it_wants(monkeypatch):
+def test_the_handshake_timeout_does_not_apply_to_authenticated_peers(monkeypatch):
     for proof_s in (1.0, 10.0, 100.0):
         monkeypatch.setattr(door, "PROOF_S", proof_s)
         with Echo() as echo, peer(echo) as ask:
@@ -203,7 +203,7 @@ def test_a_frame_that_claims_to_be_huge_is_closed(strangers, size):
         wait_for(lambda: echo.closed == {"another secret, or none": 1})
 
 
-def test_a_stranger_cannot_fill_the_memory_with_a_legal_frame(strangers):
+def test_an_unauthenticated_client_cannot_fill_memory_with_a_legal_frame(strangers):
     """Only authenticated peers may send frames as large as a model."""
     with Echo() as echo:
         endless = strangers(echo, GREETING)
@@ -212,14 +212,14 @@ def test_a_stranger_cannot_fill_the_memory_with_a_legal_frame(strangers):
         wait_for(lambda: echo.closed == {"sent too much": 1})
 
 
-def test_another_secret_is_counted_as_such():
+def test_a_wrong_secret_is_counted_as_the_reason_for_closing():
     with Echo() as echo, peer(echo, b"another secret than theirs") as ask:
         assert ask(wait_ms=300) is None
         wait_for(lambda: echo.closed["another secret, or none"] > 0)
         assert not echo.server.door._peers
 
 
-def test_a_recorded_handshake_opens_nothing(strangers, monkeypatch):
+def test_a_replayed_handshake_does_not_authenticate(strangers, monkeypatch):
     """Replay all that a peer sent: its greeting, HELLO, INITIATE and a message."""
     heard = []
 
@@ -283,7 +283,7 @@ def test_a_flood_of_connections_leaves_room_for_a_peer():
             assert new() == b"hello"
 
 
-def test_silent_peers_do_not_push_out_one_that_speaks():
+def test_idle_peers_do_not_evict_an_active_one():
     """Authenticated connections are limited too: the longest idle one is closed."""
     with Echo(most=3) as echo, peer(echo) as speaking, contextlib.ExitStack() as stack:
         assert speaking() == b"hello"
@@ -315,7 +315,7 @@ server.close()
 """
 
 
-def test_connections_never_take_the_descriptors_of_files():
+def test_connections_leave_descriptors_free_for_files():
     """With this low limit, descriptors run out before MOST_STRANGERS is reached."""
     (port,) = free_ports(1)
     command = [sys.executable, "-c", STARVED, f"127.0.0.1:{port}"]
@@ -332,7 +332,8 @@ def test_connections_never_take_the_descriptors_of_files():
             with contextlib.suppress(OSError):
                 one = socket.create_connection(("127.0.0.1", port), timeout=10)
                 held.append(stack.enter_context(one))
-            if len(held) % 20 == 0:  # make 20 connections need more descriptors at once
+            # Send on 20 connections at once, so that the server needs more descriptors.
+            if len(held) % 20 == 0:
                 for one in held[-20:]:
                     with contextlib.suppress(OSError):
                         one.sendall(GREETING[:10])
@@ -340,7 +341,7 @@ def test_connections_never_take_the_descriptors_of_files():
         assert "no descriptor left" in said and server.wait(1200) == 0
 
 
-def test_no_limit_of_descriptors_is_enough(monkeypatch):
+def test_an_unlimited_number_of_descriptors_is_handled(monkeypatch):
     limit = door.resource.RLIM_INFINITY
     monkeypatch.setattr(door.resource, "getrlimit", lambda which: (limit, limit))
     assert door._free_descriptors() > 10**6
@@ -349,7 +350,7 @@ def test_no_limit_of_descriptors_is_enough(monkeypatch):
 # --- the benchmark ---
 
 
-def test_the_benchmark_knows_how_a_handshake_begins(monkeypatch):
+def test_the_benchmark_records_a_valid_greeting_and_hello(monkeypatch):
     monkeypatch.syspath_prepend(ROOT)
     strangers = importlib.import_module("benchmarks.strangers")
     data = strangers.recorded(SECRET)

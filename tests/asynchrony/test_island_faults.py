@@ -44,7 +44,7 @@ class Watched:
 
 
 class Eager(Folder):
-    """A folder that returns new blobs together with each listing, as a hub does."""
+    """A folder that, like a hub, returns new blobs together with the list of names."""
 
     def news(self, place, known, wait_s, write):
         found = stores.news(Folder(self.path), place, known, wait_s, write)
@@ -120,7 +120,7 @@ def test_a_learner_may_sleep_between_any_two_calls_of_the_store(tmp_path, kind):
 
 
 @both_kinds
-def test_a_store_that_loses_repeats_and_delays(tmp_path, kind):
+def test_learners_tolerate_lost_repeated_and_delayed_store_calls(tmp_path, kind):
     chance = random.Random(0)
 
     class Bad(Watched):
@@ -155,8 +155,11 @@ def test_a_store_that_loses_repeats_and_delays(tmp_path, kind):
 
 
 @pytest.mark.parametrize("arrives", [True, False])
-def test_a_move_is_lost_only_if_it_did_not_arrive(tmp_path, arrives):
-    """The connection breaks while an update is written, until the update is too old."""
+def test_an_update_is_lost_only_if_it_did_not_arrive(tmp_path, arrives):
+    """A connection breaks while an update is written, until the update is too old.
+
+    The update counts as lost only if it did not reach the store.
+    """
     has_broken, counts = threading.Event(), []
 
     class Breaks(Eager):
@@ -183,7 +186,7 @@ def test_a_move_is_lost_only_if_it_did_not_arrive(tmp_path, arrives):
     assert len(set(counts)) == len(counts)
 
 
-def test_one_of_two_learners_that_want_a_number_gets_it(tmp_path):
+def test_only_one_of_two_learners_with_the_same_number_is_accepted(tmp_path):
     both = [Learner(tmp_path, until=10**9, learner=3, pace_s=0.01) for _ in range(2)]
     while all(each.is_alive() for each in both):
         time.sleep(0.01)
@@ -194,7 +197,7 @@ def test_one_of_two_learners_that_want_a_number_gets_it(tmp_path):
     assert winner.end().last > 0
 
 
-def test_numbers_are_given_again(tmp_path):
+def test_the_number_of_a_finished_learner_is_reused(tmp_path):
     first = Learner(tmp_path, until=10**9, pace_s=0.01)
     reach(first, 1)
     second = Learner(tmp_path, until=10**9, pace_s=0.01)
@@ -223,7 +226,7 @@ def test_a_learner_of_another_run_is_refused(tmp_path, options, why):
         Learner(tmp_path, **{"facts": {"data": "a"}} | options).end()
 
 
-def test_late_moves_count_less_and_too_late_ones_are_not_sent(tmp_path):
+def test_late_updates_count_less_and_too_late_ones_are_not_sent(tmp_path):
     slow = Learner(tmp_path, 1, until=40, pace_s=0.1, quorum=1, most_late=3)
     reach(slow, 0)
     fast = Learner(tmp_path, 2, until=40, pace_s=0.002, quorum=1, most_late=3)
@@ -231,7 +234,7 @@ def test_late_moves_count_less_and_too_late_ones_are_not_sent(tmp_path):
     assert slow.island.lost > 0
 
 
-def test_unlike_processors_are_pulled_together(tmp_path):
+def test_learners_that_round_differently_agree_again(tmp_path):
     """One learner rounds differently; loading a saved state makes them agree again."""
     options = {"until": 12, "first_quorum": 2, "lease_s": 60.0}
     one = Learner(tmp_path, 1, **options)
@@ -243,7 +246,7 @@ def test_unlike_processors_are_pulled_together(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_process_is_stopped_goes_on_is_killed_and_returns(tmp_path):
+def test_training_survives_a_process_that_is_paused_killed_and_restarted(tmp_path):
     """The other learner waits for all updates, yet continues after each fault."""
     other = Learner(tmp_path, until=10**9, pace_s=0.01, learner=0)
 
@@ -281,7 +284,10 @@ START = [np.zeros(2, np.float32)]
 
 
 def test_a_dead_learner_is_waited_for_one_lease_and_only_once(tmp_path, monkeypatch):
-    """The test uses a fake clock that advances only while waiting for the store."""
+    """A dead learner delays the others by one lease, and only once.
+
+    The test uses a fake clock that advances only while waiting for the store.
+    """
     from bagua_jax.asynchrony import members
 
     class Clock(Folder):
@@ -314,7 +320,9 @@ def test_a_learner_whose_number_was_taken_while_it_was_silent_ends(tmp_path):
     first = Learner(Watched(Folder(tmp_path), awake.wait), pace_s=0.01, **options)
     reach(first, 1)
     awake.clear()
-    while True:  # retry: a heartbeat still in flight gets the second learner refused
+    # Retry, because the second learner is refused if a heartbeat of the first one is
+    # still in flight.
+    while True:
         second = Learner(tmp_path, pace_s=0.01, **options)
         while second.version < 0 and second.is_alive():
             time.sleep(0.01)
@@ -373,7 +381,7 @@ def test_another_hub_takes_over(hub, tmp_path, folder):
     assert_equal_outer_models(*(learner.end() for learner in learners))
 
 
-def test_steps_go_on_while_the_hub_is_away(hub, tmp_path):
+def test_steps_continue_while_the_hub_is_down(hub, tmp_path):
     hub.start(tmp_path)
     learner = Learner(hub.connect(), until=10**9, wait_s=0.0, staleness=1, pace_s=0.001)
     reach(learner, 3)

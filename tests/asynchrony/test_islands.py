@@ -108,7 +108,7 @@ CASES = {
 
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.slow
-def test_islands_are_compiled_diloco(case, tmp_path):
+def test_islands_match_compiled_diloco(case, tmp_path):
     """Every merge includes all learners, and their outer models are bitwise equal."""
     compressor, options = CASES[case]
     algorithm = streaming_diloco if options else diloco
@@ -240,7 +240,8 @@ def test_an_island_may_have_several_processes(tmp_path):
     with Processes("island_worker") as programs:
         team = [programs.start("team", tmp_path, k, port) for k in range(2)]
         found, arguments = [], (tmp_path / "a", start, 0)
-        # A daemon, because it waits forever if the team fails.
+        # The thread is a daemon, because it would wait forever if the two processes
+        # fail.
         other = threading.Thread(
             target=lambda: found.append(island_worker.together(*arguments)), daemon=True
         )
@@ -263,7 +264,7 @@ PLAIN_MEAN = {"outer_learning_rate": 1.0, "outer_momentum": 0.0, "local_steps": 
 
 
 @pytest.mark.parametrize("steps", [2, 3])
-def test_a_learner_that_leaves_in_peace_sends_the_rest(tmp_path, steps):
+def test_a_learner_that_exits_normally_sends_its_remaining_progress(tmp_path, steps):
     """The residual and the last steps are merged as one update in the next version."""
     way = np.linspace(1, 2, 5000, dtype=np.float32)
     options = PLAIN_MEAN | {"compressor": compressors.topk(0.1)}
@@ -371,5 +372,5 @@ def test_the_host_holds_less_than_three_copies_of_the_model(tmp_path):
             tracemalloc.stop()
     assert 1 < peak / sum(x.nbytes for x in start) < 3
     np.testing.assert_array_equal(flat(late.params), flat(params))
-    # Two saved states have 24 arrays each.
+    # The store keeps two saved states, of 24 arrays each.
     assert len(Folder(tmp_path).names("0/arrays")) == 2 * 24

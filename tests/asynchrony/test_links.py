@@ -92,7 +92,7 @@ class Pair:
 
 
 @pytest.mark.slow
-def test_connections_that_are_cut_in_mid_message_tear_no_exchange_apart():
+def test_cut_connections_never_leave_an_exchange_half_applied():
     """Each connection lasts for a handshake and a few messages.
 
     Every exchange is applied by both workers or by neither.
@@ -107,7 +107,7 @@ def test_connections_that_are_cut_in_mid_message_tear_no_exchange_apart():
     assert_replayed(pair.replicas, events, None, steps)
 
 
-def test_a_link_that_stops_is_named_and_training_goes_on_until_it_heals(caplog):
+def test_a_stalled_link_is_reported_and_training_continues(caplog):
     with Pair(timeout_s=0.3) as pair:
         pair.wait_for_exchanges(3)
         for link in pair.links:
@@ -134,7 +134,7 @@ def test_a_link_that_stops_is_named_and_training_goes_on_until_it_heals(caplog):
         assert any(back in line for line in said)
 
 
-def test_exchanges_go_on_if_a_link_stops_in_one_direction():
+def test_exchanges_continue_if_a_link_stalls_in_one_direction():
     """A worker that cannot send requests can still answer those of its peer."""
     with Pair(timeout_s=0.3) as pair:
         pair.wait_for_exchanges(3)
@@ -145,7 +145,7 @@ def test_exchanges_go_on_if_a_link_stops_in_one_direction():
         assert not pair.gossips[1].unreachable
 
 
-def test_connections_that_are_reset_are_made_again():
+def test_reset_connections_are_reopened():
     with Pair(timeout_s=0.5) as pair:
         for _ in range(5):
             pair.wait_for_exchanges(2)

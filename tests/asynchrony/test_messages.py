@@ -57,7 +57,7 @@ def messages(draw) -> Message:
 
 
 @given(messages())
-def test_what_is_written_is_read_bit_for_bit(message):
+def test_messages_round_trip_bit_for_bit(message):
     data = encode(message, LAYOUT)
     assert len(data) <= LAYOUT.largest
     found = decode(data, LAYOUT)
@@ -135,7 +135,7 @@ def test_a_message_with_other_arrays_is_not_written():
         encode(Message(Kind.STATE, 0, 1, arrays=wrong), LAYOUT)
 
 
-def test_facts_differ_wherever_they_do_and_in_no_order():
+def test_encoded_facts_preserve_differences_and_ignore_order():
     long = "x" * 5000
     facts = {"model": long, "rate": "0.1", "größe": "½"}
     written = write_facts(facts)

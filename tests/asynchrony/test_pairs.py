@@ -51,7 +51,11 @@ def addresses(n: int) -> list[str]:
 
 @pytest.mark.parametrize("compressor", [None, minmax_uint8(), topk(0.2)])
 def test_a_pair_agrees_exactly_and_keeps_its_mean(compressor: Compressor | None):
-    """Compressed pairs agree in the limit: they send differences from a reference."""
+    """Two workers converge to their mean, with or without compression.
+
+    With compression they agree only in the limit, because they send differences from a
+    reference model.
+    """
     x = jax.random.normal(jax.random.key(0), (2, 40)) * 3 + 10
     exchange = PairArithmetic(x[0], compressor).replayed()
     x = [x[0], x[1]]
@@ -171,7 +175,7 @@ def assert_replayed(replicas, events, compressor: Compressor | None, steps: list
 
 @pytest.mark.parametrize("compressor", [None, blockwise(8, 16)])
 @pytest.mark.slow
-def test_the_replay_ends_bit_for_bit_where_the_run_did(compressor):
+def test_the_replay_matches_the_run_bit_for_bit(compressor):
     n = 3
 
     def is_enough(gossips):
@@ -190,7 +194,7 @@ def test_the_replay_ends_bit_for_bit_where_the_run_did(compressor):
     assert virtual.recorded(events).staleness == late
 
 
-def test_staleness_is_bounded_where_it_is_asked_for():
+def test_the_staleness_bound_is_respected():
     """Steps are faster than exchanges, so workers wait and report the waiting time."""
 
     def is_enough(gossips):
@@ -202,8 +206,11 @@ def test_staleness_is_bounded_where_it_is_asked_for():
     assert sum(replica.waited_s for replica in replicas) > 0
 
 
-def test_a_lost_message_tears_no_exchange_apart(monkeypatch):
-    """Every fifth message of each kind is dropped."""
+def test_a_lost_message_never_leaves_an_exchange_half_applied(monkeypatch):
+    """Both workers apply an exchange or neither does, even if messages are lost.
+
+    Every fifth message of each kind is dropped.
+    """
     kinds = (Kind.ASK, Kind.GRANT, Kind.OFFER, Kind.GIVE, Kind.COMMIT, Kind.DONE)
     sent, send = dict.fromkeys(kinds, 0), pairs._send
 
@@ -229,8 +236,11 @@ def test_a_lost_message_tears_no_exchange_apart(monkeypatch):
     assert_replayed(replicas, events, None, [x.steps for x in replicas])
 
 
-def test_who_rests_wakes_when_the_rest_is_over(listening, monkeypatch):
-    """Otherwise two workers whose requests collide would keep colliding."""
+def test_a_pausing_worker_wakes_when_the_pause_ends(listening, monkeypatch):
+    """A pausing worker waits for messages only until its pause ends.
+
+    Otherwise two workers whose requests collide would keep colliding.
+    """
     gossip, _, _ = listening
     waits, attend, rested = [], gossip._handle_messages, threading.Event()
     # Freeze the clock, because on a busy machine a pause may be over at once.
@@ -308,7 +318,7 @@ def answer(gossip, data: bytes | None) -> Message:
     return decode(data, gossip._layout)
 
 
-def test_what_a_killed_worker_left_is_removed(tmp_path, monkeypatch):
+def test_temporary_folders_of_killed_workers_are_removed(tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     folders = [tmp_path / f"bagua-jax-{name}" for name in ("dead", "alive", "young")]
     for folder in folders:
@@ -325,7 +335,7 @@ def test_what_a_killed_worker_left_is_removed(tmp_path, monkeypatch):
     assert sorted(tmp_path.iterdir()) == folders[1:]
 
 
-def test_what_is_given_is_applied_once_however_often_it_is_given(listening):
+def test_a_repeated_exchange_is_applied_only_once(listening):
     gossip, replica, address = listening
     theirs = np.array([3.0, 2.0, 1.0, 0.0], np.float32)
     with Stranger(address, SECRET) as peer:
@@ -350,7 +360,7 @@ def test_what_is_given_is_applied_once_however_often_it_is_given(listening):
     assert gossip.exchanges == 1
 
 
-def test_a_worker_that_differs_is_told_where_and_does_not_begin(listening, caplog):
+def test_a_mismatched_worker_names_the_difference_and_does_not_start(listening, caplog):
     gossip, replica, address = listening
 
     def other(params, **facts) -> PairGossip:
@@ -369,7 +379,7 @@ def test_a_worker_that_differs_is_told_where_and_does_not_begin(listening, caplo
     assert replica.params.tolist() == [1, 2, 3, 4]
 
 
-def test_one_that_comes_later_and_differs_is_left_alone(caplog):
+def test_a_running_worker_ignores_a_mismatched_newcomer(caplog):
     """A worker that is already training logs the mismatch and keeps running."""
     first = PairGossip(
         Replica(jnp.zeros(4)),
@@ -390,7 +400,7 @@ def test_one_that_comes_later_and_differs_is_left_alone(caplog):
     assert first.refused == {"no facts": 1, "facts that are the same": 1}
 
 
-def test_nothing_is_committed_before_it_is_given(listening):
+def test_a_commit_before_the_give_message_applies_nothing(listening):
     gossip, replica, address = listening
     with Stranger(address, SECRET) as peer:
         answer(gossip, peer.say(question(gossip, Kind.ASK, 5)))
@@ -400,7 +410,7 @@ def test_nothing_is_committed_before_it_is_given(listening):
     assert replica.params.tolist() == [1, 2, 3, 4] and not gossip.exchanges
 
 
-def test_a_model_that_is_not_finite_is_not_taken(listening):
+def test_a_non_finite_model_is_refused(listening):
     gossip, replica, address = listening
     with Stranger(address, SECRET) as peer:
         answer(gossip, peer.say(question(gossip, Kind.ASK, 5)))
@@ -413,7 +423,7 @@ def test_a_model_that_is_not_finite_is_not_taken(listening):
     assert gossip.refused == {"a model that is not finite": 1}
 
 
-def test_noise_is_refused_and_the_worker_goes_on(listening):
+def test_noise_is_refused_and_the_worker_continues(listening):
     gossip, replica, address = listening
     rng = np.random.default_rng(0)
     valid = question(gossip, Kind.ASK, 5)
@@ -445,7 +455,7 @@ def test_a_message_that_is_too_large_closes_its_connection_unread(listening):
         assert answer(gossip, peer.say(question(gossip, Kind.PING, 2))).exchange == 2
 
 
-def test_who_does_not_know_the_secret_is_not_heard(listening):
+def test_clients_without_the_secret_are_ignored(listening):
     gossip, _, address = listening
     with Stranger(address, SECRET[:-1] + b"\0") as stranger:
         assert stranger.say(question(gossip, Kind.PULL, 1), wait_ms=300) is None
@@ -470,12 +480,12 @@ def test_only_loopback_and_private_addresses_are_used(address):
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "", "10.0.0.1:99999", "a b:1", "@:1"])
-def test_what_is_no_address_is_refused(address):
+def test_malformed_addresses_are_refused(address):
     with pytest.raises(ValueError, match="invalid address"):
         endpoint(address)
 
 
-def test_private_addresses_are_taken():
+def test_private_addresses_are_accepted():
     assert endpoint("10.1.2.3:80") == "tcp://10.1.2.3:80"
     assert endpoint("[fd00::1]:80") == "tcp://[fd00::1]:80"
 
@@ -500,7 +510,7 @@ def test_arguments_are_checked(changes, why):
 
 
 @pytest.mark.slow
-def test_survivors_go_on_and_a_restarted_worker_takes_over_from_a_peer(tmp_path: Path):
+def test_survivors_continue_and_a_restarted_worker_resumes_from_a_peer(tmp_path: Path):
     n, where = 3, addresses(3)
     (tmp_path / "secret").write_bytes(SECRET)
 

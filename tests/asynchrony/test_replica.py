@@ -11,7 +11,10 @@ from bagua_jax.asynchrony import Replica
 
 
 def test_nothing_is_lost_between_a_loop_and_a_thread():
-    """The values are integers, so that sums are exact in any order."""
+    """No concurrent step or correction is lost.
+
+    The values are integers, so that sums are exact in any order.
+    """
     replica = Replica({"x": jnp.zeros(3), "y": jnp.zeros((2, 2))})
     ones = jax.tree.map(jnp.ones_like, replica.params)
     started = threading.Event()
@@ -32,7 +35,7 @@ def test_nothing_is_lost_between_a_loop_and_a_thread():
     assert replica.steps == 100
 
 
-def test_a_correction_during_a_step_is_kept_beside_the_step():
+def test_a_correction_during_a_step_is_added_to_the_steps_result():
     replica = Replica(jnp.array([1.0]))
 
     def step(x):
@@ -45,14 +48,14 @@ def test_a_correction_during_a_step_is_kept_beside_the_step():
     assert replica.apply(jnp.array([0.5]))[:2] == (1, False)
 
 
-def test_an_undisturbed_step_is_taken_over_bit_for_bit():
+def test_a_step_without_a_correction_is_stored_bit_for_bit():
     """The new parameters are stored as they are, because x + (new - x) would round."""
     replica = Replica(jnp.array([1e8]))
     replica.step(lambda x: (jnp.array([0.1]), None))
     assert replica.params.tolist() == jnp.array([0.1]).tolist()
 
 
-def test_a_step_waits_where_a_correction_would_be_too_late():
+def test_a_step_waits_if_it_would_exceed_the_staleness_bound():
     replica = Replica(jnp.zeros(2), staleness=2)
     replica.send()
     waiting, done = threading.Event(), threading.Event()
@@ -89,7 +92,7 @@ def test_a_step_that_donates_its_parameters_is_refused():
         replica.step(step)
 
 
-def test_what_the_thread_died_of_reaches_the_next_step():
+def test_an_error_in_the_exchange_thread_is_raised_by_the_next_step():
     replica = Replica(jnp.zeros(2))
     replica.fail(OSError("the network is gone"))
     replica.fail(ValueError("a later one says less"))
@@ -97,7 +100,7 @@ def test_what_the_thread_died_of_reaches_the_next_step():
         replica.step(lambda x: (x, None))
 
 
-def test_a_pull_comes_before_the_first_step_only():
+def test_adopt_is_allowed_only_before_the_first_step():
     replica = Replica(jnp.zeros(2))
     replica.adopt(jnp.ones(2), steps=7)
     replica.step(lambda x: (x + 1, None))
@@ -106,6 +109,6 @@ def test_a_pull_comes_before_the_first_step_only():
         replica.adopt(jnp.ones(2), steps=9)
 
 
-def test_whole_numbers_are_refused():
+def test_integer_leaves_are_refused():
     with pytest.raises(ValueError, match="Replica: every leaf must be floating"):
         Replica({"x": jnp.zeros(2, jnp.int32)})

@@ -39,7 +39,7 @@ def left_behind(run: Path, name: str):
 
 @pytest.mark.parametrize("name", ALGORITHMS)
 @pytest.mark.slow
-def test_every_round_was_everybodys_and_the_last_one_found_all_finished(run, name):
+def test_all_workers_join_every_round_and_the_last_follows_all_steps(run, name):
     events, _, steps = left_behind(run, name)
     assert steps == {0: 40, 1: 28}
     assert len(events[0]) == len(events[1]) > 3
@@ -61,7 +61,7 @@ def test_with_an_exact_mean_all_end_with_the_same_model(run):
 
 
 @pytest.mark.parametrize("name", ALGORITHMS)
-def test_the_replay_in_one_process_ends_bit_for_bit_where_the_run_did(run, name):
+def test_the_replay_in_one_process_matches_the_run_bit_for_bit(run, name):
     events, arrays, steps = left_behind(run, name)
     replicas = {w: Replica(initial()) for w in range(N)}
     trainers = [Trainer(w) for w in range(N)]
@@ -87,7 +87,7 @@ def test_the_replay_in_one_process_ends_bit_for_bit_where_the_run_did(run, name)
             )
 
 
-def test_a_log_with_a_hole_is_refused(run):
+def test_a_log_with_a_missing_event_is_refused(run):
     events, _, steps = left_behind(run, "full")
     events[1] = events[1][:1] + events[1][2:]
     replicas = {w: Replica(initial()) for w in range(N)}
@@ -143,7 +143,7 @@ def no_step(params):
     return params, None
 
 
-def test_what_the_thread_dies_of_is_raised_by_the_next_step(tmp_path):
+def test_an_error_in_the_exchange_thread_is_raised_by_the_next_step(tmp_path):
     log = open(tmp_path / "events.jsonl", "w")  # noqa: SIM115
     log.close()
     replica, rounds = alone(log=log)
@@ -179,7 +179,7 @@ def test_a_round_that_does_not_end_stops_the_local_steps():
     never.set()
 
 
-def test_an_error_in_the_loop_is_not_kept_waiting():
+def test_an_error_in_the_training_loop_propagates():
     replica, rounds = alone()
     with pytest.raises(KeyError, match="mine"), rounds:
         raise KeyError("mine")

@@ -1,4 +1,4 @@
-"""Test the stores: reading, writing once, and waiting for a listing to change."""
+"""Test the stores: reading, write-once blobs, and waiting for new blob names."""
 
 import errno
 import itertools
@@ -106,8 +106,8 @@ def test_a_blob_is_read_as_it_was_written(stores):
 
 
 @pytest.mark.parametrize("size", [10, 1_000_000])
-def test_one_of_many_writes_a_blob_that_is_written_once(stores, size):
-    """If the winner repeats its write, it gets the same answer."""
+def test_exactly_one_concurrent_write_once_succeeds(stores, size):
+    """Exactly one concurrent write wins, and it wins again if it is repeated."""
     data = [bytes([k]) * size for k in range(6)]
     won = [None] * 6
 
@@ -123,7 +123,7 @@ def test_one_of_many_writes_a_blob_that_is_written_once(stores, size):
     assert stores[1].put("rounds/0", data[winner], once=True)
 
 
-def test_a_list_is_waited_for_until_it_changes(stores):
+def test_names_waits_until_the_list_changes(stores):
     one, other = stores
     one.put("a/0", b"")
     known = one.names("a")
@@ -131,13 +131,13 @@ def test_a_list_is_waited_for_until_it_changes(stores):
     later = threading.Timer(0.2, other.put, ("a/1", b""))
     later.start()
     assert one.names("a", known, 60.0) == ["0", "1"]
-    # Returns at once, because the listing already differs.
+    # This call returns at once, because the names already differ from `known`.
     assert one.names("a", known, 60.0) == ["0", "1"]
     later.join()
 
 
 @pytest.mark.parametrize("size", [0, 10, 100_000, 1_000_000])
-def test_news_write_a_blob_and_list_its_place(stores, size):
+def test_news_writes_a_blob_and_lists_its_folder(stores, size):
     one, other = stores
     data, small = os.urandom(size), {"1": b"\n\0one", "2": b""}
     for name, blob in {"0": b"known", **small, "3": bytes(100_000)}.items():
@@ -182,7 +182,7 @@ def test_news_and_deletions_may_exceed_a_message(stores):
 @pytest.mark.parametrize("stores", ["hub"], indirect=True)
 @pytest.mark.slow
 def test_a_version_takes_at_most_three_round_trips(stores, monkeypatch):
-    """The round trips write the update, wait for the other one and write the record."""
+    """A learner writes its update, waits for the other's, and writes the record."""
     ask, asked, versions = stores[0]._ask, itertools.count(), 200
     monkeypatch.setattr(stores[0], "_ask", lambda *x: (next(asked), ask(*x))[1])
     options = {"first_quorum": 2, "lease_s": 300.0, "save_every": 20}
@@ -248,7 +248,7 @@ def test_the_hub_command_serves_a_folder_and_reports_another_secret(tmp_path):
 
 @pytest.mark.parametrize("size", [10, 1_000_000])
 @pytest.mark.parametrize("stores", ["folder", "hub"], indirect=True)
-def test_a_full_disk_may_have_room_later(stores, monkeypatch, size):
+def test_a_full_disk_is_a_temporary_error(stores, monkeypatch, size):
     def full(self):
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -297,7 +297,7 @@ def test_islands_train_in_every_store(stores):
 
 
 def test_islands_train_through_a_hub_with_the_four_basic_calls_only(tmp_path):
-    """The hub of version 0.3.0 has only these four calls."""
+    """Islands train through a hub of version 0.3.0, which lacks news and drop_all."""
     pytest.importorskip("zmq")
     from bagua_jax.asynchrony.hub import Hub, Remote
 
@@ -313,7 +313,7 @@ def test_an_unknown_url_is_not_taken_for_a_folder():
         open_store("gs://a/b")
 
 
-def test_a_missing_bucket_and_a_wrong_key_are_named(bucket, monkeypatch):
+def test_errors_name_a_missing_bucket_and_a_wrong_key(bucket, monkeypatch):
     with pytest.raises(ValueError, match="NoSuchBucket"):
         open_store("s3://missing/run").get("facts")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")

@@ -2,28 +2,30 @@
 # A key is an import path, with an argument name in parentheses; * is a wildcard.
 
 "*Workers.spmd(in_specs)": >-
-  The default still means P(). It also lets spmd refuse a stack of workers that is passed
-  as equal on all of them, which gave wrong numbers.
+  The default still means P(). The new default also lets spmd refuse per-worker arrays
+  that are passed as replicated, which gave wrong numbers.
 "*.compressed_mean(error_feedback)": >-
-  None is the old name of "auto", and works.
+  None is the old name of "auto", and still works.
 algorithms.weights.graph_of(require): >-
-  Both defaults refuse nothing for an algorithm that this package does not have.
+  For a custom algorithm, both the old and the new default accept every topology.
 renamed.UNTIL: >-
-  Old names have no end.
+  Old names have no removal date, so this constant is not needed.
 asynchrony.messages.Layout*note*: >-
-  The workers of one run have one version, and make the layout of their messages.
+  All workers of a run use the same version, and build their message layout themselves.
 experiments.commands.*(*): >-
-  The command line makes these objects. Their flags are compared instead.
+  Only the command line creates these objects. Their flags are compared instead.
 experiments.commands.*.[A-Z]*.*: >-
-  The same.
+  These are members of the command objects, whose flags are compared instead.
 experiments.config.ExperimentConfig(*): >-
-  Two released versions have two orders. Both work: algorithms stand third, or workers.
+  The third argument is algorithms in one released version and workers in another. Both
+  orders work.
 experiments.config.OptimizerConfig.arguments: >-
-  It is a field of configs since b324867. The method is called given.
+  Since b324867, arguments is a config field. The old method has the new name "given".
 experiments.survey.Row(*): >-
-  The table of algorithms makes its rows. Programs read them, by the same names.
+  The table of algorithms creates these rows. Programs read their fields, whose names
+  are unchanged.
 experiments.tasks.text.Chapter(*): >-
-  The task makes the chapters. Their text is still there to be read.
+  The task creates the chapters. Programs can still read their attribute "text".
 algorithms.*State(*): >-
   A call with the fields of an earlier version makes a state of that version, which
   saving.upgrade opens.

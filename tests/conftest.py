@@ -14,8 +14,8 @@ from importlib import metadata
 # if two steps overlap.
 os.environ.setdefault("NPROC", "16")
 # These flags make compilation four times faster. They affect only the generation of
-# machine code: collectives are placed earlier, and XLA's float maximum drops NaN either
-# way. To get the defaults, set XLA_FLAGS= in the environment.
+# machine code. XLA places collectives in an earlier pass, and its float maximum drops
+# NaN with or without the flags. To get the defaults, set XLA_FLAGS= in the environment.
 os.environ.setdefault(
     "XLA_FLAGS",
     "--xla_backend_optimization_level=0 --xla_cpu_parallel_codegen_split_count=1"
@@ -37,7 +37,7 @@ jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.05)
 if "JAX_COMPILATION_CACHE_DIR" not in os.environ:
     # Commands that tests run in this process turn the cache on if it is not disabled.
     jax.config.update("jax_enable_compilation_cache", False)
-# On a busy machine drawing and running an example may take long.
+# Turn off Hypothesis's time limits, because a busy machine can exceed them.
 settings.register_profile(
     "any machine", deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
@@ -54,7 +54,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list) -> None:
     """Keep one case in k of each test with the mark ``sampled(k)``, unless --all.
 
     Cases are chosen by a hash of their name, because every k-th case would often have
-    the same value of some argument. Tests that are chosen by name run in full.
+    the same value of some argument. If the command line names a test with ``::``, all
+    cases run.
     """
     if config.getoption("--all") or any("::" in word for word in config.args):
         return
@@ -83,7 +84,7 @@ _memory_limit = 3e9  # bytes
 
 @pytest.fixture(scope="module", autouse=True)
 def bounded_memory() -> None:
-    """Drop compiled programs between modules whenever this process has grown."""
+    """Drop compiled programs between modules if peak memory exceeds the limit."""
     global _memory_limit
     unit = 1 if sys.platform == "darwin" else 1024
     peak = unit * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
@@ -95,7 +96,7 @@ def bounded_memory() -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def own_cache() -> Iterator[None]:
-    """Hide the compilation cache from subprocesses, so they compile as for a user."""
+    """Hide the compilation cache from subprocesses, so they compile from scratch."""
     with pytest.MonkeyPatch.context() as patch:
         patch.delenv("JAX_COMPILATION_CACHE_DIR", raising=False)
         yield

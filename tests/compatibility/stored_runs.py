@@ -28,7 +28,7 @@ CONFIG = {
     "keep_checkpoints": 1,
     "output": "runs",
     "optimizer": {"name": "sgd", "learning_rate": 0.02, "momentum": 0.5},
-    # This uses the argument names of 2ad59cb; two of them have newer names.
+    # These are the argument names of version 2ad59cb. Two of them were renamed later.
     "algorithms": [
         {"name": "slowmo", "local_steps": 2, "learning_rate": 0.02}
         | {"slow_momentum": 0.3},
@@ -48,7 +48,7 @@ def record(folder: Path) -> None:
     """Store run folders of this version, and the expected results of killed runs.
 
     Args:
-        folder: the folder of the version, which gets an archive of under 100 kB.
+        folder: where to write the archive of this version (under 100 kB).
     """
     with tempfile.TemporaryDirectory() as place:
         top = Path(place)

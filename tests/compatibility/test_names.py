@@ -96,7 +96,7 @@ def misfits(then: str, today: str, former: dict[str, str]) -> dict[str, str]:
 
 
 def faults(modules: dict[str, dict[str, str | None]]) -> dict[str, str]:
-    """Return the recorded names that no longer work as before, each with the reason."""
+    """Return the recorded names that this version breaks, each with the reason."""
     found = {}
     for module, names in modules.items():
         short = module.removeprefix("bagua_jax.")
@@ -149,7 +149,7 @@ def differences(version: str) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_names_and_arguments(version):
+def test_released_names_and_arguments_still_work(version):
     found = differences(version)
     for pattern in DIFFERENCES:
         found = {k: v for k, v in found.items() if not fnmatch.fnmatchcase(k, pattern)}
@@ -157,12 +157,15 @@ def test_names_and_arguments(version):
 
 
 def test_every_listed_difference_exists():
-    """An unneeded entry in ``differences.yaml`` would hide a future difference."""
+    """Every entry of ``differences.yaml`` matches an actual difference.
+
+    An unneeded entry would hide a future difference.
+    """
     found = [name for version in VERSIONS for name in differences(version)]
     assert [line for line in DIFFERENCES if not fnmatch.filter(found, line)] == []
 
 
-def test_flags():
+def test_released_flags_still_exist():
     flags = record.commands()
     for recorded in RECORDED.values():
         for command, then in recorded["commands"].items():
@@ -172,7 +175,7 @@ def test_flags():
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("version", VERSIONS)
-def test_modules_that_python_runs(version, monkeypatch):
+def test_released_scripts_are_still_found(version, monkeypatch):
     """Find modules as ``python -m`` does, and notebook scripts as Jupyter does."""
     monkeypatch.setattr(sys, "warnoptions", ["ignore"])  # like python -W ignore
     # Importing the subpackage `notebooks` hides the function of that name, so have

@@ -45,7 +45,7 @@ def python(*words: str) -> tuple[str, str]:
     return ran.stdout, ran.stderr
 
 
-def test_imports_of_old_paths_warn_where_they_stand():
+def test_imports_of_old_paths_warn_at_the_importing_line():
     warned = python("-c", IMPORTS)[1].splitlines()
     lines = dict.fromkeys(w.partition(": ")[0] for w in warned)
     assert list(lines) == [f"<string>:{number}" for number in (4, 5, 6, 7)]
@@ -62,7 +62,7 @@ def test_python_m_runs_a_module_by_its_old_path():
 
 
 @ignored
-def test_an_old_path_with_old_names_in_it_passes_on_the_others():
+def test_an_old_module_with_its_own_names_forwards_all_other_names():
     old = importlib.import_module("bagua_jax.schedules")
     for module in (old, importlib.reload(old)):
         assert module.switch is branches.switch
@@ -79,7 +79,7 @@ def test_a_module_is_loaded_again_by_its_old_path():
 
 @ignored
 @pytest.mark.parametrize("path", ["nothing", "marks.nothing", "experiments.models.no"])
-def test_what_never_was_there_is_not_found(path):
+def test_a_module_that_never_existed_is_not_found(path):
     with pytest.raises(ModuleNotFoundError):
         importlib.import_module(f"bagua_jax.{path}")
 
@@ -104,7 +104,7 @@ def test_stored_objects_can_be_used(path):
     assert "bytegrad" in labels
 
 
-def test_entries_of_the_registry_have_the_fields_that_were_filled():
+def test_registry_entries_keep_their_old_fields():
     with pytest.warns(renamed.OldName, match="Entry.examples is called .*SURVEY"):
         assert REGISTRY["bytegrad"].examples[1].options == {"error_feedback": "both"}
     with warnings.catch_warnings():
@@ -119,7 +119,7 @@ def test_entries_of_the_registry_have_the_fields_that_were_filled():
         assert exact.sends(8, (100, 20)) == (2 * 7 / 8 * 480, 1)
 
 
-def test_the_table_leads_to_what_there_is():
+def test_every_renamed_module_and_name_has_an_existing_target():
     for module in renamed.MODULES.values():
         assert importlib.util.find_spec(f"bagua_jax.{module}"), module
     for new in renamed.NAMES.values():

@@ -101,7 +101,7 @@ def test_finished_runs_are_not_repeated(runs):
     assert runs.names() == before
 
 
-def test_a_killed_run_ends_as_if_nothing_had_happened(runs):
+def test_a_killed_run_resumes_to_the_expected_result(runs):
     (folder,) = runs.folder.glob("stored/bytegrad-*")
     before = [x["train/loss"] for x in integrity.peek(folder / "metrics.jsonl")[1:41]]
     said = runs.run("--algorithms", "bytegrad", "--checkpoint-every", "1000")
@@ -145,7 +145,7 @@ def test_another_run_begins_with_the_state_of_a_stored_one(runs):
 @pytest.mark.sampled(3)
 @pytest.mark.slow
 def test_a_new_argument_does_not_change_which_run_a_folder_holds(runs, monkeypatch):
-    """Add an argument to each algorithm, as a later version might."""
+    """Stored runs are still found after each algorithm gains a new argument."""
 
     def with_another(factory):
         @functools.wraps(factory)

@@ -29,7 +29,7 @@ CHANGED = (
     "streaming_diloco",
     "zero_one_adam",
 )
-"""Algorithms whose state has other fields than in 2ad59cb."""
+"""Algorithms whose state fields have changed since version 2ad59cb."""
 
 
 @functools.cache
@@ -82,7 +82,7 @@ def ways(state, folder):
         yield checkpointer.restore(folder / "state")
 
 
-def test_a_new_state_can_open_several_stored_ones():
+def test_one_template_can_upgrade_several_stored_states():
     """Donating an upgraded state must not delete the key taken from the template."""
     run, like = STORED["2ad59cb"]["one_bit_adam"], loop_of("one_bit_adam").init()
     for x in jax.tree.leaves(saving.upgrade(run.state, like)):

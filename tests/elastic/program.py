@@ -46,8 +46,9 @@ def train(world):
         params |= {"b": jnp.zeros(100), "c": jnp.zeros(100)}
         if name == "mixed":
             params = bagua_jax.worker_local(params, "workers")
-        # The mark shows which workers' rows went into a mean. In the "marked" case it
-        # is larger than one chunk of a transfer between hosts.
+        # Worker i holds the marker value 10**i, so a mean of markers shows which
+        # workers went into it. In the "marked" case the array is larger than one chunk
+        # of a transfer between hosts.
         mark = jnp.full(300_000 if name == "marked" else 1, 10.0)
         return params, tx.init(params), mark ** jax.lax.axis_index("workers"), key
 
@@ -92,7 +93,8 @@ def train(world):
         if len(sys.argv) > 2:
             continue
         time.sleep(0.03)
-        # A complete copy of the state includes progress made in this world.
+        # Check whether all processes have saved a state copy that is newer than the
+        # step at which the current group of workers started.
         if world._supervisor.whole > (number, first):
             facts = {"first": first, "lost": world.lost}
             facts["marks"] = np.unique(workers.rows(state[2])).tolist()

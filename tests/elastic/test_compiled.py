@@ -40,7 +40,9 @@ def call(function, devices):
     return np.asarray(out)
 
 
-def test_a_program_serves_other_devices_but_not_other_constants(compilations):
+def test_a_program_is_reused_on_other_devices_but_not_with_other_constants(
+    compilations,
+):
     table = np.ones(5000, np.float32)
     other = np.where(np.arange(5000) == 2500, np.float32(2), table)
     for k, (c, count) in enumerate([(table, 1), (table, 1), (other, 2)]):
@@ -51,8 +53,12 @@ def test_a_program_serves_other_devices_but_not_other_constants(compilations):
         assert len(compilations) <= count
 
 
-def test_a_program_has_one_identity_in_a_world_and_another_in_the_next(compilations):
-    """JAX counts calls by fingerprint, and gloo matches collectives by the count."""
+def test_a_program_keeps_its_fingerprint_until_the_membership_changes(compilations):
+    """A program gets a new fingerprint in each world (group of workers).
+
+    The fingerprint matters because JAX counts calls per fingerprint, and gloo uses that
+    count to match collectives.
+    """
 
     def fingerprint(world):
         compiled.enter(world)
@@ -76,7 +82,9 @@ def test_a_single_branch_with_collectives_is_stored(compilations):
     assert len(compilations) == 1
 
 
-def test_the_step_for_fewer_workers_is_ready_before_a_death(compilations, tmp_path):
+def test_the_step_for_fewer_workers_is_compiled_before_a_worker_dies(
+    compilations, tmp_path
+):
     def loop_of(n):
         workers = Workers.devices(n)
         init = lambda: (jnp.zeros(5), jnp.zeros(5), jax.random.key(0))  # noqa: E731

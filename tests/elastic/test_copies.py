@@ -1,4 +1,4 @@
-"""State copies in host memory count only when complete, and are restored exactly."""
+"""State copies in host memory are used only if complete, and restore exactly."""
 
 import os
 import re
@@ -53,7 +53,9 @@ def values(state):
     ]
 
 
-def test_a_copy_continues_bit_for_bit_and_on_fewer_workers(devices, tmp_path, caplog):
+def test_training_resumes_from_a_copy_bit_for_bit_and_on_fewer_workers(
+    devices, tmp_path, caplog
+):
     workers = Workers.devices(4)
     loop = loop_of(workers)
     state, _ = loop.step(loop.init(KEY), batch(4))
@@ -84,18 +86,18 @@ def touch(folder, world, step, ranks, count=3):
         (folder / f"{world}.{step}.{rank}-of-{count}").write_bytes(b"")
 
 
-def test_a_copy_counts_once_all_have_written_it(tmp_path):
+def test_a_copy_is_complete_once_all_processes_have_written_it(tmp_path):
     assert newest(tmp_path) is None
     touch(tmp_path, 1, 10, (0, 1, 2))
     touch(tmp_path, 1, 20, (0, 2))
     (tmp_path / "1.writing").write_bytes(b"half")
     assert newest(tmp_path) == (1, 10)
-    # A later world wins despite its smaller step.
+    # The copy of a later world (group of workers) is newer, despite its smaller step.
     touch(tmp_path, 2, 5, (0, 1), count=2)
     assert newest(tmp_path) == (2, 5)
 
 
-def test_a_process_keeps_the_newest_copy_of_all_and_what_is_later(tmp_path):
+def test_a_process_keeps_the_newest_complete_copy_and_later_ones(tmp_path):
     workers = Workers.simulate(2)
     ours = Copies(tmp_path, 2, workers)
     ours._count, ours._peers = 2, {0, 1}  # the other process writes nothing
@@ -110,7 +112,7 @@ def test_a_process_keeps_the_newest_copy_of_all_and_what_is_later(tmp_path):
     assert names == sorted({"2.1.0-of-2", "2.2.0-of-2", "2.9.0-of-2", *theirs})
 
 
-def test_a_file_that_is_written_over_has_no_old_end(tmp_path):
+def test_an_overwritten_file_is_truncated(tmp_path):
     workers = Workers.simulate(1)
     ours = Copies(tmp_path, 1, workers)
     for step, size in enumerate((9000, 5000, 10)):
@@ -120,7 +122,7 @@ def test_a_file_that_is_written_over_has_no_old_end(tmp_path):
     np.testing.assert_array_equal(x, np.full((1, 10), 2))
 
 
-def test_rows_of_a_lost_process_are_named(tmp_path):
+def test_a_copy_lists_the_workers_of_a_lost_process(tmp_path):
     workers = Workers.simulate(4)
     ours = Copies(tmp_path, 1, workers)
     ours._count = 2

@@ -1,4 +1,7 @@
-"""Real processes that train together, and every way in which they fail."""
+"""Test elastic training with real processes and every kind of failure.
+
+A world is the group of workers that train together until the membership changes.
+"""
 
 import contextlib
 import json
@@ -63,7 +66,10 @@ class Launch:
         return self.wait(lambda: self.events("world")[after:])[-1]
 
     def training(self, count: int, after: int = 0) -> dict:
-        """Wait for a later world that has ``count`` members and has made progress."""
+        """Wait until a group of ``count`` workers has made progress.
+
+        Only groups (worlds) whose number is greater than ``after`` are considered.
+        """
 
         def found():
             world = self.formed(after)
@@ -124,7 +130,7 @@ def kill(pid: int, number: int = signal.SIGKILL) -> None:
 
 
 def require_as_alone(result: dict, folder: Path) -> None:
-    """Compare with a single-process run: all-reduce gives the same up to rounding."""
+    """Check that an all-reduce run matches a single-process run up to rounding."""
     subprocess.run([*PROGRAM, "exact", str(result["step"])], cwd=folder, check=True)
     with np.load(folder / "result.npz") as alone:
         for name in alone:
@@ -184,7 +190,7 @@ def a_newcomer_dies(run, world):
 
 
 @pytest.mark.slow
-def test_training_goes_on_after_every_kind_of_failure(launch, tmp_path):
+def test_training_continues_after_every_kind_of_failure(launch, tmp_path):
     limits = "--silent-after 6 --stuck-after 8 --leave-within 5"
     run = launch(f"--elastic 2:3 --restarts 99 {limits}", *PROGRAM, "exact")
     world = run.training(3)
@@ -215,7 +221,7 @@ def resources(pid: int) -> np.ndarray:
 
 
 @pytest.mark.slow
-def test_ten_broken_connections_cost_nobody_and_leak_nothing(launch):
+def test_ten_broken_connections_kill_no_process_and_leak_nothing(launch):
     run = launch(f"--elastic 2:2 {PATIENT}", *PROGRAM, "exact")
     first = world = run.training(2)
     used = []
@@ -225,8 +231,8 @@ def test_ten_broken_connections_cost_nobody_and_leak_nothing(launch):
         assert pids(world) == pids(first) and "a connection broke" in world["why"]
         used.append([resources(pid) for pid in (run.process.pid, *pids(world))])
     growth = np.min(used[-2:], 0) - np.max(used[:2], 0)
-    # The size of gRPC's thread pool varies. A leaked backend would add 30 threads per
-    # world.
+    # The bounds allow for gRPC's thread pool, whose size varies. A leaked backend would
+    # add 30 threads each time the workers regroup.
     assert (growth < (16, 4, 80)).all(), used
     assert len(os.listdir(run.copies)) == 1
     assert len([*run.copies.glob("*/*-of-*")]) <= 10
@@ -234,7 +240,7 @@ def test_ten_broken_connections_cost_nobody_and_leak_nothing(launch):
 
 
 @pytest.mark.slow
-def test_a_checkpoint_outlives_the_launcher_and_a_bug_ends_all(launch):
+def test_a_checkpoint_outlives_the_launcher_and_a_bug_stops_all_workers(launch):
     run = launch(f"--elastic 1:1 {PATIENT}", *PROGRAM, "exact")
     run.training(1)
     run.ask("save")
@@ -290,7 +296,9 @@ def two_hosts(monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_host_joins_and_its_loss_costs_only_its_rows(launch, two_hosts, tmp_path):
+def test_a_host_joins_and_its_loss_discards_only_its_workers_state(
+    launch, two_hosts, tmp_path
+):
     a, b = two_hosts
     flags, words = "--elastic 2:3 --silent-after 30", (*PROGRAM, "marked")
     run = launch(f"{flags} -n 2 --listen 10.9.0.1:29400", *words, inside=a)
@@ -343,7 +351,9 @@ CONFIG = {
 
 
 @pytest.mark.slow
-def test_a_config_has_the_same_metrics_whoever_dies(launch, tmp_path, monkeypatch):
+def test_a_config_gives_the_same_metrics_whichever_process_dies(
+    launch, tmp_path, monkeypatch
+):
     """The first process dies in the second run, before that run has a checkpoint."""
     (tmp_path / "tracker.py").write_text(TRACKER)
     (tmp_path / "my.yaml").write_text(yaml.safe_dump(CONFIG))
@@ -376,7 +386,7 @@ def test_a_config_has_the_same_metrics_whoever_dies(launch, tmp_path, monkeypatc
 
 
 @pytest.mark.slow
-def test_the_program_of_the_page_trains_alone(tmp_path):
+def test_the_documented_example_trains_without_a_launcher(tmp_path):
     page = (Path(__file__).parents[2] / "docs" / "elastic.md").read_text("utf-8")
     (program,) = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
     program = re.sub(r"steps\([\d_]+\)", "steps(1_001)", program)
@@ -404,7 +414,7 @@ def test_a_loop_without_keep_does_not_run_forever():
         ("-- run demo", "-n is missing"),
     ],
 )
-def test_refusals(words, message, capsys, monkeypatch):
+def test_invalid_launch_flags_are_refused(words, message, capsys, monkeypatch):
     monkeypatch.delenv("BAGUA_JAX_SECRET", raising=False)
     assert cli.main(["launch", *words.split()]) == 2
     assert re.search(message, capsys.readouterr().err)

@@ -11,7 +11,7 @@ from bagua_jax.experiments.runs.supervise import free_addresses
 pytest.importorskip("zmq")
 
 
-def test_repeated_requests_count_once_and_another_secret_never(monkeypatch):
+def test_repeated_requests_arrive_once_and_a_wrong_secret_gets_no_answer(monkeypatch):
     monkeypatch.setattr(links, "_RESEND_AFTER_S", 0)
     (address,) = free_addresses(1)
     with (

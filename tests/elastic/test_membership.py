@@ -1,4 +1,7 @@
-"""Test membership decisions with fake workers that randomly die, hang and lag."""
+"""Test membership decisions with fake workers that randomly die, hang and lag.
+
+A world is the group of workers that train together until the membership changes.
+"""
 
 import random
 import signal
@@ -43,10 +46,10 @@ class Fleet:
 
     def __init__(self, seed: int, stubborn: float = 0, **options):
         self.random = random.Random(seed)
-        self.stubborn = stubborn  # probability of not leaving a world
+        self.stubborn = stubborn  # probability of ignoring an order to leave
         self.now, self.status, self.why = 0.0, None, ""
         self.fakes: dict[int, Fake] = {}
-        self.ends: list[tuple[int, int]] = []  # noticed at the next tick
+        self.ends: list[tuple[int, int]] = []  # process exits, seen at the next tick
         self.copies: dict[tuple[int, int], set[int]] = {}
         self.worlds: dict[int, World] = {}
         self.membership = Membership(limits=LIMITS, **options)
@@ -93,7 +96,7 @@ class Fleet:
             self.worlds[order.number] = order
             assert order.origin == self.newest()
             for name in order.members:
-                # It has died, but membership has not noticed yet.
+                # Skip a worker that has died without membership noticing yet.
                 if name not in self.fakes:
                     continue
                 fake = self.fakes[name]
@@ -182,14 +185,14 @@ class Fleet:
             self.tick()
 
 
-def test_all_go_on_to_the_end():
+def test_all_workers_finish_if_nothing_fails():
     fleet = Fleet(0, least=2, most=4)
     fleet.run()
     assert (fleet.status, fleet.worlds.keys()) == (0, {1})
     assert not fleet.fakes
 
 
-def test_a_spare_takes_the_place_of_the_dead():
+def test_a_spare_replaces_a_dead_worker():
     fleet = Fleet(1, least=2, most=4, spares=1)
     while fleet.newest() is None or fleet.newest()[1] < 8:
         fleet.tick()
@@ -207,11 +210,12 @@ def test_a_spare_takes_the_place_of_the_dead():
     ]
 
 
-def test_fewer_go_on_and_a_restarted_one_joins_without_repeating_a_step():
+def test_survivors_continue_and_a_restarted_worker_joins_without_repeating_a_step():
     fleet = Fleet(2, least=2, most=3, restarts=1)
     while fleet.newest() is None or fleet.newest()[1] < 8:
         fleet.tick()
-    fleet.membership._startup_wait_s = 0.0  # compiling is quicker than starting
+    # Do not wait for the restarted worker, as if compiling were quicker than starting.
+    fleet.membership._startup_wait_s = 0.0
     fleet.end(0)
     fleet.run()
     assert fleet.status == 0
@@ -220,7 +224,7 @@ def test_fewer_go_on_and_a_restarted_one_joins_without_repeating_a_step():
     assert max(step for number, step in fleet.copies if number == 2) == left[1]
 
 
-def test_a_fault_of_the_program_ends_all_with_its_own_error():
+def test_a_program_error_stops_all_workers_and_is_reported():
     fleet = Fleet(3, least=1, most=3, restarts=5)
     while not fleet.copies:
         fleet.tick()
@@ -230,7 +234,7 @@ def test_a_fault_of_the_program_ends_all_with_its_own_error():
     assert len(fleet.worlds) == 1
 
 
-def test_an_error_of_a_connection_is_no_fault_of_the_program():
+def test_a_connection_error_does_not_end_the_run():
     fleet = Fleet(4, least=3, most=3)
     while not fleet.copies:
         fleet.tick()
@@ -241,7 +245,7 @@ def test_an_error_of_a_connection_is_no_fault_of_the_program():
 
 
 @pytest.mark.parametrize(("status", "ended"), [(-9, 137), (CRASHED, CRASHED)])
-def test_too_few_are_left(status, ended):
+def test_the_run_ends_if_too_few_workers_are_left(status, ended):
     fleet = Fleet(5, least=3, most=3)
     while not fleet.copies:
         fleet.tick()
@@ -256,7 +260,7 @@ def under_way(fleet: Fleet) -> Fleet:
     return fleet
 
 
-def test_only_the_one_that_hangs_is_killed_and_it_costs_no_restart():
+def test_only_the_hung_worker_is_killed_and_it_costs_no_restart():
     fleet = under_way(Fleet(6, least=3, most=3))
     fleet.fakes[1].phase = "stuck"
     fleet.run()
@@ -288,7 +292,7 @@ def test_an_error_that_only_mentions_a_connection_is_not_retried_forever():
     assert fleet.status == CRASHED and "no data set" in fleet.why
 
 
-def test_too_few_wait_for_another_host_and_a_spare_of_the_same_host_is_preferred():
+def test_too_few_workers_wait_for_a_host_and_same_host_spares_are_preferred():
     fleet = Fleet(10, least=2, most=2, here=1)
     fleet.run(30)
     assert fleet.status is None and not fleet.worlds
@@ -316,7 +320,7 @@ happens = st.tuples(st.floats(0, 40), st.sampled_from(KINDS))
     happening=st.lists(happens, max_size=8),
 )
 @pytest.mark.slow
-def test_whatever_happens_all_steps_are_taken(seed, most, spares, happening):
+def test_all_steps_are_taken_despite_random_failures(seed, most, spares, happening):
     """With enough restarts, only an error in the program can end a run early."""
     here, hosts = 1 + seed % most, []
     fleet = Fleet(seed, 0.1, least=1, most=most, spares=spares, restarts=60, here=here)

@@ -152,7 +152,7 @@ def test_a_loop_of_steps_is_the_steps_one_by_one(name, donated):
         np.testing.assert_array_equal(raw(a), raw(b))
 
 
-def test_turns_of_a_loop_share_programs():
+def test_loop_iterations_share_programs():
     workers, state, step, specs = prepare("bytegrad")
     loop = lambda state, batches: jax.lax.scan(step, state, batches)  # noqa: E731
     many = split(workers, loop, in_specs=specs)
@@ -161,12 +161,12 @@ def test_turns_of_a_loop_share_programs():
         found = many.programs(state, np.stack([batch(0)] * turns, 1))
         programs[turns] = len(found), len({id(program.run) for program in found})
     assert programs[8][0] > 1.9 * programs[4][0]
-    # Only the programs that slice the batches and stack the losses depend on the
-    # length.
+    # Only two programs depend on the number of iterations: those that slice the batches
+    # and stack the losses.
     assert programs[8][1] <= programs[4][1] + 2
 
 
-def test_next_forward_pass_starts_under_the_last_messages():
+def test_the_next_forward_pass_overlaps_with_the_last_exchange():
     workers = Workers.devices(N)
     tx = REGISTRY["compressed_mean"].factory(
         axis_name="workers",
@@ -200,7 +200,7 @@ def test_next_forward_pass_starts_under_the_last_messages():
     assert sum(count_dots(many[k]) for k in between) == 3
 
 
-def test_a_vector_is_packed_and_filled_up_by_one_program():
+def test_a_vector_is_packed_and_padded_by_one_program():
     workers = Workers.devices(N)
     tx = REGISTRY["bytegrad"].factory(axis_name="workers")
 
@@ -326,8 +326,8 @@ def test_arguments_are_not_copied_from_program_to_program():
     np.testing.assert_array_equal(many(*arguments), np.full((N, 128), 129.0))
 
 
-def test_no_program_only_renames_what_nobody_else_reads():
-    """At most one program only reshapes a vector, which other programs also read."""
+def test_reshapes_get_their_own_program_only_if_the_result_is_shared():
+    """At most one program does nothing but reshape a vector."""
     workers, size = Workers.devices(N), 5000
     tx = REGISTRY["low_precision_decentralized"].factory(axis_name="workers")
 
@@ -399,7 +399,7 @@ def test_replicas_of_a_worker_stay_equal(in_parts, size):
     np.testing.assert_array_equal(after, np.roll(own, -1, axis=0))
 
 
-def test_a_donated_argument_is_written_over_and_no_other():
+def test_only_donated_arguments_are_overwritten():
     workers, state, step, specs = prepare("gradient_allreduce")
     kept, given = (jax.tree.map(jnp.copy, state) for _ in range(2))
     split(workers, step, in_specs=specs)(kept, batch(0))
@@ -411,7 +411,7 @@ def test_a_donated_argument_is_written_over_and_no_other():
     assert not x.is_deleted()
 
 
-def test_what_an_exchange_reads_is_not_written_over():
+def test_the_input_of_an_exchange_is_not_overwritten():
     workers = Workers.devices(1)  # with one device, exchanges run on a thread
 
     def step(x):
@@ -428,14 +428,14 @@ def test_what_an_exchange_reads_is_not_written_over():
 
 
 @pytest.mark.parametrize("wrong", [1, -1, (0, 3)])
-def test_donated_arguments_must_be_there(wrong):
+def test_invalid_donate_argnums_are_refused(wrong):
     workers = Workers.devices(1)
     many = split(workers, lambda x: x, workers.spec, donate_argnums=wrong)
     with pytest.raises(ValueError, match="donate_argnums must be indices of the 1 arg"):
         many(jnp.ones((1, 3)))
 
 
-def test_a_result_may_be_an_argument_under_another_name():
+def test_a_result_may_alias_an_argument():
     workers = Workers.devices(N)
 
     def step(x, y):
@@ -451,7 +451,7 @@ def test_a_result_may_be_an_argument_under_another_name():
     np.testing.assert_array_equal(same, y)
 
 
-def test_thread_runs_exchanges_where_the_process_has_one_device():
+def test_a_thread_runs_exchanges_if_the_process_has_one_device():
     workers = Workers.devices(1)
 
     def step(x, y):
@@ -470,7 +470,7 @@ def test_thread_runs_exchanges_where_the_process_has_one_device():
 
 @pytest.mark.parametrize("shape", [(N, 3, 7), (N, 16), (N, 5), (N, 1), (2 * N, 4)])
 @pytest.mark.parametrize("message_bytes", [1, 4, 20, 32, 33, 10**6])
-def test_rounds_of_an_all_to_all_bring_every_column_once(shape, message_bytes):
+def test_an_all_to_all_in_rounds_sends_every_column_once(shape, message_bytes):
     workers = Workers.devices(N)
 
     def step(x):
@@ -487,7 +487,7 @@ def test_rounds_of_an_all_to_all_bring_every_column_once(shape, message_bytes):
     assert largest <= max(message_bytes, column)
 
 
-def test_bytes_of_a_message_are_checked():
+def test_invalid_message_bytes_are_refused():
     with pytest.raises(ValueError, match="message_bytes must be an integer >= 1"):
         split(Workers.devices(N), lambda x: x, message_bytes=0)
 

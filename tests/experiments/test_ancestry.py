@@ -31,7 +31,7 @@ def metrics(folder: Path) -> list[dict]:
 
 @pytest.mark.parametrize("workers", [2, 3, 4])
 @pytest.mark.slow
-def test_another_number_of_workers_goes_on(lab, parent, workers):
+def test_a_run_continues_with_another_number_of_workers(lab, parent, workers):
     changes = {"workers": workers, "steps": 10, **TASK}
     flags = ("--algorithms", "bytegrad", "--resume-from", str(parent))
     status, out, complaint = lab.run(*flags, output="child", **changes)
@@ -56,7 +56,7 @@ def test_another_number_of_workers_goes_on(lab, parent, workers):
     assert [a["workers"] for a in summary["ancestors"]] == [4, workers]
 
 
-def test_own_parameters_and_devices(lab, devices):
+def test_a_child_run_starts_from_the_mean_of_per_worker_parameters(lab, devices):
     status, _, complaint = lab.run(
         output="parent", algorithms=WEIGHTS, workers=4, steps=10, **TASK
     )
@@ -78,7 +78,7 @@ def test_own_parameters_and_devices(lab, devices):
     assert first["consensus/distance_sq"] == 0
 
 
-def test_an_interrupted_child_goes_on_from_its_own_checkpoint(lab, parent):
+def test_an_interrupted_child_resumes_from_its_own_checkpoint(lab, parent):
     flags = ("--algorithms", "bytegrad", "--resume-from", str(parent))
     changes = {"workers": 2, "steps": 10, **TASK}
     assert lab.run(*flags, output="child", **changes)[0] == 0
@@ -118,7 +118,7 @@ def test_what_does_not_fit_is_refused(lab, parent, changes, flags, message):
     assert re.search(message, complaint), complaint
 
 
-def test_damage_is_named(lab, parent, tmp_path):
+def test_a_missing_or_damaged_parent_run_is_reported(lab, parent, tmp_path):
     flags = ("--algorithms", "bytegrad", "--resume-from")
     status, _, complaint = lab.run(
         *flags, str(tmp_path / "nowhere"), output="child", **TASK
@@ -133,7 +133,7 @@ def test_damage_is_named(lab, parent, tmp_path):
     assert "resume_from: the checkpoint" in complaint and "is damaged" in complaint
 
 
-def test_altered_ancestry_is_named(lab, parent):
+def test_altered_ancestry_is_reported(lab, parent):
     flags = ("--algorithms", "bytegrad", "--resume-from", str(parent))
     assert lab.run(*flags, output="child", workers=2, **TASK)[0] == 0
     child = of(lab, "child")

@@ -1,4 +1,4 @@
-"""``bagua-jax async`` through the command line: runs, their replay, refusals."""
+"""Test ``bagua-jax async``: its runs, their replay, and invalid input."""
 
 import json
 import math
@@ -132,7 +132,7 @@ def test_what_does_not_fit_is_refused(run_async, flags, changes, why):
     assert all(word in err for word in why), err
 
 
-def test_a_worker_whose_loss_is_not_finite_leaves(tmp_path):
+def test_a_worker_raises_on_a_non_finite_loss(tmp_path):
     why = r"worker 3: the training loss is nan on step 2"
     like = {"x": np.ones(2)}
     with asynchronous.Recorder(tmp_path, 3, every=1, like=like) as recorder:
@@ -152,7 +152,7 @@ def test_a_worker_whose_loss_is_not_finite_leaves(tmp_path):
         ({"steps-0.jsonl": -2, "copies/steps-0.jsonl": -9}, [1]),
     ],
 )
-def test_a_record_that_is_not_whole_is_cut_off(tmp_path, lost, left):
+def test_an_incomplete_record_is_truncated(tmp_path, lost, left):
     def record(*steps):
         like = {"x": np.zeros(3)}
         with asynchronous.Recorder(tmp_path, 0, every=1, like=like) as recorder:
@@ -189,7 +189,7 @@ if '--worker' in sys.orig_argv and '--resume' not in sys.orig_argv:
 
 @pytest.fixture
 def interrupted(run_async, monkeypatch, tmp_path):
-    """Every worker of a run that is not resumed dies after twelve steps."""
+    """Return ``run_async``, with workers that die after twelve steps unless resumed."""
     (tmp_path / "sitecustomize.py").write_text(INTERRUPTED)
     monkeypatch.setenv("PYTHONPATH", f"{tmp_path}:{Path(__file__).parents[2]}")
     return run_async
@@ -204,7 +204,7 @@ def saved_by(run) -> list[checkpoint.WorkerCheckpoint]:
 
 @pytest.mark.parametrize("exchange", ["rounds", "pairs"])
 @pytest.mark.slow
-def test_an_interrupted_run_goes_on(interrupted, exchange):
+def test_an_interrupted_run_resumes(interrupted, exchange):
     algorithm = {"name": "async_model_average", "local_steps": 1, "label": "mean"}
     small = {"algorithms": [algorithm], "checkpoint_every": 4}
     small["optimizer"] = {"name": "sgd", "learning_rate": 0.02, "momentum": 0.9}
@@ -234,7 +234,7 @@ def test_an_interrupted_run_goes_on(interrupted, exchange):
 
 
 @pytest.mark.slow
-def test_ctrl_c_ends_a_run_that_goes_on_by_the_same_command(run_async, lab):
+def test_ctrl_c_stops_a_run_and_the_same_command_resumes_it(run_async, lab):
     """The run also continues after its folder has been moved."""
     algorithm = {"name": "async_model_average", "local_steps": 1, "label": "mean"}
     small = {"algorithms": [algorithm], "checkpoint_every": 2}
@@ -292,9 +292,10 @@ if '--worker' in sys.orig_argv:
 def test_a_worker_that_dies_or_hangs_is_started_again(
     run_async, monkeypatch, tmp_path, exchange, struck, strike, said
 ):
-    """With pairs, only the failed worker restarts.
+    """A failed worker is restarted, and the run finishes.
 
-    If all workers die at once, each continues from its own checkpoint.
+    With ``--exchange pairs``, only the failed worker restarts. If all workers die at
+    once, each continues from its own checkpoint.
     """
     program = ONCE.format(folder=str(tmp_path), struck=tuple(struck), strike=strike)
     (tmp_path / "sitecustomize.py").write_text(program)
@@ -329,7 +330,7 @@ def test_a_worker_that_dies_or_hangs_is_started_again(
 
 
 @pytest.mark.slow
-def test_a_worker_that_cannot_go_on_is_not_passed_over(
+def test_a_permanent_failure_of_one_worker_fails_the_run(
     run_async, monkeypatch, tmp_path
 ):
     """The other worker finishes, but the run does not; the same command resumes it."""
@@ -352,7 +353,7 @@ def test_a_worker_that_cannot_go_on_is_not_passed_over(
 
 @pytest.mark.filterwarnings("ignore:.*local_steps is 1,000,000")
 @pytest.mark.slow
-def test_rounds_go_on_from_the_mean(interrupted):
+def test_workers_in_rounds_resume_from_their_mean(interrupted):
     """Algorithms assume equal models at the start, so resumed workers average first."""
     algorithm = {"name": "async_model_average", "local_steps": 10**6, "label": "alone"}
     small = {"algorithms": [algorithm], "checkpoint_every": 4}
@@ -376,7 +377,7 @@ def test_rounds_go_on_from_the_mean(interrupted):
 
 
 @pytest.mark.slow
-def test_a_run_folder_is_of_one_run_at_a_time(run_async, lab):
+def test_a_run_folder_holds_one_run_at_a_time(run_async, lab):
     algorithm = {"name": "async_model_average", "local_steps": 1, "label": "mean"}
     folder = lab.root / "runs" / "small" / "async-mean-s0"
     with folders.locked(folder):
@@ -390,7 +391,7 @@ def test_a_run_folder_is_of_one_run_at_a_time(run_async, lab):
 
 @pytest.mark.parametrize(("policy", "expected"), [("stop", 1), ("drop", 0)])
 @pytest.mark.slow
-def test_policy_for_a_worker_that_is_not_finite(
+def test_on_nan_decides_whether_the_other_workers_continue(
     run_async, monkeypatch, tmp_path, policy, expected
 ):
     # Workers are separate processes, so sitecustomize puts NaNs in worker 1's data.
@@ -424,7 +425,7 @@ def test_policy_for_a_worker_that_is_not_finite(
         ("drop", (), "drop needs --exchange pairs"),
     ],
 )
-def test_policies_that_do_not_fit_are_refused(run_async, policy, flags, why):
+def test_unsupported_on_nan_policies_are_refused(run_async, policy, flags, why):
     algorithm = {"name": "local_sgd", "local_steps": 1}
     status, _, err, _ = run_async(*flags, algorithms=[algorithm], on_nan=policy)
     assert status == 2 and why in " ".join(err.split())

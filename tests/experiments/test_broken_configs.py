@@ -121,7 +121,7 @@ few = settings(
 @given(text=wrong_trees())
 @example(text="algorithms: [{name: qadam, learning_rate: .nan}]")
 @pytest.mark.slow
-def test_wrong_values(answer, capsys, text):
+def test_wrong_values_cause_no_traceback(answer, capsys, text):
     answer(capsys, text)
 
 
@@ -131,7 +131,7 @@ def test_wrong_values(answer, capsys, text):
 @example(text="[" * 3_000)
 @example(text="a: \ud800")
 @pytest.mark.slow
-def test_wrong_text(answer, capsys, text):
+def test_wrong_text_causes_no_traceback(answer, capsys, text):
     answer(capsys, text)
 
 
@@ -142,5 +142,5 @@ def test_wrong_text(answer, capsys, text):
     value=values.map(str),
 )
 @pytest.mark.slow
-def test_wrong_flags(answer, capsys, text, name, value):
+def test_wrong_flags_cause_no_traceback(answer, capsys, text, name, value):
     answer(capsys, text, f"--{name.replace('_', '-')}", value.replace("\0", ""))

@@ -19,7 +19,7 @@ def tiny(monkeypatch):
 
 
 @pytest.mark.slow
-def test_it_writes_the_network_of_local_devices(lab):
+def test_calibrate_writes_a_network_file_for_local_devices(lab):
     path = lab.root / "here.yaml"
     flags = "--quick", "--workers", "4", "--output", str(path)
     status, out, err = lab.main("calibrate", *flags)
@@ -46,7 +46,7 @@ def test_one_worker_is_told_what_it_cannot_measure(lab):
 
 
 @pytest.mark.slow
-def test_levels_are_timed_apart():
+def test_links_inside_and_between_nodes_are_timed_separately():
     rows = measuring.time_exchanges(Workers.devices(4), (64, 4096), per_node=2)
     assert {row.kind for row in rows} == {
         *measuring.EXCHANGES, "inside", "between", "nodes",
@@ -56,7 +56,7 @@ def test_levels_are_timed_apart():
     assert found.num_nodes == 2 and found.ports in (1, 2)
 
 
-def test_large_exchanges_end_the_sizes(monkeypatch):
+def test_larger_sizes_are_skipped_once_an_exchange_is_too_slow(monkeypatch):
     monkeypatch.setattr(measuring, "LONGEST", 0.0)
     monkeypatch.setattr(measuring, "_MAX_CALLS", 1)
     rows = measuring.time_exchanges(Workers.devices(2), (64, 4096), repeats=1)
@@ -64,7 +64,7 @@ def test_large_exchanges_end_the_sizes(monkeypatch):
 
 
 @pytest.mark.parametrize("kind", sorted({k for k, _ in measuring.EXCHANGES.values()}))
-def test_a_bare_collective_is_one(kind):
+def test_each_bare_exchange_compiles_to_one_collective(kind):
     workers, n = Workers.devices(3), 3
     x = np.arange(18.0, dtype=np.float32).reshape(n, 6)
     pairs = tuple((i, (i + 1) % n) for i in range(n))
@@ -86,7 +86,7 @@ def test_a_bare_collective_is_one(kind):
     assert sent.kind == kind and sent.bytes_sent > 0
 
 
-def test_launch_starts_it_in_processes(lab, monkeypatch):
+def test_launch_starts_calibrate_in_several_processes(lab, monkeypatch):
     seen = {}
 
     def supervised(teams, count, folder, *, workers, **rest):

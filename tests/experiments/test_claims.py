@@ -74,7 +74,7 @@ def test_claims_are_judged(text, measured, holds):
     assert judge(text) == Verdict(text, measured, holds)
 
 
-def test_a_logarithm_of_nothing_does_not_hold():
+def test_a_claim_with_the_logarithm_of_zero_does_not_hold():
     verdict = judge("log(a-1.steps - 8) < 0")
     assert not verdict.holds and verdict.measured.startswith("undefined")
     with pytest.raises(ValueError):
@@ -111,7 +111,7 @@ REFUSED = [
 
 
 @pytest.mark.parametrize(("text", "words"), REFUSED, ids=[row[0] for row in REFUSED])
-def test_other_expressions_are_refused(text, words):
+def test_unsupported_expressions_are_refused(text, words):
     with pytest.raises(ConfigError) as caught:
         claims.parse(text)
     for word in ["claims", repr(text), "LABEL.METRIC", *words]:
@@ -130,7 +130,7 @@ def test_other_expressions_are_refused(text, words):
     ],
     ids=lambda text: text[:12],
 )
-def test_endless_expressions_are_refused_in_few_words(text, why):
+def test_huge_expressions_are_refused_with_a_short_message(text, why):
     with pytest.raises(ConfigError, match=why) as caught:
         claims.parse(text)
     assert len(str(caught.value)) < 1000
@@ -154,7 +154,7 @@ def test_endless_expressions_are_refused_in_few_words(text, why):
         ("gradient_allreduce > 0", ["is not allowed"]),
     ],
 )
-def test_claims_about_nothing_are_refused_before_any_run(lab, claim, words):
+def test_invalid_claims_are_refused_before_any_run(lab, claim, words):
     status, _, err = lab.run(claims=[claim])
     assert status == 2
     for word in ["claims", claim, *words]:
@@ -168,7 +168,7 @@ def test_claims_are_a_list_of_lines(lab, value):
     assert status == 2 and "claims: must be a list of lines" in err
 
 
-def test_a_claim_that_does_not_hold_is_status_1(lab, monkeypatch):
+def test_a_claim_that_does_not_hold_gives_exit_status_1(lab, monkeypatch):
     monkeypatch.setenv("COLUMNS", "160")  # a line for each claim
     right = (
         "gradient_allreduce.eval/excess_loss < gradient_allreduce.eval/excess_loss@0"
@@ -200,7 +200,7 @@ WILD = {
 }
 
 
-def test_a_diverged_run_is_finished(lab):
+def test_a_diverged_run_counts_as_finished(lab):
     said = ["wild.diverged", "wild.steps > 2", "wild.eval/excess_loss < 1"]
     status, out, _ = lab.run(algorithms=[WILD], claims=said)
     assert status == 1  # because the third claim fails
@@ -215,7 +215,7 @@ def test_a_diverged_run_is_finished(lab):
     assert status == 0 and "finished before" in out
 
 
-def test_a_run_that_ends_above_its_first_loss_is_marked_with_its_cure(lab):
+def test_a_run_that_ends_above_its_first_loss_is_marked_and_gets_advice(lab):
     steep = {"name": "sgd", "learning_rate": 2.5}
     rises = {"name": "gradient_allreduce", "label": "rises", "optimizer": steep}
     coarse = {"name": "compressed_mean", "compressor": "sign(l1)", "optimizer": steep}
@@ -234,7 +234,7 @@ def test_a_run_that_ends_above_its_first_loss_is_marked_with_its_cure(lab):
     assert f"first {first:.3g}): lower the learning rate." in page
 
 
-def test_a_run_that_may_diverge_and_does_not(lab):
+def test_a_run_that_may_diverge_but_converges_takes_all_steps(lab):
     tame = WILD | {"optimizer": {"name": "sgd", "learning_rate": 0.1}}
     status, _, _ = lab.run(algorithms=[tame], claims=["not wild.diverged"])
     assert status == 0 and lab.summary("wild")["steps"] == 12
@@ -300,14 +300,14 @@ def test_the_table_says_diverged_instead_of_numbers():
 # --- the published configs ---
 
 
-def test_all_are_found():
+def test_all_published_configs_are_found():
     assert len(PUBLISHED) == 19
 
 
 # The config fp8_scale causes this warning on purpose.
 @pytest.mark.filterwarnings("ignore:.*the code needs a scale")
 @pytest.mark.parametrize("name", PUBLISHED)
-def test_published_configs_say_what_they_show_and_claim_it(name):
+def test_published_configs_have_a_header_and_claims(name):
     path = config.shipped()[name]
     words = ("Paper", "Claim", "Expected", "Cost", "Command")
     for line, word in zip(path.read_text().splitlines(), words, strict=False):

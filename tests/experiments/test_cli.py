@@ -43,7 +43,7 @@ def bagua_jax(*argv: str, cwd, **env: str) -> subprocess.CompletedProcess:
 
 
 @pytest.mark.parametrize("words", [("--fruitless", "x"), ("--fruitless=x",)])
-def test_an_old_flag_is_read_and_says_the_new_one(lab, words):
+def test_an_old_flag_works_and_warns_with_the_new_name(lab, words):
     status, _, complaint = lab.main("launch", "-n", "2", *words, "--", "run", "demo")
     assert status == 2 and "--give-up-after" in complaint.replace("\n", " ")
     assert (
@@ -91,7 +91,7 @@ def test_training_starts_without_the_imports_of_the_report(tmp_path):
     assert python("-c", code, cwd=tmp_path).stdout.splitlines()[-1] == "set()"
 
 
-def test_stored_lists_are_those_of_the_registries():
+def test_stored_lists_match_the_registries():
     stored, computed = stored_lists.read(), lists.compute()
     assert stored, STORE_LISTS
     if stored["optimizers"]["caption"] != computed["optimizers"]["caption"]:
@@ -109,7 +109,7 @@ def test_help_has_one_line_for_each_command(lab):
 
 
 @pytest.mark.slow
-def test_a_run_says_what_it_does_and_writes_its_page_first(lab):
+def test_a_run_prints_its_progress_and_writes_the_report_before_figures(lab):
     lab.draws = True
     two = {"algorithms": ["gradient_allreduce", "bytegrad"], "sweep": {"seed": "0..1"}}
     _, out, _ = lab.run("--no-figures", **two)
@@ -123,7 +123,7 @@ def test_a_run_says_what_it_does_and_writes_its_page_first(lab):
     assert status == 1 and "loss_vs_bytes.png" in err
 
 
-def test_time_left_for_all_counts_only_runs_to_train(monkeypatch):
+def test_total_time_left_counts_only_runs_that_need_training(monkeypatch):
     clock = types.SimpleNamespace(monotonic=iter([0.0, 16.0]).__next__)
     monkeypatch.setattr(progress, "time", clock)
     series = progress.Series([True, False, True, False, True, True])
@@ -137,7 +137,7 @@ def test_help_shows_the_values_of_the_config(lab):
     assert "(default: 123)" in " ".join(out.split())
 
 
-def test_list_shows_everything_with_a_line_on_each(lab):
+def test_list_shows_every_entry_with_a_summary(lab):
     status, out, _ = lab.main("list")
     assert status == 0
     for kind, table in stored_lists.read().items():
@@ -150,14 +150,14 @@ def test_list_shows_everything_with_a_line_on_each(lab):
             assert all(fact in out for fact in facts)
 
 
-def test_list_one_kind(lab):
+def test_list_can_show_a_single_kind(lab):
     _, out, _ = lab.main("list", "topologies")
     assert "one_peer_exponential" in out and "bytegrad" not in out
     status, _, err = lab.main("list", "topologie")
     assert status == 2 and "topologies" in err
 
 
-def test_another_optimizer_leaves_the_former_ones_parameters_behind(lab):
+def test_changing_the_optimizer_drops_the_arguments_of_the_old_one(lab):
     """The config sets a momentum for sgd, and lion has no such argument."""
     status, out, err = lab.main(
         "run", lab.config(), "--optimizer.name", "lion", "--check"
@@ -168,7 +168,7 @@ def test_another_optimizer_leaves_the_former_ones_parameters_behind(lab):
     assert status == 2 and "momentum" in err
 
 
-def test_the_notation_of_tables_names_algorithms(lab):
+def test_algorithms_can_be_given_in_call_notation(lab):
     both = "bytegrad(error_feedback=both),diloco(local_steps=4, outer_momentum=0.5)"
     status, out, _ = lab.main("run", "quadratic", "--algorithms", both, "--check")
     assert status == 0 and "bytegrad-both-" in out and "diloco-4-0.5-" in out
@@ -176,18 +176,18 @@ def test_the_notation_of_tables_names_algorithms(lab):
     assert status == 2 and "need their names" in err
 
 
-def test_an_unknown_flag_names_the_one_that_is_meant(lab):
+def test_an_unknown_flag_gets_a_suggestion(lab):
     for flag in ("--lr", "--optimizer.lr"):
         status, _, err = lab.main("run", "quadratic", flag, "0.1")
         assert status == 2 and "did you mean --optimizer.learning-rate?" in err
 
 
-def test_list_takes_the_notation_of_tables(lab):
+def test_list_accepts_call_notation(lab):
     plain, written = (lab.main("list", name) for name in ("topk", "topk(ratio=0.1)"))
     assert plain == written and plain[0] == 0
 
 
-def test_list_says_all_about_one_name(lab):
+def test_list_shows_the_details_of_one_name(lab):
     _, out, _ = lab.main("list", "powersgd")  # an algorithm and a compressor
     assert "powersgd, of algorithms" in out and "powersgd, of compressors" in out
     assert "min_compression" in out and "{name: powersgd, rank: 2}" in out
@@ -219,7 +219,7 @@ def test_every_algorithm_has_a_command_that_tries_it_out(lab):
     assert status == 0 and "distance to optimum" in out, err
 
 
-def test_formulas_are_written_for_a_terminal():
+def test_formulas_in_the_manual_contain_no_latex():
     for name in algorithms.REGISTRY:
         said = "".join(entry.text for entry in manual.look_up(name))
         assert not re.search(r"\\|:math:|\.\. math|[{}]", said), name
@@ -263,7 +263,7 @@ def test_formulas_are_written_for_a_terminal():
     ],
     ids=lambda x: " ".join(x) if isinstance(x, list) else "",
 )
-def test_bad_usage(lab, monkeypatch, argv, words):
+def test_bad_usage_exits_with_status_2(lab, monkeypatch, argv, words):
     # A valid command, for contrast: it gets as far as loading the task.
     if words is None:
 
@@ -336,7 +336,7 @@ def test_a_diverging_run_fails_and_the_others_are_reported(lab):
     assert not (lab.folder("wild") / "summary.json").exists()
 
 
-def test_folders_are_named_as_they_are_called(lab):
+def test_folder_paths_are_printed_verbatim(lab):
     """Printed paths can be copied, even if they contain spaces and brackets."""
     output = "my runs [old]"
     status, out, _ = lab.run(output=output)
@@ -356,7 +356,7 @@ def test_two_processes_do_not_share_a_folder(lab):
     assert status == 1 and "another process" in err
 
 
-def test_an_interrupt_says_how_to_go_on(lab, monkeypatch):
+def test_an_interrupt_explains_how_to_resume(lab, monkeypatch):
     def interrupt(*args, **kwargs):
         raise KeyboardInterrupt
 
@@ -389,7 +389,7 @@ def test_ctrl_c_saves_the_step_before_it_ends(lab, monkeypatch):
 # --- runs ---
 
 
-def test_a_run_leaves_its_folder_behind(lab):
+def test_a_run_writes_the_expected_files(lab):
     status, out, _ = lab.run()
     assert status == 0
     folder = lab.folder()
@@ -421,13 +421,13 @@ def test_a_run_leaves_its_folder_behind(lab):
     assert again.folder.name == folder.name
 
 
-def test_plain_lines_where_there_is_no_terminal(lab):
+def test_progress_is_plain_text_without_a_terminal(lab):
     _, out, _ = lab.run()
     assert "gradient_allreduce: step 12/12  loss" in out
     assert "steps/s" in out and "\x1b" not in out
 
 
-def test_a_finished_run_is_skipped_unless_asked(lab):
+def test_a_finished_run_is_skipped_unless_overwritten(lab):
     lab.run()
     first = lab.summary()
     status, out, _ = lab.run()
@@ -479,8 +479,9 @@ def test_the_report_compares_and_is_saved(lab):
     d, n = 32, 4
     assert plain["wire"]["bytes_per_worker"] == 2 * 4 * d * (n - 1) / n
     assert plain["wire"]["messages_per_worker"] == 1
-    # Each part has d / n one-byte elements and 8 bytes for its range, and is sent to
-    # its owner and back.
+    # The vector of d elements is split into n parts, one per worker. A part has d / n
+    # one-byte elements and 8 bytes for its range. It is sent to the worker that
+    # averages it, and back.
     assert byte["wire"]["bytes_per_worker"] == 2 * (d / n + 8) * (n - 1)
     assert average["wire"]["bytes_per_worker"] == 2 * 4 * d * (n - 1) / n / 3
     assert average["wire"]["warmup_bytes_per_worker"] == 2 * 4 * d * (n - 1) / n
@@ -501,7 +502,8 @@ def test_simulation_and_devices_agree(lab):
         assert status == 0
     labels = [a if isinstance(a, str) else a["name"] for a in algorithms]
     for label in labels:
-        # If a value rounds the other way, it changes by one quantization level.
+        # bytegrad needs a wider tolerance, because a value that rounds the other way
+        # changes by a whole quantization level.
         rtol = 1e-2 if label == "bytegrad" else 1e-5
         one, other = (lab.lines(label, where) for where in ("simulate", "devices"))
         for a, b in zip(one, other, strict=True):
@@ -569,7 +571,7 @@ def user_module(lab, monkeypatch):
 
 
 @pytest.mark.parametrize("attribute", ["line", "ready"])
-def test_a_task_by_import_path(lab, user_module, attribute):
+def test_a_task_can_be_given_by_import_path(lab, user_module, attribute):
     status, out, _ = lab.run(task=f"{user_module}:{attribute}", steps=60)
     assert status == 0
     assert "a line" in out and "test" in out
@@ -607,11 +609,11 @@ def test_a_process_makes_its_own_host_devices(tmp_path):
     assert len(environment["devices"]) == 3
 
 
-# --- the demo's promises ---
+# --- the documented results of the demo ---
 
 
 @pytest.mark.slow
-def test_the_demo_as_shipped(tmp_path):
+def test_the_shipped_demo_reaches_its_stated_results(tmp_path):
     done = bagua_jax("run", "demo", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     assert "MNIST-5k" in done.stdout and "8 workers on host devices" in done.stdout

@@ -36,7 +36,7 @@ def all_reduces(weight: float) -> list[dict]:
     ]
 
 
-def test_seconds_are_those_of_the_slowest_worker_and_of_exchanges():
+def test_virtual_time_adds_the_slowest_worker_and_the_exchanges():
     timed = clock.parse("10gbit:0.01+0.005", 4)
     facts = {
         "collectives": all_reduces(0.25),
@@ -56,7 +56,7 @@ def test_seconds_are_those_of_the_slowest_worker_and_of_exchanges():
     assert timed.seconds({"wire": None}, local) is None
 
 
-def test_an_exchange_that_may_be_late_waits_for_what_compute_leaves():
+def test_a_delayed_exchange_costs_only_the_time_that_outlasts_compute():
     timed = clock.parse("10gbit:0.001", 4)
     took = network.all_reduce(network.preset("10gbit", 4), 4_000_000).seconds
     records = {"collectives": all_reduces(0.25), "warmup_collectives": []}
@@ -67,7 +67,7 @@ def test_an_exchange_that_may_be_late_waits_for_what_compute_leaves():
     assert timed.seconds(facts, late)[-1] == pytest.approx(wanted)
 
 
-def test_an_exchange_hides_behind_the_backward_pass():
+def test_an_exchange_overlaps_with_the_backward_pass():
     took = network.all_reduce(network.preset("10gbit", 4), 4_000_000).seconds
     timed = clock.parse(f"10gbit:{took:.9f}", 4)
     facts = {"collectives": all_reduces(1.0), "warmup_collectives": []}
@@ -85,6 +85,6 @@ def test_an_exchange_hides_behind_the_backward_pass():
     ("text", "message"),
     [("10gbt:0.01", "did you mean '10gbit'"), ("10gbit:fast", "must be seconds A")],
 )
-def test_a_clock_is_refused_by_name(text, message):
+def test_an_invalid_clock_is_refused(text, message):
     with pytest.raises(ConfigError, match=message):
         clock.parse(text, 4)

@@ -25,7 +25,7 @@ def finished(values: list[float], metric="eval/loss", diverged=False) -> Finishe
     return Finished(None, {}, {"diverged": diverged}, lines, [], None)
 
 
-def test_the_target_is_what_all_reach():
+def test_the_target_is_the_best_value_that_all_runs_reach():
     runs = [
         finished([5, 2, 1, 3]),
         finished([5, 4, 2, 2]),
@@ -40,7 +40,7 @@ def test_the_target_is_what_all_reach():
 
 
 @pytest.mark.slow
-def test_runs_of_two_days(lab):
+def test_runs_of_separate_commands_are_put_on_common_axes(lab):
     first = {"where": "simulate", "algorithms": ["gradient_allreduce", QADAM]}
     lab.run(output="monday", **first)
     lab.run(output="tuesday", **first | {"steps": 6, "algorithms": ["bytegrad"]})
@@ -79,7 +79,7 @@ def test_runs_of_two_days(lab):
     assert (lab.root / "monday" / "compare.png").stat().st_size > 10_000
 
 
-def test_predicted_seconds_are_of_where_workers_are_placed(lab):
+def test_predicted_seconds_use_the_placement_of_workers(lab):
     lab.run(where="simulate", algorithms=["decentralized"], placement="2,0,3,1")
     (run,) = load(lab.root / "runs")
     count = wire.WireCount.from_records(run.summary["wire"]["collectives"])
@@ -107,7 +107,7 @@ def made(seed: int, folder: str = "runs/a", label: str = "byte", **changes) -> F
     return Finished(place, settings, summary, lines, timing, None)
 
 
-def test_seeds_are_one_row_and_noise_names_nothing():
+def test_seeds_share_a_row_and_row_names_omit_irrelevant_settings():
     slow = {"optimizer.learning_rate": 0.01, "eval_every": 9, "where": "devices"}
     runs = [made(0), made(1), made(0, label="other", **slow), made(0, **slow)]
     found = replicas.grouped(runs)
@@ -144,7 +144,7 @@ def test_a_run_that_a_sweep_repeats_is_counted_once():
     assert {name: len(own) for name, own in found.items()} == {"byte": 2}
 
 
-def test_ties_are_those_of_a_paired_t_test():
+def test_ties_follow_a_paired_t_test():
     rng, seen = np.random.default_rng(0), set()
     for seeds in [2, 3, 5] * 20:
         first = 10 * rng.normal(size=seeds)
@@ -221,13 +221,13 @@ def test_runs_that_cannot_be_read_are_left_out_and_named(lab):
         (("--figure", "curves.txt"), "--figure: must end in .png, .svg or .pdf"),
     ],
 )
-def test_flags_that_lead_nowhere_are_refused(lab, flags, message):
+def test_invalid_compare_flags_are_refused(lab, flags, message):
     lab.run(where="simulate")
     status, _, err = lab.main("compare", str(lab.root / "runs"), *flags)
     assert status == 2 and message in err
 
 
-def test_refusals(lab, tmp_path):
+def test_invalid_networks_and_folders_without_runs_are_refused(lab, tmp_path):
     with pytest.raises(ConfigError, match="'10gbi'; did you mean '10gbit'"):
         network_of("10gbi", 4)
     described = tmp_path / "odd.yaml"
@@ -249,7 +249,7 @@ CURVE = """Step;train_loss;val_excess_loss;seconds
 """
 
 
-def test_curves_of_other_programs_stand_next_to_ours(lab):
+def test_curves_of_other_programs_are_compared_with_ours(lab):
     lab.run(where="simulate", algorithms=["bytegrad"])
     (lab.root / "torch.csv").write_text(CURVE)
     both = [str(lab.root / "runs"), str(lab.root / "torch.csv")]
@@ -258,7 +258,8 @@ def test_curves_of_other_programs_stand_next_to_ours(lab):
     rows = {line.split()[0]: line.split()[1:] for line in out.splitlines() if line}
     # The curve ends at 1. It is below 3 at step 10, one second after its start.
     assert rows["torch"] == ["1", "10", "-", "-", "1", "-"]
-    # The row name includes no settings, although the torch curve lacks them.
+    # The row is named just "bytegrad": settings that the torch curve lacks are not
+    # added to the name.
     assert rows["bytegrad"][1] != "-"
     assert (lab.root / "runs" / "compare.png").stat().st_size > 10_000
     assert lab.main("report", *both)[0] == 0
@@ -275,7 +276,7 @@ def test_curves_of_other_programs_stand_next_to_ours(lab):
         ("epoch,train_loss,valid_top1", ["train/loss", "eval/accuracy"]),
     ],
 )  # fmt: skip
-def test_names_of_other_programs(header, names, tmp_path):
+def test_column_names_of_other_programs_are_recognized(header, names, tmp_path):
     columns = header.count(",")
     rows = [f"{step}," + ",".join([str(step * 20)] * columns) for step in (1, 4)]
     (tmp_path / "x.csv").write_text("\n".join([header, *rows]))
@@ -284,7 +285,7 @@ def test_names_of_other_programs(header, names, tmp_path):
     assert run.summary["eval/accuracy"] == 0.8 and run.label == "x"
 
 
-def test_events_of_tensorboard(tmp_path):
+def test_tensorboard_events_are_read_as_a_curve(tmp_path):
     summary = pytest.importorskip("tensorboard.summary")
     writer = summary.Writer(str(tmp_path / "night"))
     for step, value in ((0, 5.0), (10, 2.0)):
@@ -299,7 +300,7 @@ def test_events_of_tensorboard(tmp_path):
     assert run.label == "night" and run.timing[0]["seconds"] == 0
 
 
-def test_tables_that_are_no_curves(tmp_path):
+def test_csv_files_without_a_learning_curve_are_refused(tmp_path):
     path = tmp_path / "x.csv"
     for text, words in (
         ("a,b\n0,1\n", "x.csv, line 1: needs a header with a column `step`; got a, b"),

@@ -30,7 +30,7 @@ def labels(lab) -> list[tuple[str, bool]]:
 
 
 @pytest.mark.slow
-def test_commands_on_parts_of_a_config_add_up(lab):
+def test_runs_of_separate_commands_join_one_comparison(lab):
     lab.draws = True
     status, out, _ = lab.run("--algorithms", "late", **MORE)
     assert status == 0 and "earlier" not in out
@@ -83,7 +83,7 @@ UNLIKE = {
 }
 
 
-def test_unlike_runs_are_named_and_left_out(lab):
+def test_runs_with_other_settings_are_named_and_left_out(lab):
     """Only one run is trained; the configs to compare it with are only resolved."""
     lab.run("--algorithms", "byte", **MORE)
     folder, output = lab.folder("byte").name, str(lab.root / "runs")
@@ -99,7 +99,7 @@ def test_unlike_runs_are_named_and_left_out(lab):
         assert found.results == [] and found.holds
 
 
-def test_what_is_left_out_is_told(lab):
+def test_runs_that_are_left_out_are_reported_with_the_reason(lab):
     lab.run("--algorithms", "byte", **MORE)
     earlier = lab.folder("byte").name
     status, out, _ = lab.run("--steps", "6", "--algorithms", "late", **MORE)
@@ -121,7 +121,7 @@ def test_a_label_that_now_means_something_else_is_left_out(lab):
         assert left["because"] == "algorithm.local_steps 2, now 3"
 
 
-def test_two_runs_of_one_label_that_the_config_does_not_list(lab):
+def test_only_one_of_two_unlisted_runs_with_the_same_label_is_compared(lab):
     for period in (2, 3):
         own = f"[{{name: async_model_average, local_steps: {period}, label: mine}}]"
         lab.run("--algorithms", own, **MORE)
@@ -133,7 +133,7 @@ def test_two_runs_of_one_label_that_the_config_does_not_list(lab):
 
 @pytest.mark.parametrize("name", ["config.yaml", "summary.json", "metrics.jsonl"])
 @pytest.mark.slow
-def test_damaged_and_foreign_folders(lab, name):
+def test_damaged_and_foreign_folders_are_not_compared(lab, name):
     lab.run("--algorithms", "byte", **MORE)
     folder = lab.folder("byte")
     shutil.copytree(folder, folder.with_name("a-copy"))
@@ -159,7 +159,7 @@ def test_a_folder_that_was_moved_is_compared(lab):
     assert [r["label"] for r in found] == ["byte", "late"]
 
 
-def test_claims_are_judged_by_earlier_runs_too(lab):
+def test_claims_also_use_the_results_of_earlier_runs(lab):
     both = ["byte.steps == late.steps", "byte.steps == 5", "late.steps == 4"]
     changes = MORE | {"claims": [*both, "gradient_allreduce.steps > 0"]}
     status, _, _ = lab.run("--algorithms", "byte", **changes)

@@ -32,7 +32,7 @@ SHIPPED = [name for name in config.shipped() if "/" not in name]
 
 @pytest.mark.parametrize("name", SHIPPED)
 @pytest.mark.slow
-def test_shipped_configs_resolve_and_say_what_they_show(name):
+def test_shipped_configs_resolve_and_have_a_header(name):
     path = config.shipped()[name]
     comments = path.read_text().splitlines()[:4]
     for line, word in zip(
@@ -130,14 +130,14 @@ def test_required_fields_are_named(tmp_path, field):
     ("content", "word"),
     [(b"", "mapping"), (b"- 1", "mapping"), (b"\xff\xfe\x00", "cannot be read")],
 )
-def test_files_that_are_no_configs(tmp_path, content, word):
+def test_files_that_are_not_configs_are_refused(tmp_path, content, word):
     path = tmp_path / "bad.yaml"
     path.write_bytes(content)
     with pytest.raises(ConfigError, match=word):
         config.load(path)
 
 
-def test_a_folder_is_no_config_and_unknown_names_have_neighbours(tmp_path):
+def test_a_folder_is_refused_and_an_unknown_name_gets_a_suggestion(tmp_path):
     with pytest.raises(ConfigError, match="cannot be read"):
         config.load(tmp_path)
     with pytest.raises(ConfigError, match="'dmo'; did you mean 'demo'"):
@@ -257,13 +257,13 @@ def test_bad_algorithms_are_named(entry, words):
 
 
 @pytest.mark.parametrize("name", catalog.compressors.REGISTRY)
-def test_compressors_are_read_as_they_are_called(name):
+def test_the_printed_name_of_a_compressor_can_be_parsed(name):
     text = "cast(bfloat16)" if name == "cast" else name
     facts = catalog.compressor(text).facts
     assert catalog.compressor(facts.name).facts.name == facts.name
 
 
-def test_the_ways_to_write_a_compressor_or_a_topology():
+def test_all_notations_of_a_compressor_or_a_topology_agree():
     ways = ["topk(0.5)", "topk(ratio=0.5)", {"name": "topk", "ratio": 0.5}]
     assert {catalog.compressor(way).facts.name for way in ways} == {"topk(0.5)"}
     nested = {"name": "hadamard", "inner": {"name": "topk", "ratio": 0.5}}
@@ -277,7 +277,7 @@ def test_the_ways_to_write_a_compressor_or_a_topology():
     assert (matrices[0] == matrices[1]).all()
 
 
-def test_a_compressor_for_each_link_is_a_gossip_for_each_kind():
+def test_per_link_compressors_give_one_gossip_per_kind_of_link():
     fields = "topology: ring, consensus_step_size: 0.1"
     said = f"[{{name: choco_sgd, compressor: 'by_speed(50, geo)', {fields}}}]"
     own = config.parse_algorithms(said)
@@ -320,7 +320,7 @@ HEAD = "experiment: x\ntask: a\nalgorithms: [bytegrad]\n"
         ("choco_sgd, compressor: 'by_speed(0.5, geo)'", r"ratio must be in \[1"),
     ],
 )
-def test_a_compressor_for_each_link_is_refused(text, message):
+def test_invalid_per_link_compressors_are_refused(text, message):
     more = ", consensus_step_size: 0.1" if "choco" in text else ""
     own = config.parse_algorithms(f"[{{name: {text}{more}}}]")
     with pytest.raises(ConfigError, match=message):
@@ -455,7 +455,7 @@ def name_of(**changes) -> str:
     ],
     ids=str,
 )
-def test_what_changes_numbers_changes_the_folder(change):
+def test_settings_that_affect_results_change_the_folder(change):
     assert name_of(**change) != name_of()
 
 
@@ -469,7 +469,7 @@ def test_what_changes_numbers_changes_the_folder(change):
     ],
     ids=str,
 )
-def test_what_changes_no_number_keeps_the_folder(change):
+def test_settings_that_do_not_affect_results_keep_the_folder(change):
     assert name_of(**change) == name_of()
 
 
@@ -500,7 +500,7 @@ def test_bare_names_are_looked_up_by_label_then_by_name():
     assert own.arguments == {"error_feedback": "owner"}
 
 
-def test_runs_too_short_for_their_algorithm_are_warned_of():
+def test_runs_too_short_for_their_algorithm_cause_a_warning():
     short = dataclasses.replace(BASE, steps=20)
     arguments = {"learning_rate": 0.1, "warmup_steps": 20}
     algorithm = AlgorithmConfig("qadam", arguments=arguments)
@@ -539,7 +539,7 @@ def test_errors_name_file_and_line(text, message, tmp_path):
         config.load(path)
 
 
-def test_numbers_with_zeros_in_front_are_decimal(tmp_path):
+def test_numbers_with_leading_zeros_are_decimal(tmp_path):
     path = tmp_path / "c.yaml"
     path.write_text("experiment: x\ntask: a\nworkers: 010\nalgorithms: [bytegrad]")
     assert config.load(path).workers == 10

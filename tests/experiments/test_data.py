@@ -86,14 +86,14 @@ def test_a_batch_larger_than_a_shard_is_refused():
     ("name", "digest"),
     [("mnist5k", "809ec085d551285c"), ("digits", "87ff0c9e40dc7e2c")],
 )
-def test_images_are_those_that_stored_runs_were_trained_on(name, digest):
+def test_images_match_the_checksums_that_stored_runs_rely_on(name, digest):
     images, labels = read_images(name)
     content = images.tobytes() + labels.astype(np.uint8).tobytes()
     assert hashlib.sha256(content).hexdigest()[:16] == digest
 
 
-def test_networks_compute_what_their_flax_modules_did():
-    """Both have the same jaxpr, so that stored runs resume bit for bit."""
+def test_networks_match_the_equivalent_flax_modules():
+    """Each network has the jaxpr of its flax module, so stored runs resume exactly."""
 
     class Layers(nn.Module):
         @nn.compact
@@ -180,7 +180,7 @@ def test_mnist5k_is_never_called_mnist():
         ("numpy:sqrt", ["failed", "TypeError"]),
     ],
 )
-def test_tasks_that_are_none_are_refused(name, words):
+def test_invalid_task_names_are_refused(name, words):
     with pytest.raises(ConfigError) as caught:
         tasks.load(name)
     for word in words:

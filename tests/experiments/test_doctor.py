@@ -1,4 +1,4 @@
-"""`bagua-jax doctor`: on this host, on loopback, and between two network namespaces."""
+"""Test `bagua-jax doctor` on one host and between two network namespaces."""
 
 import socket
 import subprocess
@@ -25,7 +25,7 @@ def free_port() -> int:
         return probe.getsockname()[1]
 
 
-def test_one_host_says_what_it_would_use(lab, monkeypatch):
+def test_doctor_reports_the_setup_of_a_single_host(lab, monkeypatch):
     status, out, _ = lab.main("doctor")
     assert status == 0
     assert "JAX will compute on CPUs" in out and "version of jax: " in out
@@ -56,7 +56,7 @@ def test_wrong_flags_are_refused(lab):
         assert status == 2 and why in err, (out, err)
 
 
-def test_two_processes_find_each_other_past_a_stranger():
+def test_two_processes_connect_despite_an_unrelated_connection():
     port, found = free_port(), {}
 
     def listen():
@@ -191,7 +191,11 @@ def may_make_namespaces() -> bool:
 @pytest.mark.skipif(not may_make_namespaces(), reason="needs network namespaces")
 @pytest.mark.slow
 def test_two_hosts_join_by_the_interfaces_that_the_doctor_approves():
-    """The host name resolves to one address, which the other namespace cannot reach."""
+    """Two hosts connect through the interfaces that GLOO_SOCKET_IFNAME names.
+
+    The host name alone would not work: it resolves to one address, which the other
+    namespace cannot reach.
+    """
     words = ["unshare", "-rn", "bash", "-c", NAMESPACES, "bash", sys.executable, JOIN]
     ran = subprocess.run(words, capture_output=True, text=True)
     assert ran.stdout.count("status 0\n") == 2, ran

@@ -36,7 +36,7 @@ def poison(monkeypatch, steps, workers=(2,), value=np.nan) -> None:
 
 
 @pytest.mark.parametrize("where", ["simulate", "devices"])
-def test_a_worker_that_is_not_finite_is_named(lab, monkeypatch, where):
+def test_a_worker_with_a_non_finite_loss_is_named(lab, monkeypatch, where):
     poison(monkeypatch, {6})
     status, _, err = lab.run("--where", where)
     assert status == 1
@@ -45,7 +45,7 @@ def test_a_worker_that_is_not_finite_is_named(lab, monkeypatch, where):
 
 
 @pytest.mark.parametrize("label", ["gradient_allreduce", "low_precision_decentralized"])
-def test_a_skipped_step_is_as_if_it_had_not_been(lab, monkeypatch, label):
+def test_a_skipped_step_leaves_the_state_unchanged(lab, monkeypatch, label):
     changes = {"algorithms": [label], "on_nan": "skip"}
     poison(monkeypatch, {6})
     status, out, _ = lab.run(output="skips", **changes)
@@ -72,7 +72,10 @@ HUGE = 1e6  # A target of this size is easy to detect, but causes no overflow.
 
 @jax.custom_jvp
 def trap(x, kind):
-    """Return 0 with a NaN gradient for kind 1, infinity with gradient 0 for kind 2."""
+    """Return a term that makes either the gradient or the loss non-finite.
+
+    Kind 1 gives the value 0 and a NaN gradient. Kind 2 gives infinity and gradient 0.
+    """
     return jnp.where(kind == 2, jnp.inf, 0.0) + 0.0 * x
 
 
@@ -80,7 +83,7 @@ trap.defjvps(lambda dx, out, x, kind: jnp.where(kind == 1, jnp.nan, 0.0) * dx, N
 
 
 @pytest.mark.parametrize("kind", [1, 2])
-def test_gradients_and_losses_each_spoil_a_step_alone(lab, monkeypatch, kind):
+def test_a_non_finite_gradient_or_loss_alone_skips_the_step(lab, monkeypatch, kind):
     """One worker has a NaN gradient and a finite loss, or the other way round."""
     task = TASKS["quadratic"]()
 
@@ -161,7 +164,7 @@ def test_a_replica_that_drifts_is_named():
         train._require_equal_replicas(5, made(state), state)
 
 
-def test_replicas_are_compared_every_so_many_steps(lab, monkeypatch):
+def test_replicas_are_compared_at_the_configured_interval(lab, monkeypatch):
     seen = []
     monkeypatch.setattr(train, "_require_equal_replicas", lambda s, *_: seen.append(s))
     lab.run("--check-replicas-every", "5")
@@ -180,7 +183,7 @@ def full_disk(room: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
 
 
-def test_a_full_disk_stops_the_run_and_spoils_nothing(lab, monkeypatch):
+def test_a_full_disk_stops_the_run_and_corrupts_nothing(lab, monkeypatch):
     changes = {"task": "digits", "algorithms": ["decentralized"]}
     lab.run(output="whole", **changes)
 
@@ -213,7 +216,7 @@ def test_a_full_disk_stops_the_run_and_spoils_nothing(lab, monkeypatch):
         assert look("decentralized", "full") == look("decentralized", "whole")
 
 
-def test_a_full_disk_is_told_in_one_line(lab, monkeypatch):
+def test_a_full_disk_is_reported_in_one_line(lab, monkeypatch):
     # The compilation cache would also report the full disk.
     monkeypatch.setenv("JAX_ENABLE_COMPILATION_CACHE", "false")
     changes = {"task": "digits", "output": str(lab.root / "runs")}
@@ -239,7 +242,7 @@ def test_a_full_disk_gives_one_message_wherever_the_file_ends(tmp_path, room):
     )
 
 
-def test_what_was_altered_is_named(lab):
+def test_an_altered_checkpoint_file_is_named(lab):
     lab.run()
     place = lab.folder() / "checkpoints"
     (lab.folder() / "summary.json").unlink()

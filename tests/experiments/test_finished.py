@@ -40,6 +40,6 @@ def test_runs_are_read_back_as_they_were_written(lab):
         experiments.load(moved.folder)
 
 
-def test_a_folder_without_runs_says_what_makes_them(tmp_path):
+def test_the_error_for_an_empty_folder_explains_how_to_create_runs(tmp_path):
     with pytest.raises(RunError, match="holds no finished run.*bagua-jax run CONFIG"):
         experiments.load(tmp_path)

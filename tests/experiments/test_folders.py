@@ -44,7 +44,9 @@ def reachable():
 
 
 @pytest.mark.parametrize("locked", ["runs", "runs/small", "runs/small/RUN"])
-def test_a_read_only_folder_is_named_with_the_cure(lab, reachable, locked):
+def test_the_error_for_a_read_only_folder_names_it_and_gives_advice(
+    lab, reachable, locked
+):
     output = str(reachable / "runs")
     config = str(shutil.copy(lab.config(output=output), reachable / "config.yaml"))
     assert lab.main("run", config, "--steps", "4")[0] == 0
@@ -96,9 +98,7 @@ def test_a_full_disk_is_named_and_loses_nothing(lab, monkeypatch, nth):
     assert lab.state(output="full") == lab.state(output="whole")
 
 
-def test_a_summary_for_which_there_is_no_room_is_made_by_the_next_command(
-    lab, monkeypatch
-):
+def test_a_summary_lost_to_a_full_disk_is_written_by_the_next_command(lab, monkeypatch):
     def full(path, *_):
         raise integrity._write_error(path, OSError(errno.ENOSPC, "No space left"))
 
@@ -111,7 +111,7 @@ def test_a_summary_for_which_there_is_no_room_is_made_by_the_next_command(
     assert lab.summary()["steps"] == 12
 
 
-def test_two_commands_in_one_folder_do_not_meet(lab):
+def test_two_commands_cannot_use_one_folder_at_once(lab):
     """The second command is rejected at once, changes nothing, and can run later."""
     assert lab.run()[0] == 0
     folder = lab.folder()
@@ -137,7 +137,7 @@ def test_two_commands_in_one_folder_do_not_meet(lab):
 
 
 @pytest.mark.parametrize("name", ["two words", "Größe 例 #1 50% ?a=b&c", "-n'\"$(x)"])
-def test_names_of_folders_are_free(lab, name):
+def test_runs_work_in_folders_with_unusual_names(lab, name):
     output = f"{name}/runs"
     assert lab.run(output=output)[0] == 0
     (lab.folder(output=output) / "summary.json").unlink()
@@ -148,7 +148,7 @@ def test_names_of_folders_are_free(lab, name):
 
 
 @pytest.mark.slow
-def test_asynchronous_runs_in_a_folder_of_any_name(lab, monkeypatch):
+def test_asynchronous_runs_work_in_folders_with_unusual_names(lab, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))
     small = {"workers": 2, "steps": 6, "checkpoint_every": 2, "eval_every": 2}
     config = lab.config(output=str(lab.root / "zwei Wörter 例"), **small)
@@ -163,7 +163,7 @@ def test_asynchronous_runs_in_a_folder_of_any_name(lab, monkeypatch):
     assert (folder / "summary.json").read_bytes() == summary
 
 
-def test_a_clock_that_is_set_back_does_not_turn_records_round(tmp_path, monkeypatch):
+def test_a_clock_that_is_set_back_keeps_records_in_order(tmp_path, monkeypatch):
     """Recorded times never decrease, within a worker's run or across its restarts."""
     like, wall = {"x": np.zeros(3)}, time.time()
     monkeypatch.setattr(time, "time", lambda: wall)

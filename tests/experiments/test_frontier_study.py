@@ -41,7 +41,7 @@ RUNS = {
 }
 
 
-def test_who_is_sooner_by_how_much():
+def test_race_computes_speedups_over_the_baseline():
     found = frontier.race(RUNS)
     assert found["adamw"] == dict.fromkeys(["tokens", *frontier.NETWORKS], [1.0, 1.0])
     assert found["twice"]["tokens"] == pytest.approx([2, 2])

@@ -38,7 +38,7 @@ def test_the_replay_agrees_with_the_closed_form(groups):
     assert found == pytest.approx(study.expected(between, 900, recovery), abs=0.01)
 
 
-def test_a_list_of_ones_own(tmp_path, capsys):
+def test_the_command_reads_a_custom_list_of_failures(tmp_path, capsys):
     path = tmp_path / "log.csv"
     flags = ["--failures", str(path), "--days", "1"]
     path.write_text("time,host,down\n0,3,86400\n")

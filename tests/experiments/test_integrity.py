@@ -28,7 +28,7 @@ def copy_of(path):
     return path.parent / "copies" / path.name
 
 
-def test_what_is_written_is_read_and_is_plain_jsonl(path):
+def test_records_round_trip_and_are_plain_jsonl(path):
     found = integrity.read(path, "run")
     assert found.records == RECORDS and not found.fault and not found.mended
     assert len(set(found.checks)) == len(RECORDS)
@@ -81,7 +81,7 @@ def test_lines_that_are_lost_or_moved_are_noticed(path, rearranged):
     assert read.fault.startswith(f"{path}, line {first + 1}, ")
 
 
-def test_a_line_that_a_crash_cut_is_dropped_and_no_damage(path):
+def test_a_line_truncated_by_a_crash_is_dropped_without_an_error(path):
     text = path.read_bytes()
     for place in (path, copy_of(path)):
         place.write_bytes(text[:-5])
@@ -93,7 +93,7 @@ def test_a_line_that_a_crash_cut_is_dropped_and_no_damage(path):
     assert path.read_bytes() == text
 
 
-def test_one_of_the_two_mends_the_other(path):
+def test_a_file_and_its_backup_copy_repair_each_other(path):
     text = path.read_bytes()
     for harmed in (path, copy_of(path)):
         harmed.write_bytes(text.replace(b"0.25", b"0.35"))
@@ -107,7 +107,7 @@ def test_one_of_the_two_mends_the_other(path):
     assert found.mended == f"{path} ends after line 0, of 8"
 
 
-def test_another_file_s_and_another_run_s_records_are_not_taken(path):
+def test_records_of_another_file_or_run_are_refused(path):
     other = path.with_name("timing.jsonl")
     path.rename(other)
     copy_of(path).unlink()
@@ -121,8 +121,12 @@ def test_another_file_s_and_another_run_s_records_are_not_taken(path):
     assert "line 1, has no checksum" in integrity.read(path, "run").fault
 
 
-def test_records_of_format_2_keep_their_marks_when_they_are_written_again(path):
-    """Otherwise an earlier checkpoint would be unusable after another interruption."""
+def test_records_of_format_2_keep_their_checksums_when_rewritten(path):
+    """Rewriting records in the current format keeps their old checksums valid.
+
+    Otherwise a checkpoint saved before the rewrite would be unusable after another
+    interruption.
+    """
     before, lines = path.name, []
     for record in RECORDS:
         line, before = integrity._encode_record(record, "run", before, None)
@@ -136,7 +140,7 @@ def test_records_of_format_2_keep_their_marks_when_they_are_written_again(path):
     assert path.read_text().count(f'"format": {formats.FORMAT}') == len(RECORDS)
 
 
-def test_marks_tell_executions_apart(path):
+def test_marks_distinguish_executions_of_the_same_run(path):
     found = integrity.read(path, "run")
     marks = [(k, check) for k, check in enumerate(["", *found.checks])]
     assert all(found.differ_from(mark) == "" for mark in marks)

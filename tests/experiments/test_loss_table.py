@@ -21,7 +21,7 @@ FINDINGS = ROOT / "experiments" / "findings"
 
 
 @pytest.mark.slow
-def test_a_trial_has_the_losses_of_the_command(lab):
+def test_a_trial_gives_the_same_losses_as_the_run_command(lab):
     small = {"task": "digits", "where": "simulate"}
     small["algorithms"] = [{"name": "diloco", "local_steps": 3}]
     rate = {"name": "adam", "learning_rate": "cosine(0.01)"}
@@ -45,7 +45,7 @@ def test_a_trial_has_the_losses_of_the_command(lab):
             Trials(other, start, file, minutes=0).trial(other, factor)
 
 
-def test_the_search_keeps_its_budget_and_its_grid():
+def test_the_search_stays_within_its_budget_and_its_grid():
     assert len(climb(lambda p: -p[0], (0, 0), 7)) == 7
     assert len(climb(lambda p: abs(p[0]) + abs(p[1]), (0, 0), 7)) == 5
     assert max(climb(lambda p: -p[0], (0,), 7, lambda p: p[0] < 3)) == (2,)
@@ -71,7 +71,7 @@ def published():
 
 
 @pytest.mark.parametrize(("label", "needed"), [("diloco", 100), ("sparse_loco", 128)])
-def test_the_page_does_not_rank_too_few_rounds(published, label, needed):
+def test_the_page_does_not_rank_runs_with_too_few_rounds(published, label, needed):
     rows, trials = published
 
     def ranking(steps):
@@ -90,7 +90,9 @@ def test_the_page_does_not_rank_too_few_rounds(published, label, needed):
 @pytest.mark.parametrize(
     ("study", "name"), [(frontier, "side_by_side"), (late_gradients, "late_gradients")]
 )
-def test_a_page_follows_from_its_results(study, name, tmp_path, devices):
+def test_each_page_is_reproduced_from_its_stored_results(
+    study, name, tmp_path, devices
+):
     flags = ["--out", str(tmp_path), "--minutes", "0"]
     assert study.main(flags) == 3
     (tmp_path / "findings").mkdir()

@@ -34,7 +34,7 @@ print(before, faults())
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="mallopt is glibc's")
-def test_freed_memory_is_kept():
+def test_the_allocator_reuses_freed_memory():
     plain = {k: v for k, v in os.environ.items() if not k.startswith("MALLOC_")}
     command = [sys.executable, "-c", FAULTS]
     done = subprocess.run(
@@ -44,8 +44,11 @@ def test_freed_memory_is_kept():
     assert after < before / 4
 
 
-def test_a_cuda_plugin_without_a_gpu_is_no_traceback(monkeypatch, caplog):
-    """JAX logs this error if the extra `plan` is installed; see also test_plan.py."""
+def test_a_cuda_plugin_without_a_gpu_logs_no_traceback(monkeypatch, caplog):
+    """JAX's error about a CUDA plugin without a GPU is filtered from the log.
+
+    JAX logs this error if the extra `plan` is installed; see also test_plan.py.
+    """
     said = "Jax plugin configuration error: Exception when calling %s.initialize()"
     log = logging.getLogger("jax._src.xla_bridge")
     machine.expect_no_accelerator()

@@ -17,10 +17,11 @@ def choco(keep):
     return optax.chain(optax.sgd(0.2), tx)
 
 
-def test_rounding_errors_of_replicas_are_not_taken_for_the_rate():
-    """The state shrinks by 19 orders of magnitude here.
+def test_rounding_errors_of_replicas_do_not_distort_the_rate():
+    """The measured rate matches theory while the state shrinks by a factor of 1e19.
 
-    The rounding error in the sum of the neighbours' copies does not shrink with it.
+    The rounding error in the sum of the neighbours' copies does not shrink with the
+    state, so it could distort the measurement.
     """
     n, q = 4, 0.75
     model = modes.choco_sgd(
@@ -37,6 +38,6 @@ def test_rounding_errors_of_replicas_are_not_taken_for_the_rate():
     assert abs(value[0] - predicted) < 4 * error[0] + 3e-4
 
 
-def test_burn_covers_the_steps_that_find_the_span():
+def test_too_short_a_burn_in_is_refused():
     with pytest.raises(ValueError, match="burn must be at least 8"):
         mean_square_rate(choco, n=4, knobs=(0.5,), burn=3)

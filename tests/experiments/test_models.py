@@ -47,7 +47,7 @@ def lstm_alexnet() -> int:
         ("lstm_alexnet", lstm_alexnet()),
     ],
 )
-def test_sizes(name, count):
+def test_models_have_the_documented_number_of_parameters(name, count):
     leaves = jax.tree.leaves(parameters(WORKLOADS[name]))
     assert sum(leaf.size for leaf in leaves) == count
     assert {leaf.dtype for leaf in leaves} == {jnp.dtype("float32")}
@@ -95,7 +95,7 @@ def drawn(network, *inputs) -> dict:
 
 @pytest.mark.parametrize("name", SMALL)
 @pytest.mark.slow
-def test_a_small_one_computes_and_every_parameter_matters(name):
+def test_small_models_run_and_their_parameters_get_gradients(name):
     network, inputs, expected = SMALL[name]
     rng = np.random.default_rng(0)
     values = [
@@ -120,7 +120,7 @@ def test_a_small_one_computes_and_every_parameter_matters(name):
             assert np.asarray(grad).any(), jax.tree_util.keystr(path)
 
 
-def test_the_decoder_does_not_hear_the_future():
+def test_the_decoder_is_causal():
     network, inputs, _ = SMALL["speech_transformer"]
     sound, text = np.ones(inputs[0][0], "float32"), np.zeros(inputs[1][0], "int32")
     changed = text.copy()
@@ -131,7 +131,7 @@ def test_the_decoder_does_not_hear_the_future():
     assert (before[:, -1] != after[:, -1]).any()
 
 
-def test_operations_of_a_sample_are_those_of_the_layers():
+def test_flops_per_sample_match_the_known_count_of_vgg16():
     # The convolutions and dense layers of VGG16 at 224 x 224 are known to need 15.47e9
     # multiply-adds in the forward pass. Each is two operations, and the backward pass
     # triples the total.

@@ -21,7 +21,7 @@ def books(tmp_path):
     return tmp_path / "books"
 
 
-def test_bytes_in_the_order_of_the_names(books):
+def test_files_are_read_as_bytes_in_the_order_of_their_names(books):
     found = corpus.read_corpus(str(books), "", 33)
     stream = np.concatenate(found.sections).tobytes()
     files = [books / "b2.txt", books / "b10.txt", books / "deeper" / "b1.txt"]
@@ -35,7 +35,7 @@ def test_bytes_in_the_order_of_the_names(books):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
-def test_how_a_text_was_saved_changes_nothing(books, encoding):
+def test_encoding_and_line_endings_do_not_change_the_text(books, encoding):
     clean = corpus.read_corpus(str(books / "b2.txt"), "", 33)
     text = (books / "b2.txt").read_text("utf-8").replace("\n", "\r\n")
     (books / "b2.txt").write_bytes(text.encode(encoding))
@@ -44,7 +44,7 @@ def test_how_a_text_was_saved_changes_nothing(books, encoding):
         np.testing.assert_array_equal(one, other)
 
 
-def test_a_tokenizer_file(books, tmp_path):
+def test_text_is_tokenized_with_a_tokenizer_file(books, tmp_path):
     pytest.importorskip("tokenizers")
     words = ["?", "Zeile", "Tag", "aus"]
     spec = {
@@ -66,7 +66,7 @@ def test_a_tokenizer_file(books, tmp_path):
     path = books / "b2.txt"
     found = corpus.read_corpus(str(path), str(tmp_path / "tokenizer.json"), 12)
     stream = np.concatenate(found.sections)
-    # Zeile 0 : viele Grüße aus Köln , wie jeden Tag .
+    # The tokens are: Zeile 0 : viele Grüße aus Köln , wie jeden Tag .
     assert stream[:12].tolist() == [1, 0, 0, 0, 0, 3, 0, 0, 0, 0, 2, 0]
     assert found.vocabulary == 4
     size = len(path.read_bytes()) + 1
@@ -75,7 +75,7 @@ def test_a_tokenizer_file(books, tmp_path):
         corpus.read_corpus(str(path), str(path), 12)
 
 
-def test_a_config_names_text_and_size(books):
+def test_a_config_sets_the_text_and_the_model_size(books):
     text = str(books / "b2, old.txt")
     (books / "b2.txt").rename(text)
     raw = {"experiment": "x", "algorithms": ["bytegrad"]}
@@ -103,7 +103,7 @@ def test_a_config_names_text_and_size(books):
         ("kjv(text=image.txt)", "is not a text file"),
     ],
 )
-def test_refusals(name, words, tmp_path, monkeypatch):
+def test_invalid_text_tasks_are_refused(name, words, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "short.txt").write_text("short")
     (tmp_path / "image.txt").write_bytes(b"\x89PNG\0\0\0")

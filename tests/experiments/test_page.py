@@ -99,7 +99,7 @@ def test_runs_that_all_diverged_have_a_page(lab, shown):
     assert faults == []
 
 
-def test_a_browser_draws_sorts_and_asks_for_nothing(lab, shown):
+def test_the_page_renders_and_sorts_in_a_browser_without_requests(lab, shown):
     lab.run(**TWO | {"algorithms": [*TWO["algorithms"], LATE]})
     status, out, _ = lab.main("report", str(lab.root / "runs/small"))
     path = lab.root / "runs/small/report.html"

@@ -62,7 +62,7 @@ def test_help_needs_no_jax(tmp_path):
     assert "--cluster" in done.stdout and "16x8:h100" in done.stdout
 
 
-def test_a_table_of_algorithms_and_networks(lab, compiler):
+def test_plan_prints_a_table_of_algorithms_and_networks(lab, compiler):
     algorithms = ["gradient_allreduce", {"name": "bytegrad", "label": "bytes"}]
     flags = "--cluster", "2x4:h100", "--network", "10gbit,100gbit"
     status, out, err = plan(lab, *flags, algorithms=algorithms)
@@ -102,7 +102,7 @@ def test_a_table_of_algorithms_and_networks(lab, compiler):
     assert report.count("# bytes, ") == 2
 
 
-def test_the_map_is_drawn(lab, compiler):
+def test_plan_draws_its_figure(lab, compiler):
     import matplotlib.image
 
     status, out, _ = plan(lab, "--cluster", "2x4:h100")
@@ -113,7 +113,7 @@ def test_the_map_is_drawn(lab, compiler):
     assert min(pixels.shape[:2]) > 200 and np.ptp(pixels[..., :3]) > 0.5
 
 
-def test_a_plan_made_before_is_read(lab, compiler):
+def test_a_repeated_plan_is_read_from_the_cache(lab, compiler):
     flags = "--cluster", "2x4:h100", "--network", "10gbit"
     first, again = plan(lab, *flags), plan(lab, *flags)
     assert first[0] == again[0] == 0
@@ -121,7 +121,7 @@ def test_a_plan_made_before_is_read(lab, compiler):
     assert len(compiler) == 1
 
 
-def test_hierarchy_is_asked_for_and_said(lab, compiler):
+def test_the_hierarchy_flag_is_applied_and_reported(lab, compiler):
     flags = "--cluster", "2x4:h100", "--network", "10gbit"
     algorithms = [{"name": "decentralized", "topology": "ring"}]
     status, out, _ = plan(lab, *flags, "--hierarchy", algorithms=algorithms)
@@ -129,7 +129,7 @@ def test_hierarchy_is_asked_for_and_said(lab, compiler):
     assert results(lab, "2x4-h100-hierarchy")
 
 
-def test_without_times_there_is_communication(lab, compiler):
+def test_communication_is_predicted_even_without_compute_times(lab, compiler):
     for cluster, networks in (("v5e:2x4", ["ici"]), ("2x4:a100", ["10gbit", "geo"])):
         flags = [] if "v5e" in cluster else ["--network", ",".join(networks)]
         status, out, _ = plan(lab, "--cluster", cluster, *flags)
@@ -144,7 +144,7 @@ def test_without_times_there_is_communication(lab, compiler):
     assert len(compiler) == 2, "without links in the schedule one program serves all"
 
 
-def test_one_node_has_its_own_links(lab, compiler):
+def test_a_single_node_uses_nvlink(lab, compiler):
     status, _, _ = plan(lab, "--cluster", "8:h200")
     assert status == 0
     (row,) = results(lab, "8-h200")
@@ -160,7 +160,7 @@ def test_one_node_has_its_own_links(lab, compiler):
         ("--cluster v5e:2x4 --network wan", "network: v5e:2x4 is one node"),
         ("--cluster 8:h100 --hierarchy", "hierarchy: needs several nodes"),
         ("--cluster 2x4:h100 --ports 0", "ports: must be from 1"),
-        # Nine workers cannot be split into pairs.
+        # shift_one pairs the workers, which is impossible with nine.
         ("--cluster 3x3:h100 --network 10gbit", "shift_one"),
     ],
 )
@@ -190,7 +190,7 @@ def test_one_algorithm_that_fails_does_not_stop_the_others(lab, compiler, monkey
     assert [r["algorithm"] for r in results(lab, "2x4-h100")] == ["gradient_allreduce"]
 
 
-def test_a_missing_compiler_is_said_once(lab, monkeypatch):
+def test_a_missing_compiler_is_reported_once(lab, monkeypatch):
     def version(name):
         if name in ("jax", "jaxlib"):
             return "0"
@@ -204,7 +204,7 @@ def test_a_missing_compiler_is_said_once(lab, monkeypatch):
 
 
 @pytest.mark.plan
-def test_the_real_compiler_from_the_command_line(lab, monkeypatch):
+def test_plan_works_with_the_real_compiler(lab, monkeypatch):
     pytest.importorskip("jax_cuda13_plugin", reason="bagua-jax[plan] is not installed")
     monkeypatch.setenv("BAGUA_JAX_CACHE", str(lab.root / "cache"))
     flags = "--cluster", "2x4:h100", "--network", "10gbit,100gbit"

@@ -71,7 +71,7 @@ def children(process: subprocess.Popen) -> list[int]:
 
 
 @pytest.mark.slow
-def test_all_six_are_the_same_in_two_processes(lab):
+def test_six_algorithms_give_the_same_results_in_two_processes(lab):
     config = lab.config(output=str(lab.root / "two"), algorithms=ALGORITHMS)
     said, _ = (ours := launch("-n", "2", "--", "run", config)).communicate(timeout=1200)
     assert ours.returncode == 0, said
@@ -91,7 +91,7 @@ def test_all_six_are_the_same_in_two_processes(lab):
             assert lab.state(label, "two") == lab.state(label, "one")
 
 
-def test_whoever_waits_for_the_report_does_not_hang(lab, monkeypatch):
+def test_writing_the_report_is_not_treated_as_a_hang(lab, monkeypatch):
     """Writing the report gets the long timeout of compilation, not that of a step."""
     read, write = os.pipe()
     monkeypatch.setenv(supervise._HEARTBEAT_ENV, str(write))
@@ -105,7 +105,7 @@ def test_whoever_waits_for_the_report_does_not_hang(lab, monkeypatch):
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.slow
-def test_killed_stopped_and_continued_by_another_number_of_processes(lab):
+def test_a_killed_run_resumes_with_another_number_of_processes(lab):
     """The coordinator is killed, then all are interrupted; one process finishes."""
     changes = {"algorithms": ALGORITHMS[1:2], "steps": 3000, "eval_every": 1500}
     changes["checkpoint_every"] = 120
@@ -160,7 +160,7 @@ def test_killed_stopped_and_continued_by_another_number_of_processes(lab):
     ],
     ids=str,
 )
-def test_launch_refuses(lab, argv, words):
+def test_launch_refuses_invalid_arguments(lab, argv, words):
     config = lab.config(output=str(lab.root))
     argv = [config if word == "CONFIG" else word for word in argv]
     status, out, err = lab.main("launch", *argv)
@@ -227,7 +227,7 @@ def test_an_address_that_the_coordinator_cannot_use_is_refused(given, error, wor
 @pytest.mark.parametrize(
     "value", ["", "junk", "1", "3/2", "2/2", "-1/2", "0/0", "1/2/3"]
 )
-def test_junk_in_the_environment_of_launch_is_refused(lab, monkeypatch, value):
+def test_invalid_environment_variables_of_launch_are_refused(lab, monkeypatch, value):
     monkeypatch.setenv("JAX_COORDINATOR_ADDRESS", "127.0.0.1:9999")
     monkeypatch.setenv(processes.PROCESS, value)
     with pytest.raises(ValueError, match=f"{processes.PROCESS} must be") as refusal:
@@ -247,7 +247,7 @@ def test_a_process_without_its_coordinator_is_refused(monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_taken_port_is_changed_for_another(lab, monkeypatch):
+def test_launch_picks_another_port_if_its_port_is_taken(lab, monkeypatch):
     config = lab.config(output=str(lab.root), algorithms=["bytegrad"], steps=3)
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
@@ -301,7 +301,7 @@ def join_three(*others: tuple[str, str, Path]) -> list[str]:
 
 
 @pytest.mark.slow
-def test_processes_that_differ_are_named_in_all(tmp_path):
+def test_all_processes_report_a_mismatch_between_them(tmp_path):
     root = Path(__file__).parents[2]
     assert join_three(("20", "", root)) == ["joined"] * 3
     ignored = shutil.ignore_patterns("__pycache__")
@@ -349,7 +349,10 @@ sys.exit(cli.main([]))
 @pytest.mark.parametrize(("error", "status"), [("RunError", 1), ("KeyError", 3)])
 @pytest.mark.slow
 def test_a_process_ends_though_its_log_is_on_a_full_disk(error, status):
-    """A normal exit would wait for the other process, so the process exits at once."""
+    """A failing process exits at once, even if it cannot write its log.
+
+    A normal exit would wait for the other process.
+    """
     port = supervise.free_addresses(1)[0].rpartition(":")[2]
     words = [sys.executable, "-c", FAILS]
     with open("/dev/full", "w") as full:
@@ -385,7 +388,7 @@ print(sorted(os.listdir(os.environ["JAX_COMPILATION_CACHE_DIR"])))
 
 @pytest.mark.parametrize("join", ["jax", "ours"])
 @pytest.mark.slow
-def test_programs_of_joined_processes_are_not_stored(tmp_path, join):
+def test_programs_of_several_processes_are_not_cached(tmp_path, join):
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = str(probe.getsockname()[1])
@@ -443,11 +446,11 @@ def attempts(tmp_path) -> int:
     return len((tmp_path / "attempts0").read_text())
 
 
-def test_all_finish(tmp_path):
+def test_the_exit_status_is_0_if_all_processes_finish(tmp_path):
     assert watch(tmp_path, "beat('step', 'first', 1)") == 0
 
 
-def test_the_last_words_of_the_first_process_are_passed_on(tmp_path, capfd):
+def test_stderr_of_the_first_process_is_forwarded(tmp_path, capfd):
     program = "print('bagua-jax: warning: me', me, file=sys.stderr, flush=True)"
     assert watch(tmp_path, program) == 0
     assert capfd.readouterr().err.count("bagua-jax: warning: me 0") == 1
@@ -463,7 +466,7 @@ def test_the_exit_status_is_that_of_the_first_failure(tmp_path, capfd):
     assert "restart" not in said  # the process reported a permanent error
 
 
-def test_a_signal_is_named_and_all_start_again(tmp_path, capfd):
+def test_a_fatal_signal_is_reported_and_all_processes_restart(tmp_path, capfd):
     program = "beat('step', 'first', 5 * attempt + 5)\n"
     program += "os.kill(os.getpid(), signal.SIGKILL) if me and attempt < 2 else None\n"
     program += "other = count.with_name('attempts1')\n"
@@ -483,7 +486,7 @@ def test_restarts_are_bounded(tmp_path, capfd):
     assert attempts(tmp_path) == 3
 
 
-def test_one_that_dies_in_its_first_start_is_started_again(tmp_path, capfd):
+def test_a_process_that_dies_during_its_first_start_is_restarted(tmp_path, capfd):
     # Process 1 may be stopped before it has counted its attempt.
     program = "sys.exit(0 if me or attempt else 3)"
     assert watch(tmp_path, program, restarts=1) == 0
@@ -499,7 +502,7 @@ def test_one_that_dies_in_its_first_start_is_started_again(tmp_path, capfd):
 ALONE = "other = count.with_name(f'attempts{1 - me}')\n"
 
 
-def test_one_that_dies_alone_is_started_again_alone(tmp_path, capfd):
+def test_only_the_dead_process_is_restarted(tmp_path, capfd):
     program = ALONE + (
         "beat('step', 'first', 5 * attempt + 5)\n"
         "if me and not attempt: os.kill(os.getpid(), signal.SIGKILL)\n"
@@ -512,17 +515,17 @@ def test_one_that_dies_alone_is_started_again_alone(tmp_path, capfd):
     assert (tmp_path / "attempts1").read_text() == "xx"
 
 
-def test_one_that_is_given_up_leaves_the_others(tmp_path):
+def test_a_permanent_failure_leaves_the_other_processes_running(tmp_path):
     program = "sys.exit(5) if me else beat('step', 'first', 1)"
     assert watch(tmp_path, program, together=False) == [0, 5]
 
 
-def test_a_status_may_end_all(tmp_path):
+def test_a_fatal_exit_status_stops_all_processes(tmp_path):
     program = "sys.exit(4) if me else time.sleep(600)"
     assert watch(tmp_path, program, together=False, fatal=(4,)) == [4, 4]
 
 
-def test_one_that_waits_for_others_does_not_hang(tmp_path):
+def test_waiting_for_other_processes_is_not_treated_as_a_hang(tmp_path):
     program = ALONE + (
         "beat('waiting' if me else 'step', 'first', 1)\n"
         "for k in range(110 * (1 - me)): time.sleep(0.1); beat('step', 'first', k)\n"
@@ -536,7 +539,7 @@ def test_one_that_waits_for_others_does_not_hang(tmp_path):
     assert found == [0, 0]
 
 
-def test_without_a_step_gained_it_gives_up(tmp_path, capfd):
+def test_the_supervisor_gives_up_if_restarts_make_no_progress(tmp_path, capfd):
     program = "beat('step', 'second', 4); os.kill(os.getpid(), signal.SIGSEGV)"
     assert watch(tmp_path, program, 1, restarts=9) == 128 + signal.SIGSEGV
     assert "no new step since" in capfd.readouterr().err
@@ -611,7 +614,7 @@ def command(lab, output: str) -> list[str]:
 
 
 @pytest.mark.slow
-def test_processes_of_two_configs_do_not_start(lab):
+def test_processes_with_different_configs_do_not_start(lab):
     job = {
         "SLURM_JOB_ID": str(os.getpid() + 1),
         "SLURM_STEP_NODELIST": addresses.socket.gethostname(),
@@ -635,7 +638,7 @@ def test_processes_of_two_configs_do_not_start(lab):
 
 
 @pytest.mark.slow
-def test_slurm(lab):
+def test_a_run_works_under_slurm(lab):
     """Set SLURM's variables as srun would; SLURM itself is not used."""
     job = {
         "SLURM_JOB_ID": str(os.getpid()),  # the job id determines the port
@@ -673,7 +676,7 @@ def mpiexec() -> Path | None:
 
 
 @pytest.mark.skipif(not mpiexec(), reason="the wheels mpich and mpi4py are needed")
-def test_mpiexec(lab):
+def test_a_run_works_under_mpiexec(lab):
     done = subprocess.run(
         [str(mpiexec()), "-n", "2", *command(lab, "mpi")],
         env=clean_environment(),

@@ -32,7 +32,7 @@ def test_a_terminal_shows_a_live_bar(width):
     assert "loss 1.5000  20.0 steps/s" in text
 
 
-def test_elsewhere_a_line_for_each_tenth():
+def test_without_a_terminal_a_line_is_printed_every_tenth_of_the_run():
     lines = shown(80, terminal=False).splitlines()
     assert lines[0] == (
         "low_precision_decentralized: step 30/300  loss 1.5000  20.0 steps/s  "
@@ -62,7 +62,7 @@ def summary(label: str, accuracy: float, **more) -> dict:
 
 
 @pytest.mark.parametrize("width", [80, 120])
-def test_the_table_is_whole_on_narrow_and_wide_terminals(width):
+def test_the_table_is_complete_on_narrow_and_wide_terminals(width):
     console = Console(file=io.StringIO(), width=width)
     spread = {"eval/accuracy_worker_min": 0.9, "eval/accuracy_worker_max": 0.95}
     rows = [
@@ -83,7 +83,7 @@ def test_the_table_is_whole_on_narrow_and_wide_terminals(width):
     assert "…" not in text
 
 
-def test_branches_of_share_zero_are_the_warm_up():
+def test_branches_with_share_zero_count_as_warm_up():
     workers = Workers.devices(4)
 
     def step(count, x):

@@ -1,7 +1,7 @@
-"""Compare BAGUA's published tables with predictions: byte counts, model and errors.
+"""Compare the tables of the BAGUA paper with the predictions of a cost model.
 
-The error bounds come from the study that the model is taken from. No test measures
-time.
+The tests cover the byte counts, the model and its prediction errors. The error bounds
+come from the study that the model is taken from. No test measures time.
 """
 
 import itertools
@@ -34,7 +34,7 @@ def numbers() -> dict:
     return counts.read()
 
 
-def test_everything_is_counted(numbers):
+def test_every_workload_and_program_has_stored_counts(numbers):
     assert set(numbers["workloads"]) == set(numbers["programs"]) == set(WORKLOADS)
     for programs in numbers["programs"].values():
         assert set(programs) == set(counts.PROGRAMS)
@@ -75,7 +75,7 @@ def test_programs_compiled_for_gpus_send_the_same_bytes(numbers):
 
 
 @pytest.mark.parametrize("workload", WORKLOADS)
-def test_exact_means_and_pairs_send_what_arithmetic_says(numbers, workload):
+def test_all_reduce_and_pair_gossip_send_the_bytes_of_their_formulas(numbers, workload):
     size = 4 * numbers["workloads"][workload]["parameters"]
     sent = {k: v["bytes"] for k, v in numbers["programs"][workload].items()}
     assert sent["allreduce"] == pytest.approx(2 * 127 / 128 * size, rel=1e-9)
@@ -91,10 +91,11 @@ def test_exact_means_and_pairs_send_what_arithmetic_says(numbers, workload):
 
 @pytest.mark.parametrize("workload", ["vgg16", "bert_large"])
 def test_bytegrad_sends_its_codes_and_ranges_to_the_byte(numbers, workload):
-    """Compute the bytes from the shapes alone.
+    """ByteGrad's counted bytes equal those computed from the parameter shapes.
 
-    A bucket of N elements is split into shards of ceil(N/8), and each shard into parts
-    of ceil(N/8/16). A part takes one byte per element and 8 bytes for its range.
+    A bucket of N elements is split among the 8 devices of a node into shards of
+    ceil(N/8). Each shard is split among the 16 nodes into parts of ceil(N/8/16). A part
+    takes one byte per element and 8 bytes for its range.
     """
     sizes = buckets.plan(parameters(WORKLOADS[workload])).sizes
     parts = [math.ceil(math.ceil(size / PER_NODE) / NODES) for size in sizes]
@@ -109,7 +110,7 @@ def test_bytegrad_sends_its_codes_and_ranges_to_the_byte(numbers, workload):
     assert sent["busiest"] == PER_NODE * sum(sum(phases) * (part + 8) for part in parts)
 
 
-def test_a_node_alone_sends_nothing(numbers):
+def test_a_single_node_sends_nothing_between_nodes(numbers):
     for programs in numbers["scaling"].values():
         assert programs["1"]["bytes"] == programs["1"]["hops"] == 0
         by_nodes = [programs[str(n)]["bytes"] * n / (n - 1) for n in counts.SCALES[1:]]
@@ -134,7 +135,9 @@ SIZE = 40 * 16 + 16  # elements
     ],
 )
 @pytest.mark.slow
-def test_counting_again_on_a_small_cluster(devices, program, bytes_, busiest):
+def test_counts_on_a_small_cluster_match_the_formulas(
+    devices, program, bytes_, busiest
+):
     sent = counts.measure(counts.PROGRAMS[program], SHAPES, nodes=2, per_node=4)
     assert sent.bytes == bytes_
     if busiest is not None:
@@ -175,7 +178,7 @@ def test_between_nodes_agrees_with_the_wire_and_the_network(kind, groups):
         assert sum(c.transfer for c in costs) == pytest.approx(expected.transfer)
 
 
-def test_a_rotating_topology_loads_one_connection_a_step(devices):
+def test_a_rotating_topology_uses_one_connection_per_step(devices):
     program = counts.Program("decentralized", {"topology": "shift_one"})
     sent = counts.measure(program, {"w": SHAPES["kernel"]}, nodes=4, per_node=2)
     assert sent.bytes == sent.busiest == 4 * 640
@@ -184,7 +187,7 @@ def test_a_rotating_topology_loads_one_connection_a_step(devices):
 # --- the model ------------------------------------------------------------------------
 
 
-def test_the_wire_hides_and_latency_does_not():
+def test_transfer_time_overlaps_with_compute_but_latency_does_not():
     exchange = model.Exchange(1e9, 2e8, hops=3, buckets=5, counted=True)
     link = Link(1e-3, 10 * GBIT, goodput=0.9)
     wire_time = 1e9 / link.rate
@@ -201,7 +204,7 @@ def test_the_wire_hides_and_latency_does_not():
     assert nothing == 0.1
 
 
-def test_a_fit_finds_constants_and_says_what_it_cannot_find():
+def test_a_fit_recovers_constants_and_reports_unidentifiable_ones():
     x = np.array([[1.0, 2.0], [4.0, 8.0]])
     truth = {"a": 2.5, "b": 0.03}
 
@@ -217,7 +220,7 @@ def test_a_fit_finds_constants_and_says_what_it_cannot_find():
     assert not alone.identified
 
 
-def test_hidden_cells_do_not_reach_a_fit():
+def test_held_out_cells_do_not_affect_a_fit():
     table = tables.load("bandwidth")
     cells = table.cells.copy()
     hidden = np.zeros(cells.shape, bool)
@@ -229,7 +232,7 @@ def test_hidden_cells_do_not_reach_a_fit():
     assert first == again
 
 
-def test_crossings_and_orders():
+def test_crossings_and_orders_are_computed_correctly():
     x = np.array([0.0, 1.0, 3.0])
     a, b = np.array([0.0, 2.0, 0.0]), np.array([1.0, 1.0, 1.0])
     assert compare.crossings(x, a, b) == pytest.approx((0.5, 2.0))
@@ -247,7 +250,7 @@ def column(table: Table, *systems: str) -> list[int]:
 
 
 @pytest.mark.parametrize("name", tables.TABLES)
-def test_at_most_two_constants_and_all_of_them_determined(name):
+def test_each_table_fits_at_most_two_constants_and_identifies_them(name):
     table, found = tables.load(name), tables.compared(name)
     assert set(found.constants) == set(table.constants)
     assert len(table.constants) <= 2
@@ -264,7 +267,7 @@ def test_at_most_two_constants_and_all_of_them_determined(name):
 
 
 @pytest.mark.parametrize("name", tables.TABLES)
-def test_what_is_said_of_cells_is_about_cells_that_there_are(name):
+def test_notes_on_a_table_refer_to_existing_cells(name):
     table = tables.load(name)
     for system, row in table.exceptions:
         assert system in table.published and (row is None or row in table.rows)
@@ -275,7 +278,7 @@ def test_what_is_said_of_cells_is_about_cells_that_there_are(name):
     assert table.choices and table.misses and table.stated and table.baselines
 
 
-def test_bandwidth():
+def test_errors_on_the_bandwidth_table_are_bounded():
     table, found = tables.load("bandwidth"), tables.compared("bandwidth")
     assert found.fitted.cells == 35
     assert found.fitted.median <= 0.03
@@ -289,7 +292,7 @@ def test_bandwidth():
     assert low.right == low.pairs > 80
 
 
-def test_latency():
+def test_errors_on_the_latency_table_are_bounded():
     table, found = tables.load("latency"), tables.compared("latency")
     assert found.fitted.median <= 0.12
     assert found.fitted.percentile_90 <= 0.26
@@ -314,7 +317,7 @@ def test_latency():
     assert found.algorithm_out.median > found.telling.median > 0.09
 
 
-def test_throughput():
+def test_errors_on_the_throughput_table_are_bounded():
     table, found = tables.load("throughput"), tables.compared("throughput")
     assert found.fitted.median <= 0.06
     assert found.fitted.maximum <= 0.36
@@ -327,7 +330,7 @@ def test_throughput():
         assert at_10[system] >= 3.5 * at_10["allreduce"]
 
 
-def test_scaling():
+def test_errors_on_the_scaling_table_are_bounded():
     table, found = tables.load("scaling"), tables.compared("scaling")
     assert found.fitted.cells == 15, "BytePS is left out"
     assert found.fitted.median <= 0.03
@@ -341,13 +344,13 @@ def test_scaling():
 # --- pages, printed output and figures ------------------------------------------------
 
 
-def test_the_page_is_the_one_that_the_numbers_give():
+def test_the_reproduce_page_is_up_to_date():
     assert (ROOT / "experiments" / "reproduce.md").read_text(
         "utf-8"
     ) == page.to_markdown()
 
 
-def test_the_what_if_page_is_the_one_that_the_numbers_give():
+def test_the_what_if_page_is_up_to_date():
     assert (ROOT / "experiments" / "what_if.md").read_text(
         "utf-8"
     ) == what_if_.to_markdown()
@@ -366,7 +369,7 @@ def test_reproduce_prints_cells_and_writes_them(lab, monkeypatch):
     assert (out / "scaling.png").exists()
 
 
-def test_reproduce_refuses_a_page_of_one_table(lab):
+def test_reproduce_refuses_the_docs_flag_for_a_single_table(lab):
     status, _, complaint = lab.main("reproduce", "latency", "--docs", str(lab.root))
     assert status == 2 and "--docs" in complaint and "latency" in complaint
 
@@ -381,14 +384,14 @@ def test_figures_are_drawn(tmp_path):
 # --- what if --------------------------------------------------------------------------
 
 
-def test_families_say_how_often_is_communicated(numbers):
+def test_only_local_step_algorithms_send_less_than_one_message_per_step(numbers):
     rows = {survey.label(row): row for row in survey.SURVEY}
     for name, sent in numbers["library"].items():
         rarely = rows[name].entry.family == "local steps"
         assert (sent["messages"] < 1) == rarely, name
 
 
-def test_what_waits_and_what_does_not():
+def test_step_time_excludes_communication_that_overlaps_with_compute():
     machine, fabric = what_if_.MACHINES["H100"], what_if_.FABRICS["10 Gbit/s a node"]
     sent = counts.Sent(1e9, 1e9, 2, 16, inside=1e9, inside_hops=14)._asdict()
     work, at = what_if_.compute(machine), (sent, machine, fabric)
@@ -431,7 +434,7 @@ def test_faster_networks_are_never_slower():
     assert (what_if_.predict("none").seconds >= found.seconds - 1e-12).all()
 
 
-def test_what_if_names_what_is_not_counted_yet(lab, monkeypatch):
+def test_what_if_lists_algorithms_without_stored_counts(lab, monkeypatch):
     library = counts.read()["library"]
     del library["bytegrad"]
     known = {**counts.read(), "library": library}

@@ -76,7 +76,9 @@ def test_an_interrupted_run_equals_an_uninterrupted_one(lab, monkeypatch, label)
     require_equal(lab, label, "cut", "whole")
 
 
-def test_a_run_of_an_earlier_version_goes_on_as_it_began(lab, monkeypatch):
+def test_a_run_of_an_earlier_version_resumes_with_its_old_optimizer_state(
+    lab, monkeypatch
+):
     """Earlier versions of Muon treated the gains of scanned layers as matrices.
 
     A run that such a version started keeps that optimizer state when it resumes.
@@ -141,7 +143,9 @@ def uncut(lab) -> tuple:
     ],
 )
 @pytest.mark.slow
-def test_any_moment_will_do(lab, monkeypatch, uncut, module, name, nth, before):
+def test_a_run_resumes_after_a_kill_at_any_write(
+    lab, monkeypatch, uncut, module, name, nth, before
+):
     death = (module, name, nth)
     run_and_die(
         lab, monkeypatch, *death, before=before, output="cut", algorithms=["bytegrad"]
@@ -150,7 +154,7 @@ def test_any_moment_will_do(lab, monkeypatch, uncut, module, name, nth, before):
     assert (lab.metrics("bytegrad", "cut"), lab.state("bytegrad", "cut")) == uncut
 
 
-def test_dying_again_and_again_gets_there_as_well(lab, monkeypatch):
+def test_a_run_that_is_killed_repeatedly_gives_the_same_result(lab, monkeypatch):
     lab.run(output="whole")
     for _ in range(3):
         death = (checkpoint, "save", 1)
@@ -161,7 +165,7 @@ def test_dying_again_and_again_gets_there_as_well(lab, monkeypatch):
 
 
 @pytest.mark.slow
-def test_kill_9_at_any_moment(tmp_path):
+def test_a_run_resumes_after_sigkill(tmp_path):
     """Kill real processes while they run three algorithms that have state."""
     labels = ["bytegrad", "low_precision_decentralized", "async_model_average"]
     entries = [{"name": label} | ALGORITHMS[label] for label in labels]
@@ -225,10 +229,11 @@ def journals(folder, name: str = "metrics.jsonl") -> list:
 
 
 @pytest.mark.parametrize("cut", [1, 20, 10**9])
-def test_a_torn_last_line_is_survived(lab, cut):
-    """Simulate losing the record of step 12 after that step's checkpoint was saved.
+def test_a_run_resumes_despite_a_truncated_last_line(lab, cut):
+    """A run resumes from an older checkpoint if the newest one's record is lost.
 
-    A checkpoint is always written after its records.
+    The test truncates the record of step 12 after that step's checkpoint was saved. A
+    checkpoint is always written after its records.
     """
     lab.run()
     whole, state = lab.metrics(), lab.state()
@@ -285,7 +290,7 @@ def test_records_are_restored_from_their_copies(lab, harm, name, finished):
 
 
 @pytest.mark.parametrize("finished", [True, False])
-def test_records_lost_twice_are_computed_again_or_named(lab, finished):
+def test_records_lost_from_both_copies_are_recomputed_or_reported(lab, finished):
     lab.run("--keep-checkpoints", "3")
     whole, state = lab.metrics(), lab.state()
     folder = lab.folder()
@@ -390,7 +395,7 @@ def test_with_no_intact_checkpoint_the_run_is_refused(lab):
     assert lab.run("--overwrite")[0] == 0
 
 
-def test_a_checkpoint_without_its_seal_was_not_finished(lab):
+def test_a_checkpoint_without_its_seal_file_is_incomplete(lab):
     lab.run()
     whole = lab.metrics()
     folder = unfinish(lab)
@@ -466,8 +471,11 @@ def test_a_config_of_another_run_is_refused(lab):
 
 
 @pytest.mark.parametrize("change", [("16", "8"), ("label", "lavel"), ("devices", "\0")])
-def test_a_config_that_was_altered_is_written_anew(lab, change):
-    """Rewriting is safe, because the other files record which run they belong to."""
+def test_an_altered_config_is_rewritten(lab, change):
+    """An altered config.yaml is written again, and the run continues.
+
+    Rewriting is safe, because the other files record which run they belong to.
+    """
     lab.run()
     path = unfinish(lab) / "config.yaml"
     text = path.read_text()
@@ -512,7 +520,7 @@ def test_every_kind_of_leaf_survives(tmp_path):
     assert draws[0] == draws[1]
 
 
-def test_all_workers_own_state_is_in_the_checkpoint(lab):
+def test_per_worker_state_is_in_the_checkpoint(lab):
     names = ["bytegrad", "low_precision_decentralized"]
     lab.run(algorithms=[{"name": n} | ALGORITHMS[n] for n in names])
     _, byte = checkpoint.newest(lab.folder("bytegrad") / "checkpoints")
@@ -525,12 +533,12 @@ def test_all_workers_own_state_is_in_the_checkpoint(lab):
     assert any(path.endswith(".key") for path in gossip)
 
 
-def test_only_the_newest_are_kept(lab):
+def test_only_the_newest_checkpoints_are_kept(lab):
     lab.run("--keep-checkpoints", "1")
     assert [p.name for p in (lab.folder() / "checkpoints").iterdir()] == ["12"]
 
 
-def test_nothing_is_left_in_memory_by_a_checkpoint(tmp_path):
+def test_checkpoints_do_not_leak_memory(tmp_path):
     def saved(steps: range) -> int:
         for step in steps:
             checkpoint.save(tmp_path, step, {"x": jnp.zeros(5)}, {}, keep=2)

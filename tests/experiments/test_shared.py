@@ -44,7 +44,7 @@ def runs(lab, output: str) -> dict[str, bytes]:
     ids=lambda own: own["name"],
 )
 @pytest.mark.slow
-def test_a_run_is_as_it_would_be_alone(lab, algorithm):
+def test_a_batched_run_matches_the_same_run_trained_alone(lab, algorithm):
     status, out = sweep(lab, "runs", algorithms=[algorithm], workers=4, per_node=2)
     assert status == 0 and "programs" not in out
     together = load(lab.root / "runs")
@@ -64,7 +64,7 @@ def test_a_run_is_as_it_would_be_alone(lab, algorithm):
 
 
 @pytest.mark.slow
-def test_it_goes_on_where_it_was_interrupted(lab, monkeypatch):
+def test_interrupted_batched_runs_resume(lab, monkeypatch):
     assert sweep(lab, "whole")[0] == 0
     gather, calls = train._gather, []
 
@@ -86,7 +86,9 @@ def test_it_goes_on_where_it_was_interrupted(lab, monkeypatch):
 
 
 @pytest.mark.slow
-def test_what_cannot_be_one_program_is_several_and_says_why(lab, monkeypatch):
+def test_runs_that_cannot_be_batched_are_split_and_the_reason_is_shown(
+    lab, monkeypatch
+):
     # float() needs a concrete value, so the learning rate cannot be a traced input.
     text = (
         "import optax\ndef own(learning_rate): return optax.sgd(float(learning_rate))"

@@ -20,7 +20,7 @@ def train(lab, output, *flags, **changes):
     assert status == 0, complaint
 
 
-def test_two_runs_in_a_row_are_one_long_run(lab):
+def test_two_consecutive_runs_equal_one_long_run(lab):
     train(lab, "whole", steps=12)
     train(lab, "first", steps=5)
     flags = "--start-from", str(lab.folder(output="first"))
@@ -38,7 +38,7 @@ def test_two_runs_in_a_row_are_one_long_run(lab):
     assert status == 2 and "cannot be combined" in complaint
 
 
-def test_every_placement_gets_the_mean_of_the_workers(lab):
+def test_the_new_run_starts_from_the_mean_over_the_old_workers(lab):
     decays = ADAM | {"learning_rate": "cosine(0.05)"}
     train(lab, "first", algorithms=[LOCAL], steps=6, optimizer=decays)
     start = {"start_from": str(lab.folder("diloco", "first")), "workers": 2}

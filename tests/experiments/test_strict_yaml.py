@@ -74,7 +74,7 @@ def test_what_no_config_needs_is_refused(name):
     assert took < 30
 
 
-def test_what_configs_need_is_read():
+def test_yaml_features_that_configs_need_are_supported():
     text = """
     base: &base {rate: 1e-3, ok: true, none: null}
     own: {<<: *base, rate: .5}
@@ -94,14 +94,14 @@ def test_what_configs_need_is_read():
 
 
 @pytest.mark.parametrize("name", config.shipped())
-def test_shipped_configs_are_far_from_the_bounds(name):
+def test_shipped_configs_are_far_below_the_size_limit(name):
     text = config.shipped()[name].read_text()
     assert len(text) < MAX_BYTES / 10
     assert isinstance(read_yaml(text), dict)
 
 
 @pytest.mark.parametrize("encoding", ["utf-16", "utf-32", "latin-1", "utf-16-le"])
-def test_other_encodings_are_named(tmp_path, encoding):
+def test_a_file_in_another_encoding_is_refused(tmp_path, encoding):
     path = tmp_path / "c.yaml"
     path.write_bytes("experiment: é\n".encode(encoding))
     with pytest.raises(ConfigError, match=r"c\.yaml"):
@@ -109,7 +109,7 @@ def test_other_encodings_are_named(tmp_path, encoding):
 
 
 @pytest.mark.parametrize("source", ["/dev/zero", "x" * 5000, "a\0b", "", "/dev/null"])
-def test_sources_that_are_no_files(source):
+def test_sources_that_are_not_files_are_refused_with_a_short_message(source):
     with pytest.raises(ConfigError) as caught:
         config.load(source)
     assert len(str(caught.value).encode()) < 8000
@@ -126,7 +126,7 @@ def test_long_values_are_shortened():
     assert quote({"a": [1, "b"]}) == "{'a': [1, 'b']}"
 
 
-def test_a_long_message_keeps_its_field_and_its_cure():
+def test_a_shortened_message_keeps_its_field_and_its_advice():
     text = shorten("field: got " + "é" * 10**6 + ". Use that.")
     assert text.startswith("field: got é") and text.endswith("é. Use that.")
     assert "bytes left out" in text and len(text.encode()) < 2000

@@ -15,7 +15,7 @@ PAGE = ROOT / "docs" / "algorithms.md"
 COSTS = survey.costs(ROOT / "benchmarks" / "results")
 
 
-def test_every_algorithm_has_a_row_and_all_numbers_have_one():
+def test_every_algorithm_and_every_stored_count_has_a_row():
     assert {row.algorithm for row in survey.SURVEY} == set(REGISTRY)
     assert len(ROWS) == len(survey.SURVEY)
     assert set(survey.read()) <= set(ROWS), (
@@ -29,10 +29,10 @@ def test_the_page_has_every_algorithm_that_was_counted():
     assert PAGE.read_text() == survey.to_markdown(numbers, counted, COSTS)
 
 
-def test_costs_are_those_of_the_benchmarks():
+def test_costs_come_from_the_benchmark_results():
     gathered = COSTS["compressed_mean(compressor=topk(0.01), plan=all_gather)"]
-    # Top-k sends 8 bytes for each of 1 % of the elements to n - 1 workers. An
-    # all-reduce sends 8d(n-1)/n bytes.
+    # With n workers and d elements, top-k sends 8 bytes for each of 1 % of the elements
+    # to n - 1 workers. An all-reduce sends 8d(n-1)/n bytes.
     assert gathered.growth == pytest.approx(1023 / 7)
     assert gathered.crossing == pytest.approx(100, rel=0.05)
     assert COSTS["gradient_allreduce"].crossing == float("inf")
@@ -48,12 +48,12 @@ def test_an_algorithm_is_on_the_page_before_it_is_counted():
     assert "| `signum(learning_rate=0.0001)` |  | optimizer | ? | ? | ? |" in page
 
 
-def test_every_example_says_who_has_it_and_what_holds():
+def test_every_example_states_its_peers_and_its_invariant():
     for row in itertools.chain(*EXAMPLES.values()):
         assert row.peers and row.invariant
 
 
-def test_the_exact_mean_sends_what_arithmetic_says(devices):
+def test_all_reduce_sends_the_bytes_of_its_formula(devices):
     d, n = 25_557_032, survey.WORKERS
     numbers = survey.read()["gradient_allreduce"]
     assert numbers["parameters"] == d
@@ -62,11 +62,11 @@ def test_the_exact_mean_sends_what_arithmetic_says(devices):
 
 @pytest.mark.parametrize("name", ["local_sgd(local_steps=8)", "powersgd(rank=2)"])
 @pytest.mark.slow
-def test_counting_again_gives_the_same(devices, name):
+def test_a_new_count_matches_the_stored_one(devices, name):
     assert survey.measure(ROWS[name]) == survey.read()[name]
 
 
-def test_a_small_model(devices):
+def test_counts_for_a_small_model_match_the_formula(devices):
     (row,) = [row for row in survey.SURVEY if row.known_as == "D-PSGD"]
     numbers = survey.measure(row, {"kernel": (3, 5), "bias": ()}, workers=4)
     assert numbers == {

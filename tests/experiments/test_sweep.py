@@ -24,7 +24,7 @@ SMALL = {
 
 
 @pytest.mark.slow
-def test_a_sweep_from_grid_to_table(lab):
+def test_a_sweep_runs_its_grid_and_prints_a_table(lab):
     rates = "optimizer.learning_rate=0.1,0.3,1e30"
     flags = ("--output", str(lab.root / "runs"), "--grid", "seed=0..1", rates)
     argv = ("sweep", lab.config(**SMALL), *flags)
@@ -76,7 +76,7 @@ def test_a_wrong_setting_is_refused_before_anything_runs(lab):
     assert not [*(lab.root / "runs").rglob("summary.json")]
 
 
-def test_arguments_of_algorithms_that_are_left_out_are_left_out(lab):
+def test_swept_arguments_of_excluded_algorithms_are_ignored(lab):
     own = SMALL | {"sweep": {"seed": "0..2", "algorithms.qadam.learning_rate": [0.1]}}
     flags = ("--output", str(lab.root / "runs"), "--grid")
     argv = ("sweep", lab.config(**own), *flags, "algorithms=gradient_allreduce")
@@ -88,7 +88,7 @@ def test_arguments_of_algorithms_that_are_left_out_are_left_out(lab):
     assert status == 2 and "qadam" in err
 
 
-def test_labels_may_hold_dots(lab):
+def test_labels_may_contain_dots(lab):
     written = "diloco(local_steps=2, outer_momentum=0.5),gradient_allreduce"
     field = "algorithms.diloco-2-0.5.outer_learning_rate"
     flags = ("--output", str(lab.root / "runs"), "--grid", f"algorithms={written}")
@@ -100,14 +100,14 @@ def test_labels_may_hold_dots(lab):
 
 
 @pytest.mark.slow
-def test_a_sweep_ends_where_all_that_varies_diverged(lab):
+def test_a_sweep_finishes_even_if_all_swept_values_diverge(lab):
     flags = ("--output", str(lab.root / "runs"), "--grid")
     rates = "optimizer.learning_rate=1e29,1e30"
     status, out, err = lab.main("sweep", lab.config(**SMALL), *flags, rates)
     assert (status, err) == (0, "") and "qadam *" in out and "diverged" in out
 
 
-def test_a_job_array(lab, monkeypatch):
+def test_a_sweep_can_be_submitted_as_a_job_array(lab, monkeypatch):
     seen = lab.root / "seen"
     program = lab.root / "sbatch"
     program.write_text(f"#!/bin/sh\ncat $1 > {seen}\necho Submitted batch job 7\n")
@@ -154,7 +154,7 @@ def test_fields_are_set_by_their_paths():
     assert changed.optimizer.momentum == base.optimizer.momentum
 
 
-def test_values_may_hold_commas_and_optimizers_their_own_parameters():
+def test_values_may_contain_commas_and_a_new_optimizer_drops_old_arguments():
     rates = ["cosine(0.1, warmup_steps=5)", 0.3]
     assert sweep.values("cosine(0.1, warmup_steps=5),0.3", "x") == rates
     base = config.load("digits")
@@ -175,7 +175,7 @@ def test_values_may_hold_commas_and_optimizers_their_own_parameters():
         ("seed=0..99999999", ["at most 100,000"]),
     ],
 )
-def test_refusals(grid, words):
+def test_invalid_grids_are_refused(grid, words):
     with pytest.raises(ConfigError) as caught:
         for point in sweep.points(sweep.parse_grid([grid]), 1, seed=0):
             sweep.expand(config.load("digits"), point)

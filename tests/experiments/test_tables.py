@@ -94,7 +94,7 @@ def test_cells_are_wrapped_and_names_folded_if_they_must_be():
     ]
 
 
-def test_rows_that_do_not_fit_are_lists():
+def test_rows_that_do_not_fit_are_printed_as_lists():
     rows = [["bytegrad", "10gbit", "123456", "words"], ["", "25gbit", "3"]]
     table = Table(["algorithm", "network", "bytes /step", "why"], rows, keys=2)
     assert printed(table, 20) == [
@@ -107,7 +107,7 @@ def test_rows_that_do_not_fit_are_lists():
     ]
 
 
-def test_cells_are_no_markup_and_keep_their_style():
+def test_cells_are_not_parsed_as_markup_and_keep_their_style():
     table = Table(["", "x"], [["[dim]a[/]", Text("9 *", "bold red")]])
     console = Console(
         file=io.StringIO(), width=40, force_terminal=True, color_system="standard"

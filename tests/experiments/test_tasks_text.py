@@ -30,7 +30,7 @@ def windows(chapter) -> list[str]:
     return [chapter.text[WINDOW * i : WINDOW * (i + 1)] for i in range(count)]
 
 
-def test_the_text_is_all_there(kjv):
+def test_the_text_is_complete(kjv):
     _, _, chapters = kjv
     assert len(chapters) == 1189 and chapters[-1].book == 65
     assert chapters[0].name == "Genesis 1" and chapters[-1].name == "Revelation 22"
@@ -38,7 +38,7 @@ def test_the_text_is_all_there(kjv):
     assert sum(len(chapter.text) for chapter in chapters) == 4_136_263
 
 
-def test_no_chapter_is_on_both_sides(kjv):
+def test_no_chapter_is_in_both_the_training_and_the_test_set(kjv):
     _, data, chapters = kjv
     train = decoded(data.train["text"], chapters)
     held_out, at = [], 0
@@ -56,13 +56,13 @@ def test_no_chapter_is_on_both_sides(kjv):
     assert not set(test) & set(train)
 
 
-def test_the_split_is_the_seeds(kjv):
+def test_the_split_depends_only_on_the_seed(kjv):
     task, data, _ = kjv
     assert np.array_equal(task.data(0, 3).test["text"], data.test["text"])
     assert not np.array_equal(task.data(1, 8).test["text"], data.test["text"])
 
 
-def test_label_sharding_gives_books_of_their_own(kjv):
+def test_label_sharding_gives_each_worker_a_range_of_books(kjv):
     _, data, _ = kjv
     members = Shards.deal(data, 8, "label", 4, seed=0).members
     books = [set(data.labels[own].tolist()) for own in members]
@@ -83,7 +83,7 @@ def test_a_later_character_changes_no_earlier_logits():
     assert (jnp.abs(changed[0, 5:] - logits[0, 5:]).max(axis=1) > 1e-4).all()
 
 
-def test_loss_is_in_nats_and_starts_near_a_guess(kjv):
+def test_loss_is_in_nats_and_starts_near_random_guessing(kjv):
     task, data, _ = kjv
     params = jax.jit(task.init)(jax.random.key(0))
     assert sum(x.size for x in jax.tree.leaves(params)) == 110_592
@@ -95,7 +95,7 @@ def test_loss_is_in_nats_and_starts_near_a_guess(kjv):
 
 
 @pytest.mark.slow
-def test_the_scanned_decoder_is_causal_and_its_layers_are_layers():
+def test_the_scanned_decoder_is_causal_and_applies_its_layers_in_order():
     both = GPT(vocabulary=7, width=8, heads=2, layers=2)
     params = both.init(jax.random.key(0))
     tokens = jnp.arange(12)[None] % 7
@@ -120,7 +120,7 @@ def test_the_scanned_decoder_is_causal_and_its_layers_are_layers():
     assert jnp.abs(swapped - seen).max() > 1e-3
 
 
-def test_the_scanned_task_is_of_a_few_million_parameters():
+def test_the_scanned_task_has_a_few_million_parameters():
     task = tasks.kjv_gpt()
     params = jax.eval_shape(task.init, jax.random.key(0))
     assert 2e6 < sum(x.size for x in jax.tree.leaves(params)) < 4e6
@@ -137,7 +137,7 @@ def verses():
 
 
 @pytest.mark.slow
-def test_verses_are_read_to_their_ends(verses):
+def test_the_loss_on_verses_ignores_padding(verses):
     task, data = verses
     assert len(data.lengths) == len(data.labels) == len(data.train["text"])
     assert 1 <= data.lengths.min() and data.lengths.max() == 256
@@ -154,7 +154,7 @@ def test_verses_are_read_to_their_ends(verses):
     )
 
 
-def test_balanced_workers_compute_equally_far(verses):
+def test_balanced_sharding_gives_workers_equal_work(verses):
     _, data = verses
     seconds, waiting = {}, {}
     for sharding in ("iid", "balanced"):
@@ -169,6 +169,6 @@ def test_balanced_workers_compute_equally_far(verses):
     assert seconds["balanced"] < 0.75 * seconds["iid"]
 
 
-def test_alike_samples_are_not_balanced(kjv):
+def test_balanced_sharding_is_refused_for_samples_of_equal_length(kjv):
     with pytest.raises(ConfigError, match="sharding: balanced needs samples of"):
         Shards.deal(kjv[1], 8, "balanced", 4, seed=0)

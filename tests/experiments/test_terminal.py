@@ -37,7 +37,7 @@ ASCII = environment(LC_ALL="C", PYTHONIOENCODING="ascii", PYTHONUTF8="0")
     ids=lambda x: " ".join(x[:2]) if isinstance(x, list) else "",
 )
 @pytest.mark.slow
-def test_an_ascii_terminal(tmp_path, argv, status, words):
+def test_commands_work_on_an_ascii_terminal(tmp_path, argv, status, words):
     done = subprocess.run(
         [*PROGRAM, *argv], cwd=tmp_path, env=ASCII, capture_output=True, timeout=1200
     )
@@ -48,7 +48,7 @@ def test_an_ascii_terminal(tmp_path, argv, status, words):
         assert word in text
 
 
-def test_characters_that_are_lacking_are_written_by_others_like_them():
+def test_unencodable_characters_are_replaced_by_similar_ones():
     def plain(text: str) -> bytes:
         return text.encode("ascii", "bagua_jax.plain")
 
@@ -92,7 +92,7 @@ def test_a_dumb_terminal_shows_lines_and_no_escape_sequences(tmp_path):
 
 @pytest.mark.parametrize("home", [None, "/nonexistent"])
 @pytest.mark.slow
-def test_no_home(tmp_path, home):
+def test_a_run_works_without_a_home_folder(tmp_path, home):
     env = environment(HOME=home, XDG_CACHE_HOME=None, XDG_CONFIG_HOME=None)
     env.pop("MPLCONFIGDIR", None)
     done = subprocess.run(
@@ -132,7 +132,7 @@ sys.exit(main())
 
 @pytest.mark.parametrize("imported", [1, 3, 30, 100, 200, 400, 700, 1000])
 @pytest.mark.slow
-def test_ctrl_c_while_the_program_starts(tmp_path, imported):
+def test_ctrl_c_during_start_up_exits_cleanly(tmp_path, imported):
     done = subprocess.run(
         [sys.executable, "-c", STRUCK, str(imported), *RUN],
         cwd=tmp_path,
@@ -146,7 +146,7 @@ def test_ctrl_c_while_the_program_starts(tmp_path, imported):
 
 
 @pytest.mark.slow
-def test_ctrl_c_while_it_trains_leaves_what_can_be_continued(tmp_path):
+def test_ctrl_c_during_training_leaves_a_resumable_run(tmp_path):
     argv = [*PROGRAM, *RUN[:2], "--steps", "10000000", *RUN[4:]]
     process = subprocess.Popen(
         argv,
@@ -166,7 +166,7 @@ def test_ctrl_c_while_it_trains_leaves_what_can_be_continued(tmp_path):
     assert said == "bagua-jax: interrupted; the same command continues.\n"
 
 
-def test_where_ctrl_c_is_ignored_it_stays_so():
+def test_an_ignored_ctrl_c_stays_ignored():
     program = (
         "import signal; signal.signal(2, signal.SIG_IGN);"
         "from bagua_jax.experiments.commands import terminal;"

@@ -46,7 +46,7 @@ def test_a_tracker_gets_every_record_again_after_an_interruption(lab, monkeypatc
         ("tensorboard", ["track: tensorboard needs", "pip install tensorboard"]),
     ],
 )
-def test_what_is_not_there_is_named(lab, name, words):
+def test_an_unavailable_tracker_is_refused(lab, name, words):
     if name == "tensorboard" and importlib.util.find_spec(name):
         pytest.skip("tensorboard is installed")
     status, _, err = lab.run(where="simulate", track=name)
@@ -54,7 +54,7 @@ def test_what_is_not_there_is_named(lab, name, words):
     assert all(word in err for word in words)
 
 
-def test_tensorboard_events(lab):
+def test_tensorboard_events_match_the_metrics(lab):
     folder = "tensorboard.backend.event_processing"
     event_accumulator = pytest.importorskip(f"{folder}.event_accumulator")
     tensor_util = pytest.importorskip("tensorboard.util.tensor_util")

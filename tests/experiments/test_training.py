@@ -82,13 +82,16 @@ def _cosine(t: int) -> float:
     ],
     ids=["clipped", "accumulated", "all"],
 )
-def test_a_run_is_what_it_says_by_hand(rate, rates, changes):
+def test_a_run_matches_sgd_in_numpy(rate, rates, changes):
     run = resolved(optimizer={"learning_rate": rate}, **changes)
     np.testing.assert_allclose(trained(run).params, by_hand(run, rates), atol=2e-6)
 
 
-def test_advice_on_a_lost_run_names_a_rate_near_zero():
-    """Lowering the rate does not help an algorithm that divides by it."""
+def test_advice_on_a_diverged_run_points_out_a_learning_rate_near_zero():
+    """The advice differs if the learning rate falls to zero.
+
+    Lowering the learning rate does not help an algorithm that divides by it.
+    """
     ends = "optax:cosine_decay_schedule(init_value=0.1, decay_steps=20)"
     advice = {}
     for rate in (0.1, ends):
@@ -101,7 +104,7 @@ def test_advice_on_a_lost_run_names_a_rate_near_zero():
     assert "is 0 on step 21" in advice[ends][1] and "above 0" in advice[ends][1]
 
 
-def test_schedules_reach_their_ends():
+def test_schedules_reach_their_final_values():
     stable = optimizers.rate("wsd(2.0, 3, decay_steps=4)", 20, "learning_rate")
     found = [float(stable(t)) for t in range(21)]
     expected = [0.5, 1, 1.5, *[2.0] * 14, 1.5, 1, 0.5, 0]
@@ -121,11 +124,11 @@ def test_optimizers_that_are_algorithms_take_schedules():
 
 
 @pytest.mark.parametrize("name", ["muon", "lion", "adan", "adafactor", "prodigy"])
-def test_optimizers_of_today(name):
+def test_recent_optimizers_can_be_built(name):
     catalog.optimizer(resolved(optimizer={"name": name}))
 
 
-def test_a_mask_of_decay_leaves_vectors_alone():
+def test_the_weight_decay_mask_excludes_vectors():
     arguments = {"mask": "matrices"}
     tx = catalog.optimizer(
         resolved(
@@ -172,14 +175,17 @@ def test_the_task_says_which_leaves_are_stacked(layers):
     assert np.linalg.matrix_rank(galore[key]["gain"]) == 3
 
 
-def test_a_task_that_names_no_stack_is_refused():
+def test_a_task_whose_layers_key_matches_no_leaf_is_refused():
     with pytest.raises(ValueError, match="the task 'heterogeneous.*below 'blocks'"):
         TASK._replace(layers="blocks").stacks()
 
 
 @pytest.mark.parametrize("accumulate", [1, 2, 4])
 def test_means_are_over_the_samples_of_all_workers_and_batches(accumulate):
-    """This holds if the task counts its samples; an empty batch may have a NaN loss."""
+    """Losses and gradients are means over all samples, if the task counts them.
+
+    A batch without samples may have a NaN loss.
+    """
     rng = np.random.default_rng(0)
     x = rng.normal(size=(N, 8, 5)).astype(np.float32)
     length = rng.integers(1, 6, (N, 8))
@@ -208,13 +214,13 @@ def test_means_are_over_the_samples_of_all_workers_and_batches(accumulate):
     np.testing.assert_allclose(found, 1 - x[1][real[1]].mean(), rtol=1e-5)
 
 
-def test_verses_count_their_characters():
+def test_the_weight_of_a_verse_batch_is_its_number_of_characters():
     task, data = tasks.with_data("verses", 0, N)
     batch = jax.tree.map(lambda x: jnp.asarray(x[:8]), data.test)
     assert float(task.weight(batch)) == data.test["length"][:8].sum() > 8 * 64
 
 
-def test_schedule_free_runs_are_judged_at_their_average():
+def test_schedule_free_runs_are_evaluated_at_their_average():
     run = resolved(optimizer={"name": "schedule_free_sgd", "learning_rate": 0.5})
     state = trained(run)
     free = optax.tree.get(state.opt_state, "z")
@@ -223,7 +229,7 @@ def test_schedule_free_runs_are_judged_at_their_average():
     assert not np.allclose(state.params, expected)
 
 
-def test_bfloat16_computes_coarsely_and_keeps_float32():
+def test_bfloat16_compute_keeps_float32_parameters():
     whole, coarse = (
         trained(resolved(compute=kind)).params for kind in ("float32", "bfloat16")
     )
@@ -233,7 +239,7 @@ def test_bfloat16_computes_coarsely_and_keeps_float32():
 
 
 @pytest.mark.parametrize("alpha", [0.05, 10.0, 1000.0])
-def test_dirichlet_shards(alpha):
+def test_dirichlet_alpha_controls_the_label_skew_of_shards(alpha):
     labels = np.repeat(np.arange(10), 100)
     members = shard(labels, 8, f"dirichlet({alpha})", seed=0)
     assert members.shape == (8, 125)
@@ -261,7 +267,7 @@ def test_dirichlet_shards(alpha):
     ],
     ids=str,
 )
-def test_refusals(changes, words):
+def test_invalid_training_settings_are_refused(changes, words):
     with pytest.raises(ConfigError) as caught:
         resolved(**changes)
     for word in words:
@@ -269,7 +275,7 @@ def test_refusals(changes, words):
 
 
 @pytest.mark.slow
-def test_nodes_average_in_full_precision_and_the_algorithm_relaxes_between(lab):
+def test_nodes_average_exactly_and_the_algorithm_runs_between_nodes(lab):
     small = {"steps": 4, "eval_every": 4, "optimizer": {"name": "sgd"}}
     gossip = {"name": "decentralized", "combine": "after"}
     small["algorithms"] = ["gradient_allreduce", gossip, "bytegrad"]
@@ -299,7 +305,7 @@ def test_nodes_average_in_full_precision_and_the_algorithm_relaxes_between(lab):
     assert status == 2 and "per_node: must divide the 4 workers" in err
 
 
-def test_exchanges_that_overlap_change_no_number(lab):
+def test_overlap_changes_neither_losses_nor_bytes(lab):
     algorithms = ["gradient_allreduce", {"name": "local_sgd", "local_steps": 3}]
     for output in ("one", "several"):
         status, _, err = lab.run(

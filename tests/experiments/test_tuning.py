@@ -55,14 +55,14 @@ def test_the_search_is_as_good_as_trying_everything():
 
 
 @pytest.mark.slow
-def test_small_buckets_are_found_where_their_exchanges_overlap():
+def test_the_search_picks_small_buckets_if_exchanges_overlap():
     own, path = experiment(SENT), "algorithms.sent.bucket_bytes"
     task = Task("leaves", lambda key: [jnp.zeros(900_000)] * 4, None, None, None)
     opened = search.how(own, task, per_node=1, on_cpus=True)
     assert opened["overlap"] == [False, True] and 2**20 in opened[path]
 
     def price(run):
-        """Model an exchange as long as the compute time, plus a tenth per bucket."""
+        """Price a step: compute takes 1 s, and the exchange 1 s + 0.1 s per bucket."""
         parts = max(1, 2**22 // run.algorithm.arguments["bucket_bytes"])
         waits = 1 + 0.1 * parts
         waits = clock.overlapped(waits, 1.0, parts) if run.overlap else waits
@@ -74,7 +74,7 @@ def test_small_buckets_are_found_where_their_exchanges_overlap():
     assert found.chosen == {"overlap": True, path: 2**20}
 
 
-def test_a_ring_is_placed_where_links_differ():
+def test_placement_of_a_ring_is_searched_only_if_links_differ():
     own = experiment("decentralized", workers=5)
     task = Task("leaf", lambda key: [jnp.zeros(250_000)], None, None, None)
     there = clock.Clock("geo", ShiftedExponential(1e-4, 0))
@@ -95,7 +95,7 @@ def test_a_ring_is_placed_where_links_differ():
     assert ratio < 0.9
 
 
-def test_workers_train_alike_wherever_they_are_placed(lab):
+def test_placement_does_not_change_the_training_loss(lab):
     lab.run(output="order")
     status, _, err = lab.run(output="placed", placement="2,0,3,1")
     assert status == 0, err
@@ -127,7 +127,7 @@ def candidate(label: str, step_seconds: float, **fields) -> search.Candidate:
     return search.Candidate(run, own, {}, search.Priced(ends, 0.0))
 
 
-def test_trials_find_who_is_first_and_most_end_early():
+def test_trials_find_the_fastest_candidate_and_stop_most_others_early():
     needs = {  # (steps needed, seconds per step); a4 reaches the target first
         f"a{i}": (6 + 3 * i, (1 + (i - 4) ** 2 / 4) / (2 + i)) for i in range(9)
     }
@@ -142,7 +142,7 @@ def test_trials_find_who_is_first_and_most_end_early():
     assert sum(run.steps for run in trained) < 0.7 * 2 * 90 * len(field)
 
 
-def test_the_number_of_workers_is_that_of_theory():
+def test_the_chosen_number_of_workers_matches_theory():
     sizes = (1, 2, 4, 8, 16, 32)
 
     def steps(n):
@@ -181,7 +181,7 @@ def test_a_config_is_tuned_and_runs(lab):
     assert dataclasses.replace(chosen, steps=2)
 
 
-def test_steps_are_measured_where_that_is_asked_for(lab):
+def test_the_measure_flag_uses_measured_step_times(lab):
     path = lab.config(output=str(lab.root / "runs"))
     status, out, _ = lab.main("tune", path, "--measure")
     assert status == 0 and "Times are measured" in out
@@ -199,6 +199,6 @@ def test_steps_are_measured_where_that_is_asked_for(lab):
         (("--grid", "seed=0..3"), "with --seeds"),
     ],
 )
-def test_what_cannot_be_tuned_is_said(lab, flags, message):
+def test_invalid_tune_flags_are_refused(lab, flags, message):
     status, _, err = lab.main("tune", lab.config(), *flags)
     assert status == 2 and message in err

@@ -25,7 +25,7 @@ def wire(lab, *flags, **changes):
     return status, out, err, json.loads(written.read_text()) if status == 0 else {}
 
 
-def test_table_and_json(lab):
+def test_the_table_and_the_json_show_the_expected_traffic(lab):
     algorithms = ["gradient_allreduce", WARM, EVERY]
     status, out, err, found = wire(lab, "--nodes", "2", algorithms=algorithms)
     assert (status, err) == (0, "")
@@ -56,7 +56,7 @@ def test_table_and_json(lab):
     assert not (lab.root / "runs").exists()
 
 
-def test_a_hierarchy_one_by_one(lab):
+def test_verbose_lists_each_collective_of_a_hierarchical_exchange(lab):
     status, out, _, found = wire(lab, "--nodes", "2", "--hierarchy", "--verbose")
     assert status == 0 and found["hierarchy"] is True
     (row,) = found["steps"]
@@ -67,8 +67,8 @@ def test_a_hierarchy_one_by_one(lab):
     assert "per worker: 192 bytes sent in 3 messages, 64 between nodes" in out
 
 
-def test_differences_are_named(lab):
-    """XLA combines the all-reduces of small buckets."""
+def test_differences_between_intended_and_compiled_traffic_are_reported(lab):
+    """The command reports that XLA combined the all-reduces of small buckets."""
     small = {"name": "gradient_allreduce", "bucket_bytes": 64}
     status, out, _, found = wire(lab, task="digits", algorithms=[small])
     (row,) = found["steps"]
@@ -97,7 +97,7 @@ def test_clusters_compile_through_planning(lab, monkeypatch):
     assert set(row["differences_in_bytes"]) == {"added", "removed"}
 
 
-def test_commands_of_the_page_are_understood():
+def test_documented_wire_commands_can_be_parsed():
     page = Path(__file__).parents[2] / "docs" / "wire.md"
     lines = re.findall(r"^\$ bagua-jax (wire .*)$", page.read_text(), re.MULTILINE)
     assert len(lines) >= 3
@@ -118,7 +118,7 @@ def test_commands_of_the_page_are_understood():
     ],
     ids=" ".join,
 )
-def test_refusals(lab, flags, words):
+def test_invalid_wire_flags_are_refused(lab, flags, words):
     status, _, err = lab.main("wire", lab.config(), *flags)
     assert status == 2
     for word in words:

@@ -24,7 +24,7 @@ def state(seed=0, dtype=jnp.float32):
 
 
 @pytest.mark.parametrize("dtype", [jnp.float32, jnp.bfloat16])
-def test_what_is_saved_is_loaded_bit_for_bit(tmp_path, dtype):
+def test_a_checkpoint_round_trips_bit_for_bit(tmp_path, dtype):
     save_worker(tmp_path, 1, 10, state(1, dtype))
     save_worker(tmp_path, 1, 20, state(2, dtype))
     saved = load_worker(tmp_path, 1)
@@ -38,7 +38,7 @@ def test_what_is_saved_is_loaded_bit_for_bit(tmp_path, dtype):
         assert np.asarray(x).tobytes() == np.asarray(y).tobytes()
 
 
-def test_a_save_says_whose_it_is(tmp_path):
+def test_a_checkpoint_of_another_worker_or_run_is_refused(tmp_path):
     marks = {"steps-1.jsonl": (3, "abc")}
     save_worker(tmp_path, 1, 10, state(), run="a", marks=marks)
     saved = load_worker(tmp_path, 1, "a")
@@ -51,7 +51,7 @@ def test_a_save_says_whose_it_is(tmp_path):
         load_worker(tmp_path, 2, "a")
 
 
-def test_every_damage_is_refused_and_nothing_else_is_raised(tmp_path):
+def test_every_kind_of_damage_raises_run_error(tmp_path):
     """Even a flipped bit in the zip directory raises RunError, not KeyError."""
     save_worker(tmp_path, 0, 10, state())
     path = tmp_path / "saved-0.npz"
@@ -69,7 +69,7 @@ def test_every_damage_is_refused_and_nothing_else_is_raised(tmp_path):
 
 
 @pytest.mark.parametrize("harm", ["truncated", "altered", "empty"])
-def test_what_was_harmed_is_refused_by_name(tmp_path, harm):
+def test_the_error_for_a_damaged_checkpoint_names_the_file(tmp_path, harm):
     save_worker(tmp_path, 0, 10, state())
     path = tmp_path / "saved-0.npz"
     data = bytearray(path.read_bytes())
@@ -81,7 +81,7 @@ def test_what_was_harmed_is_refused_by_name(tmp_path, harm):
         load_worker(tmp_path, 0)
 
 
-def test_another_models_is_refused(tmp_path):
+def test_a_checkpoint_of_another_model_is_refused(tmp_path):
     save_worker(tmp_path, 0, 10, state())
     params, *rest = state()
     others = [{**params, "d": jnp.ones(2)}, params | {"a/b": jnp.ones((2, 3))}]
@@ -92,7 +92,7 @@ def test_another_models_is_refused(tmp_path):
 
 
 @pytest.mark.parametrize("at", [(np, "savez"), (os, "fsync")])
-def test_where_there_is_no_room_the_last_one_stays(tmp_path, monkeypatch, at):
+def test_a_full_disk_leaves_the_last_checkpoint_intact(tmp_path, monkeypatch, at):
     def full(*_, **__):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -129,7 +129,7 @@ def no_descriptor():
         os.close(descriptor)
 
 
-def test_a_save_waits_for_a_descriptor(tmp_path, no_descriptor, monkeypatch):
+def test_a_save_waits_for_a_free_file_descriptor(tmp_path, no_descriptor, monkeypatch):
     tried = []
 
     def counted(*arguments):

@@ -33,12 +33,12 @@ def cells(name: str) -> list:
     return jupytext.read(FOLDER / f"{name}.py").cells
 
 
-def test_all_studies_are_in_the_order_of_the_page():
+def test_the_list_of_studies_matches_the_notebook_files():
     found = {path.stem for path in FOLDER.glob("[!_]*.py")}
     assert sorted(ALL) == sorted(found)
 
 
-def test_the_command_lists_and_writes_them(tmp_path, monkeypatch, capsys):
+def test_the_command_lists_and_writes_notebooks(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     assert main(["notebooks"]) == 0
     listed = capsys.readouterr().out
@@ -71,7 +71,7 @@ def test_study_holds(name: str):
 
 
 @pytest.mark.parametrize("name", ALL)
-def test_study_keeps_the_rules_of_notebooks(name: str):
+def test_study_follows_the_notebook_conventions(name: str):
     """The question comes first, cells are short, and assertions come last."""
     first, *_, last = cells(name)
     assert first.cell_type == "markdown" and first.source.startswith("# ")
@@ -118,7 +118,7 @@ def fine(name, pipe):
 """
 
 
-def test_a_study_that_is_killed_is_told(
+def test_a_killed_study_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ):
     (tmp_path / "ends_of_studies.py").write_text(ENDS)  # a new process imports it
@@ -130,7 +130,7 @@ def test_a_study_that_is_killed_is_told(
     assert studies._run_in_process(ends.fine, "adam") == ("table of adam", 1.0, 2.0)
 
 
-def test_the_command_goes_on_after_a_failure_and_keeps_old_pages(
+def test_the_command_continues_after_a_failure_and_keeps_old_pages(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
     def apart(target, name):
@@ -151,7 +151,7 @@ def test_the_command_goes_on_after_a_failure_and_keeps_old_pages(
         studies.main(["--docs", str(tmp_path), "adams"])
 
 
-def test_committed_pages_are_those_of_the_notebooks():
+def test_committed_pages_match_the_notebooks():
     """The pages have the text of the notebooks, and their figures exist."""
     for name in ALL:
         assert (ROOT / "experiments" / "figures" / f"{name}.png").exists()

@@ -20,6 +20,10 @@ Everything that a step needs is in the state and ``t``, so a step can be checked
 any state. Compressors are functions of ``[..., d]`` that treat rows separately.
 ``buckets`` and ``leaves`` list each bucket's or leaf's positions in the flat vector.
 Matrices are ``w[i, j]``, the weight that worker i gives to worker j's vector.
+
+In the equations, n is the number of workers, g a gradient, u the update of the inner
+optimizer, C the compressor and W the mixing matrix. A prime marks the next value. In
+ScatterReduce, the owner of a part of the vector is the worker that averages that part.
 """
 
 from collections.abc import Callable, Mapping
@@ -90,7 +94,11 @@ def mix(w, x):
 
 
 class Sgd(NamedTuple):
-    """The inner optimizer: trace = g + momentum trace; u = -lr trace."""
+    """The inner optimizer, SGD with momentum.
+
+    trace = gradient + momentum * trace
+    update = -lr * trace
+    """
 
     lr: float
     momentum: float = 0.0

@@ -16,10 +16,13 @@ RUNS = {
 
 
 def oracle(lr):
-    """theta' = theta - lr/2 (g(estimate) + g(theta)), estimate' = theta - lr g(est.).
+    """Update the parameters theta with gradients at theta and at an estimate of it.
 
-    Gradients are evaluated at the estimate on even steps and at theta on odd steps. `x`
-    is the point at which the next gradient is evaluated.
+        theta' = theta - lr/2 (g(estimate) + g(theta))
+        estimate' = theta - lr g(estimate)
+
+    g is the mean gradient. It is evaluated at the estimate on even steps and at theta
+    on odd steps. `x` is the point at which the next gradient is evaluated.
     """
 
     def init(x0):

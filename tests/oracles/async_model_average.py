@@ -17,17 +17,14 @@ CASES = (
 
 
 def oracle(sgd, period, staleness=0, warmup_steps=0):
-    """Average the weights every `period` steps; the average arrives `staleness` late.
+    """Average the weights every `period` steps, with a delay of `staleness` steps.
 
-    Let k = t - warmup_steps. While k < 0, x' = mean(x + u). Afterwards x += u, and a
-    snapshot y of x is taken on steps with (k + 1) % period == 0. The snapshot of step k
-    - staleness is applied as x += mean(y) - y. With staleness 0, those steps set x =
-    mean(x) instead.
+    Let u be the update of `sgd`, and k = t - warmup_steps. While k < 0,
+    x' = mean(x + u). Afterwards x += u, and a snapshot y of x is taken on steps with
+    (k + 1) % period == 0. Each snapshot is applied `staleness` steps later as
+    x += mean(y) - y. With staleness 0, those steps set x = mean(x) instead.
 
     `y` in the state is the last snapshot. At most one snapshot is in flight, because
-    staleness <= period.
-
-    `y` in the state is the last snapshot; at most one is under way, since
     staleness <= period.
     """
     assert 0 <= staleness <= period

@@ -35,7 +35,10 @@ def zero_errors(kind, x0):
 
 
 def compressed_mean(values, state, buckets, rounding):
-    """Compute the compressed mean (C_LP_S) per bucket; errors are flat, `[n, d]`."""
+    """Average each bucket with 8-bit ScatterReduce; return the mean and the errors.
+
+    The error-feedback buffers cover all buckets and have the shape `[n, d]`.
+    """
     mean = np.zeros_like(values)
     errors = {
         name: np.zeros_like(values)
@@ -57,7 +60,7 @@ def compressed_mean(values, state, buckets, rounding):
 
 
 def oracle(sgd, buckets, error_feedback="none"):
-    """SGD on the compressed mean (C_LP_S) of the gradients.
+    """SGD on the mean gradient, computed with 8-bit ScatterReduce.
 
     `buckets` lists the flat positions of each bucket's entries, in bucket order.
     """

@@ -25,10 +25,14 @@ RUNS = {
 
 
 def oracle(sgd, matrix, gamma, compress, staleness=0):
-    """Gossip on the public copies of ``staleness`` steps ago; the state keeps them.
+    """Gossip on x_hat, the copies of the parameters that the neighbours know.
 
-    x_i += u_i; x_hat_i += C(x_i - x_hat_i); with the copies h = x_hat of t - staleness
-    (0 before the start): x_i += gamma (sum_j W_ij h_j - h_i).
+        x_i += u_i
+        x_hat_i += C(x_i - x_hat_i)
+        x_i += gamma (sum_j W_ij h_j - h_i)
+
+    u is the update of `sgd`, C is `compress`, and W the mixing matrix. h is the x_hat
+    of `staleness` steps ago, or 0 before the start.
     """
 
     def init(x0):

@@ -97,7 +97,10 @@ def oracle(lr, buckets, masks, compress, staleness):
 
 
 def masks(ratio, p, bucket_bytes=None, seed=0):
-    """Draw the indices within an owner's part of each bucket, as [step][bucket]."""
+    """Draw the indices to send for the test problem `p`, as [step][bucket].
+
+    Each bucket is split into one part per worker. The indices are relative to a part.
+    """
     lengths = [-(-len(b) // p.n) for b in p.buckets(bucket_bytes)]
 
     def draw(t):

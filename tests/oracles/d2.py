@@ -17,7 +17,12 @@ RUNS = {
 
 
 def oracle(sgd, matrix):
-    """x_{t+1} = W (2 x_t - x_{t-1} + u_t - u_{t-1}); at first W (x + u)."""
+    """Gossip with a correction from the previous step.
+
+        x_{t+1} = W (2 x_t - x_{t-1} + u_t - u_{t-1})
+
+    u is the update of `sgd`, and W the mixing matrix. The first step gives W (x + u).
+    """
 
     def init(x0):
         zeros = np.zeros_like(x0)

@@ -26,7 +26,7 @@ CASES = (
     ),
 )
 RUNS = {
-    # As in AD-PSGD.
+    # One random pair of workers averages per step, as in AD-PSGD.
     "random pairs": Run(
         lambda p: {"topology": one_pair(p.n)},
         lambda p: pairs(p.lr, one_pair(p.n).mixing_matrix),
@@ -41,9 +41,12 @@ def one_pair(n):
 
 
 def oracle(sgd, topology="ring", interval=1, combine="before"):
-    """Gossip on the weights, every `interval` steps, the first one included.
+    """Gossip on the weights every `interval` steps, starting with the first step.
 
-    before: x_i' = sum_j W_ij x_j + u_i;   after: x_i' = sum_j W_ij (x_j + u_j)
+        combine="before": x_i' = sum_j W_ij x_j + u_i
+        combine="after":  x_i' = sum_j W_ij (x_j + u_j)
+
+    u is the update of `sgd`, and W the mixing matrix.
     """
     matrix = topologies.MATRICES[topology]
 
@@ -66,7 +69,7 @@ def oracle(sgd, topology="ring", interval=1, combine="before"):
 
 
 def pairs(lr, matrix):
-    """x <- W_t x - lr g, where g is evaluated at x before averaging."""
+    """Set x to matrix(t) @ x - lr g, with the gradient g taken before averaging."""
 
     def init(x0):
         return {"x": x0}

@@ -25,7 +25,14 @@ RUNS = {
 
 
 def oracle(sgd, matrix, eta, compress):
-    """v = x + u + d; d = v - C(v); x = x + u + eta (W - I) C(v)."""
+    """Gossip on compressed parameters, with the error-feedback buffer d.
+
+        v = x + u + d
+        d' = v - C(v)
+        x' = x + u + eta (W - I) C(v)
+
+    u is the update of `sgd`, C is `compress`, and W the mixing matrix.
+    """
 
     def init(x0):
         return {"x": x0, "d": np.zeros_like(x0), **sgd.init(x0)}

@@ -111,7 +111,10 @@ def oracle(lr, leaves, shapes, decay, k, chunk, weight_decay):
 
 
 def in_turns(lr, turn, decay, weight_decay):
-    """Step by the sign of the mean momentum at the indices turn(t), then zero them."""
+    """Step by the sign of the mean momentum, at the indices `turn(t)` only.
+
+    The momentum at those indices is then set to zero.
+    """
 
     def init(x0):
         return {"x": x0, "delta": np.zeros_like(x0)}

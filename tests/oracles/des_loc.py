@@ -24,7 +24,10 @@ RUNS = {
 
 
 def oracle(lr, periods, b1, b2, eps, weight_decay):
-    """Adam on each worker; x, m and v are averaged every `periods` steps."""
+    """Run Adam on each worker, and average its state periodically.
+
+    `periods` has three entries: for the parameters, the first and the second moment.
+    """
 
     def init(x0):
         return {"x": x0, "m": np.zeros_like(x0), "v": np.zeros_like(x0)}

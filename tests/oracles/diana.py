@@ -25,7 +25,12 @@ RUNS = {
 
 
 def oracle(lr, buckets, compress, alpha):
-    """q_i = C(g_i - h_i); step along h + mean q; h_i += alpha q_i."""
+    """Compress the difference between the gradient g_i and a learned shift h_i.
+
+    q_i = compress(g_i - h_i)
+    x -= lr mean(h_i + q_i)
+    h_i += alpha q_i
+    """
 
     def init(x0):
         return {"x": x0, "h": np.zeros_like(x0)}

@@ -43,11 +43,17 @@ RUNS = {
 
 
 def oracle(sgd, local_steps, eta, beta, compress=None):
-    """After H steps v = beta v + D; theta -= eta (D + beta v), D = mean(theta - x_i).
+    """Take an outer Nesterov step after every `local_steps` steps.
+
+        D = mean(theta - x_i)
+        v = beta v + D
+        theta -= eta (D + beta v)
+
+    theta is the outer model, x_i the parameters of worker i, and v the outer momentum.
 
     ``compress`` is linear, so it does not matter how a vector is split among owners.
-    Error feedback uses the workers' errors ``d`` and the owners' errors ``e``, which
-    are the same for all workers.
+    Error feedback uses the workers' errors ``d`` and the owners' errors ``e``. ``e`` is
+    the same for all workers.
     """
 
     def init(x0):
@@ -78,9 +84,13 @@ def after_warmup(sgd, local_steps, warmup_steps, eta, beta, compress, memory):
 
     During the warm-up, the outer momentum v is updated but not applied.
 
-    Only workers compress. ``memory`` is (decay, smoothing, reset). A worker sends C(h)
-    with h = D_i + d, and keeps d' = smoothing d + (1 - smoothing) decay (h - C(h)). The
-    error d is set to zero after every ``reset`` rounds of H steps.
+    Only workers compress. ``memory`` is (decay, smoothing, reset). With the outer model
+    theta and its error-feedback buffer d, worker i sends compress(h):
+
+        h = theta - x_i + d
+        d' = smoothing d + (1 - smoothing) decay (h - compress(h))
+
+    d is set to zero after every ``reset`` rounds of ``local_steps`` steps.
     """
     decay, smoothing, reset = memory
 

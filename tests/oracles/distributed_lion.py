@@ -30,7 +30,11 @@ RUNS = {
 
 
 def oracle(lr, vote, b1, b2, weight_decay, shapes):
-    """Vote on sign(b1 m + (1 - b1) g); zeros and ties alternate between +1 and -1."""
+    """Let the workers vote on the sign of Lion's update.
+
+    Each worker sends sign(b1 m + (1 - b1) g), for its momentum m and gradient g. Zeros
+    and ties alternate between +1 and -1.
+    """
 
     def init(x0):
         return {"x": x0, "m": np.zeros_like(x0)}

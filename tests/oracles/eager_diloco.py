@@ -23,9 +23,12 @@ RUNS = {
 
 
 def oracle(lr, local_steps, eta, beta):
-    """G_i = mean of the last moves + (move_i - last move_i)/n.
+    """DiLoCo in which the other workers' changes arrive one round late.
 
-    A move is theta - x_i after the local steps. The outer optimizer applies Nesterov
+        G_i = mean(last) + (move_i - last_i) / n
+
+    move_i is worker i's outer model minus its parameters after the local steps, and
+    last_i is move_i of the previous round. The outer optimizer applies Nesterov
     momentum to G_i.
     """
 

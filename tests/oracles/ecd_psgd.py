@@ -26,7 +26,14 @@ RUNS = {
 
 
 def oracle(sgd, matrix, compress):
-    """x' = W y + u; z = (1 - t/2) x + (t/2) x'; y' = (1 - 2/t) y + (2/t) C(z)."""
+    """Gossip on y, an estimate of the parameters built from compressed messages.
+
+        x' = W y + u
+        z = (1 - t/2) x + (t/2) x'
+        y' = (1 - 2/t) y + (2/t) C(z)
+
+    u is the update of `sgd`, C is `compress`, and W the mixing matrix. t counts from 1.
+    """
 
     def init(x0):
         return {"x": x0, "y": x0, **sgd.init(x0)}

@@ -24,7 +24,10 @@ RUNS = {
 
 
 def oracle(lr, buckets, compress):
-    """h_i += C(g_i - h_i); step along mean h."""
+    """Step along the mean of h_i, worker i's estimate of its gradient g_i.
+
+    h_i += compress(g_i - h_i)
+    """
 
     def init(x0):
         return {"x": x0, "h": np.zeros_like(x0)}

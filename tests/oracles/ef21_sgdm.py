@@ -24,7 +24,11 @@ RUNS = {
 
 
 def oracle(lr, compress, beta):
-    """v_i = beta v_i + (1 - beta) g_i; h_i += C(v_i - h_i); step along mean h."""
+    """Step along the mean of h_i, worker i's estimate of its momentum v_i.
+
+    v_i = beta v_i + (1 - beta) gradient_i
+    h_i += compress(v_i - h_i)
+    """
 
     def init(x0):
         return {"x": x0, "v": np.zeros_like(x0), "h": np.zeros_like(x0)}

@@ -13,7 +13,15 @@ RUNS = {
 
 
 def oracle(sgd, matrix):
-    """psi = x + u; phi = psi + x - psi_old; x = ((I + W) / 2) phi; psi_old = x_0."""
+    """Take a local step, correct it with the previous one, and gossip.
+
+        psi = x + u
+        phi = psi + x - psi_old
+        x' = ((I + W) / 2) phi
+
+    u is the update of `sgd`, and W the mixing matrix. psi_old is psi of the previous
+    step, and starts as the initial parameters.
+    """
 
     def init(x0):
         return {"x": x0, "psi": x0, **sgd.init(x0)}

@@ -26,7 +26,14 @@ RUNS = {
 
 
 def oracle(lr, matrix):
-    """y = W y + g - g_old, at first y = g; x = W (x - lr y)."""
+    """Gossip on the parameters x and on y, an estimate of the mean gradient.
+
+        y = W y + g - g_old
+        x = W (x - lr y)
+
+    W is the mixing matrix, and g and g_old are the gradients of this step and the
+    previous one. On the first step, y = g.
+    """
 
     def init(x0):
         return {"x": x0}

@@ -31,7 +31,11 @@ RUNS = {
 
 
 def oracle(sgd, periods):
-    """After step t = 1, 2, ... the largest group whose period divides t averages."""
+    """Take local steps, and average within groups of workers.
+
+    `periods` maps a period to a group size. After step t = 1, 2, ..., the workers
+    average in the largest groups whose period divides t.
+    """
 
     def init(x0):
         return {"x": x0, **sgd.init(x0)}

@@ -20,7 +20,7 @@ RUNS = {
 
 
 def oracle(sgd, local_steps, warmup_steps=0):
-    """x_i += u_i; x_i = mean after every H-th step, and after every warm-up step."""
+    """Average the parameters after each warm-up step, then every `local_steps`."""
 
     def init(x0):
         return {"x": x0, **sgd.init(x0)}

@@ -32,6 +32,9 @@ def oracle(sgd, buckets, topology="ring"):
     z_i = (x_i + u_i) + sum_j W_ij replicas[i, j] - 2 replicas[i, i]
     q_i = C(z_i) goes to the neighbours
     replicas[i, j] += dec(q_j);  x_i' = replicas[i, i]
+
+    u is the update of `sgd`, and W the mixing matrix. C encodes with minmax_uint8, and
+    dec decodes.
     """
     matrix = topologies.MATRICES[topology]
 

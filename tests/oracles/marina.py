@@ -41,10 +41,14 @@ RUNS = {
 
 
 def oracle(lr, buckets, compress, dense, gradient=None):
-    """Step along the mean gradient if dense[t], else along u + mean C(difference).
+    """Step along u, an estimate of the mean gradient.
 
-    `gradient(x, t)` is evaluated at the previous x on this step's sample. If it is
-    None, the previous step's gradients are used instead.
+    If `dense[t]` is true, u is the exact mean gradient. Otherwise u grows by the mean
+    of the workers' compressed gradient differences.
+
+    The difference is taken to `gradient(x, t)`, evaluated at the previous x on this
+    step's sample. If `gradient` is None, the previous step's gradients are used
+    instead.
     """
 
     def init(x0):

@@ -27,7 +27,11 @@ RUNS = {
 
 
 def oracle(sgd, matrix, theta, bits):
-    """Send q = Q((x / B) mod 1); x_hat_j = x_i + (q_j B - x_i, wrapped to B/2)."""
+    """Gossip on parameters that are quantized modulo B, which is `modulus` below.
+
+    Worker j sends q_j, which is (x_j / B) mod 1 rounded to `bits` bits. Worker i
+    recovers x_j as x_i + wrap(q_j B - x_i), where wrap reduces modulo B to [-B/2, B/2).
+    """
     points = 2**bits
     modulus = f32(2 * theta / (1 - 1 / points))
 

@@ -25,10 +25,10 @@ RUNS = {
 
 
 def oracle(lr, buckets, warmup_steps, b1, b2, eps, compress=sign_l2):
-    """Adam for W steps; afterwards the variance v is frozen.
+    """Run Adam for `warmup_steps` steps, then freeze the variance v.
 
-    The momentum is then compressed, with error feedback at workers and owners, and
-    divided by sqrt(v_W).
+    After the warm-up, the momentum is compressed, with error feedback at workers and
+    owners, and divided by the square root of the frozen v.
     """
 
     def init(x0):

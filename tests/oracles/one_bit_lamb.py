@@ -47,7 +47,7 @@ RUNS = {
 def oracle(
     lr, buckets, leaves, warmup_steps, b1, b2, eps, decay, limits, compress=sign_l2
 ):
-    """LAMB for W steps; afterwards the variances are frozen.
+    """Run LAMB for `warmup_steps` steps, then freeze the variances.
 
     The momentum is then compressed, with error feedback at workers and owners.
 

@@ -32,7 +32,11 @@ RUNS = {
 
 
 def oracle(sgd, matrix, staleness):
-    """Worker i keeps the share W_ii of (y, w); the rest arrives ``staleness`` late."""
+    """Push-sum in which messages arrive ``staleness`` steps late.
+
+    The parameters are y / w, for the push-sum numerator y and weight w. Worker i keeps
+    the fraction matrix[i, i] of both, and sends the rest.
+    """
 
     def init(x0):
         return {

@@ -31,7 +31,8 @@ RUNS = {
 def oracle(lr, matrices, warmup_steps=0):
     """Use a low-rank mean gradient for matrices and the exact mean for other leaves.
 
-    `matrices` lists `(positions, (m, c), Q [c, r])`, one for each compressed leaf.
+    `matrices` lists the positions, shape and initial right factor of each compressed
+    leaf. The factor has the shape `[columns, rank]`.
     """
 
     def init(x0):

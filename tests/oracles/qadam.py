@@ -40,16 +40,16 @@ def oracle(
     error_feedback="none",
     compressed=True,
 ):
-    """Adam for W steps; then v_hat is frozen and only m is sent, compressed.
+    """Run Adam, then freeze the variance and send only the compressed momentum m.
 
-    With t = 1, 2, ...:
+    With W = `warmup_steps`, the parameters p, the gradients g_i and t = 1, 2, ...:
 
     t <= W: g = mean g_i;  m = b1 m + (1 - b1) g;  v = b2 v + (1 - b2) g^2
     t >  W: m = C_LP_S mean of (b1 m + (1 - b1) g_i)
     always: p -= lr (m / (1 - b1^t) / (sqrt(v_hat) + eps) + weight_decay p),
             v_hat = v / (1 - b2^min(t, W))
 
-    `compressed=False` replaces the C_LP_S mean by the exact one.
+    The C_LP_S mean uses 8-bit ScatterReduce. `compressed=False` uses the exact mean.
     """
 
     def init(x0):

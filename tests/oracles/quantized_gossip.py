@@ -28,7 +28,12 @@ RUNS = {
 
 
 def oracle(sgd, matrix, compress):
-    """x_i' = sum_j W_ij C(x_j + u_j)."""
+    """Take a local step, then gossip on the compressed parameters.
+
+        x_i' = sum_j W_ij compress(x_j + u_j)
+
+    u is the update of `sgd`, and W the mixing matrix.
+    """
 
     def init(x0):
         return {"x": x0, **sgd.init(x0)}

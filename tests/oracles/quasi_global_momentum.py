@@ -25,7 +25,13 @@ RUNS = {
 
 
 def oracle(sgd, matrix, gamma, beta, mu):
-    """x_half = x + u - gamma beta m; x' = W x_half; m = mu m + (1-mu)(x - x')/gamma."""
+    """Gossip with a momentum m that follows the change of the parameters.
+
+        x' = W (x + u - gamma beta m)
+        m' = mu m + (1 - mu) (x - x') / gamma
+
+    u is the update of `sgd`, and W the mixing matrix.
+    """
 
     def init(x0):
         return {"x": x0, "m": np.zeros_like(x0), **sgd.init(x0)}

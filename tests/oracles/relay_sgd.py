@@ -32,7 +32,10 @@ RUNS = {
 
 
 def oracle(sgd, edges, n):
-    """Relay sums and counts along a tree; x_0 replaces models that have not arrived."""
+    """Relay sums of models, and their counts, along the edges of a tree.
+
+    The initial parameters stand in for models that have not arrived yet.
+    """
     ways = [(i, j) for i, j in edges] + [(j, i) for i, j in edges]
 
     def init(x0):

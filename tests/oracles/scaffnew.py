@@ -13,9 +13,10 @@ RUNS = {
 
 
 def oracle(lr, local_steps):
-    """x -= lr (g - h); at every average, h += (mean - x) / (lr H).
+    """Take local steps with a control variate h, which has the units of a gradient.
 
-    The control variate h has the units of a gradient.
+    every step:    x -= lr (gradient - h)
+    every average: h += (mean(x) - x) / (lr local_steps)
     """
 
     def init(x0):

@@ -1,4 +1,7 @@
-"""C_LP_S by ScatterReduce: compress, exchange partitions, average, compress, gather.
+"""The compressed mean of the BAGUA paper (C_LP_S), computed by ScatterReduce.
+
+Workers compress their vectors and send each partition to its owner. The owner averages
+it, compresses the mean and sends it to all workers.
 
 A partition is the slice of the vector that one owner gets. Partitions are not padded
 here, so padding cannot affect a quantization range. Padding a short last partition with

@@ -25,7 +25,13 @@ RUNS = {
 
 
 def oracle(sgd, local_steps, beta, alpha, gamma):
-    """v = beta v + (previous - mean) / gamma; x = previous - alpha gamma v."""
+    """Average every `local_steps` steps, and apply the outer momentum v.
+
+        v = beta v + (previous - mean(x)) / gamma
+        x = previous - alpha gamma v
+
+    `previous` holds the parameters after the last outer step.
+    """
 
     def init(x0):
         return {"x": x0, "previous": x0, "v": np.zeros_like(x0), **sgd.init(x0)}

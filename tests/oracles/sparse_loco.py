@@ -39,7 +39,11 @@ RUNS = {
 
 
 def oracle(lr, local_steps, leaves, compress, beta, eta, vectors=()):
-    """e_i = beta e_i + move_i; send C(e_i); clip, and average over the senders.
+    """Send compressed parameter changes, with the error-feedback buffer e_i.
+
+    After the local steps, e_i = beta e_i + theta - x_i, where theta is the outer model.
+    Worker i sends compress(e_i). The messages are clipped to their median norm, and
+    each element is averaged over the workers that sent it.
 
     The leaves whose indices are in ``vectors`` are sent uncompressed.
     """

@@ -24,7 +24,14 @@ RUNS = {
 
 
 def oracle(sgd, matrix):
-    """y += u; y = W y; w = W w; x = y / w. The columns of W = matrix(n, t) sum to 1."""
+    """Push-sum: gossip on a numerator y and a weight w, whose ratio is the model x.
+
+        y' = W (y + u)
+        w' = W w
+        x' = y' / w'
+
+    u is the update of `sgd`. The columns of W = matrix(n, t) sum to 1.
+    """
 
     def init(x0):
         return {"x": x0, "y": x0, "w": np.ones((len(x0), 1), f32), **sgd.init(x0)}

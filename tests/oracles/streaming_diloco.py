@@ -34,7 +34,10 @@ RUNS = {
 
 
 def oracle(sgd, local_steps, parts, staleness, alpha, eta, beta, compress):
-    """Send mean(theta - x_i) of a fragment; when it arrives, step and merge.
+    """Run DiLoCo on one fragment of the parameters at a time.
+
+    The workers send the mean of theta - x_i, where theta is the outer model. When it
+    arrives, theta takes an outer step and is blended into the parameters x_i.
 
     ``parts[p]`` are the flat positions of fragment p. A message stays in ``sent`` until
     it arrives. ``compress`` is linear, so it does not matter how a vector is split
@@ -82,7 +85,7 @@ def oracle(sgd, local_steps, parts, staleness, alpha, eta, beta, compress):
 
 
 def parts(p, fragments):
-    """List the positions of each fragment: leaf l belongs to l mod P."""
+    """List the positions of each fragment; leaf k is in fragment k mod `fragments`."""
     return [
         np.concatenate([np.array([], int), *p.leaves[k::fragments]])
         for k in range(fragments)

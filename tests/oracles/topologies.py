@@ -20,7 +20,7 @@ def complete(n, step=0):
 
 
 def static_exponential(n, step=0):
-    """Worker i sends to i + 1, i + 2, i + 4, ... below i + n; equal weights."""
+    """Worker i sends to i + 2^k for every 2^k < n; all weights are equal."""
     del step
     offsets = [0]
     hop = 1

@@ -9,12 +9,12 @@ import numpy as np
 
 
 def equidistant(levels: int) -> np.ndarray:
-    """Levels 0, 1/s, ..., 1."""
+    """Return the grid 0, 1/levels, ..., 1."""
     return np.arange(levels + 1) / levels
 
 
 def binary(levels: int) -> np.ndarray:
-    """Levels 0, 2^(1-s), ..., 1/2, 1."""
+    """Return the grid 0, 2^(1 - levels), ..., 1/2, 1."""
     return np.append(0.0, 2.0 ** np.arange(1 - levels, 1))
 
 

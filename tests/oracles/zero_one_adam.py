@@ -48,7 +48,7 @@ RUNS = {
 
 
 def variance_steps(kappa, before):
-    """List T_v, the steps below `before` that update the variance.
+    """List the steps below `before` that update the variance.
 
     The gap between them doubles after every `kappa` updates.
     """
@@ -62,7 +62,7 @@ def variance_steps(kappa, before):
 
 
 def sync_steps(start, scaler, clipper, total):
-    """List T_u, the steps on which the workers synchronize.
+    """List the steps on which the workers synchronize.
 
     These are all steps before `start`, then the multiples of a growing interval.
     """
@@ -80,7 +80,7 @@ def oracle(lr, buckets, refreshes, syncs, b1, b2, eps, compress=sign_l2):
 
     The average is applied to the parameters of the last synchronization.
 
-    `lr` is a function of t. Nothing moves while v = 0.
+    `lr` is a function of t. A parameter does not change while its variance v is 0.
     """
 
     def init(x0):

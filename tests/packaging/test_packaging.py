@@ -257,7 +257,7 @@ def test_the_core_alone_runs_the_first_example(wheel: Path, tmp_path: Path):
 
 
 @pytest.mark.slow
-def test_the_experiments_extra_brings_the_command_line(wheel: Path, tmp_path: Path):
+def test_the_experiments_extra_provides_the_command_line(wheel: Path, tmp_path: Path):
     own = project()
     only = own["dependencies"] + own["optional-dependencies"]["experiments"]
     python = make_environment(tmp_path / "env", only=only)
@@ -272,7 +272,7 @@ def test_the_experiments_extra_brings_the_command_line(wheel: Path, tmp_path: Pa
     assert "pip install 'bagua-jax[async]'" in refused
 
 
-def test_messages_name_the_extra_that_brings_a_module():
+def test_messages_name_the_extra_that_provides_a_module():
     """extras.EXTRAS lists modules of every package of an extra, and of no others."""
     optional, known = project()["optional-dependencies"], {}
     for module, names in importlib.metadata.packages_distributions().items():
@@ -287,7 +287,10 @@ def test_messages_name_the_extra_that_brings_a_module():
 
 
 def test_every_package_that_a_module_needs_is_declared():
-    """Indirect dependencies can disappear: jax 0.12 does not install scipy."""
+    """Every package that a module imports at top level is a declared dependency.
+
+    Indirect dependencies can disappear: jax 0.12 does not install scipy.
+    """
     declared = {m for modules in extras.EXTRAS.values() for m in modules}
     declared |= {Requirement(x).name for x in project()["dependencies"]}
     declared |= {"bagua_jax", "jaxlib", *sys.stdlib_module_names}

@@ -34,19 +34,20 @@ def predict(benchmark):
     return benchmark.predict
 
 
-def test_all_buckets_but_the_last_are_hidden(predict):
+def test_all_buckets_but_the_last_overlap_with_compute(predict):
     (end,) = predict("end-u8", FLAT, [100.0])
     (tie,) = predict("tie-u8", FLAT, [100.0])
     *early, _ = tie["hidden_by_part"].values()
     assert len(early) == 4 and min(early) >= 0.9
     assert tie["exposed_us"] < end["exposed_us"] / 2
     assert tie["end_us"] < end["end_us"]
-    # A quarter of 2 x 7/8 x 234.9 MB of gradients, as without the tie.
+    # An all-reduce of the 234.9 MB of gradients sends 2 x 7/8 of them, and uint8 cuts
+    # that to a quarter. Tying exchanges to layers does not change the bytes.
     assert tie["mb_inside"] == pytest.approx(102.8, abs=0.05)
     assert tie["mb_inside"] == pytest.approx(end["mb_inside"], abs=0.05)
 
 
-def test_exchanges_of_scanned_layers_are_hidden(predict):
+def test_exchanges_of_scanned_layers_overlap_with_compute(predict):
     """All exchanges overlap, except for the first layer and the unscanned leaves."""
     forms = ("stack-u8-hier-remat", "scan-u8-hier")
     after, inside = (next(predict(f, NODES, [100.0], layers=8)) for f in forms)
@@ -55,11 +56,12 @@ def test_exchanges_of_scanned_layers_are_hidden(predict):
     assert inside["mb_between"] == pytest.approx(after["mb_between"], abs=0.05)
 
 
-def test_hierarchy_and_tie_are_faster_than_all_reduce(predict):
+def test_hierarchical_exchanges_tied_to_layers_beat_all_reduce(predict):
     gbits = [10.0, 25.0, 100.0]
     plain = predict("end-f32", NODES, gbits)
     tied = predict("tie-u8-hier", NODES, gbits)
-    # These times, in microseconds, were predicted for the first implementation.
+    # Reference step times in microseconds, one per bandwidth. They were predicted for
+    # the first implementation of the overlap, and may be exceeded by at most 5 %.
     study = [17_200, 11_100, 9_200]
     for a, b, best in zip(plain, tied, study, strict=True):
         assert b["end_us"] < a["end_us"]

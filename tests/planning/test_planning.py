@@ -73,7 +73,7 @@ def test_clusters_are_read(text, devices, nodes, platform):
     ["", "16x8", "h100", "16x8:h1000", "0x8:h100", "2x2x2:h100", "v5e:4", "v5e:4x0"]
     + ["-2x8:h100", "8.5:h100", "h100:16x8", "v5e:4x4:h100", "v5p:2x2x2x2"],
 )
-def test_other_text_is_no_cluster(text):
+def test_an_invalid_cluster_description_is_refused(text):
     with pytest.raises(ValueError, match="NODESxGPUS:CHIP.*h100.*v5e.*got"):
         Cluster.parse(text)
 
@@ -92,7 +92,7 @@ def test_target_of_each_gpu_is_complete():
 # --- constants ---
 
 
-def test_constants_from_a_network():
+def test_constants_are_derived_from_a_network():
     net = network.preset("25gbit", 16, 8)
     found = Constants.of(net)
     # Eight GPUs share one network card. The result is in gigabytes per second.
@@ -103,7 +103,7 @@ def test_constants_from_a_network():
     assert own.nic_speed_gbps == pytest.approx(8 * share)
 
 
-def test_constants_are_those_of_the_slowest_link():
+def test_constants_come_from_the_slowest_link():
     net = network.preset("geo", 10, 2)
     found = Constants.of(net)
     assert found.rtt_us == pytest.approx(280e3)
@@ -113,7 +113,7 @@ def test_constants_are_those_of_the_slowest_link():
 # --- schedules: dumps of XLA, see data/README.md ---
 
 
-def test_times_are_the_stamps_of_the_dump():
+def test_times_match_the_timestamps_of_the_dump():
     """The expected numbers are differences between timestamps in the dump."""
     line = planning.timeline(compiled("layers"))
     assert line.end == pytest.approx(171.389, abs=2e-3)
@@ -161,7 +161,7 @@ def test_loops_and_branches_count_as_often_as_they_run():
     assert more.collectives[1].weight == 1
 
 
-def test_unknown_shares_and_trips_are_refused():
+def test_unknown_branch_shares_and_trip_counts_are_refused():
     text = dump("nested")
     unknown = planning.read_schedule(text.replace("branch_shares(", "of("))
     with pytest.raises(ValueError, match="take .* us, and it is unknown how often"):
@@ -171,7 +171,7 @@ def test_unknown_shares_and_trips_are_refused():
         planning.timeline(compiled("nested")._replace(schedule=unknown))
 
 
-def test_no_timeline_where_xla_has_none():
+def test_a_timeline_is_refused_if_xla_gives_no_schedule():
     slice_ = compiled("layers", "v5e:2x2")._replace(schedule=None)
     with pytest.raises(ValueError, match="v5e:2x2 it has none.*TPU"):
         planning.timeline(slice_)
@@ -188,14 +188,14 @@ def test_a_schedule_survives_json():
 # --- lowering, without any plugin ---
 
 
-def test_lowered_for_128_gpus_from_here():
+def test_lowering_for_128_gpus_needs_no_gpu():
     cluster = Cluster.parse("16x8:h100")
     x = jax.ShapeDtypeStruct((128, 4), jnp.float32)
     text = planning.lower(deviation, (x,), cluster, in_specs=WORKERS).as_text()
     assert "num_partitions = 128" in text and "all_reduce" in text
 
 
-def test_lowered_for_nodes_of_devices():
+def test_lowering_groups_devices_by_node():
     def levels(x):
         return primitives.c_fp_s(x, axis_name="local")
 
@@ -208,7 +208,7 @@ def test_lowered_for_nodes_of_devices():
     assert mean.groups == ((0, 1, 2), (3, 4, 5))
 
 
-def test_lowered_for_workers_that_shard_their_parameters():
+def test_lowering_supports_workers_with_sharded_parameters():
     """Each device exchanges its shard with its peer in the other node."""
     cluster, params = Cluster.parse("2x4:h100"), {"w": jnp.ones((64, 128))}
     shards, specs = {"model": 4}, {"w": P(None, "model")}
@@ -283,15 +283,18 @@ def compile_(cluster="2x2:h100", fn=deviation, **options):
     return planning.compile(fn, (x,), cluster, in_specs=WORKERS, **options)
 
 
-def test_what_was_compiled_is_not_compiled_again(compiler):
+def test_a_repeated_compilation_is_read_from_the_cache(compiler):
     first, second = compile_(), compile_()
     assert (first.from_cache, second.from_cache) == (False, True)
     assert second == first._replace(from_cache=True)
     assert len(compiler) == 1
 
 
-def test_flags_that_only_save_time_may_be_unknown_to_xla(monkeypatch, tmp_path):
-    """XLA aborts when it reads a flag that its version does not know."""
+def test_optional_flags_are_dropped_if_xla_does_not_know_them(monkeypatch, tmp_path):
+    """Flags that only speed up compilation are dropped if XLA does not know them.
+
+    XLA aborts when it reads a flag that its version does not know.
+    """
     known, asked = "--xla_gpu_enable_analytical_sol_latency_estimator=false", []
 
     def start(folder, flags):
@@ -317,7 +320,7 @@ def test_flags_that_only_save_time_may_be_unknown_to_xla(monkeypatch, tmp_path):
         compile_("2:h100")  # without these flags there is no timeline
 
 
-def test_what_differs_is_compiled(compiler, monkeypatch):
+def test_a_changed_request_is_compiled_again(compiler, monkeypatch):
     compile_()
     compile_("4x1:h100")
     compile_("4:h200")
@@ -330,7 +333,7 @@ def test_what_differs_is_compiled(compiler, monkeypatch):
     assert len(compiler) == 8
 
 
-def test_where_the_source_stands_does_not_matter(compiler):
+def test_source_locations_do_not_affect_the_cache(compiler):
     source = "def step(x):\n    return x - mean(x, axis_name='workers')"
     for k in range(3):
         scope = {"mean": primitives.c_fp_s}
@@ -360,13 +363,13 @@ def test_a_damaged_entry_is_compiled_again(compiler, tmp_path, damage):
     assert list((tmp_path / "cache").iterdir()) == [path], "nothing half-written"
 
 
-def test_a_folder_that_cannot_be_written_is_no_error(compiler, tmp_path):
+def test_an_unwritable_cache_folder_causes_no_error(compiler, tmp_path):
     (tmp_path / "cache").write_text("a file in its place")
     assert not compile_().from_cache
     assert not compile_().from_cache
 
 
-def test_constants_must_make_sense(compiler):
+def test_invalid_constants_are_refused(compiler):
     for constants in (Constants(0), Constants(1, rtt_us=-1), Constants(float("inf"))):
         with pytest.raises(ValueError, match=r"must be in \["):
             compile_(constants=constants)
@@ -433,7 +436,7 @@ print(wire.count(compiled))
 
 
 @pytest.mark.plan
-def test_compiled_as_jax_itself_would(cuda, monkeypatch, tmp_path):
+def test_compilation_matches_jaxs_own(cuda, monkeypatch, tmp_path):
     """Compare with JAX's own compilation for the same topology, in another process.
 
     Without a GPU jax loads its CUDA plugin only under JAX_PLATFORMS=cpu.
@@ -462,7 +465,7 @@ def test_every_gpu_compiles(cuda, monkeypatch, tmp_path, chip):
 
 
 @pytest.mark.plan
-def test_another_network_uses_kernels_again(cuda, monkeypatch, tmp_path):
+def test_kernels_are_reused_for_another_network(cuda, monkeypatch, tmp_path):
     """The kernel cache is reused for another network, and rebuilt if it is damaged."""
     monkeypatch.setenv("BAGUA_JAX_CACHE", str(tmp_path))
     sizes = []
@@ -533,7 +536,7 @@ _OPERATIONS = {
         ("16x8:h100", None, "all_to_all", 5145.3),
     ],
 )
-def test_latencies_of_an_earlier_study(
+def test_latencies_match_the_recorded_predictions(
     cuda, monkeypatch, tmp_path, cluster, constants, operation, microseconds
 ):
     """Compare with the latencies that jax 0.10.2 predicted for 16 MiB per device."""
@@ -551,7 +554,7 @@ def test_latencies_of_an_earlier_study(
 
 
 @pytest.mark.plan
-def test_what_xla_refuses_is_said(cuda, monkeypatch, tmp_path):
+def test_errors_of_xla_are_reported(cuda, monkeypatch, tmp_path):
     monkeypatch.setenv("BAGUA_JAX_CACHE", str(tmp_path))
     with pytest.raises(planning.CompileError, match="no_such_flag"):
         compile_(options={"no_such_flag": "1"})

@@ -1,4 +1,7 @@
-"""Test aggregators on rows with arbitrary values, up to their breakdown point."""
+"""Test robust aggregators with corrupt input, up to their breakdown point.
+
+Each row of the input is one worker's vector.
+"""
 
 import functools
 
@@ -20,7 +23,7 @@ ALL = {
 HONEST = 1 + np.random.default_rng(0).standard_normal((N, D)).astype("f4")
 
 
-def test_every_aggregator_is_here():
+def test_every_aggregator_is_tested():
     assert set(ALL) == set(aggregators.REGISTRY)
 
 
@@ -30,13 +33,16 @@ def combine(name):
 
 
 def off(name, rows, honest):
-    """Return the distance to the honest mean, relative to that of one honest row."""
+    """Return the aggregate's distance to the mean of the honest rows.
+
+    The unit is the distance of the first honest row to that mean.
+    """
     found = np.asarray(combine(name)(rows), np.float64) - honest.mean(0)
     return np.linalg.norm(found) / np.linalg.norm(honest[0] - honest.mean(0))
 
 
 @pytest.mark.parametrize("name", ALL)
-def test_breakdown(name):
+def test_aggregators_tolerate_corrupt_rows_up_to_their_breakdown_point(name):
     """The result is near the honest mean for up to `breakdown(N)` corrupt rows.
 
     With a corrupt majority it is far away.
@@ -56,7 +62,7 @@ def test_breakdown(name):
     assert off(name, rows, HONEST[N // 2 + 1 :]) > 1e3
 
 
-def test_without_wrong_rows_they_are_near_the_mean():
+def test_without_corrupt_rows_aggregators_are_near_the_mean():
     for name in ALL:
         assert off(name, HONEST, HONEST) < 0.35, name
     same = np.broadcast_to(HONEST[:1], HONEST.shape)
@@ -64,7 +70,7 @@ def test_without_wrong_rows_they_are_near_the_mean():
         np.testing.assert_allclose(combine(name)(same), HONEST[0], atol=1e-5)
 
 
-def test_elements_in_blocks_are_those_of_all_rows():
+def test_aggregation_in_blocks_matches_numpy():
     rows = np.random.default_rng(1).standard_normal((33, 1001)).astype("f4")
     np.testing.assert_array_equal(combine("median")(rows), np.median(rows, axis=0))
     inner = np.sort(rows, axis=0)[8:-8].mean(axis=0)
@@ -72,7 +78,7 @@ def test_elements_in_blocks_are_those_of_all_rows():
 
 
 @pytest.mark.slow
-def test_payloads_are_aggregated_as_what_they_decode_to():
+def test_aggregating_payloads_equals_aggregating_decoded_vectors():
     codec = compressors.block_topk(0.1, 999)
 
     def program(g):
@@ -89,13 +95,13 @@ def test_payloads_are_aggregated_as_what_they_decode_to():
         np.testing.assert_allclose(found[name][-1], expected, atol=1e-6)
 
 
-def test_senders_are_averaged_alone():
+def test_each_element_is_averaged_over_its_senders_only():
     clip = aggregators.median_norm_clip(senders=True)
     rows = jnp.array([[3.0, 0.0], [0.0, 3.0], [0.0, 3.0], [0.0, -30.0]])
     np.testing.assert_allclose(clip.combine(rows), [3.0, 1.0], atol=1e-6)
 
 
-def test_training_under_attack_and_its_bytes():
+def test_training_survives_an_attack_and_sends_the_expected_bytes():
     """Two of eight workers scale their gradients by -1000, simulated and on devices."""
     n, d = 8, 600
     targets = 1 + 0.1 * jax.random.normal(jax.random.key(0), (n, d))
@@ -130,7 +136,7 @@ def test_training_under_attack_and_its_bytes():
         ({"aggregator": aggregators.median}, "aggregator must be an Aggregator"),
     ],
 )
-def test_refusals(options, message):
+def test_invalid_aggregator_options_are_refused(options, message):
     given = {"axis_name": AXIS, "aggregator": aggregators.median()} | options
     with pytest.raises(ValueError, match=f"compressed_mean: .*{message}"):
         alg.compressed_mean(compressors.blockwise(), **given)

@@ -35,7 +35,7 @@ def worker(tree, i):
 
 @pytest.mark.parametrize("name", CHOICES)
 @pytest.mark.slow
-def test_an_exchange_in_parts_is_that_of_a_compiled_step(name):
+def test_an_exchange_in_separate_calls_matches_a_compiled_step(name):
     """Run two exchanges, so that the second sends the residual of the first."""
     compressor, options = CHOICES[name]
     exchange = averaging(
@@ -73,7 +73,7 @@ def test_an_exchange_in_parts_is_that_of_a_compiled_step(name):
             np.testing.assert_allclose(found, wanted[i], atol=1e-5)
 
 
-def test_weights_of_messages():
+def test_mean_applies_the_weights_of_messages():
     """Messages can be weighted, for example by tokens, and their number can vary."""
     exchange = averaging("test", None, AXIS)
     like = worker(MOVES, 0)
@@ -89,7 +89,7 @@ def test_weights_of_messages():
 
 
 def test_merge_steps_the_outer_optimizer():
-    """Nesterov: v = D, then theta - eta (D + beta v)."""
+    """The first Nesterov step subtracts rate * (1 + momentum) * mean."""
     optimizer = optax.sgd(0.5, 0.9, nesterov=True)
     model, mean = jnp.full(2, 4.0), jnp.array([2.0, -1.0])
     state = optimizer.init(model)
@@ -97,7 +97,7 @@ def test_merge_steps_the_outer_optimizer():
     np.testing.assert_allclose(model, 4 - 0.5 * 1.9 * mean, rtol=1e-6)
 
 
-def test_refusals():
+def test_unsupported_plans_and_weights_are_refused():
     exchange = averaging("mine", compressors.minmax_uint8(), AXIS)
     x = jnp.ones(4)
     with pytest.raises(ValueError, match="mine: plan='scatter_reduce' .*'all_gather'"):

@@ -39,7 +39,7 @@ def test_switch_passes_operands_and_trees():
         np.testing.assert_array_equal(out["sum"], 1 + sign * np.arange(3.0))
 
 
-def test_a_single_branch_leaves_no_trace():
+def test_a_single_branch_compiles_to_no_conditional():
     def program(i, x):
         return branches.switch(i, [lambda x: 2 * x], x, shares=(1.0,))
 
@@ -108,19 +108,19 @@ def test_a_shared_index_stays_a_conditional_under_vmap():
         (float("inf"), 0.0, 0.0),
     ],
 )
-def test_shares_must_fit(shares):
+def test_invalid_shares_of_switch_are_refused(shares):
     with pytest.raises(ValueError, match="switch: shares must be 3 numbers >= 0 that"):
         branches.switch(0, BRANCHES, 1.0, shares=shares)
 
 
-def test_no_branches_are_refused():
+def test_an_empty_list_of_branches_is_refused():
     with pytest.raises(ValueError, match="switch: shares must be"):
         branches.switch(0, [], shares=())
 
 
 @pytest.mark.parametrize("due, expected", [(True, 6.0), (False, 3.0)])
 @pytest.mark.parametrize("period", [2, 3, 1000])
-def test_every(due, expected, period):
+def test_update_every_updates_only_when_due(due, expected, period):
     @jax.jit
     def program(due, x):
         return branches.update_every(due, period, lambda x: 2 * x, x)
@@ -128,7 +128,7 @@ def test_every(due, expected, period):
     assert float(program(due, 3.0)) == expected
 
 
-def test_every_states_its_share():
+def test_update_every_annotates_its_share_of_steps():
     def program(count, x):
         return branches.update_every(count % 4 == 0, 4, lambda x: 2 * x, x)
 
@@ -139,7 +139,7 @@ def test_every_states_its_share():
     assert wire.scoped_trips(path) == 0.25
 
 
-def test_nothing_is_copied_while_it_is_not_due():
+def test_update_every_does_not_copy_its_tree():
     """XLA updates a donated tree in place, without a copy."""
 
     def program(due, x):
@@ -152,7 +152,7 @@ def test_nothing_is_copied_while_it_is_not_due():
 
 
 @pytest.mark.parametrize("index, expected", [(0, 9.0), (1, 6.0), (-1, 3.0), (2, 3.0)])
-def test_one_of_changes_a_tree_in_one_way(index, expected):
+def test_update_one_of_applies_at_most_one_update(index, expected):
     """Each loop is annotated with its share; the remaining steps change nothing."""
 
     def program(i, tree):
@@ -166,21 +166,21 @@ def test_one_of_changes_a_tree_in_one_way(index, expected):
 
 
 @pytest.mark.parametrize("shares", [(), (1.0,), (0.5, 0.6), (1.5, -0.5), (np.nan,) * 2])
-def test_shares_of_a_change_must_fit(shares):
+def test_invalid_shares_of_updates_are_refused(shares):
     with pytest.raises(ValueError, match="update_if: shares must be 2 numbers >= 0"):
         branches.update_if(jnp.array(True), jnp.sin, 1.0, shares=shares)
     with pytest.raises(ValueError, match="update_one_of: shares must be"):
         branches.update_one_of(jnp.int32(0), [jnp.sin] * 3, 1.0, shares=shares)
 
 
-def test_each_worker_is_changed_when_it_is_due():
+def test_each_worker_is_updated_when_it_is_due():
     """``due`` may differ between workers under ``vmap``, but not on devices."""
     due = jnp.array([True, False, True])
     change = jax.vmap(lambda due, x: branches.update_every(due, 3, jnp.negative, x))
     assert change(due, jnp.arange(1.0, 4)).tolist() == [-1, 2, -3]
 
 
-def test_every_step_is_no_branch():
+def test_a_period_of_one_compiles_to_no_conditional():
     def program(count, x):
         return branches.update_every(count >= 0, 1, lambda x: 2 * x, x)
 

@@ -83,7 +83,7 @@ def test_pack_and_unpack_are_exact_inverses(tree, bucket_bytes):
         same_bits(vector, np.concatenate([values[i].ravel() for i in bucket]))
 
 
-def test_inverses_under_jit():
+def test_pack_and_unpack_are_inverses_under_jit():
     bits = np.arange(2**16, dtype=np.uint16)
     tree = {
         "a": bits.view(ml_dtypes.bfloat16),
@@ -94,14 +94,14 @@ def test_inverses_under_jit():
     assert_exact_inverses(tree, 10**5, wrap=jax.jit)
 
 
-def test_a_plan_of_shapes_is_the_plan_of_arrays():
+def test_shapes_and_arrays_give_the_same_plan():
     tree = {"w": jnp.ones((3, 4)), "b": jnp.ones(4, jnp.bfloat16), "s": jnp.float32(1)}
     shapes = jax.eval_shape(lambda: tree)
     assert buckets.plan(shapes, 32) == buckets.plan(tree, 32)
     hash(buckets.plan(shapes, 32).buckets)
 
 
-def test_plan_under_tracing():
+def test_plan_works_under_tracing():
     tree = {"w": jnp.arange(12.0).reshape(3, 4), "b": jnp.ones(2)}
 
     @jax.jit
@@ -149,7 +149,7 @@ F, H = jnp.float32, jnp.float16
         ),
     ],
 )
-def test_families_of_the_original(leaves_, expected):
+def test_buckets_match_the_examples_of_the_original_bagua(leaves_, expected):
     assert division(leaves_) == [list(bucket) for bucket in expected]
 
 
@@ -169,7 +169,7 @@ def test_default_is_ten_mebibytes():
     ),
     st.integers(1, 200),
 )
-def test_rule_and_bounds_of_sizes(sizes, bucket_bytes):
+def test_buckets_match_the_oracle_and_respect_their_size_bounds(sizes, bucket_bytes):
     tree = [jax.ShapeDtypeStruct((size,), dtype) for size, dtype in sizes]
     plan = buckets.plan(tree, bucket_bytes)
     kept = [[i for i in bucket if sizes[i][0]] for bucket in plan.buckets]
@@ -194,7 +194,7 @@ def test_rule_and_bounds_of_sizes(sizes, bucket_bytes):
 
 
 @pytest.mark.parametrize("tree", [{}, [], None, {"a": None}, optax.MaskedNode()])
-def test_trees_without_leaves(tree):
+def test_trees_without_leaves_have_no_buckets(tree):
     plan = buckets.plan(tree)
     assert plan.buckets == () and plan.pack(tree) == ()
     assert jax.tree.structure(plan.unpack(())) == jax.tree.structure(tree)
@@ -213,7 +213,7 @@ def test_leaves_without_elements_take_no_room():
 # --- map -----------------------------------------------------------------------------
 
 
-def test_map_over_buckets():
+def test_map_applies_a_function_to_each_bucket():
     tree = {"a": jnp.arange(3.0), "b": jnp.ones((2, 2)), "c": None}
     plan = buckets.plan(tree, 4)
     assert len(plan.buckets) == 2
@@ -244,7 +244,7 @@ def test_map_keeps_another_dtype():
 @pytest.mark.parametrize(
     "bucket_bytes", [0, -1, 0.5, True, float("nan"), float("-inf"), "big", None]
 )
-def test_bad_bucket_bytes(bucket_bytes):
+def test_invalid_bucket_bytes_are_refused(bucket_bytes):
     with pytest.raises(ValueError, match="bucket_bytes must be at least 1 byte, got "):
         buckets.plan({"a": jnp.ones(3)}, bucket_bytes)
 
@@ -298,12 +298,19 @@ def instructions(leaves: int) -> int:
 
 
 def test_leaves_are_joined_once_and_decoded_once():
-    """Otherwise XLA repeats the work for each use of the vector and for each leaf."""
+    """The program grows by at most 24 HLO instructions per leaf.
+
+    It would grow faster if XLA repeated the concatenation for each use of the vector,
+    or the decoding for each leaf.
+    """
     assert (instructions(40) - instructions(20)) / 20 <= 24
 
 
 def test_large_leaves_are_decoded_where_they_are_used():
-    """An intermediate decoded vector would cost two passes over memory per step."""
+    """Unpacking large leaves needs no temporary copy of the decoded vector.
+
+    Such a copy would cost two passes over memory per step.
+    """
     tree = {"a": jnp.ones((512, 512)), "b": jnp.ones(300_000)}
     plan = buckets.plan(tree)
 

@@ -22,11 +22,11 @@ def instructions(lowered) -> str:
     return header + re.sub(r",? metadata=\{[^}]*\}", "", body)
 
 
-def test_a_loop_compiles_to_the_program_by_hand(devices):
+def test_a_loop_compiles_to_the_hand_written_program(devices):
     """Both programs have the same instructions and the same donated buffers.
 
-    Dispatch is therefore as asynchronous as with ``jax.jit``; the next test covers the
-    exception.
+    Dispatch is therefore as asynchronous as with ``jax.jit``. The exception is host
+    devices, which the next test covers.
     """
     tx = optax.chain(
         bytegrad(axis_name="workers", error_feedback="both"), optax.sgd(0.1, 0.9)

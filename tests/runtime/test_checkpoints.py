@@ -75,7 +75,11 @@ def test_a_state_moves_to_another_mesh_and_number_of_workers(devices, tmp_path):
 
 
 def test_a_decorated_step_restarts_on_more_devices(devices, tmp_path):
-    """The state has per-worker errors, for which an eager ``tx.init`` has no axis."""
+    """A state saved from a `data_parallel` step on 4 devices is restored on 8.
+
+    The state has per-worker error-feedback buffers. In the template, which comes from
+    an eager ``tx.init``, they have no worker axis.
+    """
     exchange = compressed_mean(topk(0.5), axis_name="data", plan="all_gather")
     tx = optax.chain(exchange, optax.sgd(0.1))
     x = batch(4).reshape(64, 8)
@@ -116,7 +120,7 @@ def test_a_newer_format_is_refused_with_the_version_that_wrote_it(tmp_path):
 
 
 @pytest.mark.parametrize("workers", [2, 3])
-def test_a_checkpoint_of_earlier_fields_opens(tmp_path, workers):
+def test_a_checkpoint_with_older_fields_loads(tmp_path, workers):
     """A state with an older set of fields loads, also on another number of workers."""
 
     def init():
@@ -136,7 +140,7 @@ def test_a_checkpoint_of_earlier_fields_opens(tmp_path, workers):
     assert found.key == jax.random.key(0)
 
 
-def test_refusals(tmp_path):
+def test_missing_checkpoints_and_mismatched_loops_are_refused(tmp_path):
     loop = loop_of(Workers.simulate(2))
     with pytest.raises(ValueError, match="restore: there is no complete checkpoint"):
         saving.restore(tmp_path, loop, KEY)

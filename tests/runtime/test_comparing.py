@@ -62,7 +62,7 @@ def steps(loss_fn):
 
 
 @pytest.mark.parametrize("name", LOSSES)
-def test_it_names_the_reason(name):
+def test_compare_names_the_reason_for_a_difference(name):
     loss_fn, reason = LOSSES[name]
     plain, one_worker, two_lines, batch = steps(loss_fn)
     start = jnp.ones(6) / 6
@@ -75,7 +75,7 @@ def test_it_names_the_reason(name):
     assert bagua_jax.compare(plain, two_lines, start, batch).startswith("equal")
 
 
-def test_it_notices_a_sum_another_start_and_wrong_gradients():
+def test_compare_detects_a_summed_loss_another_start_and_wrong_gradients():
     plain, _, two_lines, batch = steps(LOSSES["mean"][0])
     start = jnp.ones(6) / 6
     summed = lambda p, x: (two_lines(p, x)[0], 4 * two_lines(p, x)[1])  # noqa: E731
@@ -92,7 +92,7 @@ def test_it_notices_a_sum_another_start_and_wrong_gradients():
 
 @pytest.mark.parametrize("tx", [optax.sgd(0.1), optax.sgd(0.1, momentum=0.9)])
 def test_parameters_and_their_optimizer_are_one_state(tx):
-    """``(params, opt_state)`` counts as one state; two such tuples count as a pair."""
+    """`compare` accepts one ``(params, opt_state)`` tuple, or one for each step."""
 
     def step(state, batch):
         params, opt_state = state

@@ -219,7 +219,7 @@ def bound(name: str, d: int) -> float:
 # --- the table, and the declared facts -----------------------------------------------
 
 
-def test_every_compressor_has_a_row():
+def test_every_compressor_is_in_the_test_table():
     assert {row.factory for row in TABLE} == set(REGISTRY)
     assert len(set(NAMES)) == len(TABLE)
 
@@ -247,7 +247,10 @@ MULTIPLIES = ("hadamard", "powersgd", "dct_topk")
 @every_row
 @pytest.mark.slow
 def test_simulation_and_devices_have_the_same_bits(name):
-    """Bits could differ, because XLA divides by a scalar using its reciprocal."""
+    """Simulated workers and devices compress to the same bits.
+
+    They could differ, because XLA divides by a scalar using its reciprocal.
+    """
     c, x = ALL[name], jax.random.normal(KEY, (2, 5000))
 
     def there_and_back(x):
@@ -280,7 +283,7 @@ def test_facts_are_complete(name):
 
 
 @every_row
-def test_stated_bytes_for_many_lengths(name):
+def test_stated_bytes_match_the_payload_for_many_lengths(name):
     c = ALL[name]
 
     def payload(x):
@@ -300,7 +303,7 @@ def test_stated_bytes_for_many_lengths(name):
 
 @every_row
 @pytest.mark.slow
-def test_round_trip(name):
+def test_a_round_trip_keeps_shape_and_dtype_and_has_the_stated_bytes(name):
     c, xs = ALL[name], normal(0)
     for x, (payload, decoded, state) in zip(xs, compiled(name)(xs), strict=True):
         assert decoded.shape == x.shape and decoded.dtype == x.dtype
@@ -318,7 +321,7 @@ def test_round_trip(name):
 
 
 @every_row
-def test_zero_to_zero(name):
+def test_zeros_decode_to_zeros(name):
     xs = vectors(np.zeros)
     for x, (_, decoded, state) in zip(xs, compiled(name)(xs), strict=True):
         np.testing.assert_array_equal(np.float32(decoded), np.float32(x))
@@ -327,7 +330,7 @@ def test_zero_to_zero(name):
 
 @every_row
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
-def test_a_non_finite_element_is_seen(name, bad):
+def test_a_non_finite_element_gives_a_non_finite_output(name, bad):
     seen = ROWS[name].seen
     for place in (0, 0.5, 1):
         xs = normal(1)
@@ -350,7 +353,7 @@ def test_a_non_finite_element_is_seen(name, bad):
 
 @every_row
 def test_extremes_stay_finite(name):
-    """The largest and smallest magnitudes of the dtype, and subnormals."""
+    """Inputs at the dtype's extremes, including subnormals, decode to finite values."""
     for values in ((1, -1, 0.5, 0.75), (1, 1, 1, 1), (1, 1e-30, 0, -1)):
         for tiny in (False, True):
             xs = []
@@ -397,7 +400,7 @@ def test_eager_and_compiled_agree(factory):
 
 
 @every_row
-def test_draws_follow_the_key(name):
+def test_random_draws_depend_only_on_the_key(name):
     x = np.float32(np.random.default_rng(4).standard_normal(D))
     x = np.broadcast_to(x, (MANY, D))
     first, second = batched(name)(x, many_keys()), batched(name)(x, many_keys())
@@ -415,7 +418,7 @@ def test_a_missing_key_is_refused(name):
         c.compress(None, x, c.init(x))
 
 
-def test_which_rows_draw():
+def test_exactly_the_expected_compressors_are_random():
     prefixes = ("qsgd", "terngrad", "natural", "randk")
     for name in NAMES:
         draws = name.startswith(prefixes) or "stochastic" in name
@@ -458,7 +461,7 @@ def expected(name, x) -> np.ndarray:
 
 @pytest.mark.parametrize("name", COMPUTED)
 @pytest.mark.parametrize("d", [1, 2, 3, 7, 16, 33])
-def test_expected_error_never_exceeds_the_constant(name, d):
+def test_expected_error_never_exceeds_the_stated_bound(name, d):
     rng = np.random.default_rng(5)
     x = inputs(rng, 300, d)
     assert expected(name, x).max() <= bound(name, d) * (1 + 1e-9) + 1e-15
@@ -471,7 +474,7 @@ def test_expected_error_never_exceeds_the_constant(name, d):
 @pytest.mark.parametrize(
     "name", [n for n in FIXED if "the mean over" not in ALL[n].facts.assumes]
 )
-def test_error_never_exceeds_the_constant(name):
+def test_error_never_exceeds_the_stated_bound(name):
     rng = np.random.default_rng(6)
     keys = many_keys()
 
@@ -489,14 +492,14 @@ def test_error_never_exceeds_the_constant(name):
 
 
 @pytest.mark.parametrize("name", ["hadamard(sign(l1), randomized=True, chunk=32)"])
-def test_every_draw_of_a_rotation_stays_below_the_constant(name):
+def test_every_draw_of_a_rotation_stays_below_the_stated_bound(name):
     x = inputs(np.random.default_rng(7), MANY, D)
     measured = relative(batched(name)(x, many_keys())[1], np.float32(x))
     assert measured.max() <= bound(name, D) * SLACK
 
 
 @every_row
-def test_attaining_vectors_reach_the_constant(name):
+def test_worst_case_vectors_reach_the_stated_bound(name):
     facts = ALL[name].facts
     give = facts.attained or (lambda d: None)
     attaining = {d: x for d in (1, 2, 7, 16, D, 257) if (x := give(d)) is not None}
@@ -544,7 +547,7 @@ def test_draws_have_the_computed_mean_and_variance(name):
     assert (np.abs(each.mean(0) - variance) <= allowed)[often].all()
 
 
-def test_draws_of_a_chain():
+def test_a_random_chain_is_unbiased_and_within_its_bound():
     """A chain is unbiased, and E|C(x) - x|^2 is within the bound of its two parts."""
     (name,) = [n for n in RANDOM if n.startswith("chain")]
     x = np.float32(np.random.default_rng(9).standard_normal(D))
@@ -603,7 +606,7 @@ def test_error_feedback_telescopes_in_primitives(name):
 
 
 @every_factory
-def test_types_inside_shard_map(name):
+def test_results_have_the_right_varying_types_inside_shard_map(name):
     """JAX types the mean as replicated, and the errors and states as per-worker."""
     c = ALL[name]
 
@@ -620,7 +623,7 @@ def test_types_inside_shard_map(name):
 
 
 @pytest.mark.parametrize("name", LINEAR)
-def test_payloads_may_be_summed(name):
+def test_payloads_of_linear_compressors_can_be_summed(name):
     c = ALL[name]
     x = jnp.asarray(np.random.default_rng(11).standard_normal((5, D)), jnp.float32)
 
@@ -638,13 +641,13 @@ def test_payloads_may_be_summed(name):
         assert float(jnp.abs(a).max()) > 0
 
 
-def test_which_rows_are_linear():
+def test_exactly_the_expected_compressors_are_linear():
     linear = {"identity", "randk(0.25", "round_robin(0.25"}
     assert {name.partition(",")[0] for name in LINEAR} == linear
 
 
 @pytest.mark.parametrize("cut", ["strides", "slices"])
-def test_every_element_has_one_turn_in_a_round(cut):
+def test_round_robin_sends_every_element_once_per_round(cut):
     c = compressors.round_robin(0.1, cut)
 
     @fast_jit
@@ -672,7 +675,7 @@ def test_every_element_has_one_turn_in_a_round(cut):
 ALPHABETS = [*range(2, 18), 31, 32, 33, 64, 65, 127, 128, 129, 255, 256, 257, 65535]
 
 
-def test_packed_codes_come_back():
+def test_packed_codes_round_trip():
     counts = (1, 9, 40)
     rng = np.random.default_rng(12)
     codes = {
@@ -692,7 +695,7 @@ def test_packed_codes_come_back():
         assert packed[a, n].dtype == (np.uint8 if a <= 2**15 else np.uint16)
 
 
-def test_bytes_are_well_filled():
+def test_packed_codes_use_the_expected_number_of_bits():
     """A code takes at most ceil(log2(alphabet)) bits.
 
     It takes 8/5 bits for an alphabet of 3, and 8/3 bits for an alphabet of 5 or 6.
@@ -722,7 +725,7 @@ def test_blockwise_is_exact_on_its_grid_and_at_the_ends():
     np.testing.assert_array_equal(payload.ranges, [[0, 3], [-4, 5], [7, 7]])
 
 
-def test_blockwise_offsets_and_ranges_that_overflow():
+def test_blockwise_handles_large_offsets_and_ranges_that_overflow():
     for values in ([1000, 1000.001, 1000.0005], [-3.4e38, 3.4e38, 1e38], [1e30] * 3):
         x = np.float32(values)
         _, decoded = run(compressors.blockwise(bits=8), x)
@@ -731,7 +734,7 @@ def test_blockwise_offsets_and_ranges_that_overflow():
         assert error <= 0.51 * step + np.spacing(np.abs(x).max())
 
 
-def test_half_levels_exist_wherever_they_can():
+def test_qsgd_gives_a_worst_case_vector_whenever_one_exists():
     for levels, d in itertools.product((1, 2, 3, 5), range(1, 101)):
         c = compressors.qsgd(levels)
         x = c.facts.attained(d)
@@ -742,7 +745,7 @@ def test_half_levels_exist_wherever_they_can():
             assert v.sum() / (x**2).sum() == pytest.approx(c.facts.omega(d), rel=1e-9)
 
 
-def test_constants_of_the_paper_are_larger():
+def test_qsgd_bounds_are_at_most_those_of_the_paper():
     for levels, d in itertools.product((1, 2, 4, 16), (1, 4, 64, 1000, 10**6)):
         omega = compressors.qsgd(levels).facts.omega(d)
         assert omega <= min(d / levels**2, math.sqrt(d) / levels)
@@ -759,7 +762,7 @@ def test_constants_of_the_paper_are_larger():
 @pytest.mark.parametrize("levels", [1, 2, 3, 5, 8])
 @pytest.mark.parametrize("norm", ["l2", "max"])
 @pytest.mark.parametrize("d", [1, 2, 3, 5, 20, 60])
-def test_natural_dithering_constants(levels, norm, d):
+def test_natural_dithering_bounds_are_tight(levels, norm, d):
     """Hill climbing from many starts gets close to omega, but never exceeds it."""
     facts = compressors.natural_dithering(levels, norm).facts
     grid = variances.binary(levels)
@@ -845,7 +848,7 @@ def test_topk_keeps_the_largest(ratio, d, k):
 @pytest.mark.parametrize(
     "d, dtype", [(256, "uint8"), (257, "uint16"), (65536, "uint16"), (65537, "uint32")]
 )
-def test_indices_are_as_narrow_as_can_be(d, dtype):
+def test_indices_use_the_narrowest_dtype(d, dtype):
     x = jax.ShapeDtypeStruct((d,), jnp.float32)
     for c in (compressors.topk(), compressors.threshold()):
         payload, _ = jax.eval_shape(lambda v, c=c: c.compress(None, v, ()), x)
@@ -855,7 +858,7 @@ def test_indices_are_as_narrow_as_can_be(d, dtype):
     assert payload.indices.dtype == "uint8"
 
 
-def test_the_last_index_of_every_width_survives():
+def test_the_largest_index_of_each_index_dtype_round_trips():
     for d in (256, 65536):
         x = np.zeros(d, np.float32)
         x[-1] = 1
@@ -863,7 +866,7 @@ def test_the_last_index_of_every_width_survives():
         np.testing.assert_array_equal(decoded, x)
 
 
-def test_threshold_sends_what_fits_and_nothing_below():
+def test_threshold_sends_only_large_elements_up_to_its_capacity():
     c = compressors.threshold(1.0, capacity_ratio=0.5)
     _, decoded = run(c, np.float32([5, -1, 0.99, 0, -0.5, 0.3]))
     np.testing.assert_array_equal(decoded, [5, -1, 0, 0, 0, 0])
@@ -871,7 +874,7 @@ def test_threshold_sends_what_fits_and_nothing_below():
     np.testing.assert_array_equal(decoded, [5, 0, 4, 0, 0, 6])
 
 
-def test_randk_draws_every_element_alike():
+def test_randk_selects_elements_uniformly():
     """Count how often each element and pair is kept in 4000 draws of 5 out of 12."""
     c = compressors.randk(5 / 12, scaled=False)
     keys = jax.random.split(KEY, 4000)
@@ -903,7 +906,7 @@ def test_randk_sends_no_indices():
         assert facts.linear == (mask == "shared")
 
 
-def test_a_mask_is_common_under_linear_mean_and_not_under_gather_mean():
+def test_workers_share_a_mask_under_linear_mean_but_not_under_gather_mean():
     c, x = compressors.randk(0.25, scaled=False), jnp.ones((4, 64))
 
     @functools.partial(jax.vmap, axis_name=AXIS)
@@ -934,8 +937,8 @@ def test_powersgd_is_exact_for_low_rank_and_for_small_vectors():
         assert c.facts.delta(d) == 1 and c.facts.payload_bytes(x) == 4 * d
 
 
-def test_powersgd_projects():
-    """Pythagoras: |M - C(M)|^2 = |M|^2 - |P^T M|^2."""
+def test_powersgd_is_an_orthogonal_projection():
+    """|M - C(M)|^2 = |M|^2 - |P^T M|^2 for the matrix M and its left factor P."""
     x = np.float32(np.random.default_rng(18).standard_normal(306))
     payload, decoded = run(compressors.powersgd(2), x)
     matrix = np.float64(x).reshape(17, 18)
@@ -948,8 +951,11 @@ def test_powersgd_projects():
     assert error == pytest.approx(pythagoras, rel=1e-5)
 
 
-def test_powersgd_constant_over_first_states():
-    """delta holds on average over Q, and for every Q if the spectrum is flat."""
+def test_powersgd_bound_holds_on_average_over_initial_states():
+    """The error bound holds on average over the initial factor Q.
+
+    If all singular values are equal, it holds for every Q.
+    """
     c, d = compressors.powersgd(1), 64
     states = jax.random.normal(KEY, (2000, 8, 1))
 
@@ -969,7 +975,7 @@ def test_powersgd_constant_over_first_states():
             np.testing.assert_allclose(measured, limit, rtol=1e-5)
 
 
-def test_powersgd_warm_start_contracts_at_the_ratio_of_squares():
+def test_powersgd_warm_start_converges_at_the_squared_singular_value_ratio():
     rng = np.random.default_rng(20)
     u, _, v = np.linalg.svd(rng.standard_normal((8, 8)))
     sigma = np.array([1, 0.7, *[0.1] * 6])
@@ -1010,8 +1016,11 @@ def test_dct_topk_of_a_cosine_is_exact():
 
 
 @pytest.mark.parametrize("size", [1, 16, 1024])
-def test_the_rotation_is_sylvesters(size):
-    """With identity() as the inner compressor, the payload is H x / sqrt(p)."""
+def test_the_rotation_is_sylvesters_hadamard_matrix(size):
+    """With identity() as the inner compressor, the payload is H x / sqrt(size).
+
+    H is Sylvester's Hadamard matrix.
+    """
     c = compressors.hadamard(compressors.identity(), randomized=False)
     x = np.random.default_rng(22).standard_normal(size).astype(np.float32)
     payload, decoded = run(c, x)
@@ -1038,7 +1047,7 @@ def test_a_random_rotation_spreads_one_element():
     assert after[1] < 0.5 < before[1]
 
 
-def test_chain_constants():
+def test_the_bounds_of_a_chain_follow_from_its_parts():
     exact = compressors.topk(0.5).facts.delta(64)
     for bits_, d in ((8, 64), (2, 64), (2, 8)):
         inner = compressors.blockwise(bits=bits_, block=64)
@@ -1051,7 +1060,7 @@ def test_chain_constants():
     assert neither.omega is None and neither.delta is None and not neither.unbiased
 
 
-def test_chain_with_state_keeps_it():
+def test_a_chain_keeps_the_state_of_its_compressors():
     c = compressors.chain(compressors.topk(1.0), compressors.powersgd(1))
     x = jnp.arange(1.0, 65.0)
     state = c.init(x)

@@ -40,7 +40,7 @@ every_row = pytest.mark.parametrize(
 )
 
 
-def test_rows_are_registered_under_their_names():
+def test_compressors_are_registered_under_their_names():
     assert {row.split("(")[0] for row in ROWS} <= set(compressors.REGISTRY)
     for name, c in ROWS.items():
         assert c.facts.name == name
@@ -111,7 +111,7 @@ def test_eager_jit_and_vmap_agree(row):
 
 @every_row
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_a_non_finite_element_is_seen(row, dtype):
+def test_a_non_finite_element_gives_a_non_finite_output(row, dtype):
     for bad, where in itertools.product((np.nan, np.inf, -np.inf), (0, 3, 6)):
         x = np.linspace(-1, 1, 7)
         x[where] = bad
@@ -132,7 +132,7 @@ SLACK = 1 + 1e-5  # allows for float32 rounding of the decoded values
 
 @every_row
 @pytest.mark.parametrize("d", [1, 3, 400])
-def test_contraction_on_random_inputs(row, d):
+def test_the_error_bound_holds_on_random_inputs(row, d):
     rng = np.random.default_rng(3)
     normal = rng.standard_normal((400, d))
     sparse = normal * (rng.random((400, d)) < 0.1)
@@ -147,7 +147,11 @@ def test_contraction_on_random_inputs(row, d):
 
 @pytest.mark.parametrize("d", [2, 3, 64, 1000])
 def test_minmax_attains_its_delta(d):
-    """The extremes are half a level outside the grid; the rest are between levels."""
+    """A worst-case vector reaches the stated error bound.
+
+    Its extremes are half a level outside the grid, and its other elements are halfway
+    between two levels.
+    """
     x = np.full((1, d), 0.5, np.float32)
     x[0, :2] = -127.5, 127.5
     assert relative_error("minmax_uint8")(x)[0] == pytest.approx(
@@ -226,7 +230,7 @@ def test_cast_equals_numpy_bit_for_bit(name):
 @pytest.mark.parametrize("name", FORMATS)
 @PROPERTY
 @given(data=st.data())
-def test_cast_error_of_an_element(name, data):
+def test_cast_error_of_an_element_is_bounded(name, data):
     _, bits_, least = FORMATS[name]
     limit = float(ml_dtypes.finfo(getattr(ml_dtypes, name, name)).max)
     x = np.float32(data.draw(st.floats(least, limit, width=32)))
@@ -286,7 +290,7 @@ def run(values, dtype=np.float32):
 
 
 def step_of(x):
-    """One level of the grid in units of x: (range + 1e-7) / 255."""
+    """Return the distance between two quantization levels: (range + 1e-7) / 255."""
     return (float(x.max()) - float(x.min()) + 1e-7) / 255
 
 
@@ -294,14 +298,14 @@ def float32_spacing(x):
     return float(np.spacing(np.float32(np.abs(np.float64(x)).max())))
 
 
-def test_minmax_table_of_the_original():
+def test_minmax_gives_the_expected_codes_on_known_examples():
     _, codes, decoded = run([-0.5, 0, 0.5])
     np.testing.assert_array_equal(codes[:3], [1, 128, 255])
     np.testing.assert_allclose(decoded[:3], [-0.49803928, 0, 0.49803928], rtol=1e-6)
     _, codes, decoded = run([0, 0, 0])
     np.testing.assert_array_equal(codes[:3], [255] * 3)
     np.testing.assert_array_equal(decoded[:3], [0] * 3)
-    # the original's first code is -1, which wraps to the maximum; ours is clamped
+    # In BAGUA's codec, -1 gets the code -1, which wraps to 255. Ours clamps it to 0.
     _, codes, decoded = run([-1, 0, 0.25, 1])
     np.testing.assert_array_equal(codes[:4], [0, 127, 159, 255])
     np.testing.assert_allclose(decoded[:4], [-0.99608, 0, 0.25098, 1.00392], atol=1e-5)
@@ -321,7 +325,7 @@ ranges = st.builds(
 
 @settings(PROPERTY, max_examples=400)
 @given(ranges)
-def test_minmax_codes_equal_the_original_where_it_is_defined(values):
+def test_minmax_codes_equal_those_of_bagua_if_its_codec_is_defined(values):
     x, codes, decoded = run(values)
     original = codec.bagua_codec(x)
     span = x.max() - x.min()
@@ -347,7 +351,7 @@ def test_minmax_error_of_an_element_is_at_most_a_step(values):
 
 @settings(PROPERTY, max_examples=200)
 @given(st.lists(unit, min_size=1, max_size=D), st.integers(0, 20))
-def test_minmax_half_a_step_where_float32_has_room(values, exponent):
+def test_minmax_error_is_half_a_step_if_float32_is_precise_enough(values, exponent):
     """As documented, the error is at most half a step, or one step at a clamped end."""
     x, _, decoded = run(np.array(values) * 2.0**exponent)
     error = np.abs(decoded.astype(np.float64) - x)
@@ -374,13 +378,13 @@ def test_minmax_equal_values_are_exact(value):
 
 
 @pytest.mark.parametrize("value", [1e-3, -1e-9, 6e-3, 1e-20])
-def test_minmax_small_equal_values(value):
+def test_minmax_small_equal_values_are_nearly_exact(value):
     x, _, decoded = run([value] * D)
     assert np.abs(np.float64(decoded) - x).max() <= 0.51e-7 / 255
 
 
 @pytest.mark.parametrize("offset", [1e3, -1e3, 1e6, 1e30])
-def test_minmax_large_offset_small_range(offset):
+def test_minmax_is_exact_for_a_small_range_at_a_large_offset(offset):
     """The range is 16 units in the last place of the offset: 1e-3 for offset 1e3."""
     unit_ = float(np.spacing(np.float32(abs(offset))))
     x, codes, decoded = run(offset + unit_ * np.linspace(0, 16, D).round())
@@ -389,21 +393,21 @@ def test_minmax_large_offset_small_range(offset):
 
 
 @pytest.mark.parametrize("top", [1.8e38, 3e38, 3.4028235e38])
-def test_minmax_ranges_that_overflow_float32(top):
+def test_minmax_handles_ranges_that_overflow_float32(top):
     x, _, decoded = run([-top, top, 0, top / 2, -top / 3])
     assert np.isfinite(decoded).all()
     error = np.abs(decoded.astype(np.float64) - x.astype(np.float64)).max()
     assert error <= step_of(x) * 0.501
 
 
-def test_minmax_subnormals():
+def test_minmax_handles_subnormals():
     x, _, decoded = run([1e-39, -1e-40, 1e-45, 0, 5e-39])
     assert np.isfinite(decoded).all()
     assert np.abs(np.float64(decoded) - x).max() <= 0.51e-7 / 255
 
 
 @pytest.mark.parametrize("value", [0.0, 1.0, -3.5, 1e-3, 1e30, 65504.0])
-def test_minmax_one_element(value):
+def test_minmax_handles_a_single_element(value):
     decoded = there_and_back("minmax_uint8", jnp.full(1, value))[1]
     np.testing.assert_allclose(decoded, [np.float32(value)], rtol=0, atol=0.51e-7 / 255)
 
@@ -411,7 +415,7 @@ def test_minmax_one_element(value):
 @pytest.mark.parametrize(
     "kind", [np.float16, ml_dtypes.bfloat16], ids=["float16", "bfloat16"]
 )
-def test_minmax_narrow_dtypes_stay_finite_at_their_ends(kind):
+def test_minmax_narrow_dtypes_stay_finite_at_their_extremes(kind):
     top = float(ml_dtypes.finfo(kind).max)
     for values in ([top] * 3, [-top, top, 0, 1], [top, top / 2, 0], [-top, 0, 3]):
         x, _, decoded = run(values, kind)

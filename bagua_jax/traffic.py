@@ -43,7 +43,7 @@ def payload(compressor: Compressor, elements: int) -> int:
 
 
 def allreduce(share: float = 1.0) -> Sends:
-    """Describe an exact mean of all buckets in one message, on a share of the steps.
+    """Describe one all-reduce of all buckets, run on a fraction ``share`` of steps.
 
     Example:
         >>> allreduce()(8, (100,))
@@ -53,10 +53,11 @@ def allreduce(share: float = 1.0) -> Sends:
 
 
 def scatter_reduce(compressor: Compressor, share: float = 1.0) -> Sends:
-    """Describe the traffic of ``c_lp_s``: n - 1 payloads in each of two phases.
+    """Describe a compressed scatter-reduce, as in ``primitives.c_lp_s``.
 
-    Workers send each part of the vector to its owner, and the owners send the means
-    back.
+    The vector is split into n parts, and each worker owns one. Workers send each part
+    to its owner, and the owners send the means back. In each of the two phases a worker
+    sends n - 1 payloads.
 
     Example:
         >>> from bagua_jax import compressors

@@ -37,7 +37,8 @@ def run_all(
         checks: for each check, its name, its function, and the suggested fix.
 
     Raises:
-        AssertionError: if any fails; with its name, the reason and the fix.
+        AssertionError: if any check fails. The message gives the name, the reason and
+            the fix of each failed check.
         ImportError: if a check needs a package that is not installed.
 
     Example:

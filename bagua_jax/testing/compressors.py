@@ -63,9 +63,10 @@ def zero_is_zero(compressor: Compressor) -> None:
 
 
 def errors_are_as_stated(compressor: Compressor) -> None:
-    """The mean squared error is within the stated bound, omega or 1 - delta.
+    """The relative mean squared error is within the bound in ``compressor.facts``.
 
-    A compressor that is declared unbiased also shows no bias.
+    The bound is omega, or else 1 - delta. A compressor that is declared unbiased must
+    also show no bias.
     """
     facts = compressor.facts
     assert not facts.unbiased or facts.delta is None, "unbiased ones state omega"
@@ -96,7 +97,8 @@ def errors_are_as_stated(compressor: Compressor) -> None:
                     f"stated {bound:.4g}"
                 )
             if facts.unbiased:
-                # Test the error along x, one number with a known standard deviation.
+                # Test for bias on the projection of the error onto x. This is one
+                # number per draw, so its mean can be compared with its standard error.
                 along = error @ x / energy
                 z = abs(along.mean()) / (along.std() / np.sqrt(len(keys)) + 1e-6)
                 assert z < 6, f"{name}, d = {d}: biased along x by {along.mean():.3g}"

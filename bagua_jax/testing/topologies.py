@@ -36,7 +36,7 @@ def pairs_are_permutations(topology: Topology) -> None:
 
 
 def mixing_is_the_matrix(topology: Topology) -> None:
-    """``primitives.d_fp_s`` computes W x at every step of the period."""
+    """``primitives.d_fp_s`` multiplies by the mixing matrix, at every step."""
     n = topology.n
     x = jax.random.normal(jax.random.key(0), (n, 5))
 
@@ -64,7 +64,8 @@ def contraction_is_that_of_the_product(topology: Topology) -> None:
     values = np.sort(np.abs(np.linalg.eigvals(product)))[::-1]
     second = values[1] if topology.n > 1 else 0.0
     expected = second ** (1 / topology.period)
-    # If the radius is zero, taking the root greatly amplifies rounding errors.
+    # A contraction of 0 is compared with the eigenvalue itself, because taking the root
+    # greatly amplifies rounding errors near zero.
     assert abs(topology.contraction - expected) < 1e-6 or (
         topology.contraction == 0 and second < 1e-6
     ), f"stated {topology.contraction:.6g}, found {expected:.6g}"

@@ -4,8 +4,7 @@ There are three kinds:
 
 - exact values on quadratics: ``predict`` for an algorithm by name, ``modes`` for
   deterministic linear algorithms, ``moments`` for random linear ones;
-- constants of compressors and topologies, computed from them: ``compression``,
-  ``mixing``;
+- constants of compressors (``compression``) and of topologies (``mixing``);
 - bounds from the literature: ``rates``.
 """
 

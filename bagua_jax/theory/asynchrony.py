@@ -29,12 +29,13 @@ __dir__ = __all__.copy  # tab completion shows public names only
 
 
 def staleness_probability(n: int, staleness: ArrayLike) -> np.ndarray:
-    r"""Return the probability of each staleness, for exponential times of n workers.
+    r"""Return the probability of each staleness k in asynchronous SGD with n workers.
 
     .. math:: P(\tau = k) = \tfrac1n \big( 1 - \tfrac1n \big)^k
 
-    With exponential times, each message is equally likely to come from any worker. The
-    mean staleness, n - 1, holds for all distributions.
+    The formula assumes exponentially distributed compute times, so that each message is
+    equally likely to come from any worker. The mean staleness, n - 1, holds for all
+    distributions.
 
     Example:
         >>> staleness_probability(4, [0, 1]).tolist()
@@ -48,6 +49,8 @@ def largest_fixed_delay_step(staleness: int) -> float:
 
     .. math:: 2 \sin \frac{\pi}{2 (2 \tau + 1)}
 
+    Here gamma is the learning rate, h the curvature, and tau is ``staleness``.
+
     Example:
         >>> largest_fixed_delay_step(0), round(largest_fixed_delay_step(15), 4)
         (2.0, 0.1013)
@@ -56,21 +59,24 @@ def largest_fixed_delay_step(staleness: int) -> float:
 
 
 def largest_step_in_mean(n: int, shift: float, scale: float) -> float:
-    r"""Return the largest :math:`\gamma h` with a stable mean model, for large n.
+    r"""Return the largest :math:`\gamma h` for which the expected model is stable.
 
-    Jobs take a + b times an exponential draw. The mean over draws follows
+    Here gamma is the learning rate and h the curvature. The result holds for large n. A
+    job takes the time a + b E, where E is exponentially distributed with mean 1. The
+    expected model x follows
     :math:`x' = -\tfrac{n \gamma h}{a + b} \int f(s)\, x(t - s)\, ds`, where f is the
-    density of the job times. Its first root crosses the imaginary axis at
-    :math:`i \omega`:
+    density of the job times. It becomes unstable when the first root of its
+    characteristic equation crosses the imaginary axis, at :math:`i \omega`:
 
     .. math:: a \omega + \arctan(b \omega) = \tfrac{\pi}{2},\qquad
               \gamma h = \tfrac{a + b}{n}\, \omega \sqrt{1 + b^2 \omega^2}
 
     Args:
         n: number of workers.
-        shift: a, the constant part of the times; must be above 0. Without it the mean
-            is always stable, and the second moments decide (:class:`Arrivals`).
-        scale: b.
+        shift: a, the constant part of a job's time; must be above 0. With a = 0 the
+            expected model is always stable, and only the second moments limit the step
+            size (:class:`Arrivals`).
+        scale: b, the mean of the exponential part of a job's time.
 
     Example:
         >>> round(largest_step_in_mean(16, 0.5, 0.5), 4)
@@ -89,9 +95,9 @@ def largest_step_in_mean(n: int, shift: float, scale: float) -> float:
 def best_quorum(shift: float, scale: float) -> float:
     r"""Return the share of workers to wait for, to get gradients at the highest rate.
 
-    The result holds for many workers. After q workers have finished, waiting for one
-    more takes b/(n - q) seconds. This is worthwhile if it is less than the mean time
-    per gradient so far. With the share f and r = a/b:
+    The result holds for a large number n of workers. After q workers have finished,
+    waiting for one more takes b/(n - q) seconds. This is worthwhile if it is less than
+    the mean time per gradient so far. With r = a/b, the best share f solves:
 
     .. math:: r - \ln(1 - f) = \frac{f}{1 - f}
 
@@ -112,13 +118,14 @@ def best_quorum(shift: float, scale: float) -> float:
 
 
 def bounded_seconds(n: int, staleness: int) -> float:
-    r"""Return the mean seconds of an SSP step, for exponential times with mean 1.
+    r"""Return the mean seconds per step of stale synchronous parallel training (SSP).
 
-    Workers are 0 to s + 1 jobs ahead of the slowest, and wait at s + 1. The numbers of
-    workers at each lead form a Markov chain with less than
-    :math:`\binom{n + s + 1}{s + 1}` states, which is solved: 330 states for 8 workers
-    and s = 3. For n = 2 the result is :math:`(2 s + 3)/(2 s + 2)`, and for s = 0 the
-    harmonic number :math:`H_n`.
+    Job times are exponentially distributed with mean 1. Each worker is 0 to s + 1 jobs
+    ahead of the slowest one, and waits while it is s + 1 jobs ahead. The numbers of
+    workers with each lead form a Markov chain, and this function solves for its steady
+    state. The chain has fewer than :math:`\binom{n + s + 1}{s + 1}` states, for example
+    330 for 8 workers and s = 3. For n = 2 the result is :math:`(2 s + 3)/(2 s + 2)`,
+    and for s = 0 it is the harmonic number :math:`H_n`.
 
     Args:
         n: number of workers.
@@ -149,7 +156,7 @@ def bounded_seconds(n: int, staleness: int) -> float:
 
 
 def _worker_distributions(n: int, levels: int) -> Iterator[tuple[int, ...]]:
-    """Return all ways to distribute n workers over levels."""
+    """Yield all tuples of ``levels`` worker counts that sum to n."""
     for walls in itertools.combinations(range(n + levels - 1), levels - 1):
         ends = (-1, *walls, n + levels - 1)
         yield tuple(b - a - 1 for a, b in itertools.pairwise(ends))
@@ -163,16 +170,19 @@ def second_moments(
     .. math:: x_{k+1} = x_k - \sum_i w_{k,i} (a\, x_{r(k,i)} + q\, \xi_{k,i}),
               \qquad x_0 = 1
 
-    on a quadratic of curvature h, with :math:`a = \gamma h` and
-    :math:`q = \gamma \sigma`. It computes the covariance of all versions, so memory
-    grows with :math:`K^2`.
+    Here :math:`x_k` is the model after k updates, on a quadratic of curvature h.
+    Message i of update k has the weight :math:`w_{k,i}`, is computed from version
+    :math:`r(k,i)` of the model, and has noise :math:`\xi_{k,i}` of variance 1. The
+    function computes the covariance of all versions, so memory grows with the square of
+    the number of updates K.
 
     Args:
-        read: [K, W] versions, -1 for padding, as in a
-            :class:`~bagua_jax.virtual.Schedule`.
-        weight: [K, W], 0 for padding.
-        step: a.
-        noise: q.
+        read: r [K, W], the version that each of up to W messages per update was
+            computed from; -1 for padding, as in a :class:`~bagua_jax.virtual.Schedule`.
+        weight: w [K, W], 0 for padding.
+        step: :math:`a = \gamma h`, the learning rate times the curvature.
+        noise: :math:`q = \gamma \sigma`, the learning rate times the standard deviation
+            of the gradients.
 
     Returns:
         [K + 1].
@@ -195,10 +205,11 @@ def second_moments(
 class Arrivals(NamedTuple):
     r"""Second moments of asynchronous SGD on a quadratic, with exponential times.
 
-    Each message is equally likely to come from any of n workers. Let :math:`x_i` be the
-    model that worker i has. The four moments
-    :math:`E\,x^2, E\,x x_i, E\,x_i^2, E\,x_i x_j` then follow a linear map. It is a
-    reduced form of :class:`~bagua_jax.theory.moments.Lifted`, for any n.
+    Each message is equally likely to come from any of n workers. Let x be the server's
+    model, and :math:`x_i` the model that worker i has. The four moments
+    :math:`E\,x^2, E\,x x_i, E\,x_i^2, E\,x_i x_j` then follow a linear map. This map is
+    the operator of :class:`~bagua_jax.theory.moments.Lifted`, reduced to four numbers
+    for any n.
 
     Attributes:
         n: number of workers.
@@ -236,7 +247,7 @@ class Arrivals(NamedTuple):
         return self.noise**2 * np.array([1, 1 / self.n, 1 / self.n, 0])
 
     def energies(self, arrivals: int) -> np.ndarray:
-        """Return E x^2 after 0, 1, ... messages, starting from x = 1 everywhere."""
+        """Return E x^2 after 0 to ``arrivals`` messages; all models start at 1."""
         state, found = np.ones(4), [1.0]
         for _ in range(arrivals):
             state = self.matrix @ state + self._noise_term
@@ -244,9 +255,10 @@ class Arrivals(NamedTuple):
         return np.array(found)
 
     def at(self, jobs: float) -> float:
-        r"""Return E x^2 at a time, in units of the mean duration of a job.
+        r"""Return E x^2 at the time t = ``jobs``, measured in mean job durations.
 
-        Messages are a Poisson process of rate n: :math:`e^{n t (M - I)}`.
+        Messages arrive as a Poisson process of rate n. So the moments are multiplied by
+        :math:`e^{n t (M - I)}`, where M is :attr:`matrix`.
         """
         map_ = np.zeros((5, 5))
         map_[:4, :4], map_[:4, 4] = self.matrix - np.eye(4), self._noise_term
@@ -271,7 +283,7 @@ class Arrivals(NamedTuple):
         return float(np.linalg.solve(np.eye(4) - self.matrix, self._noise_term)[0])
 
     def largest_step(self) -> float:
-        r"""Return the largest stable :math:`\gamma h`, near :math:`\sqrt{2/n}`."""
+        r"""Return the largest stable ``step``, which is about :math:`\sqrt{2/n}`."""
 
         def is_stable(step):
             return self._replace(step=step).rate < 1 - 1e-12

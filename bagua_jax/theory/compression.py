@@ -90,19 +90,25 @@ def averaged(omega: float, n: int) -> float:
 
 
 def composed(outer: float, inner: float) -> float:
-    """Return omega of two unbiased compressors in a row: (1 + o)(1 + i) - 1."""
+    """Return omega of two unbiased compressors in a row, given the omega of each."""
     return (1 + outer) * (1 + inner) - 1
 
 
 def induced(omega: float, delta: float) -> float:
-    """Return omega of C(x) + Q(x - C(x)), if C has delta and unbiased Q has omega."""
+    """Return omega of the compressor C(x) + Q(x - C(x)).
+
+    C is a compressor with the constant ``delta``. Q is an unbiased compressor with the
+    constant ``omega``.
+    """
     return omega * (1 - delta)
 
 
 def interval_omega(low: float, high: float) -> float:
     """Return the largest relative variance of unbiased rounding to two grid points.
 
-    :math:`(b - a)^2 / (4 a b)` for a < b, at x = 2ab/(a + b); infinite at a = 0.
+    If a value x is rounded to a or b, the relative variance is at most
+    :math:`(b - a)^2 / (4 a b)`. This maximum is reached at x = 2ab/(a + b). It is
+    infinite if a = 0.
 
     Args:
         low: a >= 0.
@@ -118,7 +124,8 @@ def interval_omega(low: float, high: float) -> float:
 def subspace_contraction(singular_values: Any, rank: int) -> float:
     r"""Return how much a PowerSGD step shrinks the angle to the leading subspace.
 
-    On a fixed matrix the factor is :math:`(\sigma_{r+1}/\sigma_r)^2`.
+    On a fixed matrix with singular values :math:`\sigma_i`, the factor is
+    :math:`(\sigma_{r+1}/\sigma_r)^2`.
 
     Args:
         singular_values: the matrix's singular values, the largest first.
@@ -138,8 +145,8 @@ class Message(NamedTuple):
     z, and :math:`E \varepsilon^2 = v z^2`, exactly and for every z.
 
     Attributes:
-        kept: q.
-        variance: v.
+        kept: q, the fraction of an element z that is kept on average.
+        variance: v, the variance of the error relative to :math:`z^2`.
         shared: whether all workers draw the same mask if payloads are summed. In gossip
             they always draw different masks.
     """

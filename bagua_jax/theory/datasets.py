@@ -46,7 +46,7 @@ def breast_cancer(l2: float | None = None) -> Logistic:
     """Load scikit-learn's breast cancer data: 569 samples, 30 standardized features.
 
     Args:
-        l2: lambda; ``None`` means 1/569.
+        l2: strength of the L2 regularization; ``None`` means 1/569.
 
     Returns:
         The problem, without a bias; labels are -1 (malignant) and 1.
@@ -77,7 +77,7 @@ def adult(
     Args:
         file: the wheel, or its ``adult.csv.zip``; ``None`` means the wheel in the
             working directory, or the installed package.
-        l2: lambda; ``None`` means 1/45222.
+        l2: strength of the L2 regularization; ``None`` means 1/45222.
         sha256: required hash of ``adult.csv.zip``; ``None`` accepts any file with its
             columns.
 
@@ -145,7 +145,7 @@ def _read_archive(file: str | Path | None) -> bytes:
 
 
 def stored_optimum(name: Literal["breast_cancer", "adult"]) -> np.ndarray:
-    """Return the stored optimum [d] of a dataset, for lambda = 1/samples.
+    """Return the stored optimum [d] of a dataset, for the default l2 = 1/samples.
 
     It was computed by Newton's method in float64, until the gradient was below 1e-14.
 

@@ -20,7 +20,9 @@ _TOLERANCE = 1e-9
 
 
 class Spectrum(NamedTuple):
-    r"""The modes of one normal mixing matrix, :math:`W = U \Lambda U^*`.
+    r"""Eigenvalues and eigenvectors (modes) of a normal mixing matrix W.
+
+    They satisfy :math:`W = U \Lambda U^*`.
 
     Attributes:
         eigenvalues: lambda [n]; the first belongs to the mean mode. They are real if W
@@ -37,12 +39,15 @@ class Spectrum(NamedTuple):
 
     @property
     def gap(self) -> float:
-        """``1 - max |lambda_k|`` over all modes but the mean."""
+        """The spectral gap: 1 - the largest ``|eigenvalue|``, except the mean's."""
         return float(1 - np.abs(self.eigenvalues[1:]).max(initial=0.0))
 
     @property
     def farthest(self) -> float:
-        r""":math:`\max_k |1 - \lambda_k| = \|I - W\|_2`: beta in CHOCO, mu in DCD."""
+        r"""The largest distance of an eigenvalue from 1, which is :math:`\|I - W\|_2`.
+
+        It is called beta in the CHOCO paper, and mu in the DCD paper.
+        """
         return float(np.abs(1 - self.eigenvalues).max())
 
     @property
@@ -84,8 +89,8 @@ def spectrum(topology: Topology, step: int = 0) -> Spectrum:
         basis = np.exp(2j * np.pi * np.outer(range(n), range(n)) / n) / np.sqrt(n)
         values = np.fft.fft(w[:, 0])
     elif np.allclose(w, w.T):
-        # Adding J = 11'/n raises the eigenvalue of the mean to 2, so that it comes
-        # first.
+        # Adding 1/n to every entry raises the eigenvalue of the mean to 2, so that it
+        # comes first.
         values, basis = np.linalg.eigh(w + 1 / n)
         values, basis = values[::-1].copy(), basis[:, ::-1]
         values[0] -= 1
@@ -120,8 +125,8 @@ def _has_even_eigenspaces(values: np.ndarray, basis: np.ndarray) -> bool:
 def consensus_energy_factor(matrices: np.ndarray) -> float:
     r"""Return the worst-case factor by which a random W shrinks squared disagreement.
 
-    :math:`\lambda_{\max}(E[W^\top W] - J)`, where W is drawn in each step from the
-    given matrices with equal probabilities.
+    The factor is :math:`\lambda_{\max}(E[W^\top W] - J)`, where every entry of J is
+    1/n. In each step, W is drawn from the given matrices with equal probabilities.
 
     Args:
         matrices: [m, n, n], doubly stochastic.
@@ -141,8 +146,9 @@ def random_matching_energy_factor(n: int) -> float:
 
     All workers form random pairs, and each pair averages.
 
-    A pair is matched with probability 1/(n-1), and W'W = W, so that E[W'W] = I/2 +
-    (11' - I)/(2 (n-1)).
+    Two given workers form a pair with probability 1/(n-1). The mixing matrix W of a
+    matching satisfies W'W = W, where ' is the transpose. Therefore
+    E[W'W] = I/2 + (11' - I)/(2 (n-1)).
 
     Args:
         n: number of workers, even.

@@ -8,10 +8,13 @@ in one mode do not depend on the other modes:
     s_{t+1} = A s_t + N u_t + c\,\varepsilon_t,\qquad x_t = e_1^\top s_t,\qquad
     z_t = r^\top s_t + \rho^\top u_t
 
-Here u is the gradient minus h x (noise, and -h b_k), z is the vector
-that is compressed, and :math:`\varepsilon` its compression error. Each algorithm below
-is written as its step function; the matrices are computed by applying it to unit
-vectors. The roots of a mode's polynomial are the eigenvalues of A.
+Here s is the algorithm's state in the mode, and its first entry x is the model. The
+input u is the gradient minus h x. It consists of the noise and of -h b_k, where b_k is
+the coefficient of the targets b_i in mode k. z is the value that is compressed, and
+:math:`\varepsilon` is its compression error. :class:`Modes` holds A, N, c, r and rho.
+Each algorithm below is written as its step function; the matrices are computed by
+applying it to unit vectors. The poles of a mode are the eigenvalues of A, that is, the
+roots of its characteristic polynomial.
 
 Arguments that many functions share:
 
@@ -69,14 +72,22 @@ __all__ = [
 __dir__ = __all__.copy  # tab completion shows public names only
 
 Form = np.ndarray
-"""A variable of a step, as a linear function of states and noises, for each mode: [m,
-states + noises + 1]. Sums and multiples of variables are those of the arrays."""
+"""A variable of a step function, stored as the coefficients of a linear function.
 
-_STABILITY_MARGIN = 1e-12  # a step is stable if all moduli are below 1 by this margin
+The shape is [modes, states + noises + 1]: one coefficient for each state variable, each
+noise input, and the compression error. Adding or scaling these arrays adds or scales
+the variables.
+"""
+
+# A step is stable if the modulus of every pole is below 1 by at least this margin.
+_STABILITY_MARGIN = 1e-12
 
 
 class Modes(NamedTuple):
     """The linear systems of all modes; the mean is the first mode.
+
+    The module docstring defines A, N, c, r and rho. In the shapes, m is the number of
+    modes and b is the number of state variables.
 
     Attributes:
         transition: A [m, b, b]; unreachable parts of the state are projected out.
@@ -85,7 +96,7 @@ class Modes(NamedTuple):
         answer: c [m, b], the effect of a compression error.
         argument: r [m, b], the part of the state that is compressed.
         argument_noise: rho [m, p], the part of the noise that is compressed.
-        message: the compressor.
+        message: the model of the compressor.
         common: whether all workers draw the same mask.
         curvature: h.
         steps: optimizer steps per transition: H for local methods, otherwise 1.
@@ -104,19 +115,19 @@ class Modes(NamedTuple):
 
     @property
     def drive(self) -> np.ndarray:
-        """The response to a constant u, [m, b]."""
+        """Effect of a constant gradient offset u = 1 on the next state, [m, b]."""
         return self.noise.sum(-1)
 
     @property
     def poles(self) -> np.ndarray:
-        """Roots of the modes' polynomials, [m, b], the largest modulus first."""
+        """Eigenvalues of each mode's transition, [m, b], the largest modulus first."""
         found = np.linalg.eigvals(self.transition)
         order = np.argsort(-np.abs(found), axis=1, kind="stable")
         return np.take_along_axis(found, order, axis=1)
 
     @property
     def polynomials(self) -> np.ndarray:
-        """Coefficients of the modes' polynomials, [m, b + 1], that of z^b first."""
+        """Characteristic polynomial of each mode, [m, b + 1], highest power first."""
         return np.stack([np.poly(a) for a in self.transition])
 
     @property
@@ -130,7 +141,7 @@ class Modes(NamedTuple):
         return float(np.abs(self.poles).max(initial=0.0)) < 1 - _STABILITY_MARGIN
 
     def select(self, which: Any) -> "Modes":
-        """Select some modes; ``slice(1, None)`` selects disagreement alone."""
+        """Select some modes; ``slice(1, None)`` selects all but the mean."""
         return self._replace(
             transition=self.transition[which],
             noise=self.noise[which],
@@ -144,8 +155,8 @@ class Modes(NamedTuple):
         """Project out the conserved mean, that is, the pole at 1 of mode 0.
 
         Raises:
-            ValueError: if the mean is not conserved, as with gradients; or if it is
-                compressed, so that errors depend on it.
+            ValueError: if the mean is not conserved, for example because gradients
+                change it; or if the mean is compressed, so that errors depend on it.
         """
         a, b = self.transition[0], self.transition.shape[-1]
         values, right = np.linalg.eig(a)
@@ -187,9 +198,11 @@ class Modes(NamedTuple):
 
     @property
     def bias(self) -> np.ndarray:
-        """Fixed point of x in each mode for b_k = 1, [m]. It is 1 for an exact mean.
+        """Fixed point of the model in each mode, [m], if the mode's target is 1.
 
-        For the other modes 0 means that heterogeneity causes no bias.
+        In mode 0, a value of 1 means that the mean model converges to the optimum. In
+        the other modes, 0 means that differences between the workers' targets cause no
+        bias.
         """
         return self.fixed_point(np.ones(len(self.transition)))[:, 0]
 
@@ -225,7 +238,10 @@ def in_sequence(steps: Sequence[Modes]) -> Modes:
 
 
 def solve_stein(a: np.ndarray, source: np.ndarray, z: float = 1.0) -> np.ndarray:
-    r"""Solve :math:`z S - A S A^* = Q` for stacked [m, b, b] matrices."""
+    r"""Solve :math:`z S - A S A^* = Q` for S, with A = ``a`` and Q = ``source``.
+
+    All matrices are stacks of shape [m, b, b].
+    """
     m, b, _ = a.shape
     kron = (a[:, :, None, :, None] * a.conj()[:, None, :, None, :]).reshape(
         m, b * b, b * b
@@ -251,7 +267,7 @@ class _StepOps:
         self.num_gradients = 0
 
     def gradient(self, x: Form) -> Form:
-        """Return a gradient at x: h x + u, with a new independent u in each call."""
+        """Return curvature * x plus a noise input that is independent in each call."""
         self.num_gradients += 1
         return self.curvature * x + self.noises[self.num_gradients - 1]
 
@@ -267,7 +283,7 @@ class _StepOps:
         return x
 
     def mix(self, x: Form) -> Form:
-        """Average with neighbours: lambda x."""
+        """Average with neighbours, which multiplies each mode by its eigenvalue."""
         return self.eigenvalues * x
 
     def mean(self, x: Form) -> Form:
@@ -275,7 +291,7 @@ class _StepOps:
         return np.where(self.is_mean, x, 0)
 
     def compress(self, z: Form) -> Form:
-        """Compress: q z plus an error."""
+        """Return the compressed z: its expected value plus the compression error."""
         self.argument = z
         return self.message.kept * z + self.error
 
@@ -294,8 +310,8 @@ def _linearize(
 ) -> Modes:
     """Compute the matrices of a step function from its values at unit vectors.
 
-    If ``eigenvalues`` is a number of workers, all start from equal parameters. A
-    transition has ``steps`` gradients.
+    ``eigenvalues`` may also be an integer, the number of workers. All workers then
+    start from equal parameters. ``step`` must compute exactly ``steps`` gradients.
     """
     equal = isinstance(eigenvalues, int)
     eigenvalues = np.eye(eigenvalues)[0] if equal else eigenvalues
@@ -442,7 +458,8 @@ def diana(
 ) -> Modes:
     """Model DIANA: workers send compressed differences between gradients and shifts.
 
-    ``alpha``: step of the shifts; ``None`` means 1/(1 + omega).
+    ``alpha`` is the step size with which the shifts are updated. ``None`` means
+    1/(1 + omega), where omega is ``message.variance``.
     """
     rate = 1 / (1 + message.variance) if alpha is None else alpha
 
@@ -489,7 +506,7 @@ def ef21_sgdm(
 ) -> Modes:
     """Model EF21-SGDM: EF21 on the workers' momenta instead of their gradients.
 
-    ``averaging``: beta of the workers' momenta.
+    ``averaging`` is the decay factor of the workers' momenta.
     """
 
     def step(ops, x, velocity, tracker, average):
@@ -511,9 +528,7 @@ def delayed_gradients(
     staleness: int,
     momentum: float = 0.0,
 ) -> Modes:
-    """Model SGD on the mean gradient from tau steps ago.
-
-    ``staleness``: tau.
+    """Model SGD on the mean gradient from ``staleness`` steps ago.
 
     Example:
         >>> np.abs(delayed_gradients(2, 1.0, 0.25, staleness=1).poles[0]).round(6)
@@ -534,8 +549,8 @@ def frozen_adam(
 ) -> Modes:
     """Model 1-bit Adam and its variants after warm-up, without compression.
 
-    ``second_moment``: v of this element; the step is divided by its root. ``b1``: decay
-    of the momentum.
+    ``second_moment`` is Adam's frozen second moment of the modelled element; the step
+    is divided by its square root. ``b1`` is the decay factor of the momentum.
     """
 
     def step(ops, x, momentum):
@@ -606,12 +621,14 @@ def gradient_tracking(
 ) -> Modes:
     r"""Model gradient tracking, with mixing after or before the local step.
 
-    ``"after"``: :math:`x' = W (x - \gamma y)`; ``"before"``:
-    :math:`x' = W x - \gamma y`; in both :math:`y' = W y + g' - g`, where y starts as
-    the gradient.
+    Let x be the models, g their gradients, and y the tracked gradients, which start as
+    g. With ``combine="after"`` a step is :math:`x' = W (x - \gamma y)`, and with
+    ``"before"`` it is :math:`x' = W x - \gamma y`. In both cases
+    :math:`y' = W y + g' - g`.
     """
 
-    def step(ops, x, lead):  # lead = y - g, so that each gradient is computed once
+    # The state holds lead = tracker - gradient, so that each gradient is computed once.
+    def step(ops, x, lead):
         gradient = ops.gradient(x)
         tracker = lead + gradient
         if combine == "before":
@@ -657,9 +674,9 @@ def choco_sgd(
     message: Message = EXACT,
     momentum: float = 0.0,
 ) -> Modes:
-    """Model CHOCO-SGD.
+    """Model CHOCO-SGD: workers gossip with compressed public copies of their models.
 
-    ``consensus_step_size``: gamma_c.
+    ``consensus_step_size`` is the step size of the gossip, gamma_c.
     """
     return delayed_choco(
         eigenvalues,
@@ -682,9 +699,10 @@ def delayed_choco(
     message: Message = EXACT,
     momentum: float = 0.0,
 ) -> Modes:
-    """Model CHOCO-SGD with a consensus step on the public copies from tau steps ago.
+    """Model CHOCO-SGD with a consensus step on delayed public copies.
 
-    ``consensus_step_size``: gamma_c. ``staleness``: tau.
+    The copies are ``staleness`` steps old. ``consensus_step_size`` is the step size of
+    the gossip, gamma_c.
     """
 
     def step(ops, x, velocity, public, *known):
@@ -717,7 +735,7 @@ def deep_squeeze(
 ) -> Modes:
     """Model DeepSqueeze: gossip of compressed models with error feedback.
 
-    ``consensus_step_size``: eta.
+    ``consensus_step_size`` is the step size of the gossip, eta.
     """
 
     def step(ops, x, velocity, error):
@@ -755,12 +773,12 @@ def quantized_gossip(eigenvalues: Any) -> Modes:
 
 
 def acco(n: int, curvature: float, learning_rate: float) -> Modes:
-    r"""Model ACCO with SGD, from one estimate to the next: two steps.
+    r"""Model ACCO with SGD; a transition is two steps, from one estimate to the next.
 
-    With :math:`a = \gamma h` its polynomial is
-    :math:`z^2 - (1 - \tfrac32 a) z + \tfrac12 a (a - 1)`, with roots inside the unit
-    circle for a < 2: it is stable for the same learning rates as SGD, although every
-    message is late.
+    Let :math:`a = \gamma h`, the learning rate times the curvature. The characteristic
+    polynomial is :math:`z^2 - (1 - \tfrac32 a) z + \tfrac12 a (a - 1)`. Its roots are
+    inside the unit circle for a < 2. So ACCO is stable for the same learning rates as
+    SGD, although every message is delayed.
 
     Example:
         >>> round(largest_stable(lambda a: acco(2, 1.0, a).stable, 10.0), 6)
@@ -830,10 +848,10 @@ def slowmo(
 ) -> Modes:
     r"""Model SlowMo, from one slow step to the next.
 
-    With :math:`s = 1 - (1 - \gamma h)^H` its polynomial is :math:`z^2 - (1 + \beta -
-    \alpha s) z + \beta`.
-
-    ``outer_momentum``: beta. ``outer_learning_rate``: alpha.
+    Its characteristic polynomial is :math:`z^2 - (1 + \beta - \alpha s) z + \beta`,
+    where alpha is ``outer_learning_rate`` and beta is ``outer_momentum``.
+    :math:`s = 1 - (1 - \gamma h)^H` is the fraction of the error that H local steps
+    remove.
     """
 
     def period(ops, anchor, velocity):
@@ -855,10 +873,11 @@ def diloco(
 ) -> Modes:
     r"""Model DiLoCo with SGD as inner optimizer, from one outer step to the next.
 
-    With :math:`s = 1 - (1 - \gamma h)^H` its polynomial is :math:`z^2 - (1 + \beta) (1
-    - \eta s) z + \beta (1 - \eta s)`.
-
-    ``outer_learning_rate``: eta. ``outer_momentum``: beta.
+    Its characteristic polynomial is
+    :math:`z^2 - (1 + \beta) (1 - \eta s) z + \beta (1 - \eta s)`, where eta is
+    ``outer_learning_rate`` and beta is ``outer_momentum``.
+    :math:`s = 1 - (1 - \gamma h)^H` is the fraction of the error that H local steps
+    remove.
     """
 
     def period(ops, anchor, velocity):
@@ -875,8 +894,9 @@ def scaffnew(
 ) -> Modes:
     r"""Model Scaffnew with a fixed period, from one average to the next.
 
-    The error of the corrections falls by :math:`1 - s/(\gamma h H)` per period, with
-    :math:`s = 1 - (1 - \gamma h)^H`.
+    Each period of H local steps multiplies the error of the corrections by
+    :math:`1 - s/(\gamma h H)`. Here :math:`s = 1 - (1 - \gamma h)^H`, gamma is the
+    learning rate, and h is the curvature.
     """
 
     def period(ops, x, correction):
@@ -899,10 +919,11 @@ def noloco(
 ) -> Modes:
     r"""Model NoLoCo on a fixed graph with SGD inside, from one outer step to the next.
 
-    With :math:`s = 1 - (1 - \gamma h)^H` its polynomial is :math:`z^2 - (1 + \alpha -
-    \beta (1 - \lambda (1 - s))) z + \alpha`.
-
-    ``outer_learning_rate``: beta. ``outer_momentum``: alpha.
+    In the mode with eigenvalue lambda, its characteristic polynomial is
+    :math:`z^2 - (1 + \alpha - \beta (1 - \lambda (1 - s))) z + \alpha`, where alpha is
+    ``outer_momentum`` and beta is ``outer_learning_rate``.
+    :math:`s = 1 - (1 - \gamma h)^H` is the fraction of the error that H local steps
+    remove.
     """
 
     def period(ops, anchor, velocity):
@@ -920,8 +941,9 @@ def local_sgd_fixed_point(
 ) -> np.ndarray:
     r"""Return the fixed point of local SGD if workers also differ in curvature.
 
-    :math:`\sum_i q_i b_i / \sum_i q_i` with :math:`q_i = 1 - (1 - \gamma h_i)^H`: the
-    optimum for H = 1 or equal curvatures, the mean of targets for large H.
+    The fixed point is :math:`\sum_i q_i b_i / \sum_i q_i`, with
+    :math:`q_i = 1 - (1 - \gamma h_i)^H`. It is the optimum if H = 1 or all curvatures
+    are equal. For large H it approaches the mean of the targets.
 
     Args:
         curvature: h [n, d].

@@ -10,10 +10,14 @@ step is :math:`s' = M s + \text{noise}` with a random matrix M. The second momen
     M = \bar M + \sum_k \varepsilon_k\, c_k r_k^\top,\quad
     \Gamma = \mathrm{Cov}(\varepsilon)
 
-whose spectral radius is the mean-square rate. :class:`Lifted` is this operator for any
-network; large ones are applied without forming their matrix. :class:`ModeMoments` is
-the same for the modes of :mod:`bagua_jax.theory.modes`. It only needs small blocks,
-coupled by one number: the energy of the compression error.
+Here :math:`\bar M` is the expectation of M, C has the columns :math:`c_k`, and R has
+the rows :math:`r_k`. The operator's spectral radius is the mean-square rate: the
+long-run factor by which a step multiplies the second moments.
+
+:class:`Lifted` is this operator for any network; for large networks it is applied
+without forming its matrix. :class:`ModeMoments` is the same operator for the modes of
+:mod:`bagua_jax.theory.modes`. It only needs small blocks, coupled by one number: the
+energy (expected squared norm) of the compression error.
 """
 
 import math
@@ -45,7 +49,10 @@ _MAX_DENSE_STATES = 40  # up to this many states the operator's matrix is formed
 
 
 class Lifted(NamedTuple):
-    r"""The operator S -> E[M S M'] of a random matrix M.
+    r"""The operator S -> E[M S M'] that advances second moments S by one step.
+
+    The step multiplies a state of s elements by a random matrix M. M is its expectation
+    plus k rank-one matrices c r' with random coefficients.
 
     Attributes:
         mean: expectation of M [s, s].
@@ -106,10 +113,10 @@ class Lifted(NamedTuple):
         return _spectral_radius(self.apply, np.eye(len(self.mean)))
 
     def steady(self, noise: np.ndarray) -> np.ndarray:
-        """Return the steady second moments [s, s]: solve S = E(S) + Q.
+        """Return the steady second moments S [s, s], which solve S = apply(S) + noise.
 
         Args:
-            noise: Q [s, s].
+            noise: covariance [s, s] of the noise in each step.
 
         Raises:
             ValueError: if the rate is 1 or more.
@@ -141,7 +148,10 @@ class Lifted(NamedTuple):
 
 
 def lift(fixed: np.ndarray, random: Sequence[np.ndarray], keep: float) -> Lifted:
-    r"""Make the operator of :math:`s' = (M_0 + \sum_i m_i M_i) s`, Bernoulli masks.
+    r"""Make the second-moment operator of a step with random masks.
+
+    The step maps the state s to :math:`s' = (M_0 + \sum_i m_i M_i) s`, where each mask
+    :math:`m_i` is 0 or 1.
 
     Args:
         fixed: M_0 [s, s].
@@ -150,8 +160,8 @@ def lift(fixed: np.ndarray, random: Sequence[np.ndarray], keep: float) -> Lifted
         keep: probability q of m_i = 1.
 
     Example:
-        Error feedback with random-k on one worker: s = (x, e), and p = a x + e is
-        either sent or kept.
+        Error feedback with random-k on one worker. The state is the model x and the
+        error e. The step a x + e is either sent, or kept as the new error.
 
         >>> a, q = 0.5, 0.36
         >>> ef = lift(np.array([[1, 0], [a, 1]]), [np.array([[-a, -1], [-a, -1]])], q)
@@ -173,7 +183,7 @@ def lift_mixture(matrices: Sequence[np.ndarray], shares: Sequence[float]) -> Lif
     """Make the operator of a step with a random matrix, such as random matchings.
 
     Args:
-        matrices: the M_k [s, s].
+        matrices: the possible matrices [s, s] of a step.
         shares: their probabilities.
 
     Example:
@@ -246,7 +256,7 @@ def _spectral_radius(apply: Callable, start: np.ndarray, size: int = 40) -> floa
 
 
 def _solve_fixed_point(apply: Callable, source: np.ndarray) -> np.ndarray:
-    """Solve S = E(S) + Q by restarted GMRES."""
+    """Solve S = apply(S) + source for S, by restarted GMRES."""
     found = np.zeros_like(source, dtype=float)
     scale = np.linalg.norm(source)
     for _ in range(100):
@@ -286,17 +296,19 @@ class Energies(NamedTuple):
 class ModeMoments(NamedTuple):
     r"""Second moments of all modes, with compression errors.
 
-    The variance of a worker's compression error is v times the energy of its message.
-    If workers draw different masks, and the eigenspaces of W are even (see
-    :class:`~bagua_jax.theory.mixing.Spectrum`), the error in every mode is proportional
-    to the mean energy :math:`\tfrac1n \sum_k E|z_k|^2`. If they share one mask, the
-    error in each mode is proportional to that mode's own energy.
+    The variance of a worker's compression error is v times the energy (expected squared
+    norm) of its message, where v is ``modes.message.variance``. Let :math:`z_k` be the
+    message in mode k. If workers draw different masks, and the eigenspaces of W are
+    even (see :class:`~bagua_jax.theory.mixing.Spectrum`), the error in every mode is
+    proportional to the mean energy :math:`\tfrac1n \sum_k E|z_k|^2`. If they share one
+    mask, the error in each mode is proportional to that mode's own energy.
 
     Attributes:
         modes: the systems of all n modes.
 
     Example:
-        DCD-PSGD on a ring of 8 diverges for larger omega, with any step size:
+        On a ring of 8, DCD-PSGD diverges with any step size if the compressor's
+        relative variance omega is above this value:
 
         >>> from bagua_jax import topologies
         >>> from bagua_jax.theory import mixing, modes
@@ -309,12 +321,12 @@ class ModeMoments(NamedTuple):
     modes: Modes
 
     def _error_cov(self) -> np.ndarray:
-        """Return c c*, the state covariance from a unit error, per mode: [m, b, b]."""
+        """Return the state covariance [m, b, b] from an error of variance 1."""
         c = self.modes.answer
         return c[:, :, None] * c.conj()[:, None]
 
     def _message_energy(self, second: np.ndarray) -> np.ndarray:
-        """Return E|r s|^2 for each mode, [m]."""
+        """Return each mode's expected squared message, [m], from second moments."""
         r = self.modes.argument
         return np.einsum("ma,mab,mb->m", r, second, r.conj()).real
 
@@ -352,12 +364,16 @@ class ModeMoments(NamedTuple):
         return float(found ** (1 / modes.steps))
 
     def _rate_with_independent_masks(self, slowest: float, v: float) -> float:
-        """Solve v G(z) = 1 for z above the modes' rates, where G decreases."""
+        """Find the rate z above ``slowest`` at which v * ``_error_gain(z)`` is 1.
+
+        The gain decreases with z, so bisection finds the solution.
+        """
 
         def excess(z):
             return v * self._error_gain(z) - 1
 
-        # Near a double pole, rounding errors hide the solution just above it.
+        # Look for a lower end of the bracket, moving towards `slowest` in stages. Very
+        # close to a double pole, rounding errors would hide a solution just above it.
         near = max(slowest, 1e-12) * (1 + np.array([1.0, 1e-2, 1e-4, 1e-6, 1e-9]))
         low = next((z for z in near if excess(z) > 0), None)
         if low is None:
@@ -381,7 +397,7 @@ class ModeMoments(NamedTuple):
         return not v or v * self._error_gain(1.0) < 1 - 1e-12
 
     def largest_variance(self) -> float:
-        """Return the smallest v for which second moments diverge.
+        """Return the smallest compressor variance for which second moments diverge.
 
         This holds for unbiased compressors, if workers draw different masks.
         """
@@ -393,8 +409,9 @@ class ModeMoments(NamedTuple):
         """Yield the energies before the first transition, and after each one.
 
         Args:
-            start: x_0 [n] or [n, d] in modes (``Spectrum.to_modes``).
-            offsets: targets b in modes, of the same shape; ``None`` means 0.
+            start: the initial models, [n] or [n, d], in the basis of the modes
+                (``Spectrum.to_modes``).
+            offsets: the workers' targets in that basis and shape; ``None`` means 0.
             sigma: standard deviation of the gradients' noise.
         """
         state = self._initial_state(start, offsets)
@@ -439,7 +456,7 @@ class ModeMoments(NamedTuple):
         """Return the energies in the steady state.
 
         Args:
-            offsets: targets b in modes, [n] or [n, d].
+            offsets: the workers' targets in the basis of the modes, [n] or [n, d].
             sigma: standard deviation of the gradients' noise.
 
         Raises:
@@ -505,14 +522,17 @@ def dcd_largest_variance(eigenvalues: np.ndarray) -> float:
     .. math:: \omega^\star = \Big( \frac1n \sum_k
               \frac{1 - \lambda_k}{1 + \lambda_k} \Big)^{-1}
 
-    In mode k a message is :math:`1 - \lambda_k` times the mode, and an error decays by
-    :math:`\lambda_k^2` per step. So an error of energy 1 in every mode causes messages
-    of energy :math:`\tfrac1n \sum_k (1 - \lambda_k)^2/(1 - \lambda_k^2)`, and omega
-    times that is new error. Gossip is stable if the new error is below 1.
+    Here omega is the compressor's relative variance. In mode k, a message is
+    :math:`1 - \lambda_k` times the mode, and each step multiplies the energy (squared
+    norm) of an error by :math:`\lambda_k^2`. So an error of energy 1 in every mode
+    causes messages of energy
+    :math:`\tfrac1n \sum_k (1 - \lambda_k)^2/(1 - \lambda_k^2)`. Compressing them causes
+    a new error with omega times that energy. Gossip is stable if the energy of the new
+    error is below 1.
 
     Args:
-        eigenvalues: lambda [n] of a symmetric W with even eigenspaces
-            (``Spectrum.even``), the mean's 1 first.
+        eigenvalues: lambda [n] of a symmetric mixing matrix with even eigenspaces
+            (``Spectrum.even``). The first one is the eigenvalue 1 of the mean.
 
     Example:
         >>> ring = (1 + 2 * np.cos(2 * np.pi * np.arange(64) / 64)) / 3
@@ -527,8 +547,9 @@ def choco_largest_consensus_step(eigenvalues: np.ndarray, keep: float) -> float:
     r"""Return the smallest consensus step for which CHOCO-gossip diverges.
 
     The result is for pure gossip, without gradients. Each element of a message is kept
-    with probability q, and not scaled. With :math:`a_k = \gamma_c (1 - \lambda_k)` it
-    is stable if and only if
+    with probability q, and not scaled. Let :math:`a_k = \gamma_c (1 - \lambda_k)`, with
+    the consensus step :math:`\gamma_c` and the eigenvalues :math:`\lambda_k`. Gossip is
+    stable if and only if
 
     .. math:: \frac{1 - q}{q} \cdot \frac1n \sum_k
               \frac{2 q + (2 + q)\, a_k}{4 - 2 q - q\, a_k} < 1,
@@ -536,11 +557,12 @@ def choco_largest_consensus_step(eigenvalues: np.ndarray, keep: float) -> float:
 
     Along one eigenvector of the mixing matrix, let x be the model, y its copy that the
     neighbours know, and e = x - y the message. A step is
-    :math:`y' = y + q e + \nu,\ e' = (1 - q) e - \nu - a y'`, where the variance of
-    :math:`\nu` is :math:`q (1 - q)` times the mean energy of the messages. The response
-    of e to :math:`\nu` is :math:`-((1 + a) z - 1)/(z^2 - (2 - q - a q) z + 1 - q)`,
-    with energy :math:`(2 q + (2 + q) a)/(q^2 (4 - 2 q - a q))`. The sum is the energy
-    that an error causes, which must be below 1.
+    :math:`y' = y + q e + \nu,\ e' = (1 - q) e - \nu - a y'`. The variance of the
+    compression error :math:`\nu` is :math:`q (1 - q)` times the mean energy (squared
+    norm) of the messages. The transfer function from :math:`\nu` to e is
+    :math:`-((1 + a) z - 1)/(z^2 - (2 - q - a q) z + 1 - q)`, with energy
+    :math:`(2 q + (2 + q) a)/(q^2 (4 - 2 q - a q))`. The left side of the first
+    condition is therefore the energy of the new error that an error of energy 1 causes.
 
     Args:
         eigenvalues: as in :func:`dcd_largest_variance`.
@@ -581,12 +603,14 @@ def _real_eigenvalues(eigenvalues: np.ndarray, caller: str) -> np.ndarray:
 def marina(a: float, omega_over_n: float, p: float) -> np.ndarray:
     r"""Return MARINA's map of :math:`(E\|y\|^2, E\|e\|^2, E\langle y, e \rangle)`.
 
-    With y = x - x*, h = 1 and e = g - y: :math:`y' = (1 - a) y - a e`. With probability
-    p, e' is 0; otherwise it is e plus the mean error of the compressed differences y' -
-    y of gradients.
+    The curvature is 1. Let y be the model minus the optimum, which is also the true
+    gradient, and let e be the error of MARINA's gradient estimate. A step is
+    :math:`y' = (1 - a) y - a e`. With probability p the step sends dense gradients, and
+    e' is 0. Otherwise e' is e plus the mean error from compressing the gradient
+    difference y' - y.
 
     Args:
-        a: gamma h.
+        a: the learning rate times the curvature.
         omega_over_n: variance of the mean of n compressed equal vectors.
         p: probability of a dense step.
 
@@ -613,8 +637,10 @@ def marina(a: float, omega_over_n: float, p: float) -> np.ndarray:
 def ecd_error_variance(t: int) -> float:
     r"""Return the variance of ECD's estimates after step t, for errors of variance 1.
 
-    It follows from :math:`e \leftarrow (1 - 2/t) e + (2/t) \varepsilon`, which drops
-    the first error in step 2: :math:`\tfrac23 (2 t - 1)/(t (t - 1))`, about 4/(3 t).
+    The error e of an estimate follows
+    :math:`e \leftarrow (1 - 2/t) e + (2/t) \varepsilon`, where :math:`\varepsilon` is
+    the new compression error. At t = 2 the old error has weight 0. The variance is
+    :math:`\tfrac23 (2 t - 1)/(t (t - 1))`, about 4/(3 t).
 
     Args:
         t: at least 2.

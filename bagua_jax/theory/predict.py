@@ -30,14 +30,14 @@ class Prediction(NamedTuple):
     Each field is a number, or an array if :func:`predict` was given arrays.
 
     Attributes:
-        rate: factor per step of :math:`E\|x - x^\star\|^2`, in the long run; at least 1
-            if it diverges.
+        rate: long-run factor by which each step multiplies the squared error
+            :math:`E\|x - x^\star\|^2`; at least 1 if the algorithm diverges.
         floor: limit of :math:`\tfrac1n \sum_i E\|x_i - x^\star\|^2`; infinite if it
             diverges. For local methods it is the value right after an average; on a
             graph that changes with time, the value at the end of the period.
         consensus: the part of the floor that is
             :math:`\tfrac1n \sum_i E\|x_i - \bar x\|^2`.
-        largest_learning_rate: the largest rate that is stable in mean square.
+        largest_learning_rate: the largest learning rate that is stable in mean square.
         bytes_per_step: bytes that a worker sends per step, on average.
         steps_to_target: steps until the error is at most the target; infinite if the
             target is never reached; ``None`` without a target.
@@ -56,8 +56,8 @@ class Prediction(NamedTuple):
 class Trajectory(list[tuple[int, moments.Energies]]):
     """Expected squared errors over time, as arrays that can be plotted.
 
-    It is also a list of (number of steps, energies). As a NumPy array it has the
-    columns ``steps``, ``total``, ``mean`` and ``consensus``.
+    It is also a list of pairs (number of steps, ``moments.Energies``). As a NumPy array
+    it has the columns ``steps``, ``total``, ``mean`` and ``consensus``.
     """
 
     @property
@@ -133,8 +133,8 @@ def predict(
         The prediction; its fields have the shape of the learning rates and momenta.
 
     Raises:
-        ValueError: as the algorithm itself; or if there is no prediction for this case,
-            with the reason.
+        ValueError: if the algorithm itself rejects the options, or if there is no
+            prediction for this case. The message gives the reason.
 
     Example:
         >>> from bagua_jax.theory import problems
@@ -236,7 +236,7 @@ def trajectory(
 def _broadcast_pairs(
     learning_rate: Any, momentum: Any
 ) -> tuple[tuple[int, ...], list[tuple[float, float]]]:
-    """Broadcast rates against momenta; return the shape and all pairs."""
+    """Broadcast learning rates against momenta; return the shape and all pairs."""
     try:
         rates = np.asarray(learning_rate, float)
         grid = np.broadcast(rates, np.asarray(momentum, float))
@@ -267,7 +267,10 @@ def _stack_results(results: list[Any], shape: tuple[int, ...]) -> Any:
 
 
 class _Case(NamedTuple):
-    """A model applied to a problem: moments, start and targets per curvature."""
+    """A theoretical model applied to a problem.
+
+    ``parts`` has one entry (moments, start, targets) for each distinct curvature.
+    """
 
     model: _Model
     parts: list[tuple[moments.ModeMoments, np.ndarray, np.ndarray]]
@@ -303,7 +306,7 @@ def _make_case(algorithm, problem, options, learning_rate, momentum, start) -> _
 
 
 def _energy_path(case: _Case, problem: Quadratic):
-    """Yield (number of steps, energies summed over elements)."""
+    """Yield (number of steps, expected squared errors summed over elements)."""
     stride = case.parts[0][0].modes.steps
     paths = [
         part.energies(start, offsets, problem.sigma)
@@ -387,7 +390,7 @@ def _averaging_model(
 def _periodic_model(
     setting: _Setting, make: Callable[..., modes.Modes], local_steps: int, **options
 ) -> _Model:
-    """Make a model of workers that average their models after every H-th step."""
+    """Make the theoretical model of averaging once every ``local_steps`` steps."""
     _require_no_momentum(setting)
     sent = _allreduce_bytes(setting) / local_steps
     return _averaging_model(setting, make, sent, local_steps=local_steps, **options)
@@ -487,7 +490,8 @@ def _compressed_mean(
 ) -> _Model:
     _require_option(setting, "memory", memory, None)
     _require_option(setting, "aggregator", aggregator, None)
-    with warnings.catch_warnings():  # see `_message_model`
+    # Hide warnings that a compressor has no guarantee, because predictions are exact.
+    with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         plan, error_feedback, check = compatibility.require_averaging(
             setting.name, compressor, plan, error_feedback, unsafe=unsafe
@@ -610,7 +614,7 @@ def _low_precision_decentralized(
 
 
 def _consensus_factory(make: Callable[..., modes.Modes]) -> Callable[..., _Model]:
-    """Return the ``COVERED`` entry of a compressed gossip with a consensus step."""
+    """Return the model builder for compressed gossip with a consensus step."""
 
     def entry(
         setting: _Setting,

@@ -80,7 +80,7 @@ class Quadratic(NamedTuple):
 
     @property
     def heterogeneity(self) -> float:
-        r""":math:`\zeta^2 = \tfrac1n \sum_i \|\nabla f_i(x^\star)\|^2`."""
+        r"""Mean squared norm of the workers' gradients at the optimum (zeta^2)."""
         gradients = quadratic_gradient(self.optimum, self.curvature, self.target)
         return float((gradients**2).sum(1).mean())
 
@@ -161,7 +161,10 @@ def quadratic(
 def logistic_gradient(
     w: Any, features: Any, labels: Any, l2: float, xp: Any = np
 ) -> Any:
-    r"""Return the gradient of the mean of :math:`\log(1 + e^{-y_i a_i w})` plus l2.
+    r"""Return the gradient of the logistic loss with L2 regularization.
+
+    The loss is the mean of :math:`\log(1 + e^{-y_i a_i w})` over m samples, plus the L2
+    term.
 
     Args:
         w: [d].
@@ -193,7 +196,11 @@ class Logistic(NamedTuple):
 
     @property
     def smoothness(self) -> float:
-        r""":math:`\lambda_{\max}(A^\top A)/(4 m) + \lambda`, a bound on the Hessian."""
+        r"""An upper bound on the eigenvalues of the Hessian.
+
+        It is :math:`\lambda_{\max}(A^\top A)/(4 m)` plus ``l2``, where A holds the
+        features of the m samples.
+        """
         largest = np.linalg.norm(self.features, 2) ** 2
         return float(largest / (4 * len(self.labels)) + self.l2)
 

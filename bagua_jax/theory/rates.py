@@ -105,8 +105,8 @@ def parallel_sgd_error(
 
     :math:`(1 - \gamma \mu)^T \|x_0 - x^\star\|^2 + \gamma \sigma^2 / (n \mu)`.
 
-    ``noise``: sigma^2, variance of a worker's gradient summed over elements. ``start``:
-    squared distance at the start.
+    ``noise`` is sigma^2, the variance of a worker's gradient summed over elements.
+    ``start`` is the squared distance to the optimum at the start.
     """
     value = (1 - learning_rate * strong_convexity) ** steps * start
     value += learning_rate * noise / (n * strong_convexity)
@@ -128,7 +128,7 @@ def qsgd_omega(d: int, levels: int) -> Bound:
 
     The sharp constant is ``compressors.qsgd(levels).facts.omega(d)``.
 
-    ``d``: elements. ``levels``: s.
+    Here d is the number of elements, and s is ``levels``.
     """
     return Bound(
         min(d / levels**2, math.sqrt(d) / levels),
@@ -146,9 +146,10 @@ def qsgd_floor(
     heterogeneity: float,
     strong_convexity: float,
 ) -> Bound:
-    r"""Bound the error that unbiased compression leaves: about gamma omega zeta^2/n.
+    r"""Bound the steady error due to unbiased compression, up to a constant.
 
-    ``heterogeneity``: zeta^2.
+    The bound is :math:`\gamma \omega \zeta^2 / (n \mu)`. ``heterogeneity`` is zeta^2,
+    the mean squared norm of the workers' gradients at the optimum.
     """
     return Bound(
         learning_rate * omega * heterogeneity / (n * strong_convexity),
@@ -175,7 +176,7 @@ def diana_learning_rate(smoothness: float, omega: float, n: int) -> Bound:
 def diana_rate(learning_rate: float, strong_convexity: float, alpha: float) -> Bound:
     r"""Bound DIANA's convergence factor: :math:`\max(1 - \gamma \mu, 1 - \alpha/2)`.
 
-    ``alpha``: step of the shifts.
+    ``alpha`` is the step size with which DIANA updates its shifts.
     """
     return Bound(
         max(1 - learning_rate * strong_convexity, 1 - alpha / 2),
@@ -236,10 +237,13 @@ def ef21_learning_rate(
 ) -> Bound:
     r"""Return EF21's learning rate.
 
-    :math:`1/(L + \tilde L \sqrt{\beta/\theta})`; with mu, for the linear rate,
+    It is :math:`1/(L + \tilde L \sqrt{\beta/\theta})`, with theta and beta from
+    :func:`ef21_constants`. If ``strong_convexity`` (mu) is given, it is the learning
+    rate for linear convergence,
     :math:`\min\{1/(L + \tilde L \sqrt{2 \beta/\theta}), \theta/(2 \mu)\}`.
 
-    ``mean_smoothness``: root mean square of the workers' L_i.
+    ``mean_smoothness`` is :math:`\tilde L`, the root mean square of the workers'
+    smoothness constants.
     """
     theta, beta = ef21_constants(delta)
     factor = 1 if strong_convexity is None else 2
@@ -259,8 +263,11 @@ def ef21_learning_rate(
 def ef21_rate(learning_rate: float, strong_convexity: float) -> Bound:
     r"""Bound EF21's convergence factor per step: :math:`1 - \gamma \mu`.
 
-    It is the factor of :math:`f - f^\star + \tfrac\gamma\theta \tfrac1n \sum_i \|g_i -
-    \nabla f_i\|^2`, in every step if the compressor is deterministic.
+    The factor applies to
+    :math:`f - f^\star + \tfrac\gamma\theta \tfrac1n \sum_i \|g_i - \nabla f_i\|^2`,
+    where :math:`g_i` is worker i's gradient estimate and theta is from
+    :func:`ef21_constants`. If the compressor is deterministic, the bound holds in every
+    step.
     """
     return Bound(
         1 - learning_rate * strong_convexity,
@@ -302,7 +309,10 @@ def choco_consensus_step(gap: float, farthest: float, delta: float) -> Bound:
 
 
 def choco_energy_rate(gap: float, delta: float) -> Bound:
-    r"""Bound CHOCO's energy decay factor per step: :math:`1 - \rho^2 \delta/82`."""
+    r"""Bound the factor by which a CHOCO gossip step shrinks the squared errors.
+
+    The bound is :math:`1 - \rho^2 \delta/82`, where rho is the spectral gap.
+    """
     return Bound(
         1 - gap**2 * delta / 82,
         "factor per step of E|x - mean|^2 + E|x - x_hat|^2",
@@ -315,9 +325,10 @@ def choco_energy_rate(gap: float, delta: float) -> Bound:
 def dcd_largest_error(gap: float, farthest: float) -> Bound:
     r"""Return the relative error sup ||C(z) - z||/||z|| up to which DCD converges.
 
-    :math:`\alpha < (1 - \rho)/(2 \mu)`, from
-    :math:`(1 - \rho)^2 - 4 \mu^2 \alpha^2 > 0`. The exact threshold on
-    vertex-transitive graphs is ``moments.ModeMoments(...).largest_variance()``.
+    The relative error alpha must satisfy :math:`(1 - \rho)^2 - 4 \mu^2 \alpha^2 > 0`,
+    that is, :math:`\alpha < (1 - \rho)/(2 \mu)`. Here :math:`1 - \rho` is ``gap`` and
+    mu is ``farthest``. The exact threshold on vertex-transitive graphs is
+    ``moments.ModeMoments(...).largest_variance()``.
     """
     return Bound(
         gap / (2 * farthest),
@@ -329,14 +340,12 @@ def dcd_largest_error(gap: float, farthest: float) -> Bound:
 
 
 def ecd_error_variance(variance: float, t: int) -> Bound:
-    r"""Bound the variance of ECD's estimates: :math:`4 \tilde\sigma^2 / t`.
+    r"""Bound the variance of ECD's estimates after step t by 4 v / t, for t >= 2.
 
-    For errors of equal variance v it is exactly :math:`(2v/3)(2t - 1)/(t (t - 1))`,
-    derived from the recursion. The paper's :math:`\tilde\sigma^2/t` is defined
-    differently.
-
-    ``variance``: v, the error variance of one element of a message. ``t``: step, at
-    least 2.
+    ``variance`` is v, the error variance of one element of a message. If all errors
+    have this variance, the exact value is :math:`(2v/3)(2t - 1)/(t (t - 1))`, derived
+    from the recursion. The paper states :math:`\tilde\sigma^2/t`, with a different
+    definition.
     """
     return Bound(
         4 * variance / t,

@@ -28,7 +28,7 @@ __dir__ = __all__.copy  # tab completion shows public names only
 class NoisyQuadratic(NamedTuple):
     r"""The loss :math:`\tfrac12 \sum_j h_j x_j^2` with noisy gradients.
 
-    SGD with the mean of n gradients follows, element by element,
+    SGD with learning rate gamma on the mean of n gradients follows, element by element,
 
     .. math:: E\,x_{t+1}^2 = (1 - \gamma h)^2\, E\,x_t^2 + \tfrac{\gamma^2 \sigma^2}{n}
 
@@ -83,9 +83,10 @@ def noise_scale(gradients: ArrayLike, batch_size: int = 1) -> float:
 
     .. math:: B = \frac{\mathrm{tr}\,\Sigma}{|G|^2}
 
-    This is the batch size at which the noise and the mean of a gradient are equally
-    large, with :math:`\Sigma` the covariance of one sample's gradient and G their mean.
-    Both estimates are unbiased; each is summed over the steps before they are divided.
+    Here :math:`\Sigma` is the covariance of one sample's gradient, and G is the mean
+    gradient. B is the batch size at which the noise of a gradient is as large as its
+    mean. The estimates of the numerator and the denominator are both unbiased; each is
+    summed over the steps before they are divided.
 
     Args:
         gradients: [steps, n, d], or [n, d] for one step; of n workers with equal
@@ -118,7 +119,7 @@ def noise_scale(gradients: ArrayLike, batch_size: int = 1) -> float:
 
 
 def steps_by_noise_scale(least: float, scale: float, batch: ArrayLike) -> np.ndarray:
-    r"""Return the number of steps with a total batch size.
+    r"""Return the number of steps needed to reach a goal with a given batch size.
 
     .. math:: s_{\min} (1 + B / b)
 

@@ -11,7 +11,8 @@ import numpy as np
 
 __all__ = ["MixingStep", "Send", "Topology"]
 
-MAX_MESSAGES = 2**20  # per period; listing this many takes 1 s and 200 MB
+# Limit on the messages per period. Building this many takes 1 s and 200 MB.
+MAX_MESSAGES = 2**20
 TOLERANCE = 1e-12  # for sums of weights in float64, and for exact averaging
 
 
@@ -30,10 +31,10 @@ class Send(NamedTuple):
 
 
 class MixingStep(NamedTuple):
-    """One mixing x_i' = w_ii x_i + sum over sends of w x_source.
+    """One step in which each worker takes a weighted sum of its own and other vectors.
 
     Attributes:
-        self_weights: ``self_weights[i]`` = w_ii.
+        self_weights: ``self_weights[i]`` is the weight of worker i's own vector.
         sends: the permutations, one for each round of messages. If every worker takes
             part in every round, each worker sends ``len(sends)`` messages.
     """
@@ -56,9 +57,10 @@ class MixingStep(NamedTuple):
 class Topology(NamedTuple):
     """The communication graph and its weights, for each step of a period.
 
-    Rows of W belong to receivers, columns to senders. Workers with equal values stay
-    equal if rows sum to 1; the sum over workers is preserved if columns sum to 1. Plain
-    mixing needs both (``doubly_stochastic``); push-sum needs the columns only.
+    Rows of the mixing matrix W belong to receivers, columns to senders. Workers with
+    equal values stay equal if rows sum to 1; the sum over workers is preserved if
+    columns sum to 1. Plain mixing needs both (``doubly_stochastic``); push-sum only
+    needs columns that sum to 1.
 
     Attributes:
         name: as in ``topologies.REGISTRY``.
@@ -101,9 +103,9 @@ class Topology(NamedTuple):
     def contraction(self) -> float:
         """Factor per step by which the distance to consensus shrinks in the long run.
 
-        The spectral radius of (product of one period's matrices - J), J = 11'/n, to the
-        power 1/period. For one symmetric W this is the second largest absolute
-        eigenvalue.
+        It is the spectral radius of P - J, to the power 1/period. P is the product of
+        one period's matrices, and every entry of J is 1/n. For one symmetric W this is
+        the second largest absolute eigenvalue.
         """
         return _contraction(self)
 
@@ -115,8 +117,9 @@ class Topology(NamedTuple):
     def steps_to(self, eps: float) -> float:
         """Return how many steps reduce any distance to the mean to eps times its value.
 
-        The result is the smallest k with ``||W_{k-1} ... W_1 W_0 - J||_2 <= eps``. For
-        graphs that average exactly, eps = 0 returns the number of steps until then.
+        The result is the smallest k with ``||W_{k-1} ... W_1 W_0 - J||_2 <= eps``,
+        where W_t is the matrix of step t and every entry of J is 1/n. For graphs that
+        average exactly, eps = 0 returns the number of steps to the exact mean.
 
         Args:
             eps: in [0, 1).
@@ -195,10 +198,11 @@ class Topology(NamedTuple):
 
 
 def _deviation_matrices(topology: Topology) -> list[np.ndarray]:
-    """Return W - J of each step, by which distances to the mean are multiplied.
+    """Return each step's W - J, which multiplies the distances to the mean.
 
-    As W J = J W = J, their product is (product of the W) - J, but stays precise however
-    small it gets.
+    Every entry of J is 1/n. Because W J = J W = J, the product of these matrices equals
+    (product of the W) - J. Computed in this way, it stays precise even if it is very
+    small.
     """
     matrices = map(topology.mixing_matrix, range(topology.period))
     deviations = [w - 1 / topology.n for w in matrices]
@@ -216,7 +220,8 @@ def _contraction(topology: Topology) -> float:
         product, log_scale = product / scale, log_scale + math.log(scale)
     power = product
     for _ in range(len(power).bit_length()):
-        # If all eigenvalues are zero, eigvals returns noise, but powers become zero.
+        # Detect a spectral radius of 0 by squaring. If all eigenvalues are zero, the
+        # powers become zero, whereas eigvals would return rounding noise.
         power = _denoised_matmul(power, power)
         if not power.any():
             return 0.0
@@ -229,7 +234,7 @@ def _contraction(topology: Topology) -> float:
 def _steps_to(topology: Topology, eps: float) -> float:
     """Find the number of steps by binary search over powers of one period's matrix.
 
-    This works because the norm never grows with the number of steps.
+    This works because the distance to the mean never grows from step to step.
     """
     n, period = topology.n, topology.period
     if n == 1:
@@ -241,7 +246,8 @@ def _steps_to(topology: Topology, eps: float) -> float:
     power = remaining
     for factor in factors:
         power = _denoised_matmul(factor, power)
-    powers = []  # the 1st, 2nd, 4th, ... power of one period that are above eps
+    # The 1st, 2nd, 4th, ... power of one period's matrix, while the norm is above eps.
+    powers = []
     while _spectral_norm(power) > eps:
         powers.append(power)
         power = _denoised_matmul(power, power)
@@ -300,7 +306,8 @@ def _is_symmetric(n: int, mixing: MixingStep) -> bool:
     order = np.argsort(backward)
     if np.array_equal(forward, backward[order]):
         return bool(np.allclose(weights, weights[order], rtol=0, atol=TOLERANCE))
-    # A weight of 0 may be listed in one direction only.
+    # Compare the dense matrices, because a link of weight 0 may be listed in one
+    # direction only.
     w = Topology("", n, (mixing,)).mixing_matrix()
     return bool(np.allclose(w, w.T, rtol=0, atol=TOLERANCE))
 
@@ -378,7 +385,8 @@ def _colour_edges(links: Iterable[tuple[int, int]]) -> list[list[tuple[int, int]
     """
     outgoing = defaultdict(dict)  # outgoing[source][colour] = destination
     incoming = defaultdict(dict)  # incoming[destination][colour] = source
-    low_out, low_in = defaultdict(int), defaultdict(int)  # lower colours are taken
+    # For each source and each destination, all colours below this one are in use.
+    low_out, low_in = defaultdict(int), defaultdict(int)
 
     def set_colour(link, colour):
         source, destination = link

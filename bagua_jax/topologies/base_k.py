@@ -47,9 +47,9 @@ def base_k(n: int, k: int = 1) -> Topology:
 
     Returns:
         A topology of symmetric matrices with a period of at most 2 log_{k+1} n + 2
-        steps, whose product is J = 11'/n (contraction 0) if it begins at step 0. A
-        worker sends at most k messages per step. For n a power of two and k = 1 it is
-        the hypercube, one dimension per step, with the log2 n steps of
+        steps. One period, starting at step 0, computes the exact mean (contraction 0).
+        A worker sends at most k messages per step. If n is a power of two and k = 1, it
+        is the hypercube with one dimension per step, and takes log2 n steps like
         ``one_peer_exponential``.
 
     Raises:
@@ -134,7 +134,10 @@ def _fewest_factors(n: int, largest: int) -> tuple[int, ...]:
 
 
 def _hyper_hypercube(n: int, k: int) -> list[_Weights]:
-    """Average digit by digit; all prime factors of n are at most k+1."""
+    """Build steps that each average workers whose indices differ in one digit.
+
+    All prime factors of n must be at most k+1.
+    """
     steps, stride = [], 1
     for factor in _fewest_factors(n, k + 1):
         average = _tile_strided(_mean_step(range(factor)), stride)
@@ -177,7 +180,7 @@ def _simple_base_k(n: int, k: int) -> list[_Weights]:
 
 
 def _nonzero_digits(n: int, base: int) -> list[tuple[int, int]]:
-    """List (digit, base^place) of n, without zeros, the highest place first."""
+    """List n's nonzero digits as (digit, power of base), the highest power first."""
     size = 1
     while size * base <= n:
         size *= base

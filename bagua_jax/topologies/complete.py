@@ -14,7 +14,7 @@ def complete(n: int) -> Topology:
         n: number of workers, at least 1.
 
     Returns:
-        A symmetric topology of period 1 with W = 11'/n; contraction 0.
+        A symmetric topology of period 1 in which every weight is 1/n; contraction 0.
 
     Raises:
         ValueError: if n < 1, or above 1,024: a period has at most 2^20 messages.

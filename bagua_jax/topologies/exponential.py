@@ -10,7 +10,7 @@ def _ceil_log2(n: int) -> int:
 
 
 def static_exponential(n: int) -> Topology:
-    r"""Mix with the workers at distances 1, 2, 4, ... behind, at every step.
+    r"""Mix with the workers whose index is lower by 1, 2, 4, ..., at every step.
 
     .. math:: x_i' = \tfrac{1}{t+1} \Big(x_i + \sum_{k<t} x_{i - 2^k}\Big),
               \quad t = \lceil \log_2 n \rceil

@@ -30,8 +30,8 @@ _ENDPOINT_HEADERS = (  # names of an edge's ends, in the header of a list
 def load(path: str | Path) -> Topology:
     r"""Read a topology from a file.
 
-    These formats are recognized; tables may come from any spreadsheet, with or without
-    names:
+    The following formats are recognized. Tables may come from any spreadsheet, with or
+    without the names of the workers:
 
     - an adjacency matrix of zeros and ones: Metropolis-Hastings weights, as in
       :func:`from_edges`;
@@ -120,8 +120,8 @@ def _parse_matrix(rows: tabular.Rows, path: Path) -> Topology:
     values, kind = tabular.numbers(table.cells, table.name(path))
     if kind:
         raise ValueError(
-            f"{path}: is a matrix of a {kind}, not of edges. `bagua_jax.network.load` "
-            "reads it as a network."
+            f"{path}: the matrix holds {kind}s, not edges or weights. Use "
+            "`bagua_jax.network.load` to read it as a network."
         )
     n = len(values)
     values = np.nan_to_num(values)

@@ -92,10 +92,12 @@ def _parse_matrices(w: Any, name: str) -> tuple[np.ndarray, float]:
 
 
 def _renormalize(w: np.ndarray, stochastic: str) -> np.ndarray:
-    r"""Correct rounding errors of sums by weights :math:`W_{ij} (1 + u_i + v_j)`.
+    r"""Rescale weights so that rows, columns or both sum to 1 despite rounding errors.
 
-    With :math:`v = 0` for rows, :math:`u = 0` for columns; for both, the smallest
-    solution of the linear equations. Zeros and symmetry are preserved.
+    For ``"row"`` or ``"column"``, each row or column is divided by its sum. For
+    ``"double"``, the new weights are :math:`W_{ij} (1 + u_i + v_j)`, where u and v are
+    the smallest solution of the linear equations for the sums. Zeros and symmetry are
+    preserved.
     """
     rows, columns = w.sum(1), w.sum(0)
     if stochastic == "row":

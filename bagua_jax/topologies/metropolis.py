@@ -29,7 +29,8 @@ __all__ = [
 
 _CHUNK_ROWS = 256  # matrix rows that are processed together
 _MAX_DRAWS = 1000  # attempts to draw a connected graph
-# Limit on n^2 times the number of attempts. Ten attempts are always allowed.
+# Limit on the matrix entries (n^2 per attempt) that are drawn in all attempts together.
+# Ten attempts are always allowed.
 _MAX_DRAWN_ENTRIES = 2**26
 # No graph is drawn if this many isolated workers are expected, because the probability
 # of a connected graph is then about e^-14.

@@ -33,10 +33,11 @@ def random_matching(
     Returns:
         A topology whose matrices are symmetric matchings; a worker sends one message
         per step (2 pairs/n on average). The expected squared distance to the mean
-        shrinks by the factor 1 - pairs/(n-1) per step: (n-2)/(2(n-1)) with all workers,
-        1 - 1/(n-1) with one pair. In a short period the graph may not be connected
-        (``connected``). ``contraction`` is that of the drawn matchings; it is 0 if
-        their product happens to be J, which is common for n = 4 and 8.
+        shrinks by the factor 1 - pairs/(n-1) per step. This is (n-2)/(2(n-1)) with all
+        workers, and 1 - 1/(n-1) with one pair. In a short period the graph may not be
+        connected (``connected``). ``contraction`` is computed from the drawn matchings.
+        It is 0 if together they happen to compute the exact mean, which is common for
+        n = 4 and 8.
 
     Raises:
         ValueError: if n is odd and pairs is not given, n < 2, period or pairs are out

@@ -1,7 +1,8 @@
 """Find the batch axis of each value in a traced program.
 
 :mod:`bagua_jax.training.global_view` divides this axis among the workers. A wrong guess
-costs time, but the gradient stays right.
+costs time, but the gradient stays right. "Rows" are the entries along the batch axis,
+and "products" are matrix products, convolutions and gathers.
 """
 
 import math
@@ -48,7 +49,7 @@ def has_rows(axis: Axis) -> TypeGuard[int]:
 
 
 def of_array(x: Any, batch: int | None) -> Axis:
-    """Guess the batch axis of an input or constant: the first, if it has B entries."""
+    """Guess the batch axis of an input or constant: 0 if its length is ``batch``."""
     return 0 if batch is not None and jnp.shape(x)[:1] == (batch,) else None
 
 
@@ -57,9 +58,10 @@ def guess_size(
 ) -> int | None:
     """Guess the batch size from the leading dimensions of data and random noise.
 
-    Only lengths that n divides are candidates. The data may also hold weights, such as
-    those of a teacher model. So the best guess is the length that the most products
-    keep as an output axis; ties go to the most frequent length.
+    Only multiples of n are candidates. The data may also hold weights, such as those of
+    a teacher model. So the best guess is the length that appears as an output axis of
+    the most matrix products, convolutions and gathers. Ties go to the most frequent
+    length.
 
     Args:
         jaxpr: the jaxpr of the loss; its inputs are the parameters.
@@ -68,7 +70,7 @@ def guess_size(
         n: number of workers.
 
     Returns:
-        The number, or ``None`` if n divides no length.
+        The batch size, or ``None`` if no length is a multiple of n.
     """
     shapes = [jnp.shape(x) for x, t in zip(consts, is_data, strict=True) if t]
     sizes = [shape[0] for shape in (*shapes, *_random_shapes(jaxpr)) if shape]
@@ -211,7 +213,7 @@ def _output_axis(eqn: Any, i: int, k: int, shape: tuple[int, ...]) -> Axis:
 
 
 def _axis_after_reshape(old: tuple[int, ...], k: int, new: tuple[int, ...]) -> Axis:
-    """Find an axis after a reshape that merges or splits it: rows stay in order."""
+    """Find axis ``k`` after a reshape that merges or splits it, keeping its order."""
     before, size = math.prod(old[:k]), 1
     for d, length in enumerate(new):
         if size == before and length != 1:
@@ -273,7 +275,10 @@ def sums_rows(eqn: Any, rows: Sequence[tuple[int, int]]) -> bool:
 
 
 def longest_axis(eqn: Any, i: int, n: int) -> int | None:
-    """Return the longest free axis of a product's input whose length n divides."""
+    """Return the longest axis of input ``i`` of a matrix product that n divides.
+
+    Contracted axes and batch dimensions of the ``dot_general`` are not considered.
+    """
     if eqn.primitive.name != "dot_general":
         return None
     contracted, batched = eqn.params["dimension_numbers"]

@@ -21,7 +21,7 @@ __all__ = ["looped"]
 
 
 def looped(fn: Callable[..., Any], n: int) -> Callable[..., Any]:
-    """Return a function with equal results, up to rounding, and faster convolutions.
+    """Return ``fn`` with faster convolutions; results are equal up to rounding.
 
     Args:
         fn: a function of arrays, vmapped over the workers.
@@ -34,7 +34,7 @@ def looped(fn: Callable[..., Any], n: int) -> Callable[..., Any]:
 
 
 def _convolve(n: int, x: jax.Array, kernel: jax.Array, **params: Any) -> jax.Array:
-    """Convolve the groups in n sequential parts, if n divides the group count."""
+    """Run a convolution as a loop of n smaller ones, if n divides its group count."""
     x_spec, kernel_spec, out_spec = params["dimension_numbers"]
     is_by_batch = params["batch_group_count"] > 1
     groups = "batch_group_count" if is_by_batch else "feature_group_count"

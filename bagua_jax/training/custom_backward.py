@@ -119,7 +119,7 @@ def _evaluate_with_partial_sums(
 
 
 def _is_linear(name: str, ins: Sequence[Value]) -> bool:
-    """Return whether an operation on a sum is the sum of the operation on its terms."""
+    """Return whether an operation can be applied to each worker's term of a sum."""
     is_sum = [isinstance(v, PerWorker) for v in ins]
     if name in ("add", "add_any", "sub"):
         return all(is_sum)

@@ -85,7 +85,8 @@ def flattened(
         return buckets.plan(jax.tree.map(shape_of, tree), bucket_bytes, axis_name)
 
     def pack(plan, tree) -> Any:
-        # Reversed, because tx again packs its leaves from the last to the first.
+        # Reverse the buckets, because tx treats them as leaves, and packs leaves from
+        # the last to the first.
         return None if tree is None else plan.pack(tree)[::-1]
 
     def init_fn(params):

@@ -8,7 +8,8 @@ its gradient over the devices, so an optax transform never sees the workers' par
    in the tangents of the parameters.
 2. That program is evaluated with one tangent per worker, ``[n, ...]``: where a tangent
    meets the batch, each worker's rows use the worker's own tangent.
-3. Its transpose maps 1 to each worker's part of the gradient.
+3. Transposing that program, with a cotangent of 1, gives each worker's part of the
+   gradient.
 
 If all tangents are equal, step 2 returns the same as the original program. Therefore
 the parts add up to the gradient of any loss. If an operation mixes the rows of
@@ -66,7 +67,7 @@ def parts(
         n: number of workers.
         batch: number of rows B of the batch; each worker has B / n consecutive rows.
             ``None`` infers B from the arrays that the loss reads.
-        others: arrays [B, ...] that do not hold rows of the batch.
+        others: arrays that are not batch data, even if their first axis has length B.
         place: puts row k of an array [n, ...] on worker k.
 
     Returns:
@@ -139,7 +140,10 @@ class _Interpreter:
         self.is_divided = False  # whether any operation ran on each worker's rows
 
     def warning(self) -> str:
-        """Name the part of the gradient that is equal on all workers, if any."""
+        """Return the warning about gradient parts that are equal on all workers.
+
+        The text is empty if there are no such parts.
+        """
         if self.n == 1 or (self.is_divided and not self.averaged):
             return ""
         if not self.averaged:
@@ -257,7 +261,8 @@ class _Interpreter:
         """Run an operation on tangents and parameters: once per worker."""
         for i, v in enumerate(ins):
             if isinstance(v, PerWorker) and v.shape and self.batch in v.shape:
-                # A broadcast to the rows of the batch: a worker needs its own rows.
+                # The tangent is broadcast along the batch axis, so each worker's
+                # tangent must fill only that worker's rows.
                 k = v.shape.index(self.batch)
                 if is_constant(v, k):
                     return self._on_all_rows(eqn, ins, i, k)
@@ -290,7 +295,7 @@ class _Interpreter:
         return [Global(self._merge_rows(out, out_axis), out_axis)]
 
     def _on_all_rows(self, eqn, ins: list[Value], i: int, k: int) -> list[Value]:
-        """Run any other operation once, on arrays with the rows of all workers.
+        """Run an operation once on the whole batch, instead of once per worker.
 
         Args:
             eqn: the operation.
@@ -314,7 +319,11 @@ class _Interpreter:
         return self.on_global(eqn, values)
 
     def _to_global(self, v: PerWorker, k: int, like: tuple[int, ...]) -> Global:
-        """Join the workers' tangents by rows, or average them if they have no rows."""
+        """Convert the workers' tangents to one array of the global program.
+
+        If they are constant along the batch axis ``k``, each worker's tangent fills
+        that worker's rows. Otherwise the tangents are averaged.
+        """
         shape = shape_of(v)
         if len(shape) == len(like) and shape[k] == 1 != like[k]:  # broadcast one row
             dims = tuple(range(len(shape))) if v.shape is None else v.dims
@@ -390,7 +399,9 @@ class _Interpreter:
 
         xs = [v.x for v in scanned]
         warned = len(self.averaged)
-        while True:  # retrace until the kinds of the carried values stop changing
+        # Trace the body again until the kind of each carried value stops changing. The
+        # kind is PerWorker, or Global with a certain batch axis.
+        while True:
             start = [self._to_kind(v, k) for v, k in zip(carry, kinds, strict=True)]
             one = [jax.ShapeDtypeStruct(x.shape[1:], x.dtype) for x in xs]
             jax.eval_shape(body, start, one)
@@ -412,7 +423,7 @@ class _Interpreter:
         return [*with_arrays(last, kinds), *stacked]
 
     def _to_kind(self, v: Value, kind: Value) -> Any:
-        """Return a value's array, converted to the kind a loop or branch needs."""
+        """Convert v to a per-worker or global array like ``kind``, for scan or cond."""
         if isinstance(kind, Global):
             if isinstance(v, Global):
                 return v.x
@@ -425,12 +436,12 @@ class _Interpreter:
     # --- splitting and merging the rows of the batch ---
 
     def split_rows(self, x: jax.Array, k: int) -> jax.Array:
-        """[.., B, ..] -> [n, .., B / n, ..], with each worker's rows on the worker."""
+        """Split batch axis ``k`` among workers: [.., B, ..] -> [n, .., B / n, ..]."""
         x = x.reshape(*x.shape[:k], self.n, x.shape[k] // self.n, *x.shape[k + 1 :])
         return self.place(jnp.moveaxis(x, k, 0))
 
     def _merge_rows(self, x: jax.Array, k: int) -> jax.Array:
-        """[n, .., B / n, ..] -> [.., B, ..]."""
+        """Undo ``split_rows``: [n, .., B / n, ..] -> [.., B, ..]."""
         self.is_divided = True
         x = jnp.moveaxis(x, 0, k)
         return x.reshape(*x.shape[:k], -1, *x.shape[k + 2 :])

@@ -47,10 +47,13 @@ def value_and_grad(
         \frac1n \sum_i g_i = \nabla_x \frac1n \sum_j c_j f_j(x, \dots, x),\qquad
         c_j = 1,\ \text{or}\ \frac{n w_j}{\sum_k w_k}\ \text{with weights}
 
-    So ``fun`` may return the loss of this worker's batch, its ``lax.pmean``, or a loss
-    with synchronized statistics. ``jax.value_and_grad`` has no such rule: under
-    ``shard_map`` it counts a loss that is equal on all workers once, but outside of
-    ``shard_map`` it counts the loss n times.
+    Here x stands for the parameters, and :math:`f_j`, :math:`g_j` and :math:`w_j` are
+    the loss, the gradient and the ``weight`` of worker j.
+
+    Because of this rule, ``fun`` may return the loss of this worker's batch, its
+    ``lax.pmean``, or a loss with synchronized statistics. ``jax.value_and_grad`` has no
+    such rule: under ``shard_map`` it counts a loss that is equal on all workers once,
+    but outside of ``shard_map`` it counts the loss n times.
 
     Args:
         fun: the loss, ``fun(*args, **kwargs)``: a scalar, or ``(scalar, aux)``.
@@ -64,7 +67,7 @@ def value_and_grad(
             samples. On a worker with weight 0, NaNs and infinities in the loss and the
             gradient are replaced by zero. Do not pass it in a step on the global batch,
             because there the loss itself divides by the right count.
-        batch: number of rows of the global batch, if it cannot be inferred from the
+        batch: number of rows B of the global batch, if it cannot be inferred from the
             arguments. Each worker has B / n consecutive rows.
 
     Returns:
@@ -152,8 +155,7 @@ def value_and_grad(
             if share is not None:
                 loss = _weighted_loss(loss, share)
             # Type the loss as varying, so that a loss that is equal on all workers
-            # counts once per worker. It also does so when JAX cannot see that it is
-            # equal.
+            # counts once per worker, whether or not JAX can see that it is equal.
             return primitives.worker_local(loss, axis_name), aux
 
         grad_fn = jax.value_and_grad(loss_fn, argnums, has_aux=True)
@@ -199,7 +201,8 @@ def _global_value_and_grad(
             a and jnp.issubdtype(jnp.result_type(x), jnp.inexact)
             for x, a in zip(leaves, is_array, strict=True)
         ]
-        if per_worker:  # arrays that are not trained are equal on all workers
+        # Arrays that are not trained are equal on all workers, so use worker 0's.
+        if per_worker:
             kinds = zip(leaves, is_array, is_trained, strict=True)
             leaves = [x[0] if a and not t else x for x, a, t in kinds]
 
@@ -247,7 +250,7 @@ def _split_nnx_objects(args: tuple, kwargs: dict[str, Any], *kinds: Any) -> tupl
     Args:
         args: positional arguments.
         kwargs: keyword arguments.
-        *kinds: filters of ``flax.nnx``, the last of them ``...``.
+        *kinds: filters of ``flax.nnx``; the last one must be the catch-all ``...``.
 
     Returns:
         The objects; a state for each filter; all other leaves; and a function of such

@@ -37,9 +37,12 @@ def skip_not_finite(
         (u_i, s_i) \leftarrow (0, s_i^{old}) \text{ on every } i
         \text{ if any } g_j \text{ or } u_j \text{ is not finite}
 
+    Here :math:`g_i`, :math:`u_i` and :math:`s_i` are the gradient, the update and the
+    state of worker i.
+
     Wrap the whole optimizer chain with this transform. The exchange always runs,
-    because workers that branch differently would deadlock; its result is then
-    discarded. The *whole* state is restored: error feedback, replicas, moments, keys
+    because workers that branch differently would deadlock; in a skipped step its result
+    is discarded. The *whole* state is restored: error feedback, replicas, moments, keys
     and counters. Training continues as if the step had not happened, bit for bit. A
     guard before or after the exchange cannot do this: it leaves NaNs in the algorithm's
     state forever.

@@ -37,7 +37,7 @@ def data_parallel(
     The first call compiles ``Workers.on(mesh, axis).loop(..., flat=True)``.
 
     Args:
-        mesh: your own mesh; XLA handles its other axes, as before.
+        mesh: your own mesh; XLA handles its other axes as it does under ``jax.jit``.
         axis: the workers' mesh axis (or two axes), over which batches are sharded.
         init: makes the state, such as ``lambda params: (params, tx.init(params))``. The
             step then has a function ``init``. It is only needed if the step is a
@@ -134,7 +134,7 @@ def data_parallel(
             return cached_loop[0]
 
         def with_worker_axes(state, loop: loops.Loop):
-            """Add the worker axes that a state from an eager ``tx.init`` lacks."""
+            """Add worker axes to a state from a plain ``tx.init``, which has none."""
             types = jax.tree.leaves(loop.types)
             leaves = jax.tree.leaves(state)
             own = [s != loops.SHARED for s in loops.spec_leaves(loop.specs)]

@@ -327,7 +327,7 @@ def _manual_axes_hint(text: str, axis_name: Any) -> str:
 
 
 def _output_kinds(workers: Any, traced: Traced, flat: bool, out: Any, caller: str):
-    """Return for each output after the state its spec, or "mean" or "sum"."""
+    """Return a spec, "mean" or "sum" for each output of the step except the state."""
     specs = traced.specs[1:]
     prefix = out if isinstance(out, tuple) else (out or "mean",) * len(specs)
     try:

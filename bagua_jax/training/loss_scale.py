@@ -76,6 +76,8 @@ def dynamic_loss_scale(
                       2 s & \text{after } N \text{ finite ones} \\
                       s & \text{else} \end{cases}
 
+    Here g is the scaled gradient, s the scale, and u the update.
+
     Gradients in float16 vanish below 6e-8 and overflow above 65,504. Differentiate
     ``scale_gradient(loss, state.scale)``, and wrap the whole optimizer chain with this
     transform, which includes :func:`bagua_jax.skip_not_finite`. All workers then use

@@ -1,6 +1,7 @@
 """Run a per-worker function on all workers, by ``jax.vmap`` or ``jax.shard_map``.
 
-``specs`` of arguments are flat here: one for each leaf; see :mod:`.specs`.
+In this module, ``specs`` is a flat list with one spec for each leaf of the arguments;
+see :mod:`.specs`.
 """
 
 import contextlib
@@ -129,9 +130,12 @@ def _make_body(
 
 
 def _isolate_argument(x: Any) -> Any:
-    """Give an argument a single use, because XLA's partitioner is quadratic in uses."""
-    # Skip the barrier in `experimental.programs`, because there its copy of the
-    # argument would be passed from program to program.
+    """Give an argument a single use, by passing it through an optimization barrier.
+
+    The time of XLA's partitioner is quadratic in the number of uses of an argument.
+    """
+    # `experimental.programs` turns bucket ordering off. Skip the barrier there, because
+    # its copy of the argument would be passed from program to program.
     return jax.lax.optimization_barrier(x) if are_buckets_ordered() else x
 
 

@@ -181,8 +181,9 @@ def jit(workers: Any, program: Callable[..., Any], **options: Any) -> Any:
                 if is_traced(args):
                     raise ValueError(
                         "Workers: a program was called inside jax.jit with arrays of a "
-                        "mesh with explicit axes, or of other devices. They cannot be "
-                        "moved there. Call it outside jit, or make the mesh with "
+                        "mesh with explicit axes, or of other devices. Inside jit they "
+                        "cannot be moved to the workers' mesh. Call the program "
+                        "outside jit, or make the mesh with "
                         "axis_types=(AxisType.Auto,) * k and use Workers.on(mesh, "
                         "axis)."
                     ) from None

@@ -257,7 +257,8 @@ class _LossFinder:
         given = list(reads) if len(reads) == count else [_merge_sources(reads)] * count
         new = self.walk(inner, given)
         while len(new) == len(outs) and eqn.primitive.name in ("scan", "while"):
-            # If an iteration makes a carried value differ, the next iteration reads it.
+            # If an iteration makes a carried value differ between workers, the next
+            # iteration reads it. So walk the body again until nothing changes.
             first, carried = count - len(outs), len(outs)
             if eqn.primitive.name == "scan":
                 first, carried = jaxprs.loop_sizes(eqn)

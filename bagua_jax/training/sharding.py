@@ -42,9 +42,10 @@ def sharded(
         u^{(k)} = \mathrm{tx}\big(g^{(k)}\big),\quad k = 1..m,\qquad
         u^{\mathrm{whole}} = \mathrm{tx}\big(g^{\mathrm{whole}}\big)
 
-    ``tx`` sees each shard as a separate tree, and all leaves that are not sharded as
-    one more tree. If the mesh does not have the axis (in simulation, or without
-    sharding), the same shards are processed one after the other, with equal results.
+    Here g is the gradient and u the update. ``tx`` sees each shard k as a separate
+    tree, and all leaves that are not sharded as one more tree ("whole"). If the mesh
+    does not have the axis (in simulation, or without sharding), the same shards are
+    processed one after the other, with equal results.
 
     Args:
         tx: any of our transforms, with the workers' ``axis_name``, or a chain of them.
@@ -87,7 +88,9 @@ def sharded(
         >>> jax.vmap(step, axis_name="workers")(grads)["w"][0].tolist()
         [[2.0, 3.0, 4.0, 5.0]]
     """
-    checks.require_at_least("sharded", "num_shards", num_shards, 1, "It is m.")
+    checks.require_at_least(
+        "sharded", "num_shards", num_shards, 1, "It is the size of shard_axis."
+    )
     tx = optax.with_extra_args_support(tx)
 
     def dimensions(tree) -> list[int | None]:

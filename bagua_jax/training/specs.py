@@ -163,11 +163,11 @@ def input_specs(
 
 
 def batch_specs(workers: Any, inputs: tuple, in_specs: Any) -> Any:
-    """Read ``P(axis)`` as ``jax.jit`` does: a batch [B, ...], B / n rows per worker.
+    """Interpret ``P(axis)`` like ``jax.jit``: a batch of B rows, B / n per worker.
 
-    :meth:`bagua_jax.Workers.loop` reads the same spec as one row per worker, and drops
-    the axis. Here, inputs of exactly n rows are also read as one row per worker, with a
-    warning, for compatibility with released versions.
+    :meth:`bagua_jax.Workers.loop` interprets the same spec as one row per worker, and
+    drops the axis. For compatibility with released versions, this function does the
+    same, with a warning, if the inputs have exactly n rows.
     """
     if in_specs is None:
         return None

@@ -21,7 +21,7 @@ def remember_stacked(args, flat_specs, out_specs, out_types, spec, n, grown) -> 
     Args:
         args: arguments of a program, as it was traced.
         flat_specs: specs of their leaves.
-        out_specs: a tree like the output.
+        out_specs: a tree like the output, with the spec of each leaf.
         out_types: a tree like the output: shapes and dtypes on one worker.
         spec: the spec of a leaf with one row per worker.
         n: number of workers.

@@ -21,7 +21,9 @@ from bagua_jax._internal.jaxprs import outlives
 
 __all__ = ["find", "note"]
 
-_MIN_SIZE_TO_WARN = 64  # elements; smaller gradients likely belong to another model
+# Gradients with fewer elements cause no warning, because they likely belong to another
+# model.
+_MIN_SIZE_TO_WARN = 64
 
 
 @dataclass

@@ -50,7 +50,10 @@ class PerWorker(NamedTuple):
     dims: tuple[int, ...] = ()
 
     def materialize(self, rows: int | None = None) -> Any:
-        """Apply the broadcast: [n, ...]; each worker gets 1/n of axis ``rows``."""
+        """Apply the broadcast, and return an array [n, ...].
+
+        If ``rows`` is given, each worker gets only 1/n of the length of that axis.
+        """
         if self.shape is None:
             return self.x
         shape, n = list(self.shape), len(self.x)
@@ -90,12 +93,15 @@ def is_constant(v: PerWorker, k: int) -> bool:
 
 
 def with_arrays(xs: Sequence[Any], like: Sequence[Value]) -> list[Value]:
-    """Wrap arrays as values of the same kinds as ``like``."""
+    """Return the values in ``like``, with their arrays replaced by ``xs``."""
     return [v._replace(x=x) for x, v in zip(xs, like, strict=True)]
 
 
 def kind_of(v: Value) -> Any:
-    """Return the kind that loops must keep: the batch axis, or ``PerWorker``."""
+    """Return a value's kind: ``PerWorker``, or the batch axis of a ``Global``.
+
+    A value that a loop carries must have the same kind in every iteration.
+    """
     return PerWorker if isinstance(v, PerWorker) else v.axis
 
 

@@ -118,7 +118,8 @@ def local(
         except TypeError as error:
             if "manual axis types" not in str(error):
                 raise
-            # A branch or a loop inside of tx has constants, which are not varying.
+            # A branch or a loop inside tx has constants, which are not typed as
+            # varying. Run tx again with all values typed as varying.
             own = (*own, replication.worker_local(extra_args, axis_name))
             update = lambda u, s, p, extra: tx.update(u, s, p, **extra)  # noqa: E731
             results = jaxprs.run_varying(update, own, replication.manual_axes())
@@ -128,7 +129,7 @@ def local(
 
 
 def _fill_unknown_weight(old, like):
-    """Fill in the weight, which earlier versions did not store, as unknown: -1."""
+    """Set the weight to -1 (unknown) in a state that an earlier version saved."""
     return {"weight": jnp.full_like(like.weight, -1)}
 
 
@@ -150,8 +151,9 @@ def accumulate(
     .. math:: a = \frac{\sum_m W_m g_m}{\sum_m W_m},\quad m = 1..k;\qquad
               u = \mathrm{tx}(a) \text{ at } m = k,\quad u = 0 \text{ before}
 
-    :math:`W_m` is the number of samples or tokens in micro-batch m, of all workers
-    together, so that the step is that of one large batch. The gradients of
+    :math:`g_m` is the gradient of micro-batch m, and u is the update. :math:`W_m` is
+    the number of samples or tokens in the micro-batch, of all workers together, so that
+    the step equals a step on one large batch. The gradients of
     :func:`bagua_jax.value_and_grad` with ``weight=...`` have this weight, if `update`
     is called in the same function. Without weights all micro-batches count the same.
 
@@ -225,8 +227,9 @@ def accumulate(
     ):
         if flush is True:  # the gradients are ignored, and need not be varying
             updates, weight = optax.tree.cast_like(state.accumulated, updates), 0
-        # The accumulator is worker-local, which would hide that gradients were summed.
-        # So the inner transform checks them as they arrive.
+        # Trace the inner transform on the incoming gradients, so that it can reject
+        # gradients that are already summed over the workers. It could not see this
+        # later, because the accumulator is always worker-local.
         jax.eval_shape(
             lambda: tx.update(updates, state.inner_state, params, **extra_args)
         )
@@ -242,7 +245,7 @@ def accumulate(
             )
 
         def step(results):
-            # Restore the gradients' dtype, for the inner transform and the wire.
+            # Restore the gradients' dtype, so that tx computes and communicates in it.
             averaged = optax.tree.cast_like(mean, updates)
             weighing.note(averaged, total, is_derived=True)
             return tx.update(averaged, results[1], params, **extra_args)

@@ -128,8 +128,8 @@ class Clock:
     def start(self, worker: int, now: float) -> None:
         """Send the newest model to a worker, which starts its next job.
 
-        The schedule ends when a worker has no jobs left. Otherwise it would be biased
-        towards slow workers from then on.
+        The schedule ends as soon as one worker has no jobs left, because the rest of it
+        would be biased towards the slow workers.
         """
         job = self._jobs_started[worker]
         if job == self.jobs:

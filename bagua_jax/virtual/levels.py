@@ -18,7 +18,7 @@ __all__ = ["Levels", "Rank", "halos", "simulate_levels", "two_levels"]
 
 
 class Rank(enum.IntEnum):
-    """The receiver of a message."""
+    """The kind of a message: who receives it, and what the receiver does."""
 
     REGION = 0  # a worker's message arrives at the server of its region
     GLOBE = 1  # a region's message arrives at the global server
@@ -27,7 +27,7 @@ class Rank(enum.IntEnum):
 
 
 class Levels(NamedTuple):
-    """The messages that arrive at all servers, in order.
+    """The E messages that arrive at the servers, in order; n workers, R regions.
 
     Attributes:
         time: [E] virtual seconds, not decreasing.
@@ -76,10 +76,11 @@ def halos(
 ) -> Levels:
     r"""Schedule the two levels of servers of HALoS.
 
-    It differs from :func:`two_levels` as the authors' code does. A region counts
-    messages from the time at which it merges the global model, and sends its progress
-    with the K-th message. Progress between sending and merging stays in the region's
-    own model, with the weight :math:`1 - \alpha`, but never reaches the global server.
+    It follows the authors' code, and differs from :func:`two_levels` in two ways. A
+    region counts messages from the time at which it merges the global model, and sends
+    its progress with the K-th message. Progress between sending and merging never
+    reaches the global server. It stays in the region's own model with the weight
+    ``1 - merge`` (see :func:`simulate_levels`).
 
     Args:
         trip: as for :func:`two_levels`.
@@ -160,12 +161,13 @@ def simulate_levels(
 ) -> Trained:
     r"""Train with two levels of servers.
 
-    A region r applies ``inner`` to each message. It sends the progress since its
-    previous message to the global server, whose transform ``outer`` uses this progress
-    as a gradient, :math:`-\Delta_r`. When the global model arrives, the region merges
-    it: :math:`x_r \leftarrow (1 - \alpha) x_r + \alpha x`. This move does not count as
-    the region's own progress. With the schedule of :func:`halos` it also drops the
-    progress since its last message.
+    A region r applies ``inner`` to each message from its workers. It sends its progress
+    :math:`\Delta_r`, the change of its model since its previous message, to the global
+    server. There the transform ``outer`` uses :math:`-\Delta_r` as a gradient. When the
+    global model x arrives, the region merges it into its own model:
+    :math:`x_r \leftarrow (1 - \alpha) x_r + \alpha x`. This change does not count as
+    the region's own progress. With the schedule of :func:`halos` the region also drops
+    the progress since its last message.
 
     Args:
         levels: a result of :func:`two_levels` or :func:`halos`.

@@ -29,7 +29,7 @@ class Kind(enum.IntEnum):
 
 
 class Exchanges(NamedTuple):
-    """The events of n workers' models, in order.
+    """The E events of the workers' models, in order; G exchanges of M workers each.
 
     Attributes:
         time: [E] virtual seconds, not decreasing.
@@ -80,9 +80,9 @@ _EventRow = tuple[float, int, int, int]  # time, kind, worker, number
 def rounds(trip: ArrayLike, seconds: float, rest: float = 0.0) -> Exchanges:
     r"""Average all models in the background, round after round.
 
-    In a round every worker sends a snapshot y and continues to train. When the mean
-    arrives, the worker applies :math:`x \leftarrow x + \bar y - y`. ``bagua-jax async``
-    does the same.
+    In a round every worker sends a snapshot y of its model x and continues to train.
+    When the mean :math:`\bar y` of the snapshots arrives, the worker applies
+    :math:`x \leftarrow x + \bar y - y`. ``bagua-jax async`` does the same.
 
     Args:
         trip: [n, T] seconds of local steps.
@@ -112,8 +112,8 @@ def pairs(
 ) -> Exchanges:
     """Average two models at a time, while all workers train (AD-PSGD).
 
-    A worker that starts an exchange picks a random neighbour that is in no exchange at
-    that time; if there is none, it continues without an exchange.
+    A worker that starts an exchange picks a random neighbour that is not busy with
+    another exchange. If there is none, it continues without an exchange.
 
     Args:
         trip: [n, T] seconds of local steps.
@@ -150,7 +150,8 @@ def pairs(
         require(topology.n == n, rule, topology.n)
         linked &= topology.mixing_matrix(0) > 0
     neighbours = [np.flatnonzero(row) for row in linked]
-    free, exchanges = np.zeros(n), []  # time at which each worker's last exchange ends
+    # free[i] is the time at which worker i's last exchange ends.
+    free, exchanges = np.zeros(n), []
     who, which = np.nonzero(attempts <= end)
     times = attempts[who, which]
     for k in np.lexsort((who, times)).tolist():
@@ -285,8 +286,10 @@ def simulate_replicas(
               \quad\text{and}\quad
               x_i \leftarrow x_i + \tfrac1{|S|} \sum_{j \in S} y_j - y_i
 
-    The arithmetic is that of :class:`bagua_jax.asynchrony.Replica`. Averaging does not
-    change the mean of all models.
+    Here :math:`x_i` is the model of worker i, :math:`y_i` is its snapshot, and S is the
+    set of workers in an exchange. The arithmetic is the same as in
+    :class:`bagua_jax.asynchrony.Replica`. Averaging does not change the mean of all
+    models.
 
     Args:
         exchanges: a result of :func:`rounds`, :func:`pairs` or :func:`recorded`.

@@ -137,8 +137,9 @@ def bounded(trip: Trip, staleness: float) -> Schedule:
     Each message is one update.
 
     A worker starts job t when all workers have finished job t - 1 - s. With s = 0 there
-    is a barrier after every job; ``math.inf`` gives :func:`asynchronous`. The bound is
-    on jobs: up to (2 s + 1)(n - 1) updates may come between a read and its use.
+    is a barrier after every job; ``math.inf`` gives :func:`asynchronous`. The bound
+    counts jobs, not updates: up to (2 s + 1)(n - 1) updates may happen between the time
+    that a worker reads the model and the time that its message is merged.
 
     Args:
         trip: as in :func:`asynchronous`.
@@ -158,7 +159,7 @@ def bounded(trip: Trip, staleness: float) -> Schedule:
 
 
 def bounded_clocks(trip: Trip, staleness: float) -> Schedule:
-    """Schedule workers as in :func:`bounded`, with one update per job of all workers.
+    """Schedule workers as in :func:`bounded`, but merge n messages in each update.
 
     Update t is the mean of all workers' t-th messages, and happens when the last of
     them arrives. So no message is staler than s updates. A staleness of 0 gives bulk
@@ -278,7 +279,8 @@ def recorded_islands(records: Sequence[Record], discount: float = 1.0) -> Schedu
 
     Args:
         records: the records of a whole run, from ``asynchrony.read_records(store)``.
-        discount: the discount that the islands used.
+        discount: factor on a message's weight for each version that it is late; use the
+            same value as in the recorded run.
 
     Raises:
         ValueError: if a record is missing.
@@ -325,7 +327,7 @@ def step_times(compute: ArrayLike, exchange: float = 0.0, every: int = 1) -> np.
     Returns:
         [T] seconds at which the last worker finishes each step.
 
-    Example (with H = 2 the slow steps of the two workers overlap):
+    Example (with H = 2, the two workers' slow steps fall into the same period):
         >>> compute = np.array([[1.0, 3.0], [3.0, 1.0]])
         >>> step_times(compute).tolist(), step_times(compute, every=2).tolist()
         ([3.0, 6.0], [3.0, 4.0])
@@ -405,7 +407,7 @@ def _make_schedule(
     worker, count = worker[order], count[order]
     col = np.arange(len(row)) - np.repeat(np.cumsum(sizes) - sizes, sizes)
     time = np.array(times)
-    # A message that arrives at a time is merged before a model is read at that time.
+    # If an update and a read have the same time, the update comes first (side="right").
     read = np.searchsorted(time, clock.read[worker, count], side="right")
     workers, jobs_of, version = np.full((3, len(groups), sizes.max()), -1)
     workers[row, col], jobs_of[row, col], version[row, col] = worker, count, read

@@ -17,6 +17,9 @@ def damped(power: float = 0.5) -> optax.GradientTransformationExtraArgs:
 
     .. math:: u \leftarrow u \sum_i w_i (1 + \tau_i)^{-p} \Big/ \sum_i w_i
 
+    Here u is the update, and :math:`w_i` and :math:`\tau_i` are the weight and the
+    staleness of message i.
+
     Placement: first in the chain of a server of :func:`~bagua_jax.virtual.simulate`,
     which passes ``staleness`` and ``weight``.
 
@@ -71,7 +74,9 @@ def delayed_nesterov(
         &&\text{at each N-th message} \\
         u &= -\gamma \big( c \beta m + g/N \big) &&\text{between them}
 
-    If the momentum moves at every stale message, it amplifies their staleness.
+    Here g is a message, m the momentum, and u the update. The momentum is updated less
+    often because updating it at every stale message amplifies the effect of staleness.
+
     Placement: the only transform of a server of :func:`~bagua_jax.virtual.simulate`.
 
     Args:

@@ -15,7 +15,10 @@ from bagua_jax.virtual.turns import Turns
 __all__ = ["Local", "Trained", "compressed", "simulate"]
 
 Local = Callable[[Any, Any, jax.Array, jax.Array], tuple[Any, Any]]
-"""``(model, own, worker, count) -> (message, own)``: one job of a worker."""
+"""One job of a worker: ``(model, own, worker, count) -> (message, own)``.
+
+``own`` is the worker's state, ``worker`` its index, and ``count`` the index of the job.
+"""
 
 
 class Trained(NamedTuple):
@@ -45,8 +48,9 @@ def simulate(
 ) -> Trained:
     r"""Train a server's model according to a schedule.
 
-    Update k merges the messages of the workers :math:`i \in S_k`. Each was computed
-    from the version that the worker had read:
+    Update k merges the messages :math:`m_i` of a set of workers :math:`S_k`, with the
+    schedule's weights :math:`w_{k,i}`. Each message was computed from version r(k, i)
+    of the model x, which the worker had read:
 
     .. math:: m_i = \mathrm{local}_i(x_{r(k, i)}),\qquad
               x_{k+1} = x_k + \mathrm{server}\Big(\sum_{i \in S_k} w_{k,i}\, m_i\Big)
@@ -98,7 +102,7 @@ def simulate(
     passes = 1 if own is None else table.passes
 
     def compute_messages(versions, own, row):
-        """Compute the messages of a turn, [G W, ...]."""
+        """Compute all messages of one scan iteration, stacked on the first axis."""
         worker, again = row.worker.reshape(-1), row.again.reshape(-1)
         models = jax.tree.map(lambda v: v[row.source.reshape(-1)], versions)
         index, count = jnp.maximum(worker, 0), row.count.reshape(-1)
@@ -166,7 +170,7 @@ def simulate(
 
 
 class _Turn(NamedTuple):
-    """The row of the table for one turn."""
+    """One row of a ``Turns`` table: the inputs of one iteration of the scan."""
 
     worker: Any
     count: Any
@@ -201,7 +205,8 @@ def _merge_messages(messages: Any, weight: jax.Array, uniform: bool) -> Any:
                 out_axes=None,
             )(m.reshape(len(m), -1)).reshape(m.shape[1:])
         each = weight.reshape(-1, *[1] * (m.ndim - 1))
-        # Padding has weight 0, and may be NaN.
+        # Mask the padding instead of multiplying by its weight 0, because it may be
+        # NaN.
         return jnp.where(each != 0, each * m, 0).sum(0).astype(m.dtype)
 
     return jax.tree.map(merge, messages)
@@ -211,6 +216,8 @@ def compressed(local: Local, compressor: Compressor, seed: int = 0) -> Local:
     r"""Compress the messages of a worker, with error feedback.
 
     .. math:: c = C(m + e),\qquad e \leftarrow m + e - c
+
+    Here m is the message, C the compressor, e the error, and c the value that is sent.
 
     Args:
         local: as for :func:`simulate`.

@@ -57,6 +57,9 @@ class Turns:
 def turns(schedule: Schedule, report: ArrayLike = (), most: int = 1) -> Turns:
     """Group the updates of a schedule into turns, and assign a slot to each version.
 
+    A turn is one iteration of the compiled scan. A slot is a reusable buffer that holds
+    one version of the model.
+
     Args:
         schedule: a schedule of any scheme.
         report: numbers of updates after which the loss is evaluated, 0 to K, such as
@@ -116,10 +119,11 @@ def turns(schedule: Schedule, report: ArrayLike = (), most: int = 1) -> Turns:
 
 
 def _turn_boundaries(schedule: Schedule, report: set[int], most: int) -> np.ndarray:
-    """Group updates greedily, which needs the fewest turns.
+    """Group updates into scan iterations greedily, which gives the fewest iterations.
 
-    A message may be computed at any time between its read and its use, but only after
-    the worker's previous message, because workers have their own state.
+    A message may be computed at any time after its version of the model exists, and
+    before it is merged. It must also come after the worker's previous message, because
+    workers have their own state.
     """
     present = schedule.worker >= 0
     needs = np.where(present, schedule.read, 0).max(1)  # versions that must exist
@@ -139,7 +143,7 @@ def _turn_boundaries(schedule: Schedule, report: set[int], most: int) -> np.ndar
 
 
 def _assign_slots(schedule: Schedule, turn: np.ndarray) -> tuple[np.ndarray, int]:
-    """Assign a slot to each version that is read, until the last turn that reads it.
+    """Assign a buffer (slot) to each model version, for as long as it is still read.
 
     Returns:
         The slot of each version, [K + 1], and the number of slots. A version that is
@@ -151,7 +155,9 @@ def _assign_slots(schedule: Schedule, turn: np.ndarray) -> tuple[np.ndarray, int
     np.maximum.at(last, schedule.read[update, lane], turn[update])
     slot, free, used = np.full(total + 1, -1), [], 0
     ends: dict[int, list[int]] = {}
-    # Version v is written in the turn of update v - 1, after all reads of that turn.
+    # Version v is written in the scan iteration of update v - 1, after all reads of
+    # that iteration. So it can reuse the slots that this iteration reads for the last
+    # time.
     for version, end in enumerate(last.tolist()):
         if version:
             free += ends.pop(int(turn[version - 1]), ())

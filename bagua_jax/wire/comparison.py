@@ -17,7 +17,7 @@ __all__ = ["Change", "WireComparison", "compare"]
 
 
 class Change(NamedTuple):
-    """Collectives of the source that belong together, and their compiled form."""
+    """Related collectives of the source, and what the compiler turned them into."""
 
     intended: tuple[Collective, ...]  # empty: the compiler added it
     compiled: tuple[Collective, ...]  # empty: the compiler removed it
@@ -178,7 +178,9 @@ class _Part(NamedTuple):
     elements: int
     weight: float
     path: str
-    anonymous: bool  # the path may belong to another collective
+    # Whether the path is unreliable: it is empty, or the collective has several
+    # operands, so that the path may belong to another collective of the source.
+    anonymous: bool
 
 
 _MATCH_FIELDS = ("kind", "groups", "dtype", "elements", "weight")
@@ -222,7 +224,7 @@ class _Pairing:
         kept: Sequence[str],
         only: Callable[[_Part], bool] = lambda part: True,
     ) -> None:
-        """Pair parts with equal ``kept`` fields, in program order."""
+        """Pair source and compiled parts whose ``kept`` fields are equal, in order."""
         waiting = _group_by(kept, self.pending[0])
         for part in [p for p in self.pending[1] if only(p)]:
             if waiting[_match_key(kept, part)]:
@@ -307,7 +309,8 @@ class _Pairing:
         return Change(source, result, tuple(dict.fromkeys(words)))
 
 
-# The source may repeat a loop's scope in a path; XLA's path has the scope only once.
+# Used to remove repeats of a loop's scope from a path before paths are compared. The
+# source may repeat the scope, but XLA's path has it only once.
 _REPEATED_LOOP_SCOPE = re.compile(r"(while/body/\w+/)\1+")
 
 

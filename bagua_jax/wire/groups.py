@@ -24,9 +24,10 @@ def device_groups(
 ) -> Groups:
     """Return the groups of a collective, or the pairs of a permute, as device numbers.
 
-    Device [r, p] runs partition p of replica r. Without a channel, the ids in groups
-    are replicas; with global ids they are devices; otherwise they are partitions,
-    except in gathers and reductions, where an id is a replica with all its partitions.
+    Device [r, p] runs partition p of replica r. The meaning of the ids in ``groups``
+    depends on the collective. Without a channel, they are replicas. With global ids,
+    they are devices. Otherwise they are partitions, except in all-reduce, all-gather
+    and reduce-scatter, where an id is a replica with all its partitions.
 
     Args:
         groups: groups of ids, or their HLO text.
@@ -105,7 +106,9 @@ def _validate(listed: Iterable[Sequence[int]], devices: int, shown: object) -> G
 
 
 def _mesh_groups(axes: str, device_ids: str | None, along: str) -> list[list[int]]:
-    """Group along mesh axes; 'a':(2)3 is the middle factor of 'a' = 2 x 3 x rest.
+    """Return the groups of devices that differ only along the mesh axes ``along``.
+
+    ``'a':(2)3`` is a sub-axis: the middle one if axis 'a' is reshaped to [2, 3, rest].
 
     >>> _mesh_groups("'a'=2,'b'=4", None, "'a','b':(1)2")
     [[0, 2, 4, 6], [1, 3, 5, 7]]

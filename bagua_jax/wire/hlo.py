@@ -66,7 +66,9 @@ def count(
     """
     text = compiled.as_text() if hasattr(compiled, "as_text") else str(compiled)
     module = _parse_module(text or "")
-    chains = {  # parts of one asynchronous collective on TPU, by instruction name
+    # TPU splits an asynchronous collective into several instructions. Map the name of
+    # each instruction to a key that identifies its collective.
+    chains = {
         name: (op.kind, op.attributes.get("channel_id"), chain[1])
         for ops in module.computations.values()
         for name, op in ops.items()

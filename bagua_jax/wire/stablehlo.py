@@ -94,8 +94,9 @@ def _to_mlir(lowered: Any) -> Any:
 class _Visitor:
     """Count the collectives of a StableHLO module.
 
-    ``free`` below is the number of parts into which the partitioner still divides an
-    array: 1 inside a ``shard_map`` over every axis of the mesh.
+    The methods' argument ``free`` is the number of shards into which the partitioner
+    will still divide an array. It is 1 inside a ``shard_map`` over every axis of the
+    mesh.
     """
 
     def __init__(self, module: Any, weights: Weights):
@@ -203,7 +204,8 @@ class _Visitor:
             groups = _unpadded_rows(attributes["source_target_pairs"])
         else:
             groups = self.read_groups(attributes["replica_groups"])
-        # A send also has a token; a ragged all-to-all has its output and index tables.
+        # Count only the first operand of these two kinds. The others are a token
+        # (send), or the output buffer and index tables (ragged all-to-all).
         first = kind in ("send", "ragged-all-to-all")
         operands = list(op.operands)[: 1 if first else None]
         groups = device_groups(

@@ -26,7 +26,9 @@ Shares = Sequence[float] | np.ndarray
 
 
 class Weights:
-    """Weights collectives by trip counts and branch shares, found or passed in.
+    """Weight collectives by how often they run: loop trip counts and branch shares.
+
+    These numbers are read from the program, or passed in by the caller.
 
     Args:
         caller: name of the calling function, for error messages.
@@ -55,7 +57,10 @@ class Weights:
         path: str,
         known: int | None,
     ) -> list[Collective]:
-        """Weight a loop's collectives by its trip count, plus one in the condition."""
+        """Weight a loop's collectives by its trip count.
+
+        The loop's condition runs once more than its body.
+        """
         self._loops.update({name, path} - {""})
         given = self._trips.get(path, self._trips.get(name))
         trips = given if known is None else known
@@ -127,7 +132,7 @@ def weighted(collectives: Sequence[Collective], factor: float) -> list[Collectiv
 
 
 def scoped_shares(path: str) -> list[float] | None:
-    """Read the shares from the scope directly around a conditional.
+    """Read branch shares from the ``branch_shares`` name scope around a conditional.
 
     >>> scoped_shares("jit(f)/branch_shares(0.9,0.1)/cond/branch_1_fun/cond")
     >>> scoped_shares("jit(f)/vmap(branch_shares(0.9,0.1))/cond")

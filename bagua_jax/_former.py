@@ -75,7 +75,10 @@ def compressed_neighbours(
     key: jax.Array | None = None,
     onto: Sequence[jax.Array] | None = None,
 ) -> jax.Array:
-    """Return the vectors of ``exchange_compressed`` as rows: [1 + sends, N]."""
+    """Stack the vectors that ``exchange_compressed`` returns.
+
+    The result has one row for this worker, and one for each send of ``mixing``.
+    """
     vectors = primitives.exchange_compressed(
         x, compressor, mixing, axis_name=axis_name, key=key, onto=onto
     )
@@ -84,7 +87,10 @@ def compressed_neighbours(
 
 @replaced_by("bagua_jax.primitives.gather_messages")
 def gather_payloads(payload: Any, *, axis_name: AxisName) -> Any:
-    """Gather the payloads of all workers: the same pytree of [n, ...], invariant."""
+    """Gather the payloads of all n workers.
+
+    Each leaf gets a leading axis of length n. The result is equal on all workers.
+    """
     messages, unpack = primitives.gather_messages(payload, axis_name=axis_name)
     return jax.vmap(lambda sender: unpack(messages, sender))(jnp.arange(len(messages)))
 

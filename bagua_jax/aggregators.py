@@ -23,11 +23,12 @@ __all__ = [
 __dir__ = __all__.copy  # tab completion shows public names only
 
 
-_VECTORS_PER_BLOCK = 4  # one block of all rows takes the memory of this many vectors
+# The memory that `Rows.by_element` uses for one block, measured in whole vectors.
+_VECTORS_PER_BLOCK = 4
 
 
 class Rows(NamedTuple):
-    """The vectors of all workers, each decoded again when it is used.
+    """The vectors of all workers, one row each; a row is decoded on every use.
 
     Reductions take the memory of a few vectors for any number of workers, and add in a
     fixed order, so that replicas stay equal.
@@ -80,9 +81,10 @@ class Rows(NamedTuple):
         return lax.fori_loop(0, self.number, add, start)
 
     def by_element(self, fn: Callable[[jax.Array], jax.Array]) -> jax.Array:
-        """Apply a function [n, b] -> [b] to all rows, one block of elements at a time.
+        """Reduce over the workers with ``fn``, one block of columns at a time.
 
-        Every row is decoded again for each of the n/4 blocks.
+        ``fn`` maps b columns of all n rows, [n, b], to [b]. There are about n/4 blocks,
+        and every row is decoded again for each block.
         """
         (length,) = self.like.shape
         width = -(-length // max(self.number // _VECTORS_PER_BLOCK, 1))
@@ -107,10 +109,11 @@ class Aggregator(NamedTuple):
     """A function that combines the decoded messages of all workers.
 
     Attributes:
-        combine: :class:`Rows`, or an array [n, d], -> [d]; equal on all workers.
+        combine: maps the vectors of n workers, as :class:`Rows` or as an array [n, d],
+            to one vector [d] that is equal on all workers.
         name: as in ``aggregators.REGISTRY``, with its parameters.
-        breakdown: n -> the largest number of arbitrary rows that cannot move the result
-            far from the others.
+        breakdown: maps n to the largest number of workers that can send arbitrary
+            values without moving the result far from the other workers' vectors.
     """
 
     combine: Callable[[Any], jax.Array]
@@ -184,9 +187,12 @@ def trimmed_mean(trim: float = 0.25) -> Aggregator:
 
 
 def centered_clip(radius: float = 10.0, rounds: int = 3) -> Aggregator:
-    r"""Move from the median towards the rows, clipping each row's pull to a radius.
+    r"""Move from the median towards the workers' vectors, in clipped steps.
 
     .. math:: v \leftarrow v + \tfrac1n \sum_i (x_i - v) \min(1, \tau / \|x_i - v\|)
+
+    x_i is the vector (row) of worker i, n is the number of workers, and v is the
+    current result.
 
     Args:
         radius: tau > 0, an absolute distance. Choose about the distance of honest rows
@@ -196,8 +202,8 @@ def centered_clip(radius: float = 10.0, rounds: int = 3) -> Aggregator:
     Raises:
         ValueError: if an argument is out of range.
 
-    An arbitrary row moves the result by at most tau rounds/n. Rows that are not finite
-    do not move it.
+    A row with arbitrary values moves the result by at most ``radius * rounds / n``.
+    Rows that are not finite do not move it.
 
     Differences from the paper:
         It starts from the median of every coordinate instead of the last step's result,
@@ -237,7 +243,7 @@ def centered_clip(radius: float = 10.0, rounds: int = 3) -> Aggregator:
 
 
 def median_norm_clip(senders: bool = False) -> Aggregator:
-    r"""Average rows after clipping their norms to the median norm.
+    r"""Average the workers' vectors (rows x_i), each clipped to the median norm.
 
     .. math:: \tfrac1n \sum_i x_i \min(1, \mathrm{median}_j \|x_j\| / \|x_i\|)
 
@@ -246,9 +252,9 @@ def median_norm_clip(senders: bool = False) -> Aggregator:
             zero. SparseLoCo does this for its sparse messages.
 
     For an even number of rows the median is the smaller one of the middle two.
-    Arbitrary rows are not removed, but they weigh no more than others. If fewer than
-    half of the rows are arbitrary, they change the mean by less than its length. NaN
-    and infinity are not removed.
+    Rows with arbitrary values are not removed, but they weigh no more than others. If
+    fewer than half of the rows have such values, they change the mean by less than its
+    length. NaN and infinity are not removed.
 
     References:
         After Sarfi et al., `Communication Efficient LLM Pre-training with SparseLoCo`,

@@ -67,8 +67,8 @@ def require_static(caller: str, name: str, value: Any) -> None:
     listed = ", ".join(map(repr, sorted(names)))
     raise ValueError(
         f"{caller}: {name} must be known when the program is built, but it is traced. "
-        f"With optax.inject_hyperparams use static_args=({listed},), without those "
-        "that you change during the run."
+        f"With optax.inject_hyperparams use static_args=({listed},), but leave out "
+        "the arguments that you change during the run."
     )
 
 
@@ -96,7 +96,8 @@ def require_within(
 ) -> None:
     """Raise if an argument is not a number in the interval [low, high).
 
-    Infinity is never accepted. Traced values are not checked.
+    ``open_below`` excludes ``low``, and ``closed_above`` includes ``high``. Infinity is
+    never accepted. Traced values are not checked.
     """
     if _is_traced(value):
         return
@@ -175,7 +176,7 @@ steps.
 
 
 def require_one_under_way(caller: str, staleness: int, local_steps: int) -> None:
-    """Raise if a mean would arrive after the next one was sent."""
+    """Raise if a delayed model average would arrive after the next one was sent."""
     if staleness > local_steps:
         raise ValueError(
             f"{caller}: staleness must be at most local_steps={local_steps}, got "
@@ -184,7 +185,11 @@ def require_one_under_way(caller: str, staleness: int, local_steps: int) -> None
 
 
 def read_delays(staleness: Any) -> np.ndarray:
-    """Parse ``staleness`` into an integer array [period] or [period, n]."""
+    """Parse ``staleness`` into an integer array of delays.
+
+    The array has one entry for each step of a repeating period. Its shape is [period],
+    or [period, n] if each of the n workers has its own delays.
+    """
     try:
         trace = np.atleast_1d(np.asarray(staleness))
     except ValueError:  # rows of different lengths

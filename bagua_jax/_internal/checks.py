@@ -86,7 +86,7 @@ def _reject_multi_steps(scope, is_varying, axis_name, caller) -> None:
     """Reject ``optax.MultiSteps`` if it cannot work; ``scope`` holds its locals."""
     skip = scope["self"]._should_skip_update_fn
     name = getattr(skip, "__qualname__", repr(skip))
-    if not name.startswith("MultiSteps."):  # its default never skips
+    if not name.startswith("MultiSteps."):  # the default function never skips
         raise ValueError(
             f"{caller}: optax.MultiSteps with should_skip_update_fn={name} around an "
             "exchange decides on each worker separately: if one skips it, the others "
@@ -108,7 +108,7 @@ def _reject_multi_steps(scope, is_varying, axis_name, caller) -> None:
 def require_gradients(
     updates: Any, params: Any, axis_name: AxisName, caller: str
 ) -> None:
-    """Check the arguments of a gradient-side transform.
+    """Check the arguments of a transform that exchanges gradients.
 
     Raises:
         ValueError: if a leaf is not floating point, there are no elements, params have
@@ -127,7 +127,10 @@ def require_gradients(
 def require_one_type(
     tree: Any, axis_name: AxisName, caller: str, what: str, cure: str
 ) -> None:
-    """Raise if leaves vary over different axes, but one number is computed from all.
+    """Raise if the leaves of a tree vary over different mesh axes.
+
+    Call it before computing one number from all leaves, such as a norm. ``what`` names
+    that number in the error.
 
     Raises:
         ValueError: if JAX types the leaves differently, or does not track types over an
@@ -146,7 +149,7 @@ def require_one_type(
 def require_weights(
     updates: Any, params: Any, axis_name: AxisName, caller: str
 ) -> None:
-    """Check the arguments of a weight-side transform.
+    """Check the arguments of a transform that exchanges parameters.
 
     Raises:
         ValueError: if params are missing or have another structure than the updates, a

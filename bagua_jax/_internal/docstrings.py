@@ -62,12 +62,12 @@ def complete(factory: Callable[..., Any], placement: str) -> None:
 
     This adds the paragraph "Placement", arguments that many algorithms have, and the
     sections "Returns", "Raises" and "Warns". If the docstring describes an argument
-    itself, that text replaces the shared one. Its own lines in the other sections are
-    added to the shared lines.
+    itself, that text replaces the shared one. The docstring's own lines in the other
+    sections are added to the shared lines.
 
     Args:
         factory: the algorithm. Its docstring is in Google style, and has a section
-            "Communication" after the ones above.
+            "Communication". The shared sections are inserted before it.
         placement: as in :data:`bagua_jax.entries.Placement`.
 
     Example:
@@ -104,7 +104,7 @@ def complete(factory: Callable[..., Any], placement: str) -> None:
     side = "weight" if placement in ("weight", "local optimizer") else "gradient"
     codec = " or a compressor cannot be used" if "compressor" in parameters else ""
     sections = {
-        "Args": list(dict.fromkeys(arguments)),  # one entry may describe several
+        "Args": list(dict.fromkeys(arguments)),  # arguments may share an entry
         "Returns": [" ".join([_RETURNS, *own["Returns"]])],
         "Raises": [
             f"ValueError: if an argument is out of range{codec}; {_VALUE_ERRORS[side]}",

@@ -32,7 +32,8 @@ __all__ = [
     "zeros_after",
 ]
 
-# In elements; for smaller arrays a copy is faster than an extra call.
+# `in_place` skips arrays with fewer elements, because copying them is faster than an
+# extra call.
 _LARGE_SIZE = 2**16
 _BUCKETS_ORDERED: ContextVar[bool] = ContextVar("ordered", default=True)
 
@@ -41,7 +42,8 @@ _BUCKETS_ORDERED: ContextVar[bool] = ContextVar("ordered", default=True)
 def unordered_buckets() -> Iterator[None]:
     """Trace without ordering buckets, for a step that is split into programs.
 
-    Such a step determines the order of its buckets itself.
+    Normally each bucket of gradients or parameters waits for earlier ones, to save
+    memory. A split step determines the order of its buckets itself.
     """
     token = _BUCKETS_ORDERED.set(False)
     try:

@@ -62,7 +62,8 @@ def pointless_collective(
     found: list[str] = []
 
     def walk(jaxpr, inputs):
-        # For each value: does it differ between workers, does it depend on a suspect?
+        # Map each value to two flags: whether it differs between workers, and whether
+        # it depends on an input that `suspects` marks.
         known = dict(zip(jaxpr.invars, inputs, strict=True))
         for eqn in jaxpr.eqns:
             reads = [
@@ -221,7 +222,7 @@ def backward(equation: Any) -> Callable[..., tuple[Any, ...]]:
 
     def run(*args):
         out = rule.call_wrapped(*args)
-        # jax 0.12 also returns logs.
+        # jax 0.12 returns logs after the cotangents; drop the logs.
         out = out[0] if isinstance(out[0], list | tuple) else out
         return tuple(x for x, zero in zip(out, is_zero, strict=True) if not zero)
 

@@ -31,7 +31,8 @@ def older_fields(
 
     Args:
         fields: names of all fields of the earlier version, in order. Pickles store
-            fields by position, so their number must differ from today's.
+            fields by position, so the number of fields must differ from that of the
+            current class.
         convert: ``(old, like) -> new``, needed if fields were replaced. ``old`` maps
             each earlier field to its stored arrays, in dictionaries by name; ``like``
             is a state from ``init``. Returns the new fields, as trees of dictionaries,
@@ -69,7 +70,10 @@ def older_fields(
 
 
 def hidden_fields(*names: str) -> Callable[[T], T]:
-    """Hide fields from ``optax.tree.get``, because the parent state merges them."""
+    """Return a class decorator that hides fields from ``optax.tree.get``.
+
+    Use it for a nested state if the enclosing state offers a merged field of that name.
+    """
 
     def declare(cls: T) -> T:
         cls._fields = _FieldNames(cls._fields, hidden=names)

@@ -10,7 +10,9 @@ __all__ = ["matmul", "transposed_matmul"]
 
 
 def matmul(a: jax.Array, b: jax.Array) -> jax.Array:
-    """Return A B; at default precision, GPUs and TPUs would round float32 inputs.
+    """Return ``a @ b`` in full precision.
+
+    At the default precision, GPUs and TPUs would round float32 inputs.
 
     Args:
         a: [..., m, n].

@@ -44,7 +44,10 @@ def axis_names(axis_name: AxisName) -> tuple[str, ...]:
 
 
 def peer_axis(axis_name: AxisName) -> str:
-    """Return the axis between workers: the first one of a hierarchy."""
+    """Return the axis along which peers communicate.
+
+    For a hierarchy such as ``("node", "local")``, this is the first axis.
+    """
     axes = axis_names(axis_name) if isinstance(axis_name, str | tuple | list) else ()
     if len(axes) > 2 or not axes or not all(isinstance(a, str) for a in axes):
         raise ValueError(
@@ -128,7 +131,7 @@ def varying_axes(x: Any) -> frozenset[str]:
 
 
 def is_typed(axis_name: AxisName) -> bool:
-    """Return whether JAX tracks types over the axes: ``check_vma=True``."""
+    """Return whether JAX tracks which values vary over the axes (``check_vma``)."""
     return all(
         inside_shard_map(axis) and axis in varying_axes(lax.axis_index(axis))
         for axis in axis_names(axis_name)
@@ -144,8 +147,9 @@ def leaf_types(tree: Any, axis_name: AxisName) -> list[Any]:
     """Return a key for each leaf; only leaves with equal keys may share a bucket.
 
     A bucket varies over every axis over which one of its leaves varies, and compressors
-    mix its elements. Suppose that one leaf is equal along an axis of experts, and
-    another is not. In the same bucket, the copies of the first leaf would diverge.
+    mix its elements. Suppose that one leaf is replicated along the expert axis of a
+    mesh, and another is not. In the same bucket, the copies of the first leaf would
+    diverge.
 
     Args:
         tree: a tree of arrays or ``jax.ShapeDtypeStruct``.
@@ -285,7 +289,7 @@ def require_local(updates: Any, axis_name: AxisName, caller: str) -> None:
 
 
 def require_own_updates(updates: Any, axis_name: AxisName, caller: str) -> None:
-    """Raise if the updates of a weight-side transform are already averaged.
+    """Raise if a transform that exchanges parameters gets already averaged updates.
 
     Single leaves may be invariant, because frozen parameters have equal updates.
 

@@ -407,7 +407,7 @@ def natural(name: object) -> tuple:
 
 
 def as_matrix(rows: Rows, path: str | Path) -> Matrix:
-    r"""Separate the names and cells of a square table.
+    r"""Separate the row and column names of a square table from its values.
 
     Names may be in a header row, in the first column, or in both, in any order. A
     triangular table may omit the row and the column that would be empty.
@@ -502,7 +502,7 @@ def _is_number(text: str) -> bool:
 
 
 def _are_names(cells: Sequence[str]) -> bool:
-    """Return whether cells are names: text, or 0, 1, 2, ... or 1, 2, 3, ..."""
+    """Return whether cells are names: text, or consecutive integers from 0 or 1."""
     if not cells or not all(cells):
         return False
     count = [str(i) for i in range(len(cells) + 1)]

@@ -16,9 +16,10 @@ _ARRAY_PLACEHOLDER = object()  # takes the place of an array among the static ar
 def traced_once(function: _Function) -> _Function:
     """Reuse the equations of a pure function when it is traced again.
 
-    A step calls the same codec for each bucket and phase, and is itself traced twice.
-    Copying equations is many times faster than tracing them, and gives the same
-    program. Calls without a traced argument are unchanged.
+    A training step calls the same compressor for each bucket and for each phase of an
+    exchange, and the step itself is traced twice. Copying equations is many times
+    faster than tracing them, and gives the same program. Calls without a traced
+    argument are unchanged.
 
     Args:
         function: takes trees of JAX arrays and hashable values, and returns arrays.

@@ -28,7 +28,7 @@ def compressed_average(
     key: jax.Array,
     axis_name: AxisName,
 ) -> tuple[Any, Errors]:
-    """Average a tree by ScatterReduce of compressed buckets, or uncompressed.
+    """Average a tree over the workers: by compressed ScatterReduce, or exactly.
 
     Args:
         x: this worker's tree.
@@ -59,7 +59,7 @@ def compressed_average(
 def outer_step(
     anchor: Any, velocity: Any, gradient: Any, rate: float, momentum: float
 ) -> tuple[Any, Any]:
-    """Step by Nesterov's rule: v' = beta v + D, theta' = theta - eta (D + beta v')."""
+    """Take a Nesterov momentum step; return the new ``anchor`` and ``velocity``."""
     velocity = jax.tree.map(lambda v, d: momentum * v + d, velocity, gradient)
     anchor = jax.tree.map(
         lambda a, d, v: a - rate * (d + momentum * v), anchor, gradient, velocity
@@ -71,7 +71,10 @@ def outer_step(
 def require_static(
     topology: Topology, caller: str, why: str, *, symmetric: bool = False
 ) -> None:
-    """Reject a topology that changes, moves the mean, or lacks required symmetry."""
+    """Reject a topology that changes over time or does not preserve the mean.
+
+    If ``symmetric`` is true, also reject one that is not symmetric.
+    """
     weights.static(why, symmetric=symmetric)(topology, caller)
 
 

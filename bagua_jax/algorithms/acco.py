@@ -20,7 +20,7 @@ class ACCOState(NamedTuple):
     """State of :func:`acco`; trees like params in float32, equal on all workers."""
 
     count: jax.Array  # [] int32, half-batches seen
-    committed: optax.Params  # theta
+    committed: optax.Params  # theta, the parameters after the last whole batch
     inner_state: optax.OptState  # the optimizer's state after the last commit
     first: optax.Updates  # mean gradient of the half-batch before the last
     second: optax.Updates  # mean gradient of the last half-batch
@@ -46,9 +46,11 @@ def acco(
         \tilde\theta' = \mathrm{Opt}(\theta, g_1),\quad
         \theta' = \mathrm{Opt}\big(\theta, \tfrac12 (g_1 + g_2)\big)
 
-    The estimate does not change the optimizer's state. A mean is needed only one step
-    after its exchange begins, so the exchange may take as long as computing a
-    half-batch.
+    Here theta is the committed parameters, theta with a tilde is the estimate, f_i is
+    the loss of worker i, and Opt is one optimizer step. A *commit* updates theta with a
+    whole batch. The estimate does not change the optimizer's state. A mean is needed
+    only one step after its exchange begins, so the exchange may take as long as
+    computing a half-batch.
 
     Args:
         learning_rate: the optimizer's rate; a number, or a schedule that counts
@@ -67,12 +69,13 @@ def acco(
     State:
         Three trees like params and the optimizer's state, equal on all workers;
         ``bagua_jax.resize`` keeps them.
-        If a worker fails (``gone=``), nothing is lost.
+        If a worker fails (``gone=`` in ``resize``), nothing is lost.
 
     Theory:
-        Half of every commit is a gradient at the committed parameters. It therefore
-        tolerates larger steps than gradients that are all one step late. If the
-        estimate of a commit is exact, it is the step of the whole batch.
+        Every commit takes half of its gradient at the committed parameters. ACCO
+        therefore tolerates larger steps than a method whose gradients are all one step
+        late. If the estimate is exact, the commit equals an ordinary step on the whole
+        batch.
 
     Differences from the original:
         By default workers take equal shares of a batch. For unequal shares, pass a
@@ -117,7 +120,7 @@ def acco(
         mean = primitives.exact_mean(precision.wide(grads), plan, axis_name=axis_name)
 
         def apply_inner(x, inner_state, gradient):
-            # optax mixes its integer step count with floats.
+            # Allow dtype promotion: optax mixes its integer step count with floats.
             with jax.numpy_dtype_promotion("standard"):
                 update, stepped = inner.update(gradient, inner_state, x)
             return optax.tree.add(x, update), stepped

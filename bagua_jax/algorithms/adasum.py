@@ -33,10 +33,11 @@ def adasum(
 
         u_t = \big((g^1 \oplus g^2) \oplus (g^3 \oplus g^4)\big) \oplus \cdots
 
-    on a tree of pairs, for which the number of workers, or of nodes in a hierarchy,
-    must be a power of two. The rule is not associative: the tree is part of the method.
-    After an optimizer, last in the chain, it combines steps instead of
-    gradients, which is possible because the rule commutes with a change of sign.
+    The workers' gradients g^i are combined in pairs, along a binary tree, into the
+    update u_t. The number of workers n, or of nodes in a hierarchy, must therefore be a
+    power of two. The rule is not associative: the tree is part of the method. If it is
+    placed after the optimizer, last in the chain, it combines updates instead of
+    gradients. This works because the rule commutes with a change of sign.
 
     Args:
         scope: defines a and b. With ``"leaf"`` every leaf is combined separately, by
@@ -48,15 +49,15 @@ def adasum(
 
     Communication:
         It sends as many bytes as an all-reduce. Every worker owns 1/n of each leaf, and
-        combines all workers' versions of that part. Each bucket needs one all-to-all
-        and one all-gather of N/n elements (each leaf is padded to a multiple of n, and
-        has one more element for its largest magnitude). Each of the log2 n levels needs
-        one all-reduce of three dot products per pair and leaf: 3 (n-1) numbers per leaf
-        in total.
+        combines all workers' versions of that part. Each bucket of N elements needs one
+        all-to-all and one all-gather of N/n elements (each leaf is padded to a multiple
+        of n, and has one more element for its largest magnitude). Each of the log2 n
+        levels needs one all-reduce of three dot products per pair and leaf: 3 (n-1)
+        numbers per leaf in total.
 
     State:
         None.
-        If a worker fails (``gone=``), nothing is lost.
+        If a worker fails (``gone=`` in ``resize``), nothing is lost.
 
     Theory:
         Parallel vectors are averaged, and orthogonal ones are added, both exactly. For
@@ -66,21 +67,22 @@ def adasum(
             |a \oplus b|^2 = \big(1 - \tfrac34 \rho^2\big) (|a|^2 + |b|^2)
                            + \tfrac12 \rho^3 |a| |b| \le |a|^2 + |b|^2
 
-        n workers take a step up to n times that of the mean. Keep the learning rate
-        that was tuned for one worker, and do not scale it by n. If the workers'
-        objectives differ, a point with a mean gradient of 0 need not be a fixed point.
+        With n workers, a step is up to n times as long as a step on the mean gradient.
+        Keep the learning rate that was tuned for one worker, and do not scale it by n.
+        If the workers' objectives differ, a point with a mean gradient of 0 need not be
+        a fixed point.
 
     Differences from the paper:
         Products and sums are computed in float32, on vectors divided by a power of two
         near their largest element. They are therefore right at every magnitude.
-        Messages have the gradients' dtype. Owners have all versions of their part, so
-        that the products of a level need one all-reduce. The paper's recursive halving
-        exchanges halves, quarters, ..., with the same number of bytes. A vector of
-        zeros does not change its partner.
+        Messages have the gradients' dtype. Each worker has all workers' versions of the
+        part that it owns, so the dot products of a tree level need only one all-reduce.
+        The paper's recursive halving exchanges halves, quarters, ..., with the same
+        number of bytes. A vector of zeros does not change its partner.
 
     References:
         Maleki et al., `Scaling Distributed Training with Adaptive Summation`, 2020
-        (arXiv 2006.02924). The norm follows from the rule.
+        (arXiv 2006.02924). The formula for the norm is derived from the rule.
 
     Example:
         >>> tx = adasum(axis_name="workers")
@@ -148,7 +150,10 @@ def adasum(
 def _combine_pairs(
     versions: Any, exponents: list[jax.Array], scope: str, axis_name: AxisName
 ) -> tuple[Any, list[jax.Array]]:
-    """Combine versions 0 and 1, 2 and 3, ... of a part: leaves [k, m] become [k/2, m].
+    """Combine k gradients in pairs: 0 with 1, 2 with 3, and so on.
+
+    Each leaf holds k versions of the m elements that this worker owns. Leaves [k, m]
+    become [k/2, m].
 
     Args:
         versions: the workers' versions, each divided by a power of two.
@@ -164,7 +169,7 @@ def _combine_pairs(
     weights = jax.tree.map(lambda x: x[..., 0], products)  # only the shapes are used
 
     def to_weights(products, leaf_exp):
-        """Turn the products of all leaves into weights: [4 k/2 L] to [2 k/2 L]."""
+        """Turn the 4 dot products of each pair and leaf into its 2 weights."""
         leaf_exp = leaf_exp.reshape(-1, count, 2)
         # Exponents of a and b: the leaf's own, or the largest over all leaves if the
         # scope is "whole".
@@ -177,12 +182,14 @@ def _combine_pairs(
         sent = jnp.stack([aa * a * a, ab * a * b, bb * b * b])
         if scope == "whole":
             sent = jnp.sum(sent, axis=1, keepdims=True)
-        # The mean over the parts has the same ratios as their sum.
+        # Each worker has the dot products of its own slice. Only their ratios are
+        # needed, so the mean over the workers can replace the sum.
         mean = primitives.c_fp_s(sent.reshape(-1), axis_name=axis_name)
         aa, ab, bb = mean.reshape(sent.shape)
         shares = [ab / (2 * jnp.where(x == 0, 1, x)) for x in (aa, bb)]
 
-        # (1 - share of a) a + (1 - share of b) b, divided by the largest scale.
+        # Compute the coefficients of (1 - shares[0]) a + (1 - shares[1]) b, divided by
+        # the larger of the two scales.
         top = jnp.max(vector_exp, axis=-1, keepdims=True)
         scale = power_of_two(vector_exp - top)
         coeffs = scale - jnp.stack(shares, axis=-1) * scale[..., ::-1]

@@ -1,4 +1,4 @@
-"""Asynchronous model averaging in a deterministic form: a mean that arrives late."""
+"""Deterministic asynchronous model averaging: the mean arrives a fixed time late."""
 
 from typing import NamedTuple
 
@@ -51,8 +51,9 @@ def async_model_average(
         x_i \leftarrow x_i + u_i;\qquad
         x_i \leftarrow x_i + \tfrac1n \sum_j y_j - y_i \ \text{ when a mean arrives}
 
-    With ``staleness=0`` the mean is used at once, as in ``local_sgd``. A mean that
-    arrives on the step of a snapshot is added before the snapshot.
+    x_i is the model of worker i, and u_i is the update from its optimizer. With
+    ``staleness=0`` the mean is used at once, as in ``local_sgd``. A mean that arrives
+    on the step of a snapshot is added before the snapshot.
 
     This is the arithmetic of asynchronous training inside one compiled program. Every
     worker has the same delay, so runs are reproducible and can be analysed. Like any
@@ -71,11 +72,12 @@ def async_model_average(
     State:
         With staleness, one worker-local tree like params: the correction in flight.
         ``bagua_jax.resize`` sets it to 0, which is its mean.
-        If a worker fails (``gone=``), its steps since the last exchange are lost.
+        If a worker fails (``gone=`` in ``resize``), its steps since the last exchange
+        are lost.
 
     Theory:
-        The corrections of all workers add up to zero: the mean model moves by the mean
-        update alone.
+        The corrections of all workers add up to zero. The mean of the workers' models
+        changes only by the mean of their updates.
 
     Differences from the original:
         The staleness is fixed, whereas the original runs a thread on a timer. The

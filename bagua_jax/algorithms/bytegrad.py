@@ -40,29 +40,35 @@ def bytegrad(
         \text{owner}:\quad & v = \tfrac1n \sum_i c^i + e_t,\quad u_t = C(v),\quad
         e_{t+1} = v - u_t
 
+    g^i is the gradient of worker i, n is the number of workers, and u is the returned
+    update. The owner of a part is the worker that averages it. d and e are the
+    compression errors of the senders and of the owner.
+
     Args:
         error_feedback: which errors are kept and added to the next message: those of
             the ``"worker"`` (d), of the ``"owner"`` (e), ``"both"``, or ``"none"`` as
             in the original; static.
 
     Communication:
-        For each bucket one all-to-all and one all-gather of N/n codes and a range:
-        about 2(n-1)/n bytes per element and worker, a quarter of float32 all-reduce.
+        For each bucket of N elements, one all-to-all and one all-gather, each of N/n
+        8-bit values and their range. That is about 2(n-1)/n bytes per element and
+        worker, a quarter of float32 all-reduce.
 
     State:
         With error feedback one or two trees like params. Checkpoint them, or their
         unsent gradients are lost. ``bagua_jax.resize`` keeps the mean of the workers'
         errors and the sum of the owners' errors.
-        If a worker fails (``gone=``), its unsent errors are lost; the model is exact.
+        If a worker fails (``gone=`` in ``resize``), its unsent errors are lost; the
+        model is not affected.
 
     Theory:
-        With both errors nothing is lost: the sum of all updates is the sum of all mean
-        gradients, minus the errors at the end.
+        With ``error_feedback="both"`` nothing is lost: the sum of all updates is the
+        sum of all mean gradients, minus the errors at the end.
 
     Differences from the original:
         Error feedback is an addition. Padding does not affect the range, and the codec
-        also handles inputs on which the original codec fails (see ``minmax_uint8``). A
-        hierarchy is opt-in, and has no leader workers.
+        also handles inputs on which the original codec fails (see ``minmax_uint8``).
+        Hierarchical averaging is opt-in, and uses no leader workers.
 
     References:
         Gan et al., BAGUA, 2021 (arXiv 2107.01499), C_LP_S and algorithm ``bytegrad``.

@@ -51,7 +51,9 @@ def choco_sgd(
 
         x_i &\leftarrow x_i + \gamma (s_i - \hat x_i)
 
-    Public copies start at 0, so that the first messages carry the model itself. As
+    x_i is the model of worker i, and u_i is the update from its optimizer. The *public
+    copy* :math:`\hat x_i` is the neighbours' view of x_i. Public copies start at 0, so
+    that the first messages carry the model itself. As
     :math:`s_i = \sum_j W_{ij} \hat x_j`, no worker needs a copy of a neighbour.
 
     Args:
@@ -67,17 +69,19 @@ def choco_sgd(
     State:
         Two trees like params, worker-local, for any number of neighbours. Checkpoint
         them for every worker. ``bagua_jax.resize`` keeps the mean of the public copies.
-        If a worker fails (``gone=``), its share of the mean model is lost.
+        If a worker fails (``gone=`` in ``resize``), its share of the mean model is
+        lost.
 
     Theory:
-        The mean over workers moves by the mean update alone, for any C. It converges
-        for every contraction if gamma is small enough; the paper's gamma is safe and
-        pessimistic. With ``identity()`` and gamma = 1 it is
+        The mean of the workers' models changes only by the mean of their updates, for
+        any C. It converges for every contraction if gamma is small enough; the paper's
+        gamma is safe and pessimistic. With ``identity()`` and gamma = 1 it is
         ``decentralized(combine="after")``.
 
     Differences from the paper:
-        Differences are compressed before the consensus step, as in its pseudo-code. Its
-        published code mixes first, with the copies of the step before.
+        Differences are compressed before the consensus step, as in the paper's
+        pseudo-code. The authors' published code mixes first, with the copies of the
+        step before.
 
     References:
         Koloskova et al., `Decentralized Stochastic Optimization and Gossip Algorithms

@@ -28,7 +28,8 @@ class CocktailSGDState(NamedTuple):
     key: jax.Array  # [] typed PRNG key; equal on all workers
     shared: optax.Params  # x_hat, the shared copy of the model; equal on all workers
     error: Errors  # this worker's residuals as a sender (e_i) and as an owner (E)
-    pending: optax.Updates | None  # the move in flight; None if staleness is 0
+    # The change of `shared` that is still in flight; None if staleness is 0.
+    pending: optax.Updates | None
 
 
 @algorithm("weight")
@@ -57,10 +58,12 @@ def cocktail_sgd(
 
         \text{all}:\quad & \hat x \leftarrow \hat x + c,\quad x_i \leftarrow \hat x
 
-    With ``staleness=1`` the last line is delayed: c is added to :math:`\hat x` at the
-    beginning of the next step, so that its exchange may overlap with that step's
-    computation. Gradients are then taken at :math:`\hat x + u_i`, which does not
-    include c yet.
+    x_i is the model of worker i, and u_i is the update from its optimizer.
+    :math:`\hat x` is the shared copy. e_i and E are the compression errors of a sender
+    and of the owner, the worker that averages a part. With ``staleness=1`` the last
+    line is delayed: c is added to :math:`\hat x` at the beginning of the next step, so
+    that its exchange may overlap with that step's computation. Gradients are then taken
+    at :math:`\hat x + u_i`, which does not include c yet.
 
     Args:
         compressor: C for the elements inside the mask, stateless, a contraction. Every
@@ -74,7 +77,7 @@ def cocktail_sgd(
         All workers must start from equal params.
 
     Communication:
-        For each bucket one all-to-all and one all-gather of payloads for
+        For each bucket of N elements, one all-to-all and one all-gather of payloads for
         ``ratio`` N/n elements. The mask is not sent.
 
     State:
@@ -82,7 +85,8 @@ def cocktail_sgd(
         worker-local trees of errors. Staleness adds a fourth tree. Checkpoint them all.
         ``bagua_jax.resize`` keeps the mean of the workers' errors and the sum of the
         owners' errors.
-        If a worker fails (``gone=``), its unsent steps and errors are lost.
+        If a worker fails (``gone=`` in ``resize``), its unsent steps and errors are
+        lost.
 
     Theory:
         Nothing is lost: x_hat - x_0, the workers' mean error, the sum of the owners'

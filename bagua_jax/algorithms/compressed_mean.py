@@ -1,4 +1,4 @@
-"""Gradients compressed in any way, averaged by any plan, with error feedback."""
+"""Average gradients with any compressor, communication pattern and error feedback."""
 
 from typing import Any, Literal, NamedTuple
 
@@ -66,7 +66,10 @@ def compressed_mean(
         \text{ring:}\quad & v^i = c^{i-1} + \tfrac1n (g_t^i + d_t^i),\quad c^i = C(v^i),
         \quad d_{t+1}^i = n (v^i - c^i),\quad u_t = c^n
 
-    Many methods of the literature are settings of its arguments:
+    g^i is the gradient of worker i, n is the number of workers, and u is the returned
+    update. The labels on the left are values of ``plan``. d is a worker's compression
+    error, and e is the error of an *owner*, the worker that averages a part of the
+    vector. Many published methods are special cases:
 
     ================================  ============================================
     method                            arguments
@@ -99,9 +102,9 @@ def compressed_mean(
             element; see :class:`Memory`. ``None`` keeps them unchanged, in float32.
         aggregator: replaces the mean of the workers' messages, such as
             ``aggregators.median()``, which tolerates some wrong ones. It needs the plan
-            ``all_gather``: n - 1 payloads are sent, also with ``identity()``, where a
-            mean sends about two. Norms are computed per bucket, or in a hierarchy per
-            shard of a bucket.
+            ``all_gather``: each worker then sends n - 1 payloads, even with
+            ``identity()``, whereas an all-reduce sends about two. Norms are computed
+            per bucket, or in a hierarchy per shard of a bucket.
         unsafe: accept a compressor whose bias is not corrected, or whose error would
             grow with error feedback. Use it for baselines that show why such
             combinations are refused.
@@ -120,26 +123,27 @@ def compressed_mean(
             bits, which loses gradients below its range.
 
     Communication:
-        These are the messages for each bucket. linear_sum: one all-reduce of the
-        payload. scatter_reduce: one all-to-all and one all-gather of payloads of N/n
-        elements. all_gather: one all-gather of the payload, so each worker sends n-1
-        payloads. ring: n-1 messages to the next worker and one all-gather, all with
-        payloads of N/n elements.
+        These are the messages for each bucket of N elements, by plan. linear_sum: one
+        all-reduce of the payload. scatter_reduce: one all-to-all and one all-gather of
+        payloads of N/n elements. all_gather: one all-gather of the payload, so each
+        worker sends n-1 payloads. ring: n-1 messages to the next worker and one
+        all-gather, all with payloads of N/n elements.
 
     State:
         The errors, trees like params, and the compressor's own state.
         ``bagua_jax.resize`` keeps the mean of the workers' errors and the sum of the
         owners' errors. A compressor's state that differs between workers is reset.
-        If a worker fails (``gone=``), its unsent errors are lost; the model is exact.
+        If a worker fails (``gone=`` in ``resize``), its unsent errors are lost; the
+        model is not affected.
 
     Theory:
         If every compression has error feedback, nothing is lost: the sum of all updates
-        is the sum of all mean gradients, minus the errors. A ``memory`` that forgets
-        loses this property, but its errors are not stale.
+        is the sum of all mean gradients, minus the errors. A ``memory`` that decays or
+        resets the errors loses this property, but avoids stale errors.
 
     Differences from the papers:
-        Errors are in units of gradients, without the learning rate. The analysis by a
-        virtual iterate is then exact for a constant rate only.
+        Errors are in units of gradients, without the learning rate. The papers'
+        "virtual iterate" analysis is therefore exact only for a constant learning rate.
 
     References:
         Alistarh et al., `QSGD`, 2017; Stich et al., `Sparsified SGD with Memory`, 2018;

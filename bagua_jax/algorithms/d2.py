@@ -16,7 +16,8 @@ __all__ = ["D2State", "d2"]
 class D2State(NamedTuple):
     """State of :func:`d2`."""
 
-    # x_{t-1} + u_{t-1}, x_0 at first; like params in float32, worker-local.
+    # The previous model plus its update, x_{t-1} + u_{t-1}; initially x_0. It is like
+    # params in float32, worker-local.
     adapted: optax.Params
 
 
@@ -32,8 +33,9 @@ def d2(
     .. math::
         x_{t+1} = W (2 x_t - x_{t-1} + u_t - u_{t-1}),\qquad x_1 = W (x_0 + u_0)
 
-    It is ``exact_diffusion`` with W instead of (I + W)/2. It converges faster, but only
-    for some W (see ``topology``).
+    x_t stacks the workers' models, and u_t stacks the updates from their optimizers.
+    The method is ``exact_diffusion`` with W instead of (I + W)/2. It converges faster,
+    but only for some W (see ``topology``).
 
     Args:
         topology: W, symmetric, doubly stochastic and the same on all steps, with all
@@ -50,13 +52,16 @@ def d2(
     State:
         One tree like params, worker-local; ``bagua_jax.resize`` keeps its mean, so that
         the correction starts again.
-        If a worker fails (``gone=``), its share of the mean model is lost.
+        If a worker fails (``gone=`` in ``resize``), its share of the mean model is
+        lost.
 
     Theory:
-        The mean over workers moves by the mean update. With a constant step size and
-        exact gradients every worker converges to the optimum of the mean. The mode of
-        eigenvalue lambda has the polynomial :math:`z^2 - \lambda (2 - \gamma h) z +
-        \lambda (1 - \gamma h)`: it is stable if :math:`\lambda > -1/(3 - 2 \gamma h)`.
+        The mean of the workers' models changes only by the mean of their updates. With
+        a constant step size and exact gradients every worker converges to the optimum
+        of the mean. On a quadratic of curvature h with learning rate gamma, the mode of
+        W with eigenvalue lambda has the characteristic polynomial :math:`z^2 - \lambda
+        (2 - \gamma h) z + \lambda (1 - \gamma h)`: it is stable if
+        :math:`\lambda > -1/(3 - 2 \gamma h)`.
 
     References:
         Tang et al., `D2: Decentralized Training over Decentralized Data`, 2018 (arXiv

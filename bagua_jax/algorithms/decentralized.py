@@ -45,8 +45,9 @@ def decentralized(
         \text{before:}\quad x_i' = \sum_j W_{ij} x_j + u_i \qquad
         \text{after:}\quad x_i' = \sum_j W_{ij} (x_j + u_j)
 
-    and :math:`x_i' = x_i + u_i` on the others. In both cases u_i comes from the
-    gradient at x_i, before mixing.
+    and :math:`x_i' = x_i + u_i` on the other steps. x_i is the model of worker i, and
+    u_i is the update from its optimizer. In both cases u_i comes from the gradient at
+    x_i, before mixing.
 
     Args:
         topology: W, a name or a ``Topology``. ``"complete"`` and ``"shift_one"`` are
@@ -60,11 +61,13 @@ def decentralized(
 
     State:
         A counter, equal on all workers.
-        If a worker fails (``gone=``), its share of the mean model is lost.
+        If a worker fails (``gone=`` in ``resize``), its share of the mean model is
+        lost.
 
     Theory:
-        The mean over workers moves by the mean update, for any doubly stochastic W. The
-        workers' disagreement shrinks by ``topology.contraction`` at each exchange.
+        The mean of the workers' models changes only by the mean of their updates, for
+        any doubly stochastic W. The workers' disagreement shrinks by
+        ``topology.contraction`` at each exchange.
 
     Differences from the original:
         It accepts any doubly stochastic topology, and can mix after the update. Steps

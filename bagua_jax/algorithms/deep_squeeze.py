@@ -48,6 +48,9 @@ def deep_squeeze(
         v_i = x_i + u_i + d_i,\qquad c_i = C(v_i),\qquad d_i' = v_i - c_i,\qquad
         x_i' = x_i + u_i + \eta \Big( \sum_j W_{ij} c_j - c_i \Big)
 
+    x_i is the model of worker i, and u_i is the update from its optimizer. d_i is its
+    compression error.
+
     Args:
         compressor: C, stateless; a contraction, biased or not.
         topology: W, doubly stochastic and the same on all steps; a name or a
@@ -59,16 +62,17 @@ def deep_squeeze(
         For each bucket one collective-permute of the payload to each neighbour.
 
     State:
-        One tree like params, worker-local. As it holds no copy of a neighbour, a worker
-        that loses it only loses the compression error. ``bagua_jax.resize`` keeps the
-        mean of the errors.
-        If a worker fails (``gone=``), its share of the mean model is lost.
+        One tree like params, worker-local. The state holds no copy of a neighbour's
+        model, so losing it only loses the compression error. ``bagua_jax.resize`` keeps
+        the mean of the errors.
+        If a worker fails (``gone=`` in ``resize``), its share of the mean model is
+        lost.
 
     Theory:
-        The mean over workers moves by the mean update alone, for any C. Models are
-        compressed, not differences: the error of C grows with the model, and the
-        workers agree only up to this error. With ``identity()`` and eta = 1 it is
-        ``decentralized(combine="after")``.
+        The mean of the workers' models changes only by the mean of their updates, for
+        any C. Models are compressed, not differences: the error of C grows with the
+        model, and the workers agree only up to this error. With ``identity()`` and
+        eta = 1 it is ``decentralized(combine="after")``.
 
     References:
         Tang et al., `DeepSqueeze: Decentralization Meets Error-Compensated

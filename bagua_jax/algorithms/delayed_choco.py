@@ -50,8 +50,8 @@ def delayed_choco(
 ) -> optax.GradientTransformationExtraArgs:
     r"""Gossip with compressed differences that arrive tau steps late.
 
-    This is decentralized, low-precision and asynchronous at once, a combination that
-    BAGUA's table of relaxations leaves empty. It is ``choco_sgd`` whose consensus step
+    This is decentralized, low-precision and asynchronous at once, a combination for
+    which the BAGUA paper lists no algorithm. It is ``choco_sgd`` whose consensus step
     uses the public copies of tau steps ago, also the worker's own:
 
     .. math::
@@ -61,9 +61,11 @@ def delayed_choco(
         x_{i,t} &\leftarrow x_i + \gamma \Big( \sum_j W_{ij} \hat x_{j,t-\tau}
         - \hat x_{i,t-\tau} \Big)
 
-    Both terms have the same delay. Therefore the mean over workers moves by the mean
-    update alone. Every worker also has the same delay, so runs are reproducible and can
-    be analysed.
+    x_i is the model of worker i, and u_i is the update from its optimizer. The *public
+    copy* :math:`\hat x_i` is the neighbours' view of x_i. Both terms in the brackets
+    have the same delay. Therefore the mean of the workers' models changes only by the
+    mean of their updates. Every worker also has the same delay, so runs are
+    reproducible and can be analysed.
 
     Args:
         compressor: C, stateless; a contraction, biased or not.
@@ -80,7 +82,8 @@ def delayed_choco(
         2 + tau trees like params, worker-local, for any number of neighbours.
         Checkpoint them for every worker: the messages in flight are part of the mean.
         ``bagua_jax.resize`` keeps the mean of the public copies and of the messages.
-        If a worker fails (``gone=``), its share of the mean model is lost.
+        If a worker fails (``gone=`` in ``resize``), its share of the mean model is
+        lost.
 
     Theory:
         Without compression and for symmetric W of eigenvalues lambda, consensus is
@@ -90,13 +93,13 @@ def delayed_choco(
         .. math::
             \gamma (1 - \lambda_{\min}) < 2 \sin \frac{\pi}{2 (2 \tau + 1)}
 
-        that is 2, 1, 0.62, 0.45 for tau = 0, 1, 2, 3. Compression lowers the limit.
-        ``staleness=0`` is ``choco_sgd``.
+        This limit is 2, 1, 0.62, 0.45 for tau = 0, 1, 2, 3. Compression lowers the
+        limit. ``staleness=0`` is ``choco_sgd``.
 
     References:
         Koloskova et al., `Decentralized Stochastic Optimization and Gossip Algorithms
-        with Compressed Communication`, 2019, for tau = 0. The delay and its limit (that
-        of a linear difference equation with delay) are ours.
+        with Compressed Communication`, 2019, for tau = 0. The delay is our addition.
+        Its stability limit follows from the linear difference equation with delay.
 
     Example:
         >>> from bagua_jax import compressors

@@ -41,20 +41,22 @@ def delayed_gradients(
         u_t = \tfrac1n \sum_i g^i_{t-\tau_i(t)}(x_{t-\tau_i(t)}),\qquad
         g^i_s = 0 \text{ for } s < 0
 
-    This is a deterministic model of pipelined and asynchronous training.
-    ``staleness=1`` is an all-reduce that overlaps with the whole next step. A trace of
-    delays reproduces a run of workers with different speeds. With one delay for all
+    g^i is the gradient of worker i, n is the number of workers, and u is the returned
+    update. This is a deterministic model of pipelined and asynchronous training.
+    ``staleness=1`` is an all-reduce that overlaps with the whole next step. A sequence
+    of delays reproduces a run of workers with different speeds. With one delay for all
     workers, the parameters stay at x_0 until the first mean arrives: the trajectory is
     that of delayed SGD which reuses x_0 in its first steps, tau steps later.
 
     Args:
         staleness: tau, the steps between a gradient and its use, integers of at least
-            0; static. One number; or a sequence [period], the delay of all workers on
-            each step, repeated; or rows [period, n], one delay for each worker, with
-            the devices of a hierarchy in row-major order. 0 is ``gradient_allreduce``.
+            0; static. Pass one number for a constant delay. A sequence [period] gives
+            the delay of all workers on each step, and repeats. An array [period, n]
+            gives one delay for each step and worker, with the devices of a hierarchy in
+            row-major order. 0 is ``gradient_allreduce``.
 
     Raises:
-        ValueError: if rows of delays are made for another number of workers.
+        ValueError: if the rows of ``staleness`` do not have one delay for each worker.
 
     Communication:
         One all-reduce for each bucket: 2(n-1)/n of the gradient's bytes per worker. It
@@ -64,15 +66,17 @@ def delayed_gradients(
         One tree like params for each step of the largest delay. The trees are equal on
         all workers, unless their delays differ. Checkpoint them: they are gradients
         that have not been used. ``bagua_jax.resize`` keeps them, or their means.
-        If a worker fails (``gone=``) and delays differ, its waiting gradients are lost.
+        If a worker fails (``gone=`` in ``resize``) and delays differ, its waiting
+        gradients are lost.
 
     Theory:
-        A trace may use a gradient twice, or never. For one fixed tau, on a quadratic
-        with largest curvature lambda, plain gradient descent is stable if and only if
+        With varying delays, a gradient may be used twice, or never. For one fixed tau,
+        on a quadratic with largest curvature lambda, plain gradient descent with
+        learning rate gamma is stable if and only if
 
         .. math:: \gamma \lambda < 2 \sin \frac{\pi}{2 (2 \tau + 1)},
 
-        2 for tau = 0, 1 for tau = 1, about pi/(2 tau) for large tau.
+        The limit is 2 for tau = 0, 1 for tau = 1, and about pi/(2 tau) for large tau.
 
     Differences from the papers:
         Delays are given, not drawn, and the mean is exact. Gradients from before the
@@ -82,7 +86,8 @@ def delayed_gradients(
     References:
         Agarwal and Duchi, `Distributed Delayed Stochastic Optimization`, 2011 (arXiv
         1104.5525); Stich and Karimireddy, `The Error-Feedback Framework`, 2019 (arXiv
-        1909.05350). The limit: characteristic roots of x' = x - gamma lambda x_{t-tau}.
+        1909.05350). The stability limit follows from the characteristic roots of
+        x' = x - gamma lambda x_{t-tau}.
 
     Example:
         >>> import jax

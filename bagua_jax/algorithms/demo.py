@@ -67,11 +67,12 @@ def demo(
         u_t = -\gamma_t \big(\mathrm{sign}(T^{-1} \bar q) + \lambda x_t\big)
 
     where each coefficient of :math:`\bar q` is the mean over the workers that sent it,
-    and zero if none did. Here sign(0) = 0.
+    and zero if none did. Here sign(0) = 0. g_i is the gradient of worker i, delta_i is
+    its unsent momentum, x is the model, and u is the returned update.
 
     If a compressor C is given, it replaces the cosine coefficients:
     :math:`q_i = C(\delta_i)`, T is the identity, and :math:`\bar q` is the mean over
-    all workers. The replicators of DeToNATION correspond to
+    all workers. The selection schemes ("replicators") of DeToNATION correspond to
     ``randk(0.1, scaled=False)``, which selects random elements, and
     ``round_robin(0.1)``, which selects strides or slices. With both, all workers send
     the same elements, in one all-reduce without indices. ``identity()`` leaves no
@@ -103,7 +104,8 @@ def demo(
 
     State:
         One tree like params, worker-local; ``bagua_jax.resize`` keeps its mean.
-        If a worker fails (``gone=``), its momentum is lost; the model is exact.
+        If a worker fails (``gone=`` in ``resize``), its momentum is lost; the model is
+        not affected.
 
     Theory:
         T preserves norms, so a block keeps at most the fraction 1 - k/(number of
@@ -118,12 +120,14 @@ def demo(
         Leaves of more than two dimensions are stacks of matrices. The replicators of
         DeToNATION choose rows of each parameter; ours choose elements of all of them.
 
-        With ``signs``: Psyche applies the update of step t in step t + 1, so that the
-        exchange overlaps with compute, and takes gradients at parameters moved ahead by
-        the worker's own momentum. Here an update is applied in its own step. To study
-        the delay alone, chain ``varying(demo(...), axis_name)`` of ``bagua_jax`` with
-        ``delayed_gradients(axis_name=...)``: the same updates one step late, for one
-        more all-reduce. Gradients are then still taken at the current parameters.
+        ``signs`` follows Psyche's implementation. However, Psyche applies the update of
+        step t in step t + 1, so that the exchange overlaps with compute, and takes
+        gradients at parameters moved ahead by the worker's own momentum. Here an update
+        is applied in its own step. To study the delay alone, chain
+        ``varying(demo(...), axis_name)`` of ``bagua_jax`` with
+        ``delayed_gradients(axis_name=...)``. This gives the same updates one step late,
+        and costs one more all-reduce. Gradients are then still taken at the current
+        parameters.
 
     References:
         Peng et al., `DeMo: Decoupled Momentum Optimization`, 2024 (arXiv 2411.19870).
@@ -236,8 +240,8 @@ def _mean_over_senders(
 ) -> jax.Array:
     """Average each coefficient over the workers that send it: [rows, width].
 
-    Senders are added one after the other. One scatter for all of them has no fixed
-    order of additions, so that replicas would drift apart.
+    The workers' messages are added one after the other. A single scatter of all of them
+    would add in no fixed order, so replicas would drift apart.
     """
     coded, _ = code.compress(None, own.values, ())
     messages, unpack = primitives.gather_messages(

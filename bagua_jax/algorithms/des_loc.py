@@ -19,8 +19,8 @@ class DESLOCState(NamedTuple):
     """State of :func:`des_loc`."""
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
-    mu: optax.Updates  # m, like params, float32; worker-local
-    nu: optax.Updates  # v, like params, float32; worker-local
+    mu: optax.Updates  # first moment m; like params, float32, worker-local
+    nu: optax.Updates  # second moment v; like params, float32, worker-local
 
 
 @algorithm("local optimizer", "local steps")
@@ -46,7 +46,9 @@ def des_loc(
         x_i \leftarrow x_i - \gamma \Big(\frac{\hat m_i}{\sqrt{\hat v_i} + \epsilon}
         + \lambda x_i\Big)
 
-    Then x is averaged over the workers every K_x steps, m every K_u and v every K_v.
+    g_i is the gradient of worker i, x_i is its model, and m_i and v_i are its moments
+    (a hat marks bias correction). After this update, x is averaged over the workers
+    every K_x steps, m every K_u and v every K_v.
 
     Args:
         local_steps: K_x, at least 1; static.
@@ -61,7 +63,8 @@ def des_loc(
 
     State:
         Two trees like params, worker-local; ``bagua_jax.resize`` keeps their means.
-        If a worker fails (``gone=``), its steps since the last exchange are lost.
+        If a worker fails (``gone=`` in ``resize``), its steps since the last exchange
+        are lost.
 
     Theory:
         With equal periods it is Local Adam. The mean of the first moments moves like

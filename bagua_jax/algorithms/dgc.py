@@ -50,8 +50,10 @@ def dgc(
         \text{update: } \tfrac1n \sum_i M^i v^i;\qquad
         u^i = (1 - M^i)\, u^i,\quad v^i = (1 - M^i)\, v^i
 
-    Momentum correction: v accumulates u, not g, so that an entry has its momentum when
-    it is sent. Factor masking: an entry that was sent loses its momentum, which would
+    g^i is the gradient of worker i, u^i is its momentum, v^i holds its unsent values,
+    and M^i is a mask of zeros and ones. The method combines two ideas. *Momentum
+    correction*: v accumulates u, not g, so that an entry has its momentum when it is
+    sent. *Factor masking*: an entry that was sent loses its momentum, which would
     continue in the direction of old gradients.
 
     Args:
@@ -69,12 +71,13 @@ def dgc(
     State:
         Two trees like params, worker-local. Checkpoint both: v has unsent gradients.
         ``bagua_jax.resize`` keeps their means.
-        If a worker fails (``gone=``), its momentum and unsent gradients are lost.
+        If a worker fails (``gone=`` in ``resize``), its momentum and unsent gradients
+        are lost.
 
     Theory:
         Nothing is lost: the sum of all messages plus v is the sum of all u. With m = 0
-        it is error feedback with top-k. At ratio 1 u is empty after every step, and it
-        is plain SGD for any m.
+        it is error feedback with top-k. With ``ratio=1``, u is zero after every step,
+        and the method is plain SGD for any m.
 
     Differences from the paper:
         k is fixed, not found by a threshold on a sample. The k largest elements are
@@ -110,7 +113,8 @@ def dgc(
         limit = clip / primitives.axis_size(axis_name, caller) ** 0.5
         norm = optax.tree.norm(precision.wide(grads))
         scale = jnp.where(norm > limit, limit / norm, 1.0)
-        # If the squares overflow, finite gradients would be scaled to zero.
+        # Use NaN if the norm overflows; otherwise finite gradients would silently be
+        # scaled to zero.
         scale = jnp.where(is_finite(norm), scale, jnp.nan)
         return jax.tree.map(lambda g: (g * scale).astype(g.dtype), grads)
 

@@ -22,7 +22,9 @@ class TrackerState(NamedTuple):
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
     key: jax.Array  # [] typed PRNG key; equal on all workers
-    tracker: optax.Updates  # h_i, like params, float32, worker-local
+    # This worker's running estimate h_i of its own gradient; like params, float32,
+    # worker-local.
+    tracker: optax.Updates
     # h, the mean of the trackers; like params, float32, equal on all workers.
     mean_tracker: optax.Updates
 
@@ -54,33 +56,36 @@ def diana(
         h_{t+1}^i = h_t^i + \alpha q^i,\quad
         h_{t+1} = h_t + \tfrac\alpha n \sum_i q^i
 
-    The shifts :math:`h^i` converge to the workers' gradients at the optimum. There the
-    differences vanish, and with them the compression noise.
+    g^i is the gradient of worker i, n is the number of workers, and u is the returned
+    update. The shifts :math:`h^i`, called trackers in the state, converge to the
+    workers' gradients at the optimum. There the differences vanish, and with them the
+    compression noise.
 
     Args:
         compressor: C, unbiased and stateless.
-        alpha: step size of the shifts, in (0, 1]. ``None`` uses 1/(1 + omega), with the
-            compressor's omega for a vector of the bucket's length. The compressor's
-            ``facts`` must then state omega.
+        alpha: step size of the shifts, in (0, 1]. ``None`` uses 1/(1 + omega), where
+            omega is the compressor's relative error variance for a vector of the
+            bucket's length. The compressor's ``facts`` must then state omega.
 
     Communication:
         For each bucket one all-gather of the payload, or one all-reduce if payloads may
         be added. A worker receives n - 1 payloads, though it only needs their mean.
-        For n of at least 8 N / (payload bytes), which is 16 for 4-bit codes, that is
-        more than an exact mean needs. Use a sparse compressor for so many workers.
+        For a bucket of N elements, this is more than an exact all-reduce needs once n
+        is at least 8 N / (payload bytes). With 4 bits per element, that is 16 workers.
+        Use a sparse compressor for so many workers.
 
     State:
         One tree like params for the worker's shift, worker-local, and one for the mean
         shift, equal on all workers. Checkpoint both. ``bagua_jax.resize`` keeps the
         mean shift, from which every worker continues.
-        If a worker fails (``gone=``), nothing is lost; every worker has the mean
-        tracker.
+        If a worker fails (``gone=`` in ``resize``), nothing is lost; every worker has
+        the mean tracker.
 
     Theory:
-        Updates are unbiased at every step. On strongly convex f with exact local
-        gradients it converges to the optimum itself at a constant step size of order
-        1/(L (1 + 6 omega/n)), while compressed gradients stall. With a mask that is
-        common to all workers, the noise does not average out over them.
+        Updates are unbiased at every step. On a strongly convex, L-smooth loss with
+        exact local gradients it converges to the optimum itself at a constant step size
+        of order 1/(L (1 + 6 omega/n)), while compressed gradients stall. With a mask
+        that is common to all workers, the noise does not average out over them.
 
     References:
         Mishchenko et al., `Distributed Learning with Compressed Gradient Differences`,

@@ -1,4 +1,4 @@
-"""DiLoCo: an outer optimizer steps on the mean move of many local steps."""
+"""DiLoCo: workers train locally; an outer optimizer applies their mean change."""
 
 import functools
 from typing import Any, Literal, NamedTuple
@@ -35,7 +35,9 @@ class DiLoCoState(NamedTuple):
     key: jax.Array  # [] typed PRNG key; equal on all workers
     anchor: optax.Params  # theta, the outer model; equal on all workers
     outer_state: optax.OptState  # the outer optimizer's state; equal on all workers
-    error: Errors  # each field is None, or the unsent part of the moves; worker-local
+    # The part of the model changes that compression left unsent; each field is None or
+    # worker-local.
+    error: Errors
     codec: tuple[Any, ...]  # a stateful compressor's state for each bucket
 
     @property
@@ -69,11 +71,13 @@ def diloco(
         D = \tfrac1n \sum_i (\theta - \theta_i);\qquad
         \theta_i, \theta \leftarrow \theta + \mathrm{outer}(D)
 
-    The default outer optimizer is SGD with Nesterov momentum:
+    theta_i is the model of worker i, and u_i is the update from its optimizer. theta is
+    the shared *outer model*. A worker's *move* is theta - theta_i, and D is the mean
+    move. The default outer optimizer is SGD with Nesterov momentum:
     :math:`v \leftarrow \beta v + D`, and a step of :math:`-\eta (D + \beta v)`. The
     paper's inner optimizer is AdamW.
 
-    Related methods are settings of its arguments:
+    Related methods are special cases:
 
     ================================  ============================================
     method                            arguments
@@ -110,12 +114,12 @@ def diloco(
         The outer model and the outer optimizer's state, equal on all workers. With a
         compressor also one or two trees of errors, worker-local: ``bagua_jax.resize``
         keeps the mean of the workers' errors and the sum of the owners' errors.
-        If a worker fails (``gone=``), its unsent steps are lost; the outer model is
-        exact.
+        If a worker fails (``gone=`` in ``resize``), its unsent steps are lost; the
+        outer model is not affected.
 
     Theory:
         ``outer_momentum=0, outer_learning_rate=1`` is ``local_sgd``. On a quadratic of
-        curvature h the outer iteration is stable if
+        curvature h, with inner learning rate gamma, the outer iteration is stable if
         :math:`\eta s < (2 + 2\beta)/(1 + 2\beta)`, :math:`s = 1 - (1 - \gamma h)^H`.
         When the inner learning rate has decayed to 0, the model keeps moving because of
         the outer momentum for about :math:`1/(1 - \beta)` exchanges.
@@ -168,7 +172,10 @@ def outer_steps(
     *,
     follows: bool = True,
 ) -> optax.GradientTransformationExtraArgs:
-    """Step with an outer optimizer on the averaged moves of H local steps.
+    """Make a transform that applies an outer optimizer every ``local_steps`` steps.
+
+    The outer optimizer's gradient is the mean of the workers' *moves*. A move is the
+    shared outer model minus a worker's model.
 
     Args:
         caller: the algorithm, named in errors.
@@ -245,6 +252,6 @@ def _with_warmup(step, warmup_steps, local_steps, outer, axis_name):
 
 
 def _select_if_due(count: jax.Array, local_steps: int, new: Any, old: Any) -> Any:
-    """Return the tree ``new`` after every H-th step, else ``old``."""
+    """Return the tree ``new`` once every ``local_steps`` steps, else ``old``."""
     is_last = (count + 1) % local_steps == 0
     return jax.tree.map(lambda a, b: jnp.where(is_last, a, b), new, old)

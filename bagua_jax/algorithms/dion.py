@@ -57,10 +57,11 @@ def dion(
         X \leftarrow (1 - \gamma \lambda) X
         - \gamma \sqrt{\tfrac{\text{outputs}}{\text{inputs}}}\, P Q^\top
 
-    The part that the factors miss stays in the momentum, which therefore also acts as
-    error feedback. A leaf of more than two dimensions is a stack of matrices of its
-    last two, such as the scanned layers of a transformer [L, m, n]: each has its own
-    factors.
+    X is the parameter matrix, G^i is the gradient of worker i, and M^i is its momentum.
+    In the factors 1/n, n is the number of workers. The part that P and R miss stays in
+    the momentum, which therefore also acts as error feedback. A leaf of more than two
+    dimensions is a stack of matrices of its last two, such as the scanned layers of a
+    transformer [L, m, n]: each has its own factors.
 
     Args:
         rank_fraction: r as a share of min(m, n), rounded up, in (0, 1]; static.
@@ -78,8 +79,8 @@ def dion(
             workers.
 
     Warns:
-        UserWarning: in ``init``, if a leaf counts as a matrix and looks like the gains
-            of scanned layers.
+        UserWarning: in ``init``, if a leaf counts as a matrix and looks like the
+            stacked scale vectors (gains) of scanned layers.
 
     Communication:
         Two all-reduces of float32. The first sends all P and the gradients that are not
@@ -91,7 +92,8 @@ def dion(
         For each matrix, M (worker-local if the matrix is factored) and Q; and the state
         of ``others``. ``bagua_jax.resize`` keeps the mean momentum, because the next
         step depends only on this mean.
-        If a worker fails (``gone=``), its momentum is lost; the model is exact.
+        If a worker fails (``gone=`` in ``resize``), its momentum is lost; the model is
+        not affected.
 
     Theory:
         Parameters and the mean momentum move like those of one worker with the mean
@@ -99,10 +101,11 @@ def dion(
         :math:`P Q^\top` converges to the nearest orthonormal matrix, Muon's step.
 
     Differences from the original:
-        The published code has a default rank_fraction of 1, which factors nothing; a
-        quarter is the paper's. It orthonormalizes by a randomized Cholesky QR, and its
-        first exchange is of whole gradients. Neither changes a step, if the momentum
-        has full rank. Outputs are the last dimension, as in flax.
+        The published code has a default rank_fraction of 1, which factors nothing; our
+        default of a quarter follows the paper. That code orthonormalizes by a
+        randomized Cholesky QR, and its first exchange is of whole gradients. Neither
+        changes a step, if the momentum has full rank. Outputs are the last dimension,
+        as in flax.
 
     References:
         Ahn et al., `Dion: Distributed Orthonormalized Updates`, 2025 (arXiv
@@ -160,7 +163,9 @@ def orthonormal_steps(
     matrices: Callable[[Any], Any] | None,
     seed: int,
 ) -> optax.GradientTransformationExtraArgs:
-    """Step along P Q^T; shared by :func:`dion` and variants with another Q.
+    """Make the transform of :func:`dion`, or of a variant that computes Q differently.
+
+    P, Q, R and the rank r are as in the equations of :func:`dion`.
 
     Args:
         caller: name of the optimizer, for errors.
@@ -208,7 +213,8 @@ def orthonormal_steps(
         momenta, bases, rest = map(structure.unflatten, (momenta, bases, rest))
         return DionState(jnp.zeros([], jnp.int32), momenta, bases, others.init(rest))
 
-    # One generator per leaf: it yields arrays and receives their means.
+    # Each leaf is updated by one of the next three generators. A generator yields an
+    # array, and receives its mean over the workers.
 
     def factored_step(g, m, q):
         m = m + g
@@ -259,7 +265,7 @@ def orthonormal_steps(
 
         means = structure.unflatten(directions)
         wide = None if params is None else precision.wide(params)
-        # optax mixes its integer step count with floats.
+        # Allow dtype promotion: optax mixes its integer step count with floats.
         with jax.numpy_dtype_promotion("standard"):
             moves, others_state = others.update(
                 non_matrix_leaves(means), state.others, non_matrix_leaves(wide)
@@ -285,7 +291,8 @@ def orthonormal_steps(
 def _oriented_matmuls(m: jax.Array) -> tuple[Callable[..., jax.Array], ...]:
     """Return functions for M Q, M^T P and P Q^T; M is m, or its transpose if wide.
 
-    Transposing a large matrix takes longer than multiplying it with few columns.
+    The functions avoid transposing m, because that takes longer than multiplying a
+    large matrix by a few columns.
     """
     if m.shape[-2] < m.shape[-1]:
         return transposed_matmul, matmul, lambda p, q: matmul(q, p.mT)

@@ -47,7 +47,8 @@ def distributed_lion(
         u = -\gamma_t (V + \lambda x),\quad
         V = \mathrm{sign}\Big(\sum_i s^i\Big) \ \text{or}\ \tfrac1n \sum_i s^i
 
-    where sign(0) alternates between +1 and -1, equal on all workers.
+    where g^i is the gradient of worker i, m^i is its momentum, x is the model, and u is
+    the returned update. sign(0) alternates between +1 and -1, equally on all workers.
 
     Args:
         vote: ``"majority"``, or the ``"mean"`` of the signs, whose steps shrink if
@@ -68,7 +69,8 @@ def distributed_lion(
 
     State:
         One tree like params, worker-local; ``bagua_jax.resize`` keeps its mean.
-        If a worker fails (``gone=``), its momentum is lost; the model is exact.
+        If a worker fails (``gone=`` in ``resize``), its momentum is lost; the model is
+        not affected.
 
     Theory:
         With one worker it is Lion. As with ``signum``, every element moves by gamma in

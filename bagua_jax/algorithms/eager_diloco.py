@@ -1,4 +1,4 @@
-"""Eager DiLoCo: the others' moves arrive one round late, a worker's own at once."""
+"""Eager DiLoCo: use a worker's own change at once, and the others' a round late."""
 
 from typing import NamedTuple
 
@@ -16,7 +16,10 @@ __all__ = ["UnderWay", "eager_diloco"]
 
 
 class UnderWay(NamedTuple):
-    """The last round's moves; trees like params in float32, worker-local."""
+    """The last round's moves (outer model minus local model).
+
+    Both are trees like params in float32, worker-local.
+    """
 
     move: optax.Updates  # D_i, this worker's move
     mean: optax.Updates  # D, the mean move, which arrives now; equal on all workers
@@ -44,17 +47,19 @@ def eager_diloco(
         G_i = \tfrac1n \sum_j D_j' + \tfrac1n (D_i - D_i'); \qquad
         x_i, \theta_i \leftarrow \theta_i + \mathrm{outer}(G_i)
 
-    The mean of this round's moves is sent during the next H steps. The paper's inner
-    optimizer is AdamW.
+    x_i is the model of worker i, and u_i is the update from its optimizer. theta_i is
+    its outer model, from which the round started. The mean of this round's moves is
+    sent during the next H steps. The paper's inner optimizer is AdamW.
 
     Communication:
         Every H steps one all-reduce of float32 for each bucket. Its result is needed H
         steps later.
 
     State:
-        That of :func:`diloco`, and two trees like params; ``bagua_jax.resize`` keeps
-        their means.
-        If a worker fails (``gone=``), its share of the mean model is lost.
+        The state of :func:`diloco`, and two trees like params; ``bagua_jax.resize``
+        keeps their means.
+        If a worker fails (``gone=`` in ``resize``), its share of the mean model is
+        lost.
 
     Theory:
         With plain SGD as the outer optimizer and equal starts, two workers' models

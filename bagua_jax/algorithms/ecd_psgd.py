@@ -21,7 +21,8 @@ class EcdPsgdState(NamedTuple):
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
     key: jax.Array  # [] typed PRNG key; equal on all workers
-    # sum_j W_ij y_j, x_0 at first; like params in float32, worker-local.
+    # The weighted sum of the estimates y_j of the neighbours' models, sum_j W_ij y_j;
+    # initially the model x_0. It is like params in float32, worker-local.
     mixed_estimates: optax.Params
 
     def resized(self, like, params, workers):
@@ -51,9 +52,11 @@ def ecd_psgd(
 
         y_i^{t+1} &= \big(1 - \tfrac 2t\big)\, y_i^t + \tfrac 2t\, C(z_i)
 
-    Extrapolating the model lets an estimate weight the new message by only 2/t, which
-    averages out the compression noise. Only the mixture of the estimates is needed. It
-    follows the same recursion, so that no worker stores an estimate of a neighbour.
+    x_i is the model of worker i, and u_i is the update from its optimizer.
+    Extrapolating the model to z_i lets an estimate weight the new message by only 2/t,
+    which averages out the compression noise. Only the mixture of the estimates is
+    needed. It follows the same recursion, so that no worker stores an estimate of a
+    neighbour.
 
     Args:
         compressor: C, unbiased and stateless. Its noise should be bounded, because z
@@ -70,7 +73,8 @@ def ecd_psgd(
     State:
         One tree like params, worker-local, for any number of neighbours. Checkpoint it
         for every worker. ``bagua_jax.resize`` keeps the mean of the estimates.
-        If a worker fails (``gone=``), its share of the mean model is lost.
+        If a worker fails (``gone=`` in ``resize``), its share of the mean model is
+        lost.
 
     Theory:
         If each message adds noise of variance v, the error of an estimate has the

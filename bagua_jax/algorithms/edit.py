@@ -1,4 +1,4 @@
-"""EDiT: local steps whose moves are weighted by their norm; outliers are left out."""
+"""EDiT: local steps, then a mean of the model changes that leaves out outliers."""
 
 import math
 
@@ -18,7 +18,7 @@ from bagua_jax.primitives import AxisName
 __all__ = ["edit"]
 
 _EMA_RATE = 0.02  # update rate of the moving averages
-_LARGEST_EXPONENT = 80.0  # its exp is finite in float32
+_LARGEST_EXPONENT = 80.0  # exp(80) is still finite in float32
 
 
 @algorithm("weight", "local steps", by_leaf=True)
@@ -45,10 +45,12 @@ def edit(
         {\sum_j [\,\|D_j\| \le \mu_j + z \sigma_j\,]\; e^{-\|D_j\|}}; \qquad
         x_i, \theta \leftarrow \theta + \mathrm{outer}\Big(\sum_j w_j D_j\Big)
 
-    A worker that is left out continues from the leaf that the others computed. If all
-    are left out, all return to the last outer leaf, and its outer momentum does not
-    change. The same holds for a leaf that no worker has moved. The paper's inner
-    optimizer is AdamW.
+    x_i is the model of worker i, and u_i is the update from its optimizer. theta is the
+    shared outer model. A square bracket is 1 if its condition holds, and 0 otherwise. A
+    worker that is left out continues from the leaf that the others computed. If all are
+    left out, all return to the last outer leaf, and its outer momentum does not change.
+    The same holds for a leaf that no worker has moved. The paper's inner optimizer is
+    AdamW.
 
     Args:
         threshold: z > 0, in standard deviations; ``math.inf`` leaves no move out.
@@ -65,10 +67,10 @@ def edit(
         all-reduces of one number per leaf.
 
     State:
-        That of :func:`diloco`, and two numbers per leaf; ``bagua_jax.resize`` keeps
-        their means.
-        If a worker fails (``gone=``), its unsent steps are lost; the outer model is
-        exact.
+        The state of :func:`diloco`, and two numbers per leaf; ``bagua_jax.resize``
+        keeps their means.
+        If a worker fails (``gone=`` in ``resize``), its unsent steps are lost; the
+        outer model is not affected.
 
     Theory:
         It tolerates workers that fail by accident, one after the other. A malicious
@@ -135,7 +137,11 @@ def edit(
 
 
 def _weigh_moves(norm, statistics, may_leave_out, threshold, rate, axis_name):
-    """Return n w_i of each leaf, and the statistics after these moves."""
+    """Return this worker's weight for each leaf, and the updated statistics.
+
+    The weights are w_i of :func:`edit` times the number of workers, so that a mean over
+    the workers gives the weighted sum.
+    """
     mean, variance = before = statistics.reshape(-1, 2).T
     deviation = norm - mean
     is_outlier = deviation / threshold > jnp.sqrt(variance)
@@ -165,7 +171,10 @@ def _map_packed(fn, trees, axis_name):
 def _skip_zero_leaves(
     outer: optax.GradientTransformationExtraArgs,
 ) -> optax.GradientTransformationExtraArgs:
-    """Leave a leaf and its optimizer state unchanged where the mean move is zero."""
+    """Wrap an optimizer so that it skips leaves whose gradient is all zero.
+
+    Such a leaf gets a zero update, and its optimizer state does not change.
+    """
 
     def update_fn(updates, state, params=None, **extra_args):
         skips = jax.tree.map(lambda g: jnp.all(g == 0), updates)

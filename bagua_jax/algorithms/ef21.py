@@ -25,6 +25,9 @@ def ef21(
         c^i = C\big(\nabla f_i(x_t) - h_{t-1}^i\big),\quad h_t^i = h_{t-1}^i + c^i,\quad
         u_t = h_t = h_{t-1} + \tfrac1n \sum_i c^i,\quad h_{-1}^i = 0
 
+    f_i is the loss of worker i, h^i is its running copy of its gradient, x is the
+    model, and u is the returned update.
+
     Args:
         compressor: C, a stateless contraction; ``topk`` in the paper.
 
@@ -33,19 +36,21 @@ def ef21(
         be added.
 
     State:
-        That of ``diana``: ``tracker`` is the worker's h^i, ``mean_tracker`` their mean.
-        It is updated by increments, so that a resumed run needs both.
+        The same as in ``diana``: ``tracker`` is the worker's h^i, ``mean_tracker``
+        their mean. It is updated by increments, so that a resumed run needs both.
         ``bagua_jax.resize`` keeps the mean, from which every worker continues.
-        If a worker fails (``gone=``), nothing is lost; every worker has the mean
-        tracker.
+        If a worker fails (``gone=`` in ``resize``), nothing is lost; every worker has
+        the mean tracker.
 
     Theory:
-        With theta = 1 - sqrt(1 - delta), beta = (1 - delta)/theta and a step size gamma
-        of at most 1/(L + L' sqrt(beta/theta)), L'^2 the mean of L_i^2, the Lyapunov
-        function f - f* + gamma/theta mean|h^i - grad f_i|^2 shrinks by 1 - gamma mu at
-        every step, for mu-strongly convex f, deterministic C and exact local gradients:
-        it converges to the optimum itself. The gradients' noise is also sent, and stays
-        in the copies. For stochastic gradients use ``ef21_sgdm``.
+        Let delta be the contraction factor of C, L the smoothness constant of the mean
+        loss f, and L'^2 the mean of the squared smoothness constants of the f_i. Let
+        theta = 1 - sqrt(1 - delta) and beta = (1 - delta)/theta. With a step size gamma
+        of at most 1/(L + L' sqrt(beta/theta)), the Lyapunov function
+        f - f* + gamma/theta mean|h^i - grad f_i|^2 shrinks by 1 - gamma mu at every
+        step, for mu-strongly convex f, deterministic C and exact local gradients: it
+        converges to the optimum itself. The gradients' noise is also sent, and stays in
+        the copies. For stochastic gradients use ``ef21_sgdm``.
 
     Differences from the paper:
         The first message is C of the first gradient, the paper's second choice of

@@ -21,7 +21,9 @@ class EF21MomentumState(NamedTuple):
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
     key: jax.Array  # [] typed PRNG key; equal on all workers
-    tracker: optax.Updates  # h_i, like params, float32, worker-local
+    # This worker's running copy h_i of its momentum; like params, float32,
+    # worker-local.
+    tracker: optax.Updates
     # h, the mean of the trackers; like params, float32, equal on all workers.
     mean_tracker: optax.Updates
     momentum: optax.Updates  # v_i, like params, float32; worker-local
@@ -51,6 +53,10 @@ def ef21_sgdm(
         h_t^i = h_{t-1}^i + c^i,\quad
         u_t = h_t = h_{t-1} + \tfrac1n \sum_i c^i,\quad h_{-1}^i = v_{-1}^i = 0
 
+    f_i is the loss of worker i on its batch :math:`\xi`, v^i is its momentum, and h^i
+    is its running copy (tracker) of that momentum. x is the model, and u is the
+    returned update.
+
     Args:
         compressor: C, a stateless contraction; ``topk`` in the paper.
         momentum: beta, in [0, 1); 0 is ``ef21``. Choose it closer to 1 for a smaller
@@ -61,16 +67,19 @@ def ef21_sgdm(
         be added, as in ``ef21``.
 
     State:
-        That of ``ef21``, and another tree for the momentum. ``bagua_jax.resize`` keeps
-        the mean tracker, from which every worker continues, and the mean momentum.
-        If a worker fails (``gone=``), its momentum is lost; the mean tracker is exact.
+        The state of ``ef21``, and another tree for the momentum. ``bagua_jax.resize``
+        keeps the mean tracker, from which every worker continues, and the mean
+        momentum.
+        If a worker fails (``gone=`` in ``resize``), its momentum is lost; the mean
+        tracker is not affected.
 
     Theory:
         A compressor such as ``topk`` may turn noise of mean zero into messages with
         another mean. EF21 sends the noise of every gradient. It therefore stops away
         from the optimum, for any step size and number of workers. The noise of a
         momentum shrinks with :math:`1 - \beta`, and so does the distance to the
-        optimum. ``theory.predict`` computes both for compressors whose mean is linear.
+        optimum. ``theory.predict`` computes this distance for both methods, for
+        compressors whose mean is linear.
 
     Differences from the paper:
         The momentum starts from zero, not from the first gradient: the first steps are

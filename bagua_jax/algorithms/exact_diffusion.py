@@ -17,7 +17,8 @@ __all__ = ["ExactDiffusionState", "exact_diffusion"]
 class ExactDiffusionState(NamedTuple):
     """State of :func:`exact_diffusion`."""
 
-    # psi of the last step, x_0 at first; like params in float32, worker-local.
+    # psi: the last step's model plus its update, before mixing; initially x_0. It is
+    # like params in float32, worker-local.
     adapted: optax.Params
 
 
@@ -34,7 +35,8 @@ def exact_diffusion(
         \psi_i = x_i + u_i,\qquad \phi_i = \psi_i + x_i - \psi_i^{\text{old}},\qquad
         x_i' = \sum_j \tfrac12 (I + W)_{ij}\, \phi_j
 
-    with :math:`\psi^{\text{old}} = x_0` at first.
+    with :math:`\psi^{\text{old}} = x_0` at first. x_i is the model of worker i, and u_i
+    is the update from its optimizer.
 
     Args:
         topology: W, symmetric, doubly stochastic and the same on all steps; a name or a
@@ -50,16 +52,18 @@ def exact_diffusion(
     State:
         One tree like params, worker-local; ``bagua_jax.resize`` keeps its mean, so that
         the correction starts again.
-        If a worker fails (``gone=``), its share of the mean model is lost.
+        If a worker fails (``gone=`` in ``resize``), its share of the mean model is
+        lost.
 
     Theory:
-        The mean over workers moves by the mean update. At a fixed point all workers
-        have the same model, and its mean update is zero: with a constant step size and
-        exact gradients every worker converges to the optimum of the mean, while the
-        error of ``decentralized`` grows with the differences between workers. Every
-        W is stable, because the eigenvalues of (I + W)/2 are large enough. The memory
-        also accumulates rounding errors of float32: without gradients that pull back,
-        the mean drifts by about 1e-5 in 60 steps, and faster later.
+        The mean of the workers' models changes only by the mean of their updates. At a
+        fixed point all workers have the same model, and its mean update is zero: with a
+        constant step size and exact gradients every worker converges to the optimum of
+        the mean, while the error of ``decentralized`` grows with the differences
+        between workers. Every W is stable, because the eigenvalues of (I + W)/2 are
+        large enough. The state also accumulates rounding errors of float32: without
+        gradients that pull back, the mean drifts by about 1e-5 in 60 steps, and faster
+        later.
 
     References:
         Yuan et al., `Exact Diffusion for Distributed Optimization and Learning`, 2017

@@ -18,7 +18,8 @@ def gradient_allreduce(
 
     .. math:: u_t = \tfrac1n \sum_i g_t^i
 
-    For half precision, like PyTorch's ``fp16_compress_hook`` and Horovod's
+    g^i is the gradient of worker i, n is the number of workers, and u is the returned
+    update. For half precision, like PyTorch's ``fp16_compress_hook`` and Horovod's
     ``Compression.fp16``, put this transform between two casts (see the example):
     messages have half the size, and their sums are rounded to float16.
     ``compressed_mean`` sends as many bytes and adds in float32. On CPU, XLA sends
@@ -37,7 +38,7 @@ def gradient_allreduce(
 
     State:
         None.
-        If a worker fails (``gone=``), nothing is lost.
+        If a worker fails (``gone=`` in ``resize``), nothing is lost.
 
     References:
         Gan et al., BAGUA, 2021 (arXiv 2107.01499), algorithm ``gradient_allreduce``.

@@ -20,8 +20,8 @@ class GradientTrackingState(NamedTuple):
     """State of :func:`gradient_tracking`."""
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
-    # W y - g of the last step, 0 at first: the difference between the tracked and the
-    # local gradient. Like params, float32, worker-local.
+    # The tracked gradient minus the local gradient of the last step, W y - g; initially
+    # 0. Like params, float32, worker-local.
     correction: optax.Updates
 
     def resized(self, like, params, workers):
@@ -44,8 +44,9 @@ def gradient_tracking(
     .. math::
         y_t = W y_{t-1} + g_t - g_{t-1},\qquad x_{t+1} = W (x_t - \gamma_t\, y_t)
 
-    with :math:`y_0 = g_0`. It is also called DIGing or DSGT; here models are mixed
-    after the step.
+    with :math:`y_0 = g_0`. x stacks the workers' models, g their gradients, and y their
+    estimates of the mean gradient. The method is also called DIGing or DSGT; here
+    models are mixed after the step.
 
     Args:
         topology: W, doubly stochastic; a name or a ``Topology``. It may be directed and
@@ -57,13 +58,14 @@ def gradient_tracking(
 
     Communication:
         Models and estimates are sent together, twice the bytes of ``decentralized``:
-        for each bucket of both one collective-permute of float32 to each neighbour, or
-        one all-reduce for ``"complete"``.
+        each bucket of models and estimates needs one collective-permute of float32 to
+        each neighbour, or one all-reduce for ``"complete"``.
 
     State:
         One tree like params, worker-local; ``bagua_jax.resize`` sets it to 0, which is
         its mean.
-        If a worker fails (``gone=``), its share of the mean model is lost.
+        If a worker fails (``gone=`` in ``resize``), its share of the mean model is
+        lost.
 
     Theory:
         The mean of y is the mean of the current gradients, and the mean of x moves by
@@ -71,11 +73,11 @@ def gradient_tracking(
         mean gradient is zero: with a constant step size and exact gradients every
         worker converges to the optimum of the mean, while the error of
         ``decentralized`` grows with the differences between workers. If all workers
-        have curvature h, the mode of eigenvalue lambda has the polynomial
-        :math:`z^2 - \lambda (2 - \gamma h) z + \lambda (\lambda - \gamma h)`, and the
-        mean the factor :math:`1 - \gamma h`. It is stable for :math:`\gamma h < 2` if
-        lambda is at least :math:`1 - \sqrt 2`, else for
-        :math:`\gamma h < |\lambda|^{-1} - |\lambda|`.
+        have curvature h, the mode of W with eigenvalue lambda has the characteristic
+        polynomial :math:`z^2 - \lambda (2 - \gamma h) z + \lambda (\lambda - \gamma
+        h)`, and the mean is multiplied in each step by :math:`1 - \gamma h`. It is
+        stable for :math:`\gamma h < 2` if lambda is at least :math:`1 - \sqrt 2`, else
+        for :math:`\gamma h < |\lambda|^{-1} - |\lambda|`.
 
     Differences from the papers:
         They mix before the step (:math:`x' = W x - \gamma y`), which has another

@@ -40,6 +40,8 @@ def hierarchical_averaging(
 
     .. math:: x_i \leftarrow \frac{1}{|G|} \sum_{j \in G} x_j
 
+    x_i is the model of worker i, and u_i is the update from its optimizer.
+
     Args:
         periods: maps each period, in steps, to the number of consecutive workers that
             average then: ``{2: 4, 16: None}`` averages groups of four every second step
@@ -49,17 +51,18 @@ def hierarchical_averaging(
 
     Communication:
         When a group of size g averages, for each bucket one reduce-scatter and one
-        all-gather within it, 2(g-1)/g N elements of float32 sent per worker: the bytes
-        of an all-reduce. One all-reduce when all workers average.
+        all-gather within it, in which each worker sends 2(g-1)/g times the bucket in
+        float32, as in an all-reduce. One all-reduce when all workers average.
 
     State:
         A counter, equal on all workers.
-        If a worker fails (``gone=``), its steps since the last exchange are lost.
+        If a worker fails (``gone=`` in ``resize``), its steps since the last exchange
+        are lost.
 
     Theory:
-        The mean model moves by the mean update. ``{H: None}`` is
-        ``local_sgd(local_steps=H)``; ``{1: g, H: None}`` is local SGD with workers that
-        are g times as large.
+        The mean of the workers' models changes only by the mean of their updates.
+        ``{H: None}`` is ``local_sgd(local_steps=H)``; ``{1: g, H: None}`` is local SGD
+        with workers that are g times as large.
 
     References:
         Lin et al., `Don't Use Large Mini-Batches, Use Local SGD`, 2020 (arXiv

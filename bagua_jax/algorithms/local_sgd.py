@@ -37,6 +37,8 @@ def local_sgd(
         x_i \leftarrow x_i + u_i;\qquad
         x_i \leftarrow \tfrac1n \sum_j x_j \ \text{ after every H-th step}
 
+    x_i is the model of worker i, and u_i is the update from its optimizer.
+
     Args:
         warmup_steps: number of initial steps after each of which the models are
             averaged, at least 0; static. Post-local SGD ends the warm-up at the first
@@ -48,11 +50,13 @@ def local_sgd(
 
     State:
         A counter, equal on all workers.
-        If a worker fails (``gone=``), its steps since the last exchange are lost.
+        If a worker fails (``gone=`` in ``resize``), its steps since the last exchange
+        are lost.
 
     Theory:
-        The mean model moves by the mean update. On quadratics of curvature h_i with
-        optima b_i its fixed point is :math:`\sum q_i b_i / \sum q_i` with
+        The mean of the workers' models changes only by the mean of their updates. If
+        worker i minimizes a quadratic of curvature h_i and optimum b_i with learning
+        rate gamma, the fixed point is :math:`\sum q_i b_i / \sum q_i` with
         :math:`q_i = 1 - (1 - \gamma h_i)^H`: there is no bias if all h_i are equal.
 
     Differences from the papers:

@@ -23,8 +23,9 @@ class LowPrecisionDecentralizedState(NamedTuple):
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
     key: jax.Array  # [] typed PRNG key; equal on all workers
-    # This worker's public model, then a neighbour's model for each send of the
-    # topology. Each is like params in float32, and worker-local.
+    # This worker's model as its neighbours know it, followed by a copy of one
+    # neighbour's model for each entry of the topology's `sends`. Each is like params in
+    # float32, and worker-local.
     replicas: tuple[optax.Params, ...]
 
     def resized(self, like, params, workers):
@@ -57,8 +58,10 @@ def low_precision_decentralized(
         \hat x_j &\leftarrow \hat x_j + q_j \ \text{ for } j = i \text{ and its
         neighbours},\qquad x_i' = \hat x_i
 
-    On the ring with weights 1/3 that is the original's
-    :math:`z = x + \tfrac13 L + \tfrac13 R - \tfrac53 w`. Replicas are updated with the
+    x_i is the model of worker i, and u_i is the update from its optimizer. On the ring
+    with weights 1/3, z_i is the original's
+    :math:`z = x + \tfrac13 L + \tfrac13 R - \tfrac53 w`, where L and R are the replicas
+    of the two neighbours and w is the public model. Replicas are updated with the
     compressed difference that was sent, so that a worker's copy of a neighbour equals
     the neighbour's own.
 
@@ -75,18 +78,19 @@ def low_precision_decentralized(
 
     Communication:
         Every H steps, for each bucket one collective-permute of the payload to each
-        neighbour: with 8-bit codes a quarter of the bytes of ``decentralized``.
+        neighbour: with 8 bits per element, a quarter of the bytes of ``decentralized``.
 
     State:
         1 + (number of neighbours) trees like params, worker-local. Checkpoint them for
         every worker: replicas that differ from their originals do not recover.
         ``bagua_jax.resize`` keeps the mean of the public models.
-        If a worker fails (``gone=``), its share of the mean model is lost.
+        If a worker fails (``gone=`` in ``resize``), its share of the mean model is
+        lost.
 
     Theory:
-        The mean over workers moves by the mean update plus the mean compression error.
-        It is stable if compression errors are small compared to the topology's spectral
-        gap. With large errors it diverges for any step size.
+        The mean of the workers' models changes by the mean update plus the mean
+        compression error. It is stable if compression errors are small compared to the
+        topology's spectral gap. With large errors it diverges for any step size.
 
     Differences from the original:
         It accepts any symmetric topology and any compressor. Replicas are part of the

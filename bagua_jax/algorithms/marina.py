@@ -21,7 +21,7 @@ class MarinaState(NamedTuple):
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
     key: jax.Array  # [] typed PRNG key; equal on all workers
-    estimate: optax.Updates  # u, float32; equal on all workers
+    estimate: optax.Updates  # estimated mean gradient, float32; equal on all workers
     # This worker's last gradient, float32; worker-local.
     previous_gradient: optax.Updates
     # The parameters at which that gradient was taken; equal on all workers.
@@ -47,7 +47,9 @@ def marina(
                 & \text{otherwise}
         \end{cases}
 
-    All workers draw the same case, because they use a common key and counter.
+    f_i is the loss of worker i, x is the model, and the estimate u is the returned
+    update. The first case is called a *dense* step. All workers draw the same case,
+    because they use a common key and counter.
 
     Both gradients of a difference must use the same samples. Pass ``update`` a function
     that returns the gradient of this step's batch at other parameters::
@@ -77,7 +79,8 @@ def marina(
         Three trees like params: the estimate, this worker's last gradient, and the
         parameters at which it was taken. Checkpoint them all. ``bagua_jax.resize``
         keeps the estimate, and the mean of the last gradients.
-        If a worker fails (``gone=``), its last gradient is lost; the estimate is exact.
+        If a worker fails (``gone=`` in ``resize``), its last gradient is lost; the
+        estimate is not affected.
 
     Theory:
         The noise is that of differences, which vanish as the parameters converge: with
@@ -96,11 +99,12 @@ def marina(
     Differences from the paper:
         The gradient of the last step may replace a new gradient at the last parameters.
         A dense step uses the given gradient; in the paper's variant for finite sums it
-        is the full gradient. Pass a large batch on such steps for that.
+        is the full gradient. To follow that variant, pass a large batch on dense steps.
 
     References:
         Gorbunov et al., `MARINA: Faster Non-Convex Distributed Learning with
-        Compression`, 2021 (arXiv 2102.07845). The moments follow from the update.
+        Compression`, 2021 (arXiv 2102.07845). The formulas for the mean and the mean
+        square of e_t are derived from the update rule.
 
     Example:
         >>> from bagua_jax.compressors import identity

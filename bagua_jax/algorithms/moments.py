@@ -13,17 +13,18 @@ __all__ = ["decayed", "descend", "precondition", "unbiased"]
 
 
 def unbiased(moment: Any, decay: Any, step: jax.Array) -> Any:
-    r"""Return :math:`m / (1 - \beta^t)`, the bias-corrected moving average."""
+    """Correct the bias of a moving average: ``moment / (1 - decay**step)``."""
     # Strict dtype promotion refuses a Python number with an integer array.
     count = step.astype(jnp.result_type(float))
     return optax.tree.bias_correction(moment, decay, count)
 
 
 def precondition(mu: Any, nu: Any, eps: float) -> Any:
-    r"""Return :math:`m / (\sqrt v + \epsilon)`, and 0 where v = 0.
+    """Return ``mu / (sqrt(nu) + eps)``, and 0 where ``nu`` is 0.
 
-    An entry with v = 0 has never had a gradient, so that its m is compression error. An
-    m that is not finite comes from a gradient, and is passed on.
+    An entry whose ``nu`` is 0 has never had a gradient, so its ``mu`` is only
+    compression error. A ``mu`` that is not finite comes from a gradient, and is passed
+    on.
     """
 
     def quotient(m, v):
@@ -33,16 +34,16 @@ def precondition(mu: Any, nu: Any, eps: float) -> Any:
 
 
 def descend(direction: Any, learning_rate: Any, count: jax.Array, like: Any) -> Any:
-    r"""Return :math:`-\gamma_t d` in the dtypes of ``like``."""
+    """Scale ``direction`` by minus the learning rate, in the dtypes of ``like``."""
     rate = jnp.negative(rates.at(learning_rate, count))
     return optax.tree.cast_like(optax.tree.scale(rate, direction), like)
 
 
 def decayed(direction: Any, params: Any, weight_decay: Any, caller: str) -> Any:
-    r"""Return :math:`d + \lambda x`, decoupled weight decay.
+    """Add decoupled weight decay: return ``direction + weight_decay * params``.
 
     Raises:
-        ValueError: if params are missing and lambda is not 0.
+        ValueError: if params are missing and ``weight_decay`` is not 0.
     """
     if not isinstance(weight_decay, jax.Array) and not weight_decay:
         return direction

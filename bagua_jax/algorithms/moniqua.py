@@ -38,10 +38,10 @@ def moniqua(
 ) -> optax.GradientTransformationExtraArgs:
     r"""Gossip with b-bit residues of the models, for any graph (Moniqua).
 
-    Neighbours have similar models. Therefore x_j is sent modulo B only, and the
-    receiver takes the number nearest to its own x_i that has this residue. With Q the
-    nearest of the :math:`2^b` points :math:`0, 2^{-b}, 2 \cdot 2^{-b}, \dots` on a
-    circle of length 1:
+    Neighbours have similar models. Therefore worker j sends its model x_j only modulo a
+    number B, and the receiver takes the number nearest to its own x_i that has this
+    residue. With Q the nearest of the :math:`2^b` points
+    :math:`0, 2^{-b}, 2 \cdot 2^{-b}, \dots` on a circle of length 1:
 
     .. math::
         q_j &= Q(x_j / B \bmod 1),\qquad B = \frac{2 \theta}{1 - 2^{-b}}
@@ -51,8 +51,9 @@ def moniqua(
 
         x_i' &= x_i + \sum_j W_{ij} (\hat x_j - \hat x_i) + u_i
 
-    where :math:`\hat x_i` is the worker's own model as others recover it. This makes
-    the mean over workers move by the mean update alone.
+    where :math:`\hat x_i` is the worker's own model as others recover it, and u_i is
+    the update from its optimizer. Subtracting :math:`\hat x_i` ensures that the mean of
+    the workers' models changes only by the mean of their updates.
 
     Args:
         topology: W, doubly stochastic; a name or a ``Topology``. With few bits use
@@ -70,7 +71,8 @@ def moniqua(
 
     State:
         A counter, equal on all workers.
-        If a worker fails (``gone=``), its share of the mean model is lost.
+        If a worker fails (``gone=`` in ``resize``), its share of the mean model is
+        lost.
 
     Theory:
         Within the bound a model is recovered up to

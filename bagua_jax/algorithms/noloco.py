@@ -43,8 +43,10 @@ def noloco(
         m_i \leftarrow \alpha m_i + \beta \Big(\sum_j W_{ij} \theta_j - \phi_i\Big);
         \qquad \theta_i, \phi_i \leftarrow \phi_i + m_i
 
-    W averages random pairs of workers, new ones for every exchange, so that no worker
-    waits for more than one other. The paper's inner optimizer is AdamW.
+    theta_i is the model of worker i, and u_i is the update from its optimizer. phi_i is
+    its outer model, and m_i is its outer momentum. W averages random pairs of workers,
+    new ones for every exchange, so that no worker waits for more than one other. The
+    paper's inner optimizer is AdamW.
 
     Args:
         topology: W, doubly stochastic; a name or a ``Topology``.
@@ -57,19 +59,21 @@ def noloco(
 
     State:
         Two trees like params, worker-local; ``bagua_jax.resize`` keeps their means.
-        If a worker fails (``gone=``), its share of the mean model is lost.
+        If a worker fails (``gone=`` in ``resize``), its share of the mean model is
+        lost.
 
     Theory:
         For any W, the mean of the outer models moves like DiLoCo with heavy-ball
         momentum; with ``topology="complete"`` it is that method. The workers' models
-        differ by their moves between exchanges, and the momentum carries these
+        differ by their local steps between exchanges, and the momentum carries these
         differences forward.
 
     Differences from the original:
-        The original sends the outer model and the move since then, and weights both by
-        beta. Sending their sum is equivalent and needs half the bytes. The default
-        values are those of its published configuration; its code has 0.7 and 0.9. Pairs
-        repeat after eight exchanges (``topologies.random_matching(n, period)``).
+        The original sends the outer model and the change since the last exchange, and
+        weights both by beta. Sending their sum is equivalent and needs half the bytes.
+        The default values are those of its published configuration; the defaults in its
+        code are 0.7 and 0.9. Pairs repeat after eight exchanges
+        (``topologies.random_matching(n, period)``).
 
     References:
         Kolehmainen et al., `NoLoCo: No-all-reduce Low Communication Training Method for

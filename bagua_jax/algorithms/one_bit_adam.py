@@ -62,6 +62,10 @@ def one_bit_adam(
         q = \tfrac1n \sum_i c^i + e_{t-1},\quad m_t = C(q),\quad e_t = q - m_t,\quad
         u_t = -\gamma_t \frac{m_t}{\sqrt{v_W} + \epsilon}
 
+    g^i is the gradient of worker i, g is the mean gradient, m and v are Adam's moments,
+    and u is the returned update. The owner of a part is the worker that averages it. In
+    C, d is the length of x.
+
     Args:
         compressor: C, stateless: a contraction such as ``sign("l1")``, or the paper's
             ``sign("l2")``, which is not a contraction on vectors with few large
@@ -81,10 +85,11 @@ def one_bit_adam(
         Two trees like params, equal on all workers, and two worker-local trees of
         errors. ``bagua_jax.resize`` keeps the mean of the workers' errors and the sum
         of the owners' errors.
-        If a worker fails (``gone=``), its unsent errors are lost; the model is exact.
+        If a worker fails (``gone=`` in ``resize``), its unsent errors are lost; the
+        model is not affected.
 
     Theory:
-        With C the identity it is the heavy ball with a fixed preconditioner. Error
+        With C the identity it is heavy-ball momentum with a fixed preconditioner. Error
         feedback at both ends loses nothing of the momentum: q summed over time is the
         sum of the exact means, minus the errors. C keeps the norm of x and does not
         minimize the error: on vectors with few large elements its error is larger than

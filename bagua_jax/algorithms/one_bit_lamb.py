@@ -100,6 +100,11 @@ def one_bit_lamb(
         s = \min\Big(1, \frac{\|a_t^l\|}{\|d_t^l\|}\Big),\quad
         c_t^l = r_t^l\,\bar c^l
 
+    g^i is the gradient of worker i, g is the mean gradient, m and v are Adam's moments,
+    x is the model, and u is the returned update. c is LAMB's trust ratio. Square
+    brackets clip a value to the given bounds. C_LP_S is the compressed mean over the
+    workers, ``primitives.c_lp_s``.
+
     Args:
         compressor: C, stateless: a contraction such as ``sign("l1")``, or the paper's
             ``sign("l2")``, which is not a contraction on vectors with few large
@@ -128,14 +133,15 @@ def one_bit_lamb(
         Three trees like params and three numbers per leaf, equal on all workers, and
         two trees of errors, worker-local. ``bagua_jax.resize`` keeps the mean of the
         workers' errors and the sum of the owners' errors.
-        If a worker fails (``gone=``), its unsent errors are lost; the model is exact.
+        If a worker fails (``gone=`` in ``resize``), its unsent errors are lost; the
+        model is not affected.
 
     Theory:
         In the warm-up the update of a layer has the norm of its weights times gamma,
-        for any scale of the gradient. Afterwards it shrinks with the momentum: it is
-        the heavy ball with a fixed preconditioner and a rate for each layer, which
-        follows the gradients' size by r. Error feedback at both ends loses nothing of
-        the momentum.
+        for any scale of the gradient. Afterwards it shrinks with the momentum: the
+        method is heavy-ball momentum with a fixed preconditioner and a rate for each
+        layer. The factor r adapts this rate to the size of the gradients. Error
+        feedback at both ends loses nothing of the momentum.
 
     Differences from the paper:
         The frozen, scaled, reconstructed and clipped quantities, and all defaults,
@@ -143,10 +149,10 @@ def one_bit_lamb(
         follows: the moments and the ratios' average are bias-corrected, as in LAMB,
         because a short warm-up would otherwise freeze too small a variance. A
         compressor's scale belongs to each owner's part of a bucket, not to a whole
-        buffer. rho is not divided by its mean over layers, a common factor without
-        effect on a homogeneous C. A ratio with a norm of zero is 1 and does not enter
-        the average. Entries whose gradient was exactly zero during the whole warm-up (v
-        = 0) are not moved by the momentum.
+        buffer. rho is not divided by its mean over layers, because a common factor has
+        no effect if C(a x) = a C(x). If one of its two norms is zero, a trust ratio is
+        1 and does not enter the average. Entries whose gradient was exactly zero during
+        the whole warm-up (v = 0) are not moved by the momentum.
 
     References:
         Li et al., `1-bit LAMB: Communication Efficient Large-Scale Large-Batch Training
@@ -236,7 +242,11 @@ def one_bit_lamb(
         rate = rates.at(learning_rate, state.count)
 
         def layer_rates(elements, m, x, a, d, growth, statistics):
-            """Update the statistics of all leaves at once, from sums of squares."""
+            """Return the learning rates and new statistics of all leaves at once.
+
+            For each leaf, m, x, a and d are the sums of squares of the momentum, the
+            parameters, Adam's direction, and that direction with weight decay.
+            """
             scale, ratio, factor = statistics.reshape(-1, 3).T
             scale = jnp.where(warm, jnp.sqrt(m / elements), scale)
             x_norm, a_norm, d_norm = jnp.sqrt(x), jnp.sqrt(a), jnp.sqrt(d)

@@ -41,8 +41,10 @@ def orth_dion(
         M^i \leftarrow M^i - (1 - \mu) U W^\top,\quad
         X \leftarrow (1 - \gamma \lambda) X - \gamma\, U V^\top
 
-    ``dion`` only scales the columns of W to unit length. If they are not orthogonal,
-    its steps are up to :math:`\sqrt r` times longer in some directions than in others.
+    X is the parameter matrix, G^i is the gradient of worker i, and M^i is its momentum.
+    In the factors 1/n, n is the number of workers. ``dion`` only scales the columns of
+    W to unit length. If they are not orthogonal, its steps are up to :math:`\sqrt r`
+    times longer in some directions than in others.
 
     Args:
         rank: r, at least 1, or the shorter side of a matrix if that is less; static.
@@ -59,7 +61,8 @@ def orth_dion(
     State:
         As for ``dion``: :class:`~bagua_jax.algorithms.dion.DionState`, with V as its
         basis.
-        If a worker fails (``gone=``), its momentum is lost; the model is exact.
+        If a worker fails (``gone=`` in ``resize``), its momentum is lost; the model is
+        not affected.
 
     Differences from the original:
         The defaults are those of the published code, where mu is 1 - beta. That code
@@ -103,7 +106,7 @@ def orth_dion(
 
 
 def _orthonormalize(w: jax.Array) -> jax.Array:
-    """Return the Q of W = QR where the diagonal of R is not negative."""
+    """Return Q of the QR decomposition of ``w``, with R's diagonal not negative."""
     q, triangle = jnp.linalg.qr(w)
     signs = jnp.sign(jnp.diagonal(triangle, axis1=-2, axis2=-1))
     return q * jnp.where(signs == 0, 1, signs)[..., None, :]

@@ -23,14 +23,14 @@ class Parcel(NamedTuple):
 
     # The sum of W_ij x_j over the neighbours; like params in float32.
     model: optax.Params
-    mass: jax.Array  # [] float32, the sum of W_ij w_j
+    mass: jax.Array  # [] float32, the sum of W_ij w_j over the neighbours' masses w_j
 
 
 class OverlappedPushState(NamedTuple):
     """State of :func:`overlapped_push`."""
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
-    mass: jax.Array  # [] float32, w_i, 1 at first; worker-local
+    mass: jax.Array  # [] float32, the push-sum weight w_i, 1 at first; worker-local
     in_flight: tuple[Parcel, ...]  # oldest first; empty at first
 
     def common_model(self, params):
@@ -57,8 +57,9 @@ def overlapped_push(
     r"""Push shares of the model that arrive tau steps late (overlapped SGP).
 
     It is ``stochastic_gradient_push`` without waiting: a worker keeps its own share at
-    once, and adds the shares that were sent to it tau steps ago. The parameters are the
-    debiased z_i. With the mass w_i they give the biased x_i = w_i z_i:
+    once, and adds the shares that were sent to it tau steps ago. Worker i has the
+    parameters z_i, the update u_i from its optimizer, and a scalar weight w_i, its
+    *mass*. It sends shares of w_i and of x_i = w_i z_i:
 
     .. math::
         x_i &= w_i z_i + u_i
@@ -85,15 +86,16 @@ def overlapped_push(
         with their masses are worker-local. Checkpoint them for every worker, because
         messages in flight are part of the mean. ``bagua_jax.resize`` keeps the mean of
         the models and messages, weighted by mass, and sets every mass to 1.
-        If a worker fails (``gone=``), its model, its mass and its messages in flight
-        are lost.
+        If a worker fails (``gone=`` in ``resize``), its model, its mass and its
+        messages in flight are lost.
 
     Theory:
         The masses of workers and messages add up to n. The sum of their models is n
         times a mean that moves by the mean update. If the rows of W also sum to 1, and
         every worker keeps a share a, a worker's mass converges to
-        :math:`1 / (1 + \tau (1 - a))`, and the rest is in flight: 2/3 stay for one-peer
-        graphs with tau = 1. An update therefore moves z by more until it has spread.
+        :math:`1 / (1 + \tau (1 - a))`, and the rest is in flight: for one-peer graphs
+        with tau = 1, the workers hold 2/3 of the mass. Because masses are below 1, an
+        update at first changes z by more than its own size, until it has spread.
         ``staleness=0`` is ``stochastic_gradient_push``.
 
     Differences from the paper:
@@ -104,7 +106,8 @@ def overlapped_push(
 
     References:
         Assran et al., `Stochastic Gradient Push for Distributed Deep Learning`, 2019
-        (arXiv 1811.10792), overlap. The masses' limit is derived.
+        (arXiv 1811.10792), the variant with overlap. The limit of the masses is derived
+        here.
 
     Example:
         After a step half of both models, and half of their masses, are in flight.
@@ -164,7 +167,7 @@ def overlapped_push(
         models, masses = zip(Parcel(x, state.mass), *state.in_flight, strict=True)
         exchanged = weights.exchange_with_numbers(exchange, models, masses, plan)
         (kept, mass), *in_flight = (
-            # The mass may have a wider dtype than the model.
+            # Cast the model back, because the mass may have a wider dtype.
             Parcel(optax.tree.cast_like(model, x), mass)
             for model, mass in exchanged
         )

@@ -27,8 +27,8 @@ class PowerSGDState(NamedTuple):
     """State of :func:`powersgd`."""
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
-    # Q, [c, r] float32 for a compressed matrix and [0, r] otherwise; equal on all
-    # workers.
+    # The right factor Q: [columns, rank] float32 for a compressed matrix, and [0, rank]
+    # otherwise; equal on all workers.
     basis: optax.Updates
     # Like params, float32, worker-local; zero for leaves that are sent exactly.
     error: optax.Updates
@@ -55,10 +55,12 @@ def powersgd(
 
         u_t = P {Q'}^\top,\quad e_{t+1}^i = M^i - u_t
 
-    A leaf of two or more dimensions is a matrix of c = (last dimension) columns and
-    m = (all others) rows, because a kernel's outputs are last in JAX. It is compressed
-    if (m + c) r times ``min_compression`` is below m c. All other leaves are averaged
-    exactly. Scanned layers [L, m, c] would share r directions:
+    g^i is the gradient of worker i, n is the number of workers, and u is the returned
+    update. e^i is the worker's approximation error, and P and Q are factors of r
+    columns. A leaf of two or more dimensions is a matrix of c = (last dimension)
+    columns and m = (all others) rows, because a kernel's outputs are last in JAX. It is
+    compressed if (m + c) r times ``min_compression`` is below m c. All other leaves are
+    averaged exactly. Scanned layers [L, m, c] would share r directions:
     :func:`bagua_jax.stacked` gives each layer its own factors.
 
     Args:
@@ -82,14 +84,16 @@ def powersgd(
     State:
         Q of each matrix, equal on all workers, and a tree of errors like params,
         worker-local. Checkpoint both. ``bagua_jax.resize`` keeps the mean error.
-        If a worker fails (``gone=``), its unsent errors are lost; the model is exact.
+        If a worker fails (``gone=`` in ``resize``), its unsent errors are lost; the
+        model is not affected.
 
     Theory:
         u is an orthogonal projection of the mean matrix M: the squared norms of u and
         M - u add up to that of M. It is exact in one step if M has at most rank r. For
-        a fixed M the angle to its leading singular subspace shrinks by
-        (sigma_{r+1}/sigma_r)^2 per step. Nothing is lost: the sum of all updates is the
-        sum of all mean gradients, minus the mean error.
+        a fixed M with singular values sigma, the angle between P and the leading
+        singular subspace of M shrinks by (sigma_{r+1}/sigma_r)^2 per step. Nothing is
+        lost: the sum of all updates is the sum of all mean gradients, minus the mean
+        error.
 
     Differences from the paper:
         Rows and columns are as above; the paper's kernels have outputs first. QR
@@ -172,8 +176,9 @@ def powersgd(
         bases = jax.tree.leaves(state.basis)
         errors = jax.tree.leaves(state.error)
         types = primitives.leaf_types(grads, axis_name)
-        # Groups of matrices with one shape and varying type. Small ones are multiplied
-        # together, which compiles faster but needs two more passes over memory.
+        # Group the matrices that have the same shape and vary over the same mesh axes.
+        # Small ones are multiplied together, which compiles faster but needs two more
+        # passes over memory.
         groups: dict[Any, list[int]] = {}
         for i, leaf in enumerate(leaves):
             if is_compressed(leaf):

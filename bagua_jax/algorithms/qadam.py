@@ -64,6 +64,10 @@ def qadam(
         u_t = -\gamma_t \Big( \frac{m_t / (1 - \beta_1^t)}{\sqrt{\hat v} + \epsilon}
         + \lambda x_t \Big)
 
+    g^i is the gradient of worker i, m and v are Adam's moments, x is the model, and u
+    is the returned update. C_LP_S is the compressed mean over the workers,
+    ``primitives.c_lp_s``.
+
     Args:
         compressor: compresses the momentum; stateless. Use a contraction with error
             feedback, or one with a small error without it.
@@ -81,7 +85,8 @@ def qadam(
         Two trees like params, equal on all workers, and the errors, worker-local.
         ``bagua_jax.resize`` keeps the mean of the workers' errors and the sum of the
         owners' errors.
-        If a worker fails (``gone=``), its unsent errors are lost; the model is exact.
+        If a worker fails (``gone=`` in ``resize``), its unsent errors are lost; the
+        model is not affected.
 
     Differences from the original:
         Exactly W steps update both moments (the original loses the gradient of step W).
@@ -140,7 +145,8 @@ def qadam(
             mean = precision.wide(mean)
             mu = optax.tree.update_moment(mean, mu, b1, 1)
             nu = optax.tree.update_moment(mean, nu, b2, 2)
-            # The last warm-up step stores the bias-corrected variance, to freeze it.
+            # The last warm-up step stores the bias-corrected variance, to freeze it. On
+            # earlier steps, infinity turns the correction off.
             now = jnp.where(step == warmup_steps, step.astype(jnp.float32), jnp.inf)
             return mu, moments.unbiased(nu, b2, now)
 

@@ -37,7 +37,8 @@ def quantized_gossip(
     .. math::
         x_i' = \sum_j W_{ij}\, C(x_j + u_j)
 
-    It is a baseline for comparisons. For training use ``choco_sgd``,
+    x_i is the model of worker i, and u_i is the update from its optimizer. The method
+    is a baseline for comparisons. For training use ``choco_sgd``,
     ``low_precision_decentralized`` or ``moniqua``, which send differences.
 
     Args:
@@ -49,16 +50,17 @@ def quantized_gossip(
 
     State:
         A counter and a key, equal on all workers.
-        If a worker fails (``gone=``), its share of the mean model is lost.
+        If a worker fails (``gone=`` in ``resize``), its share of the mean model is
+        lost.
 
     Theory:
         If every step adds unbiased errors of variance v per element, the variance of
         the mean model grows by v/n per element and step. The sum of the
         squared distances from the mean model converges to :math:`v \sum_{k \ge 2}
-        \lambda_k^2 / (1 - \lambda_k^2)` per element, for any step size. The errors of
-        compressors with a norm, and of top-k, are relative to the model, not to a
-        difference that vanishes. ``identity()`` makes it
-        ``decentralized(combine="after")``.
+        \lambda_k^2 / (1 - \lambda_k^2)` per element, for any step size; lambda_k are
+        the eigenvalues of W. The errors of top-k, and of compressors that scale by a
+        norm, are proportional to the model itself, so they do not vanish as the workers
+        converge. ``identity()`` makes it ``decentralized(combine="after")``.
 
     References:
         The schemes that do not converge in Koloskova et al., `Decentralized Stochastic

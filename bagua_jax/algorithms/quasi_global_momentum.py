@@ -1,4 +1,4 @@
-"""Quasi-global momentum: momentum taken from the moves of the mixed model."""
+"""Quasi-global momentum: momentum computed from the model's change after mixing."""
 
 from typing import NamedTuple
 
@@ -20,7 +20,8 @@ class QuasiGlobalMomentumState(NamedTuple):
     """State of :func:`quasi_global_momentum`."""
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
-    # m_hat, in units of gradients, 0 at first; like params in float32, worker-local.
+    # The momentum m_hat, in units of gradients, 0 at first; like params in float32,
+    # worker-local.
     direction: optax.Updates
 
 
@@ -37,14 +38,18 @@ def quasi_global_momentum(
     r"""Add momentum taken from the moves of the mixed model, then mix (QG-DSGDm).
 
     Put it after plain ``optax.sgd(learning_rate)`` without momentum. A momentum of
-    local gradients pulls each worker to its own optimum. The moves of the mixed model
-    also contain the neighbours' updates:
+    local gradients pulls each worker to its own optimum. This method uses the model's
+    *move* instead: its change in one step, including mixing. A move also contains the
+    neighbours' updates:
 
     .. math::
         x_i^{1/2} &= x_i + u_i - \gamma \beta\, \hat m_i,\qquad
         x_i' = \sum_j W_{ij}\, x_j^{1/2}
 
         \hat m_i &\leftarrow \mu\, \hat m_i + (1 - \mu)\, \frac{x_i - x_i'}{\gamma}
+
+    x_i is the model of worker i, and u_i is the update from its optimizer.
+    :math:`\hat m_i` (m below) is its momentum.
 
     Args:
         learning_rate: gamma of the preceding optimizer, a number or a schedule of the
@@ -63,7 +68,8 @@ def quasi_global_momentum(
     State:
         A counter, and one tree like params, worker-local; ``bagua_jax.resize`` keeps
         its mean.
-        If a worker fails (``gone=``), its share of the mean model is lost.
+        If a worker fails (``gone=`` in ``resize``), its share of the mean model is
+        lost.
 
     Theory:
         One worker has :math:`\hat m \leftarrow (\mu + \beta - \mu \beta) \hat m +
@@ -74,10 +80,10 @@ def quasi_global_momentum(
         ``momentum=0`` is ``decentralized(combine="after")``.
 
     Differences from the paper:
-        It has the heavy-ball form only, no Nesterov form. As published, m is wrong
-        after a sharp fall of the rate: models still approach each other with moves of
-        the old rate, and these divided by the new rate make the model diverge when the
-        rate rises again. Here moves are divided by the largest recent rate,
+        Only heavy-ball momentum is implemented, not Nesterov momentum. As published, m
+        is wrong after a sharp fall of the rate: models still approach each other with
+        moves of the old rate, and these divided by the new rate make the model diverge
+        when the rate rises again. Here moves are divided by the largest recent rate,
         :math:`\max_k \rho^k \gamma_{t-k}`, with rho the larger of beta and mu. That is
         gamma, unless the schedule falls faster than m decays. At a rate of 0, m only
         decays.

@@ -17,12 +17,13 @@ def at(learning_rate: optax.ScalarOrSchedule, count: jax.Array) -> Any:
 def recent(
     learning_rate: optax.ScalarOrSchedule, count: jax.Array, decay: Any, window: int
 ) -> Any:
-    r"""Return :math:`\max_k \rho^k \gamma_{t-k}`, the rate of recent moves.
+    r"""Return the largest recent learning rate, discounting older ones.
 
-    A momentum in units of gradients divides moves by their learning rate. After a sharp
-    fall of the rate some of the moves are older than the fall: divided by the new rate
-    they would be far too large. This rate is :math:`\gamma_t`, unless the schedule
-    falls faster than a momentum of decay rho.
+    The result is :math:`\max_k \rho^k \gamma_{t-k}`, where gamma is the learning rate.
+    A momentum in units of gradients divides parameter changes by their learning rate.
+    After a sharp fall of the rate, some of these changes date from before the fall.
+    Divided by the new rate, they would be far too large. The result equals
+    :math:`\gamma_t`, unless the schedule falls faster than a momentum of decay rho.
 
     Args:
         learning_rate: a schedule, or a number, which is returned.
@@ -39,5 +40,5 @@ def recent(
 
 
 def divide(move: jax.Array, rate: Any) -> jax.Array:
-    """Divide a move by the learning rate; 0 if the rate is 0."""
+    """Divide a parameter change by the learning rate; return 0 if the rate is 0."""
     return jnp.where(rate == 0, 0, move / jnp.where(rate == 0, 1, rate))

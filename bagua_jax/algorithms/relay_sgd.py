@@ -16,7 +16,7 @@ from bagua_jax.topologies import Topology
 
 __all__ = ["RelaySGDState", "relay_sgd"]
 
-# The largest number of neighbours, for any number of workers.
+# For each named topology, the most neighbours that a worker can have.
 _MAX_DEGREES = {"path": 2, "binary_tree": 3}
 
 
@@ -57,6 +57,9 @@ def relay_sgd(
         x_i &\leftarrow \frac1n \Big( x_i^{1/2} + \sum_{j \in N_i} s_{j \to i}\,
         m_{j \to i} \Big)
 
+    x_i is the model of worker i, and u_i is the update from its optimizer. N_i is the
+    set of its neighbours, and m is a message.
+
     Args:
         topology: ``"binary_tree"`` or ``"path"``, or a ``Topology`` whose links are a
             tree: connected, both ways, n-1 edges, the same on all steps. Its weights do
@@ -67,14 +70,15 @@ def relay_sgd(
 
     Communication:
         Each worker sends a different message to each neighbour: for each bucket and
-        permutation of the tree one collective-permute of float32, 2(n-1)/n of them on
-        average.
+        permutation of the tree one collective-permute of float32. On average a worker
+        sends 2(n-1)/n messages per bucket.
 
     State:
         As many worker-local trees like params as the largest number of neighbours of
         any worker. Checkpoint them for every worker. ``bagua_jax.resize`` replaces them
         by the mean model.
-        If a worker fails (``gone=``), its share of the mean model is lost.
+        If a worker fails (``gone=`` in ``resize``), its share of the mean model is
+        lost.
 
     Theory:
         A worker's model is the mean of all models, each delayed by the length of its
@@ -85,15 +89,15 @@ def relay_sgd(
         where models before the start are x_0. All workers have the same weight.
         Therefore, with a constant step size and exact gradients, all converge to the
         optimum of the mean, however different they are. On quadratics and any tree it
-        is stable if every worker alone is stable, :math:`\gamma h_i < 2`, because it
-        averages points that have contracted. Two workers, or a star's hub, are parallel
-        SGD.
+        is stable if every worker alone is stable, :math:`\gamma h_i < 2` for learning
+        rate gamma and curvature h_i, because it averages points that have contracted.
+        With two workers, or at the centre of a star, the method is parallel SGD.
 
     Differences from the paper:
-        Means instead of sums. In the paper, counts are sent with the messages, and x_0
-        replaces workers whose messages have not arrived yet. Here no message is lost,
-        so that the counts are known, and x_0 is in the first messages: equal up to
-        rounding.
+        Messages hold means instead of sums. In the paper, counts are sent with the
+        messages, and x_0 replaces workers whose messages have not arrived yet. Here no
+        message is lost, so that the counts are known, and x_0 is in the first messages:
+        equal up to rounding.
 
     References:
         Vogels et al., `RelaySum for Decentralized Deep Learning on Heterogeneous Data`,
@@ -167,8 +171,9 @@ def _relay_weights(tree: Topology) -> np.ndarray:
     """Return the weights of a worker's own model and of the messages it has received.
 
     Returns:
-        [n, sends + 1, 1 + sends]: for each worker one row for its message in each send,
-        and a last row for its new model.
+        An array [n, sends + 1, 1 + sends], for n workers and the number of the tree's
+        ``sends``. For each worker, there is one row for each message that it sends, and
+        a last row for its new model. Column 0 weights its own model.
     """
     n, sends = tree.n, tree.steps[0].sends
     sent_to = [dict(send.pairs) for send in sends]

@@ -19,7 +19,8 @@ class ScaffnewState(NamedTuple):
     """State of :func:`scaffnew`."""
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
-    correction: optax.Updates  # c, like params, float32, worker-local; sums to zero
+    # c_i; like params, float32, worker-local. Its sum over the workers is zero.
+    correction: optax.Updates
 
 
 @algorithm("weight", "local steps")
@@ -38,6 +39,9 @@ def scaffnew(
         \bar x = \tfrac1n \sum_j x_j,\quad
         c_i \leftarrow c_i + \tfrac1H (\bar x - x_i),\quad x_i \leftarrow \bar x
 
+    x_i is the model of worker i, and u_i is the update from its optimizer. c_i is its
+    learned correction.
+
     Returns:
         All workers must start from equal params.
 
@@ -47,20 +51,21 @@ def scaffnew(
     State:
         One tree like params, worker-local; ``bagua_jax.resize`` sets it to 0, which is
         its mean.
-        If a worker fails (``gone=``), its share of the mean model is lost.
+        If a worker fails (``gone=`` in ``resize``), its share of the mean model is
+        lost.
 
     Theory:
-        The corrections add up to zero, so that the mean model moves by the mean update.
-        At the fixed point :math:`c_i = -u_i`: with exact gradients and a constant rate
-        it converges to the optimum of the mean, while ``local_sgd`` has a bias if
-        curvatures differ. It relates to ``local_sgd`` as ``exact_diffusion`` does to
-        ``decentralized``.
+        The corrections add up to zero, so the mean of the workers' models changes only
+        by the mean of their updates. At the fixed point :math:`c_i = -u_i`: with exact
+        gradients and a constant rate it converges to the optimum of the mean, while
+        ``local_sgd`` has a bias if curvatures differ. It relates to ``local_sgd`` as
+        ``exact_diffusion`` does to ``decentralized``.
 
     Differences from the paper:
-        The paper averages with probability 1/H, by one coin for all workers. A fixed
-        period makes it SCAFFOLD with full participation. Corrections are in units of
-        the parameters: when the learning rate falls, they are too large until the next
-        exchanges.
+        The paper averages with probability 1/H, with one random draw for all workers. A
+        fixed period makes it SCAFFOLD with full participation. Corrections are in units
+        of the parameters: when the learning rate falls, they are too large until the
+        next exchanges.
 
     References:
         Mishchenko et al., `ProxSkip: Yes! Local Gradient Steps Provably Lead to

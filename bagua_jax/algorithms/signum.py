@@ -48,8 +48,9 @@ def signum(
         V_t = \mathrm{sign}\Big(\sum_i \mathrm{sign}(m_t^i)\Big),\quad
         u_t = -\gamma_t (V_t + \lambda x_t)
 
-    where sign(0) alternates between +1 and -1, equal on all workers. It is also called
-    signSGD with majority vote.
+    where g^i is the gradient of worker i, m^i is its momentum, x is the model, and u is
+    the returned update. sign(0) alternates between +1 and -1, equally on all workers.
+    The method is also called signSGD with majority vote.
 
     Args:
         momentum: beta, in [0, 1); 0 is signSGD.
@@ -66,7 +67,8 @@ def signum(
 
     State:
         One tree like params, worker-local; ``bagua_jax.resize`` keeps its mean.
-        If a worker fails (``gone=``), its momentum is lost; the model is exact.
+        If a worker fails (``gone=`` in ``resize``), its momentum is lost; the model is
+        not affected.
 
     Theory:
         Every element moves by exactly gamma in every step, and oscillates if all its

@@ -1,4 +1,4 @@
-"""SlowMo: local SGD with a slow momentum on the averaged moves."""
+"""SlowMo: local SGD with a slow momentum on the change of the averaged model."""
 
 from typing import NamedTuple
 
@@ -45,6 +45,10 @@ def slowmo(
         v \leftarrow \beta v + \frac{\hat x - \tfrac1n \sum_j x_j}{\gamma};\qquad
         x_i, \hat x \leftarrow \hat x - \alpha \gamma v
 
+    x_i is the model of worker i, and u_i is the update from its optimizer. v is the
+    slow momentum. The *move* is the numerator above: the last averaged model minus the
+    current mean model.
+
     Args:
         learning_rate: gamma of the preceding optimizer, a number or a schedule of the
             steps already taken. As v is in units of gradients, it stays valid when the
@@ -61,13 +65,14 @@ def slowmo(
 
     State:
         Two trees like params, equal on all workers.
-        If a worker fails (``gone=``), its steps since the last exchange are lost.
+        If a worker fails (``gone=`` in ``resize``), its steps since the last exchange
+        are lost.
 
     Theory:
         ``outer_momentum=0, outer_learning_rate=1`` is ``local_sgd``. On a quadratic of
         curvature h, with :math:`s = 1 - (1 - \gamma h)^H`, the outer iteration has the
-        polynomial :math:`z^2 - (1 + \beta - \alpha s) z + \beta`: it is stable if
-        :math:`\alpha s < 2 (1 + \beta)`.
+        characteristic polynomial :math:`z^2 - (1 + \beta - \alpha s) z + \beta`: it is
+        stable if :math:`\alpha s < 2 (1 + \beta)`.
 
     Differences from the paper:
         The optimizer's own state is kept, the paper's option "maintain". The base

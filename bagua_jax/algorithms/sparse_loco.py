@@ -1,4 +1,4 @@
-"""SparseLoCo: sparse, low-bit moves of local steps, with decaying errors."""
+"""SparseLoCo: local steps, then sparse, low-bit updates with decaying errors."""
 
 from typing import Any
 
@@ -41,9 +41,11 @@ def sparse_loco(
         \theta_i, \theta \leftarrow \theta - \eta \,\mathrm{mean}_{i \in S}\, q_i
         \min\Big(1, \frac{\mathrm{median}_j \|q_j\|}{\|q_i\|}\Big)
 
-    where S are the workers that sent an element. It is ``diloco`` with these settings.
-    There is no outer momentum, because the errors act like one. The paper's inner
-    optimizer is AdamW.
+    where S is the set of workers that sent an element. theta_i is the model of worker
+    i, and u_i is the update from its optimizer. theta is the shared outer model,
+    theta - theta_i is the worker's *move*, and e_i holds its unsent errors. The method
+    is ``diloco`` with these settings. There is no outer momentum, because the errors
+    act like one. The paper's inner optimizer is AdamW.
 
     Biases and gains (leaves of at most one dimension, if the model also has matrices)
     are sent whole, by all workers. In scanned layers the dimensions of one layer count
@@ -56,15 +58,16 @@ def sparse_loco(
             other compressors.
         decay: beta, in (0, 1].
         bucket_bytes: target size in bytes of a bucket, which has one norm and one
-            table; static. With 1 every leaf has its own, as in the original.
+            quantization table; static. With 1 every leaf has its own, as in the
+            original.
         sparse_vectors: compress biases and gains like matrices.
 
     Returns:
         All workers must start from equal params.
 
     Warns:
-        UserWarning: if a leaf counts as a matrix and looks like the gains of scanned
-            layers.
+        UserWarning: if a leaf counts as a matrix and looks like the stacked scale
+            vectors (gains) of scanned layers.
 
     Communication:
         Every H steps one all-gather of the payload for each bucket, n - 1 payloads. By
@@ -72,10 +75,10 @@ def sparse_loco(
         and gains, which have their own buckets, 1,024 bytes and a table of 16 bytes.
 
     State:
-        That of ``diloco``: the outer model and the errors.
-        ``bagua_jax.resize`` keeps the mean of the errors.
-        If a worker fails (``gone=``), its unsent steps are lost; the outer model is
-        exact.
+        The same as in ``diloco``: the outer model and the errors. ``bagua_jax.resize``
+        keeps the mean of the errors.
+        If a worker fails (``gone=`` in ``resize``), its unsent steps are lost; the
+        outer model is not affected.
 
     Theory:
         The errors are the sum of all moves minus all messages, both discounted by beta.
@@ -154,7 +157,7 @@ def _split_by_ndim(matrices: Averaging, vectors: Averaging, caller: str) -> Aver
     """Use one ``Averaging`` for the matrices of a tree, and another for its vectors."""
 
     def groups(tree):
-        """Return each exchange with the positions of its leaves."""
+        """Pair each ``Averaging`` with the indices of the leaves that it averages."""
         ndims = jax.tree.leaves(stacking.dimensions(tree, caller=caller))
         matrix_indices = [i for i, ndim in enumerate(ndims) if ndim > 1]
         vector_indices = [i for i, ndim in enumerate(ndims) if ndim < 2]

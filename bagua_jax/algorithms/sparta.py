@@ -22,7 +22,8 @@ class SPARTAState(NamedTuple):
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
     key: jax.Array  # [] typed PRNG key; equal on all workers
-    in_flight: tuple[Any, ...]  # pending moves, oldest first; like params, float32
+    # Model changes that are not applied yet, oldest first; like params, float32.
+    in_flight: tuple[Any, ...]
 
 
 @algorithm("weight")
@@ -40,10 +41,11 @@ def sparta(
         x_i \leftarrow x_i + u_i;\qquad
         x_{i,S} \leftarrow \tfrac1n \sum_j x_{j,S}
 
-    where S is a new random set in every bucket and step, the same on all workers. With
-    a staleness of tau, the change that the mean of step t causes is added after step
-    t + tau, so the message has tau steps to arrive. If you chain it before ``diloco``,
-    the whole model is also averaged from time to time.
+    where S is a new random set of elements in every bucket and step, the same on all
+    workers. x_i is the model of worker i, and u_i is the update from its optimizer.
+    With a staleness of tau, the change that the mean of step t causes is added after
+    step t + tau, so the message has tau steps to arrive. If you chain it before
+    ``diloco``, the whole model is also averaged from time to time.
 
     Args:
         ratio: share of the parameters in S, in (0, 1]; static.
@@ -51,19 +53,21 @@ def sparta(
         seed: random seed for the choice of S.
 
     Communication:
-        For each bucket one all-reduce of its share of float32. No indices are sent,
-        because all workers draw the same ones.
+        For each bucket one all-reduce of the elements in S, as float32. No indices are
+        sent, because all workers draw the same ones.
 
     State:
         A counter and a key. A staleness of tau adds tau worker-local trees like params.
         ``bagua_jax.resize`` keeps their mean, which is zero.
-        If a worker fails (``gone=``), its steps since the last exchange are lost.
+        If a worker fails (``gone=`` in ``resize``), its steps since the last exchange
+        are lost.
 
     Theory:
-        The mean model moves by the mean update. On average a parameter is averaged
-        every 1/ratio steps. The workers' models differ as much as with ``local_sgd`` of
-        about as many local steps, for the same bytes, and no step sends more than the
-        others. ``ratio=1, staleness=0`` is ``local_sgd`` with one local step.
+        The mean of the workers' models changes only by the mean of their updates. On
+        average a parameter is averaged every 1/ratio steps. The workers' models differ
+        as much as with ``local_sgd`` of about as many local steps, for the same bytes,
+        and no step sends more than the others. ``ratio=1, staleness=0`` is
+        ``local_sgd`` with one local step.
 
     Differences from the original:
         In the original, one worker draws the mask and sends it to the others; here they

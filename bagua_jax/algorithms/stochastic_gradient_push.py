@@ -20,7 +20,7 @@ class StochasticGradientPushState(NamedTuple):
     """State of :func:`stochastic_gradient_push`."""
 
     count: jax.Array  # [] int32, steps taken; equal on all workers
-    mass: jax.Array  # [] float32, w_i, 1 at first; worker-local
+    mass: jax.Array  # [] float32, the push-sum weight w_i, 1 at first; worker-local
 
     def common_model(self, params):
         """Average the parameters, weighted by mass."""
@@ -41,9 +41,10 @@ def stochastic_gradient_push(
 ) -> optax.GradientTransformationExtraArgs:
     r"""Push shares of the model and of a mass along directed edges (SGP).
 
-    The parameters are the debiased z_i, at which gradients are taken. With the mass w_i
-    they give the biased x_i = w_i z_i. At every step, with the topology's next W, whose
-    columns sum to 1:
+    Worker i has the parameters z_i, at which gradients are taken, the update u_i from
+    its optimizer, and a scalar weight w_i, its *mass*. It sends shares of w_i and of
+    x_i = w_i z_i. Dividing by the mass removes the bias of x_i. At every step, with the
+    topology's next W, whose columns sum to 1:
 
     .. math::
         x_i = w_i z_i + u_i,\qquad x_i' = \sum_j W_{ij} x_j,\qquad
@@ -61,7 +62,7 @@ def stochastic_gradient_push(
         A counter, equal on all workers, and the mass, a scalar, worker-local.
         ``bagua_jax.resize`` keeps the mean of the models, weighted by mass, and sets
         every mass to 1.
-        If a worker fails (``gone=``), its model and its mass are lost.
+        If a worker fails (``gone=`` in ``resize``), its model and its mass are lost.
 
     Theory:
         The masses add up to n, and the mean of z, weighted by mass, moves by the mean
@@ -113,7 +114,7 @@ def stochastic_gradient_push(
 
 
 def biased_model(params: Any, updates: Any, mass: jax.Array) -> Any:
-    """Return x_i = w_i z_i + u_i in float32 or wider."""
+    """Return ``mass * params + updates`` in float32 or wider."""
     return jax.tree.map(
         lambda z, u: mass.astype(precision.wide_dtype(z)) * z + u, params, updates
     )

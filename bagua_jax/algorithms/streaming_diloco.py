@@ -1,4 +1,4 @@
-"""Streaming DiLoCo: outer steps one fragment at a time, mixed into training late."""
+"""Streaming DiLoCo: exchange one fragment of the model at a time, merge it later."""
 
 from collections.abc import Sequence
 from typing import Any, Literal, NamedTuple
@@ -27,7 +27,9 @@ class Fragment(NamedTuple):
     """State of one fragment; trees like params, with ``None`` for other leaves."""
 
     outer_state: optax.OptState  # the outer optimizer's state; equal on all workers
-    error: Errors  # each field is None, or the unsent part of the moves; worker-local
+    # The part of the model changes that compression left unsent; each field is None or
+    # worker-local.
+    error: Errors
     codec: tuple[Any, ...]  # a stateful compressor's state for each bucket
 
 
@@ -56,7 +58,7 @@ class StreamingDiLoCoState(NamedTuple):
 
     @property
     def error(self) -> Errors:
-        """The unsent moves of all fragments, each like params or None."""
+        """The compression errors of all fragments; each is like params, or None."""
         sides = zip(*(x.error for x in self.fragments), strict=True)
         return Errors(*(_join_fragments(self.anchor, parts) for parts in sides))
 
@@ -101,9 +103,11 @@ def streaming_diloco(
 
     .. math:: \theta_{i,p} \leftarrow \alpha\, \theta_{i,p} + (1 - \alpha)\, \theta_p
 
-    Each fragment has an outer optimizer as in ``diloco``. The paper's inner optimizer
-    is AdamW. Unsent errors act like additional momentum: with a coarse compressor
-    choose a smaller eta and beta, or the model diverges.
+    theta_i is the model of worker i, and u_i is the update from its optimizer. theta is
+    the shared *outer model*, and a worker's *move* is theta - theta_i. Each fragment
+    has an outer optimizer as in ``diloco``. The paper's inner optimizer is AdamW.
+    Unsent errors act like additional momentum: with a coarse compressor choose a
+    smaller eta and beta, or the model diverges.
 
     Args:
         compressor: compresses the moves, such as ``blockwise(bits=4)``; ``None``
@@ -112,9 +116,9 @@ def streaming_diloco(
             static.
         fragments: P, 1 .. H, so that no two are exchanged in one step; static. If there
             are fewer leaves, the last fragments are empty.
-        layers: one or several keys, or attributes, below which leaves are stacked
-            [L, ...], as in :func:`bagua_jax.stacked`. Without it the fragments of a
-            scanned model are whole leaves of very unequal size.
+        layers: one or several keys or attribute names of the parameter tree, under
+            which leaves are stacked [L, ...], as in :func:`bagua_jax.stacked`. Without
+            it the fragments of a scanned model are whole leaves of very unequal size.
         staleness: tau, 0 .. H-1, the steps from an exchange to its merge; static.
         mixing: alpha in [0, 1], the weight of the worker's own model in a merge. With 1
             the workers' models are never merged, and only the outer model follows their
@@ -139,8 +143,8 @@ def streaming_diloco(
         The outer model and the outer optimizers' states, equal on all workers. With a
         compressor also one or two trees of errors, worker-local: ``bagua_jax.resize``
         keeps the mean of the workers' errors and the sum of the owners' errors.
-        If a worker fails (``gone=``), its unsent steps are lost; the outer model is
-        exact.
+        If a worker fails (``gone=`` in ``resize``), its unsent steps are lost; the
+        outer model is not affected.
 
     Theory:
         Each fragment follows DiLoCo: ``fragments=1, staleness=0, mixing=0`` is

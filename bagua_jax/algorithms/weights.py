@@ -1,7 +1,8 @@
 """Shared by algorithms that exchange models: local steps, averages, mixing, topologies.
 
-A weight-side algorithm is an ``init`` and a ``step`` for :func:`transform`, or for
-:func:`transform_updates` if it needs the model before the optimizer's step.
+Such an algorithm is called *weight-side*. It consists of an ``init`` and a ``step`` for
+:func:`transform`, or for :func:`transform_updates` if it needs the model before the
+optimizer's step.
 """
 
 import functools
@@ -140,7 +141,7 @@ def worker_copy(params: Any, axis_name: AxisName) -> Any:
 
 
 def adapt(params: Any, updates: Any, axis_name: AxisName) -> Any:
-    """Apply the optimizer's updates: x_i + u_i in float32 or wider, worker-local."""
+    """Return ``params + updates`` in float32 or wider, typed as worker-local."""
     x = optax.tree.add(precision.wide(params), precision.wide(updates))
     return primitives.worker_local(x, axis_name)
 
@@ -163,7 +164,7 @@ def average(x: Any, plan: buckets.Layout, axis_name: AxisName) -> Any:
 def every_h_steps(
     fn: Callable[..., tuple[Any, ...]], count: jax.Array, local_steps: int, *carry: Any
 ) -> tuple[Any, ...]:
-    """Replace ``carry`` by ``fn(*carry)`` after every H-th step; else return it."""
+    """Return ``fn(*carry)`` once every ``local_steps`` steps, else ``carry``."""
     due = (count + 1) % local_steps == 0
     return branches.update_every(due, local_steps, lambda carry: fn(*carry), carry)
 
@@ -176,7 +177,7 @@ def average_every_h_steps(
     local_steps: int,
     warmup_steps: int,
 ) -> Any:
-    """Average a tree after every H-th step, and after each step of a warm-up."""
+    """Average a tree every ``local_steps`` steps, and after each warm-up step."""
 
     def mean(x):
         return average(x, plan, axis_name)
@@ -193,10 +194,11 @@ def outer_optimizer(
     given: optax.GradientTransformation | None,
     axis_name: AxisName,
 ) -> optax.GradientTransformationExtraArgs:
-    """Return the optimizer that steps on the workers' mean move.
+    """Return the outer optimizer, which updates the shared model after local steps.
 
-    It is SGD with Nesterov momentum unless another one is ``given``. Its state and
-    updates are typed as varying, as the workers' models are.
+    Its gradient is the shared model minus the mean of the workers' models. It is SGD
+    with Nesterov momentum unless another one is ``given``. Its state and updates are
+    typed as varying, as the workers' models are.
     """
     checks.require_options(
         caller, outer_learning_rate=learning_rate, outer_momentum=momentum
@@ -262,7 +264,8 @@ def mix(
 ) -> Any:
     r"""Mix a tree with the neighbours': :math:`\sum_j W_{ij} x_j`.
 
-    ``step`` selects W if the topology changes from step to step.
+    W is the topology's mixing matrix, and x_j is the tree of worker j. ``step`` selects
+    W if the topology changes from step to step.
     """
     where = {"axis_name": axis_name, "step": step}
     return plan.map(lambda v: (primitives.d_fp_s(v, topology, **where),), x)[0]
@@ -287,7 +290,8 @@ def exchange(
         fn: (vector of x, vectors of memories) -> (new x, new memories). It is called
             with a ``key``, too, if ``keys`` are given.
         x: the tree to exchange.
-        *memories: trees of which a device only needs its own shard.
+        *memories: trees from the algorithm's state. In a hierarchy, a device needs only
+            its own shard of them.
         plan: the bucket layout of the trees.
         axis_name: the workers' axis, or ``("node", "local")``.
         caller: the algorithm, named in errors.
@@ -314,7 +318,11 @@ def send(
     axis_name: AxisName,
     key: jax.Array | None,
 ) -> tuple[jax.Array, jax.Array]:
-    r"""Send C(x_i) to the neighbours; return :math:`C(x_i), \sum_j W_{ij} C(x_j)`."""
+    r"""Send the compressed vector C(x) to the neighbours.
+
+    Return this worker's :math:`C(x_i)`, and the sum :math:`\sum_j W_{ij} C(x_j)` with
+    the weights W of ``mixing``.
+    """
     peers = primitives.peer_axis(axis_name)
     own, *theirs = primitives.exchange_compressed(
         x, compressor, mixing, axis_name=peers, key=key
@@ -345,7 +353,7 @@ def compressed_gossip(
         make_state: ``(count, key, *memories) -> state``.
         compressor: C.
         axis_name: the workers' axis, or ``("node", "local")``.
-        topology: the source of W, which must not change between steps.
+        topology: defines the mixing matrix W, which must not change between steps.
         why_static: a clause that explains why W must not change; for algorithms without
             a rule in ``bagua_jax.topologies.needs``.
         memories: number of trees like params in the state. They start from zero.
@@ -425,5 +433,10 @@ def exchange_with_numbers(
 
 
 def correct(adapted: Any, params: Any, previous: Any) -> Any:
-    r"""Add the last exchange's correction: :math:`\psi + x - \psi^{\text{old}}`."""
+    """Return ``adapted + params - previous``, the correction of exact diffusion.
+
+    ``adapted`` is the model after this step's update, and ``previous`` is the same
+    value from the last step. ``params - previous`` is thus the effect of the last
+    exchange.
+    """
     return jax.tree.map(lambda psi, x, old: psi + (x - old), adapted, params, previous)

@@ -29,10 +29,11 @@ class ZeroOneAdamState(NamedTuple):
     key: jax.Array  # [] typed PRNG key; equal on all workers
     mu: optax.Updates  # momentum; worker-local, equal after a synchronization
     nu: optax.Updates  # second moment; equal on all workers
-    # u, the sum of gamma m since the last synchronization; worker-local.
+    # u, the sum of learning rate times momentum since the last synchronization;
+    # worker-local.
     moved: optax.Updates
-    # s, the sum of gamma since the last synchronization; [] float32, equal on all
-    # workers.
+    # s, the sum of the learning rates since the last synchronization; [] float32, equal
+    # on all workers.
     rates: jax.Array
     anchor: optax.Params  # last synchronized model; equal on all workers, typed varying
     error: Errors  # both fields are worker-local
@@ -56,27 +57,30 @@ def zero_one_adam(
 ) -> optax.GradientTransformationExtraArgs:
     r"""Adam with few variance updates, and few synchronizations in one bit per element.
 
-    Every step t = 0, 1, ..., with s the sum of gamma since the last synchronization:
+    Worker i has the gradient g_i, the momentum m_i, the model x_i, and the sum u_i of
+    its steps since the last synchronization. The variance v is shared. On every step
+    t = 0, 1, ..., with s the sum of gamma since the last synchronization:
 
     .. math::
         m_i \leftarrow \beta_1 m_i + (1 - \beta_1) g_i,\quad
         x_i \leftarrow x_i - \gamma_t \frac{m_i}{\sqrt v + \epsilon},\quad
         u_i \leftarrow u_i + \gamma_t m_i
 
-    On the steps of :math:`T_u`, with :math:`\hat x` the model after the last one:
+    On the synchronization steps :math:`T_u`, with C_LP_S the compressed mean
+    (``primitives.c_lp_s``) and :math:`\hat x` the model after the last synchronization:
 
     .. math::
         \bar u = \mathrm{C\_LP\_S}(u_1, \dots, u_n),\quad
         x_i, \hat x \leftarrow \hat x - \frac{\bar u}{\sqrt v + \epsilon},\quad
         m_i \leftarrow \frac{\bar u}{s},\quad u_i, s \leftarrow 0
 
-    and then, on those of :math:`T_v`,
-    :math:`v \leftarrow \beta_2 v + (1 - \beta_2) (\tfrac1n \sum_i g_i)^2`.
+    and then, on the variance update steps :math:`T_v`, :math:`v \leftarrow \beta_2
+    v + (1 - \beta_2) (\tfrac1n \sum_i g_i)^2`.
 
-    :math:`T_v` starts with every step. Its gap doubles after every kappa updates, and
-    from step F on the variance is frozen. Until then :math:`T_u` is every step.
-    Afterwards it is every H-th, where H starts at 1 and doubles every
-    ``local_step_scaler`` steps, up to ``local_step_clipper``.
+    At first every step is in :math:`T_v`. The gap between these steps doubles after
+    every kappa updates, and from step F on the variance is frozen. Until then
+    :math:`T_u` is every step. Afterwards it is every H-th, where H starts at 1 and
+    doubles every ``local_step_scaler`` steps, up to ``local_step_clipper``.
 
     Args:
         learning_rate: gamma; a number, or a schedule of the steps already taken. Pass
@@ -107,11 +111,12 @@ def zero_one_adam(
         bucket.
 
     State:
-        Six trees like params, of which the variance and the anchor are equal on all
-        workers. Evaluate either the anchor, or the model right after a synchronization.
-        ``bagua_jax.resize`` keeps the mean of the workers' errors and the sum of the
-        owners' errors.
-        If a worker fails (``gone=``), its unsent steps and errors are lost.
+        Six trees like params, of which the variance and the anchor (the last
+        synchronized model) are equal on all workers. Evaluate either the anchor, or the
+        model right after a synchronization. ``bagua_jax.resize`` keeps the mean of the
+        workers' errors and the sum of the owners' errors.
+        If a worker fails (``gone=`` in ``resize``), its unsent steps and errors are
+        lost.
 
     Theory:
         With both updates on every step and C the identity it is Adam without bias
@@ -237,9 +242,10 @@ def zero_one_adam(
 
 
 def _is_sync(count: jax.Array, start: int, scaler: int, clipper: int) -> jax.Array:
-    """Return whether step ``count`` is in T_u, the synchronization steps.
+    """Return whether the workers synchronize at step ``count`` (T_u in the paper).
 
-    Every H-th step is in T_u, and H is 1 before step ``start``.
+    They synchronize every H steps. H is 1 until step ``start``, and then doubles every
+    ``scaler`` steps, up to ``clipper``.
     """
     doublings = jnp.clip((count - start) // scaler, 0, (clipper - 1).bit_length())
     interval = jnp.minimum(2**doublings, clipper)
@@ -255,9 +261,9 @@ def _error_rescale_factor(
 ) -> Any:
     """Return the factor that scales errors to the learning rate of this interval.
 
-    The factor is 1 unless the mean rate has changed by more than the factor b1 since
-    the last interval with a positive rate. It is 0 if none of the last seven intervals
-    had a positive rate.
+    An interval is the steps between two synchronizations. The factor is 1 unless the
+    mean rate has changed by more than the factor b1 since the last interval with a
+    positive rate. It is 0 if none of the last seven intervals had a positive rate.
     """
     if not callable(learning_rate):
         return 1.0

@@ -5,8 +5,9 @@
   through a :class:`Hub` that serves a folder to other hosts, or through an :class:`S3`
   bucket.
 - :class:`Replica`: a worker's parameters, changed by its training loop and by a thread.
-- :class:`Rounds`: any weight-side algorithm in the background, over collectives of
-  ``jax.distributed``. Rounds wait for one another, steps do not.
+- :class:`Rounds`: runs any parameter-exchanging algorithm in the background, over
+  collectives of ``jax.distributed``. Exchanges wait for one another, but training steps
+  do not.
 - :class:`PairGossip`: averages of two workers at a time, without ``jax.distributed``,
   so that a worker may die and come back. It needs the extra ``async``.
 - :func:`replay`: repeats a run in one process, from its logged events.

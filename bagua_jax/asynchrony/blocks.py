@@ -6,7 +6,7 @@
     blocks/B.done    all steps on block B are in moves (model updates) in the store
 
 If a learner dies or leaves before its block is done, the block is claimed again with
-the next TERM.
+the next TERM. TERM counts the claims on a block, from 0.
 """
 
 import collections
@@ -21,7 +21,9 @@ _PREFIX = "blocks"
 
 
 class Blocks:
-    """The claims of one learner. Every method may be repeated after ``Unreachable``.
+    """One learner's claims on blocks of data.
+
+    It is safe to call a method again after it has raised ``Unreachable``.
 
     Args:
         store: the store that the learners share.
@@ -36,7 +38,7 @@ class Blocks:
         self._claimable = collections.deque[tuple[int, int]]()  # (block, term)
         self._lock = threading.Lock()  # guards the fields below; exchanges use threads
         self._current: int | None = None
-        # Block -> its last step, kept until that step is sent.
+        # Maps each finished block to its last step, until that step is in the store.
         self._end_steps: dict[int, int] = {}
         self._redo: list[int] = []  # own blocks whose steps were lost
 
@@ -45,7 +47,8 @@ class Blocks:
         with self._lock:
             if self._current is None and self._redo:
                 self._current = self._redo.pop(0)
-            # The block may also be one that an earlier loop left unfinished.
+            # Return the current block until it is finished, even if the user broke out
+            # of `Island.blocks` and now calls it again.
             if self._current is not None:
                 return self._current
         if self._known_gone != self._members.gone:
@@ -72,7 +75,10 @@ class Blocks:
                 self._end_steps.pop(block, None)
 
     def lost(self) -> None:
-        """Train again on all blocks that are not done, because a move was dropped."""
+        """Queue this learner's blocks that are not done, so that it trains them again.
+
+        Call it when the learner's model update could not be sent.
+        """
         with self._lock:
             self._redo += [
                 b for b in (*self._end_steps, self._current) if b is not None
@@ -98,7 +104,8 @@ class Blocks:
         pairs = [name.split(".") for name in self._store.names(_PREFIX)]
         terms = dict(sorted((int(b), int(term)) for b, term in pairs if term != "done"))
         done = {int(b) for b, term in pairs if term == "done"}
-        # Read members after the listing, so that no living holder of a claim is missed.
+        # Read the members after listing the claims, so that no running learner with a
+        # claim is missed.
         living = {beat["token"] for beat in read_members(self._store).values()} - gone
         living.add(self._members.token)
         for block in sorted(b for b in terms.keys() - done if b < count):
@@ -106,7 +113,8 @@ class Blocks:
             claim = block, terms[block] + 1
             if holder.decode() in living or claim in self._claimable:
                 continue
-            # The holder may have finished the block and left since the listing.
+            # The holder may have finished the block and left since the claims were
+            # listed.
             if self._store.get(f"{_PREFIX}/{block}.done") is None:
                 self._claimable.append(claim)
         self._next_block = max(self._next_block, max(terms, default=-1) + 1)

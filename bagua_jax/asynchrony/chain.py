@@ -60,7 +60,8 @@ _PAUSE_S = 0.02  # delay before a retry, if a blob was deleted or a request fail
 _FIRST_STATE_S = 10.0  # longest wait for the first learner to write the initial state
 # Arrays of a state with at least this many bytes are stored as separate blobs.
 _SEPARATE_BYTES = 1 << 20
-_LONGEST_WAIT_S = 1.0  # longest wait for a listing, so that a stop is noticed
+# Longest wait for the store to change, so that a request to stop is noticed.
+_LONGEST_WAIT_S = 1.0
 
 
 class Rules(NamedTuple):
@@ -84,7 +85,7 @@ class Rules(NamedTuple):
 
 
 class Move(NamedTuple):
-    """A move, as described by its name in the store."""
+    """A move (one learner's model update), as described by its name in the store."""
 
     learner: int
     count: int  # position among this learner's moves, from 1
@@ -93,7 +94,7 @@ class Move(NamedTuple):
     is_last: bool = False  # its learner has left, and waits for no version
 
     @staticmethod
-    @functools.lru_cache(maxsize=1 << 14)  # a listing has the moves of many versions
+    @functools.lru_cache(maxsize=1 << 14)  # the same names are listed repeatedly
     def of(name: str) -> "Move":
         """Parse the name of a move's blob."""
         learner, count, base, size = map(int, name.split(".")[1:5])
@@ -115,7 +116,7 @@ class Record(NamedTuple):
 
 
 class Listing(NamedTuple):
-    """The blobs of a fragment, by kind."""
+    """The blobs that the store holds for one fragment of the model, by kind."""
 
     moves: list[Move]
     rounds: set[int]
@@ -197,21 +198,25 @@ class Chain:
         self._merged_counts: dict[str, int] = {}
         self._last_digest = "start"  # digest of the last record
         self._count = 0
-        # This learner's last move. None if its write was repeated, because its blob may
-        # then outlive its record.
+        # The last model update that this learner sent. It is None if the write had to
+        # be repeated, because the blob may then remain in the store after its record
+        # was deleted.
         self._last_move: Move | None = None
         self._quorum_since: float | None = None
         self._messages: dict[Move, bytes] = {}  # moves that were fetched while waiting
-        self._differs_at: int | None = None  # version at which the digests differed
+        # The version at which this learner's outer state differed from the digest in a
+        # record.
+        self._differs_at: int | None = None
         # The ID of the store's content; it changes if the store is reset.
         self._run_id = b""
         self._is_synced = False  # whether that ID was checked since the last error
         self._saving: threading.Thread | None = None
         self._stopped, self._leaves_at_once = threading.Event(), False
-        self._names: list[str] = []  # the last listing
-        # Whether the last listing came with a write and has not been processed yet.
+        self._names: list[str] = []  # the blob names that the store last listed
+        # Whether `_names` came with the reply to a write, and is not processed yet.
         self._has_new_listing = False
-        self._blobs: dict[str, bytes] = {}  # received with this exchange's listings
+        # Blobs that the store sent along with its lists of names during this exchange.
+        self._blobs: dict[str, bytes] = {}
         self._layout = Layout(
             _shapes(self.outer), steps.message, 1 << 16, facts.tobytes()
         )
@@ -232,7 +237,7 @@ class Chain:
         self._count = max([self._merged_counts.get(str(self._number), 0), *own])
 
     def send(self, message: list[Any], base: int, size: int, is_last: bool) -> bool:
-        """Write a move to the store.
+        """Write a move (this learner's model update) to the store.
 
         Args:
             message: arrays from :class:`OuterSteps`. The list is emptied, to free them.
@@ -269,7 +274,9 @@ class Chain:
         return True
 
     def follow(self, was_sent: bool) -> None:
-        """Merge records up to the one with this learner's move; all if it sent none.
+        """Merge records until this learner's last update is in the outer model.
+
+        If ``was_sent`` is false, merge all records that are in the store.
 
         Raises:
             Unreachable: if the store gives no answer after :meth:`stop`.
@@ -311,10 +318,16 @@ class Chain:
         return Listing.of(self._store.names(self._place))
 
     def _send_at_once(self, move: Move, data: bytes) -> bool:
-        """Write a move in one round trip, unless it is too late or the store is new."""
+        """Try to write a move in one round trip; return whether it was written.
+
+        It is not written if it is too many versions late, or if the store may have been
+        reset.
+        """
         if not (self._is_synced and self._last_move):
             return False
-        # While the previous move is there, no later record has been dropped.
+        # The move is too late if the record `too_late` exists. The write also requires
+        # the previous move: while that is in the store, no later record has been
+        # deleted.
         too_late = f"round.{move.base + self._rules.most_late - 1}"
         write = Write(move.name, data, needs=self._last_move.name, unless=too_late)
         waiting = self._unmerged([*Listing.of(self._names).moves, move])
@@ -328,7 +341,10 @@ class Chain:
         return is_merged or move in found.moves
 
     def _fetch_news(self, wait_s: float = 0.0, write: Write | None = None) -> bool:
-        """Do the write, if any, and update the listing; return whether it wrote."""
+        """Perform ``write``, if given, and refresh the list of blob names.
+
+        Return whether the blob was written.
+        """
         found = news(self._store, self._place, self._names, wait_s, write)
         self._names, self._has_new_listing = found.names, write is not None
         self._blobs |= found.blobs
@@ -403,7 +419,10 @@ class Chain:
                     raise
 
     def _advance(self, found: Listing) -> float:
-        """Make all possible progress; return the longest next wait, in seconds."""
+        """Load a state, merge new records, or propose the next record.
+
+        Return how many seconds the caller may wait for the store to change.
+        """
         if self._must_load_state(found):
             self._load_newest_state(found)
             return 0.0
@@ -467,12 +486,16 @@ class Chain:
             record["state"] = self._steps.digest(self.outer)
         name, data = f"round.{self.version}", json.dumps(record).encode()
         if self._fetch_news(write=Write(name, data, once=True)):
-            # The listing shows whether this record has already been archived.
+            # Cache the record instead of merging it now: the list of names that came
+            # with the write shows whether it has already been archived.
             self._blobs[name] = data
         return 0.0
 
     def _prefetch(self, moves: Sequence[Move], wait_s: float) -> float:
-        """Read a move early if memory allows; return the seconds to wait after it."""
+        """Fetch one move before its record exists, if the memory budget allows.
+
+        Return how many seconds the caller may wait for the store to change.
+        """
         room = self._prefetch_bytes - sum(map(len, self._messages.values()))
         for move in moves:
             if move in self._messages or move.name in self._blobs:
@@ -494,7 +517,8 @@ class Chain:
         sizes = [
             m.size * self._rules.discount ** (self.version - m.base) for m in moves
         ]
-        weights = [len(moves) * size / sum(sizes) for size in sizes]  # 1 if equal
+        # All weights are 1 if the sizes are equal.
+        weights = [len(moves) * size / sum(sizes) for size in sizes]
         last = sum(move.is_last for move in moves)
         exact = {"exact": last} if self._is_last_move_exact else {}
         try:

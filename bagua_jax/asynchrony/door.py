@@ -30,10 +30,10 @@ RESERVE = 64
 _PAUSE_S = 0.01  # pause between two connections, so that a flood costs little CPU time
 # Number of connections that wait in the kernel, where they use no descriptor.
 _BACKLOG = 128
-# A connection of ZMTP 3.1 begins with 10 bytes, of which the first and the last are
-# fixed. The server sends a greeting (64 bytes) and WELCOME (170) to every client, and
-# READY once the client has shown the right key. Until then a client sends about 600
-# bytes.
+# A connection of ZMTP 3.1, ZeroMQ's protocol, begins with 10 bytes, of which the first
+# and the last are fixed. The server sends a greeting (64 bytes) and WELCOME (170) to
+# every client, and READY once the client has shown the right key. Until then a client
+# sends about 600 bytes.
 _SIGNATURE = 10
 _READY = slice(236, 242)
 _MAX_HANDSHAKE_BYTES = 4096
@@ -97,8 +97,8 @@ class Door:
             # Clean up in a callback: a task that is cancelled at once never starts.
             task.add_done_callback(functools.partial(self._forget, visitor))
             self._strangers[task] = 0.0
-            # Each stranger may need two more descriptors: a local socket and ZeroMQ's
-            # end of it.
+            # Each unauthenticated connection may need two more descriptors: a local
+            # socket and ZeroMQ's end of it.
             if _free_descriptors() < 2 * len(self._strangers):
                 self._close_one(self._strangers, "no descriptor left")
             elif len(self._strangers) > MOST_STRANGERS:

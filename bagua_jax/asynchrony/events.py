@@ -25,7 +25,7 @@ class Event(NamedTuple):
     workers: tuple[int, ...]  # participants; in a pair the initiator comes first
     snapshot: int  # local steps that had ended when the snapshot was taken
     apply: int  # local steps that had ended when the correction was added
-    in_step: bool  # whether the next step was running at that time
+    in_step: bool  # whether a step was running when the correction was added
     snapshot_s: float = math.nan  # Unix time
     apply_s: float = math.nan
 
@@ -33,7 +33,11 @@ class Event(NamedTuple):
 def between(
     worker: int, exchange: int, workers: tuple[int, ...], taken: Moment, added: Moment
 ) -> Event:
-    """Return the event of an exchange, from the moments of snapshot and correction."""
+    """Return the event of an exchange.
+
+    ``taken`` is when the snapshot was taken, and ``added`` is when the correction was
+    added to the parameters.
+    """
     return Event(
         worker,
         exchange,
@@ -97,7 +101,8 @@ def staleness(events: Iterable[Event]) -> dict[int, int]:
 
     Returns:
         The number of exchanges for each staleness, in ascending order. The staleness is
-        the number of steps that ended between snapshot and apply.
+        the number of steps that ended between taking the snapshot and adding the
+        correction.
 
     Example:
         >>> late = Event(0, 1, (0, 1), snapshot=3, apply=5, in_step=True)

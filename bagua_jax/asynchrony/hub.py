@@ -48,7 +48,10 @@ __all__ = ["SECRET", "Hub", "Remote", "open_store", "secret_of_environment"]
 SECRET = "BAGUA_JAX_SECRET"
 """The environment variable that holds the secret of a hub, in hexadecimal digits."""
 PART = 1 << 19
-"""Bytes of a part: small enough to arrive within the timeout on a slow link."""
+"""Bytes in one piece of a large blob.
+
+A piece is small enough to arrive within the timeout on a slow link.
+"""
 
 _IN_FLIGHT = 8  # requests in flight; ZeroMQ queues at most 16 replies per peer
 _POLL_S = 0.02  # polling interval, for files that local programs write directly
@@ -74,12 +77,12 @@ class _Upload(NamedTuple):
 
 
 class _Waiting(NamedTuple):
-    """A request for a listing; the hub replies when the listing has changed."""
+    """A request to list a directory; the hub replies when its names have changed."""
 
     place: str
     known: str  # digest of the list that the client has
     until: float
-    # Makes the status and data of the reply from the listing.
+    # Makes the status and data of the reply from the directory's blob names.
     answer: Callable[[list[str]], tuple[bytes, bytes]]
 
 
@@ -135,7 +138,7 @@ class Hub:
         self._folder, self.strangers = Folder(folder), self._server.door.closed
         self._uploads: dict[str, _Upload] = {}
         self._waiting: dict[tuple[bytes, bytes], _Waiting] = {}
-        # Cache of listings; cleared for each request.
+        # Cache of each directory's blob names; cleared for each request.
         self._lists: dict[str, list[str]] = {}
         verbs = self._put, self._part, self._finish, self._get, self._names, self._drop
         verbs += self._news, self._drop_all
@@ -200,7 +203,7 @@ class Hub:
         return self._lists[place]
 
     def _reply_on_change(self, asked, place: str, known: str, wait_s: float, answer):
-        """Reply now if the listing differs from the client's; otherwise later."""
+        """Reply now if the directory's names differ from the client's, else later."""
         if wait_s <= 0 or _digest(self._list(place)) != known:
             return answer(self._list(place))
         until = time.monotonic() + min(wait_s, _LONGEST_WAIT_S)
@@ -227,13 +230,13 @@ class Hub:
                         room -= len(blobs[name]) + len(name)
         return blobs
 
-    # --- the verbs ---
+    # --- request handlers, one for each verb of the protocol ---
 
     def _put(self, asked, name: str, once: bool, data: Any):
         return _YES if self._folder.put(name, data.bytes, once) else _NO, b""
 
     def _part(self, asked, name: str, start: int, data: Any):
-        """Store a part of an upload; the client chose its name at random."""
+        """Store one piece of an upload; ``name`` is the client's random upload ID."""
         now = time.monotonic()
         for old in [k for k, v in self._uploads.items() if v.at < now - _IDLE_UPLOAD_S]:
             self._uploads.pop(old).path.unlink(missing_ok=True)
@@ -269,7 +272,11 @@ class Hub:
         return self._reply_on_change(asked, place, known, wait_s, answer)
 
     def _news(self, asked, place: str, known: list, wait_s: float, how: list, data):
-        """Write the blob, if one is named; reply with a JSON line and small blobs."""
+        """Write a blob, if the request names one, and list the directory ``place``.
+
+        The reply is a JSON line with names and sizes, followed by the small blobs that
+        the client does not have yet.
+        """
         write = Write(how[0], data.bytes, *how[1:])
         is_written = (
             write.name
@@ -343,18 +350,19 @@ class Remote:
             return None
         if len(first) == int(size) or not first:
             return first
-        whole = io.BytesIO(bytes(int(size)))  # joining parts needs twice the memory
+        # Preallocate, because joining the pieces would need twice the memory.
+        whole = io.BytesIO(bytes(int(size)))
         whole.write(first)
         starts = range(len(first), int(size), PART)
         rest = self._ask([("get", name, (at,), b"") for at in starts], 0.0, whole.write)
-        if any(status != size for status, _ in rest):  # it was dropped meanwhile
+        if any(status != size for status, _ in rest):  # the blob was deleted meanwhile
             return None
         return whole.getvalue()
 
     def names(
         self, place: str, known: Sequence[str] | None = None, wait_s: float = 0.0
     ) -> list[str]:
-        """List a place; see :class:`~bagua_jax.asynchrony.stores.Store`."""
+        """List a directory; see :class:`~bagua_jax.asynchrony.stores.Store`."""
         wait_s = 0.0 if known is None else min(wait_s, _LONGEST_WAIT_S)
         arguments = _digest(known or ()), wait_s
         [(_, found)] = self._ask([("names", place, arguments, b"")], wait_s)
@@ -384,7 +392,7 @@ class Remote:
         except ValueError as error:
             if _UNKNOWN_VERB not in str(error):
                 raise
-            # This hub is older, so fall back to the four basic calls.
+            # This hub is too old for "news", so use only put, get, names and drop.
             vars(self).update(news=None, drop_all=None)
             return news(self, place, known, wait_s, write)
         answer = io.BytesIO(found)

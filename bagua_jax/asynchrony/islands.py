@@ -37,7 +37,8 @@ __all__ = ["Island"]
 _log = logging.getLogger(__name__)
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 _LIBRARY = "version of bagua-jax"
-_LATER_FACTS = "the outer state", "weighted", "bucket_bytes"  # older stores lack them
+# Settings that the stores of earlier versions do not record.
+_LATER_FACTS = "the outer state", "weighted", "bucket_bytes"
 
 
 class _Fragment:
@@ -50,15 +51,17 @@ class _Fragment:
         self.version = 0  # the outer version that the parameters continue from
         # That version's model; a running exchange may already have a newer one.
         self.merged: Any = None
-        self.unsent: Any = None  # the residual: the part of the moves not yet sent
-        self.offered: Any = None  # the residual after the current move is sent
+        self.unsent: Any = None  # the residual: the model change not yet sent
+        self.offered: Any = None  # the residual once the current update is sent
         self.residual = 0.0  # the norm of the residual
         self.exchange: Future | None = None
         self.begun = 0  # the step after which the exchange began
         self.began_s = 0.0
-        self.size: Any = 0  # total size of the steps since the last exchange began
-        self.step_size = 1.0  # mean size of a step in the previous round
-        self.sent = 0  # the step after which the last move in the store was made
+        # The sum of the `size` arguments of `Island.step` since the last exchange
+        # began.
+        self.size: Any = 0
+        self.step_size = 1.0  # mean `size` per step in the previous round
+        self.sent = 0  # the last step whose update has reached the store
 
     @property
     def outer(self) -> Any:
@@ -94,9 +97,9 @@ class Island:
     and its parameters. After every H local steps a learner sends its compressed move,
     and continues from the next outer model, which is computed from all learners' moves.
     Learners need no ``jax.distributed``, and communicate only through a store. If one
-    is killed, is stopped for minutes, or joins later, the others continue. The
-    arithmetic is that of ``diloco`` and ``streaming_diloco``: with all moves and no
-    delay, the results are equal up to rounding.
+    is killed, is stopped for minutes, or joins later, the others continue. It computes
+    the same as ``diloco`` and ``streaming_diloco``: if every learner's move is merged
+    without delay, the results are equal up to rounding.
 
     If the parameters are sharded over the processes of a ``jax.distributed`` program,
     these processes together are one learner, and all of them must make the same calls.
@@ -115,8 +118,8 @@ class Island:
             merged exactly this many steps after the fragment's exchange began.
         mixing: share of the learner's own parameters in a merge; by default 0 without
             ``staleness``, and 0.5 with it.
-        quorum: moves needed for the next outer model; ``None`` waits for all learners
-            that are training. As in ``virtual.quorum``.
+        quorum: number of moves needed for the next outer model; ``None`` waits for all
+            learners that are training. As in ``virtual.quorum``.
         grace_s: seconds to wait for more moves once the quorum is reached.
         learner: this learner's number, which also seeds stochastic compressors;
             ``None`` for the first free number.
@@ -138,7 +141,7 @@ class Island:
         most_late: a move that is this many versions late is not sent, and the learner
             continues from the newest outer model.
         lease_s: seconds without a step after which a learner counts as gone. The others
-            wait at most this long, and not again until it makes progress.
+            wait for it at most this long, and then ignore it until it makes progress.
         wait_s: the longest time that :meth:`step` may wait for an exchange. With 0 it
             never waits, and merges a late result at a later step.
         save_every: number of versions between two states that are saved for learners
@@ -176,7 +179,8 @@ class Island:
     References:
         Douillard et al., `DiLoCo: Distributed Low-Communication Training of Language
         Models`, 2023 (arXiv 2311.08105), and `Streaming DiLoCo with overlapping
-        communication`, 2025 (arXiv 2501.18512). The chain of records is ours.
+        communication`, 2025 (arXiv 2501.18512). The protocol by which learners agree on
+        the outer model (:mod:`bagua_jax.asynchrony.chain`) is ours.
 
     Example:
         Two learners in the same program; usually each has its own:
@@ -367,8 +371,8 @@ class Island:
             The parameters for the next step. They may be donated.
 
         Raises:
-            FloatingPointError: if a move is not finite. It is not sent, so the others
-                are not affected.
+            FloatingPointError: if this learner's model update is not finite. It is not
+                sent, so the other learners are not affected.
             RuntimeError: if another program has taken this learner's number, or the
                 ``with`` block has ended.
         """
@@ -450,7 +454,7 @@ class Island:
 
     @_without_mesh
     def __exit__(self, kind: Any, error: Any, trace: Any) -> None:
-        """Finish running exchanges, send the last move, and leave the run."""
+        """Finish running exchanges, send the last model update, and leave the run."""
         self._left.set()
         chains = [one.chain for one in self._fragments if self._team.talks]
         try:
@@ -479,7 +483,7 @@ class Island:
         return jax.tree.leaves(params)[p :: len(self._fragments)]
 
     def _begin_exchange(self, p: int, own: list[Any], is_last: bool = False) -> Future:
-        """Compress the move, and send it in a thread."""
+        """Compress the model update of fragment ``p``, and send it in a thread."""
         fragment, now = self._fragments[p], self.steps
         steps, start = fragment.steps, (fragment.outer, own, fragment.unsent)
         if is_last and getattr(steps, "is_linear", False):
@@ -504,7 +508,7 @@ class Island:
             if not is_last:
                 self._members.count_me()
             if is_sent := chain.send(message, fragment.version, size, is_last):
-                # _end_exchange replaces `unsent` by `offered`.
+                # Drop the old residual; `_end_exchange` sets the new one.
                 fragment.sent, fragment.unsent = now, None
                 self._mark_sent_blocks()
             else:
@@ -518,7 +522,11 @@ class Island:
         return fragment.exchange
 
     def _close_round(self, fragment: _Fragment, is_last: bool) -> int:
-        """Return the size of the move that is made now, and start the next round."""
+        """Return the size of this round's model update, and start the next round.
+
+        The size is the sum of the ``size`` arguments of :meth:`step`. It weights the
+        update in the mean over learners.
+        """
         size = float(fragment.size)
         if not 0 <= size < math.inf:
             raise ValueError(
@@ -527,15 +535,15 @@ class Island:
             )
         if self.steps > fragment.begun:
             fragment.step_size = size / (self.steps - fragment.begun)
-        # Give the last move the weight of a full round, because a move with only a
-        # residual would have no weight.
+        # Give the last update the weight of a full round. It may hold only the
+        # compression residual and no steps, and would then have no weight.
         if is_last:
             size = fragment.step_size * self._local_steps
         fragment.begun, fragment.began_s, fragment.size = self.steps, time.time(), 0
         return max(round(size), 1)
 
     def _end_exchange(self, fragment: _Fragment) -> list[int]:
-        """Store an exchange's result or raise its error; return its learners."""
+        """Store an exchange's result, or raise its error; return who took part."""
         assert fragment.exchange is not None
         is_sent, norm, version, who, took_s = fragment.exchange.result()
         fragment.arrive_at(version)

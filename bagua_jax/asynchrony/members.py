@@ -26,9 +26,9 @@ class Members:
     """A learner's number, and the other learners that are training.
 
     A learner writes the heartbeat ``learners/NUMBER.TERM`` eight times per lease. It
-    shows that the process is alive, and how many steps it has taken. The term grows
-    when another program takes the number, so that if two programs request the same
-    number, exactly one gets it.
+    shows that the process is alive, and how many steps it has taken. TERM is a counter
+    that increases when another program takes the number, so that if two programs
+    request the same number, exactly one gets it.
 
     Other learners watch its step count, using their own clocks. A learner that takes no
     step for the length of a lease counts as gone, even if its process is alive.
@@ -36,7 +36,8 @@ class Members:
     Args:
         store: the store that the learners share.
         number: the number to take; ``None`` for the first free one.
-        lease_s: the length of a lease, in seconds.
+        lease_s: the length of a lease: the seconds without a step after which a learner
+            counts as gone.
         report: returns statistics for the heartbeat, such as the steps taken.
 
     Raises:
@@ -57,7 +58,9 @@ class Members:
     ):
         self._store, self._lease_s, self._report = store, lease_s, report
         self.token, self.gone = secrets.token_hex(4), frozenset[str]()
-        self._silent_polls: dict[str, tuple[Any, int]] = {}  # token -> (beat, polls)
+        # Maps each token to its last heartbeat count, and to the number of polls since
+        # that count changed.
+        self._silent_polls: dict[str, tuple[Any, int]] = {}
         self._write_lock = threading.Lock()
         self._identity = {"token": self.token, "process": _process_identity()}
         self._beats, self._is_counted = 0, False
@@ -74,7 +77,8 @@ class Members:
         if not self._is_counted:
             self._is_counted = True
             with contextlib.suppress(Unreachable):  # the next heartbeat retries
-                self._write_heartbeat()  # a round may end before the next heartbeat
+                # Write it now, because a round may end before the next heartbeat.
+                self._write_heartbeat()
 
     def stable_s(self) -> float:
         """Return the seconds until a learner may drop out of :meth:`training`."""
@@ -88,7 +92,10 @@ class Members:
         return {who for who, (_, at) in self._progress.copy().items() if at > since}
 
     def heard(self, who: int) -> None:
-        """Note that a learner's move was merged: it begins its next steps now."""
+        """Restart a learner's lease, because its model update was just merged.
+
+        The learner only begins its next steps now.
+        """
         self._progress[who] = self._progress.get(who, (None,))[0], time.monotonic()
 
     def leave(self) -> None:
@@ -131,7 +138,7 @@ class Members:
         if self._is_counted:
             self._progress[self.number] = self._beats, now
         for who, (_, at) in self._progress.copy().items():
-            # Keep a learner whose move was merged during this poll.
+            # Keep a learner whose model update was merged during this poll.
             if who not in counted and at < begun:
                 del self._progress[who]
         self._update_gone(others)
@@ -162,7 +169,7 @@ class Members:
     # --- numbers ---
 
     def _claim(self, wanted: int | None) -> tuple[int, int]:
-        """Claim a learner number; return it with its term."""
+        """Claim a learner number; return it with its term, which counts takeovers."""
         numbers = itertools.count() if wanted is None else itertools.repeat(wanted)
         for number in numbers:
             term = _list_terms(self._store).get(number, -1)
@@ -214,7 +221,7 @@ def describe_unsent(said: dict[str, Any]) -> str:
 
 
 def _list_terms(store: Store) -> dict[int, int]:
-    """Return the newest term of each learner number that is in use."""
+    """Map each learner number in use to its newest term (count of takeovers)."""
     pairs = [name.split(".") for name in store.names(_PREFIX)]
     return dict(sorted((int(number), int(term)) for number, term in pairs))
 

@@ -40,7 +40,7 @@ class Refused(ValueError):
 
 
 class Different(Refused):
-    """A message from a worker whose model or facts differ from ours."""
+    """A message from a worker whose model or settings (facts) differ from ours."""
 
 
 class Kind(enum.IntEnum):
@@ -54,11 +54,11 @@ class Kind(enum.IntEnum):
     GRANT = 6
     OFFER = 7
     BUSY = 8
-    GIVE = 9  # a payload, sent while the offer is in flight; no reply
+    GIVE = 9  # the asking worker's payload, sent while OFFER is in flight; no reply
     COMMIT = 10  # offer received; reply: DONE (both apply) or EXPIRED (neither does)
     DONE = 11
     EXPIRED = 12
-    FACTS = 13  # the sender's facts, in reply to a worker that differs
+    FACTS = 13  # the sender's settings, in reply to a worker whose settings differ
 
 
 class Message(NamedTuple):
@@ -206,7 +206,7 @@ def decode(data: Any, layout: Layout) -> Message:
 
 
 def write_facts(facts: Mapping[str, str]) -> np.ndarray:
-    """Write facts as the array of a message, in JSON.
+    """Encode facts (settings that workers must share) as JSON in a byte array.
 
     A long value is shortened to its beginning and a hash of the whole value.
 

@@ -118,16 +118,20 @@ def step_time_of_two_bounded_workers(effort):
 
 @row("D", MONTE_CARLO, lambda: [asynchrony.bounded_seconds(8, s) for s in (1, 3)])
 def step_time_of_bounded_workers(effort):
-    """Step times of 8 workers with staleness bounds 1 and 3 match a Markov chain."""
-    # The chain for bound 3 has 330 states.
+    """Step times of 8 workers with staleness bounds 1 and 3 match a Markov chain.
+
+    The chain for bound 3 has 330 states.
+    """
     jobs = draw(EXPONENTIAL, 8, 10_000 * effort)
     return join([seconds_per_update(virtual.bounded_clocks(jobs, s)) for s in (1, 3)])
 
 
 @row("D", AT_MOST, lambda: 1 + 0.5 * asynchrony.bounded_seconds(8, 1))
 def step_time_of_bounded_workers_with_a_constant_part(effort):
-    """With job times a + b Exp, a step takes at most a + b (step time with Exp)."""
-    # The staleness bound is 1, and Exp is an exponential random variable with mean 1.
+    """With job times a + b Exp, a step takes at most a + b (step time with Exp).
+
+    The staleness bound is 1, and Exp is an exponential random variable with mean 1.
+    """
     jobs = draw(SHIFTED, 8, 4000 * effort)
     return seconds_per_update(virtual.bounded_clocks(jobs, 1))
 
@@ -260,8 +264,10 @@ def asynchronous_sgd_on_average():
 
 @row("D", MONTE_CARLO, lambda: asynchrony.Arrivals(8, 0.1, 0.05).at(3.0))
 def asynchronous_sgd_in_virtual_time(effort):
-    """E x^2 of 8 workers after t = 3 mean job times follows from exp(n t (M - I))."""
-    # M is the linear map that one gradient applies to the second moments.
+    """E x^2 of 8 workers after t = 3 mean job times follows from exp(n t (M - I)).
+
+    M is the linear map that one gradient applies to the second moments.
+    """
     times, x = _async_trajectories(8, 0.1, 0.5, 1500 * effort, 60)
     chosen = np.array([np.sum(t <= 3.0) - 1 for t in times])
     return average(x[np.arange(len(x)), chosen] ** 2)

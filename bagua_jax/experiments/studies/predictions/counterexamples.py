@@ -63,8 +63,10 @@ ONE = np.ones((1, 2), np.float32)
 
 @row("C.2", identity(0.0), lambda: [0.5, -0.25])
 def signs_drift_the_wrong_way(effort):
-    """Per step, signSGD moves gamma/2 uphill, and error feedback gamma/4 downhill."""
-    # The gradient is 4 with probability 1/4, else -1. gamma is the learning rate.
+    """Per step, signSGD moves gamma/2 uphill, and error feedback gamma/4 downhill.
+
+    The gradient is 4 with probability 1/4, else -1. gamma is the learning rate.
+    """
     gamma, steps = 0.01, 400
     drift = []
     for make in (signs, fed_back_signs):
@@ -124,8 +126,10 @@ def run_beznosikov(make):
 
 @row("C.2", identity(2e-6), lambda: np.full(100, 1 + 11 * 0.01 / 6))
 def top_1_grows_without_feedback(effort):
-    """On Beznosikov's example, each top-1 step multiplies x by 1 + 11 gamma/6."""
-    # Worker i minimizes <a_i, x>^2 + |x|^2/4 from (1, 1, 1), with learning rate gamma.
+    """On Beznosikov's example, each top-1 step multiplies x by 1 + 11 gamma/6.
+
+    Worker i minimizes <a_i, x>^2 + |x|^2/4 from (1, 1, 1), with learning rate gamma.
+    """
     x = run_beznosikov(top1)[:101, 0]
     return exact(x[1:] / x[:-1])
 
@@ -139,8 +143,10 @@ def top_1_converges_with_feedback(effort):
 
 @row("C.2", identity(1e-5))
 def l2_scaled_signs_exceed_a_sparse_vector():
-    """Signs of a one-hot vector have error 2 - 2/sqrt(d) (l2 scale) or 1 - 1/d (l1)."""
-    # The error is squared and relative; the vector has d = 64 elements.
+    """Signs of a one-hot vector have error 2 - 2/sqrt(d) (l2 scale) or 1 - 1/d (l1).
+
+    The error is squared and relative; the vector has d = 64 elements.
+    """
 
     def measure(effort):
         x = jnp.zeros(64).at[5].set(3.0)

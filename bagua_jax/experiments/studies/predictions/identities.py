@@ -288,8 +288,10 @@ def error_feedback_virtual_iterate(effort):
 
 @row("C.3", identity(ROUNDING), lambda: 0.0)
 def double_squeeze_virtual_iterate(effort):
-    """With top-k both ways, x - gamma (mean(e) + E) takes exact gradient steps."""
-    # e is the residual of a worker, and E the residual from compressing the mean.
+    """With top-k both ways, x - gamma (mean(e) + E) takes exact gradient steps.
+
+    e is the residual of a worker, and E the residual from compressing the mean.
+    """
     make = chain("compressed_mean", compressor=TOP, **BOTH_WAYS)
     return virtual_iterate(make, owner=True)
 

@@ -172,7 +172,8 @@ def row(
     """
 
     def register(make):
-        name, claim = make.__name__.replace("_", " "), make.__doc__.removesuffix(".")
+        name = make.__name__.replace("_", " ")
+        claim = " ".join(make.__doc__.split()).removesuffix(".")
         predicted, measure = (predict, make) if predict else make()
         add(name, section, claim, rule, predicted, measure, quick)
         return make

@@ -47,10 +47,12 @@ def heavy_ball(learning_rate):
     lambda: modes.gradient_allreduce(N, 1.0, 0.5, momentum=0.5).variance[0] / N,
 )
 def heavy_ball_variance(effort):
-    """The steady-state variance of SGD with momentum matches its closed form."""
-    # It is gamma sigma^2 (1 + b)/(n h (1 - b)(2 (1 + b) - gamma h)), for momentum b =
-    # 1/2, n workers, learning rate gamma, curvature h, and gradient noise of variance
-    # sigma^2.
+    """The steady-state variance of SGD with momentum matches its closed form.
+
+    It is gamma sigma^2 (1 + b)/(n h (1 - b)(2 (1 + b) - gamma h)), for momentum b =
+    1/2, n workers, learning rate gamma, curvature h, and gradient noise of variance
+    sigma^2.
+    """
     x = simulate(
         heavy_ball,
         steps=120,
@@ -124,10 +126,12 @@ def model_and_tracker(params, state):
 
 @row("C.1", AT_MOST)
 def ef21_lyapunov_function_falls():
-    """In every step, EF21's Lyapunov function shrinks at least by the proven factor."""
-    # The function is f - f* + gamma/theta mean|h_i - grad f_i|^2. Here f* is the
-    # smallest loss, gamma the learning rate, h_i the tracker of worker i, and theta
-    # comes from rates.ef21_constants.
+    """In every step, EF21's Lyapunov function shrinks at least by the proven factor.
+
+    The function is f - f* + gamma/theta mean|h_i - grad f_i|^2. Here f* is the smallest
+    loss, gamma the learning rate, h_i the tracker of worker i, and theta comes from
+    rates.ef21_constants.
+    """
     rng = np.random.default_rng(3)
     problem = theory.quadratic(4, rng.uniform(0.2, 1, (4, 10)), zeta=2.0, seed=3)
     roots = np.sqrt((problem.curvature.max(1) ** 2).mean())
@@ -171,9 +175,11 @@ def one_bit_adam(learning_rate):
 
 @row("C.1", Rule("equal", 1e-4, 1e-6))
 def frozen_one_bit_adam_is_heavy_ball():
-    """Once its second moment v is frozen, 1-bit Adam follows the heavy-ball method."""
-    # The characteristic polynomial is z^2 - (1 + b1 - (1 - b1) gamma h/sqrt(v)) z + b1,
-    # for momentum b1, learning rate gamma and curvature h.
+    """Once its second moment v is frozen, 1-bit Adam follows the heavy-ball method.
+
+    The characteristic polynomial is z^2 - (1 + b1 - (1 - b1) gamma h/sqrt(v)) z + b1,
+    for momentum b1, learning rate gamma and curvature h.
+    """
     gamma, h, times = 0.1, 0.5, [2, 5, 20, 60]
 
     def predict():
@@ -231,9 +237,11 @@ def power_iterations(matrix, rank):
 
 @row("C.1", Rule("equal", 2e-3))
 def powersgd_angle():
-    """The angle to the top two singular vectors shrinks by (s3/s2)^2 per step."""
-    # s2 and s3 are the second and third singular values. The factor applies to the
-    # tangent of the angle.
+    """The angle to the top two singular vectors shrinks by (s3/s2)^2 per step.
+
+    s2 and s3 are the second and third singular values. The factor applies to the
+    tangent of the angle.
+    """
     s = np.array([3.0, 2.0, 1.0, 0.5])
 
     def measure(effort):
@@ -304,9 +312,11 @@ def naive_gossip_walks(effort):
 
 @row("C.1", MONTE_CARLO)
 def naive_gossip_stalls():
-    """Quantized gossip keeps the squared disagreement v/n sum l^2/(1 - l^2)."""
-    # v is the variance of the compression error. The sum is over the eigenvalues l of
-    # the mixing matrix, except the eigenvalue 1.
+    """Quantized gossip keeps the squared disagreement v/n sum l^2/(1 - l^2).
+
+    v is the variance of the compression error. The sum is over the eigenvalues l of the
+    mixing matrix, except the eigenvalue 1.
+    """
 
     def predict():
         spectrum = mixing.spectrum(RING).eigenvalues
@@ -332,8 +342,10 @@ def model_and_estimates(params, state):
 
 @row("C.1", MONTE_CARLO, quick=False)
 def ecd_estimates():
-    """After t steps, ECD's model estimates have variance (2v/3)(2t - 1)/(t (t - 1))."""
-    # v is the variance of the compression error, here 1.
+    """After t steps, ECD's model estimates have variance (2v/3)(2t - 1)/(t (t - 1)).
+
+    v is the variance of the compression error, here 1.
+    """
     times = [2, 5, 20]
     weight = 1 / 3
 
@@ -359,9 +371,11 @@ def moniqua():
 
 @row("C.1", AT_MOST, lambda: 4 / 3 / (2**4 - 1) + 1e-5, quick=False)
 def moniqua_error(effort):
-    """With b = 4 bits, a step has an error of at most (4/3) theta/(2^b - 1)."""
-    # Each model is recovered with an error of at most theta/(2^b - 1). theta is
-    # Moniqua's bound on the difference between neighbours' models, here 1.
+    """With b = 4 bits, a step has an error of at most (4/3) theta/(2^b - 1).
+
+    Each model is recovered with an error of at most theta/(2^b - 1). theta is Moniqua's
+    bound on the difference between neighbours' models, here 1.
+    """
     start = 5 + np.random.default_rng(0).uniform(-0.5, 0.5, (N, 4000))
     x = simulate(moniqua, steps=1, start=start, curvature=0.0)[0, 1]
     return exact(np.abs(x - RING.mixing_matrix() @ start).max())
@@ -465,10 +479,12 @@ d2_on_almost_too_eager_a_ring = with_sgd("d2", 0.2, topology=ALMOST)
 
 @row("C.1", Rule("equal", 1e-4), quick=False)
 def d2_near_its_limit():
-    """D2 converges at the predicted rate if an eigenvalue is just above -1/3."""
-    # -1/3 is D2's stability limit. The rate is the largest modulus of a root of z^2 - l
-    # (2 - a) z + l (1 - a), where l is that eigenvalue of the mixing matrix, and a is
-    # the learning rate times the curvature.
+    """D2 converges at the predicted rate if an eigenvalue is just above -1/3.
+
+    -1/3 is D2's stability limit. The rate is the largest modulus of a root of z^2 - l
+    (2 - a) z + l (1 - a), where l is that eigenvalue of the mixing matrix, and a is the
+    learning rate times the curvature.
+    """
     wave = (-1.0) ** np.arange(N)[:, None]
 
     def predict():
@@ -540,8 +556,10 @@ def _applied_gradient_fraction(memory, effort):
 
 @row("C.1", Rule("equal", 1e-5))
 def errors_that_fade_lose_a_part():
-    """If residuals decay by r, q/(1 - r (1 - q)) of a constant gradient is applied."""
-    # q = 1/4 is the probability that an element is sent.
+    """If residuals decay by r, q/(1 - r (1 - q)) of a constant gradient is applied.
+
+    q = 1/4 is the probability that an element is sent.
+    """
     decays = [0.5, 0.95, 1.0]
 
     def measure(effort):
@@ -569,9 +587,11 @@ local_sgd = with_sgd("local_sgd", local_steps=5)
 
 @row("C.1", Rule("equal", 1e-5, 1e-6))
 def local_sgd_fixed_point():
-    """Local SGD tends to the mean of the optima, weighted by 1 - (1 - gamma h_i)^H."""
-    # Worker i has its own optimum and curvature h_i, and takes H = 5 local steps with
-    # learning rate gamma.
+    """Local SGD tends to the mean of the optima, weighted by 1 - (1 - gamma h_i)^H.
+
+    Worker i has its own optimum and curvature h_i, and takes H = 5 local steps with
+    learning rate gamma.
+    """
     rng = np.random.default_rng(6)
     problem = theory.quadratic(N, rng.uniform(0.1, 1, (N, 4)), zeta=2.0, seed=6)
 
@@ -616,8 +636,10 @@ def sparta():
 
 @row("C.1", MONTE_CARLO)
 def sparta_energy():
-    """Averaging 1/4 of the parameters t times leaves (3/4)^t of the disagreement."""
-    # The disagreement is the squared distance of the models from their mean.
+    """Averaging 1/4 of the parameters t times leaves (3/4)^t of the disagreement.
+
+    The disagreement is the squared distance of the models from their mean.
+    """
     times = [1, 4, 12]
     start = np.random.default_rng(3).standard_normal((N, 32))
 
@@ -671,9 +693,11 @@ def _growth_around_threshold(make, threshold):
 
 @row("C.1", SIDES)
 def slowmo_outer_threshold():
-    """With momentum b = 1/2, outer rates below 2 (1 + b)/s are stable (s = 7/8)."""
-    # The local steps of a round cover s = 1 - (1 - gamma h)^H = 7/8 of the distance to
-    # the optimum (H = 3 steps of size gamma = 1/2, curvature h = 1).
+    """With momentum b = 1/2, outer rates below 2 (1 + b)/s are stable (s = 7/8).
+
+    The local steps of a round cover s = 1 - (1 - gamma h)^H = 7/8 of the distance to
+    the optimum (H = 3 steps of size gamma = 1/2, curvature h = 1).
+    """
 
     def model(k):
         return modes.slowmo(
@@ -688,9 +712,11 @@ def slowmo_outer_threshold():
 
 @row("C.1", SIDES)
 def diloco_outer_threshold():
-    """Outer rates below (2 + 2b)/((1 + 2b) s) are stable for b = 0.9 and s = 7/8."""
-    # b is the outer momentum. The local steps of a round cover s = 7/8 of the distance
-    # to the optimum.
+    """Outer rates below (2 + 2b)/((1 + 2b) s) are stable for b = 0.9 and s = 7/8.
+
+    b is the outer momentum. The local steps of a round cover s = 7/8 of the distance to
+    the optimum.
+    """
 
     def model(k):
         return modes.diloco(
@@ -708,8 +734,10 @@ def diloco_outer_threshold():
 
 @row("C.1", MONTE_CARLO, quick=False)
 def choco_gossip_path():
-    """Squared disagreement after 3, 8 and 16 steps of CHOCO gossip on a ring of 8."""
-    # Each element is sent with probability 1/2, and the consensus step size is 0.5.
+    """Squared disagreement after 3, 8 and 16 steps of CHOCO gossip on a ring of 8.
+
+    Each element is sent with probability 1/2, and the consensus step size is 0.5.
+    """
     start = np.random.default_rng(8).standard_normal((N, 32))
     times = [3, 8, 16]
 

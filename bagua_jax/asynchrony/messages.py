@@ -193,7 +193,7 @@ def decode(data: Any, layout: Layout) -> Message:
     exchange, reference, steps = numbers
     expected = layout.carried(kind, reference)
     if len(data) != _HEADER.size + _nbytes(expected):
-        raise Refused("the wrong size for its kind")
+        raise Refused("another size than its kind has")
     arrays, start = [], _HEADER.size
     for like in expected:
         dtype = np.dtype(like.dtype)

@@ -476,7 +476,7 @@ class PairGossip:
                     elif message.worker == peer:
                         self._handle_reply(message)
                     else:
-                        self.refused["a reply in another worker's name"] += 1
+                        self.refused["a reply in another's name"] += 1
 
     def _send_reply(self, sender: bytes, message: Message) -> None:
         _send(self._server.socket, [sender, encode(message, self._layout)])
@@ -645,7 +645,7 @@ class PairGossip:
         elif message.kind is Kind.EXPIRED:
             self._requested = None
         else:
-            self.refused["a reply to another request"] += 1
+            self.refused["a reply to another question"] += 1
 
     def _send_payload(self, asked: _Request, grant: Message) -> None:
         ref_id, reference = self._reference_of(asked.peer)

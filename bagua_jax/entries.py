@@ -111,7 +111,7 @@ class Entry(NamedTuple):
     :func:`algorithm` creates entries. To create one directly, two arguments are
     enough::
 
-        entry = Entry(my_relaxation, "gradient")
+        entry = Entry(my_algorithm, "gradient")
 
     Attributes:
         factory: takes the keyword ``axis_name`` and returns an optax transform.

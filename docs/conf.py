@@ -79,6 +79,7 @@ napoleon_custom_sections = [
     "Communication",
     "State",
     "Theory",
+    "Randomness",
     "Differences from the original",
     "Differences from the paper",
     "Differences from the papers",

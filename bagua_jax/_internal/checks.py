@@ -98,8 +98,9 @@ def _reject_multi_steps(scope, is_varying, axis_name, caller) -> None:
     is_equal = any(replication.is_invariant(x, axis_name) for x in sums)
     if is_equal or (not is_varying and replication.is_typed(axis_name)):
         raise ValueError(
-            f"{caller}: optax.MultiSteps around an exchange has branches of different "
-            "types, or averages that look already summed; and it exchanges on every "
+            f"{caller}: optax.MultiSteps cannot wrap an exchange here: either its two "
+            "branches differ in type, or its accumulated gradients are typed as equal "
+            "on all workers. It would also communicate on every "
             "micro-batch. Use bagua_jax.accumulate(tx, every_k), which exchanges once "
             "per optimizer step."
         )

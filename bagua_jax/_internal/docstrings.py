@@ -27,7 +27,7 @@ _ARGUMENTS = {
     "the nodes are the workers of this method.",
     "b1": "beta_1, the decay of the momentum, in [0, 1).",
     "b2": "beta_2, the decay of the second moment, in [0, 1).",
-    "bucket_bytes": "target size in bytes of a bucket: leaves are joined to buckets, "
+    "bucket_bytes": "target size in bytes of a bucket: leaves are joined into buckets, "
     "and each bucket is compressed and sent by itself; static.",
     "eps": "epsilon > 0, added to the denominator.",
     "learning_rate": "gamma; a number, or a schedule of the steps already taken.",

@@ -73,9 +73,9 @@ def distributed_lion(
         not affected.
 
     Theory:
-        With one worker it is Lion. As with ``signum``, every element moves by gamma in
-        every step, and oscillates if it has no gradient. Exclude unused parameters with
-        ``optax.masked``.
+        With one worker it is Lion. With the majority vote, as with ``signum``, every
+        element moves by gamma in every step, and oscillates if it has no gradient.
+        Exclude unused parameters with ``optax.masked``.
 
     Differences from the original:
         In the original, ties and elements without a gradient always vote -1. It gathers

@@ -221,7 +221,7 @@ def write_facts(facts: Mapping[str, str]) -> np.ndarray:
     text = json.dumps(short, sort_keys=True)
     if len(text) > _FACTS.size:
         raise ValueError(
-            f"PairGossip: facts must take at most {_FACTS.size:,} bytes as JSON, got "
+            f"facts: must take at most {_FACTS.size:,} bytes as JSON, got "
             f"{len(text):,}. Replace long values with their digests."
         )
     return np.frombuffer(text.encode().ljust(_FACTS.size), np.uint8)

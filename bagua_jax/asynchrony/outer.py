@@ -56,8 +56,8 @@ class OuterSteps:
     theta_i, the residual e_i of error feedback, and the weight w_i. Its *move* is
     theta - theta_i, and its message is m_i.
 
-    No compiled function depends on the number of learners, so nothing is compiled when
-    one joins or leaves.
+    Without an aggregator, no compiled function depends on the number of learners, so
+    nothing is compiled when one joins or leaves.
 
     Args:
         part: parameters of one learner, for shapes, dtypes and shardings.

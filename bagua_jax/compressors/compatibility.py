@@ -443,7 +443,7 @@ def choose_plan(compressor: Compressor) -> Plan:
 
 
 def _needs_no_feedback(compressor: Compressor) -> bool:
-    """Return whether error feedback would gain nothing."""
+    """Return whether the compressor is unbiased, or a usable format without scale."""
     verdict = judge(compressor, FRESH, _TYPICAL_LENGTH)
     without_scale = has_no_scale(compressor)
     return compressor.facts.unbiased or (without_scale and verdict.kind != "refused")
@@ -483,7 +483,7 @@ def _require_feedback(
     stages = {"worker", "owner"} if plan == "scatter_reduce" else {"worker"}
     kept = stages if error_feedback == "both" else stages & {error_feedback}
     cure = f"Use error_feedback={'both' if len(stages) > 1 else 'worker'!r}"
-    unsafe_hint = " unsafe=True shows it." if caller == "compressed_mean" else ""
+    unsafe_hint = " unsafe=True runs it anyway." if caller == "compressed_mean" else ""
     require = functools.partial(
         require_compressor,
         caller,

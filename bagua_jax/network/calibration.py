@@ -180,9 +180,9 @@ def fit_network(
     if many workers send to one.
 
     Args:
-        timings: the measurements. They must include ``"collective-permute"`` for at
-            least two sizes. If there are several nodes with several devices each, they
-            must also include ``"inside"``, ``"between"`` and ``"nodes"``.
+        timings: the measurements. With several nodes of several devices each, they
+            must include the kinds ``"inside"``, ``"between"`` and ``"nodes"``, and
+            otherwise ``"collective-permute"``; each link needs at least two sizes.
         num_nodes: number of nodes of the measured network.
         per_node: devices per node.
         name: name of the network.

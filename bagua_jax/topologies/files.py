@@ -132,7 +132,7 @@ def _parse_matrix(rows: tabular.Rows, path: Path) -> Topology:
         i, j = np.argwhere(~np.isin(values, (0, 1)))[0]
         raise ValueError(
             f"{table.name(path)(i, j)}: {table.cells[i][j]!r} is neither 0 nor 1, and "
-            "the rows do not sum to 1, as those of a mixing matrix do."
+            "the rows and columns do not all sum to 1, as those of a mixing matrix do."
         )
     values, note = tabular.mirrored(values)
     if note:

@@ -374,7 +374,9 @@ def main() -> int:
     parser.add_argument("--log", type=Path, default=Path("/dev/shm/versus_ddp.log"))
     arguments = parser.parse_args()
     if arguments.steps is not None and arguments.steps % PERIOD:
-        parser.error(f"--steps must be a multiple of {PERIOD}, the longest period.")
+        parser.error(
+            f"--steps must be a multiple of {PERIOD}, the period of local SGD."
+        )
     lab.enter()
     os.environ["OMP_NUM_THREADS"] = "1"  # four workers on few cores
 

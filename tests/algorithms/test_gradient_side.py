@@ -126,7 +126,7 @@ class TestCompressedMean:
             (
                 randk(0.01, mask="private"),
                 {"error_feedback": "worker"},
-                "below 1.*omega at d=65536.*unsafe=True shows it",
+                "below 1.*omega at d=65536.*unsafe=True runs it anyway",
             ),
             (
                 sign(),

@@ -133,7 +133,7 @@ def test_islands_match_compiled_diloco(case, tmp_path):
         return params, island.outer_params()
 
     found = in_threads(N, learner)
-    moved = np.abs(flat(expected) - flat([initial()] * N).reshape(-1)).max()
+    moved = np.abs(flat(jax.tree.map(np.subtract, expected, initial()))).max()
     for k, (params, outer) in enumerate(found):
         wanted = jax.tree.map(lambda x, k=k: x[k], expected)
         np.testing.assert_allclose(flat(params), flat(wanted), atol=1e-5 * moved)

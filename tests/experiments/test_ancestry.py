@@ -87,7 +87,7 @@ def test_an_interrupted_child_resumes_from_its_own_checkpoint(lab, parent):
     (child / "summary.json").unlink()
     status, out, complaint = lab.run(*flags, output="child", **changes)
     assert status == 0, complaint
-    assert "begins with" not in out
+    assert "continues after step" in out and "starts from step" not in out
     assert (child / "metrics.jsonl").read_bytes() == whole
     assert json.loads((child / "summary.json").read_text())["ancestors"]
 

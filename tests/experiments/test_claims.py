@@ -3,7 +3,6 @@
 import dataclasses
 import io
 import json
-import math
 
 import jax
 import jax.numpy as jnp
@@ -77,8 +76,6 @@ def test_claims_are_judged(text, measured, holds):
 def test_a_claim_with_the_logarithm_of_zero_does_not_hold():
     verdict = judge("log(a-1.steps - 8) < 0")
     assert not verdict.holds and verdict.measured.startswith("undefined")
-    with pytest.raises(ValueError):
-        math.log(0)
 
 
 # Each row has a claim, and the words that its error message must contain.

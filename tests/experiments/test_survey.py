@@ -1,6 +1,7 @@
 """The table of algorithms is complete, and its numbers match the compiled programs."""
 
 import itertools
+import math
 from pathlib import Path
 
 import pytest
@@ -38,7 +39,7 @@ def test_costs_come_from_the_benchmark_results():
     assert COSTS["gradient_allreduce"].crossing == float("inf")
     one_bit = COSTS["one_bit_adam(learning_rate=0.001)"]
     assert one_bit.compiling_flattened < one_bit.compiling / 3
-    assert survey.costs(Path("nowhere"))["bytegrad"].memory != 0  # NaN: not measured
+    assert math.isnan(survey.costs(Path("nowhere"))["bytegrad"].memory)  # not measured
 
 
 def test_an_algorithm_is_on_the_page_before_it_is_counted():

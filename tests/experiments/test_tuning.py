@@ -1,7 +1,6 @@
 """Test how `bagua-jax tune` chooses settings."""
 
 import contextlib
-import dataclasses
 import json
 import math
 
@@ -178,7 +177,6 @@ def test_a_config_is_tuned_and_runs(lab):
     facts = json.loads((lab.root / "runs" / "small" / "tune.json").read_text())
     assert facts["settings"][0]["workers"]["best"] in (2, 4)
     assert (lab.root / "runs" / "small" / "tune.png").exists()
-    assert dataclasses.replace(chosen, steps=2)
 
 
 def test_the_measure_flag_uses_measured_step_times(lab):

@@ -161,4 +161,5 @@ def test_committed_pages_match_the_notebooks():
     page = (ROOT / "experiments" / "studies.md").read_text("utf-8")
     for name in studies.ORDER:
         assert studies._prose(name)[0].removeprefix("# ") in page, name
-        assert f"findings/{studies.FINDINGS[0]}.md" in page
+    for name in studies.FINDINGS:
+        assert f"findings/{name}.md" in page, name

@@ -1,7 +1,5 @@
 """Test that each public check detects its fault and says how to fix it."""
 
-import re
-
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -327,5 +325,5 @@ def test_users_can_iterate_over_the_checks():
     found = testing.algorithm_checks(case, 2)
     assert [name for name, *_ in found] == [c.__name__ for c in testing.CHECKS]
     dict((name, check) for name, check, _ in found)["extra_arguments_are_ignored"]()
-    assert all(re.search(r"\.$", cure) or cure for *_, cure in found)
+    assert all(cure.endswith(".") for *_, cure in found)
     assert checks.AXIS == "workers"

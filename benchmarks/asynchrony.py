@@ -244,7 +244,6 @@ def train_together(arguments, config, task, data, worker: int, pace: float) -> N
 
     meet(arguments, worker)
     recorder.start(0)
-    begun = time.monotonic()
     for t in range(config.steps):
         # Sleep so that computing a step takes `pace` seconds, as in the other modes.
         # The time of the exchange is added to that.

@@ -238,10 +238,9 @@ def copying(side: Side) -> float:
 def measure_all(sides: dict[str, Side], wanted: list[str], repeats: int) -> list[dict]:
     rows = []
     for name in wanted:
-        row: dict[str, Any] = {"codec": name}
+        row: dict[str, Any] = {"codec": name, "copy": copying(sides["now"])}
         for what in ("compress", "decompress"):
             times = -(-repeats // 3) if name in SLOW else repeats
-            row["copy"] = copying(sides["now"])
             row[what] = in_turns(sides, name, what, times)
         rows.append(row)
         print(name, json.dumps(row["compress"]), file=sys.stderr)

@@ -42,7 +42,7 @@ NETWORK = "100gbit"
 # The results of benchmarks.memory.
 MEMORY = HOME / "benchmarks" / "results" / "memory.json"
 # The numbers of workers, and the bytes of the model, in benchmarks.memory.
-PLACES, MODEL = ("8", "32", "128"), 60 * 2**20
+MODEL = 60 * 2**20
 SLACK = 0.05  # tolerance of an exponent, for padding, headers and (n - 1) / n
 
 Found = dict[str, dict[str, float]]  # keyed by "{workers}x{width}"

@@ -46,11 +46,6 @@ def repeated(x):
     return lax.psum(x, W) + jnp.sin(lax.psum(x, W))
 
 
-def unused(x):
-    del_ = lax.psum(x * 3, W)
-    return (del_, jnp.sin(x))[1]
-
-
 def scatter_gather(x):
     part = lax.psum_scatter(x, W, tiled=True)
     return lax.all_gather(part * 2, W, tiled=True)

@@ -17,7 +17,7 @@ from bagua_jax import algorithms as alg
 from bagua_jax.averaging import choose_plan
 from bagua_jax.compressors import cast, identity, minmax_uint8, qsgd, randk, sign, topk
 
-N, STEPS, LR = 4, 50, 0.1
+N = 4
 
 
 # --- trajectories --------------------------------------------------------------------

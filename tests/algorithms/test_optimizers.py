@@ -19,7 +19,7 @@ from bagua_jax import topologies
 from bagua_jax.compressors import SparsePayload, dct, identity, randk
 
 N, LR = 4, 0.03
-axis, split = {"axis_name": AXIS}, {"axis_name": AXIS, "bucket_bytes": 100}
+axis = {"axis_name": AXIS}
 
 
 # --- shared helpers ------------------------------------------------------------------

@@ -327,7 +327,7 @@ def test_a_public_coordinator_needs_a_closed_network_or_encryption(monkeypatch):
 
 def meet_all(count: int, who: list[int], seconds: float = 20.0) -> list[str]:
     """Run the roll call with one thread per process; return each thread's outcome."""
-    server = roll_call.listen("127.0.0.1:0".replace(":0", f":{free_port()}"))
+    server = roll_call.listen(f"127.0.0.1:{free_port()}")
     where = addresses.join(*server.getsockname())
     outcome = [""] * len(who)
 

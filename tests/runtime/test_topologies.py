@@ -37,7 +37,7 @@ def sides(n):
     return max((a, n // a) for a in range(1, n + 1) if n % a == 0 and a * a <= n)
 
 
-# --- closed forms, taken from the table in the references ----------------------------
+# --- closed forms --------------------------------------------------------------------
 
 
 def circle(n):

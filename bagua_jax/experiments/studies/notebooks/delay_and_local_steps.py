@@ -96,12 +96,11 @@ def curvatures(eta, products):
 # %%
 def outer_make(name, beta):
     """Local SGD with outer momentum: DiLoCo or SlowMo."""
-    eta, given = outer[name], {"axis_name": AXIS, "local_steps": H}
+    given = {"axis_name": AXIS, "local_steps": H}
+    given |= {"outer_learning_rate": outer[name], "outer_momentum": beta}
     if name == "DiLoCo":
-        given |= {"outer_learning_rate": eta, "outer_momentum": beta}
         tx = algorithms.diloco(**given)
     else:
-        given |= {"outer_learning_rate": eta, "outer_momentum": beta}
         tx = algorithms.slowmo(learning_rate=gamma, **given)
     return lambda: optax.chain(optax.sgd(gamma), tx)
 
@@ -109,12 +108,9 @@ def outer_make(name, beta):
 # %%
 def outer_model(name, beta):
     """Return a function from a curvature to the linear model of DiLoCo or SlowMo."""
-    eta, m = outer[name], {"local_steps": H}
-    if name == "DiLoCo":
-        m |= {"outer_learning_rate": eta, "outer_momentum": beta}
-        return lambda h: modes.diloco(n, h, gamma, **m)
-    m |= {"outer_learning_rate": eta, "outer_momentum": beta}
-    return lambda h: modes.slowmo(n, h, gamma, **m)
+    given = {"outer_learning_rate": outer[name], "outer_momentum": beta}
+    model = modes.diloco if name == "DiLoCo" else modes.slowmo
+    return lambda h: model(n, h, gamma, local_steps=H, **given)
 
 
 # %%

@@ -164,7 +164,7 @@ LARGER = {
 @by_label
 @pytest.mark.sampled(4)
 @pytest.mark.slow
-def test_what_works_stays_bounded_and_what_does_not_says_so(user):
+def test_accepted_combinations_stay_bounded_and_others_warn_or_raise(user):
     verdicts = dict(zip(fits.CLASSES, VERDICTS[user.label].split(), strict=True))
     for kind, compressor in AT_WORK.items():
         assert fits.classify(compressor) == kind

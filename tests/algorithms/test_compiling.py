@@ -21,7 +21,7 @@ def benchmark():
 @pytest.mark.parametrize("name", COUNTED)
 @pytest.mark.sampled(6)
 @pytest.mark.slow
-def test_a_leaf_adds_no_more_than_it_did(devices, benchmark, name):
+def test_the_cost_per_leaf_does_not_exceed_its_record(devices, benchmark, name):
     """An extra leaf adds no more kernels than recorded, and at most 20 % more code.
 
     With a new kernel per leaf, compile time would grow faster than it does for Adam.

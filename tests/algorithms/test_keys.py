@@ -82,7 +82,7 @@ def spied(user):
 
 
 @by_label
-def test_every_draw_has_a_key_of_its_own(user):
+def test_every_random_draw_uses_a_distinct_key(user):
     keys_of = spied(user)
     steps = keys_of(seed=5)
     exchanges = [keys for keys in steps if keys]

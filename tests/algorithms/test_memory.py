@@ -80,7 +80,7 @@ def test_errors_are_forgotten_after_a_reset():
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "int8"])
 @pytest.mark.sampled(3)
 @pytest.mark.slow
-def test_fewer_bytes_train_alike(dtype):
+def test_fewer_bytes_give_a_similar_loss(dtype):
     """Low-precision residuals train equally well in simulation and on devices.
 
     The residuals keep their storage dtype.

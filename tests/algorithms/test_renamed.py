@@ -123,7 +123,7 @@ def trained(name: str, **options) -> np.ndarray:
 
 
 @pytest.mark.parametrize(("name", "old", "new"), RENAMED)
-def test_an_old_name_works_and_says_the_new_one(name, old, new):
+def test_an_old_name_works_and_its_warning_gives_the_new_name(name, old, new):
     expected, first, second = VALUES[old]
     assert new == expected
     message = rf"^{name}: {old} is called {new}; the old name still works\.$"

@@ -235,7 +235,7 @@ def test_delayed_choco_without_delay_is_choco_sgd():
     )
 
 
-def test_memory_methods_on_the_complete_graph_are_parallel_sgd():
+def test_d2_on_the_complete_graph_is_parallel_sgd():
     """On the complete graph, D2 matches parallel SGD from the first step."""
     parallel = alg.local_sgd(axis_name=AXIS, local_steps=1)
     same(alg.d2(axis_name=AXIS, topology="complete"), parallel)

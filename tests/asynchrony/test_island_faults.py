@@ -226,7 +226,7 @@ def test_a_learner_of_another_run_is_refused(tmp_path, options, why):
         Learner(tmp_path, **{"facts": {"data": "a"}} | options).end()
 
 
-def test_late_updates_count_less_and_too_late_ones_are_not_sent(tmp_path):
+def test_updates_that_are_too_late_are_not_sent(tmp_path):
     slow = Learner(tmp_path, 1, until=40, pace_s=0.1, quorum=1, most_late=3)
     reach(slow, 0)
     fast = Learner(tmp_path, 2, until=40, pace_s=0.002, quorum=1, most_late=3)

@@ -74,7 +74,7 @@ def test_noise_is_refused(data):
 
 
 @given(messages(), st.data())
-def test_what_is_altered_is_refused_or_is_another_valid_message(message, data):
+def test_an_altered_message_is_refused_or_parses_as_another_valid_one(message, data):
     """decode raises only Refused, and any data that it accepts re-encodes the same."""
     sent = bytearray(encode(message, LAYOUT))
     for _ in range(data.draw(st.integers(1, 3))):

@@ -104,7 +104,7 @@ def test_an_interrupted_child_resumes_from_its_own_checkpoint(lab, parent):
         ),
     ],
 )
-def test_what_does_not_fit_is_refused(lab, parent, changes, flags, message):
+def test_incompatible_inputs_are_refused(lab, parent, changes, flags, message):
     status, _, complaint = lab.run(
         *flags,
         "--resume-from",

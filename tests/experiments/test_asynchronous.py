@@ -126,7 +126,7 @@ def test_islands_share_an_outer_model(run_async):
         ),
     ],
 )
-def test_what_does_not_fit_is_refused(run_async, flags, changes, why):
+def test_incompatible_inputs_are_refused(run_async, flags, changes, why):
     status, _, err, _ = run_async(*flags, **changes)
     assert status == 2
     assert all(word in err for word in why), err

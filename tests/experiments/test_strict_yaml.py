@@ -58,7 +58,7 @@ BAD = {
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_what_no_config_needs_is_refused(name):
+def test_yaml_features_that_configs_do_not_need_are_refused(name):
     text, words = BAD[name]
     began = time.process_time()
     with pytest.raises(ConfigError) as caught:

@@ -85,7 +85,7 @@ def test_one_bad_element_on_any_worker_skips_the_step_on_all(n, place, bad):
 
 
 @both_places
-def test_gradients_decide_though_the_outcome_is_finite(place):
+def test_non_finite_gradients_skip_a_step_whose_update_is_finite(place):
     """Gradients are checked too, because quantizing or clipping can hide a NaN."""
     hides = optax.stateless(lambda u, _: jax.tree.map(jnp.nan_to_num, u))
     gradients = noise(4, 3, 5)
@@ -98,7 +98,7 @@ def test_gradients_decide_though_the_outcome_is_finite(place):
 
 
 @both_places
-def test_the_outcome_decides_though_gradients_are_finite(place):
+def test_a_non_finite_update_skips_a_step_whose_gradients_are_finite(place):
     """Only one worker's update overflows, but all workers skip the step."""
 
     def overflow(u, _):
@@ -113,7 +113,7 @@ def test_the_outcome_decides_though_gradients_are_finite(place):
 
 
 @both_places
-def test_an_infinity_in_the_state_is_no_bad_step(place):
+def test_an_infinity_in_the_state_does_not_skip_the_step(place):
     """A valid state may be infinite, like the initial best loss of a scheduler."""
     keeps = optax.GradientTransformation(
         lambda params: {"best": jnp.float32(jnp.inf), "key": jax.random.key(0)},

@@ -220,7 +220,7 @@ def test_every_compressor_factory_is_tested():
 
 
 @every_compressor
-def test_a_receiver_sees_it(name):
+def test_a_receiver_sees_non_finite_values(name):
     run = round_trip(name, "float32", SIZES)
     for where in range(3):
         for value in VALUES:

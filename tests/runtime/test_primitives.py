@@ -676,7 +676,7 @@ def test_zeros_that_fill_up_take_no_part_in_a_scale(place, size):
 
 @both_places
 @pytest.mark.parametrize("size", [3, 9, 13, 5003])
-def test_zeros_that_fill_up_take_no_part_in_an_owners_scale(place, size):
+def test_zeros_that_fill_a_shard_do_not_affect_its_scale(place, size):
     """Decoded padding must not affect the mean that the owners compress again."""
     n = 8
     workers, x = PLACES[place](n), random(n, size)
@@ -713,7 +713,7 @@ def test_filling_up_is_compiled_into_the_packing():
         assert " pad(" not in program(compressor), compressor.facts.name
 
 
-def test_padding_takes_no_part_with_error_feedback():
+def test_padding_does_not_affect_error_feedback():
     """With offset residuals too, the last part is padded with its own last value."""
     workers, n, size = bagua_jax.Workers.simulate(8), 8, 11
     x = np.float32(100 + np.random.default_rng(0).random((n, size)))

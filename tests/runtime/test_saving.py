@@ -49,7 +49,7 @@ def test_a_state_is_restored_bit_for_bit(tmp_path, through):
         assert a.dtype == b.dtype and bool((a == b).all())
 
 
-def test_what_does_not_fit_is_refused():
+def test_incompatible_inputs_are_refused():
     state = TX.init(PARAMS)
     for change, words in (
         (lambda a: a.pop("[1].mu['w']"), r"mu\['w'\] is .* in like, but not there"),

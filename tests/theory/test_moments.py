@@ -80,7 +80,7 @@ def test_modes_agree_with_the_whole_network(a):
 def test_steady_states_agree_with_the_whole_network():
     n, q, gamma_c, a = 6, 0.4, 0.5, 0.2
     graph = topologies.ring(n)
-    w, eye, zero = graph.mixing_matrix(), np.eye(n), np.zeros((n, n))
+    w, eye = graph.mixing_matrix(), np.eye(n)
     lifted = moments.lift(*choco(w, q, gamma_c, a)[:2], q)
     # Gradient noise, multiplied by -a, enters both the model and its message.
     step = gamma_c * (w - eye)
@@ -103,7 +103,6 @@ def test_steady_states_agree_with_the_whole_network():
     assert found.total == pytest.approx(np.trace(steady[:n, :n]) / n)
     mean = np.ones(n) / n
     assert found.mean == pytest.approx(mean @ steady[:n, :n] @ mean)
-    del zero
 
 
 def test_iteration_agrees_with_the_explicit_operator(monkeypatch):

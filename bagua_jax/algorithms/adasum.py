@@ -25,7 +25,7 @@ def adasum(
     scope: Literal["leaf", "whole"] = "leaf",
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Replace each worker's gradient by a sum that does not count agreement twice.
+    r"""Combine gradients: add orthogonal ones, and average parallel ones (Adasum).
 
     .. math::
         a \oplus b = \Big(1 - \frac{a \cdot b}{2 |a|^2}\Big) a

@@ -43,7 +43,7 @@ def cocktail_sgd(
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Move a shared copy of the model by masked, sparsified, quantized differences.
+    r"""Update a shared model copy with masked, sparsified, quantized differences.
 
     With R the elements inside this step's mask, which all workers draw from a common
     key, and an owner for each part of the vector:

@@ -35,7 +35,7 @@ def delayed_gradients(
     staleness: int | Sequence[int] | Sequence[Sequence[int]] | np.ndarray = 1,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Replace each worker's gradient by the exact mean of some steps ago.
+    r"""Replace each worker's gradient by the exact mean from an earlier step.
 
     .. math::
         u_t = \tfrac1n \sum_i g^i_{t-\tau_i(t)}(x_{t-\tau_i(t)}),\qquad

@@ -55,7 +55,7 @@ def demo(
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Step by the signs of the momenta's largest cosine coefficients (DeMo).
+    r"""Exchange the momenta's largest DCT coefficients, and take a sign step (DeMo).
 
     With T the orthonormal cosine transform of every block of every leaf:
 

@@ -63,7 +63,7 @@ def diloco(
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Step on the mean move of H local steps with an outer optimizer (DiLoCo).
+    r"""Apply an outer optimizer to the mean model change of H local steps (DiLoCo).
 
     Each step sets :math:`\theta_i \leftarrow \theta_i + u_i`. After every H-th step:
 

@@ -38,7 +38,7 @@ def distributed_lion(
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     ties: Ties = "alternate",
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Step along the vote of the workers' own Lion steps.
+    r"""Combine the workers' own Lion updates by a vote on their signs.
 
     .. math::
         s^i = \mathrm{sign}\big(\beta_1 m^i + (1 - \beta_1) g^i\big),\quad

@@ -38,7 +38,7 @@ def eager_diloco(
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     warmup_steps: int = 0,
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Step on a worker's new move and the others' previous moves (eager DiLoCo).
+    r"""DiLoCo with a worker's own new model change and the others' previous ones.
 
     Each step sets :math:`x_i \leftarrow x_i + u_i`. After every H-th step, with this
     round's move :math:`D_i = \theta_i - x_i` and the last round's move :math:`D_i'`:

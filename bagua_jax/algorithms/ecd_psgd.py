@@ -40,7 +40,7 @@ def ecd_psgd(
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Mix estimates of the models, which compressed extrapolations refine (ECD).
+    r"""Mix model estimates that are updated with compressed extrapolations (ECD).
 
     With y_j the estimate that all workers have of worker j's model, at first the common
     x_0, in step t = 1, 2, ...:

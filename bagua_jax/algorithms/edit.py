@@ -34,7 +34,7 @@ def edit(
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     warmup_steps: int = 0,
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Step on a weighted mean of H steps' moves that leaves outliers out (EDiT).
+    r"""DiLoCo with a weighted mean of model changes that excludes outliers (EDiT).
 
     Each step sets :math:`x_i \leftarrow x_i + u_i`. After every H-th step, for each
     leaf, with the move :math:`D_i = \theta - x_i`, and the mean :math:`\mu_i` and

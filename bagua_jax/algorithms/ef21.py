@@ -19,7 +19,7 @@ def ef21(
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Average running copies of the gradients, moved by compressed differences.
+    r"""Average gradient estimates that are updated with compressed differences.
 
     .. math::
         c^i = C\big(\nabla f_i(x_t) - h_{t-1}^i\big),\quad h_t^i = h_{t-1}^i + c^i,\quad

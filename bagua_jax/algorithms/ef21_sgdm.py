@@ -44,7 +44,7 @@ def ef21_sgdm(
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Average running copies of the workers' momenta, moved by compressed differences.
+    r"""Average momentum estimates that are updated with compressed differences.
 
     .. math::
         v_t^i = \beta v_{t-1}^i + (1 - \beta) \nabla f_i(x_t; \xi_t^i),\quad

@@ -29,7 +29,7 @@ def exact_diffusion(
     topology: str | Topology = "ring",
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Adapt, correct by the last step, mix: no bias from heterogeneous data.
+    r"""Gossip with a correction from the last step: no bias from heterogeneous data.
 
     .. math::
         \psi_i = x_i + u_i,\qquad \phi_i = \psi_i + x_i - \psi_i^{\text{old}},\qquad

@@ -37,7 +37,7 @@ def marina(
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Move an estimate of the mean gradient by compressed gradient differences.
+    r"""Update an estimate of the mean gradient with compressed gradient differences.
 
     .. math::
         u_t = \begin{cases}

@@ -36,7 +36,7 @@ def moniqua(
     bits: int = 8,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Gossip with b-bit residues of the models, for any graph (Moniqua).
+    r"""Gossip with models taken modulo a bound and quantized to b bits (Moniqua).
 
     Neighbours have similar models. Therefore worker j sends its model x_j only modulo a
     number B, and the receiver takes the number nearest to its own x_i that has this

@@ -42,7 +42,7 @@ def one_bit_adam(
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Adam first, then momentum in one bit per element over a frozen variance.
+    r"""Adam first, then a frozen variance and momentum in one bit per element.
 
     For t = 1, ..., W (``warmup_steps``), Adam on the exact mean gradient:
 

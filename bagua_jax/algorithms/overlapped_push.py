@@ -54,7 +54,7 @@ def overlapped_push(
     staleness: int = 1,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Push shares of the model that arrive tau steps late (overlapped SGP).
+    r"""Push-sum gossip whose messages arrive tau steps late (overlapped SGP).
 
     It is ``stochastic_gradient_push`` without waiting: a worker keeps its own share at
     once, and adds the shares that were sent to it tau steps ago. Worker i has the

@@ -32,7 +32,7 @@ def quantized_gossip(
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Mix compressed models: the naive baseline, which stalls at the models' error.
+    r"""Mix compressed models: a naive baseline that stalls at the compression error.
 
     .. math::
         x_i' = \sum_j W_{ij}\, C(x_j + u_j)

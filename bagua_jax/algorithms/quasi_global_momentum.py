@@ -35,7 +35,7 @@ def quasi_global_momentum(
     smoothing: float = 0.9,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Add momentum taken from the moves of the mixed model, then mix (QG-DSGDm).
+    r"""Gossip with momentum computed from the changes of the mixed model (QG-DSGDm).
 
     Put it after plain ``optax.sgd(learning_rate)`` without momentum. A momentum of
     local gradients pulls each worker to its own optimum. This method uses the model's

@@ -36,7 +36,7 @@ def slowmo(
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     warmup_steps: int = 0,
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Average every H steps, with momentum on the averaged move (SlowMo).
+    r"""Average every H steps, with momentum on the mean model change (SlowMo).
 
     Each step sets :math:`x_i \leftarrow x_i + u_i`. After every H-th step, with
     :math:`\hat x` the model after the last averaging (at first x_0):

@@ -30,7 +30,7 @@ def sparse_loco(
     sparse_vectors: bool = False,
     warmup_steps: int = 0,
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Step on a sparse mean of the moves of H local steps (SparseLoCo).
+    r"""Average sparsified model changes after H local steps (SparseLoCo).
 
     Each step sets :math:`\theta_i \leftarrow \theta_i + u_i`. After every H-th step:
 

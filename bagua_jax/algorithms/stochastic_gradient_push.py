@@ -39,7 +39,7 @@ def stochastic_gradient_push(
     topology: str | Topology = "one_peer_exponential",
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
 ) -> optax.GradientTransformationExtraArgs:
-    r"""Push shares of the model and of a mass along directed edges (SGP).
+    r"""Gossip on a directed graph, with push-sum weights against the bias (SGP).
 
     Worker i has the parameters z_i, at which gradients are taken, the update u_i from
     its optimizer, and a scalar weight w_i, its *mass*. It sends shares of w_i and of

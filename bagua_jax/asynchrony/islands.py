@@ -140,7 +140,7 @@ class Island:
         discount: factor on a move's weight for each version that it is late.
         most_late: a move that is this many versions late is not sent, and the learner
             continues from the newest outer model.
-        lease_s: seconds without a step after which a learner counts as gone. The others
+        lease_s: seconds without a step after which a learner is stalled. The others
             wait for it at most this long, and then ignore it until it makes progress.
         wait_s: the longest time that :meth:`step` may wait for an exchange. With 0 it
             never waits, and merges a late result at a later step.

@@ -30,14 +30,14 @@ class Members:
     that increases when another program takes the number, so that if two programs
     request the same number, exactly one gets it.
 
-    Other learners watch its step count, using their own clocks. A learner that takes no
-    step for the length of a lease counts as gone, even if its process is alive.
+    Other learners watch its step count, using their own clocks. They stop waiting for a
+    learner that takes no step for a lease, even if its process is alive.
 
     Args:
         store: the store that the learners share.
         number: the number to take; ``None`` for the first free one.
-        lease_s: the length of a lease: the seconds without a step after which a learner
-            counts as gone.
+        lease_s: the length of a lease: the seconds without a step after which others
+            stop waiting for a learner.
         report: returns statistics for the heartbeat, such as the steps taken.
 
     Raises:

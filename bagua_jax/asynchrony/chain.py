@@ -10,6 +10,7 @@ The blobs of fragment P of the model, with K a version::
 
     P/move.LEARNER.COUNT.BASE.SIZE   a compressed move from version BASE
     P/move.LEARNER.COUNT.BASE.SIZE.last   the final move of a learner that has left
+    P/left.LEARNER                   marks a learner that left before version 1
     P/round.K                        the record: which moves make version K + 1
     P/state.K                        outer model and optimizer, for learners that join
     P/arrays/K.TOKEN.I               the large arrays of that state, one blob each
@@ -25,6 +26,7 @@ newest states are dropped. Three rules keep the chain consistent:
 - A learner that is ahead of a new store writes its state there.
 """
 
+import contextlib
 import functools
 import hashlib
 import json
@@ -235,6 +237,8 @@ class Chain:
         moves = Listing.of(self._names).moves
         own = [move.count for move in moves if move.learner == self._number]
         self._count = max([self._merged_counts.get(str(self._number), 0), *own])
+        if (mark := f"left.{self._number}") in self._names:
+            self._retry(lambda: self._store.drop(f"{self._place}/{mark}"))
 
     def send(self, message: list[Any], base: int, size: int, is_last: bool) -> bool:
         """Write a move (this learner's model update) to the store.
@@ -286,6 +290,12 @@ class Chain:
             self._follow_until(lambda: self._merged_counts.get(me, 0) >= self._count)
         else:
             self._retry(self._follow)
+
+    def withdraw(self) -> None:
+        """Tell others not to wait for this learner to complete the first quorum."""
+        if self.version == 0 and self._rules.first_quorum > 1:
+            with contextlib.suppress(Unreachable):
+                self._put(f"left.{self._number}", b"")
 
     def finish_saving(self) -> None:
         """Wait until a state that is being written is in the store."""
@@ -458,7 +468,8 @@ class Chain:
         here = self._members.training() | senders
         enough = max(min(self._rules.quorum or len(here), len(here)), 1)
         if self.version == 0:
-            enough = max(enough, self._rules.first_quorum)
+            left = {int(x[5:]) for x in self._names if x.startswith("left.")} - here
+            enough = max(enough, self._rules.first_quorum - len(left))
         return len(senders) >= enough
 
     def _propose(self, found: Listing) -> float:

@@ -136,7 +136,8 @@ class Island:
             aggregator takes no weights.
         bucket_bytes: as in ``diloco``.
         seed: as in ``diloco``.
-        first_quorum: number of learners that the first outer step waits for.
+        first_quorum: number of learners that the first outer step waits for, without
+            a time limit. Learners that have finished or diverged count as well.
         discount: factor on a move's weight for each version that it is late.
         most_late: a move that is this many versions late is not sent, and the learner
             continues from the newest outer model.
@@ -470,6 +471,9 @@ class Island:
         finally:
             for chain in chains:
                 chain.stop(at_once=True)
+                # After other errors the learner is usually started again.
+                if error is None or isinstance(error, FloatingPointError):
+                    chain.withdraw()
             self._team.close()
             if self._team.talks:
                 self._members.leave()

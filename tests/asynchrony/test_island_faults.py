@@ -1,5 +1,6 @@
 """Test islands when learners or the store crash, pause and come back."""
 
+import contextlib
 import itertools
 import random
 import signal
@@ -224,6 +225,38 @@ def test_a_learner_of_another_run_is_refused(tmp_path, options, why):
     Learner(tmp_path, until=1, facts={"data": "a"}).end()
     with pytest.raises(ValueError, match=why):
         Learner(tmp_path, **{"facts": {"data": "a"}} | options).end()
+
+
+@pytest.mark.parametrize("steps", [0, 1, 2], ids=["idle", "finished", "diverged"])
+def test_the_first_quorum_does_not_wait_for_a_learner_that_left(tmp_path, steps):
+    options = {"local_steps": 2, "first_quorum": 2}
+    start = [np.zeros(6000, np.float32)]
+    with (
+        pytest.raises(FloatingPointError) if steps == 2 else contextlib.nullcontext(),
+        Island(tmp_path, start, learner=1, **options) as island,
+    ):
+        for step in range(steps):
+            island.step([start[0] + (1, np.nan)[step]])
+    with Island(tmp_path, start, learner=0, wait_s=30, **options) as island:
+        island.step(island.step(start))
+        assert island.version == 1
+
+
+def test_the_first_quorum_waits_for_a_learner_that_left_and_returned(tmp_path):
+    options = {"local_steps": 1, "first_quorum": 2, "wait_s": 0.5}
+    start = [np.zeros(6000, np.float32)]
+    with Island(tmp_path, start, learner=1, **options):
+        pass
+    with (
+        Island(tmp_path, start, learner=0, **options) as first,
+        Island(tmp_path, start, learner=1, **options) as second,
+    ):
+        first.step(start)
+        version = first.version
+        second.step(start)
+    assert version == 0
+    (record,) = read_records(Folder(tmp_path))
+    assert {move.learner for move in record.moves} == {0, 1}
 
 
 def test_updates_that_are_too_late_are_not_sent(tmp_path):

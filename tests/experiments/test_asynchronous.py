@@ -389,10 +389,13 @@ def test_a_run_folder_holds_one_run_at_a_time(run_async, lab):
     assert run_async("--overwrite", algorithms=[algorithm], steps=6)[0] == 0
 
 
-@pytest.mark.parametrize(("policy", "expected"), [("stop", 1), ("drop", 0)])
+@pytest.mark.parametrize(
+    ("exchange", "policy", "expected"),
+    [("pairs", "stop", 1), ("pairs", "drop", 0), ("islands", "drop", 0)],
+)
 @pytest.mark.slow
 def test_on_nan_decides_whether_the_other_workers_continue(
-    run_async, monkeypatch, tmp_path, policy, expected
+    run_async, monkeypatch, tmp_path, exchange, policy, expected
 ):
     # Workers are separate processes, so sitecustomize puts NaNs in worker 1's data.
     (tmp_path / "sitecustomize.py").write_text(
@@ -409,8 +412,10 @@ def test_on_nan_decides_whether_the_other_workers_continue(
     )
     root = Path(__file__).parents[2]
     monkeypatch.setenv("PYTHONPATH", f"{tmp_path}:{root}")
-    flags = ("--exchange", "pairs", "--pace", "0.004", "0.004")
-    status, out, err, _ = run_async(*flags, on_nan=policy)
+    flags = ("--exchange", exchange, "--pace", "0.004", "0.004")
+    diloco = {"algorithms": [{"name": "diloco", "local_steps": 5}]}
+    changes = diloco if exchange == "islands" else {}
+    status, out, err, _ = run_async(*flags, on_nan=policy, **changes)
     said = " ".join((out + err).split())
     assert status == expected, said
     assert "worker 1: the training loss is nan on step 1" in said

@@ -458,9 +458,7 @@ def _run_workers(
     if failed or all(statuses):
         some = not rounds and 0 in statuses
         whose = f"worker {', '.join(map(str, failed))}" if some else "the workers"
-        hint = (
-            " With on_nan: drop and --exchange pairs, the other workers would continue."
-        )
+        hint = " With on_nan: drop, other workers in pairs or islands would continue."
         raise RunError(
             f"{whose} failed. The same command resumes all workers from their "
             f"checkpoints.{hint * (Diverged.status in statuses and not dropped)}"

@@ -45,7 +45,7 @@ class RunError(RuntimeError):
     status = 1
 
 
-class Diverged(RunError):
+class Diverged(RunError, FloatingPointError):
     """A loss or an evaluation metric is not finite."""
 
     status = 4  # if an asynchronous worker exits with this, the others are stopped

@@ -150,8 +150,8 @@ def require_suitable(run: Run, setting: Setting) -> None:
         )
     if run.on_nan == "drop" and setting.exchange == "rounds":
         raise ConfigError(
-            "on_nan: drop needs --exchange pairs, because rounds end when a worker "
-            "leaves."
+            "on_nan: drop needs --exchange pairs or islands, because rounds end when a "
+            "worker leaves."
         )
     if setting.exchange != "pairs" and setting.compressor:
         raise ConfigError(

@@ -203,8 +203,8 @@ def functions(
     """
     if run.on_nan == "drop":
         raise ConfigError(
-            "on_nan: drop works only with `bagua-jax async --exchange pairs`; here "
-            "every step needs all workers. Use stop or skip."
+            "on_nan: drop works only with `bagua-jax async --exchange pairs` or "
+            "`islands`; here every step needs all workers. Use stop or skip."
         )
     tx = catalog.transform(run, axis_name, layers=task.stacks())
     skips = run.on_nan == "skip"

@@ -89,14 +89,14 @@ class Layout(NamedTuple):
     def _concat(self, leaves: list[Any] | None, bucket: int, after: Any = ()) -> Any:
         if leaves is None:
             return None
+        # `mark` does not change values. It shows `experimental.programs.split` where
+        # the step may be cut into separately compiled programs.
         group = f"/bucket{bucket}"
         parts = [mark(jnp.ravel(leaves[k]), group) for k in self.buckets[bucket]]
         if jax.tree.leaves(after):
             parts = delay_until(parts, after)
         if len(parts) == 1:
             return mark(parts[0])
-        # `mark` tells `experimental.programs.split` to end a program at the packed
-        # vector.
         if not are_buckets_ordered():
             return mark(jnp.concatenate(parts))
         # XLA's CPU compiler makes fewer kernels if it joins arrays that are already in

@@ -43,7 +43,7 @@ def exact_diffusion(
             ``Topology``.
 
     Returns:
-        All workers must start from equal params.
+        Its ``init`` must get the same params on all workers.
 
     Communication:
         For each bucket one collective-permute of float32 to each neighbour, or one

@@ -40,7 +40,10 @@ class OverlappedPushState(NamedTuple):
         return resizing.by_mass(params, masses, *(p.model for p in parcels))
 
     def resized(self, like, params, workers):
-        """Drop the messages, which the common model includes; set the masses to 1."""
+        """Set the masses to 1, and drop the messages in flight.
+
+        Those messages were already averaged into the model that all workers start from.
+        """
         (count,) = resizing.mean((self.count,), workers)
         empty = jax.tree.map(jnp.zeros_like, like.in_flight)
         return OverlappedPushState(count, jnp.ones_like(like.mass), empty)

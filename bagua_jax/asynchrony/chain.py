@@ -345,7 +345,7 @@ class Chain:
         return self._fetch_news(_PAUSE_S if waits else 0.0, write)
 
     def _has_arrived(self, move: Move, found: Listing) -> bool:
-        """Whether a move was written, although the store did not confirm it."""
+        """Whether this model update is in the store, although no reply confirmed it."""
         self._retry(self._follow)
         is_merged = self._merged_counts.get(str(move.learner), 0) >= move.count
         return is_merged or move in found.moves
@@ -598,21 +598,21 @@ class Chain:
                 self._put(apart[k], array.tobytes())
         state = Message(Kind.STATE, self._number, version, arrays=tuple(small))
         text = json.dumps(head | {"apart": apart}).encode()
-        data = b"\n".join([text, encode(state, self._layout_without(apart))])
+        data = b"\n".join([text, encode(state, self._layout_of_inline_arrays(apart))])
         if self._put(f"state.{version}", data, once=True):
             return True
         for name in apart.values():
             self._store.drop(f"{self._place}/{name}")
         return False
 
-    def _layout_without(self, apart: dict[int, str]) -> Layout:
+    def _layout_of_inline_arrays(self, apart: dict[int, str]) -> Layout:
         full = (x for k, x in enumerate(self._layout.full) if k not in apart)
         return self._layout._replace(full=tuple(full))
 
     def _load(self, head: dict[str, Any], data: Any) -> Iterator[np.ndarray]:
         """Read the arrays of a state, one at a time."""
         apart = {int(k): name for k, name in head.get("apart", {}).items()}
-        small = iter(decode(data, self._layout_without(apart)).arrays)
+        small = iter(decode(data, self._layout_of_inline_arrays(apart)).arrays)
         for k, like in enumerate(self._layout.full):
             if k not in apart:
                 yield next(small)

@@ -84,7 +84,10 @@ class World:
         restore: Callable[[], tuple[int, Any] | None] = lambda: None,
         ahead: Callable[[int], tuple[Any, ...]] | None = None,
     ) -> Any:
-        """Return the state to continue from: the newest complete copy, or a fresh one.
+        """Return the training state to continue from.
+
+        That is the newest complete copy of the state in the hosts' memory. Without one,
+        it is the result of ``restore``, or else of ``loop.init``.
 
         Args:
             loop: a loop on the workers of this world: ``Workers.devices().loop(...)``.

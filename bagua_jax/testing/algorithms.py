@@ -257,7 +257,10 @@ def types_are_stable(case: Case, n: int) -> None:
 
 
 def _trace_on_devices(program: Callable[[jax.Array], Any], n: int) -> None:
-    """Trace a function of one worker's target, so that JAX checks its types."""
+    """Trace ``program(b_i)`` in ``shard_map``, so that JAX checks its types.
+
+    b_i is the minimum of worker i's test loss, from :func:`targets`.
+    """
 
     def traced(target):
         program(target.reshape(()))

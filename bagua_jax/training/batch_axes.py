@@ -35,7 +35,9 @@ LOST = -1
 PARAMS = -2
 """The value depends on parameters alone."""
 
-_GENERATORS = ("random_bits", "rng_bit_generator", "iota")  # create noise or labels
+# These primitives can create one value per sample without reading the batch, such as
+# dropout noise, or the labels `arange(batch_size)` of a contrastive loss.
+_GENERATORS = ("random_bits", "rng_bit_generator", "iota")
 
 _PRODUCTS = ("dot_general", "conv_general_dilated", "gather")
 

@@ -227,8 +227,8 @@ class _Pairing:
         """Pair source and compiled parts whose ``kept`` fields are equal, in order."""
         waiting = _group_by(kept, self.pending[0])
         for part in [p for p in self.pending[1] if only(p)]:
-            if waiting[_match_key(kept, part)]:
-                self.pair(waiting[_match_key(kept, part)].pop(0), part)
+            if waiting[_key_of_fields(kept, part)]:
+                self.pair(waiting[_key_of_fields(kept, part)].pop(0), part)
 
     def many_to_many(
         self, kept: Sequence[str], amount: Callable[[_Part], float]
@@ -347,14 +347,14 @@ def _weight_of(part: _Part) -> float:
     return part.weight
 
 
-def _match_key(kept: Sequence[str], part: _Part) -> tuple:
+def _key_of_fields(kept: Sequence[str], part: _Part) -> tuple:
     return tuple(getattr(part, name) for name in kept)
 
 
 def _group_by(kept: Sequence[str], parts: Iterable[_Part]) -> dict[tuple, list[_Part]]:
     found: dict[tuple, list[_Part]] = defaultdict(list)
     for part in parts:
-        found[_match_key(kept, part)].append(part)
+        found[_key_of_fields(kept, part)].append(part)
     return found
 
 

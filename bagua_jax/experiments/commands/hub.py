@@ -90,7 +90,10 @@ def watch(command: WatchCommand) -> int:
     from bagua_jax.experiments.tables.table import Table
 
     if ":" not in command.store and not Path(command.store, "facts").exists():
-        raise ConfigError(f"{command.store}: no islands have used this store.")
+        raise ConfigError(
+            f"{command.store}: no islands have used this store. Name the folder that "
+            "the learners pass to Island, or the address of their hub."
+        )
     try:
         found = read_status(command.store, command.seconds)
     except (ValueError, ImportError) as error:

@@ -320,8 +320,9 @@ def _require_same_run(
 ) -> None:
     """Raise if a checkpoint belongs to another run.
 
-    An earlier version of this package may have stored a different identity for the same
-    run. A checkpoint is therefore also accepted if its key equals ``run``.
+    ``expected`` is the run's identity: the settings that determine its results. ``run``
+    is its key, a hash of them. An earlier version of this package may have stored other
+    settings for the same run, so a checkpoint with the same key is also accepted.
     """
     found = seal["identity"]
     if run and seal.get("key", key_of(found)) == run:

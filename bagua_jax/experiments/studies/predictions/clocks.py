@@ -109,7 +109,10 @@ def rate_of_a_busy_server(effort):
 
 @row("D", MONTE_CARLO, lambda: [(2 * s + 3) / (2 * s + 2) for s in (0, 1, 4)])
 def step_time_of_two_bounded_workers(effort):
-    """With 2 workers and staleness bound s = 0, 1, 4, steps take (2s + 3)/(2s + 2)."""
+    """A step of 2 workers takes (2s + 3)/(2s + 2) mean job times.
+
+    The staleness bound is s = 0, 1, 4.
+    """
     jobs = draw(EXPONENTIAL, 2, 20_000 * effort)
     return join(
         [seconds_per_update(virtual.bounded_clocks(jobs, s)) for s in (0, 1, 4)]
@@ -213,7 +216,10 @@ def _train(tables, learning_rate, sigma, draws):
 
 
 def add_given(name: str, scheme: Any) -> None:
-    """Register a row that checks the exact E x^2 for one fixed schedule of a scheme."""
+    """Register a check of the mean squared model E x^2 for one fixed order of events.
+
+    ``scheme`` turns the workers' job times into that order.
+    """
 
     @functools.cache
     def schedule():

@@ -29,7 +29,7 @@ def facts(**medians):
     return {"networks": {n: {"cases": cases} for n in ("100mbit", "1gbit", "unshaped")}}
 
 
-def test_ratios_use_medians_and_carry_their_targets(versus_ddp):
+def test_time_ratios_versus_ddp_use_medians_and_include_their_targets(versus_ddp):
     rows = versus_ddp.ratios(facts(bytegrad=50.0, ddp=200.0, local_sgd=30.0))
     # Only pairs with both cases measured get a ratio.
     assert [row["ratio"] for row in rows] == [0.25] * 3
@@ -45,11 +45,13 @@ def test_ratios_use_medians_and_carry_their_targets(versus_ddp):
         ([], 0.3, None),
     ],
 )
-def test_steps_to_a_loss(versus_ddp, losses, target, steps):
+def test_steps_to_returns_the_step_at_which_the_target_loss_is_reached(
+    versus_ddp, losses, target, steps
+):
     assert versus_ddp.steps_to(losses, target) == steps
 
 
-def test_steps_of_a_warm_up_take_the_time_of_an_all_reduce(versus_ddp):
+def test_seconds_to_counts_warm_up_steps_at_the_time_of_an_all_reduce(versus_ddp):
     cases = facts(qadam=10.0, bytegrad=10.0, gradient_allreduce=100.0)
     cases = cases["networks"]["100mbit"]["cases"]
     assert versus_ddp.seconds_to(None, "bytegrad", cases) is None
@@ -79,7 +81,7 @@ def test_a_different_loss_curve_of_the_one_program_variant_is_reported(
 
 
 @pytest.mark.slow
-def test_a_step_of_several_programs_is_predicted():
+def test_compute_time_is_predicted_for_a_step_split_into_several_programs():
     """The benchmark's prediction works; it uses private parts of `programs.split`."""
     program = """
 from benchmarks.network import alone, problem
@@ -100,7 +102,7 @@ print(one.predict(8, {"slow": "geo"}, "geo")["slow"]["compute"])
     assert float(subprocess.check_output(words, env=env, cwd=root)) > 0
 
 
-def test_a_predicted_step_follows_the_order_of_its_programs(versus_ddp):
+def test_predicted_step_time_respects_dependencies_between_programs(versus_ddp):
     from benchmarks.network.alone import Part, finish
 
     first, other = Part("compute", 1.0, makes=(1,)), Part("compute", 3.0, makes=(3,))
@@ -224,7 +226,7 @@ def test_resource_leaks_in_a_long_run_are_detected(monkeypatch, leak, flat):
 
 
 @pytest.mark.fast
-def test_every_mutation_fits_the_source_and_is_recorded_as_caught(monkeypatch):
+def test_every_mutation_matches_the_source_and_is_recorded_as_caught(monkeypatch):
     monkeypatch.syspath_prepend(Path(__file__).parents[1])
     mutations = importlib.import_module("benchmarks.mutations")
     assert len(mutations.MUTATIONS) >= 30
@@ -263,7 +265,7 @@ def gpu(monkeypatch):
     return importlib.import_module("benchmarks.gpu")
 
 
-def test_differences_between_devices_are_found(gpu):
+def test_the_gpu_benchmark_detects_bitwise_differences_between_states(gpu):
     state = {"x": np.zeros((3, 2), np.float32), "y": np.arange(4, dtype=np.uint8)}
     assert gpu.differing(state, state) == (0.0, "")
     other = {
@@ -274,7 +276,7 @@ def test_differences_between_devices_are_found(gpu):
 
 
 @pytest.mark.slow
-def test_the_script_for_a_gpu_runs_on_a_cpu(gpu):
+def test_the_gpu_benchmark_runs_on_a_cpu(gpu):
     """Run the smallest size; a part in a subprocess is stopped when its time is up."""
     cut = gpu.start("updates", "tiny", minutes=0.001)
     assert cut["failed"] == "not ready after 0 s" and cut["rows"] == []
@@ -316,7 +318,7 @@ def row_of(growth, algorithm, **options):
     return next(row for row in rows if options.items() <= row.options.items())
 
 
-def test_growth_counts_bytes_for_more_workers_than_devices(growth):
+def test_the_growth_benchmark_counts_bytes_for_more_workers_than_devices(growth):
     found = growth.count(row_of(growth, "gradient_allreduce"), 1024, 512)
     assert found["bytes"] == 2 * 1023 / 1024 * 4 * 512**2
     assert found["messages"] == 1

@@ -101,12 +101,12 @@ def test_the_newest_python_is_skipped_only_if_it_is_unavailable(
     ("words", "cases"),
     [("test", '-m "not slow"'), ("test SLOW=yes", ""), ("test-all", "--all")],
 )
-def test_only_the_plain_command_leaves_out_slow_tests(words: str, cases: str):
+def test_only_plain_make_test_leaves_out_slow_tests(words: str, cases: str):
     _, lines = run("make", "--dry-run", *words.split(), cwd=ROOT)
     assert lines[-1].endswith(f"--doctest-modules {cases} tests/ bagua_jax/")
 
 
-def test_ci_has_the_oldest_supported_jax():
+def test_ci_pins_the_oldest_jax_that_pyproject_supports():
     with open(ROOT / "pyproject.toml", "rb") as file:
         project = tomllib.load(file)["project"]
     (bound,) = (d for d in project["dependencies"] if re.match("jax\\b", d))
@@ -117,7 +117,7 @@ def test_ci_has_the_oldest_supported_jax():
     assert oldest == [f"{name}=={bound.split('=')[1]}" for name in ("jax", "jaxlib")]
 
 
-def test_a_shim_is_not_accepted_as_python(tmp_path: Path):
+def test_find_python_skips_the_shim_of_an_inactive_version(tmp_path: Path):
     """Skip the shims that version managers put on the path for inactive versions."""
     shims, kept = tmp_path / "shims", tmp_path / ".pyenv/versions/3.99.0/bin"
     script(shims / "python3.99", "#!/bin/sh\nexit 127\n")
@@ -142,7 +142,7 @@ def test_a_shim_is_not_accepted_as_python(tmp_path: Path):
     != 0,
     reason="the distribution has no Python that can be used",
 )
-def test_the_system_python_is_preferred(tmp_path: Path):
+def test_find_python_prefers_the_system_python(tmp_path: Path):
     """The system's build is optimized; a version manager's build is a third slower."""
     (tmp_path / "python3").symlink_to(sys.executable)
     path = f"{tmp_path}:{os.environ['PATH']}"

@@ -29,7 +29,7 @@ def test_every_table_row_has_a_bagua_jax_equivalent():
 
 
 @pytest.mark.parametrize("line", list(dict.fromkeys(ROWS)))
-def test_line_is_a_transform(line):
+def test_each_listed_equivalent_is_a_transform_with_updates_of_the_right_shape(line):
     tx = eval(line, dict(NAMES))
 
     def step(gradient):

@@ -34,7 +34,7 @@ PAGES = {
 
 @pytest.mark.parametrize("name", [k for k, v in PAGES.items() if ">>> " in v])
 @pytest.mark.slow
-def test_examples(name):
+def test_doctest_examples_in_the_docs_pass(name):
     # Remove the fences, or doctest would read a closing fence as expected output.
     text = re.sub(r"^```.*$", "", PAGES[name], flags=re.MULTILINE)
     example = doctest.DocTestParser().get_doctest(text, {}, name, None, 0)
@@ -64,7 +64,9 @@ def test_quoted_error_messages_exist():
         assert any(all(x in message for x in parts) for message in messages), quote
 
 
-def test_the_learner_of_the_tutorial(tmp_path, monkeypatch, capsys):
+def test_the_learner_in_the_islands_tutorial_runs_and_resumes(
+    tmp_path, monkeypatch, capsys
+):
     monkeypatch.chdir(tmp_path)
     [program] = blocks("tutorials/islands.md", "python")
     for begun, until in ((0, 3), (3, 5)):  # the second run resumes the first
@@ -76,7 +78,7 @@ def test_the_learner_of_the_tutorial(tmp_path, monkeypatch, capsys):
 
 @pytest.mark.parametrize("name", ["first_transform", "first_study"])
 @pytest.mark.slow
-def test_a_tutorial_prints_what_it_says(name, tmp_path):
+def test_a_tutorial_prints_its_documented_output(name, tmp_path):
     """Run the blocks in order; a block that starts with a file name runs separately."""
     found = blocks(f"tutorials/{name}.md", "python")
     files = [block for block in found if block.startswith("# ")]
@@ -102,20 +104,20 @@ def test_a_tutorial_prints_what_it_says(name, tmp_path):
     np.testing.assert_allclose(found, numbers, rtol=0.05)
 
 
-def test_the_tutorial_on_studies_is_the_template():
+def test_code_of_the_first_study_tutorial_appears_in_the_study_template():
     template = studies.notebooks()["template"][0].read_text("utf-8")
     for block in blocks("tutorials/first_study.md", "python"):
         assert block.strip() in template
 
 
-def test_configs_of_tutorials_are_read(tmp_path):
+def test_the_config_of_the_first_comparison_tutorial_is_valid(tmp_path):
     (text,) = blocks("tutorials/first_comparison.md", "yaml")
     (tmp_path / "mine.yaml").write_text(text)
     assert main(["run", str(tmp_path / "mine.yaml"), "--check"]) == 0
 
 
 @pytest.mark.slow
-def test_own_data_and_model(tmp_path):
+def test_the_own_task_guide_runs_and_trains_an_accurate_model(tmp_path):
     """Write the files of own_task.md and run its commands with one algorithm."""
     for text in blocks("own_task.md", "python") + blocks("own_task.md", "yaml"):
         (tmp_path / text.split()[1]).write_text(text)
@@ -141,7 +143,7 @@ def test_own_data_and_model(tmp_path):
     assert python(*words, "--check").count(": finished") == 9
 
 
-def test_the_page_on_configs_has_every_field():
+def test_the_config_reference_documents_every_field():
     page = PAGES["configs.md"]
     named = re.findall(r"^\| `(\w+)` \|", page, re.M)
     for kind in config.ExperimentConfig, config.AlgorithmConfig, config.OptimizerConfig:
@@ -219,7 +221,7 @@ def unknown(line: str) -> list[str]:
     ],
     ids=lambda page: page.relative_to(ROOT).as_posix(),
 )
-def test_commands_exist(page, monkeypatch):
+def test_commands_mentioned_in_the_docs_exist(page, monkeypatch):
     """Check bagua-jax commands and flags, make targets, modules and scripts."""
     monkeypatch.syspath_prepend(ROOT)  # to find the benchmarks package
     text = page.read_text("utf-8").replace("\\\n", " ")

@@ -118,7 +118,7 @@ def _upward(module: str, uses: Iterable[tuple[int, str]]) -> list[str]:
     ]
 
 
-def test_imports_point_down():
+def test_lower_layers_do_not_import_higher_layers():
     """Experiments import algorithms and algorithms import the runtime, not vice versa.
 
     The top-level ``bagua_jax`` is exempt: it exposes all layers, but imports them
@@ -210,7 +210,7 @@ def test_modules_of_experiments_import_each_other_without_a_cycle():
     tuple(graphlib.TopologicalSorter(graph).static_order())  # raises CycleError
 
 
-def test_only_the_package_name_is_imported():
+def test_no_module_imports_tests_benchmarks_or_subpackages_as_top_level():
     """No module imports top-level ``algorithms``, ``experiments`` or test code."""
     outside = ("algorithms", "experiments", "tests", "oracles", "benchmarks")
     faults = [
@@ -258,7 +258,7 @@ def test_only_primitives_call_collectives():
         ),
     ],
 )
-def test_a_collective_is_seen_however_it_is_spelled(source: str, fault: str):
+def test_a_collective_call_is_detected_under_any_import_alias(source: str, fault: str):
     assert _collectives(_uses(source, "bagua_jax.wire", is_package=False)) == [fault]
 
 
@@ -381,7 +381,7 @@ def test_a_local_computation_is_not_a_collective():
         "from bagua_jax.experiments.config import load",
     ],
 )
-def test_an_upward_import_is_seen_however_it_is_spelled(source: str):
+def test_an_import_of_a_higher_layer_is_detected_in_any_import_form(source: str):
     module = "bagua_jax.primitives"
     assert _upward(module, _uses(source, module, is_package=False))
 
@@ -398,7 +398,7 @@ def _python(code: str) -> str:
     return ran.stdout
 
 
-def test_importing_everything_makes_one_copy_and_starts_no_backend():
+def test_importing_all_modules_duplicates_none_and_starts_no_jax_backend():
     """A user may still choose platform and devices after every import."""
     everything = [m for m in MODULES if ".notebooks" not in m]
     _python(
@@ -429,7 +429,7 @@ def test_importing_the_package_alone_imports_nothing_else():
     )
 
 
-def test_help_and_star_imports_need_only_the_core():
+def test_help_and_star_imports_work_without_optional_dependencies():
     """A new user may call help() in an installation without any extras."""
     extras = {m for modules in EXTRAS.values() for m in modules}
     _python(
@@ -496,7 +496,7 @@ SECTIONS = (
 
 
 @pytest.mark.parametrize("name", REGISTRY)
-def test_every_algorithm_states_its_facts(name: str):
+def test_every_algorithm_docstring_has_the_required_sections_and_arguments(name: str):
     doc = inspect.getdoc(REGISTRY[name].factory) or ""
     assert [s for s in SECTIONS if not re.search(s, doc, re.MULTILINE)] == []
     for argument in inspect.signature(REGISTRY[name].factory).parameters:

@@ -114,7 +114,7 @@ def test_codec_equals_bagua_when_bagua_is_well_defined(rng, size, shift, spread)
 
 
 @pytest.mark.parametrize("size", [1, 2, 37, 1000])
-def test_codec_error_bound(rng, size):
+def test_codec_error_is_at_most_one_quantization_step(rng, size):
     for offset in (0.0, 1.0, 1e3):
         x = (offset + rng.standard_normal(size)).astype(f32)
         step = (x.max() - x.min() + f32(1e-7)) / LEVELS
@@ -132,7 +132,7 @@ def test_zero_decodes_to_exactly_zero(rng):
 
 
 @pytest.mark.parametrize("value", [1.0, -1.0, 0.3, 1e6, -1e6, 2e29, 1e-3, -1e-9])
-def test_constant_chunks(value):
+def test_codec_recovers_constant_chunks(value):
     x = np.full(5, value, f32)
     decoded = minmax_uint8(x)
     # A zero range gives the scale 255 / 1e-7 = 2.55e9. Above 2^24 / 2.55e9 = 0.0066,
@@ -150,14 +150,14 @@ def test_bagua_codec_is_undefined_on_extreme_inputs():
     assert not all(bagua_codec(np.full(3, c)).well_defined for c in constants)
 
 
-def test_large_offset_small_range():
+def test_codec_is_accurate_on_a_small_range_with_a_large_offset():
     x = (1e3 + np.linspace(0, 1e-2, 50)).astype(f32)
     step = (x.max() - x.min()) / LEVELS
     error = np.abs(minmax_uint8(x) - x).max()
     assert error <= step / 2 + np.spacing(f32(1e3))
 
 
-def test_overflowing_range_is_halved():
+def test_codec_is_accurate_on_a_range_that_overflows_float32():
     x = np.array([-3e38, -1e38, 0, 2e38, 3e38], f32)
     decoded = minmax_uint8(x)
     assert np.isfinite(decoded).all()
@@ -165,7 +165,7 @@ def test_overflowing_range_is_halved():
 
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
-def test_non_finite_input_poisons_its_own_chunk_only(bad):
+def test_non_finite_input_makes_only_its_own_chunk_nan(bad):
     x = np.arange(12, dtype=f32).reshape(3, 4)
     x[1, 2] = bad
     decoded = minmax_uint8(x)
@@ -193,7 +193,9 @@ def test_rounding_records_near_ties_and_can_flip_them():
 
 @pytest.mark.parametrize("size", [1, 5, 8, 37])
 @pytest.mark.parametrize("n", [1, 2, 3, 4, 8])
-def test_partitions_cover_once_and_padding_changes_nothing(rng, size, n):
+def test_partitions_cover_each_element_once_and_c_lp_s_matches_padded_ones(
+    rng, size, n
+):
     covered = np.concatenate([np.arange(size)[part] for part in bounds(size, n)])
     np.testing.assert_array_equal(covered, np.arange(size))
     x = rng.standard_normal((n, size)).astype(f32)
@@ -206,7 +208,7 @@ def test_partitions_cover_once_and_padding_changes_nothing(rng, size, n):
 
 
 @pytest.mark.parametrize("n", [1, 2, 3, 4, 8])
-def test_scatter_reduce_two_stage_bound(rng, n):
+def test_scatter_reduce_error_is_bounded_by_its_two_quantization_steps(rng, n):
     x = rng.standard_normal((n, 64)).astype(f32)
     mean, worker, owner = c_lp_s(x)
     assert worker is None and owner is None
@@ -221,7 +223,7 @@ def test_scatter_reduce_two_stage_bound(rng, n):
         assert np.abs(mean[part] - chunk.mean(0)).max() <= allowed
 
 
-def test_error_feedback_at_both_ends_conserves_mass(rng):
+def test_error_feedback_means_plus_residuals_add_up_to_the_exact_means(rng):
     """The compressed means plus the final residuals add up to the exact means."""
     n, size = 4, 37
     d, e = np.zeros((n, size), f32), np.zeros((n, size), f32)
@@ -238,7 +240,7 @@ def test_error_feedback_at_both_ends_conserves_mass(rng):
         assert not np.delete(e[k], np.arange(size)[part]).any()
 
 
-def test_error_feedback_at_one_end_leaves_the_other_alone(rng):
+def test_error_feedback_can_be_used_by_only_the_worker_or_only_the_owner(rng):
     x = rng.standard_normal((4, 37)).astype(f32)
     held = (0.01 * rng.standard_normal((4, 37))).astype(f32)
     mean, d, e = c_lp_s(x, worker_error=held)
@@ -250,7 +252,7 @@ def test_error_feedback_at_one_end_leaves_the_other_alone(rng):
     np.testing.assert_array_equal(mean, c_lp_s(x)[0])
 
 
-def test_one_worker_compresses_twice(rng):
+def test_c_lp_s_with_one_worker_equals_quantizing_twice(rng):
     x = rng.standard_normal((1, 33)).astype(f32)
     np.testing.assert_array_equal(c_lp_s(x)[0], minmax_uint8(minmax_uint8(x[0])))
 
@@ -269,7 +271,7 @@ SHIFT_ONE = {
 
 
 @pytest.mark.parametrize("n, step", SHIFT_ONE)
-def test_shift_one_tables(n, step):
+def test_shift_one_peers_match_known_values(n, step):
     assert topologies.shift_one_peers(n, step) == SHIFT_ONE[n, step]
 
 
@@ -296,7 +298,7 @@ def test_matrices_are_doubly_stochastic(name, n):
         np.testing.assert_allclose(w.sum(1), 1, rtol=1e-12)
 
 
-def test_known_matrices():
+def test_ring_and_exponential_mixing_matrices_match_known_values():
     np.testing.assert_allclose(topologies.ring(1), [[1]])
     np.testing.assert_allclose(topologies.ring(2), [[1 / 3, 2 / 3], [2 / 3, 1 / 3]])
     np.testing.assert_allclose(topologies.ring(3), np.full((3, 3), 1 / 3))
@@ -350,11 +352,11 @@ SPLITS = [
 
 
 @pytest.mark.parametrize("leaves, bucket_bytes, expected", SPLITS)
-def test_bucket_split(leaves, bucket_bytes, expected):
+def test_leaves_are_split_into_the_expected_buckets(leaves, bucket_bytes, expected):
     assert buckets.split(leaves, bucket_bytes) == expected
 
 
-def test_bucket_indices():
+def test_bucket_indices_list_leaves_in_reverse_order():
     first, second = buckets.indices([2, 3, 1], bucket_bytes=16)
     np.testing.assert_array_equal(first, [5, 2, 3, 4])
     np.testing.assert_array_equal(second, [0, 1])
@@ -389,7 +391,7 @@ def test_gradient_allreduce_reaches_the_optimum(rng, n):
     np.testing.assert_allclose(x, np.broadcast_to(problem.optimum, x.shape), atol=1e-5)
 
 
-def test_bytegrad_follows_allreduce(rng):
+def test_bytegrad_stays_close_to_the_allreduce_trajectory(rng):
     problem = Quadratics(rng, 4)
     exact = ORACLES["gradient_allreduce"].oracle(Sgd(0.1))
     exact = trajectory(exact, problem.x0, problem.gradient, 60)
@@ -420,7 +422,7 @@ def test_qadam_warm_up_is_adamw(rng, weight_decay):
         p = np.asarray(optax.apply_updates(p, updates))
 
 
-def test_qadam_freezes_v_hat_and_keeps_the_decay(rng):
+def test_qadam_freezes_v_hat_after_warm_up_and_keeps_weight_decay(rng):
     problem = Quadratics(rng, 4)
     oracle = ORACLES["qadam"].oracle(
         1e-2, [], warmup_steps=3, weight_decay=0.1, compressed=False
@@ -440,7 +442,7 @@ def test_qadam_freezes_v_hat_and_keeps_the_decay(rng):
 
 @pytest.mark.parametrize("combine", ["before", "after"])
 @pytest.mark.parametrize("topology", ["ring", "static_exponential"])
-def test_decentralized_fixed_point(rng, topology, combine):
+def test_decentralized_converges_to_its_closed_form_fixed_point(rng, topology, combine):
     """The models x converge to the solution of a linear system.
 
     W is the mixing matrix, and H and b hold the workers' curvatures and targets.
@@ -476,7 +478,7 @@ def test_decentralized_on_the_complete_graph_is_parallel_sgd(rng):
     )
 
 
-def test_decentralized_interval_uses_the_communication_count(rng):
+def test_decentralized_with_an_interval_advances_its_topology_per_exchange(rng):
     """With interval 2, one-peer averaging of 4 is exact after steps 0 and 2."""
     x0 = rng.standard_normal((4, D)).astype(f32)
     oracle = ORACLES["decentralized"].oracle(
@@ -507,7 +509,9 @@ def test_lpd_replicas_equal_the_models_of_the_neighbours(rng, n):
 
 @pytest.mark.parametrize("warmup_steps", [0, 3])
 @pytest.mark.parametrize("staleness", [0, 1, 2, 3])
-def test_async_replays_a_script_of_events(rng, staleness, warmup_steps):
+def test_async_model_average_matches_a_float64_replay_of_its_events(
+    rng, staleness, warmup_steps
+):
     """Replay the same arithmetic as a list of events in float64."""
     n, period, steps = 4, 3, 25
     problem = Quadratics(rng, n)

@@ -206,7 +206,7 @@ def test_every_block_names_a_known_language():
 
 @pytest.mark.parametrize("block", of("python"), ids=lambda b: f"line{b.line}")
 @pytest.mark.slow
-def test_python_block_runs_alone(block: Block, tmp_path: Path):
+def test_each_python_block_runs_as_a_standalone_script(block: Block, tmp_path: Path):
     file = tmp_path / "pasted.py"
     file.write_text(block.text, encoding="utf-8")
     command = [sys.executable, "-W", "error", str(file)]
@@ -221,7 +221,7 @@ def test_shell_blocks_run_in_order(tmp_path: Path):
 
 
 @pytest.mark.parametrize("block", of("yaml"), ids=lambda b: f"line{b.line}")
-def test_yaml_block_is_a_config(block: Block, tmp_path: Path):
+def test_each_yaml_block_loads_as_a_config(block: Block, tmp_path: Path):
     file = tmp_path / "pasted.yaml"
     file.write_text(block.text, encoding="utf-8")
     config.load(file)
@@ -230,7 +230,7 @@ def test_yaml_block_is_a_config(block: Block, tmp_path: Path):
 # --- tests of the helpers above ---
 
 
-def test_fences_are_found_indented_and_nested():
+def test_indented_and_nested_code_fences_are_parsed():
     text = (
         "a\n```python\nx = 1\n```\n- b\n  ~~~bash\n  ls\n  ~~~\n````text\n```\n````\n"
     )
@@ -241,7 +241,7 @@ def test_fences_are_found_indented_and_nested():
     ]
 
 
-def test_commands_are_found():
+def test_commands_are_extracted_from_bash_and_console_blocks():
     bash = Block("bash", 5, "# a comment\nmake demo && ls -l\necho \\\n  two\n")
     assert commands(bash) == [(6, "make demo"), (6, "ls -l"), (8, "echo   two")]
     console = Block("console", 1, "$ echo 1\n1\n$ true\n")
@@ -265,7 +265,7 @@ def test_commands_are_found():
         "bagua-jax run no-such-config",
     ],
 )
-def test_a_wrong_line_fails(line: str, tmp_path: Path):
+def test_the_shell_command_check_rejects_an_invalid_command(line: str, tmp_path: Path):
     with pytest.raises(AssertionError):
         run_or_check(line, tmp_path, "README.md:1")
 
@@ -284,5 +284,5 @@ def test_a_wrong_line_fails(line: str, tmp_path: Path):
         "bagua-jax list algorithms",
     ],
 )
-def test_a_right_line_passes(line: str, tmp_path: Path):
+def test_the_shell_command_check_accepts_a_valid_command(line: str, tmp_path: Path):
     run_or_check(line, tmp_path, "README.md:1")

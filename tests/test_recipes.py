@@ -53,7 +53,7 @@ def with_memory(name: str) -> str | None:
     return program
 
 
-def test_page_holds_every_program():
+def test_the_recipes_page_is_up_to_date_and_lists_every_program():
     files = {file.stem for file in FOLDER.glob("*.py")} - {"__main__"}
     assert set(PAGE["ORDER"]) == files
     # A script imports from its own folder first, so no recipe may shadow a module.
@@ -117,7 +117,7 @@ def test_gpt2_matches_the_plain_program(monkeypatch, tmp_path):
 
 
 @pytest.mark.slow
-def test_two_processes(monkeypatch):
+def test_the_two_processes_recipe_prints_the_losses_of_the_plain_program(monkeypatch):
     """Two processes with two devices each print the losses of the plain program."""
     with socket.create_server(("localhost", 0)) as server:
         address = f"localhost:{server.getsockname()[1]}"
@@ -147,7 +147,7 @@ def test_two_processes(monkeypatch):
     assert all(line in text for text in said), said
 
 
-def test_the_readme_prints_what_it_says(capsys):
+def test_the_first_readme_program_prints_its_documented_output(capsys):
     """Run the README's first program, with and without its bagua_jax lines."""
     page = (ROOT / "README.md").read_text(encoding="utf-8")
     found = re.search(r"```python\n(.*?)```\n\n```text\n(.*?)```", page, re.S)

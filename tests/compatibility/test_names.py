@@ -156,7 +156,7 @@ def test_released_names_and_arguments_still_work(version):
     assert found == {}
 
 
-def test_every_listed_difference_exists():
+def test_every_entry_of_differences_yaml_matches_an_actual_api_difference():
     """Every entry of ``differences.yaml`` matches an actual difference.
 
     An unneeded entry would hide a future difference.
@@ -208,5 +208,5 @@ def test_released_scripts_are_still_found(version, monkeypatch):
         ("(a)", "(a, b)", {"b": "is new, and needed"}),
     ],
 )
-def test_calls_that_would_break_are_found(then, today, found):
+def test_signature_changes_that_would_break_calls_are_detected(then, today, found):
     assert misfits(then, today, {"old": "new"}) == found

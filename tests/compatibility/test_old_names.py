@@ -72,7 +72,7 @@ def test_an_old_module_with_its_own_names_forwards_all_other_names():
 
 
 @ignored
-def test_a_module_is_loaded_again_by_its_old_path():
+def test_a_module_imported_by_its_old_path_can_be_reloaded():
     old = importlib.import_module("bagua_jax.marks")
     assert importlib.reload(old) is sys.modules["bagua_jax._internal.cut_marks"]
 
@@ -93,7 +93,7 @@ def test_an_unknown_attribute_is_an_error_without_a_warning():
 
 @ignored
 @pytest.mark.parametrize("path", sorted(FOLDER.glob("*/objects.pickle")), ids=str)
-def test_stored_objects_can_be_used(path):
+def test_objects_pickled_by_released_versions_can_be_used(path):
     found = pickle.loads(path.read_bytes())
     tree = {"a": jnp.ones(3), "b": jnp.ones((2, 2))}
     assert found["layout"].pack(tree)[0].tolist() == [1] * 7

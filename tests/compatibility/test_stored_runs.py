@@ -120,7 +120,7 @@ def test_a_killed_run_resumes_to_the_expected_result(runs):
 
 
 @pytest.mark.slow
-def test_killed_processes_and_workers_continue(runs):
+def test_killed_multi_process_and_asynchronous_runs_resume(runs):
     config, output = str(runs.top / "config.yaml"), ("--output", str(runs.folder))
     launched = ("--experiment", "launched", "--algorithms", "bytegrad")
     said = runs.give("launch", "-n", "2", "--", "run", config, *output, *launched)
@@ -135,7 +135,7 @@ def test_killed_processes_and_workers_continue(runs):
 
 
 @pytest.mark.slow
-def test_another_run_begins_with_the_state_of_a_stored_one(runs):
+def test_a_new_run_can_start_from_the_checkpoint_of_a_stored_run(runs):
     (parent,) = runs.folder.glob("stored/slowmo-*")
     flags = ("--algorithms", "slowmo", "--experiment", "child", "--workers", "4")
     said = runs.run(*flags, "--steps", "10", "--resume-from", str(parent))

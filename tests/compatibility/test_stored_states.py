@@ -45,7 +45,7 @@ def loop_of(name: str, version: str = "2ad59cb") -> checks.Training:
 @pytest.mark.filterwarnings("ignore::bagua_jax._internal.renamed.OldName")
 @pytest.mark.parametrize("version", STORED)
 @pytest.mark.slow
-def test_every_state_opens(version):
+def test_upgrade_keeps_the_values_of_states_whose_layout_is_unchanged(version):
     for name, run in STORED[version].items():
         if version == "2ad59cb" and name in CHANGED:
             continue
@@ -59,7 +59,7 @@ def test_every_state_opens(version):
 
 @pytest.mark.parametrize("name", [*CHANGED, "slowmo", "quasi_global_momentum"])
 @pytest.mark.slow
-def test_training_continues_as_it_did(name):
+def test_training_from_an_upgraded_state_matches_the_old_version(name):
     run = STORED["2ad59cb"][name]
     loop = loop_of(name)
     state = saving.upgrade(run.state, loop.init())
@@ -91,7 +91,7 @@ def test_one_template_can_upgrade_several_stored_states():
 
 
 @pytest.mark.parametrize("name", CHANGED)
-def test_a_changed_state_opens_however_it_was_saved(name, tmp_path):
+def test_upgrade_gives_the_same_state_for_every_way_of_saving_it(name, tmp_path):
     run = STORED["2ad59cb"][name]
     like = loop_of(name).init()
     expected = saving.upgrade(run.state, like)
@@ -113,7 +113,7 @@ def test_a_changed_state_opens_however_it_was_saved(name, tmp_path):
         ("one_bit_lamb", "factor"),
     ],
 )
-def test_earlier_fields_can_be_read(name, field):
+def test_fields_of_an_earlier_version_can_be_read_with_a_warning(name, field):
     run = STORED["2ad59cb"][name]
     (_, state) = saving.upgrade(run.state, loop_of(name).init())
     with pytest.warns(UserWarning, match=f"^{field} is a field of an earlier version"):

@@ -133,7 +133,7 @@ def test_a_missing_or_damaged_parent_run_is_reported(lab, parent, tmp_path):
     assert "resume_from: the checkpoint" in complaint and "is damaged" in complaint
 
 
-def test_altered_ancestry_is_reported(lab, parent):
+def test_an_altered_ancestry_file_is_reported(lab, parent):
     flags = ("--algorithms", "bytegrad", "--resume-from", str(parent))
     assert lab.run(*flags, output="child", workers=2, **TASK)[0] == 0
     child = of(lab, "child")

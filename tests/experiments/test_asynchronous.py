@@ -44,7 +44,7 @@ def run_async(lab, monkeypatch):
 
 
 @pytest.mark.slow
-def test_rounds_are_recorded_and_replayed(run_async):
+def test_async_model_average_is_recorded_and_its_replay_matches(run_async):
     algorithm = {"name": "async_model_average", "local_steps": 1, "label": "mean"}
     status, out, err, folder = run_async("--replay", *PACE, algorithms=[algorithm])
     assert status == 0, err
@@ -68,7 +68,7 @@ def test_rounds_are_recorded_and_replayed(run_async):
 
 
 @pytest.mark.slow
-def test_islands_share_an_outer_model(run_async):
+def test_diloco_islands_finish_with_the_same_model(run_async):
     diloco = {"name": "diloco", "local_steps": 5, "label": "diloco"}
     flags = ("--exchange", "islands")
     status, out, err, folder = run_async(*flags, algorithms=[diloco])
@@ -353,7 +353,7 @@ def test_a_permanent_failure_of_one_worker_fails_the_run(
 
 @pytest.mark.filterwarnings("ignore:.*local_steps is 1,000,000")
 @pytest.mark.slow
-def test_workers_in_rounds_resume_from_their_mean(interrupted):
+def test_async_model_average_workers_resume_from_the_mean_of_their_models(interrupted):
     """Algorithms assume equal models at the start, so resumed workers average first."""
     algorithm = {"name": "async_model_average", "local_steps": 10**6, "label": "alone"}
     small = {"algorithms": [algorithm], "checkpoint_every": 4}
@@ -377,7 +377,7 @@ def test_workers_in_rounds_resume_from_their_mean(interrupted):
 
 
 @pytest.mark.slow
-def test_a_run_folder_holds_one_run_at_a_time(run_async, lab):
+def test_a_folder_that_is_locked_or_belongs_to_another_run_is_refused(run_async, lab):
     algorithm = {"name": "async_model_average", "local_steps": 1, "label": "mean"}
     folder = lab.root / "runs" / "small" / "async-mean-s0"
     with folders.locked(folder):

@@ -35,7 +35,7 @@ def test_calibrate_writes_a_network_file_for_local_devices(lab):
     assert network.all_to_all(network.load(path, 8), 1e4).seconds > 0
 
 
-def test_one_worker_is_told_what_it_cannot_measure(lab):
+def test_calibrate_with_one_worker_says_that_it_has_no_links_to_measure(lab):
     path = lab.root / "one.yaml"
     status, out, _ = lab.main("calibrate", "--workers", "1", "--output", str(path))
     assert status == 0 and not path.exists()

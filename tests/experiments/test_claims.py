@@ -69,7 +69,7 @@ JUDGED = [
 @pytest.mark.parametrize(
     ("text", "measured", "holds"), JUDGED, ids=[row[0] for row in JUDGED]
 )
-def test_claims_are_judged(text, measured, holds):
+def test_a_claim_gives_the_expected_measured_value_and_verdict(text, measured, holds):
     assert judge(text) == Verdict(text, measured, holds)
 
 
@@ -237,7 +237,9 @@ def test_a_run_that_may_diverge_but_converges_takes_all_steps(lab):
     assert status == 0 and lab.summary("wild")["steps"] == 12
 
 
-def test_an_interrupted_run_diverges_on_the_same_step(lab, monkeypatch):
+def test_a_resumed_run_diverges_on_the_same_step_as_an_uninterrupted_one(
+    lab, monkeypatch
+):
     class Killed(BaseException):
         pass
 
@@ -260,7 +262,7 @@ def test_an_interrupted_run_diverges_on_the_same_step(lab, monkeypatch):
     assert {**whole, "time/steps_per_s": 0} == {**cut, "time/steps_per_s": 0}
 
 
-def test_an_evaluation_that_is_not_finite_ends_a_run_as_well(lab, monkeypatch):
+def test_a_non_finite_evaluation_ends_a_run_as_diverged(lab, monkeypatch):
     load = tasks.load
 
     def overflows(name):

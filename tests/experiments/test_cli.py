@@ -91,7 +91,7 @@ def test_training_starts_without_the_imports_of_the_report(tmp_path):
     assert python("-c", code, cwd=tmp_path).stdout.splitlines()[-1] == "set()"
 
 
-def test_stored_lists_match_the_registries():
+def test_stored_output_of_the_list_command_matches_the_registries():
     stored, computed = stored_lists.read(), lists.compute()
     assert stored, STORE_LISTS
     if stored["optimizers"]["caption"] != computed["optimizers"]["caption"]:
@@ -280,7 +280,7 @@ def test_bad_usage_exits_with_status_2(lab, monkeypatch, argv, words):
         assert word in err
 
 
-def test_bad_usage_through_the_installed_module(tmp_path):
+def test_a_bad_config_exits_a_subprocess_with_status_2_and_no_traceback(tmp_path):
     (tmp_path / "bad.yaml").write_text("experiment: e\nstepz: 3\n")
     done = bagua_jax("run", "bad.yaml", cwd=tmp_path)
     assert done.returncode == 2
@@ -365,7 +365,7 @@ def test_an_interrupt_explains_how_to_resume(lab, monkeypatch):
     assert status == 1 and "same command continues" in err
 
 
-def test_ctrl_c_saves_the_step_before_it_ends(lab, monkeypatch):
+def test_ctrl_c_checkpoints_the_current_step_before_exiting(lab, monkeypatch):
     """No step is lost, and the metrics equal those of an uninterrupted run."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     rare = {"checkpoint_every": 1000}
@@ -460,7 +460,7 @@ def test_flags_override_the_config(lab):
 
 
 @pytest.mark.slow
-def test_the_report_compares_and_is_saved(lab):
+def test_a_run_saves_figures_and_results_with_each_algorithms_traffic(lab):
     mean = {"name": "async_model_average", "local_steps": 3, "warmup_steps": 4}
     lab.draws = True
     status, out, _ = lab.run(
@@ -597,7 +597,7 @@ def test_a_broken_task_fails_without_a_traceback(lab, user_module, attribute, wo
 
 
 @pytest.mark.slow
-def test_a_process_makes_its_own_host_devices(tmp_path):
+def test_the_run_command_creates_one_cpu_device_per_worker(tmp_path):
     # Without any environment variable, 3 workers run on any number of cores.
     flags = "--where devices --workers 3 --steps 4 --algorithms bytegrad".split()
     done = bagua_jax("run", "quadratic", *flags, cwd=tmp_path)
@@ -636,7 +636,7 @@ def test_the_shipped_demo_reaches_its_stated_results(tmp_path):
 # --- run --check ---
 
 
-def test_a_check_names_what_would_run_and_writes_nothing(lab):
+def test_the_check_flag_lists_what_would_run_and_writes_nothing(lab):
     assert lab.run(algorithms=["bytegrad"])[0] == 0
     before = sorted(lab.root.rglob("*"))
     status, out, err = lab.run("--check", algorithms=["bytegrad", "decentralized"])
@@ -666,7 +666,7 @@ def test_a_check_names_what_would_run_and_writes_nothing(lab):
         ),
     ],
 )
-def test_a_check_refuses_what_a_run_refuses(lab, flags, changes, words):
+def test_the_check_flag_gives_the_same_errors_as_a_run(lab, flags, changes, words):
     status, out, err = lab.run("--check", *flags, **changes)
     assert status == 2 and out == "" and words in err
     assert lab.run(*flags, **changes)[::2] == (status, err)

@@ -159,7 +159,7 @@ def test_ties_follow_a_paired_t_test():
     assert ranking.rank(finals, "accuracy").best == "b"
 
 
-def test_rows_are_marked_and_stay_on_one_line():
+def test_best_and_tied_rows_are_marked_and_stay_on_one_line():
     runs = [made(s, label=f"{k} long label") for k in "ab" for s in (1, 2)]
     table, said = aligned.table(aligned.align([*runs, made(0)]), "eval/loss")
     console = Console(width=50)

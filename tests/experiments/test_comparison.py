@@ -109,7 +109,7 @@ def test_runs_that_are_left_out_are_reported_with_the_reason(lab):
     assert f"not compared: {earlier}: steps 4, now 6" in " ".join(out.split())
 
 
-def test_a_label_that_now_means_something_else_is_left_out(lab):
+def test_an_earlier_run_with_the_same_label_but_other_arguments_is_left_out(lab):
     lab.run("--algorithms", "late", **MORE)
     other = [
         {"name": "async_model_average", "local_steps": 3, "label": "late"},

@@ -104,7 +104,9 @@ BAD_FIELDS = [
 
 
 @pytest.mark.parametrize(("text", "words"), BAD_FIELDS, ids=[b[0] for b in BAD_FIELDS])
-def test_bad_fields_are_named(tmp_path, text, words):
+def test_the_error_for_an_invalid_field_names_the_file_and_the_field(
+    tmp_path, text, words
+):
     path = tmp_path / "bad.yaml"
     given = text.partition(":")[0]
     rest = {"experiment": "e", "task": "quadratic", "algorithms": "[bytegrad]"}
@@ -117,7 +119,7 @@ def test_bad_fields_are_named(tmp_path, text, words):
 
 
 @pytest.mark.parametrize("field", ["experiment", "task", "algorithms"])
-def test_required_fields_are_named(tmp_path, field):
+def test_the_error_for_a_missing_required_field_names_it(tmp_path, field):
     path = tmp_path / "bad.yaml"
     lines = {"experiment": "e", "task": "quadratic", "algorithms": "[bytegrad]"}
     del lines[field]
@@ -383,7 +385,7 @@ def test_old_names_of_arguments_are_read_with_a_warning():
         resolved("[{name: async_model_average, period: 4, local_steps: 4}]")
 
 
-def test_the_command_line_shows_old_names(lab):
+def test_the_command_line_warns_about_old_argument_names(lab):
     algorithms = [{"name": "async_model_average", "period": 2}]
     status, _, complaint = lab.run(algorithms=algorithms)
     assert status == 0
@@ -408,7 +410,7 @@ def test_scientific_notation_is_a_number(tmp_path):
 
 @pytest.mark.parametrize("name", SHIPPED)
 @pytest.mark.slow
-def test_a_run_written_out_reads_back_equal(tmp_path, name):
+def test_a_resolved_config_round_trips_through_yaml(tmp_path, name):
     for run in catalog.resolve(config.load(name)):
         path = tmp_path / "config.yaml"
         path.write_text(config.dump(run))
@@ -417,7 +419,7 @@ def test_a_run_written_out_reads_back_equal(tmp_path, name):
         assert again.folder.name == run.folder.name
 
 
-def test_every_argument_is_written_out():
+def test_a_resolved_config_includes_default_arguments():
     (run,) = catalog.resolve(BASE)
     assert run.algorithm.arguments == {
         "bucket_bytes": 10 * 2**20,
@@ -473,14 +475,14 @@ def test_settings_that_do_not_affect_results_keep_the_folder(change):
     assert name_of(**change) == name_of()
 
 
-def test_seeds_share_the_hash_and_qadam_ignores_the_optimizer():
+def test_the_folder_hash_ignores_the_seed_and_for_qadam_the_optimizer():
     assert name_of(seed=1).removesuffix("-s1") == name_of(seed=2).removesuffix("-s2")
     qadam = config.parse_algorithms("[{name: qadam, learning_rate: 0.1}]")
     other = OptimizerConfig(learning_rate=0.7)
     assert name_of(algorithms=qadam) == name_of(algorithms=qadam, optimizer=other)
 
 
-def test_bare_names_are_looked_up_by_label_then_by_name():
+def test_algorithms_are_selected_by_label_then_by_name():
     listed = config.parse_algorithms(
         "[{name: bytegrad, label: a}, {name: bytegrad, label: b}, qadam]"
     )

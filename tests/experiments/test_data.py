@@ -51,7 +51,7 @@ def make_shards(batch_size=6, seed=0) -> Shards:
     return Shards.deal(data, 4, "iid", batch_size, seed)
 
 
-def test_the_order_is_a_function_of_seed_and_step():
+def test_the_sample_order_depends_only_on_seed_and_step():
     forward = [make_shards().indices(step) for step in range(12)]
     for step in reversed(range(12)):
         np.testing.assert_array_equal(make_shards().indices(step), forward[step])

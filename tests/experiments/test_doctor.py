@@ -141,7 +141,7 @@ def test_both_hosts_report_the_same_problem(monkeypatch, first, second, words):
         assert words in wrong
 
 
-def test_a_clock_that_is_ahead_is_noticed():
+def test_a_clock_offset_between_hosts_is_reported():
     class Peer:
         send = staticmethod(lambda **message: None)
         receive = staticmethod(lambda: {"now": 0, "trip": 0.01, "ahead": -90.0})
@@ -190,7 +190,7 @@ def may_make_namespaces() -> bool:
 
 @pytest.mark.skipif(not may_make_namespaces(), reason="needs network namespaces")
 @pytest.mark.slow
-def test_two_hosts_join_by_the_interfaces_that_the_doctor_approves():
+def test_two_hosts_connect_through_the_interfaces_that_doctor_approves():
     """Two hosts connect through the interfaces that GLOO_SOCKET_IFNAME names.
 
     The host name alone would not work: it resolves to one address, which the other

@@ -118,7 +118,9 @@ def test_an_update_that_is_not_finite_is_skipped(lab, monkeypatch):
 
 
 @pytest.mark.parametrize("where", ["simulate", "devices"])
-def test_a_step_that_is_bad_on_all_workers_is_skipped_too(lab, monkeypatch, where):
+def test_a_step_with_a_non_finite_loss_on_all_workers_is_skipped(
+    lab, monkeypatch, where
+):
     """No worker has a finite loss on such a step, so no loss is recorded."""
     poison(monkeypatch, {6, 12}, workers=range(4))
     status, out, _ = lab.run("--on-nan", "skip", "--where", where)
@@ -129,13 +131,13 @@ def test_a_step_that_is_bad_on_all_workers_is_skipped_too(lab, monkeypatch, wher
     assert np.isfinite(lab.summary()["train/loss_last_10"])
 
 
-def test_a_run_that_only_skips_is_stopped(lab, monkeypatch):
+def test_a_run_fails_after_too_many_consecutive_skipped_steps(lab, monkeypatch):
     poison(monkeypatch, set(range(3, 99)))
     status, _, err = lab.run("--on-nan", "skip", "--steps", "40")
     assert status == 1 and "11 steps in a row were skipped" in err
 
 
-def test_synchronous_workers_are_not_dropped(lab):
+def test_on_nan_drop_is_refused_for_synchronous_runs(lab):
     status, _, err = lab.run("--on-nan", "drop")
     assert status == 2 and "on_nan: drop works only with" in err
 
@@ -231,7 +233,7 @@ def test_a_full_disk_is_reported_in_one_line(lab, monkeypatch):
 
 
 @pytest.mark.parametrize("room", [100, 3000, 35_000])  # the file needs 36,000 bytes
-def test_a_full_disk_gives_one_message_wherever_the_file_ends(tmp_path, room):
+def test_a_full_disk_gives_the_same_error_at_any_point_of_a_checkpoint(tmp_path, room):
     state = {f"leaf {i}": jax.numpy.arange(600.0) + i for i in range(12)}
     with full_disk(room), pytest.raises(OSError) as caught:
         checkpoint.save(tmp_path, 1, state, {}, keep=1)

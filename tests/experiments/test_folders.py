@@ -71,7 +71,9 @@ def test_the_error_for_a_read_only_folder_names_it_and_gives_advice(
 
 
 @pytest.mark.parametrize("nth", [1, 2, 5, 8])
-def test_a_full_disk_is_named_and_loses_nothing(lab, monkeypatch, nth):
+def test_a_full_disk_is_reported_and_the_run_resumes_without_data_loss(
+    lab, monkeypatch, nth
+):
     """Earlier records stay intact, no matter which append hits the full disk."""
     assert lab.run(output="whole")[0] == 0
     calls = iter(range(1, 10**6))
@@ -179,7 +181,7 @@ def test_a_clock_that_is_set_back_keeps_records_in_order(tmp_path, monkeypatch):
     assert seconds[-1] - seconds[0] < 60
 
 
-def test_a_clock_that_is_set_back_changes_no_run(lab, monkeypatch):
+def test_setting_the_system_clock_back_does_not_change_the_metrics(lab, monkeypatch):
     assert lab.run(output="whole")[0] == 0
     hours = iter(range(10**6))
     monkeypatch.setattr(time, "time", lambda: 1e9 - 3600.0 * next(hours))

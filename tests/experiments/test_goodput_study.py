@@ -26,7 +26,7 @@ ONE = [Failure(25, 0, 20)]
         ([Failure(19, 0, math.inf)], Recovery(8, 2, 5), 4 * 8),
     ],
 )
-def test_worked_examples(failures, recovery, kept):
+def test_goodput_matches_worked_examples(failures, recovery, kept):
     assert goodput(failures, 4, 100, recovery) == pytest.approx(kept / 400)
 
 

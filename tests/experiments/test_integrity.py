@@ -38,7 +38,7 @@ def test_records_round_trip_and_are_plain_jsonl(path):
     assert copy_of(path).read_bytes() == path.read_bytes()
 
 
-def test_every_flipped_bit_is_noticed_in_its_line(path):
+def test_a_flipped_bit_is_detected_and_its_line_is_reported(path):
     text = path.read_bytes()
     copy_of(path).unlink()
     lines = text.splitlines(keepends=True)
@@ -140,7 +140,7 @@ def test_records_of_format_2_keep_their_checksums_when_rewritten(path):
     assert path.read_text().count(f'"format": {formats.FORMAT}') == len(RECORDS)
 
 
-def test_marks_distinguish_executions_of_the_same_run(path):
+def test_checksum_marks_distinguish_executions_of_the_same_run(path):
     found = integrity.read(path, "run")
     marks = [(k, check) for k, check in enumerate(["", *found.checks])]
     assert all(found.differ_from(mark) == "" for mark in marks)

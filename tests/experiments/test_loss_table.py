@@ -51,7 +51,7 @@ def test_the_search_stays_within_its_budget_and_its_grid():
     assert max(climb(lambda p: -p[0], (0,), 7, lambda p: p[0] < 3)) == (2,)
 
 
-def test_extrapolated_parameters_are_ahead_by_the_last_step():
+def test_extrapolated_parameters_lead_by_a_multiple_of_the_last_update():
     def updates(ahead):
         tx = late_gradients.extrapolated(0.1, ahead=ahead)
         state = tx.init(jnp.zeros(()))
@@ -103,7 +103,7 @@ def test_each_page_is_reproduced_from_its_stored_results(
     assert [*(tmp_path / "figures").glob("*.png")]
 
 
-def test_the_readme_quotes_the_page():
+def test_the_readme_quotes_the_side_by_side_findings_verbatim():
     page = (FINDINGS / "side_by_side.md").read_text().split("\n\n")
     (sentence,) = (text for text in page if text.startswith("After a synchronous"))
     readme = " ".join((ROOT / "README.md").read_text().split())

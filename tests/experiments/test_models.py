@@ -58,7 +58,7 @@ def test_models_have_the_documented_number_of_parameters(name, count):
     assert stated in docs, f"the docstrings of {module} state another size"
 
 
-def test_the_formula_of_bert_gives_the_confirmed_size():
+def test_the_bert_size_formula_gives_the_known_parameter_count():
     assert bert(1024, 24, 4096) == 334_094_336
 
 

@@ -31,7 +31,7 @@ def curve(name: str, losses: list[float], sent: float, final: float) -> dict:
     }
 
 
-def test_the_summary_is_made_from_the_numbers():
+def test_the_summary_names_the_best_run_by_accuracy_bytes_and_network():
     fast, small = (
         curve("fast", [1.0, 0.5, 0.1], 9.0, 0.91),
         curve("small", [1.0, 0.7, 0.5], 2.0, 0.88),
@@ -46,7 +46,7 @@ def test_the_summary_is_made_from_the_numbers():
     assert page.summary([diverged]) == ["No run ended with finite numbers."]
 
 
-def test_a_single_run_does_not_win_over_means_of_seeds():
+def test_a_single_seed_is_not_ranked_against_means_over_seeds():
     finals = {"a, rate 1": {0: 0.7, 1: 0.9}, "b": {0: 0.72, 1: 0.84}, "c": {0: 0.99}}
     shown = [
         curve(name, [], 1.0, sum(own.values()) / len(own)) | {"finals": own}
@@ -85,7 +85,7 @@ def shown():
         yield page
 
 
-def test_runs_that_all_diverged_have_a_page(lab, shown):
+def test_the_page_renders_when_all_runs_diverged(lab, shown):
     gone = {"name": "gradient_allreduce", "may_diverge": True}
     gone["optimizer"] = {"name": "sgd", "learning_rate": 1e30}
     lab.run(**TWO | {"algorithms": [gone]})

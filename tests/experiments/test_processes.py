@@ -167,7 +167,7 @@ def test_launch_refuses_invalid_arguments(lab, argv, words):
     assert status == 2 and words in err, (out, err)
 
 
-def test_processes_need_a_launcher(lab, monkeypatch):
+def test_a_multi_process_run_without_a_launcher_is_refused(lab, monkeypatch):
     for name in list(os.environ):
         if name.startswith(("SLURM_", "MPI_", "OMPI_", "BAGUA_JAX_")):
             monkeypatch.delenv(name)
@@ -322,7 +322,7 @@ def test_all_processes_report_a_mismatch_between_them(tmp_path):
     assert "config.seed" not in said
 
 
-def test_this_host_has_an_address_to_listen_on():
+def test_the_listening_address_is_private():
     address = processes.listening_address()
     assert addresses.is_private(address)
 
@@ -348,7 +348,7 @@ sys.exit(cli.main([]))
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
 @pytest.mark.parametrize(("error", "status"), [("RunError", 1), ("KeyError", 3)])
 @pytest.mark.slow
-def test_a_process_ends_though_its_log_is_on_a_full_disk(error, status):
+def test_a_failing_process_exits_even_if_its_log_is_on_a_full_disk(error, status):
     """A failing process exits at once, even if it cannot write its log.
 
     A normal exit would wait for the other process.
@@ -548,7 +548,7 @@ def test_the_supervisor_gives_up_if_restarts_make_no_progress(tmp_path, capfd):
     assert attempts(tmp_path) == 2 + 4
 
 
-def test_a_process_that_hangs_is_found_among_those_that_wait(tmp_path, capfd):
+def test_the_hung_process_is_identified_among_those_waiting_for_it(tmp_path, capfd):
     program = "while len([*count.parent.glob('*.pid')]) < 3: time.sleep(0.01)\n"
     # All processes report step 3 at the same time, however slowly they started.
     program += "beat('step', 'first', 3)\n"

@@ -58,7 +58,7 @@ def test_every_workload_and_program_has_stored_counts(numbers):
         ("vgg16", "ByteGrad", 259.4),
     ],
 )
-def test_compiled_programs_send_what_the_study_counts(
+def test_bytes_of_compiled_programs_match_the_figures_of_the_study(
     numbers, workload, program, megabytes
 ):
     """The study omits the quantizers' ranges and scales, which add at most 0.2 %."""
@@ -66,7 +66,7 @@ def test_compiled_programs_send_what_the_study_counts(
     assert megabytes - 0.05 <= counted <= 1.002 * megabytes + 0.05
 
 
-def test_programs_compiled_for_gpus_send_the_same_bytes(numbers):
+def test_stored_byte_counts_for_h100_match_the_locally_compiled_ones(numbers):
     (cluster, programs), *_ = numbers["planned"].items()
     assert cluster == "16x8:h100" and set(programs) == set(counts.PROGRAMS)
     for label, sent in programs.items():
@@ -90,7 +90,7 @@ def test_all_reduce_and_pair_gossip_send_the_bytes_of_their_formulas(numbers, wo
 
 
 @pytest.mark.parametrize("workload", ["vgg16", "bert_large"])
-def test_bytegrad_sends_its_codes_and_ranges_to_the_byte(numbers, workload):
+def test_bytegrad_bytes_equal_the_size_of_its_codes_and_ranges(numbers, workload):
     """ByteGrad's counted bytes equal those computed from the parameter shapes.
 
     A bucket of N elements is split among the 8 devices of a node into shards of
@@ -160,7 +160,7 @@ ENTRY %main (x: f32[400]) -> f32[400] {
         ("all-to-all", "{0,4},{1,5},{2,6},{3,7}"),
     ],
 )
-def test_between_nodes_agrees_with_the_wire_and_the_network(kind, groups):
+def test_between_nodes_agrees_with_wire_count_and_the_network_model(kind, groups):
     """The bytes match `wire`, and the seconds match `network`'s alpha-beta model."""
     text = HLO.replace("KIND", kind).replace("GROUPS", groups)
     count, nodes = wire.count(text), np.repeat([0, 1], 4)
@@ -232,7 +232,7 @@ def test_held_out_cells_do_not_affect_a_fit():
     assert first == again
 
 
-def test_crossings_and_orders_are_computed_correctly():
+def test_curve_crossings_and_pairwise_rankings_are_computed_correctly():
     x = np.array([0.0, 1.0, 3.0])
     a, b = np.array([0.0, 2.0, 0.0]), np.array([1.0, 1.0, 1.0])
     assert compare.crossings(x, a, b) == pytest.approx((0.5, 2.0))
@@ -374,7 +374,7 @@ def test_reproduce_refuses_the_docs_flag_for_a_single_table(lab):
     assert status == 2 and "--docs" in complaint and "latency" in complaint
 
 
-def test_figures_are_drawn(tmp_path):
+def test_the_throughput_figure_is_written_as_a_png(tmp_path):
     page.draw(
         tables.load("throughput"), tables.compared("throughput"), tmp_path / "a.png"
     )
@@ -413,7 +413,7 @@ def test_step_time_excludes_communication_that_overlaps_with_compute():
     assert what_if_.seconds(*at, codec=0.5) == pytest.approx(0.5 + work + both)
 
 
-def test_lateness_is_read_from_the_arguments():
+def test_lateness_of_an_exchange_is_derived_from_the_algorithms_arguments():
     late, Late = what_if_.lateness, what_if_.Late
     assert late("delayed_gradients", {"staleness": 3}) == Late(1, 3)
     assert late("delayed_choco", {"compressor": "sign(l1)"}) == Late(1, 1, inside=False)
@@ -444,7 +444,7 @@ def test_what_if_lists_algorithms_without_stored_counts(lab, monkeypatch):
     assert status == 0 and re.search(r"Not counted yet: .*\bbytegrad\b", text)
 
 
-def test_what_if_prints_and_writes(lab, monkeypatch):
+def test_what_if_prints_predictions_and_writes_them_as_json(lab, monkeypatch):
     monkeypatch.setattr(what_if_, "draw", lambda found, path: path.touch())
     out = lab.root / "out"
     status, text, _ = lab.main("what-if", "--overlap", "transfer", "--output", str(out))

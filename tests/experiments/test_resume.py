@@ -407,7 +407,7 @@ def test_a_checkpoint_without_its_seal_file_is_incomplete(lab):
     assert lab.metrics() == whole
 
 
-def test_the_newest_checkpoint_is_read_or_refused(lab):
+def test_newest_reads_the_last_checkpoint_and_raises_if_missing_or_damaged(lab):
     with pytest.raises(RunError, match="no folder"):
         checkpoint.newest(lab.root / "nothing")
     lab.run()
@@ -489,7 +489,7 @@ def test_an_altered_config_is_rewritten(lab, change):
 # --- contents of a checkpoint ---
 
 
-def test_every_kind_of_leaf_survives(tmp_path):
+def test_every_kind_of_leaf_round_trips_through_a_checkpoint(tmp_path):
     state = {
         "key": jax.random.key(7),
         "keys": jax.random.split(jax.random.key(7, impl="rbg"), 3),

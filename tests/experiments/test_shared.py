@@ -111,7 +111,9 @@ def test_runs_that_cannot_be_batched_are_split_and_the_reason_is_shown(
     ("batch_size", "steps", "alone"),
     [(64, 10**6, True), (64, 10, False), (4, 10**6, False)],
 )
-def test_only_long_runs_of_large_steps_train_alone(lab, batch_size, steps, alone):
+def test_only_long_runs_with_large_batches_are_not_batched_with_other_runs(
+    lab, batch_size, steps, alone
+):
     sizes = {"workers": 16, "batch_size": batch_size, "steps": steps}
     own = config.load(lab.config(task="digits", where="simulate", **sizes))
     run = catalog.written_out(own.algorithms[0], own)

@@ -42,7 +42,7 @@ def test_costs_come_from_the_benchmark_results():
     assert math.isnan(survey.costs(Path("nowhere"))["bytegrad"].memory)  # not measured
 
 
-def test_an_algorithm_is_on_the_page_before_it_is_counted():
+def test_an_algorithm_without_stored_counts_is_listed_with_question_marks():
     numbers = survey.read()
     del numbers["signum(learning_rate=0.0001)"]
     page = survey.to_markdown(numbers)
@@ -63,7 +63,7 @@ def test_all_reduce_sends_the_bytes_of_its_formula(devices):
 
 @pytest.mark.parametrize("name", ["local_sgd(local_steps=8)", "powersgd(rank=2)"])
 @pytest.mark.slow
-def test_a_new_count_matches_the_stored_one(devices, name):
+def test_recounted_traffic_matches_the_stored_count(devices, name):
     assert survey.measure(ROWS[name]) == survey.read()[name]
 
 

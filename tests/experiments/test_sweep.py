@@ -129,7 +129,7 @@ def test_a_sweep_can_be_submitted_as_a_job_array(lab, monkeypatch):
     assert len(done) == 2  # of 8 runs
 
 
-def test_draws_are_repeatable_and_in_range():
+def test_random_search_samples_are_reproducible_and_in_range():
     grid = {"x": "log(1e-4, 1)", "y": "uniform(2, 3)", "seed": "0..1"}
     found = [*sweep.points(grid, 200, seed=3)]
     assert len(found) == 400 and found == [*sweep.points(grid, 200, seed=3)]

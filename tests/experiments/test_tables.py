@@ -52,7 +52,7 @@ def made(seed: int) -> tuple[Table, list[list[str]]]:
 
 @pytest.mark.parametrize("width", [34, 60, 80, 200])
 @pytest.mark.parametrize("seed", range(12))
-def test_no_number_and_no_name_is_cut(seed, width):
+def test_numbers_and_names_are_not_truncated_at_any_table_width(seed, width):
     table, rows = made(seed)
     lines = printed(table, width)
     assert all(cell_len(line) <= width for line in lines)
@@ -82,7 +82,7 @@ def test_a_table_that_fits_has_one_line_for_each_row():
     ]
 
 
-def test_cells_are_wrapped_and_names_folded_if_they_must_be():
+def test_a_narrow_table_wraps_cells_and_breaks_long_names():
     rows = [["one", "1.25 / 1", "2.5 / 2"], ["compressor(ratio=1)", "4", "5"]]
     assert printed(Table(["system", "a", "b"], rows), 26) == [
         "system              a    b",

@@ -88,7 +88,7 @@ def test_sign_steps_fail_on_the_sign_counterexamples():
 
 
 @pytest.mark.parametrize(("workers", "hostile"), [(1, 0), (4, 1), (11, 2)])
-def test_a_quarter_of_the_workers_is_hostile(workers, hostile):
+def test_a_quarter_of_hostile_workers_return_scaled_negated_gradients(workers, hostile):
     task = tasks.hostile_workers()
     data = task.data(0, workers)
     x = task.init(jax.random.key(0)) + 1

@@ -30,7 +30,7 @@ def windows(chapter) -> list[str]:
     return [chapter.text[WINDOW * i : WINDOW * (i + 1)] for i in range(count)]
 
 
-def test_the_text_is_complete(kjv):
+def test_the_kjv_corpus_has_all_its_chapters_and_characters(kjv):
     _, _, chapters = kjv
     assert len(chapters) == 1189 and chapters[-1].book == 65
     assert chapters[0].name == "Genesis 1" and chapters[-1].name == "Revelation 22"

@@ -144,7 +144,7 @@ def test_the_weight_decay_mask_excludes_vectors():
 
 @pytest.mark.parametrize("layers", [None, "blocks"])
 @pytest.mark.slow
-def test_the_task_says_which_leaves_are_stacked(layers):
+def test_muon_and_weight_decay_treat_the_tasks_stacked_layers_separately(layers):
     """Each stacked layer is trained separately; embeddings and gains use Adam."""
     key = layers or "layers"
     rng = np.random.default_rng(0)
@@ -181,7 +181,7 @@ def test_a_task_whose_layers_key_matches_no_leaf_is_refused():
 
 
 @pytest.mark.parametrize("accumulate", [1, 2, 4])
-def test_means_are_over_the_samples_of_all_workers_and_batches(accumulate):
+def test_loss_and_gradient_are_means_over_the_samples_of_all_workers(accumulate):
     """Losses and gradients are means over all samples, if the task counts them.
 
     A batch without samples may have a NaN loss.
@@ -220,7 +220,7 @@ def test_the_weight_of_a_verse_batch_is_its_number_of_characters():
     assert float(task.weight(batch)) == data.test["length"][:8].sum() > 8 * 64
 
 
-def test_schedule_free_runs_are_evaluated_at_their_average():
+def test_schedule_free_runs_are_evaluated_at_the_averaged_parameters():
     run = resolved(optimizer={"name": "schedule_free_sgd", "learning_rate": 0.5})
     state = trained(run)
     free = optax.tree.get(state.opt_state, "z")

@@ -28,7 +28,7 @@ SENT = "[{name: compressed_mean, compressor: sign(l1), label: sent}]"
 
 
 @pytest.mark.slow
-def test_the_search_is_as_good_as_trying_everything():
+def test_the_search_is_within_5_percent_of_an_exhaustive_search():
     own = experiment(SENT)
     task = Task("leaves", lambda key: [jnp.zeros(90_000)] * 4, None, None, None)
     opened = search.how(own, task, per_node=2)
@@ -162,7 +162,7 @@ def test_the_chosen_number_of_workers_matches_theory():
 
 
 @pytest.mark.slow
-def test_a_config_is_tuned_and_runs(lab):
+def test_tune_chooses_local_sgd_on_a_wan_and_writes_the_tuned_config(lab):
     algorithms = ["gradient_allreduce", "local_sgd"]
     output = str(lab.root / "runs")
     path = lab.config(algorithms=algorithms, output=output, where="simulate")

@@ -78,7 +78,7 @@ def test_differences_between_intended_and_compiled_traffic_are_reported(lab):
     assert f"combined {buckets:.0f} -> 1" in " ".join(out.split())
 
 
-def test_clusters_compile_through_planning(lab, monkeypatch):
+def test_a_cluster_target_is_compiled_by_planning_compile_lowered(lab, monkeypatch):
     """The TPU compiler is not needed here: a stored program replaces its output."""
     asked = []
 

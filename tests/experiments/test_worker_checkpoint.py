@@ -147,7 +147,9 @@ def test_a_save_waits_for_a_free_file_descriptor(tmp_path, no_descriptor, monkey
     assert load_worker(tmp_path, 0).steps == 10
 
 
-def test_a_save_does_not_wait_forever(tmp_path, no_descriptor, monkeypatch):
+def test_a_save_times_out_if_no_file_descriptor_becomes_free(
+    tmp_path, no_descriptor, monkeypatch
+):
     monkeypatch.setattr(integrity, "PATIENCE_S", 0.2)
     with pytest.raises(OSError, match=r"cannot be written .*: Too many open files"):
         save_worker(tmp_path, 0, 10, state())

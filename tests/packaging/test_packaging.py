@@ -166,13 +166,15 @@ def locations(python: Path, cwd: Path) -> list[Path]:
 # --- the wheel ---
 
 
-def test_wheel_holds_every_module_and_config_once(wheel: Path, expected: set[str]):
+def test_wheel_contains_every_module_and_config_once(wheel: Path, expected: set[str]):
     names = wheel_names(wheel)
     assert sorted(names) == sorted(expected)
     assert {name.split("/")[0] for name in names} == {"bagua_jax"}
 
 
-def test_wheel_states_version_license_and_cuda(wheel: Path, source: Path):
+def test_wheel_metadata_has_the_version_license_and_cuda_extras(
+    wheel: Path, source: Path
+):
     with zipfile.ZipFile(wheel) as archive:
         (metadata,) = [n for n in archive.namelist() if n.endswith("/METADATA")]
         text = archive.read(metadata).decode()
@@ -304,7 +306,9 @@ def test_every_package_that_a_module_needs_is_declared():
 # --- the sdist ---
 
 
-def test_sdist_holds_no_file_twice(sdist: Path, expected: set[str]):
+def test_sdist_contains_each_package_file_once_and_no_links(
+    sdist: Path, expected: set[str]
+):
     with tarfile.open(sdist) as archive:
         assert not any(m.issym() or m.islnk() for m in archive.getmembers())
         names = [name.partition("/")[2] for name in archive.getnames()]
@@ -341,7 +345,7 @@ def test_editable_install_works_from_the_root_and_elsewhere(
     assert "low_precision_decentralized" in listed
 
 
-def test_the_command_of_the_readme_is_declared():
+def test_pyproject_declares_the_bagua_jax_command():
     with open(ROOT / "pyproject.toml", "rb") as file:
         scripts = tomllib.load(file)["project"]["scripts"]
     assert scripts == {"bagua-jax": "bagua_jax.experiments.__main__:main"}

@@ -186,7 +186,9 @@ def only(*names):
 @pytest.mark.parametrize(
     ("name", "factory", "facts"), FAULTS, ids=[name for name, *_ in FAULTS]
 )
-def test_a_faulty_algorithm_is_named(devices, name, factory, facts):
+def test_check_algorithm_names_the_check_that_a_faulty_algorithm_fails(
+    devices, name, factory, facts
+):
     with pytest.raises(AssertionError, match=f"{name} .n = {N}.*\n    Cure: \\S"):
         testing.check_algorithm(
             factory, "gradient", workers=[N], skip=only(name), **facts
@@ -214,12 +216,12 @@ def test_state_kept_in_python_is_detected(devices):
         )
 
 
-def test_every_check_has_a_fault_that_it_notices():
+def test_every_check_has_a_faulty_example_algorithm():
     noticed = {name for name, *_ in FAULTS} | {"a_saved_state_continues"}
     assert noticed == {check.__name__ for check in testing.CHECKS}
 
 
-def test_the_exact_mean_passes_with_oracle_and_bytes(devices):
+def test_check_algorithm_accepts_the_exact_mean_with_an_oracle_and_byte_count(devices):
     oracle = (lambda x: {"x": x, "v": 0 * x}, lambda s, g, t: sgd(s, g))
     testing.check_algorithm(
         GOOD, "gradient", workers=[N], sends=traffic.allreduce(), oracle=oracle
@@ -263,7 +265,7 @@ def decoded(change):
     ],
 )
 @pytest.mark.slow
-def test_a_faulty_compressor_is_named(name, faulty):
+def test_check_compressor_names_the_check_that_a_faulty_compressor_fails(name, faulty):
     with pytest.raises(AssertionError, match=rf"{name}: .*\n    Cure: \S"):
         testing.check_compressor(faulty)
 
@@ -310,7 +312,9 @@ def sends(**changes):
         ),
     ],
 )
-def test_a_faulty_topology_is_named(name, faulty, devices):
+def test_check_topology_names_the_check_that_a_faulty_topology_fails(
+    name, faulty, devices
+):
     with pytest.raises(AssertionError, match=rf"{name}: (.|\n)*Cure: \S"):
         testing.check_topology(faulty)
 

@@ -51,7 +51,7 @@ def bagua_jax(command: str) -> int:
 
 
 @pytest.mark.slow
-def test_the_commands_of_the_page(folder, capsys):
+def test_the_commands_of_the_guide_run_its_custom_algorithm(folder, capsys):
     for command in COMMANDS:
         assert bagua_jax(command) == 0, command
     shown = capsys.readouterr().out
@@ -61,7 +61,7 @@ def test_the_commands_of_the_page(folder, capsys):
 
 
 @pytest.mark.slow
-def test_the_contracts_of_the_page(folder, devices):
+def test_the_algorithm_of_the_guide_passes_check_algorithm(folder, devices):
     spec = importlib.util.spec_from_file_location("round_robin", "round_robin.py")
     assert spec and spec.loader
     module = importlib.util.module_from_spec(spec)
@@ -73,7 +73,7 @@ def test_the_contracts_of_the_page(folder, devices):
 
 
 @pytest.mark.slow
-def test_custom_compressors_and_topologies(folder):
+def test_custom_compressors_and_topologies_can_be_given_by_import_path(folder):
     algorithms = (
         "[{name: ef21, compressor: own_parts:coarse(0.3)},"
         " {name: decentralized, topology: own_parts:pull(own=0.4)}]"
@@ -82,7 +82,7 @@ def test_custom_compressors_and_topologies(folder):
 
 
 @pytest.mark.slow
-def test_a_custom_optimizer(folder):
+def test_a_custom_optimizer_can_be_given_by_import_path(folder):
     def metrics(label, **optimizer):
         flags = [f"--optimizer.{k.replace('_', '-')} {v}" for k, v in optimizer.items()]
         command = f"run quadratic --steps 5 --experiment {label} --algorithms bytegrad "
@@ -113,7 +113,9 @@ def test_a_custom_optimizer(folder):
         ("--optimizer.name lions", "unknown optimizer"),
     ],
 )
-def test_errors_of_an_optimizer(folder, capsys, flags, message):
+def test_an_invalid_custom_optimizer_is_refused_with_an_explanation(
+    folder, capsys, flags, message
+):
     assert bagua_jax(f"run quadratic --algorithms bytegrad {flags}") == 2
     assert message in " ".join(capsys.readouterr().err.split())
 
@@ -161,12 +163,14 @@ def test_errors_of_an_optimizer(folder, capsys, flags, message):
         ),
     ],
 )
-def test_errors_name_what_was_tried(folder, capsys, algorithms, message):
+def test_an_invalid_algorithm_import_path_is_refused_with_an_explanation(
+    folder, capsys, algorithms, message
+):
     assert bagua_jax(f"run quadratic --algorithms {algorithms}") == 2
     assert re.search(message, " ".join(capsys.readouterr().err.split()))
 
 
-def test_three_lines_of_pytest(folder):
+def test_the_test_file_of_the_guide_passes_under_pytest(folder):
     """Run the page's test file in a new process, with only the first two checks."""
     quick = TEST.replace("floor=0.2", "floor=0.2, workers=[2], skip=SLOW")
     slow = [c.__name__ for c in list(testing.CHECKS)[2:]]

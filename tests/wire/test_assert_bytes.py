@@ -30,7 +30,7 @@ def test_every_kind_of_program_object_is_accepted():
         wire.assert_bytes(jitted, sent + 1, args=args)
 
 
-def test_filters_by_kind_dtype_and_link(counted):
+def test_assert_bytes_filters_by_kind_dtype_and_link(counted):
     at = np.repeat([0, 1], 4)
     wire.assert_bytes(counted, 14 * ROW, messages=2)
     wire.assert_bytes(counted, 7 * ROW, kind="all-to-all", messages=1)
@@ -59,7 +59,7 @@ def test_rounding_of_branch_weights_is_tolerated():
     wire.assert_bytes(lower_here(rotating), 6 * 4 * D, messages=6)
 
 
-def test_the_failure_shows_the_table(counted):
+def test_the_failure_message_includes_the_table_of_collectives(counted):
     with pytest.raises(AssertionError) as failure:
         wire.assert_bytes(
             counted, 9, kind="all-gather", link="between", nodes=[0] * 4 + [1] * 4,
@@ -91,6 +91,6 @@ def test_invalid_arguments_are_refused(counted, arguments, message):
         wire.assert_bytes(counted, 1, **arguments)
 
 
-def test_a_function_needs_arguments():
+def test_a_jitted_function_without_args_is_refused():
     with pytest.raises(ValueError, match=r"needs args=\(\.\.\.\)"):
         wire.assert_bytes(jax.jit(jnp.sin), 0)

@@ -79,7 +79,9 @@ def words(meant, sent):
          [site("collective-permute", groups=((0, 1),))], []),
     ],
 )  # fmt: skip
-def test_descriptions_of_differences(meant, sent, expected):
+def test_differences_between_intended_and_compiled_collectives_are_described(
+    meant, sent, expected
+):
     assert words(meant, sent) == expected
 
 
@@ -117,13 +119,13 @@ def test_bytes_and_messages_add_up_for_any_pairing(meant, sent):
 
 @settings(max_examples=50, deadline=None, derandomize=True)
 @given(sites)
-def test_a_program_equals_itself(meant):
+def test_comparing_a_program_with_itself_finds_no_differences(meant):
     assert words(meant, meant) == []
 
 
 @settings(max_examples=100, deadline=None, derandomize=True)
 @given(st.lists(st.integers(1, 1000), min_size=2, max_size=12), st.data())
-def test_concatenations_are_found(sizes, data):
+def test_concatenated_all_reduces_are_not_reported_as_added_or_removed(sizes, data):
     """XLA for GPU combines sums into one vector instead of several operands."""
     cut = data.draw(st.integers(1, len(sizes) - 1))
     meant = [site("all-reduce", ("f32", n)) for n in sizes]

@@ -108,7 +108,7 @@ def test_exact_mean():
     assert "psum" in c.path
 
 
-def test_quantized_mean():
+def test_quantized_mean_is_counted_as_all_to_alls_and_all_gathers():
     counted = count(c_lp_s)
     assert facts(counted) == [
         ("all-gather", "f32", 8),
@@ -122,7 +122,7 @@ def test_quantized_mean():
     assert {c.operands for c in counted.collectives if c.kind == "all-to-all"} == {8}
 
 
-def test_gossip():
+def test_gossip_sends_the_expected_bytes_exact_and_quantized():
     assert facts(count(d_fp_s)) == [("collective-permute", "f32", VECTOR)] * 2
     assert count(d_fp_s).bytes_per_worker == 524_288
     counted = count(d_lp_s)
@@ -130,7 +130,7 @@ def test_gossip():
     assert counted.messages_per_worker == 4
 
 
-def test_round_robin_branches_need_no_shares():
+def test_round_robin_branches_of_equal_traffic_are_weighted_equally():
     counted = count(lambda x: one_peer(x, x[0].astype(jnp.int32)))
     assert facts(counted) == [("collective-permute", "f32", VECTOR)] * 3
     assert [c.weight for c in counted.collectives] == pytest.approx([1 / 3] * 3)
@@ -141,13 +141,13 @@ def test_round_robin_branches_need_no_shares():
 # Loops
 
 
-def test_scan_multiplies():
+def test_collectives_in_a_scan_count_once_per_iteration():
     counted = count(lambda x: lax.scan(lambda c, _: (d_fp_s(c), None), x, None, 5)[0])
     assert [c.weight for c in counted.collectives] == [5, 5]
     assert counted.bytes_per_worker == 5 * 524_288
 
 
-def test_loops_and_branches_multiply():
+def test_a_branch_in_a_loop_is_weighted_by_its_share_times_the_trip_count():
     def fn(x):
         return lax.scan(lambda c, i: (one_peer(c, i), None), x, jnp.arange(6))[0]
 
@@ -156,7 +156,7 @@ def test_loops_and_branches_multiply():
     assert counted.messages_per_worker == pytest.approx(6)
 
 
-def test_nested_scans_multiply():
+def test_trip_counts_of_nested_scans_are_multiplied():
     def inner(x):
         return lax.scan(lambda c, _: (c_fp_s(jnp.sin(c)), None), x, None, 3)[0]
 
@@ -191,7 +191,7 @@ def test_a_loop_without_collectives_may_have_any_length():
     assert wire.count(text).messages_per_worker == 0
 
 
-def test_the_condition_of_a_loop_runs_once_more():
+def test_a_collective_in_a_loop_condition_counts_once_more_than_the_body():
     text = module(
         """
         ROOT %w = f32[4] while(%x), condition=%cond, body=%body, backend_config={"known_trip_count":{"n":"3"}}
@@ -224,7 +224,7 @@ def branching(shares, *, inner=None):
 SMALL = 7.0  # bytes of the scalar all-reduce of step_number
 
 
-def test_shares_of_the_scope_around_a_conditional():
+def test_branches_are_weighted_by_the_enclosing_branch_shares_scope():
     counted = count(branching("0.75,0.25"))
     assert counted.bytes_per_worker == SMALL + 458_752 / 4
     assert counted.messages_per_worker == 1.25
@@ -257,7 +257,7 @@ def test_shares_from_the_caller_take_precedence():
     assert by_name == by_path
 
 
-def test_nested_scopes_multiply():
+def test_shares_of_nested_branch_shares_scopes_are_multiplied():
     counted = count(branching("0.75,0.25", inner=branching("0.5,0.5")))
     weights = {c.operand_bytes: c.weight for c in counted.collectives}
     assert weights[VECTOR] == 0.125
@@ -275,7 +275,7 @@ def test_an_inner_conditional_does_not_inherit_shares():
 
 
 @pytest.mark.parametrize("wrap", ["grad", "vmap", "checkpoint", "jit"])
-def test_scopes_survive_transformations(wrap):
+def test_branch_shares_scopes_survive_jax_transformations(wrap):
     def scoped(flag, x):
         with jax.named_scope("branch_shares(0.75,0.25)"):
             return lax.cond(flag, c_fp_s, jnp.sin, x)
@@ -304,7 +304,7 @@ def test_bad_shares_are_refused(shares):
         wire.count(program, branch_shares={path: shares})
 
 
-def test_unknown_names_are_refused():
+def test_unknown_names_in_branch_shares_or_trip_counts_are_refused():
     program = compiled(branching("0.75,0.25"))
     with pytest.raises(ValueError, match=r"branch_shares must use names.*cond.*'typo'"):
         wire.count(program, branch_shares={"typo": (0.5, 0.5)})
@@ -315,7 +315,7 @@ def test_unknown_names_are_refused():
 # What the CPU compiler changes
 
 
-def test_combined_and_repeated_sums():
+def test_combined_or_duplicate_psums_count_as_one_collective():
     parts = count(lambda x: [lax.psum(x[k :: k + 2] * k, "w") for k in range(1, 5)])
     (c,) = parts.collectives
     assert c.operands == 4
@@ -350,7 +350,7 @@ def test_a_partial_permute_counts_only_workers_that_send():
     assert counted.bytes_between([0, 0, 1, 1, 1, 1, 1, 1]) == VECTOR / N
 
 
-def test_subgroups():
+def test_collectives_over_one_mesh_axis_are_counted_with_their_subgroups():
     mesh = {"node": 2, "local": 4}
 
     def hierarchical(x):
@@ -422,7 +422,7 @@ GPU = module(
 )
 
 
-def test_gpu_forms():
+def test_sync_and_async_collectives_in_gpu_hlo_are_counted():
     rows = [
         (c.kind, c.dtype, c.operands, c.operand_bytes, c.bytes_sent, c.asynchronous)
         for c in wire.count(GPU).collectives
@@ -488,7 +488,7 @@ def test_predicate_conditional_counts_the_false_branch_first():
     assert no.messages_per_worker == 0.75
 
 
-def test_branches_that_send_different_amounts_are_unequal():
+def test_branches_that_repeat_a_collective_unequally_often_are_refused():
     conditional = (
         "ROOT %c = f32[4] conditional(%i, %x, %x), branch_computations={%one, %two}"
     )
@@ -522,7 +522,7 @@ def test_a_computation_called_twice_counts_twice():
     assert wire.count(text).messages_per_worker == 2
 
 
-def test_point_to_point_and_host_transfers():
+def test_point_to_point_sends_are_counted_and_host_transfers_are_not():
     text = module(
         """
         %t = token[] after-all()
@@ -540,7 +540,7 @@ def test_point_to_point_and_host_transfers():
     assert wire.count(text).bytes_between([0, 0, 1, 1]) == 4
 
 
-def test_ragged_exchange_counts_its_buffer():
+def test_ragged_all_to_all_is_counted_by_the_size_of_its_buffer():
     text = module(
         """
         %i = s32[4] constant({0, 1, 2, 3})
@@ -572,7 +572,9 @@ def test_ragged_exchange_counts_its_buffer():
         ),
     ],
 )
-def test_replicas_and_partitions(instruction, groups):
+def test_groups_are_resolved_in_a_module_with_replicas_and_partitions(
+    instruction, groups
+):
     text = module(
         f"ROOT %s = f32[4] {instruction}", header="replica_count=3, num_partitions=2"
     )
@@ -604,7 +606,7 @@ def test_replicas_and_partitions(instruction, groups):
         ("(u8[3], (f32[2], token[]))", 11),
     ],
 )
-def test_sizes_of_shapes(shape, size):
+def test_operand_bytes_are_computed_from_hlo_shapes_and_dtypes(shape, size):
     text = module(
         f"""
         %v = {shape} custom-call(%x), custom_call_target="v"
@@ -657,7 +659,7 @@ def test_bad_groups_are_refused(text, message):
         wire.replica_groups(text, 4)
 
 
-def test_only_one_compiled_program_is_counted():
+def test_anything_but_a_single_compiled_program_is_refused():
     lowered = jax.jit(jnp.sin).lower(1.0)
     for wrong in (lowered, jnp.sin, "", GPU + GPU):
         with pytest.raises(ValueError, match=r"optimized HLO.*\.compile\(\)"):
@@ -690,7 +692,7 @@ def test_only_one_compiled_program_is_counted():
         ),
     ],
 )
-def test_forms_of_replica_groups(text, groups):
+def test_each_notation_of_replica_groups_is_parsed(text, groups):
     assert list(wire.replica_groups(text, 8)) == groups
 
 
@@ -740,7 +742,7 @@ def test_all_forms_of_the_same_groups_agree(mesh):
 
 @settings(max_examples=30, deadline=None, derandomize=True)
 @given(st.lists(st.integers(1, 4), min_size=3, max_size=3))
-def test_part_of_an_axis_is_an_axis_of_a_finer_mesh(factors):
+def test_a_sub_axis_gives_the_same_groups_as_an_axis_of_a_finer_mesh(factors):
     before, size, after = factors
     n = before * size * after
     coarse = wire.replica_groups(f"mesh['a'={n}] {{'a':({before}){size}}}", n)
@@ -751,7 +753,7 @@ def test_part_of_an_axis_is_an_axis_of_a_finer_mesh(factors):
 # Between nodes
 
 
-def test_bytes_between_nodes_of_eight():
+def test_inter_node_bytes_match_the_formulas_for_nodes_of_eight_devices():
     """With 16 nodes of 8, a ring leaves each node once; an all-to-all nearly always."""
     size, n = 1024, 128
     nodes = np.arange(n) // 8
@@ -774,12 +776,12 @@ def test_bytes_between_nodes_of_eight():
     assert between("all-to-all(%v)") == pytest.approx(size / n * 120)
 
 
-def test_bytes_between_uneven_nodes():
+def test_inter_node_bytes_are_counted_for_nodes_of_unequal_size():
     text = "ROOT %s = f32[4] all-to-all(%x), replica_groups={{0,1,2,3}}"
     assert wire.count(module(text)).bytes_between([0, 0, 0, 1]) == 16 * 3 / 4 / 2
 
 
-def test_table_is_readable():
+def test_the_printed_table_has_a_header_a_row_per_collective_and_a_total():
     lines = str(wire.count(GPU)).splitlines()
     assert lines[0].split() == "kind dtype ops bytes group sent weight path".split()
     assert lines[1].split()[:2] == ["all-to-all", "(async)"]

@@ -48,7 +48,7 @@ module @jit_f attributes {{mhlo.num_partitions = 4 : i32, mhlo.num_replicas = 1 
 """
 
 
-def test_one_collective():
+def test_every_field_of_an_all_reduce_is_read_from_stablehlo():
     (c,) = wire.intended(module(f'%y = {all_reduce()} loc("psum")')).collectives
     assert c._replace(name="") == wire.Collective(
         kind="all-reduce",
@@ -79,7 +79,7 @@ def test_one_collective():
         ('<name = "a">', '<["a"=2, "b"=2], device_ids=[3, 2, 1, 0]>', [(3, 1), (2, 0)]),
     ],
 )
-def test_groups_by_axes_of_a_mesh(axes, mesh, groups):
+def test_replica_groups_given_as_mesh_axes_are_resolved(axes, mesh, groups):
     """jax 0.12 prints groups in this form if StableHLO supports it."""
     named = (
         "replica_groups = #stablehlo.replica_group_mesh_axes<mesh = @mesh, "
@@ -143,7 +143,7 @@ def test_trip_counts_of_counting_loops_are_found(loop, trips):
         dict(test="%limit, %j"),
     ],
 )
-def test_other_loops_are_refused(loop):
+def test_loops_with_an_unknown_trip_count_are_refused_unless_it_is_given(loop):
     program = module(scan_like(**loop))
     with pytest.raises(
         ValueError, match=r"wire\.intended: the trip count.*while.*unknown"
@@ -168,7 +168,7 @@ def branches(op, name, *parts):
 SENDS, SILENT = f"%z = {all_reduce()}", f"%z = stablehlo.sine %x : {VECTOR}"
 
 
-def test_branches_take_the_shares_of_their_scope():
+def test_branches_are_weighted_by_their_branch_shares():
     scope = "branch_shares(0.75,0.25)/cond"
     program = module(branches("case", scope, SENDS, SILENT))
     assert wire.intended(program).messages_per_worker == 0.75
@@ -197,7 +197,7 @@ def test_a_function_called_twice_counts_twice():
     assert paths == ["jit(f)/shard_map/first/psum", "jit(f)/shard_map/second/psum"]
 
 
-def test_functions_of_any_name():
+def test_calls_of_functions_with_unusual_names_are_followed():
     """jit reuses Python function names, so a name may contain any character."""
 
     def odd(x):
@@ -216,7 +216,7 @@ def test_functions_of_any_name():
         wire.intended(module(call, functions=declared))
 
 
-def test_custom_calls_are_followed():
+def test_collectives_inside_custom_calls_and_composites_are_counted():
     functions = f"""
   func.func private @f(%x: {VECTOR}) -> {VECTOR} {{
     %y = {all_reduce()}
@@ -228,7 +228,7 @@ def test_custom_calls_are_followed():
     assert wire.intended(module(call, functions=functions)).messages_per_worker == 1
 
 
-def test_other_collectives():
+def test_permute_broadcast_and_ragged_all_to_all_are_counted():
     def one(op):
         return wire.intended(module(op)).collectives[0]
 
@@ -260,7 +260,7 @@ def test_other_collectives():
         ("complex<f32>", "c64", 800),
     ],
 )
-def test_types(element, dtype, size):
+def test_stablehlo_element_types_give_the_right_dtype_and_bytes(element, dtype, size):
     kind = f"tensor<100x{element}>"
     pairs = "source_target_pairs = dense<[[0, 1]]> : tensor<1x2xi64>"
     body = f"""
@@ -323,7 +323,7 @@ def test_axes_left_to_the_partitioner_are_refused():
     assert c.bytes_sent == 4 * 4 * 64 / 4
 
 
-def test_the_partitioner_before_shardy():
+def test_pre_shardy_programs_are_counted_only_if_all_axes_are_manual():
     """Before Shardy, a custom call made inputs manual over all axes or only some."""
     text = f"""
 module @jit_f attributes {{mhlo.num_partitions = 4 : i32, mhlo.num_replicas = 1 : i32}} {{
@@ -343,7 +343,7 @@ module @jit_f attributes {{mhlo.num_partitions = 4 : i32, mhlo.num_replicas = 1 
         wire.intended(some)
 
 
-def test_replicas():
+def test_programs_with_replicas_instead_of_a_mesh_are_counted():
     """Older versions of pmap lowered to replicas, without a mesh or a channel."""
     groups = "replica_groups = dense<[[0, 1], [2, 3]]> : tensor<2x2xi64>"
     text = f"""
@@ -357,7 +357,7 @@ module attributes {{mhlo.num_partitions = 1 : i32, mhlo.num_replicas = 4 : i32}}
     assert (c.groups, c.bytes_sent) == (((0, 1), (2, 3)), 400)
 
 
-def test_text_and_module_and_lowered_agree():
+def test_text_mlir_module_and_lowered_object_give_the_same_count():
     lowered = lower_here(scanned)
     counted = wire.intended(lowered)
     assert counted.messages_per_worker == 5
@@ -379,7 +379,7 @@ def test_only_lowered_programs_are_counted():
 
 
 @pytest.mark.parametrize("wrap", ["grad", "vmap", "checkpoint", "jit"])
-def test_shares_survive_transformations(wrap):
+def test_branch_shares_survive_jax_transformations(wrap):
     def scoped(flag, x):
         mean = lambda v: lax.all_gather(v, W).mean(0)  # noqa: E731
         return switch(flag.astype(int), [jnp.sin, mean], x, shares=(0.75, 0.25))

@@ -51,7 +51,7 @@ ROWS = {
 
 
 @pytest.mark.parametrize("row", ROWS)
-def test_bytes_that_leave_a_node_of_eight(row):
+def test_intra_and_inter_node_bytes_match_the_formulas_for_nodes_of_eight(row):
     """Flat u8 sends no less between nodes than the exact mean; two levels send less."""
     workers, exchange, between, stated = ROWS[row]
     counted = count(exchange, workers)
@@ -73,7 +73,7 @@ def test_total_and_inter_node_bytes_rank_the_exchanges_differently():
     assert min(counts, key=lambda row: counts[row].bytes_between(AT)) == "two levels u8"
 
 
-def test_gossip_between_nodes_and_between_all():
+def test_flat_and_hierarchical_ring_gossip_send_equal_inter_node_bytes():
     ring = lambda x, axis: primitives.d_fp_s(  # noqa: E731
         x, topologies.ring(128 if axis == FLAT.axis_name else NODES), axis_name=axis
     )
@@ -83,7 +83,7 @@ def test_gossip_between_nodes_and_between_all():
     assert count(ring, TWO_LEVELS).bytes_between(AT) == pytest.approx(2 * S / 8)
 
 
-def test_compiled_programs_have_the_same_links():
+def test_compiled_and_intended_programs_send_the_same_inter_node_bytes():
     workers, at = Workers.devices((2, 4)), np.repeat([0, 1], 4)
     d = 8192
     program = workers.spmd(
@@ -113,7 +113,7 @@ def test_nodes_must_be_given_for_every_device(nodes):
         counted.bytes_between(nodes)
 
 
-def test_an_all_reduce_over_groups_of_unequal_size():
+def test_an_all_reduce_over_groups_of_unequal_size_is_counted_and_timed():
     groups, d = [[0, 1, 2], [3, 4, 5, 6], [7]], 8192
     lowered = jax.pmap(
         lambda x: jax.lax.psum(x, "workers", axis_index_groups=groups),

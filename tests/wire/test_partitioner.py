@@ -12,7 +12,7 @@ from bagua_jax import Workers, wire
 from bagua_jax.algorithms import bytegrad
 
 
-def test_collectives_added_by_the_partitioner():
+def test_collectives_inserted_by_the_partitioner_are_reported_as_added():
     workers = Workers.devices(8)
     rows = NamedSharding(workers.mesh, P("workers"))
     x = jax.ShapeDtypeStruct((8, 100), jnp.float32, sharding=rows)
@@ -22,7 +22,7 @@ def test_collectives_added_by_the_partitioner():
     assert compared.differences == {"added": 2 * 400 * 7 / 8}
 
 
-def test_a_reshard_before_shard_map():
+def test_a_reshard_before_shard_map_is_reported_as_added_traffic():
     workers = Workers.devices(8)
     columns = NamedSharding(workers.mesh, P(None, "workers"))
     x = jax.ShapeDtypeStruct((8, 800), jnp.float32, sharding=columns)

@@ -80,7 +80,7 @@ def check(comparison, target, name, n):
 
 
 @pytest.mark.parametrize("name", [k for k in INTENDED if k != "two_levels"])
-def test_compiler_changes_on_the_local_cpu(name):
+def test_compare_finds_the_expected_compiler_changes_on_the_local_cpu(name):
     lowered = lower_here(program(name))
     compiled = lowered.compile()
     comparison = wire.compare(lowered, compiled)
@@ -94,7 +94,9 @@ def test_compiler_changes_on_the_local_cpu(name):
 
 
 @pytest.mark.parametrize("cluster, name", ELSEWHERE_ROWS)
-def test_compiler_changes_in_stored_gpu_and_tpu_programs(cluster, name):
+def test_compare_finds_the_expected_changes_in_stored_gpu_and_tpu_programs(
+    cluster, name
+):
     fn, n = program(name), WORKERS[cluster]
     comparison = wire.compare(lower(fn, n), path_of(fn, cluster).read_text())
     check(comparison, cluster, name, n)
@@ -132,7 +134,7 @@ def test_trip_counts_are_found_on_tpu_too():
     assert [c.weight for c in wire.count(text).collectives] == [12]
 
 
-def test_links_of_a_real_program_for_128_gpus():
+def test_intra_and_inter_node_bytes_are_counted_in_a_program_for_128_gpus():
     text = path_of(wire_programs.two_levels, "16x8:h100").read_text()
     counted, nodes = wire.count(text), np.repeat(np.arange(16), 8)
     assert {c.group_size for c in counted.collectives} == {8, 16}
@@ -157,7 +159,7 @@ def test_stored_programs_match_fresh_xla_output(cluster, plugin, monkeypatch, tm
         check(wire.compare(lowered, compiled), cluster, fn.__name__, WORKERS[cluster])
 
 
-def test_asynchronous_forms():
+def test_an_async_collective_counts_once_in_gpu_and_tpu_programs():
     for cluster in ("8:h100", "v5e:2x2"):
         text = path_of(wire_programs.overlapped, cluster).read_text()
         (c,) = wire.count(text).collectives
@@ -165,14 +167,14 @@ def test_asynchronous_forms():
     assert text.count(" all-gather(") == 4  # one collective, shown in four fusions
 
 
-def test_changes_hold_every_collective_once():
+def test_four_sums_combined_by_the_compiler_are_reported_as_one_change():
     fn = wire_programs.four_sums
     comparison = wire.compare(lower(fn, 8), path_of(fn, "8:h100").read_text())
     (change,) = comparison.changes
     assert [len(change.intended), len(change.compiled)] == [4, 1]
 
 
-def test_table():
+def test_the_comparison_table_has_the_expected_text_and_matches_the_docs():
     fn = wire_programs.scatter_gather
     compared = wire.compare(lower(fn, 4), path_of(fn, "v5e:2x2").read_text())
     assert (

@@ -101,7 +101,7 @@ def test_each_element_is_averaged_over_its_senders_only():
     np.testing.assert_allclose(clip.combine(rows), [3.0, 1.0], atol=1e-6)
 
 
-def test_training_survives_an_attack_and_sends_the_expected_bytes():
+def test_median_training_tolerates_byzantine_workers_and_sends_the_expected_bytes():
     """Two of eight workers scale their gradients by -1000, simulated and on devices."""
     n, d = 8, 600
     targets = 1 + 0.1 * jax.random.normal(jax.random.key(0), (n, d))

@@ -35,7 +35,7 @@ def worker(tree, i):
 
 @pytest.mark.parametrize("name", CHOICES)
 @pytest.mark.slow
-def test_an_exchange_in_separate_calls_matches_a_compiled_step(name):
+def test_separate_offer_and_mean_calls_match_the_compiled_average(name):
     """Run two exchanges, so that the second sends the residual of the first."""
     compressor, options = CHOICES[name]
     exchange = averaging(

@@ -18,7 +18,7 @@ THIRDS = (0.5, 0.25, 0.25)
 
 @pytest.mark.parametrize("index, expected", [(0, 3), (1, 6), (2, 9), (-1, 3), (7, 9)])
 @pytest.mark.parametrize("wrap", [lambda f: f, jax.jit])
-def test_switch_takes_a_branch(index, expected, wrap):
+def test_switch_runs_the_branch_of_the_clamped_index(index, expected, wrap):
     """Indices outside the branches are clamped, as lax.switch does."""
     f = wrap(lambda i, x: branches.switch(i, BRANCHES, x, shares=THIRDS))
     assert float(f(index, jnp.float32(3))) == expected
@@ -64,7 +64,7 @@ def scopes_of_conditionals(fn, *args, opcode="conditional"):
         (np.float32([0.5, 0.25, 0.25]), "branch_shares(0.5,0.25,0.25)"),
     ],
 )
-def test_the_compiled_conditional_carries_the_shares(shares, written):
+def test_the_compiled_conditional_is_annotated_with_branch_frequencies(shares, written):
     def program(i, x):
         return branches.switch(i, BRANCHES, x, shares=shares)
 
@@ -72,7 +72,7 @@ def test_the_compiled_conditional_carries_the_shares(shares, written):
     assert written in path
 
 
-def test_scopes_of_nested_switches_nest():
+def test_nested_switches_nest_their_branch_frequency_annotations():
     def inner(x):
         return branches.switch(x.astype(int), BRANCHES, x, shares=THIRDS)
 
@@ -173,7 +173,7 @@ def test_invalid_shares_of_updates_are_refused(shares):
         branches.update_one_of(jnp.int32(0), [jnp.sin] * 3, 1.0, shares=shares)
 
 
-def test_each_worker_is_updated_when_it_is_due():
+def test_update_every_under_vmap_updates_only_the_workers_that_are_due():
     """``due`` may differ between workers under ``vmap``, but not on devices."""
     due = jnp.array([True, False, True])
     change = jax.vmap(lambda due, x: branches.update_every(due, 3, jnp.negative, x))

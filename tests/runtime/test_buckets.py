@@ -153,7 +153,7 @@ def test_buckets_match_the_examples_of_the_original_bagua(leaves_, expected):
     assert division(leaves_) == [list(bucket) for bucket in expected]
 
 
-def test_default_is_ten_mebibytes():
+def test_the_default_bucket_size_is_ten_mebibytes():
     assert buckets.DEFAULT_BUCKET_BYTES == 10 * MI
     # Each leaf has 4 MiB. A third leaf still joins a bucket because 8 + 4 / 2 <= 10.
     tree = [jax.ShapeDtypeStruct((MI,), F)] * 6
@@ -200,7 +200,7 @@ def test_trees_without_leaves_have_no_buckets(tree):
     assert jax.tree.structure(plan.unpack(())) == jax.tree.structure(tree)
 
 
-def test_leaves_without_elements_take_no_room():
+def test_empty_leaves_add_no_elements_to_a_bucket():
     """An empty leaf shares a bucket with other leaves of its dtype, if any exist."""
     empty, full = jnp.zeros((0, 3)), jnp.ones(8)
     tree = {"a": full, "z": empty}  # the empty leaf comes first in backward order
@@ -229,7 +229,7 @@ def test_map_applies_a_function_to_each_bucket():
     assert added["c"] is None
 
 
-def test_map_keeps_another_dtype():
+def test_map_keeps_float32_inputs_under_a_bfloat16_plan():
     """A plan for bfloat16 leaves also packs float32 state of the same shapes."""
     params = {"a": jnp.ones(3, jnp.bfloat16), "b": jnp.ones(2, jnp.bfloat16)}
     state = jax.tree.map(lambda x: x.astype(jnp.float32), params)
@@ -260,7 +260,7 @@ def test_invalid_bucket_bytes_are_refused(bucket_bytes):
         {"a": jnp.ones(3), "b": None},
     ],
 )
-def test_pack_refuses_another_tree(other):
+def test_pack_refuses_a_tree_that_does_not_match_the_plan(other):
     plan = buckets.plan({"a": jnp.ones(3), "b": jnp.ones(4)})
     with pytest.raises(
         ValueError, match="Layout.pack: the tree must have the structure"
@@ -278,7 +278,7 @@ def test_pack_refuses_another_tree(other):
         (jnp.ones(()),),
     ],
 )
-def test_unpack_refuses_other_vectors(vectors):
+def test_unpack_refuses_vectors_that_do_not_match_the_plan(vectors):
     plan = buckets.plan({"a": jnp.ones(3), "b": jnp.ones(4)})
     with pytest.raises(ValueError, match=r"Layout.unpack: .*lengths \[7\]; got shapes"):
         plan.unpack(vectors)
@@ -297,7 +297,7 @@ def instructions(leaves: int) -> int:
     return jax.jit(run).lower(tree).compile().as_text().count(" = ")
 
 
-def test_leaves_are_joined_once_and_decoded_once():
+def test_the_program_grows_by_at_most_24_hlo_instructions_per_leaf():
     """The program grows by at most 24 HLO instructions per leaf.
 
     It would grow faster if XLA repeated the concatenation for each use of the vector,
@@ -306,7 +306,7 @@ def test_leaves_are_joined_once_and_decoded_once():
     assert (instructions(40) - instructions(20)) / 20 <= 24
 
 
-def test_large_leaves_are_decoded_where_they_are_used():
+def test_unpacking_large_leaves_needs_no_temporary_copy():
     """Unpacking large leaves needs no temporary copy of the decoded vector.
 
     Such a copy would cost two passes over memory per step.

@@ -67,7 +67,9 @@ def test_a_loop_compiles_to_the_hand_written_program(devices):
     assert ours.count("all-to-all(") and ours.count("u8[")
 
 
-def test_only_host_devices_wait_for_each_step(devices, monkeypatch):
+def test_spmd_blocks_after_a_call_on_cpu_devices_but_not_in_simulation(
+    devices, monkeypatch
+):
     """Only host devices block after each step.
 
     They can deadlock if there are more of them than cores. All other workers keep JAX's

@@ -52,7 +52,7 @@ def batch(n: int):
 
 
 @pytest.mark.slow
-def test_a_state_moves_to_another_mesh_and_number_of_workers(devices, tmp_path):
+def test_a_checkpoint_restores_on_other_devices_and_on_fewer_workers(devices, tmp_path):
     loop = loop_of(Workers.devices(4))
     state, _ = loop.step(loop.init(KEY), batch(4))
     saving.save(tmp_path / "1", state, loop)
@@ -74,7 +74,7 @@ def test_a_state_moves_to_another_mesh_and_number_of_workers(devices, tmp_path):
     assert np.isfinite(fewer.step(state, batch(2))[1]).all()
 
 
-def test_a_decorated_step_restarts_on_more_devices(devices, tmp_path):
+def test_a_data_parallel_checkpoint_restores_on_more_devices(devices, tmp_path):
     """A state saved from a `data_parallel` step on 4 devices is restored on 8.
 
     The state has per-worker error-feedback buffers. In the template, which comes from
@@ -237,7 +237,7 @@ for state in resized, restored:
 
 
 @pytest.mark.slow
-def test_several_processes_write_and_resize(tmp_path):
+def test_two_processes_save_and_restore_with_fewer_workers(tmp_path):
     """Two processes resize from two workers each to one, and match a single process."""
     with socket.create_server(("localhost", 0)) as server:
         address = f"localhost:{server.getsockname()[1]}"

@@ -75,7 +75,7 @@ def test_compare_names_the_reason_for_a_difference(name):
     assert bagua_jax.compare(plain, two_lines, start, batch).startswith("equal")
 
 
-def test_compare_detects_a_summed_loss_another_start_and_wrong_gradients():
+def test_compare_detects_a_summed_loss_unequal_initial_params_and_wrong_gradients():
     plain, _, two_lines, batch = steps(LOSSES["mean"][0])
     start = jnp.ones(6) / 6
     summed = lambda p, x: (two_lines(p, x)[0], 4 * two_lines(p, x)[1])  # noqa: E731
@@ -91,7 +91,7 @@ def test_compare_detects_a_summed_loss_another_start_and_wrong_gradients():
 
 
 @pytest.mark.parametrize("tx", [optax.sgd(0.1), optax.sgd(0.1, momentum=0.9)])
-def test_parameters_and_their_optimizer_are_one_state(tx):
+def test_compare_accepts_a_params_and_opt_state_tuple_as_one_state(tx):
     """`compare` accepts one ``(params, opt_state)`` tuple, or one for each step."""
 
     def step(state, batch):
@@ -115,7 +115,7 @@ def test_parameters_and_their_optimizer_are_one_state(tx):
         ((2.0, 3.0, 0.5), "different: the loss is 3 in both, but [0]['t'] differs"),
     ],
 )
-def test_every_number_of_a_step_is_compared(results, verdict):
+def test_compare_checks_every_output_of_a_step(results, verdict):
     def step(temperature, loss, accuracy):
         return lambda state, batch: ({"t": temperature}, loss, accuracy)
 

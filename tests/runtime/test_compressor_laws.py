@@ -246,7 +246,7 @@ MULTIPLIES = ("hadamard", "powersgd", "dct_topk")
 
 @every_row
 @pytest.mark.slow
-def test_simulation_and_devices_have_the_same_bits(name):
+def test_compression_gives_the_same_results_in_simulation_and_on_devices(name):
     """Simulated workers and devices compress to the same bits.
 
     They could differ, because XLA divides by a scalar using its reciprocal.
@@ -270,7 +270,7 @@ def test_simulation_and_devices_have_the_same_bits(name):
 
 
 @every_row
-def test_facts_are_complete(name):
+def test_every_compressor_states_its_error_bound_source_and_padding(name):
     facts = ALL[name].facts
     assert name.startswith(ROWS[name].factory)
     assert (facts.omega is not None) == facts.unbiased
@@ -352,7 +352,7 @@ def test_a_non_finite_element_gives_a_non_finite_output(name, bad):
 
 
 @every_row
-def test_extremes_stay_finite(name):
+def test_the_largest_and_subnormal_inputs_decode_to_finite_values(name):
     """Inputs at the dtype's extremes, including subnormals, decode to finite values."""
     for values in ((1, -1, 0.5, 0.75), (1, 1, 1, 1), (1, 1e-30, 0, -1)):
         for tiny in (False, True):
@@ -376,7 +376,7 @@ def assert_same(results, others):
 
 
 @every_row
-def test_one_by_one_and_batched_agree(name):
+def test_batched_compression_matches_compressing_each_vector(name):
     x = np.float32(np.random.default_rng(2).standard_normal((MANY, D)))
     results = batched(name)(x, many_keys())
     for i in (0, MANY - 1):
@@ -390,7 +390,7 @@ def test_one_by_one_and_batched_agree(name):
     ["blockwise", "qsgd", "natural", "sign", "topk", "randk", "powersgd", "dct_topk"],
 )
 @pytest.mark.slow
-def test_eager_and_compiled_agree(factory):
+def test_eager_and_compiled_compression_agree(factory):
     """Test one compressor per family, because eager mode compiles every operation."""
     name = next(name for name, row in ROWS.items() if row.factory == factory)
     x = np.float32(np.random.default_rng(3).standard_normal(257))
@@ -412,7 +412,7 @@ def test_random_draws_depend_only_on_the_key(name):
 
 
 @pytest.mark.parametrize("name", RANDOM)
-def test_a_missing_key_is_refused(name):
+def test_random_compressors_refuse_a_missing_prng_key(name):
     c, x = ALL[name], jnp.ones(8)
     with pytest.raises(ValueError, match="it draws random numbers, and key is None"):
         c.compress(None, x, c.init(x))
@@ -522,7 +522,7 @@ def test_worst_case_vectors_reach_the_stated_bound(name):
 
 
 @pytest.mark.parametrize("name", [n for n in RANDOM if n in COMPUTED])
-def test_draws_have_the_computed_mean_and_variance(name):
+def test_random_compressors_have_the_analytic_mean_and_variance(name):
     """A z-test of each element's mean and squared error over 6144 draws."""
     rng = np.random.default_rng(8)
     x = np.float32(rng.standard_normal(D) * np.exp(rng.standard_normal(D)))
@@ -821,7 +821,7 @@ def test_terngrad_does_not_clip_equal_elements():
         np.testing.assert_array_equal(decoded, x)
 
 
-def test_sign_error_is_exactly_what_is_stated():
+def test_sign_compression_error_matches_its_closed_form():
     x = np.random.default_rng(15).standard_normal(200).astype(np.float32)
     wide = np.float64(x)
     l1, l2, d = np.abs(wide).sum(), np.linalg.norm(wide), len(x)
@@ -837,7 +837,7 @@ def test_sign_of_zero_is_positive():
 
 
 @pytest.mark.parametrize("ratio, d, k", [(0.1, 30, 3), (0.01, 5, 1), (1.0, 6, 6)])
-def test_topk_keeps_the_largest(ratio, d, k):
+def test_topk_keeps_the_k_elements_of_largest_magnitude(ratio, d, k):
     x = np.float32(np.random.default_rng(16).permutation(np.arange(1, d + 1)))
     x[::2] *= -1
     payload, decoded = run(compressors.topk(ratio), x)
@@ -889,7 +889,7 @@ def test_randk_selects_elements_uniformly():
     assert np.abs(both - wanted).max() <= 5 * math.sqrt(0.25 / len(kept))
 
 
-def test_a_shared_seed_survives_large_sums():
+def test_randk_payloads_summed_over_many_workers_still_decode():
     c = compressors.randk(0.25)
     payload, decoded = run(c, np.ones(40, np.float32))
     for workers in (3, 1000, 65536):
@@ -991,7 +991,7 @@ def test_powersgd_warm_start_converges_at_the_squared_singular_value_ratio():
     np.testing.assert_allclose(np.linalg.norm(state, axis=0), 1, rtol=1e-6)
 
 
-def test_powersgd_state_survives_zero_and_nan():
+def test_powersgd_state_is_unchanged_by_zero_or_non_finite_input():
     c, x = compressors.powersgd(2), jnp.ones(100)
     state = c.init(x)
     compress = fast_jit(lambda x: c.compress(None, x, state))
@@ -1029,7 +1029,7 @@ def test_the_rotation_is_sylvesters_hadamard_matrix(size):
     np.testing.assert_allclose(decoded, x, atol=1e-5)
 
 
-def test_a_random_rotation_spreads_one_element():
+def test_a_random_rotation_reduces_the_sign_error_of_spiky_vectors():
     """sign() keeps 1/d of a one-hot vector's energy; after a rotation, nearly all."""
     heavy = np.random.default_rng(23).standard_normal(256) ** 5
     x = np.float32([np.eye(1, 256, 5)[0], heavy])

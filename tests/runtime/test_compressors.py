@@ -76,7 +76,7 @@ def relative_error(row):
 
 @every_row
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_round_trip_and_stated_bytes(row, dtype):
+def test_a_round_trip_is_close_to_the_input_and_has_the_stated_bytes(row, dtype):
     c = ROWS[row]
     rng = np.random.default_rng(0)
     for d in SIZES:
@@ -92,7 +92,7 @@ def test_round_trip_and_stated_bytes(row, dtype):
 
 
 @every_row
-def test_eager_jit_and_vmap_agree(row):
+def test_compression_agrees_in_eager_mode_jit_and_vmap(row):
     rng = np.random.default_rng(1)
     x = (
         rng.standard_normal((5, 33)).astype(np.float32)
@@ -146,7 +146,7 @@ def test_the_error_bound_holds_on_random_inputs(row, d):
 
 
 @pytest.mark.parametrize("d", [2, 3, 64, 1000])
-def test_minmax_attains_its_delta(d):
+def test_minmax_reaches_its_error_bound_on_a_worst_case_vector(d):
     """A worst-case vector reaches the stated error bound.
 
     Its extremes are half a level outside the grid, and its other elements are halfway
@@ -160,7 +160,7 @@ def test_minmax_attains_its_delta(d):
 
 
 @pytest.mark.parametrize("name", FORMATS)
-def test_cast_attains_its_delta(name):
+def test_cast_reaches_its_error_bound_on_a_worst_case_vector(name):
     u = 2.0 ** -FORMATS[name][1]
     x = np.array([[(1 + u) * 2, -(1 + u)]], np.float32)
     expected = (u / (1 + u)) ** 2
@@ -170,7 +170,7 @@ def test_cast_attains_its_delta(name):
 
 
 @every_row
-def test_hill_climbing_never_exceeds_the_bound(row):
+def test_the_worst_error_found_by_hill_climbing_is_within_the_stated_bound(row):
     d, climbers = 2, 512
     rng = np.random.default_rng(4)
     measure = relative_error(row)
@@ -241,7 +241,7 @@ def test_cast_error_of_an_element_is_bounded(name, data):
 
 
 @pytest.mark.parametrize("name", FORMATS)
-def test_cast_overflow_is_visible(name):
+def test_cast_overflow_decodes_to_non_finite_values(name):
     finfo = ml_dtypes.finfo(getattr(ml_dtypes, name, name))
     limit = float(finfo.max)
     x = jnp.asarray([limit, 1.0, -3.4e38, 3.4e38, -limit], jnp.float32)
@@ -253,7 +253,7 @@ def test_cast_overflow_is_visible(name):
 @pytest.mark.parametrize(
     "dtype", ["float32", "bf16", "uint8", jnp.float32, np.int8, "float8_e4m3", None]
 )
-def test_cast_refuses_other_formats(dtype):
+def test_cast_refuses_unsupported_dtypes(dtype):
     with pytest.raises(
         ValueError, match=r"cast: dtype must be one of bfloat16, float16"
     ):
@@ -361,7 +361,7 @@ def test_minmax_error_is_half_a_step_if_float32_is_precise_enough(values, expone
 
 
 @pytest.mark.parametrize("scale", [1.0, 2.0, 3.7, 1e3, 1e20, 1e-3])
-def test_minmax_symmetric_ranges_do_not_wrap(scale):
+def test_minmax_codes_do_not_wrap_around_for_symmetric_ranges(scale):
     for half in np.linspace(1, 2, 100) * scale:
         x, codes, decoded = run([-half, half, 0, half / 3, -half / 7])
         assert codes[0] in (0, 1) and codes[1] == 255  # 127.5 may round either way

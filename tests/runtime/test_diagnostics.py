@@ -47,7 +47,7 @@ def exact_distance(tree):
 
 
 @everywhere
-def test_averaged_params(place, n):
+def test_averaged_params_equals_the_mean_over_workers(place, n):
     workers, tree = MAKE[place](n), random_tree(n)
     program = workers.spmd(
         lambda p: averaged_params(p, axis_name=workers.axis_name), in_specs=workers.spec
@@ -61,7 +61,7 @@ def test_averaged_params(place, n):
 
 @everywhere
 @pytest.mark.parametrize("dtype", [np.float32, np.float16, ml_dtypes.bfloat16])
-def test_consensus_distance(place, n, dtype):
+def test_consensus_distance_matches_its_formula_and_is_float32(place, n, dtype):
     """The distance is computed in float32, so the formula holds for narrow dtypes."""
     workers, tree = MAKE[place](n), random_tree(n, dtype)
     program = workers.spmd(
@@ -74,7 +74,7 @@ def test_consensus_distance(place, n, dtype):
 
 
 @pytest.mark.parametrize("dtype", [np.float16, ml_dtypes.bfloat16])
-def test_a_small_disagreement_is_measured(dtype):
+def test_consensus_distance_measures_a_one_ulp_difference(dtype):
     """A difference of one unit in the last place of 16-bit replicas is measured."""
     n, size = 8, 64
     x = np.ones((n, size), dtype)
@@ -117,7 +117,7 @@ def test_distance_and_average_have_replicated_types():
 
 
 @pytest.mark.parametrize("f", [averaged_params, consensus_distance_sq])
-def test_a_missing_axis_is_named(f):
+def test_the_error_for_an_unmapped_axis_names_the_axis(f):
     with pytest.raises(NameError, match="no mapped axis is named 'workers'"):
         f(jnp.ones(3), axis_name="workers")
 
@@ -218,7 +218,7 @@ def test_checksum_does_not_collide_on_similar_vectors():
     assert len(np.unique(sums)) >= len(np.unique(trees, axis=0)) - 2
 
 
-def test_checksum_of_typed_keys():
+def test_checksum_distinguishes_typed_prng_keys():
     keys = [
         jax.random.key(0),
         jax.random.key(1),
@@ -229,7 +229,7 @@ def test_checksum_of_typed_keys():
 
 
 @pytest.mark.parametrize("tree", [(), {}, None, [None, {}], {"a": np.zeros((0, 3))}])
-def test_checksum_of_trees_without_elements(tree):
+def test_checksum_of_an_empty_tree_is_a_reproducible_uint32_scalar(tree):
     got = replica_checksum(tree)
     assert got.dtype == jnp.uint32 and got.shape == ()
     assert int(got) == int(replica_checksum(tree))
@@ -239,12 +239,12 @@ def test_checksum_of_trees_without_elements(tree):
     "dtype", ["int8", "uint8", "int16", "int32", "uint32", "float16", "bfloat16",
               "float8_e4m3fn", "bool", "int4", "uint4"]
 )  # fmt: skip
-def test_checksum_of_every_dtype(dtype):
+def test_checksum_detects_swapped_elements_in_every_dtype(dtype):
     a, b = jnp.asarray([0, 1, 1, 0], dtype), jnp.asarray([0, 1, 0, 1], dtype)
     assert int(checksum(a)) == int(checksum(a)) != int(checksum(b))
 
 
-def test_checksum_of_complex_numbers():
+def test_checksum_distinguishes_complex_conjugates():
     a = np.array([1 + 2j, 3 - 1j], np.complex64)
     assert int(checksum(a)) != int(checksum(a.conj()))
 
@@ -272,7 +272,7 @@ def test_differing_replicas_finds_arrays_wrongly_marked_as_replicated(devices):
 
 
 @pytest.mark.parametrize("place", MAKE)
-def test_checksums_of_workers(place):
+def test_checksums_are_equal_only_for_workers_with_equal_trees(place):
     workers = MAKE[place](8)
     tree = random_tree(8)
     tree["w"][5] = tree["w"][2]
@@ -289,7 +289,7 @@ def test_checksums_of_workers(place):
 
 
 @pytest.mark.parametrize("name", ["minmax_uint8", "bfloat16", "identity"])
-def test_compression_error_against_numpy(name):
+def test_compression_error_matches_numpy(name):
     c = {
         "minmax_uint8": compressors.minmax_uint8(),
         "bfloat16": compressors.cast("bfloat16"),
@@ -330,7 +330,7 @@ def test_compression_error_is_scale_free(exponent):
     np.testing.assert_allclose(got, compression_error(c, x), rtol=1e-4)
 
 
-def test_compression_error_of_a_vector_that_is_rounded_to_zero():
+def test_compression_error_is_one_for_a_vector_rounded_to_zero():
     """minmax_uint8 sends multiples of 1e-7/255, so it rounds 1e-24 to zero."""
     x = jnp.asarray([1e-24, -1e-24, 2e-24])
     np.testing.assert_allclose(compression_error(compressors.minmax_uint8(), x), 1.0)

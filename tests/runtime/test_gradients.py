@@ -285,7 +285,7 @@ def test_an_averaged_loss_trains_the_same_in_simulation_and_on_devices(name):
 
 
 @both_places
-def test_exact_averages_match_single_device_training(place):
+def test_gradient_allreduce_training_matches_single_device_training(place):
     p = params()
     whole = jax.jit(jax.grad(lambda p: normalized_per_token(p, batch(3), here)))
     for _ in range(4):
@@ -301,7 +301,7 @@ def test_exact_averages_match_single_device_training(place):
 
 
 @both_places
-def test_argnums_aux_and_keywords(place):
+def test_value_and_grad_supports_argnums_has_aux_and_keyword_arguments(place):
     def fun(a, x, b, *, scale):
         return scale * lax.pmean(jnp.sum(a["w"] * x) * b, AXIS), {"x": x}
 
@@ -350,7 +350,7 @@ def test_value_and_gradient_are_zero_if_no_worker_has_a_sample(place):
 
 
 @both_places
-def test_a_nan_weight_or_loss_is_not_hidden(place):
+def test_a_nan_weight_or_loss_propagates_unless_the_weight_is_zero(place):
     """A NaN propagates from a weight, or from the loss of a worker that has samples."""
     workers = WORKERS[place](3)
 
@@ -370,7 +370,7 @@ def test_a_nan_weight_or_loss_is_not_hidden(place):
         np.testing.assert_array_equal(out, [1.5, 0, 1.5])
 
 
-def test_refusals_name_the_function():
+def test_errors_for_a_bad_axis_or_weight_name_value_and_grad():
     with pytest.raises(NameError, match="value_and_grad: no mapped axis is named 'w'"):
         bagua_jax.value_and_grad(lambda p: p, "w")(1.0)
     take = bagua_jax.value_and_grad(lambda p: p, AXIS, weight=lambda p: jnp.ones(2))
@@ -413,7 +413,7 @@ def summed_gradient(p, b):
 
 
 @pytest.mark.parametrize("name", TRANSFORMS)
-def test_a_forgotten_average_is_refused(name):
+def test_algorithms_refuse_gradients_already_averaged_by_pmean(name):
     transform, own = TRANSFORMS[name]()
     pair = (optax.sgd(RATE), transform) if own else (transform, optax.sgd(RATE))
     with pytest.raises(ValueError) as error:
@@ -424,13 +424,13 @@ def test_a_forgotten_average_is_refused(name):
 
 
 @pytest.mark.parametrize("name", ["decentralized", "local_sgd"])
-def test_weight_side_algorithms_refuse_gradients_of_replicated_params(name):
+def test_parameter_averaging_algorithms_refuse_gradients_of_replicated_params(name):
     transform, _ = TRANSFORMS[name]()
     with pytest.raises(ValueError, match=f"{name}: the updates are equal on all"):
         mistaken(optax.chain(optax.sgd(RATE), transform), False, summed_gradient)
 
 
-def test_weight_side_algorithms_accept_a_frozen_leaf():
+def test_parameter_averaging_by_decentralized_accepts_a_frozen_leaf():
     frozen = {"in": True, "out": False, "unused": True}
     tx = optax.chain(
         optax.sgd(RATE),
@@ -444,7 +444,7 @@ def zeros(x):
     return jnp.zeros(x.shape, x.dtype)
 
 
-def test_a_weight_may_be_a_number():
+def test_the_loss_weight_may_be_a_constant_or_a_per_worker_array():
     """A constant gives all workers equal weight; an array is this worker's weight."""
     x = jnp.float32([1, 2, 3])
 

@@ -69,7 +69,7 @@ def noise(n, steps, d, seed=0):
 @BAD
 @both_places
 @pytest.mark.parametrize("n", [1, 2, 3, 8])
-def test_one_bad_element_on_any_worker_skips_the_step_on_all(n, place, bad):
+def test_one_non_finite_element_on_any_worker_skips_the_step_on_all(n, place, bad):
     """Bad values are found even in vectors so long that XLA's maximum drops a NaN."""
     d, places = 5000, [0, 2500, 4999]
     gradients = noise(n, 2 * len(places), d)
@@ -130,7 +130,7 @@ def test_an_infinity_in_the_state_does_not_skip_the_step(place):
     assert np.isinf(states.inner_state["best"]).all()
 
 
-def test_nodes_of_a_hierarchy_decide_together():
+def test_a_nan_on_one_node_skips_the_step_on_all_nodes():
     names = ("node", "local")
     for workers in (Workers.simulate((2, 2)), Workers.devices((2, 2))):
         tx = skip_not_finite(
@@ -148,7 +148,7 @@ def test_nodes_of_a_hierarchy_decide_together():
 
 
 @pytest.mark.parametrize("checked", [True, False])
-def test_the_guard_works_in_a_hand_written_shard_map(checked):
+def test_skip_not_finite_works_in_a_hand_written_shard_map(checked):
     """The guard works with and without JAX's check that outputs are replicated."""
     workers = Workers.devices(4)
     tx = skip_not_finite(optax.chain(gradient_allreduce(axis_name=AXIS)), AXIS)
@@ -173,7 +173,7 @@ def test_the_guard_works_in_a_hand_written_shard_map(checked):
     assert not updates.any() and not finite
 
 
-def test_a_missing_axis_is_named():
+def test_the_error_for_an_unmapped_axis_names_the_axis():
     tx = skip_not_finite(optax.sgd(0.1), "wrokers")
     with pytest.raises(NameError, match="no mapped axis is named 'wrokers'"):
         tx.update(jnp.ones(2), tx.init(jnp.ones(2)))
@@ -207,7 +207,7 @@ def test_the_skip_decision_is_combined_with_an_all_reduce():
     assert sent(skip_not_finite(chain, AXIS)).messages_per_worker == 1
 
 
-def test_the_guard_sends_nothing_if_workers_already_agree():
+def test_skip_not_finite_after_an_all_reduce_sends_no_extra_bytes():
     """After the all-reduce the workers already agree, so the guard sends nothing."""
     exchange = gradient_allreduce(axis_name=AXIS)
     behind = optax.chain(exchange, skip_not_finite(optax.adam(0.1), AXIS))
@@ -219,7 +219,9 @@ def test_the_guard_sends_nothing_if_workers_already_agree():
 
 @both_places
 @pytest.mark.parametrize("chain, own", [(bytegrad_adam, False), (gossip, True)])
-def test_the_guard_gives_up_with_nan_after_too_many_bad_steps(place, chain, own):
+def test_skip_not_finite_returns_nan_after_too_many_consecutive_skips(
+    place, chain, own
+):
     gradients = noise(4, 8, 6)
     # Two bad steps are followed by a good step and then by three bad steps.
     gradients[1, [1, 2, 4, 5, 6], 3] = np.nan
@@ -238,7 +240,7 @@ def test_the_guard_gives_up_with_nan_after_too_many_bad_steps(place, chain, own)
             np.testing.assert_array_equal(leaf[t], leaf[3])
 
 
-def test_the_default_tolerates_any_number_of_bad_steps_and_zero_tolerates_none():
+def test_max_consecutive_is_unlimited_by_default_and_zero_allows_no_skip():
     gradients = noise(2, 50, 3)
     gradients[:, 1:-1] = np.inf
     tx = optax.chain(gradient_allreduce(axis_name=AXIS), optax.sgd(0.1))
@@ -249,7 +251,7 @@ def test_the_default_tolerates_any_number_of_bad_steps_and_zero_tolerates_none()
 
 
 @pytest.mark.parametrize("value", [-1, 1.5, True])
-def test_the_bound_must_be_a_count(value):
+def test_max_consecutive_must_be_a_non_negative_integer(value):
     with pytest.raises(
         ValueError, match="skip_not_finite: max_consecutive must be an integer >= 0"
     ):
@@ -261,7 +263,7 @@ def test_the_bound_must_be_a_count(value):
 
 @both_places
 @pytest.mark.slow
-def test_around_accumulate_a_bad_micro_batch_is_dropped(place):
+def test_skip_not_finite_around_accumulate_drops_only_the_nan_micro_batch(place):
     """Only the bad micro-batch is dropped; the remaining ones form the step."""
     k, gradients = 2, noise(4, 9, 6)
     gradients[1, 3, 2] = np.nan
@@ -277,7 +279,7 @@ def test_around_accumulate_a_bad_micro_batch_is_dropped(place):
 
 @both_places
 @pytest.mark.slow
-def test_inside_accumulate_a_bad_micro_batch_drops_the_whole_step(place):
+def test_skip_not_finite_inside_accumulate_drops_the_whole_step_on_a_nan(place):
     k, gradients = 2, noise(4, 8, 6)
     gradients[1, 3, 2] = np.nan
     sound = np.delete(gradients, [2, 3], axis=1)
@@ -310,7 +312,7 @@ def test_an_eager_state_can_be_donated():
         assert bool(state.last_finite) == (bad == 0)
 
 
-def test_workers_of_several_devices():
+def test_a_nan_in_one_model_shard_skips_the_step():
     """The guard checks all shards of a leaf that is sharded over a second mesh axis."""
     workers = Workers.devices(2, shards={"model": 2})
     tx = skip_not_finite(
@@ -326,7 +328,7 @@ def test_workers_of_several_devices():
 
 
 @both_places
-def test_an_exchange_in_the_backward_pass(place):
+def test_a_nan_batch_can_be_skipped_with_an_exchange_in_the_backward_pass(place):
     """The exchange keeps its old state if the guarded optimizer skips the step."""
     exchange = bytegrad(axis_name=AXIS, error_feedback="both")
     optimizer = skip_not_finite(optax.sgd(0.1, momentum=0.9), AXIS)
@@ -438,7 +440,7 @@ def test_optax_guards_around_an_exchange_are_refused_with_a_fix(
     assert "worker_local" not in str(info.value)
 
 
-def test_apply_if_finite_in_simulation_is_refused_too():
+def test_apply_if_finite_around_an_exchange_is_refused_under_vmap():
     """It is refused because the others would receive the NaN that one worker skips."""
     tx = optax.apply_if_finite(bytegrad_adam(), 5)
     step = jax.vmap(lambda g: tx.update(g, tx.init(g), g)[0], axis_name=AXIS)
@@ -446,7 +448,7 @@ def test_apply_if_finite_in_simulation_is_refused_too():
         step(jnp.ones((4, 3)))
 
 
-def test_apply_if_finite_behind_the_exchange_protects_only_what_it_is_around():
+def test_apply_if_finite_after_error_feedback_never_recovers_from_a_nan():
     """The error-feedback state stays non-finite, so all later steps are skipped."""
     exchange = bytegrad(axis_name=AXIS, error_feedback="both")
     behind = optax.chain(exchange, optax.apply_if_finite(optax.sgd(0.1), 99))

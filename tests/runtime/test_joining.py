@@ -219,9 +219,7 @@ def test_kubernetes_and_tpu_pods_are_found_as_jax_finds_them(monkeypatch):
         ({"MASTER_PORT": "-5"}, "MASTER_PORT must be a number"),
     ],
 )
-def test_variables_that_contradict_one_another_are_refused(
-    monkeypatch, variables, words
-):
+def test_contradictory_launcher_variables_are_refused(monkeypatch, variables, words):
     for name, value in (TORCHRUN | variables).items():
         monkeypatch.setenv(name, value)
     with pytest.raises(ValueError, match=words):
@@ -239,14 +237,16 @@ def test_variables_that_contradict_one_another_are_refused(
         (None, 2, 1, [2, 3]),
     ],
 )
-def test_own_gpus(monkeypatch, visible, count, local, own):
+def test_own_gpus_selects_visible_gpus_by_local_rank(
+    monkeypatch, visible, count, local, own
+):
     if visible is not None:
         monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
     assert devices.own_gpus(count, local) == own
 
 
 @pytest.mark.parametrize(("gpus", "threads"), [(0, "16"), (1, None)])
-def test_threads_grow_with_workers_on_cpus_only(monkeypatch, gpus, threads):
+def test_the_thread_count_is_raised_for_cpu_workers_only(monkeypatch, gpus, threads):
     for name, value in {**TORCHRUN, "RANK": "0", "WORLD_SIZE": "1"}.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
@@ -264,7 +264,9 @@ def test_threads_grow_with_workers_on_cpus_only(monkeypatch, gpus, threads):
 # --- addresses ---
 
 
-def test_which_addresses_are_private(monkeypatch):
+def test_public_addresses_count_as_private_only_in_a_network_declared_closed(
+    monkeypatch,
+):
     from bagua_jax.asynchrony import transport
 
     private = [
@@ -354,7 +356,7 @@ def free_port() -> int:
         return probe.getsockname()[1]
 
 
-def test_the_roll_call_ignores_stray_connections():
+def test_the_startup_roll_call_ignores_stray_connections():
     port = free_port()
     server = roll_call.listen(f"127.0.0.1:{port}")
     noise = [socket.create_connection(("127.0.0.1", port)) for _ in range(3)]

@@ -52,7 +52,7 @@ LIKE = {"chain": (optax.EmptyState(), State(jnp.array(0), weights(0.0), jnp.ones
 
 
 @pytest.mark.parametrize("through", [saving.to_arrays, lambda x: x])
-def test_each_earlier_version_can_be_loaded(through):
+def test_upgrade_loads_states_with_each_older_set_of_fields(through):
     two = State(jnp.array(5), weights(3.0))
     four = State(jnp.array(6), jnp.ones(2), jnp.full(2, 4.0), weights(3.0))
     for earlier, count, total in ((two, 5, [1, 1]), (four, 6, [5, 5])):
@@ -72,7 +72,7 @@ def test_upgrade_leaves_a_current_state_unchanged():
         assert optax.tree.get(LIKE, "first").tolist() == [0.5, 0.5]
 
 
-def test_errors_explain_the_fix():
+def test_errors_about_outdated_state_fields_explain_the_fix():
     earlier = State(jnp.array(5), weights(3.0))
     with pytest.raises(AttributeError, match=r"no total: .*saving\.upgrade"):
         _ = earlier.total

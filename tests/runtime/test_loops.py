@@ -91,7 +91,9 @@ FROZEN = {
 @pytest.mark.parametrize("exchange", [exact, with_error])
 @pytest.mark.parametrize("name", FROZEN)
 @pytest.mark.slow
-def test_frozen_leaves_stay_and_keep_their_shapes(name, exchange):
+def test_frozen_leaves_are_unchanged_and_replicated_if_the_exchange_comes_first(
+    name, exchange
+):
     """Frozen leaves stay replicated if the exchange comes before the partition.
 
     Only then can JAX prove that they are equal on all workers.
@@ -118,7 +120,7 @@ def test_frozen_leaves_stay_and_keep_their_shapes(name, exchange):
 
 @both_places
 @pytest.mark.slow
-def test_an_optimizer_in_front_of_an_exchange_is_stacked(place):
+def test_optimizer_state_before_an_exchange_gets_a_worker_axis(place):
     tx = optax.chain(optax.ema(0.9, debias=False), with_error(), optax.sgd(0.01))
     loop, state = train(PLACES[place](3), tx)
     assert loop.promoted == (
@@ -154,7 +156,7 @@ def test_per_worker_parameters_are_detected(name):
 
 @both_places
 @pytest.mark.parametrize("n", [1, 2, 8])
-def test_the_state_alone_may_be_returned(place, n):
+def test_a_step_may_return_only_the_state(place, n):
     workers = PLACES[place](n)
     x = np.arange(2.0 * n).reshape(n, 2)
     loop = workers.loop(
@@ -243,7 +245,7 @@ def test_the_state_is_donated_unless_told_otherwise(place):
 # --- refusals -------------------------------------------------------------------------
 
 
-def test_a_step_without_the_state_is_refused():
+def test_a_step_that_does_not_return_the_state_is_refused():
     workers = Workers.simulate(2)
     with pytest.raises(ValueError, match="Workers.loop: step must return the state"):
         workers.loop(lambda: {"a": 0.0}, lambda s, x: x, inputs=(jnp.ones(2),))
@@ -256,13 +258,13 @@ def test_a_step_without_the_state_is_refused():
         (lambda a: a[:2], r"float32\[3\] .* as float32\[2\]"),
     ],
 )
-def test_a_leaf_that_changes_is_named(change, got):
+def test_the_error_names_a_state_leaf_that_changes_shape_or_dtype(change, got):
     workers = Workers.simulate(2)
     with pytest.raises(ValueError, match=r"state leaf \['a'\] is " + got):
         workers.loop(lambda: {"a": jnp.ones(3)}, lambda s: {"a": change(s["a"])})
 
 
-def test_batches_of_several_lengths_are_refused():
+def test_flat_loops_refuse_unequal_or_indivisible_batch_sizes():
     workers = Workers.simulate(2)
     x = jnp.ones((4, 3)), jnp.ones(10)
     with pytest.raises(ValueError, match=r"sizes \[4, 10\]. .*in_specs"):
@@ -277,7 +279,7 @@ def test_batches_of_several_lengths_are_refused():
 
 
 @both_places
-def test_a_carried_leaf_that_grows_is_refused_on_the_second_call(place):
+def test_spmd_refuses_a_carried_leaf_that_gained_a_worker_axis(place):
     workers = PLACES[place](4)
 
     def step(params, state, x):
@@ -337,7 +339,7 @@ def test_forgotten_in_specs_are_refused(place, name):
 
 
 @both_places
-def test_workers_that_read_their_own_rows_are_not_refused(place):
+def test_spmd_needs_no_in_specs_if_workers_index_a_replicated_array(place):
     workers = PLACES[place](4)
 
     def fn(table):

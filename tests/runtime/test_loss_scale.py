@@ -125,7 +125,7 @@ def test_the_scale_doubles_after_growth_interval_good_steps():
     assert int(state.inner_state.skipped[-1]) == 1
 
 
-def test_the_scale_stays_a_normal_number():
+def test_the_scale_stays_in_the_normal_float32_range():
     """The scale is bounded, although zero gradients grow it and NaNs shrink it."""
 
     def last(tx, gradient, steps=300):
@@ -143,7 +143,7 @@ def test_the_scale_stays_a_normal_number():
     assert (state.scale == 2.0**-126).all() and not updates.any()
 
 
-def test_it_gives_up_as_skip_not_finite_does():
+def test_dynamic_loss_scale_gives_up_with_nan_like_skip_not_finite():
     tx = dynamic_loss_scale(feedback(), AXIS, max_consecutive=2)
     targets = made_targets(5, d=5)
     targets[1, 1:] = np.nan
@@ -154,7 +154,7 @@ def test_it_gives_up_as_skip_not_finite_does():
 
 @both_places
 @pytest.mark.parametrize("around", [True, False])
-def test_with_micro_batches(place, around):
+def test_dynamic_loss_scale_works_around_and_inside_accumulate(place, around):
     """The loss scale works both around `accumulate` and inside it.
 
     Around it, each micro-batch is divided by its own scale. Inside it, the mean of the

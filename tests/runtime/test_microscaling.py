@@ -158,7 +158,7 @@ def test_random_rounding_is_unbiased_and_within_its_variance_bound(c):
         c.compress(None, jnp.asarray(x), ())
 
 
-def test_scaling_preserves_small_gradients():
+def test_scaled_formats_have_a_small_relative_error_at_any_magnitude():
     """The error is small at any magnitude; a plain 8-bit cast under- or overflows."""
     x = np.random.default_rng(5).standard_normal(4096).astype("f4")
     for c in (compressors.fp8(), compressors.mxfp8(), compressors.nvfp4()):

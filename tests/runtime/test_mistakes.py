@@ -69,7 +69,7 @@ def test_equal_noise_for_different_rows_warns(devices, loss_fn, is_faulty):
 
 
 @pytest.mark.parametrize("is_own", [False, True])
-def test_workers_that_compute_the_same_warn(devices, is_own):
+def test_identical_gradients_on_all_workers_warn(devices, is_own):
     """A step that draws its own batch warns if all workers use the same key."""
     data = jnp.arange(100.0)
 
@@ -100,7 +100,7 @@ def test_dividing_by_a_per_worker_sample_count_warns(devices):
     assert found == []
 
 
-def test_the_axis_in_a_spec_divides_the_rows(devices):
+def test_in_specs_with_the_data_axis_split_the_batch_rows(devices):
     """P("data") splits the rows, as everywhere in JAX.
 
     With exactly one row per worker, the leading axis is removed and a warning is given.
@@ -124,7 +124,9 @@ def test_splitting_a_key_like_a_batch_is_refused(devices):
         train(noisy, jnp.zeros(32), jax.random.PRNGKey(0), in_specs=P("data"))
 
 
-def test_summing_gradients_in_a_scan_explains_the_right_initial_value(devices):
+def test_the_error_for_summing_gradients_in_a_scan_names_the_right_initial_carry(
+    devices,
+):
     mesh = jax.make_mesh((4,), ("data",), devices=jax.devices()[:4])
 
     def run(start):
@@ -169,7 +171,7 @@ def test_a_summed_metric_warns_unless_it_is_declared_as_a_sum(devices):
         run(out="max")
 
 
-def test_a_checkpoint_restores_into_the_structure_of_init(devices):
+def test_step_init_with_inputs_gives_the_shapes_of_a_trained_state(devices):
     """With gossip, parameters and the preceding optimizer's momentum are per worker."""
     mesh = jax.make_mesh((4,), ("data",), devices=jax.devices()[:4])
     sgd = optax.sgd(0.1, momentum=0.9)
@@ -197,7 +199,7 @@ def test_a_checkpoint_restores_into_the_structure_of_init(devices):
     assert float(restarted(saved, x)[1]) == float(step(saved, x)[1])
 
 
-def test_models_of_pmap_are_averaged(devices):
+def test_models_mean_averages_the_replicas_that_pmap_returns(devices):
     """Models.of(...).mean() replaces flax's ``unreplicate``, as docs/adopt.md says."""
     tx = optax.chain(optax.sgd(1.0), decentralized(axis_name="data"))
 

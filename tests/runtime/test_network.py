@@ -83,7 +83,7 @@ def test_gpus_of_a_node_have_the_nvlink_of_their_chip(tmp_path):
         network.load(path, 10, gpu="v100")
 
 
-def test_presets_have_the_constants_of_their_names():
+def test_presets_have_the_expected_bandwidths_and_latencies():
     for gbits in (10, 25, 100, 400):
         net = network.preset(f"{gbits}gbit", 2, 2)
         assert net.bandwidth[0, 2] == pytest.approx(gbits * GBIT * 1448 / 1538)
@@ -98,7 +98,7 @@ def test_presets_have_the_constants_of_their_names():
     assert geo.bandwidth[6, 9] == pytest.approx(0.3 * GBIT * 1448 / 1538)
 
 
-def test_importing_it_does_not_import_jax():
+def test_importing_network_does_not_import_jax():
     code = "import sys, bagua_jax.network; sys.exit('jax' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], cwd=ROOT).returncode == 0
 
@@ -185,7 +185,7 @@ def ring_event_times(net, order, size, hops):
 
 @few
 @given(st.integers(0, 999), st.integers(2, 9))
-def test_a_ring_is_bounded_by_its_simulation(seed, n):
+def test_predicted_ring_time_is_between_one_and_two_times_the_simulated_time(seed, n):
     net = uneven(seed, n)
     order = np.random.default_rng(seed).permutation(n)
     for cost, hops in (
@@ -208,7 +208,7 @@ def test_latency_adds_only_along_the_path_of_a_chunk():
     assert network.all_reduce(net, 1e6) == Cost(pytest.approx(0.032), 0.0)
 
 
-def test_network_card_traffic_on_sixteen_nodes_of_eight():
+def test_network_card_traffic_of_collectives_matches_known_values():
     """Check the MB that pass through one GPU's network card for 235 MB of gradients."""
     net = Network.from_levels(16, 8, inside=FREE, between=Link(0.0, 1.0), ports=8)
     rails = np.arange(128).reshape(16, 8).T
@@ -285,7 +285,7 @@ def site(kind, groups, size=1000, weight=1.0):
     )
 
 
-def test_each_collective_is_priced_by_its_formula():
+def test_communication_time_uses_the_cost_formula_of_each_collective():
     net = uneven(2, 4, nodes=[0, 0, 1, 1])
     one, two, pairs = ((0, 1, 2, 3),), ((0, 2), (1, 3)), ((0, 1), (1, 0))
     table = {
@@ -318,7 +318,7 @@ def test_a_placement_maps_mesh_positions_to_devices():
     assert placed.collectives[0].cost == network.all_reduce(net, 1000, [[4, 0, 2]])
 
 
-def test_rules_of_overlap():
+def test_step_time_overlaps_compute_and_communication_as_each_mode_specifies():
     def step(compute, transfer, rule):
         return network.step_time(
             compute, transfer, latency=0.25, host=0.5, overlap=rule
@@ -344,7 +344,7 @@ def test_step_time_reproduces_known_epoch_times():
 
 
 @pytest.mark.parametrize(("n", "fastest"), [(1, None), (16, None), (16, 12), (16, 1)])
-def test_waiting_for_the_fastest_agrees_with_simulation(n, fastest):
+def test_the_wait_for_the_fastest_k_workers_matches_monte_carlo(n, fastest):
     steps, draws = ShiftedExponential(shift=2.0, scale=0.5), 20_000
     times = np.sort(steps.sample(np.random.default_rng(n), (draws, n)), axis=1)
     waited = times[:, (fastest or n) - 1]
@@ -357,7 +357,7 @@ def test_waiting_for_the_fastest_agrees_with_simulation(n, fastest):
     assert abs(alone) < 4 * steps.scale / math.sqrt(times.size)
 
 
-def test_waiting_grows_with_the_harmonic_numbers():
+def test_the_wait_for_stragglers_grows_with_the_harmonic_numbers():
     steps = ShiftedExponential(1.0, 0.1)
     assert steps.synchronous(1) == steps.asynchronous == 1.1
     assert steps.synchronous(4) == pytest.approx(1 + 0.1 * (1 + 1 / 2 + 1 / 3 + 1 / 4))
@@ -392,7 +392,7 @@ def test_standard_errors_of_a_fit_match_the_spread_of_repeated_fits(noise):
     assert (abs(squares.mean(axis=0) - mean) < 4 * error).all()
 
 
-def test_exact_measurements_are_recovered_and_make_a_network():
+def test_calibrate_recovers_latency_and_bandwidth_from_noise_free_timings():
     rows = {
         "inside": [(b, 1e-6 + b / 1e11) for b in (0, 1e6, 1e8)],
         "between": [(b, 0 + b / 1e9) for b in (1e3, 1e6, 1e8, 1e9)],
@@ -440,7 +440,7 @@ def best_ring(seconds):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_small_rings_are_placed_exactly(seed):
+def test_embed_finds_the_optimal_placement_of_small_rings(seed):
     n = 5 + seed
     net = uneven(seed, n)
     slowest, total_then, total = best_ring(net.seconds(1e5))
@@ -459,7 +459,7 @@ def evaluate(seconds, order, edges):
 
 @few
 @given(st.integers(0, 999), st.integers(1, 5), st.sampled_from(["slowest", "total"]))
-def test_small_graphs_are_placed_exactly(seed, n, objective):
+def test_embed_finds_the_optimal_placement_of_small_graphs(seed, n, objective):
     rng = np.random.default_rng(seed)
     net, edges = uneven(seed, n), list(itertools.permutations(range(n), 2))
     edges = [edge for edge in edges if rng.random() < 0.5] or edges
@@ -499,7 +499,7 @@ def test_large_rings_are_placed_at_a_local_optimum(objective):
 
 
 @pytest.mark.parametrize("objective", ["slowest", "total"])
-def test_islands_are_kept_together(objective):
+def test_embed_places_a_ring_to_cross_between_two_sites_only_twice(objective):
     """Devices alternate between two distant sites; a good ring crosses only twice."""
     n = 16
     far = (np.arange(n)[:, None] - np.arange(n)) % 2 != 0
@@ -518,7 +518,9 @@ def test_islands_are_kept_together(objective):
     st.floats(1, 1e4),
     st.sampled_from([0, 2, 4, 8]),
 )
-def test_slow_edges_compress_and_the_step_takes_no_longer(seed, d, ratio, index_bytes):
+def test_topk_per_edge_keeps_more_on_faster_links_within_the_slowest_links_time(
+    seed, d, ratio, index_bytes
+):
     n, entry = 6, 4 + index_bytes
     rate = uneven(seed, n).bandwidth
     net = Network.from_matrices(np.zeros((n, n)), rate)
@@ -534,7 +536,7 @@ def test_slow_edges_compress_and_the_step_takes_no_longer(seed, d, ratio, index_
         assert size[e] / rate[e] <= limit / rate[slowest] * (1 + 1e-9)
 
 
-def test_equal_edges_get_equal_ratios_and_a_ratio_of_one_is_dense():
+def test_topk_per_edge_gives_equal_links_equal_k_and_is_dense_at_ratio_one():
     net = flat(4)
     assert set(network.topk_per_edge(net, cycle(4), 1000, 10).values()) == {50}
     assert set(network.topk_per_edge(net, cycle(4), 1000, 1).values()) == {1000}
@@ -542,7 +544,7 @@ def test_equal_edges_get_equal_ratios_and_a_ratio_of_one_is_dense():
 
 
 @pytest.mark.parametrize("graph", [topologies.ring(8), topologies.torus(8)])
-def test_a_gossip_is_split_by_the_speed_of_its_links(graph):
+def test_by_speed_splits_a_gossip_topology_by_link_speed(graph):
     geo, d, ratio = network.preset("geo", num_nodes=8), 10**7, 50
     order = (3, 0, 1, 2, 7, 4, 5, 6)
     found = network.by_speed(geo, graph, d, ratio, placement=order)
@@ -641,6 +643,6 @@ EXACT_ROWS = [(0, 1e-3), (1e6, 2e-3), (2e6, 3e-3)]
         (lambda: network.topk_per_edge(NET, [(0, 4)], 10, 2), "4 devices"),
     ],
 )
-def test_refusals(call, text):
+def test_invalid_arguments_of_network_functions_are_refused(call, text):
     with pytest.raises(ValueError, match=text):
         call()

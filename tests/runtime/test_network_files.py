@@ -47,7 +47,7 @@ def test_a_network_is_read_as_it_was_written(net, tmp_path):
         assert getattr(again, key) == getattr(net, key)
 
 
-def test_a_file_of_levels_serves_any_number_of_workers(tmp_path):
+def test_a_file_of_intra_and_inter_node_links_loads_for_a_given_worker_count(tmp_path):
     path = tmp_path / "lab.yaml"
     path.write_text(f"between: {LINK}\nper_node: 2")
     net = network.load(path, 6)
@@ -108,7 +108,9 @@ def test_a_file_of_levels_serves_any_number_of_workers(tmp_path):
         ("[", 4, "not valid YAML"),
     ],
 )
-def test_refusals(text, workers, message, tmp_path):
+def test_invalid_network_files_are_refused_with_the_file_name(
+    text, workers, message, tmp_path
+):
     path = tmp_path / "net.yaml"
     path.write_text(text)
     with pytest.raises(ValueError, match=message) as refused:
@@ -116,7 +118,7 @@ def test_refusals(text, workers, message, tmp_path):
     assert "net.yaml" in str(refused.value)
 
 
-def test_a_number_of_workers_that_does_not_fit(tmp_path):
+def test_load_refuses_a_wrong_or_missing_worker_count_and_an_unknown_preset(tmp_path):
     network.save(uneven(), tmp_path / "odd.yaml")
     with pytest.raises(ValueError, match="must be the number of devices, 5; got 4"):
         network.load(tmp_path / "odd.yaml", 4)
@@ -144,7 +146,7 @@ def test_devices_of_a_site_in_a_table_are_linked_by_their_gpus_nvlink(gpu, tmp_p
     assert net.bandwidth[0, 2] <= GBIT
 
 
-def test_presets_need_no_yaml():
+def test_presets_load_without_pyyaml():
     code = (
         "import sys; sys.modules['yaml'] = None\nfrom bagua_jax import network\n"
         "net = network.load('wan', 3)\n"
@@ -182,7 +184,7 @@ def matrix_file(path, n, latency):
     return path
 
 
-def test_matrices_of_many_devices(tmp_path):
+def test_a_large_matrix_loads_and_a_bad_entry_gives_a_short_error(tmp_path):
     n = 200
     rows = np.random.default_rng(0).uniform(1e-3, 1e-1, (n, n))
     net = network.load(matrix_file(tmp_path / "net.yaml", n, rows.tolist()))
@@ -195,7 +197,7 @@ def test_matrices_of_many_devices(tmp_path):
     assert len(str(refused.value)) < 300
 
 
-def test_a_half_matrix_is_mirrored(tmp_path):
+def test_a_triangular_latency_matrix_is_mirrored_with_a_warning(tmp_path):
     rows = np.tril(np.full((4, 4), 0.01), -1)
     path = matrix_file(tmp_path / "net.yaml", 4, rows.tolist())
     with pytest.warns(UserWarning, match="only the lower half is filled"):
@@ -211,7 +213,7 @@ def test_the_error_for_a_bad_matrix_names_only_the_bad_entry():
 
 
 @pytest.mark.parametrize("flow", [None, False, True])
-def test_matrices_in_any_style_of_yaml(flow, tmp_path):
+def test_matrices_load_from_any_yaml_style(flow, tmp_path):
     """All YAML styles load, including the wrapped lines that earlier versions wrote.
 
     Those versions used PyYAML's style, wrapped at 88 characters.

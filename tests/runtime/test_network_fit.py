@@ -41,7 +41,7 @@ def timed(net: Network, rng, kinds=("all-reduce", "all-gather", "all-to-all")):
 
 
 @pytest.mark.parametrize("shape", [(4, 1), (1, 8), (2, 4)])
-def test_links_ports_and_factors_are_found(shape):
+def test_fit_network_recovers_links_ports_and_collective_times(shape):
     true = Network.from_levels(*shape, inside=INSIDE, between=BETWEEN, ports=2)
     slow = {"all-to-all": {1e3: 1.0, 1e5: 1.5, 1e7: 3.0}}
     true = dataclasses.replace(true, exchanges=slow)
@@ -74,7 +74,7 @@ def test_residuals_compare_each_timing_with_a_prediction_from_the_others():
     assert off.others < 1, "what the others say of it"
 
 
-def test_a_dtype_has_its_own_factor():
+def test_float16_timings_change_only_the_float16_prediction():
     rows = timed(network.preset("10gbit", 4), np.random.default_rng(2), ())
     net = network.fit_network(rows, 4, 1)
     plain = network.all_reduce(net, 1e6)
@@ -85,7 +85,7 @@ def test_a_dtype_has_its_own_factor():
     assert halves == pytest.approx(3 * plain.seconds, rel=1e-3)
 
 
-def test_sending_in_both_directions_may_take_longer():
+def test_bidirectional_timings_change_only_the_bidirectional_prediction():
     rows = timed(network.preset("10gbit", 4), np.random.default_rng(2), ())
     one_way = [(i, (i + 1) % 4) for i in range(4)]
     swapped = [(0, 2), (2, 0), (1, 3), (3, 1)]
@@ -97,7 +97,7 @@ def test_sending_in_both_directions_may_take_longer():
     assert both.seconds == pytest.approx(2 * plain.seconds, rel=1e-3)
 
 
-def test_a_fitted_network_is_kept_in_a_file(tmp_path):
+def test_a_fitted_network_round_trips_through_a_file(tmp_path):
     rows = timed(network.preset("wan", 4), np.random.default_rng(3))
     net = network.fit_network(rows, 4, 1, codecs={"copy": 1e-9, "sign": 0.0})
     network.save(net, tmp_path / "net.yaml")
@@ -108,7 +108,7 @@ def test_a_fitted_network_is_kept_in_a_file(tmp_path):
     assert more.num_devices == 16 and more.exchanges == net.exchanges
 
 
-def test_refusals(tmp_path):
+def test_invalid_timings_factors_and_codec_costs_are_refused(tmp_path):
     one = Timing("collective-permute", 8, (1.0,))
     with pytest.raises(ValueError, match="must be timed with at least two sizes"):
         network.fit_network([one], 4, 1)

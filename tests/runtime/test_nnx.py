@@ -129,7 +129,7 @@ def test_statistics_and_streams_in_a_loop_of_workers(devices, n):
         same(state[:2], models)
 
 
-def test_pmap(devices):
+def test_nnx_training_under_pmap_matches_the_reference(devices):
     n = 2
     models, expected = plain(n)
     state, losses = jax.pmap(lambda _: init(), axis_name=AXIS)(jnp.arange(n)), []
@@ -143,7 +143,7 @@ def test_pmap(devices):
 
 @pytest.mark.parametrize("is_typed", [True, False])
 @pytest.mark.slow
-def test_in_place_updates_in_a_hand_written_shard_map(devices, is_typed):
+def test_nnx_optimizer_in_shard_map_matches_whole_batch_training(devices, is_typed):
     """``nnx.Optimizer`` with synchronized statistics matches whole-batch training."""
     n = 4
     mesh = Workers.devices(n).mesh
@@ -181,7 +181,7 @@ def test_in_place_updates_in_a_hand_written_shard_map(devices, is_typed):
 
 
 @pytest.mark.slow
-def test_weight_has_aux_and_wrt_arguments(devices):
+def test_nnx_value_and_grad_supports_weight_has_aux_and_wrt(devices):
     """One worker has no samples, and only one layer is differentiated."""
 
     def loss(model, x, y):
@@ -216,7 +216,7 @@ def test_weight_has_aux_and_wrt_arguments(devices):
     np.testing.assert_allclose(found, jnp.stack([2 * wanted, 0 * wanted]), atol=1e-6)
 
 
-def test_keys_of_any_kind_are_folded():
+def test_the_worker_index_is_folded_into_typed_batched_and_raw_prng_keys():
     from bagua_jax.training.gradients import _fold_worker
 
     typed = jax.random.split(jax.random.key(1), 3)
@@ -230,7 +230,7 @@ def test_keys_of_any_kind_are_folded():
     )
 
 
-def test_modules_are_refused_where_they_would_be_copied():
+def test_worker_local_and_value_and_grad_refuse_nnx_modules():
     model = Net()
     for refuse in (
         lambda: bagua_jax.worker_local(model, AXIS),
@@ -260,7 +260,7 @@ def test_a_loss_that_replaces_the_module_key_is_refused():
         jax.vmap(step, axis_name=AXIS)(jnp.ones((2, ROWS, WIDTH)))
 
 
-def test_streams_and_modules_among_the_arguments(devices):
+def test_nnx_value_and_grad_accepts_rngs_and_other_modules_as_arguments(devices):
     """The rngs are call arguments, as usual in flax; a teacher gets no gradient."""
     rngs, teacher = nnx.Rngs(dropout=3), Net(rate=0, noise=0)
     model, drop = nnx.Linear(WIDTH, 1, rngs=nnx.Rngs(0)), nnx.Dropout(0.5)

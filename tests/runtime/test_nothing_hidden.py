@@ -103,7 +103,7 @@ def test_numerics_see_every_value_that_is_not_finite(dtype, level, sizes):
                     assert_seen_in(name, np.float32(leaf), (x.size, where, value))
 
 
-def test_numerics_see_them_in_float64():
+def test_numerics_detect_non_finite_values_in_float64():
     with jax.enable_x64(True):
         x = jnp.linspace(-1, 1, 5000, dtype=jnp.float64)
         for value in (*VALUES, -np.nan):
@@ -112,7 +112,7 @@ def test_numerics_see_them_in_float64():
         assert float(numerics.largest_magnitude(x * 1e300)[0]) == 1e300
 
 
-def test_numerics_see_them_under_vmap_and_in_shard_map():
+def test_numerics_detect_non_finite_values_under_vmap_and_in_shard_map():
     x = np.ones((8, 5000), np.float32)
     x[3, 77], x[6, 0] = np.nan, np.inf
     want = np.array([True] * 8)
@@ -261,7 +261,7 @@ def test_every_worker_sees_a_bad_value_in_a_compressed_mean(place, name):
                 assert not np.isfinite(found).all(), (what, PLACES[where], value)
 
 
-def test_a_float16_mean_that_overflows_is_seen():
+def test_a_float16_mean_that_overflows_gives_infinity():
     """Input plus residual may overflow float16; the result must be inf, not clipped."""
     x = jnp.full((2, 4097), 40000.0, jnp.float16)
     error = jnp.full((2, 4097), 60000.0)
@@ -448,7 +448,7 @@ def test_an_entry_with_zero_variance_does_not_hide_a_nan():
             assert not np.isfinite(x).all(axis=1).any(), name
 
 
-def test_clipping_by_a_norm_that_overflows_is_seen():
+def test_dgc_clipping_by_a_norm_that_overflows_gives_non_finite_updates():
     tx = bagua_jax.algorithms.dgc(axis_name="workers", ratio=1.0, clip=1.0)
     grads = jnp.full((2, 4096), 1e30)
     run = jax.jit(jax.vmap(lambda g: tx.update(g, tx.init(g))[0], axis_name="workers"))
@@ -481,7 +481,7 @@ def float_extrema(jaxpr) -> list[str]:
     return found
 
 
-def test_a_reduction_by_max_is_found():
+def test_the_jaxpr_check_finds_float_max_and_min_reductions():
     def hiding(x):
         return jax.lax.cond(x[0] > 0, jax.jit(jnp.max), jnp.min, x)
 

@@ -147,7 +147,7 @@ def test_results_match_an_exchange_after_the_backward_pass(place, shape, name, l
 
 
 @pytest.mark.parametrize("place", ["simulate", "devices"])
-def test_a_loss_that_is_averaged_inside_has_the_same_gradients(place):
+def test_a_pmean_in_the_loss_matches_an_exchange_after_the_backward_pass(place):
     workers = getattr(Workers, place)(4)
     exchange = EXCHANGES["exact"]("workers", PART_BYTES)
 
@@ -165,7 +165,7 @@ def test_a_loss_that_is_averaged_inside_has_the_same_gradients(place):
 
 
 @pytest.mark.slow
-def test_integer_and_key_state_is_carried():
+def test_step_counts_and_prng_keys_are_carried_through_the_backward_pass():
     """The step count advances, and each part uses its own key from overlap.init."""
     workers = Workers.simulate(4)
     axis = workers.axis_name
@@ -192,7 +192,7 @@ def test_integer_and_key_state_is_carried():
         assert int(jax.lax.bitcast_convert_type(state.count, jnp.int32)) == 3
 
 
-def test_a_nan_of_one_worker_is_seen_by_all():
+def test_a_nan_on_one_worker_reaches_all_parameters():
     workers = Workers.devices(8)
     exchange = EXCHANGES["bytegrad"](workers.axis_name, PART_BYTES)
     batch = batches(8).at[5, 0, 0].set(jnp.nan)
@@ -223,7 +223,7 @@ def test_traffic_matches_an_exchange_after_the_backward_pass():
 
 
 @pytest.mark.slow
-def test_micro_batches_are_exchanged_once():
+def test_accumulated_micro_batch_gradients_are_exchanged_once():
     """The result equals accumulate(...); only the last micro-batch is exchanged."""
     workers = Workers.devices(4)
     axis = workers.axis_name
@@ -262,7 +262,7 @@ def test_micro_batches_are_exchanged_once():
 
 
 @pytest.mark.slow
-def test_a_recomputed_layer_gives_the_same_results():
+def test_layers_under_jax_checkpoint_give_the_mean_gradient():
     exchange = EXCHANGES["exact"]("workers", PART_BYTES)
 
     def loss(params, wrap, batch):
@@ -298,7 +298,7 @@ EXACT = gradient_allreduce(axis_name="workers")
         ),
     ],
 )
-def test_misuse_is_refused(use, message):
+def test_incorrect_use_of_a_chain_is_refused(use, message):
     with pytest.raises(ValueError, match=message):
         use(overlap.Chain(EXACT, params(), axis_name="workers"))
 
@@ -317,7 +317,7 @@ def test_misuse_is_refused(use, message):
         ),
     ],
 )
-def test_wrong_arguments_are_refused(arguments, options, message):
+def test_invalid_chain_constructor_arguments_are_refused(arguments, options, message):
     with pytest.raises(ValueError, match=message):
         overlap.Chain(*arguments, axis_name="workers", **options)
 

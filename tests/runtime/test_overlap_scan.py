@@ -151,7 +151,7 @@ def test_a_scan_over_few_layers_works_in_a_hierarchy(layers, lag):
     np.testing.assert_array_equal(found, expected)
 
 
-def test_blocks_of_layers_are_exchanged_together():
+def test_a_scan_over_blocks_of_layers_gives_the_mean_gradient():
     """Two blocks of two checkpointed layers give the same mean in half the messages."""
     options = {"exchange": gradient_allreduce(axis_name=AXIS), "axis_name": AXIS}
 
@@ -177,7 +177,7 @@ def test_blocks_of_layers_are_exchanged_together():
         ({"state": {"w": jnp.zeros(2)}}, "state must be that of overlap.init_stacked"),
     ],
 )
-def test_misuse_is_refused(options, message):
+def test_invalid_scan_options_are_refused(options, message):
     with pytest.raises(ValueError, match=message):
         given = {"exchange": BYTEGRAD, "axis_name": AXIS} | options
         overlap.scan(jnp.multiply, jnp.ones((2, 1)), jnp.ones(1), **given)

@@ -83,7 +83,7 @@ def run(mesh, step, state):
 @pytest.mark.parametrize("sharded", [False, True])
 @pytest.mark.parametrize("kind", ["Auto", "Explicit"])
 @pytest.mark.slow
-def test_exact_averages_match_the_plain_jax_program(kind, sharded, within):
+def test_data_parallel_with_gradient_allreduce_matches_plain_jax(kind, sharded, within):
     mesh = grid(kind)
     specs = SPECS if sharded else {"in": P(), "out": P()}
     expected, expected_loss = plain()
@@ -169,7 +169,7 @@ def test_an_eager_state_trains_like_one_from_step_init():
     np.testing.assert_array_equal(p["in"], eager["in"])
 
 
-def test_a_decorated_step_can_be_scanned():
+def test_a_data_parallel_step_can_be_scanned():
     mesh = grid("Auto")
     tx = optax.chain(gradient_allreduce(axis_name="data"), SGD)
     step = bagua_jax.data_parallel(mesh, axis="data")(train_step(tx))
@@ -182,7 +182,7 @@ def test_a_decorated_step_can_be_scanned():
     assert abs(float(out["loss"][-1]) - loss) < 1e-5
 
 
-def test_the_first_error_names_the_decorator():
+def test_the_error_for_an_update_under_plain_jit_suggests_workers_on():
     tx = gradient_allreduce(axis_name="data")
     with pytest.raises(NameError, match=r"Workers.on\(mesh, 'data'\)"):
         jax.jit(tx.update)(params(), tx.init(params()))
@@ -265,7 +265,7 @@ def regression(tx, **options):
     return step, (params, tx.init(params))
 
 
-def test_keyword_and_static_arguments(devices):
+def test_a_data_parallel_step_accepts_keyword_and_static_arguments(devices):
     tx = optax.chain(gradient_allreduce(axis_name="data"), optax.sgd(0.1))
     x, y = jnp.ones((8, 3)), jnp.full(8, 3.0)
     step, state = regression(tx)
@@ -282,7 +282,7 @@ def test_a_step_that_exchanges_nothing_warns(devices):
     assert state[0].shape == (4, 3)
 
 
-def test_manual_axes_are_explained(devices):
+def test_jax_errors_about_manual_axes_get_a_note_with_the_fix(devices):
     """JAX's errors mention types that users never wrote; our notes explain the fix."""
 
     def sharded(x):
@@ -315,7 +315,7 @@ def test_manual_axes_are_explained(devices):
         assert any(cure in note for note in caught.value.__notes__)
 
 
-def test_a_batch_over_two_axes_has_one_axis_of_workers(devices):
+def test_workers_on_two_joined_mesh_axes_match_single_device_training(devices):
     """Workers that span two mesh axes give the results of the one-device program."""
     mesh = grid("Auto", (2, 2, 2), ("replica", "data", "model"))
     pair = "replica", "data"

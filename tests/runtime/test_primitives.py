@@ -190,7 +190,7 @@ def outputs(place, n):
 @pytest.mark.parametrize("n", COUNTS)
 @pytest.mark.parametrize("row", ROWS)
 @pytest.mark.slow
-def test_equals_numpy(place, n, row):
+def test_each_primitive_matches_its_numpy_reference(place, n, row):
     for name, x in vectors(n, row).items():
         got, expected = outputs(place, n)[row][name], ROWS[row][1](x)
         assert got.dtype == x.dtype and got.shape == x.shape
@@ -234,7 +234,7 @@ def test_results_are_equal_bit_for_bit_on_all_workers(place, n, row):
             assert got[worker].tobytes() == got[0].tobytes(), (name, worker)
 
 
-def test_plain_vmap_needs_no_workers():
+def test_primitives_run_under_plain_vmap_without_a_workers_object():
     x = random(5, 13)
     ring = topologies.ring(5)
 
@@ -274,7 +274,7 @@ def test_a_tree_is_packed_if_its_leaves_would_be_sent_separately(monkeypatch):
 
 
 @both_places
-def test_steps_of_a_rotating_topology(place):
+def test_d_fp_s_uses_the_mixing_matrix_of_each_step_of_a_time_varying_topology(place):
     n, x = 8, random(8, 5)
     rotating = topologies.shift_one(n)
 
@@ -289,7 +289,7 @@ def test_steps_of_a_rotating_topology(place):
 
 
 @both_places
-def test_vectors_that_are_equal_on_all_workers(place):
+def test_primitives_accept_replicated_inputs(place):
     """Every primitive accepts a replicated input, such as a constant gradient."""
     n, x = 4, random(1, 11)[0]
     workers = PLACES[place](n)
@@ -315,7 +315,7 @@ def test_vectors_that_are_equal_on_all_workers(place):
 
 
 @both_places
-def test_empty_vectors(place):
+def test_primitives_accept_empty_vectors(place):
     workers = PLACES[place](4)
     ring = topologies.ring(4)
 
@@ -338,7 +338,7 @@ def test_empty_vectors(place):
 
 @both_places
 @pytest.mark.parametrize("n", [1, 3, 8])
-def test_rows_go_to_their_owners_and_come_back_to_all(place, n):
+def test_scatter_rows_transposes_and_gather_rows_replicates(place, n):
     """scatter_rows transposes the rows; gather_rows returns a replicated array."""
     x = np.arange(n * n * 2, dtype=np.int16).reshape(n, n, 2)
     workers = PLACES[place](n)
@@ -388,7 +388,7 @@ def test_a_long_ring_runs_as_a_loop_with_the_same_results(place, shape, monkeypa
 
 
 @pytest.mark.slow
-def test_the_error_of_a_ring_grows_with_its_length():
+def test_the_compression_error_of_ring_mean_grows_with_the_number_of_workers():
     """Compare the error of ring_mean with that of c_lp_s, for n equal vectors.
 
     The compressor's variance is proportional to the squared norm of its input. The
@@ -490,7 +490,7 @@ def test_results_of_centralized_primitives_have_replicated_types(shape):
 
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.slow
-def test_types_of_results_and_errors(shape):
+def test_means_are_typed_replicated_and_residuals_and_gossip_per_worker(shape):
     workers = bagua_jax.Workers.devices(shape)
     n = topologies.ring(shape if isinstance(shape, int) else shape[0])
     x = jnp.zeros((workers.num_workers, 13))
@@ -589,7 +589,7 @@ def test_hierarchy_equals_the_flat_primitive_over_node_means(place, shape, row):
 
 
 @both_places
-def test_hierarchical_gossip_is_w_kron_mean(place):
+def test_hierarchical_gossip_mixes_the_node_means_by_the_mixing_matrix(place):
     """Hierarchical d_fp_s multiplies x by kron(W, M).
 
     W is the mixing matrix between nodes, here of a directed graph that changes with the
@@ -693,7 +693,7 @@ def test_zeros_that_fill_a_shard_do_not_affect_its_scale(place, size):
     np.testing.assert_allclose(errors.owner, owner, atol=1e-5)
 
 
-def test_filling_up_is_compiled_into_the_packing():
+def test_zero_fill_compiles_to_a_pad_only_if_the_compressor_needs_it():
     """Zero padding is used only if the compressor needs it.
 
     XLA pads with zeros by copying the whole vector.
@@ -797,7 +797,7 @@ def test_feedback_at_both_ends_telescopes(place, shape):
 
 @both_places
 @pytest.mark.parametrize("shape", [4, (2, 2)])
-def test_feedback_at_the_worker_telescopes(place, shape):
+def test_residual_feedback_at_the_sender_telescopes(place, shape):
     """With lossless owners, sum of outputs = sum of means - mean worker error."""
     x, means, errors = feedback(place, shape, ("worker",), halves(0))
     nodes = shape if isinstance(shape, int) else shape[0]
@@ -808,7 +808,7 @@ def test_feedback_at_the_worker_telescopes(place, shape):
 
 @both_places
 @pytest.mark.parametrize("shape", [4, (2, 2)])
-def test_feedback_at_the_owner_telescopes(place, shape):
+def test_residual_feedback_at_the_shard_owner_telescopes(place, shape):
     """Sum of outputs = sum of the means of the sent vectors - sum of owner errors."""
     x, means, errors = feedback(place, shape, ("owner",), MINMAX)
     nodes, local = (shape, 1) if isinstance(shape, int) else shape
@@ -827,7 +827,7 @@ def test_feedback_at_the_owner_telescopes(place, shape):
 
 @both_places
 @pytest.mark.parametrize("shape", [4, (2, 2)])
-def test_errors_are_zero_outside_the_own_part(place, shape):
+def test_residuals_are_zero_outside_each_workers_own_shard(place, shape):
     _, _, errors = feedback(place, shape, ("worker", "owner"), MINMAX)
     nodes, local = (shape, 1) if isinstance(shape, int) else shape
     size = errors.worker.shape[1]
@@ -848,7 +848,9 @@ def test_errors_are_zero_outside_the_own_part(place, shape):
 @both_places
 @pytest.mark.parametrize("primitive", ["gather_mean", "linear_mean", "ring_mean"])
 @pytest.mark.parametrize("shape", [4, (2, 2)])
-def test_feedback_of_other_means_telescopes(place, primitive, shape):
+def test_residual_feedback_of_means_other_than_c_lp_s_telescopes(
+    place, primitive, shape
+):
     workers, size, steps = PLACES[place](shape), 19, 20
     n = workers.num_workers
     nodes = shape if isinstance(shape, int) else shape[0]
@@ -951,13 +953,13 @@ TRAFFIC = {
 
 
 @pytest.mark.parametrize("row", TRAFFIC)
-def test_one_collective_for_each_phase(row):
+def test_each_primitive_compiles_to_one_collective_per_phase(row):
     primitive, expected = TRAFFIC[row]
     assert sent(4, primitive) == expected
 
 
 @pytest.mark.parametrize("row", ["c_fp_s", "c_lp_s", "d_fp_s", "d_lp_s"])
-def test_one_collective_for_each_phase_of_a_hierarchy(row):
+def test_each_hierarchical_primitive_compiles_to_one_collective_per_phase(row):
     primitive, expected = TRAFFIC[row]
     scatter, gather = sorted(INSIDE, reverse=True)
     if row == "c_lp_s":  # codes are gathered inside the node, too
@@ -966,7 +968,7 @@ def test_one_collective_for_each_phase_of_a_hierarchy(row):
 
 
 @pytest.mark.slow
-def test_every_payload_is_one_message_for_each_phase():
+def test_c_lp_s_uses_one_all_to_all_and_one_all_gather_with_any_compressor():
     """In a program with all compressors, each exchange sends one message per phase."""
     built = [factory() for name, factory in REGISTRY.items() if name != "cast"]
     built = [
@@ -1026,7 +1028,7 @@ def test_a_flat_exchange_over_nodes_warns_once(nodes, warns):
         )
 
 
-def test_feedback_sends_nothing_more():
+def test_residual_feedback_adds_no_collectives_to_c_lp_s():
     def with_errors(x, name):
         zeros = jnp.zeros_like(x)
         return primitives.c_lp_s(x, MINMAX, Errors(zeros, zeros), axis_name=name)
@@ -1034,7 +1036,7 @@ def test_feedback_sends_nothing_more():
     assert sent(4, with_errors) == TRAFFIC["c_lp_s"][1]
 
 
-def test_a_rotating_topology_is_a_conditional_with_shares():
+def test_a_time_varying_topology_compiles_to_a_conditional_with_frequencies():
     workers = bagua_jax.Workers.devices(4)
     peers = topologies.one_peer_exponential(4)
 
@@ -1075,7 +1077,7 @@ def all_primitives(place, shape):
 @pytest.mark.parametrize("shape", [4, (2, 2)])
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
 @pytest.mark.slow
-def test_one_bad_value_reaches_all_receivers(place, shape, bad):
+def test_one_non_finite_value_reaches_all_receivers(place, shape, bad):
     x = random(4, 21)
     x[2, 20] = bad
     for name, out in all_primitives(place, shape)(x).items():
@@ -1109,7 +1111,7 @@ AXIS_NEEDED = {
 
 
 @pytest.mark.parametrize("row", AXIS_NEEDED)
-def test_a_missing_axis_is_named_with_a_fix(row):
+def test_the_error_for_an_unmapped_axis_names_the_axis_and_a_fix(row):
     caller = row.split(" ")[0]
     for run in (lambda f: f(jnp.ones(8)), lambda f: jax.jit(f)(jnp.ones(8))):
         with pytest.raises(NameError) as error:
@@ -1232,7 +1234,7 @@ def test_local_gradients_are_not_refused():
         np.testing.assert_array_equal(run({"w": jnp.ones(3)}, batch)["w"], batch)
 
 
-def test_nothing_is_refused_where_types_are_not_checked():
+def test_require_local_accepts_gradients_without_check_vma():
     batch = np.arange(12.0).reshape(4, 3)
     params = {"w": jnp.ones(3)}
 
@@ -1256,7 +1258,7 @@ def test_nothing_is_refused_where_types_are_not_checked():
     np.testing.assert_array_equal(out, batch)
 
 
-def test_primitives_run_where_types_are_not_checked():
+def test_primitives_run_in_shard_map_without_check_vma():
     x = random(4, 9)
 
     def body(x):
@@ -1307,7 +1309,7 @@ def test_worker_local_is_the_identity_outside_shard_map(wrap):
 
 
 @pytest.mark.parametrize("shape", [4, (2, 2)])
-def test_worker_local_marks_only_unmarked_values(shape):
+def test_worker_local_marks_values_as_varying_and_is_idempotent(shape):
     workers = bagua_jax.Workers.devices(shape)
 
     def program(shared, own):
@@ -1345,7 +1347,7 @@ def test_worker_local_passes_python_numbers_inside_shard_map():
     assert float(workers.spmd(program)()) == 0.5
 
 
-def test_worker_local_marks_numpy_arrays():
+def test_worker_local_marks_numpy_arrays_as_varying():
     """Otherwise their gradients are rejected with the advice to use worker_local."""
     workers = bagua_jax.Workers.devices(2)
     params = {"w": np.ones(3, np.float32)}
@@ -1384,7 +1386,7 @@ def keyed():
 
 
 @both_places
-def test_keys_of_workers_parts_and_phases_differ(place):
+def test_compressor_prng_keys_differ_between_workers_shards_and_phases(place):
     n, size = 4, 8
     workers = PLACES[place](n)
 
@@ -1476,7 +1478,7 @@ def test_exchange_compressed_accepts_an_empty_vector():
     assert [x.shape for x in out] == [(4, 0)] * 3
 
 
-def test_neighbours_and_mix():
+def test_neighbours_receives_ring_peers_and_mix_applies_the_mixing_matrix():
     n = 5
     mixing = topologies.ring(n, self_weight=0.5).steps[0]
     x = random(n, 3)
@@ -1493,7 +1495,7 @@ def test_neighbours_and_mix():
 
 
 @both_places
-def test_mixing_with_unequal_weights(place):
+def test_d_fp_s_matches_a_mixing_matrix_with_unequal_weights(place):
     """On a path, the weights and the number of senders differ between workers."""
     n, x = 4, random(4, 6)
     topology = one_way(n)
@@ -1507,7 +1509,7 @@ def test_mixing_with_unequal_weights(place):
 
 @both_places
 @pytest.mark.parametrize("name", ["minmax_uint8", "cast(bfloat16)"])
-def test_mean_and_own(place, name):
+def test_mean_and_own_returns_the_mean_and_the_workers_own_decoded_vector(place, name):
     """It returns the mean of all decoded messages and this worker's decoded message."""
     n, x = 4, random(4, 37)
     compressor, decode = {"minmax_uint8": (MINMAX, codec)}.get(name, (BF16, bf16))

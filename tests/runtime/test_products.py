@@ -12,7 +12,7 @@ from bagua_jax._internal.products import matmul, transposed_matmul
 
 @pytest.mark.parametrize("columns", [1, 2, 16, 200])
 @pytest.mark.parametrize("how", ["alone", "stacked", "simulated"])
-def test_transposed_matmul(how, columns):
+def test_transposed_matmul_matches_numpy_and_puts_a_narrow_operand_first(how, columns):
     numbers = np.random.default_rng(0)
     workers = () if how == "alone" else (3,)
     a = numbers.standard_normal((*workers, 300, 256)).astype("f4")

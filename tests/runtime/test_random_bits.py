@@ -22,7 +22,7 @@ def score(counts, expected):
     ) ** 0.5
 
 
-def test_words_are_uniform_and_independent():
+def test_random_32_bit_words_are_uniform_and_independent():
     seeds = [
         *np.random.default_rng(0).integers(0, 2**32, (4, 2)),
         (0, 0),

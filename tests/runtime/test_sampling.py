@@ -17,7 +17,7 @@ def test_an_epoch_has_every_sample_once(n, batch):
     assert len(np.unique(epoch)) == epoch.size == 1000 // (n * batch) * n * batch
 
 
-def test_a_step_is_a_function_of_seed_and_step():
+def test_batch_indices_are_determined_by_seed_and_step():
     first = sampling.balanced(LENGTHS, 8, 4, seed=1)
     late = [first.indices(step) for step in (70, 3)]  # steps of two different epochs
     again = sampling.balanced(LENGTHS, 8, 4, seed=1)
@@ -49,6 +49,6 @@ def test_work_is_balanced_and_batches_have_similar_lengths():
         ((LENGTHS, 0, 1), "workers"),
     ],
 )
-def test_refusals(given, text):
+def test_balanced_refuses_invalid_arguments(given, text):
     with pytest.raises(ValueError, match=text):
         sampling.balanced(*given)

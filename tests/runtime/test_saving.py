@@ -63,7 +63,7 @@ def test_incompatible_inputs_are_refused():
             from_arrays(arrays, state)
 
 
-def test_states_of_float64_parameters_may_be_float32():
+def test_saved_float32_loads_as_float64_but_not_the_reverse():
     """Saved float32 arrays load as float64, but float64 arrays do not load as float32.
 
     Version 2ad59cb saved the state for float64 parameters in float32. No other dtype is

@@ -78,7 +78,7 @@ def test_selection_is_the_same_in_simulation_and_on_devices():
 
 
 @pytest.mark.parametrize("codec", [compressors.topk(0.01), compressors.randk(0.01)])
-def test_no_program_sorts_a_long_vector(codec):
+def test_sparsifiers_compile_without_a_sort_or_topk_op(codec):
     def both_ways(key, x):
         return codec.decompress(codec.compress(key, x, ())[0], x)
 

@@ -194,7 +194,7 @@ def test_each_device_exchanges_its_shard_and_nothing_is_gathered(name):
         assert sent < 0.5 * exact
 
 
-def test_a_nan_on_one_shard_of_one_worker_reaches_that_shard_everywhere():
+def test_a_nan_on_one_shard_reaches_the_mean_but_not_an_unsharded_leaf():
     workers = on_mesh()
     tx = sharded(bytegrad(axis_name="workers"))
     grads = jax.tree.map(
@@ -218,7 +218,7 @@ def test_a_nan_on_one_shard_of_one_worker_reaches_that_shard_everywhere():
         (P("model"), 0, "num_shards must be"),
     ],
 )
-def test_refusals(specs, num_shards, words):
+def test_sharded_refuses_invalid_specs_and_shard_counts(specs, num_shards, words):
     with pytest.raises(ValueError, match=words):
         tx = bagua_jax.sharded(
             gradient_allreduce(axis_name="workers"), specs, num_shards=num_shards
@@ -237,7 +237,7 @@ def test_num_shards_must_equal_the_size_of_the_axis():
         step(grads)
 
 
-def test_workers_of_several_devices():
+def test_workers_devices_adds_a_mesh_axis_for_shards_and_validates_it():
     workers = on_mesh()
     assert workers.num_workers == NUM_WORKERS and workers.axes == ("workers",)
     assert dict(workers.mesh.shape) == {"workers": NUM_WORKERS, "model": NUM_SHARDS}

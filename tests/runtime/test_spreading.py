@@ -81,7 +81,7 @@ def close(found, expected, atol=1e-6):
     ("kind", "n"),
     [("simulated", 1), ("simulated", 3), ("auto", 8), ("explicit", 4), ("two axes", 2)],
 )
-def test_the_exact_mean_matches_the_plain_jax_program(kind, n):
+def test_spread_gradient_allreduce_matches_plain_jax_training(kind, n):
     workers, place = places(kind, n)
     exact = alg.gradient_allreduce(axis_name="data")
     tx = bagua_jax.spread(optax.chain(exact, optax.adam(1e-2)), workers)
@@ -178,7 +178,7 @@ def test_unsupported_operations_on_gradients_explain_the_fix():
         clip.update(gradient, clip.init(gradient.value))
 
 
-def test_ordinary_gradients_are_refused():
+def test_spread_refuses_plain_arrays_as_gradients():
     workers, _ = places("simulated", 4)
     exact = alg.gradient_allreduce(axis_name="data")
     tx = bagua_jax.spread(optax.chain(exact, optax.sgd(0.1)), workers)
@@ -194,7 +194,7 @@ def test_a_single_model_is_refused_if_workers_need_their_own():
 
 
 @pytest.mark.parametrize("kind", ["simulated", "auto"])
-def test_a_scan_over_micro_batches(kind):
+def test_a_scan_over_micro_batches_under_each_worker_matches_plain_jax(kind):
     """Under each_worker, gradients are shaped like params, so a scan can sum them."""
     workers, place = places(kind, 4)
 
@@ -253,7 +253,7 @@ def test_operations_that_mix_batch_rows_warn():
         bagua_jax.value_and_grad(lambda w, x: jnp.mean(w * x), workers)(jnp.ones(()), x)
 
 
-def test_objects_of_nnx_change_in_place():
+def test_nnx_modules_updated_in_place_match_plain_nnx_training():
     """With BatchNorm, dropout and aux outputs, the module matches the plain program."""
     nnx = pytest.importorskip("flax.nnx")
     workers, _ = places("simulated", 4)
@@ -298,7 +298,7 @@ def test_objects_of_nnx_change_in_place():
     close(found[1], found[0])
 
 
-def test_the_batch_is_distinguished_from_weights_of_another_model():
+def test_the_batch_is_split_over_workers_but_a_teachers_weights_are_not():
     """Only the batch is split, although the teacher's weights could also be split.
 
     The teacher has more arrays than the batch, and their sizes are also divisible by 4.
@@ -438,7 +438,7 @@ def test_nnx_random_streams_work_with_a_plain_parameter_tree(by_name):
     close(found[1], found[0])
 
 
-def test_a_recurrent_model_of_each_worker_may_start_from_zeros():
+def test_per_worker_rnn_gradients_with_a_zero_initial_carry_match_vmap():
     """No operation mixes rows of different workers, so any warning fails this test."""
 
     def loss_fn(w, x):

@@ -54,7 +54,7 @@ GRADIENT_SIDE = {
 
 @pytest.mark.parametrize("name", GRADIENT_SIDE)
 @pytest.mark.slow
-def test_each_layer_is_exchanged_by_itself(name):
+def test_stacked_matches_exchanging_each_layer_separately(name):
     """Results match bit for bit and are replicated; all layers share their messages."""
     tx = GRADIENT_SIDE[name]
     grads = {
@@ -90,7 +90,7 @@ def test_two_stacks_work_and_each_layer_gets_its_own_random_numbers():
     assert (drawn[0] != drawn[1]).any() and (drawn[1] != drawn[2]).any()
 
 
-def test_refusals():
+def test_stacked_refuses_a_missing_key_unequal_layer_counts_and_an_inner_guard():
     exact = gradient_allreduce(axis_name=AXIS)
     grads = {"blocks": {"w": jnp.zeros((3, 4)), "v": jnp.zeros((2, 4))}, "x": 1.0}
     with pytest.raises(ValueError, match=r"below 'layers' .*has \['blocks', 'x'\]"):
@@ -103,7 +103,7 @@ def test_refusals():
         jax.vmap(steps(tx), axis_name=AXIS)(grads)
 
 
-def test_powersgd_warns_once_of_a_stack():
+def test_powersgd_warns_once_about_stacked_layers():
     tx, params = powersgd(axis_name=AXIS), {"w": jnp.zeros((4, 32, 32))}
     with pytest.warns(UserWarning, match=r"one matrix of 128 x 32.*stacked\(") as seen:
         tx.init(params)
@@ -131,7 +131,7 @@ def train(tx, params, moves, first=0):
     return jax.jit(jax.vmap(run, in_axes=(None, 0), axis_name=AXIS))(params, moves)
 
 
-def test_each_fragment_of_layers_follows_diloco():
+def test_each_streaming_diloco_fragment_of_layers_matches_diloco():
     """Five layers form two fragments; each follows DiLoCo on its own schedule."""
     shapes = {"blocks": {"w": (LAYERS, 3, 4), "v": (LAYERS, 2)}, "embed": (7,)}
     params = jax.tree.map(lambda x: x[0], draws(shapes, 1))
@@ -184,7 +184,7 @@ def chosen(mask):
     }
 
 
-def test_gains_of_scanned_layers_are_not_matrices():
+def test_stacked_gain_vectors_are_not_selected_as_matrices():
     of_layers = {"layers/widen", "layers/narrow"}
     assert chosen(stacking.matrices(model())) == {"embed", *of_layers}
     assert chosen(stacking.layer_matrices(model())) == of_layers
@@ -208,14 +208,14 @@ def test_matrices_are_found_in_unstacked_layers():
     }
 
 
-def test_a_stack_without_a_known_key_warns():
+def test_stacked_layers_under_an_unknown_dict_key_warn():
     with pytest.warns(UserWarning, match="stacking.matrices, layers='blocks'"):
         stacking.matrices(model("blocks"))
     with pytest.warns(UserWarning, match=r"^dion: .*gain.*stacked\(dion\(...\), 'bl"):
         dion(axis_name=AXIS).init(model("blocks"))
 
 
-def test_dion_steps_gains_of_scanned_layers_as_vectors():
+def test_dion_updates_stacked_gain_vectors_with_adam():
     """Gains use dion's fallback optimizer: a tiny gradient moves them as Adam would."""
     tx = dion(0.01, axis_name=AXIS, weight_decay=0.0)
     grads = jax.tree.map(lambda x: 1e-6 * x, draws({"layers": SHAPES}))

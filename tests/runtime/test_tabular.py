@@ -65,7 +65,7 @@ def load(tmp_path, content, name="lab.csv", **options):
 
 
 @pytest.mark.parametrize("name", VARIANTS)
-def test_a_table_is_the_same_however_it_was_saved(name, tmp_path):
+def test_format_variants_of_a_latency_table_load_as_the_same_network(name, tmp_path):
     net = load(tmp_path, VARIANTS[name])
     np.testing.assert_allclose(net.latency, MS / 1e3, rtol=1e-15)
     assert net.nodes.tolist() == [0, 1, 2]
@@ -82,7 +82,7 @@ HALVES = {
 
 
 @pytest.mark.parametrize("name", HALVES)
-def test_half_a_table_is_mirrored_and_this_is_reported(name, tmp_path):
+def test_a_triangular_table_is_mirrored_with_a_warning(name, tmp_path):
     with pytest.warns(UserWarning, match="er half is filled; the missing values are"):
         found = load(tmp_path, HALVES[name]).latency
     assert sorted(found[np.triu_indices(3, 1)].tolist()) == [0.003, 0.004, 0.005]
@@ -113,7 +113,9 @@ def test_half_a_table_is_mirrored_and_this_is_reported(name, tmp_path):
         (b"PK\x03\x04\0\0", ["Save it as CSV"]),
     ],
 )
-def test_the_cause_is_named(text, words, tmp_path):
+def test_the_error_for_an_invalid_table_names_the_file_and_the_cause(
+    text, words, tmp_path
+):
     with pytest.raises(ValueError, match=r"lab\.csv") as refused:
         load(tmp_path, text)
     for word in words:
@@ -158,7 +160,7 @@ def test_workers_are_assigned_to_the_sites_of_a_table(tmp_path):
 # --- output of measurement tools ---
 
 
-def test_iperf3(tmp_path):
+def test_iperf3_output_loads_as_a_network_and_a_failed_run_is_refused(tmp_path):
     end = {
         "streams": [{"sender": {"min_rtt": 250, "mean_rtt": 900}}],
         "sum_received": {"bits_per_second": 8e9},
@@ -181,7 +183,9 @@ KINDS = {
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("named", [True, False])
-def test_nccl_tests(kind, named, tmp_path):
+def test_nccl_tests_output_gives_the_latency_and_bandwidth_of_the_network(
+    kind, named, tmp_path
+):
     """Loading a network's predicted times in nccl-tests format recovers the network."""
     name, ratio, parts = KINDS[kind]
     link = network.Link(5e-6, 100e9)
@@ -238,14 +242,14 @@ GRAPHS = {
 
 @pytest.mark.filterwarnings("ignore:.*half is filled")
 @pytest.mark.parametrize("name", GRAPHS)
-def test_a_ring_of_twelve_from_a_file(name, tmp_path):
+def test_a_ring_loaded_from_csv_has_the_ring_mixing_matrix(name, tmp_path):
     (tmp_path / "graph.csv").write_text(GRAPHS[name])
     found = topologies.load(tmp_path / "graph.csv")
     right = topologies.ring(12).mixing_matrix()
     np.testing.assert_allclose(found.mixing_matrix(), right, atol=1e-15)
 
 
-def test_a_ring_of_twelve_from_graphml(tmp_path):
+def test_a_ring_loaded_from_graphml_matches_from_networkx(tmp_path):
     nx.write_graphml(RING, tmp_path / "ring.graphml")
     right = topologies.from_networkx(RING).mixing_matrix()
     graph = nx.read_graphml(tmp_path / "ring.graphml")
@@ -254,7 +258,7 @@ def test_a_ring_of_twelve_from_graphml(tmp_path):
         np.testing.assert_array_equal(made.mixing_matrix(), right)
 
 
-def test_edges_as_numpy_reads_them():
+def test_from_edges_accepts_float_arrays_and_refuses_malformed_edges():
     edges = np.array([[0.0, 1.0], [1.0, 2.0]])
     right = topologies.from_edges(3, [(0, 1), (1, 2)])
     assert topologies.from_edges(3, edges) == right

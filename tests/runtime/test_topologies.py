@@ -359,7 +359,7 @@ def assert_same_multiset(found, expected, atol, message=""):
         left.remove(nearest)
 
 
-def test_every_name_has_a_row():
+def test_every_registered_topology_is_in_the_test_table():
     assert set(topologies.REGISTRY) <= {row.id for row in TABLE}
     parametrized = {"from_edges", "from_matrix", "from_networkx"}
     assert parametrized <= {row.name for row in TABLE}
@@ -437,7 +437,7 @@ def test_every_topology_is_strongly_connected(row):
 
 
 @every_row
-def test_rounds_degrees_and_messages(row):
+def test_send_counts_degrees_and_message_counts_match_the_mixing_matrices(row):
     """The number of permutations equals the largest degree, except in a ring of two."""
     for topology in built(row):
         degrees, links = [], 0
@@ -459,7 +459,7 @@ def test_rounds_degrees_and_messages(row):
 
 
 @every_row
-def test_eigenvalues(row):
+def test_eigenvalues_are_sorted_and_match_traces_and_closed_forms(row):
     for topology in built(row):
         for step in range(min(topology.period, 4)):
             w, found = topology.mixing_matrix(step), topology.eigenvalues(step)
@@ -492,7 +492,7 @@ def test_contraction_is_the_second_eigenvalue_of_the_period(row):
 
 
 @every_row
-def test_exact_averaging_where_promised_and_nowhere_else(row):
+def test_exact_averaging_takes_the_expected_number_of_steps_or_never_happens(row):
     for topology in built(row):
         if not topology.doubly_stochastic:
             continue
@@ -510,7 +510,7 @@ def test_exact_averaging_where_promised_and_nowhere_else(row):
 
 
 @every_row
-def test_steps_to_against_brute_force(row):
+def test_steps_to_matches_brute_force_matrix_products(row):
     for topology in built(row)[::3]:
         if not topology.doubly_stochastic:
             with pytest.raises(
@@ -530,7 +530,7 @@ def test_steps_to_against_brute_force(row):
 
 
 @every_row
-def test_messages_do_what_the_matrix_says(row, devices):
+def test_every_topology_passes_check_topology(row, devices):
     """Run the public check_topology, which covers simulation and devices."""
     (topology,) = [topology for topology in built(row) if topology.n == len(devices)]
     testing.check_topology(topology)
@@ -540,7 +540,7 @@ def test_messages_do_what_the_matrix_says(row, devices):
 
 
 @pytest.mark.parametrize("name", oracle.MATRICES)
-def test_matrices_match_the_oracle(name):
+def test_mixing_matrices_match_the_reference_implementation(name):
     """The matrices match and repeat after each period, even at negative steps."""
     for n in range(1, MOST + 1):
         if name == "shift_one" and n % 2:
@@ -575,7 +575,7 @@ def test_one_peer_is_exact_after_log2_n_consecutive_steps():
             np.testing.assert_array_equal(product, np.full((n, n), 1 / n))
 
 
-def test_matrix_of_a_topology_with_missing_pairs():
+def test_mixing_matrix_is_correct_if_a_send_omits_some_workers():
     """In a path of three, the two ends receive from only one neighbour."""
     right = Send(((0, 1), (1, 2)), (0.0, 0.25, 0.5))
     left = Send(((1, 0), (2, 1)), (0.5, 0.25, 0.0))
@@ -587,7 +587,7 @@ def test_matrix_of_a_topology_with_missing_pairs():
 
 @pytest.mark.parametrize("kind", ["double", "row", "column"])
 @pytest.mark.parametrize("n", [1, 2, 3, 8, 33])
-def test_float32_weights_are_made_exact(n, kind):
+def test_from_matrix_corrects_float32_rounding_in_the_weight_sums(n, kind):
     """from_matrix corrects float32 rounding in the sums and keeps the same graph."""
     exact = permutations_mixed(n) if kind == "double" else pushes(n)
     exact = exact.T if kind == "row" else exact
@@ -604,7 +604,7 @@ def test_float32_weights_are_made_exact(n, kind):
         topologies.from_matrix(narrow * np.float32(1.001), stochastic=kind)
 
 
-def test_graphs_and_matrices_of_networkx():
+def test_from_matrix_accepts_sparse_weights_and_refuses_networkx_adjacency():
     graph = nx.petersen_graph()
     weights = topologies.from_networkx(graph)
     sparse = scipy.sparse.csr_array(weights.mixing_matrix())
@@ -661,7 +661,7 @@ def test_base_k_is_exact_for_every_n(k):
 
 
 @pytest.mark.parametrize("n", [3, 5, 7, 11, 13, 17, 19, 23, 29, 31])
-def test_base_k_leaves_at_most_one_worker_alone(n):
+def test_base_k_leaves_at_most_one_worker_without_a_peer_per_step(n):
     """Workers without a partner average with each other, as in the paper."""
     for k in range(1, min(n - 1, 5)):
         for w in matrices(topologies.base_k(n, k)):
@@ -685,7 +685,7 @@ def test_base_k_leaves_at_most_one_worker_alone(n):
         (33, 40, 1),
     ],
 )
-def test_base_k_periods(n, k, period):
+def test_base_k_has_the_expected_period(n, k, period):
     assert topologies.base_k(n, k).period == period
 
 
@@ -697,7 +697,7 @@ def test_base_2_for_powers_of_two_uses_one_hypercube_dimension_per_step():
 
 
 @pytest.mark.parametrize("k", [0, -1, 1.5, True, None])
-def test_base_k_refuses_k(k):
+def test_base_k_refuses_a_k_that_is_not_a_positive_integer(k):
     with pytest.raises(ValueError, match="base_k: k must be a positive integer, got"):
         topologies.base_k(4, k)
 
@@ -764,7 +764,7 @@ def test_torus_matches_the_networkx_grid(shape):
     assert set(w[adjacency]) == weights
 
 
-def test_torus_contraction_for_large_sides():
+def test_torus_contraction_matches_its_closed_form():
     for a, b in ((5, 5), (7, 3), (9, 5)):
         expected = (3 + 2 * math.cos(2 * math.pi / max(a, b))) / 5
         contraction = topologies.torus(a * b, (a, b)).contraction
@@ -802,7 +802,7 @@ def test_directed_messages_go_up():
 
 
 @pytest.mark.parametrize("n, pairs", [(4, None), (8, None), (12, None), (9, 2), (7, 1)])
-def test_energy_of_random_matchings(n, pairs):
+def test_random_matchings_reduce_squared_disagreement_as_theory_predicts(n, pairs):
     """The remaining squared disagreement matches theory within 5 standard errors."""
     x = np.arange(n) - (n - 1) / 2
     left = []
@@ -828,7 +828,7 @@ def test_matchings_are_drawn_uniformly():
     )
 
 
-def test_long_periods_do_not_underflow():
+def test_contraction_does_not_underflow_for_long_periods():
     """The product of 3000 matchings is below 1e-400, but the rate per step is found."""
     topology = topologies.random_matching(10, period=3000)
     assert 0.5 < topology.contraction < 0.7  # root mean square per step: 2/3
@@ -836,7 +836,7 @@ def test_long_periods_do_not_underflow():
     assert 5 < topology.steps_to(1e-3) < 60
 
 
-def test_erdos_renyi_edges_and_seeds():
+def test_erdos_renyi_has_the_expected_mean_degree_and_depends_on_the_seed():
     n, p = 14, 0.5
     means = [topologies.erdos_renyi(n, p, seed=s).messages for s in range(100)]
     pairs = math.comb(n, 2)
@@ -872,7 +872,7 @@ def test_from_matrix_reproduces_any_matrix_with_as_many_sends_as_its_degree():
         assert len(topology.steps[0].sends) == max(off.sum(0).max(), off.sum(1).max())
 
 
-def test_matrices_of_topologies_make_the_same_topologies():
+def test_topologies_round_trip_through_from_matrix():
     for name, n in (("ring", 9), ("base_k", 11), ("star", 5), ("shift_one", 6)):
         topology = topologies.REGISTRY[name](n)
         again = topologies.from_matrix(matrices(topology), name=name)
@@ -936,7 +936,7 @@ UNEVEN = np.array([[0.5, 0.5, 0], [0.25, 0.5, 0.25], [0, 0.5, 0.5]])
         (UNEVEN, {"name": "mine"}, "^mine: every column"),
     ],
 )  # fmt: skip
-def test_from_matrix_refuses(w, options, words):
+def test_from_matrix_refuses_invalid_matrices_and_options(w, options, words):
     with pytest.raises(ValueError, match=words):
         topologies.from_matrix(w, **options)
 
@@ -964,7 +964,7 @@ CURES = {
 
 
 @every_row
-def test_illegal_n_is_refused_with_a_fix(row):
+def test_an_unsupported_number_of_workers_is_refused_with_a_fix(row):
     illegal = [n for n in range(1, MOST + 1) if not row.legal(n)]
     if row.id not in topologies.REGISTRY:
         return
@@ -986,7 +986,7 @@ def test_a_single_worker_sends_nothing_in_any_topology(name):
 @pytest.mark.parametrize(
     "shape", [(1, 12), (12, 1), (3, 5), (2, 2, 3), (12,), (-3, -4), (0, 12)]
 )
-def test_torus_refuses_shapes(shape):
+def test_torus_refuses_invalid_shapes(shape):
     with pytest.raises(ValueError, match="shape must be two sides .*n=12.*By default"):
         topologies.torus(12, shape)
 
@@ -1001,18 +1001,18 @@ def test_torus_refuses_shapes(shape):
         ({"pairs": True}, "pairs must be an integer .*got True"),
     ],
 )
-def test_random_matching_refuses(options, words):
+def test_random_matching_refuses_invalid_options(options, words):
     with pytest.raises(ValueError, match=f"random_matching: {words}"):
         topologies.random_matching(8, **options)
 
 
 @pytest.mark.parametrize("p", [0, -0.5, 1.01, float("nan")])
-def test_erdos_renyi_refuses_p(p):
+def test_erdos_renyi_refuses_an_invalid_edge_probability(p):
     with pytest.raises(ValueError, match=r"erdos_renyi: p must be in \(0, 1\], got"):
         topologies.erdos_renyi(5, p)
 
 
-def test_erdos_renyi_gives_up_on_hopeless_p():
+def test_erdos_renyi_raises_if_p_is_too_small_for_a_connected_graph():
     with pytest.raises(
         ValueError, match="no connected graph .*n=8 and p=0.01.*above ln"
     ):
@@ -1029,7 +1029,7 @@ def test_erdos_renyi_gives_up_on_hopeless_p():
         ([], "the graph must be connected"),
     ],
 )
-def test_from_edges_refuses(edges, words):
+def test_from_edges_refuses_invalid_edges(edges, words):
     with pytest.raises(ValueError, match=f"from_edges: {words}"):
         topologies.from_edges(3, edges)
 
@@ -1046,7 +1046,7 @@ def test_from_edges_refuses(edges, words):
         ),
     ],
 )
-def test_from_networkx_refuses(graph, words):
+def test_from_networkx_refuses_unsupported_graphs(graph, words):
     with pytest.raises(ValueError, match=f"from_networkx: .*{words}"):
         topologies.from_networkx(graph)
 
@@ -1060,7 +1060,7 @@ def test_from_networkx_refuses_non_graphs(graph):
 
 
 @pytest.mark.parametrize("eps", [1, -1e-3, 2.0, float("nan")])
-def test_steps_to_refuses_eps(eps):
+def test_steps_to_refuses_eps_outside_0_1(eps):
     with pytest.raises(ValueError, match=r"steps_to: eps must be in \[0, 1\), got"):
         topologies.ring(4).steps_to(eps)
 
@@ -1103,7 +1103,7 @@ def test_the_error_for_a_matrix_suggests_from_matrix():
             topologies.require_known(matrix, "some_caller")
 
 
-def test_resolve():
+def test_resolve_accepts_a_name_or_topology_and_checks_the_number_of_workers():
     assert topologies.resolve("ring", 6, "f") == topologies.ring(6)
     lazy = topologies.ring(6, self_weight=0.5)
     assert topologies.resolve(lazy, 6, "f") is lazy
@@ -1171,14 +1171,14 @@ def test_negative_weights_are_not_stochastic():
         (lambda: topologies.from_matrix(np.full((1_100,) * 2, 1 / 1_100)), "1,208,900"),
     ],
 )
-def test_more_messages_than_can_be_listed_are_refused(make, messages):
+def test_topologies_beyond_the_message_limit_are_refused(make, messages):
     with pytest.raises(ValueError, match=f"at most 1,048,576 messages.*has {messages}"):
         make()
 
 
 @pytest.mark.parametrize("name", ["path", "star", "binary_tree", "erdos_renyi"])
 @pytest.mark.slow
-def test_metropolis_weights_of_thousands_of_workers(name):
+def test_metropolis_weights_are_correct_for_thousands_of_workers(name):
     # W is built in blocks of rows; n is larger than a block and not a multiple of it.
     n = 2_500
     (step,) = topologies.REGISTRY[name](n).steps

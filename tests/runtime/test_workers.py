@@ -59,7 +59,9 @@ def step(workers):
 
 @both_places
 @shapes
-def test_specs_of_params_residual_and_counter(place, shape):
+def test_specs_infers_replicated_params_and_counter_and_a_per_worker_residual(
+    place, shape
+):
     workers = PLACES[place](shape)
     specs = workers.specs(init(workers), jax.random.key(0))
     expected = State(
@@ -77,7 +79,7 @@ def test_specs_of_params_residual_and_counter(place, shape):
 
 
 @shapes
-def test_a_value_that_varies_over_one_axis_varies(shape):
+def test_a_value_that_varies_over_one_mesh_axis_gets_the_per_worker_spec(shape):
     workers = Workers.devices(shape)
 
     def fn():
@@ -93,7 +95,7 @@ def test_a_value_that_varies_over_one_axis_varies(shape):
     assert first.shape == last.shape == (4,) and ones.shape == (2,)
 
 
-def test_specs_run_nothing_and_take_shapes():
+def test_specs_are_inferred_from_abstract_shapes():
     workers = Workers.simulate(512)  # far more than there are devices
 
     def fn(x, shared):
@@ -105,7 +107,7 @@ def test_specs_run_nothing_and_take_shapes():
     assert specs == {"sum": P("workers"), "mean": P()}
 
 
-def test_specs_are_one_spec_for_all_or_a_prefix():
+def test_in_specs_may_be_a_single_spec_or_a_pytree_prefix():
     workers = Workers.simulate(2)
     x = {"a": jnp.ones((2, 3)), "b": [jnp.ones(2), jnp.ones((2, 1))]}
 
@@ -126,7 +128,7 @@ def test_specs_are_one_spec_for_all_or_a_prefix():
 
 
 @shapes
-def test_simulation_equals_devices(shape):
+def test_training_in_simulation_matches_training_on_devices(shape):
     batches = np.random.default_rng(0).standard_normal((5, 4, 3)).astype(np.float32)
     finals = []
     for place in PLACES:
@@ -228,7 +230,7 @@ def test_unusual_leaves_work_as_inputs_and_outputs(place, shape):
 
 
 @both_places
-def test_a_function_without_arguments(place):
+def test_spmd_runs_a_function_without_arguments(place):
     workers = PLACES[place](3)
     index, one = workers.spmd(lambda: (primitives.axis_index("workers"), 1))()
     np.testing.assert_array_equal(index, [0, 1, 2])
@@ -264,7 +266,7 @@ def test_custom_axis_names_are_used(names):
 
 
 @both_places
-def test_lower_and_compile(place):
+def test_spmd_programs_keep_their_name_and_can_be_lowered_and_compiled(place):
     workers = PLACES[place](4)
 
     def fn(x):
@@ -281,7 +283,7 @@ def test_lower_and_compile(place):
 
 
 @both_places
-def test_one_compilation_and_no_more(place):
+def test_a_step_is_not_retraced_after_its_second_call(place):
     """After two calls with its own results, a step is not traced again."""
     workers = PLACES[place](4)
     traces = []
@@ -320,7 +322,7 @@ def test_donated_arguments_are_donated(place):
 
 
 @both_places
-def test_branches_on_a_shared_counter_stay_in_the_program(place):
+def test_branches_on_a_replicated_counter_compile_to_control_flow(place):
     """Branches remain even in simulation, because vmap does not batch the counter."""
     workers = PLACES[place](8)
     peers = topologies.one_peer_exponential(8)
@@ -341,7 +343,7 @@ def test_branches_on_a_shared_counter_stay_in_the_program(place):
 
 
 @both_places
-def test_a_scan_inside(place):
+def test_spmd_runs_a_scan_that_contains_a_collective(place):
     workers = PLACES[place](4)
 
     def fn(x):
@@ -356,7 +358,7 @@ def test_a_scan_inside(place):
 
 
 @both_places
-def test_programs_inside_jit(place):
+def test_spmd_programs_work_inside_jit_and_grad(place):
     """The function that spmd returns can be called inside jit."""
     workers = PLACES[place](4)
     mean = workers.spmd(
@@ -369,7 +371,7 @@ def test_programs_inside_jit(place):
 
 
 @both_places
-def test_public_names(place):
+def test_hierarchical_workers_expose_their_count_axis_names_and_spec(place):
     workers = PLACES[place]((2, 3) if place == "simulate" else (2, 4))
     assert workers.num_workers == (6 if place == "simulate" else 8)
     assert workers.axes == workers.axis_name == ("node", "local")
@@ -400,7 +402,7 @@ def test_devices_default_to_all_and_may_be_given(devices):
     assert Workers.simulate([2, 4]) == Workers.simulate((2, 4))
 
 
-def test_meshes_leave_sharding_to_shard_map(devices):
+def test_meshes_have_auto_axes_and_keep_the_device_order(devices):
     for workers in (Workers.devices(4), Workers.devices((2, 4))):
         assert set(workers.mesh.axis_types) == {AxisType.Auto}
         assert workers.mesh.axis_names == workers.axes
@@ -430,7 +432,7 @@ def test_meshes_leave_sharding_to_shard_map(devices):
         ((2, 2), ("same", "same")),
     ],
 )
-def test_impossible_workers_are_refused(make, n, names):
+def test_invalid_worker_counts_and_axis_names_are_refused(make, n, names):
     with pytest.raises(ValueError, match=r"Workers\.\w+: n must be a positive number"):
         make(n, axis_name=names)
 
@@ -483,13 +485,13 @@ def test_unknown_specs_are_refused(place, spec):
     [(P(), P()), (), ({"b": P()},), ([P()],), None, "workers"],
     ids=["too many", "too few", "other keys", "other container", "None", "a name"],
 )
-def test_specs_of_another_structure_are_refused(place, in_specs):
+def test_in_specs_that_do_not_match_the_argument_tree_are_refused(place, in_specs):
     workers = PLACES[place](4)
     with pytest.raises(ValueError, match=r"Workers\.spmd: .*in_specs"):
         workers.spmd(lambda t: t, in_specs=in_specs)({"a": jnp.ones(3)})
 
 
-def test_an_unknown_axis_inside_is_named():
+def test_the_error_for_an_unknown_axis_inside_spmd_names_the_axis():
     workers = Workers.simulate(4)
     with pytest.raises(NameError, match="c_fp_s: no mapped axis is named 'other' here"):
         workers.spmd(lambda x: primitives.c_fp_s(x, axis_name="other"))(jnp.ones(3))
@@ -523,7 +525,7 @@ def test_a_batch_may_be_divided_at_its_second_axis(where):
 
 
 @pytest.mark.parametrize("make", [Workers.simulate, Workers.devices])
-def test_a_misspelled_axis_names_the_right_one(make):
+def test_the_error_for_a_misspelled_axis_names_the_right_one(make):
     step = make(2).spmd(lambda: primitives.axis_size("worker"))
     with pytest.raises(NameError, match="named 'worker' here, only 'workers'"):
         step()

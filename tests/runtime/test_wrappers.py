@@ -130,7 +130,7 @@ def test_accumulating_equals_one_large_batch(place, chain):
 
 @both_places
 @pytest.mark.slow
-def test_every_k_of_one_equals_the_inner_transform(place):
+def test_accumulate_with_every_k_of_one_equals_the_inner_transform(place):
     chain = CHAINS["bytegrad feedback"]
     plain = run(place, chain(), targets())
     wrapped = run(place, bagua_jax.accumulate(chain(), 1), targets())
@@ -174,13 +174,13 @@ def test_the_exchange_is_compiled_once_and_annotated_with_its_frequency(chain):
     assert len(collective.findall(plain)) == len(collective.findall(text))
 
 
-def test_every_k_of_one_has_no_loop():
+def test_accumulate_with_every_k_of_one_compiles_to_no_loop():
     text = micro_step_program(bagua_jax.accumulate(CHAINS["allreduce sgd"](), 1))
     assert " while(" not in text and "branch_shares" not in text
 
 
 @pytest.mark.parametrize("k", [1, 3])
-def test_summed_gradients_are_still_refused(k):
+def test_accumulate_refuses_gradients_already_summed_over_workers(k):
     """accumulate must not hide that gradients are summed, and so n times too large."""
     workers = Workers.devices(N)
     tx = bagua_jax.accumulate(CHAINS["allreduce sgd"](), k)
@@ -197,7 +197,7 @@ def test_summed_gradients_are_still_refused(k):
 
 
 @both_places
-def test_gradients_averaged_before_may_be_accumulated(place):
+def test_accumulate_accepts_gradients_averaged_by_an_earlier_transform(place):
     """These gradients are replicated because they were averaged, not summed by JAX."""
     tx = optax.chain(
         gradient_allreduce(axis_name=AXIS), bagua_jax.accumulate(optax.sgd(1.0), 2)
@@ -218,7 +218,7 @@ def test_gradients_averaged_before_may_be_accumulated(place):
 
 @pytest.mark.parametrize("bad", [np.nan, np.inf])
 @pytest.mark.parametrize("when", [0, 1, 2])
-def test_a_bad_micro_batch_spoils_its_own_cycle_only(bad, when):
+def test_a_non_finite_micro_batch_affects_only_its_own_accumulation_cycle(bad, when):
     tx = bagua_jax.accumulate(optax.sgd(1.0), 3)
     grads = np.ones((6, 2), np.float32)
     grads[when, 0] = bad
@@ -235,7 +235,7 @@ def test_a_bad_micro_batch_spoils_its_own_cycle_only(bad, when):
     assert np.isfinite(state.accumulated).all()
 
 
-def test_narrow_gradients_are_averaged_in_float32():
+def test_accumulate_averages_bfloat16_gradients_in_float32():
     tx = bagua_jax.accumulate(optax.sgd(1.0), 4)
     params = {"w": jnp.zeros(2, jnp.bfloat16)}
     state = jax.jit(tx.init)(params)
@@ -248,7 +248,7 @@ def test_narrow_gradients_are_averaged_in_float32():
     np.testing.assert_array_equal(np.float32(updates["w"]), [-65, -65])
 
 
-def test_inner_schedules_count_optimizer_steps():
+def test_schedules_inside_accumulate_count_optimizer_steps():
     tx = bagua_jax.accumulate(
         optax.chain(optax.scale_by_schedule(lambda t: t + 1.0)), 2
     )
@@ -260,7 +260,7 @@ def test_inner_schedules_count_optimizer_steps():
     assert int(optax.tree.get(state, "count")) == 3
 
 
-def test_extra_arguments_masks_and_nones_pass():
+def test_accumulate_passes_on_extra_arguments_masked_nodes_and_nones():
     def scaled_update(updates, state, params=None, *, factor, **extra):
         assert extra == {"unknown": 3} and params["a"] is not None
         return jax.tree.map(lambda g: g * factor, updates), state
@@ -276,7 +276,7 @@ def test_extra_arguments_masks_and_nones_pass():
     assert jax.tree.structure(updates) == jax.tree.structure(params)
 
 
-def test_init_works_outside_any_axis():
+def test_accumulate_init_works_outside_any_mapped_axis():
     tx = bagua_jax.accumulate(CHAINS["bytegrad feedback"](), 2)
     state = tx.init(PARAMS)
     shapes = jax.eval_shape(tx.init, PARAMS)
@@ -291,7 +291,7 @@ def test_every_k_must_be_a_positive_integer(k):
         bagua_jax.accumulate(sgd(), k)
 
 
-def test_accumulating_in_a_hierarchy():
+def test_accumulate_over_two_mesh_axes_matches_a_single_axis():
     names = ("node", "local")
     workers = Workers.devices((2, 2))
     tx = bagua_jax.accumulate(
@@ -314,7 +314,7 @@ def test_accumulating_in_a_hierarchy():
         np.testing.assert_allclose(a, b, atol=1e-6)
 
 
-def test_params_keep_a_replicated_type():
+def test_params_keep_a_replicated_type_under_accumulate():
     """With a gradient-side algorithm, JAX's types prove that params stay replicated."""
     workers = Workers.devices(N)
     tx = bagua_jax.accumulate(CHAINS["bytegrad feedback"](), K)
@@ -412,7 +412,7 @@ def test_micro_batches_are_weighted_by_their_token_counts(devices, n):
         np.testing.assert_allclose(found, expected, atol=1e-5)
 
 
-def test_weights_in_jitted_steps_and_nested_accumulators(devices):
+def test_nested_weighted_accumulation_in_a_jitted_step_equals_one_large_batch(devices):
     """Under data_parallel, nested accumulators of 2 and 4 act as one of 8."""
     x, lengths = texts(N)
     mesh = jax.make_mesh((N,), (AXIS,))
@@ -434,7 +434,9 @@ def test_weights_in_jitted_steps_and_nested_accumulators(devices):
 
 
 @pytest.mark.parametrize("place", PLACES)
-def test_weights_of_a_global_batch_are_passed(place, devices):
+def test_micro_batch_weights_passed_to_update_under_spread_match_large_batches(
+    place, devices
+):
     """A global-batch loss normalizes itself, so the weight is passed to ``update``.
 
     The remaining micro-batches are flushed.
@@ -464,7 +466,7 @@ def test_weights_of_a_global_batch_are_passed(place, devices):
     np.testing.assert_allclose(p, large_batches(x, lengths, K), atol=1e-5)
 
 
-def test_a_weight_lost_inside_jit_warns():
+def test_accumulate_warns_if_an_inner_jit_hides_the_micro_batch_weight():
     """A weight from inside another jitted function is lost, which gives a warning.
 
     The weight can be passed to ``update`` instead, and must be equal on all workers.
@@ -500,7 +502,7 @@ def test_a_weight_lost_inside_jit_warns():
         run(lambda length: None)
 
 
-def test_states_without_a_weight_finish_their_cycle_unweighted():
+def test_older_accumulate_states_finish_their_cycle_unweighted():
     """States of earlier versions have no weight, so their cycle ends unweighted."""
     tx = bagua_jax.accumulate(optax.sgd(1.0), 3)
     state = tx.init(jnp.zeros(1))
@@ -517,7 +519,7 @@ def test_states_without_a_weight_finish_their_cycle_unweighted():
         assert (int(state.micro_step), float(state.weight)) == (0, 0)
 
 
-def test_weights_leave_no_tracer_behind():
+def test_weighted_value_and_grad_leaks_no_tracer():
     workers = Workers.simulate(2)
     count = lambda p, x: 1 + x[0]  # noqa: E731
     take = bagua_jax.value_and_grad(lambda p, x: (p * x).sum(), AXIS, weight=count)
@@ -576,7 +578,7 @@ WRAPPERS = {
 
 @pytest.mark.parametrize("chain", ["allreduce sgd", "bytegrad feedback"])
 @pytest.mark.parametrize("wrapper", WRAPPERS)
-def test_varying_inside_optax_wrappers(wrapper, chain):
+def test_varying_lets_an_exchange_run_inside_optax_wrappers(wrapper, chain):
     """With check_vma=True, branches and scan carries must have matching types."""
     workers = Workers.devices(N)
     tx = WRAPPERS[wrapper](CHAINS[chain]())
@@ -601,7 +603,7 @@ def test_varying_inside_optax_wrappers(wrapper, chain):
         assert (x == x[0]).all() == (wrapper != "conditionally_transform")
 
 
-def test_without_varying_the_wrappers_fail():
+def test_an_exchange_in_conditionally_transform_fails_without_varying():
     """Without varying, the two branches have different types."""
     workers = Workers.devices(N)
     always = lambda step, **_: step >= 0  # noqa: E731
@@ -616,7 +618,7 @@ def test_without_varying_the_wrappers_fail():
         workers.spmd(fn, in_specs=(P(), workers.spec))(PARAMS, targets()[:, 0])
 
 
-def test_varying_in_a_hierarchy():
+def test_varying_marks_updates_as_varying_over_both_axes_of_a_hierarchy():
     names = ("node", "local")
     workers = Workers.devices((2, 2))
     tx = bagua_jax.varying(gradient_allreduce(axis_name=names), names)
@@ -707,7 +709,7 @@ def test_local_transforms_keep_a_state_for_each_worker(devices, n):
             assert all(leaf.shape[0] == n for leaf in jax.tree.leaves(state)), name
 
 
-def test_a_stock_transform_without_local_fails_in_a_scan(devices):
+def test_optax_trace_before_an_exchange_fails_in_a_scan_without_local(devices):
     """Without local, JAX rejects the scan because the type of the carry changes."""
     tx = optax.chain(optax.trace(0.9), gradient_allreduce(axis_name=AXIS))
     workers = Workers.devices(2)
@@ -759,7 +761,7 @@ BRANCHING = {
 
 
 @pytest.mark.parametrize("name", BRANCHING)
-def test_transforms_that_branch_may_be_local(name):
+def test_local_runs_branching_transforms_like_independent_workers(name):
     """local makes the branch types match; results equal those of separate workers."""
     inner = BRANCHING[name]()
     batches = 3 * targets(steps=6)

@@ -48,7 +48,7 @@ def updates(tx, grads):
 
 
 @pytest.mark.parametrize("dtype", [*FORMATS, "float16"])
-def test_facts_state_the_range(dtype):
+def test_casts_underflow_and_overflow_at_the_limits_of_their_format(dtype):
     smallest, largest = held(dtype)
     c = compressors.cast(dtype)
     edges = jnp.array([0.49, 0.51, 1.0]) * smallest
@@ -94,7 +94,7 @@ def test_16_bit_casts_use_error_feedback_without_a_warning(dtype):
 
 @every_format
 @pytest.mark.parametrize("feedback", ["worker", "both"])
-def test_feedback_is_refused(dtype, feedback):
+def test_error_feedback_with_an_8_bit_cast_is_refused(dtype, feedback):
     with pytest.raises(ValueError, match=r"needs a scale.*blockwise\(8, 256\)"):
         compressed_mean(
             compressors.cast(dtype),
@@ -114,14 +114,14 @@ def test_every_algorithm_with_error_feedback_refuses_8_bit_casts(dtype):
 
 
 @every_format
-def test_without_feedback_small_gradients_are_lost(dtype):
+def test_small_gradients_underflow_to_zero_without_error_feedback(dtype):
     u, _ = updates(made(dtype), jnp.full((50, 4097), 0.4 * held(dtype)[0]))
     np.testing.assert_array_equal(u, 0)
 
 
 @every_format
 @pytest.mark.parametrize("share", [0.3, 0.01, 1e-3])
-def test_feedback_loses_no_mass_below_the_range_but_jumps(dtype, share):
+def test_error_feedback_delivers_underflowing_gradients_in_jumps(dtype, share):
     """Below the format's range, error feedback loses nothing but updates in jumps.
 
     A nonzero update is at least the smallest value of the format, however small the

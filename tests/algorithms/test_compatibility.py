@@ -55,14 +55,14 @@ def test_every_algorithm_that_takes_a_compressor_has_a_row():
 
 @by_label
 @pytest.mark.slow
-def test_a_custom_compressor_is_judged_by_its_facts(user):
+def test_a_custom_compressor_is_judged_by_its_declared_properties(user):
     expected = [WORDS[letter] for letter in VERDICTS[user.label].split()]
     found = [fits.outcome(user, own, 300) for own in fits.CLASSES.values()]
     assert found == expected
 
 
 @pytest.mark.slow
-def test_the_page_is_current():
+def test_the_compatibility_page_matches_the_generated_markdown():
     assert PAGE.read_text() == fits.to_markdown()
 
 

@@ -30,7 +30,7 @@ EXACT = ("gradient_allreduce", "decentralized", "async_model_average")
 FAST = ("bytegrad", "decentralized", "demo-learning_rate=0.015-topk=2")
 
 
-def test_the_table_holds_every_algorithm():
+def test_the_test_table_lists_every_registered_algorithm():
     assert {row.algorithm for row in ROWS} == set(alg.REGISTRY)
 
 
@@ -43,7 +43,7 @@ def marked(row):
 
 
 @pytest.mark.parametrize("row", [marked(row) for row in ROWS])
-def test_all_contracts(row):
+def test_every_algorithm_passes_check_algorithm(row):
     """Run the checks that users run on custom algorithms.
 
     Each row is a single test, so that its checks share the compiled programs.
@@ -99,7 +99,7 @@ def test_jax_infers_replicated_parameters_in_a_hierarchy(row):
     chex.assert_trees_all_equal_shapes_and_dtypes(before, after)
 
 
-def test_pmap():
+def test_bytegrad_under_pmap_matches_simulated_workers():
     (row, *_) = [row for row in ROWS if row.algorithm == "bytegrad"]
     tx = row.chain(AXIS)
 
@@ -121,7 +121,7 @@ def test_pmap():
 @pytest.mark.parametrize(
     "row", [r for r in ROWS if r.algorithm == "decentralized"], ids=lambda r: r.id
 )
-def test_consensus_contracts(row):
+def test_decentralized_without_gradients_converges_to_the_initial_mean(row):
     """Without gradients, the workers converge to their initial mean."""
     workers = Workers.simulate(8)
     tx = row.make(AXIS)
@@ -174,7 +174,7 @@ def test_a_learning_rate_can_be_injected(row):
 
 
 @every_algorithm
-def test_numbers_can_be_injected_unless_their_docs_call_them_static(row):
+def test_float_hyperparameters_can_be_injected_unless_documented_as_static(row):
     factory = alg.REGISTRY[row.algorithm].factory
     docs = inspect.getdoc(factory) or ""
     arguments = inspect.signature(factory).parameters
@@ -202,7 +202,7 @@ class TestRefusals:
     """Gradients that JAX has already summed over the workers are refused."""
 
     @pytest.mark.parametrize("row", EQUAL, ids=ids(EQUAL))
-    def test_the_message_names_the_algorithm_and_the_cure(self, row):
+    def test_the_error_for_already_summed_gradients_names_algorithm_and_fix(self, row):
         workers, tx = Workers.devices(1), row.chain(AXIS)
 
         def step(target):
@@ -217,7 +217,7 @@ class TestRefusals:
 
     @pytest.mark.parametrize("row", EQUAL[::8], ids=ids(EQUAL[::8]))
     @pytest.mark.slow
-    def test_they_are_local_under_vmap_and_without_types(self, row):
+    def test_updates_under_vmap_match_shard_map_without_check_vma(self, row):
         tx = row.chain(AXIS)
 
         def step(target):

@@ -45,7 +45,7 @@ def on_nodes(step):
 
 
 class TestMarina:
-    def test_one_coin_for_all_workers_and_exact_means_when_it_falls(self):
+    def test_a_shared_coin_flip_selects_the_steps_with_an_exact_mean(self):
         steps, p = 40, 0.3
         out, means, _ = feed(alg.marina(randk(0.3), **one, probability=p), steps)
         np.testing.assert_array_equal(out, np.broadcast_to(out[:, :1], out.shape))
@@ -53,16 +53,16 @@ class TestMarina:
         np.testing.assert_array_equal(exact, coins(p, steps))
         assert exact[0] and 0.1 < exact.mean() < 0.5
 
-    def test_dense_steps_only_are_gradient_allreduce(self):
+    def test_marina_with_only_dense_steps_matches_gradient_allreduce(self):
         out, _, _ = feed(alg.marina(qsgd(2), **one, probability=1.0), 5)
         expected, _, _ = feed(alg.gradient_allreduce(**one), 5)
         np.testing.assert_array_equal(out, expected)
 
-    def test_with_identity_it_is_the_exact_mean(self):
+    def test_the_identity_compressor_gives_the_exact_mean(self):
         out, means, _ = feed(alg.marina(identity(), **one, probability=1e-6), 20)
         np.testing.assert_allclose(out[:, 0], means, atol=5e-6)
 
-    def test_moments(self):
+    def test_mean_squared_distance_to_the_optimum_follows_its_recursion(self):
         """The mean of |y|^2 follows the linear recursion of (E|y|^2, E|e|^2, E<y, e>).
 
         Here y = x - x*, and e is the error of the gradient estimate.
@@ -138,7 +138,7 @@ class TestAdasum:
             expected = np.float32(np.mean(scales)) * base
             np.testing.assert_array_equal(out, np.tile(expected, (4, 1)))
 
-    def test_the_norm_at_intermediate_angles(self):
+    def test_the_result_norm_matches_its_closed_form_at_intermediate_angles(self):
         """Check the squared norm of the result for two gradients a and b at any angle.
 
         It is (1 - 3/4 rho^2) (|a|^2 + |b|^2) + 1/2 rho^3 |a| |b|, where rho is the
@@ -173,7 +173,7 @@ class TestAdasum:
         for name, x in run(scope="whole", bucket_bytes=1).items():
             np.testing.assert_array_equal(x, whole[name])
 
-    def test_zeros_are_nobodys_direction(self):
+    def test_all_zero_gradients_give_a_zero_update(self):
         np.testing.assert_array_equal(once(alg.adasum(**one), np.zeros((4, 3))), 0)
 
     @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
@@ -207,12 +207,12 @@ class TestAdasum:
                 assert np.linalg.norm(off) < limit * np.linalg.norm(due[name]), name
 
     @pytest.mark.parametrize("n", [3, 6])
-    def test_other_numbers_of_workers_are_refused(self, n):
+    def test_a_worker_count_that_is_not_a_power_of_two_is_refused(self, n):
         with pytest.raises(ValueError, match=f"adasum: .* power of two, got n={n}: "):
             once(alg.adasum(**one), np.ones((n, 3)))
 
     @pytest.mark.parametrize("scope", ["leaf", "whole"])
-    def test_nodes_combine_their_means(self, scope):
+    def test_a_hierarchy_applies_adasum_to_the_means_of_its_nodes(self, scope):
         g = np.random.default_rng(3).standard_normal((4, 2, 11)).astype("f4")
         tx = alg.adasum(axis_name=("node", "local"), scope=scope)
         out = on_nodes(lambda g: tx.update(g, tx.init(g))[0])(g)
@@ -237,13 +237,15 @@ class TestCocktailSGD:
             x, due = x + updates, due + np.asarray(u, float).reshape(-1, d).mean(0)
         return np.asarray(x), due, state
 
-    def test_without_relaxations_it_averages_at_every_step(self):
+    def test_uncompressed_cocktail_sgd_matches_averaging_at_every_step(self):
         x, _, _ = self.walk(alg.cocktail_sgd(compressor=identity(), **one, ratio=1.0))
         expected, _, _ = self.walk(alg.local_sgd(**one, local_steps=1))
         np.testing.assert_allclose(x, expected, atol=5e-6)
 
     @pytest.mark.parametrize("staleness", [0, 1])
-    def test_the_shared_copy_is_equal_everywhere_and_nothing_is_lost(self, staleness):
+    def test_shared_copies_are_equal_and_residuals_keep_the_unsent_updates(
+        self, staleness
+    ):
         """With the default compressor, the shared copies are equal bit for bit."""
         tx = alg.cocktail_sgd(**one, staleness=staleness)
         x, due, state = self.walk(tx)
@@ -258,7 +260,7 @@ class TestCocktailSGD:
         assert np.abs(held).max() > 0.5
         np.testing.assert_allclose(shared[0] + held, due, atol=2e-5)
 
-    def test_nothing_is_lost_between_nodes(self):
+    def test_residuals_keep_the_unsent_updates_in_a_hierarchy(self):
         tx = alg.cocktail_sgd(topk(0.5), axis_name=("node", "local"), ratio=0.3)
         x, due, state = self.walk(tx, n=(2, 2))
         # Each device holds a shard of its node's residual, so sum over the devices and
@@ -267,7 +269,7 @@ class TestCocktailSGD:
         held = held + np.asarray(state.error.owner, float).sum((0, 1))
         np.testing.assert_allclose(x[0, 0] + held, due, atol=2e-5)
 
-    def test_the_mask_is_common_and_the_same_in_every_part(self):
+    def test_the_random_mask_is_the_same_for_all_workers_and_vector_parts(self):
         """The 40 entries form 4 parts of 10, and the same 3 positions move in each.
 
         The next step chooses other positions.
@@ -281,7 +283,7 @@ class TestCocktailSGD:
         sent = np.asarray(state.error.worker) == 0
         assert (sent == (first[0] != 0)).all()
 
-    def test_what_is_not_finite_travels_outside_the_mask_too(self):
+    def test_a_nan_reaches_all_workers_even_from_outside_the_mask(self):
         tx = alg.cocktail_sgd(identity(), **one, ratio=0.1)
         step = per_worker(lambda u: tx.update(u, tx.init(u), u)[0])
         for place in range(3):
@@ -300,7 +302,7 @@ class TestTracesOfDelays:
         np.testing.assert_allclose(out, expected, atol=2e-7)
 
     @pytest.mark.parametrize("trace", [[0, 0], [[0] * N]], ids=["steps", "workers"])
-    def test_no_delay_is_gradient_allreduce(self, trace):
+    def test_zero_delays_match_gradient_allreduce(self, trace):
         out, _, state = feed(alg.delayed_gradients(**one, staleness=trace), 4)
         expected, _, _ = feed(alg.gradient_allreduce(**one), 4)
         np.testing.assert_array_equal(out, expected)
@@ -320,13 +322,13 @@ class TestTracesOfDelays:
         np.testing.assert_array_equal(first, np.full((2, 2), 1.0))
         np.testing.assert_array_equal(second, np.full((2, 2), 3.0))
 
-    def test_rows_for_other_workers_are_refused(self):
+    def test_a_delay_trace_for_the_wrong_number_of_workers_is_refused(self):
         tx = alg.delayed_gradients(**one, staleness=[[0, 1, 2]])
         with pytest.raises(ValueError, match="3 entries, and the axis 'workers' has 4"):
             once(tx, np.ones((N, 3)))
 
 
-def test_defaults_of_cocktail_sgd_are_a_chain():
+def test_the_default_compressor_of_cocktail_sgd_chains_topk_and_blockwise():
     parameters = inspect.signature(alg.cocktail_sgd).parameters
     expected = compressors.chain(topk(0.5), compressors.blockwise(8, 128))
     assert parameters["compressor"].default.facts.name == expected.facts.name

@@ -77,7 +77,7 @@ def test_draws_and_messages_are_the_same_on_devices(n):
     assert sent.messages_per_worker == wanted.messages_per_worker
 
 
-def test_dtypes_are_kept_and_the_state_is_few_arrays():
+def test_flattened_keeps_update_dtypes_and_has_few_state_arrays():
     params = tree(2, jnp.bfloat16)
     tx = optax.chain(alg.bytegrad(axis_name=AXIS, error_feedback="both"), optax.adam(1))
     tx = bagua_jax.flattened(tx, AXIS)
@@ -88,7 +88,7 @@ def test_dtypes_are_kept_and_the_state_is_few_arrays():
 
 
 @pytest.mark.slow
-def test_updates_are_as_precise_as_without():
+def test_flattened_updates_match_unflattened_ones_for_bfloat16_gradients():
     """Updates keep the precision of the parameters, even with bfloat16 gradients."""
     tx = optax.chain(optax.adam(0.1), alg.local_sgd(axis_name=AXIS, local_steps=1))
     params = tree(2)
@@ -103,7 +103,7 @@ def test_updates_are_as_precise_as_without():
     chex.assert_trees_all_close(found, expected, atol=1e-6)
 
 
-def test_refusals():
+def test_flattened_refuses_invalid_states_arguments_and_leaves():
     exact = alg.one_bit_adam(0.1, axis_name=AXIS)
     grads = tree(2)
     few, many = (bagua_jax.flattened(exact, AXIS, bucket_bytes=b) for b in (1e9, 1e4))

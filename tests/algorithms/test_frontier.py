@@ -107,7 +107,7 @@ class TestSparseLoCo:
 
 
 class TestDion:
-    def test_the_mean_momentum_is_that_of_the_mean_gradient(self):
+    def test_worker_momenta_differ_but_their_mean_matches_the_reference(self):
         """The momenta of the workers differ, but their mean matches the reference."""
         with jax.enable_x64(True):
             see = lambda state: {"momentum": state.momentum["a"].ravel()}  # noqa: E731
@@ -120,7 +120,7 @@ class TestDion:
         np.testing.assert_allclose(found.mean(0), state["M"][0].ravel(), atol=1e-9)
         assert np.ptp(found, axis=0).max() > 0.5
 
-    def test_at_full_rank_it_converges_to_the_nearest_orthonormal_matrix(self):
+    def test_full_rank_updates_converge_to_the_orthonormalized_gradient(self):
         """The result is Muon's step, computed exactly instead of with a polynomial."""
         g = np.random.default_rng(0).standard_normal((7, 5)).astype("f4")
         tx = alg.dion(1.0, axis_name=AXIS, rank_fraction=1.0, weight_decay=0.0)
@@ -134,7 +134,7 @@ class TestDion:
         found = np.asarray(jax.jit(last_step)(jnp.asarray(g)[None]))[0]
         np.testing.assert_allclose(found, -np.sqrt(5 / 7) * u @ v, atol=1e-3)
 
-    def test_without_a_gradient_nothing_moves_and_the_first_one_does(self):
+    def test_updates_are_zero_until_the_first_nonzero_gradient(self):
         tx = alg.dion(0.1, axis_name=AXIS, weight_decay=0.0)
         g = jnp.ones((2, 30, 20))
 
@@ -146,7 +146,7 @@ class TestDion:
         still, moved = jax.jit(two_steps)(g)
         assert not np.asarray(still).any() and np.asarray(moved).all()
 
-    def test_chosen_leaves_are_left_to_the_other_optimizer(self):
+    def test_leaves_not_marked_as_matrices_use_the_fallback_optimizer(self):
         tx = alg.dion(
             axis_name=AXIS,
             matrices=lambda params: {"embedding": False, "w": True},
@@ -190,7 +190,7 @@ REDUCTIONS = {
 
 
 @pytest.mark.parametrize("name", REDUCTIONS)
-def test_reduction(name):
+def test_special_cases_match_simpler_algorithms(name):
     same(*REDUCTIONS[name])
 
 
@@ -249,7 +249,7 @@ class TestNoiseOfSmallBatches:
         keys = jax.random.split(jax.random.key(0), workers)
         return float(np.linalg.norm(jax.jit(run)(keys)[0]))
 
-    def test_it_does_not_shrink_with_the_step_but_with_the_momentum(self):
+    def test_the_ef21_noise_floor_shrinks_with_momentum_not_with_step_size(self):
         top1 = compressors.topk(0.5)
         plain = alg.ef21(top1, axis_name=AXIS)
         assert [self.rest(plain, rate) for rate in (0.05, 0.02)] == pytest.approx(
@@ -259,7 +259,7 @@ class TestNoiseOfSmallBatches:
         assert self.rest(smooth, 0.05) < 0.015
 
 
-def test_sparta_under_diloco():
+def test_chained_sparta_averages_some_parameters_and_diloco_all():
     """In a chain, sparta averages a few parameters per step and diloco all, rarely."""
     tx = lambda: optax.chain(  # noqa: E731
         optax.sgd(LR),
@@ -297,7 +297,7 @@ def test_demo_can_step_late(place):
     assert np.mean(soon != 0) > 0.99  # signed coefficients can cancel exactly
 
 
-def test_demo_sends_signs_of_coefficients():
+def test_demo_with_signs_sends_only_the_signs_of_dct_coefficients():
     """Workers receive only signs, but the full values are removed from the momentum."""
     g = np.random.default_rng(3).standard_normal((3, 11)).astype("f4")
     tx = alg.demo(0.1, axis_name=AXIS, topk=4, signs=True)
@@ -368,7 +368,7 @@ def test_the_muloco_recipe_matches_the_step_size_of_the_original_code(config, la
 @pytest.mark.parametrize(
     "outer", [None, optax.chain(optax.clip_by_global_norm(1.0), optax.adam(0.1))]
 )
-def test_edit_freezes_a_leaf_if_all_workers_are_outliers(outer):
+def test_the_edit_algorithm_freezes_a_leaf_if_all_workers_are_outliers(outer):
     """A leaf and its outer momentum stay fixed while all workers are outliers in it.
 
     From the sixth exchange on, that is the case for one of the two leaves.

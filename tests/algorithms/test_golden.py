@@ -63,7 +63,7 @@ synchronous = [
 @pytest.mark.parametrize("row", synchronous, ids=ids(synchronous))
 @pytest.mark.parametrize("kind", ["simulate", "devices"])
 @pytest.mark.slow
-def test_reduces_to_synchronous_sgd(row, kind):
+def test_exact_configurations_match_synchronous_sgd(row, kind):
     """SGD with momentum is linear, so averaging x + u equals averaging gradients."""
     workers = getattr(Workers, kind)(8)
     if row.algorithm == "low_precision_decentralized":
@@ -103,7 +103,7 @@ def test_one_worker_is_the_inner_optimizer(kind, row):
     assert_close_to_all(workers, row, x, parallel_sgd(1, 30), atol=atol)
 
 
-def test_one_worker_rounds_nothing_in_float64():
+def test_one_worker_matches_sgd_to_float64_precision():
     """Algorithms compute and keep their state in the precision of the parameters."""
     rows = [row for kind, row in reducible if kind == "simulate"]
     # dgc's codec sends float32.
@@ -129,7 +129,7 @@ def test_one_worker_rounds_nothing_in_float64():
     assert {k: off for k, off in far.items() if not off < 1e-14} == {}
 
 
-def test_one_worker_bytegrad_rounds_twice():
+def test_bytegrad_on_one_worker_quantizes_the_gradient_twice():
     g = jax.random.normal(jax.random.key(0), (1, 1000))
     tx = alg.bytegrad(axis_name=AXIS)
     step = jax.vmap(lambda g: tx.update(g, tx.init(g))[0], axis_name=AXIS)
@@ -276,7 +276,7 @@ def test_interval_longer_than_the_run_is_local_training():
         )
 
 
-def test_the_schedule_counts_communications_not_steps():
+def test_shift_one_changes_pairs_per_communication_not_per_step():
     """With local_steps=3, shift_one changes its pairs at steps 0, 3, 6, ..."""
     tx = alg.decentralized(axis_name=AXIS, topology="shift_one", local_steps=3)
     graph = topologies.shift_one(8)
@@ -309,7 +309,7 @@ class TestConservation:
         ],
         ids=lambda row: row.id,
     )
-    def test_mean_moves_by_the_mean_update(self, row):
+    def test_the_mean_model_moves_by_the_mean_update(self, row):
         tx = row.make(AXIS)
         x = jax.random.normal(jax.random.key(4), (8, 11))
         opt = jax.vmap(tx.init, axis_name=AXIS)(x)
@@ -354,7 +354,7 @@ class TestReplicas:
     @pytest.mark.parametrize("kind", ["simulate", "devices"])
     @pytest.mark.parametrize("topology", ["ring", "complete"])
     @pytest.mark.slow
-    def test_after_hundreds_of_steps(self, kind, topology):
+    def test_neighbour_replicas_are_bitwise_equal_after_300_steps(self, kind, topology):
         n = 8
         workers = getattr(Workers, kind)(n)
         row = Row("low_precision_decentralized", {"topology": topology}, 0)
@@ -370,7 +370,7 @@ class TestReplicas:
                     assert own[source].tobytes() == copy[destination].tobytes()
         assert np.ptp(np.asarray(replicas[0]["vector"])[:, 0]) > 0.1, "workers differ"
 
-    def test_params_are_the_public_model(self):
+    def test_params_match_the_workers_own_replica(self):
         workers = Workers.simulate(8)
         row = Row("low_precision_decentralized", {}, 0)
         x, opt = run(workers, row, steps=50)
@@ -381,7 +381,7 @@ class TestHierarchy:
     """With two axes, nodes average internally and the algorithm runs between them."""
 
     @pytest.mark.parametrize("kind", ["simulate", "devices"])
-    def test_gradient_allreduce_is_the_same_mean(self, kind):
+    def test_hierarchical_gradient_allreduce_matches_flat_workers(self, kind):
         row = Row("gradient_allreduce", {}, 0)
         flat = run(getattr(Workers, kind)(8), row, steps=20)[0]
         workers = getattr(Workers, kind)((2, 4))
@@ -389,14 +389,14 @@ class TestHierarchy:
         chex.assert_trees_all_close(flat, nested, atol=2e-6)
 
     @pytest.mark.slow
-    def test_nodes_of_one_device_are_flat(self):
+    def test_single_device_nodes_match_flat_workers(self):
         for row in (Row("bytegrad", {}, 0), Row("low_precision_decentralized", {}, 0)):
             flat = run(Workers.simulate(4), row, steps=20)[0]
             workers = Workers.simulate((4, 1))
             nested = run(workers, row, steps=20, tx=row.chain(workers.axis_name))[0]
             chex.assert_trees_all_close(flat, nested, atol=5e-3)
 
-    def test_devices_of_a_node_stay_together(self):
+    def test_devices_of_a_node_differ_only_by_their_last_update(self):
         """Nodes gossip, so the devices of a node differ only by their last update."""
         workers = Workers.simulate((4, 2))
         row = Row("decentralized", {}, 0)

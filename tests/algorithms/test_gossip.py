@@ -94,7 +94,7 @@ REDUCTIONS = {
 
 @pytest.mark.parametrize("name", REDUCTIONS)
 @pytest.mark.slow
-def test_reduction(name):
+def test_special_cases_match_simpler_algorithms(name):
     same(*REDUCTIONS[name])
 
 
@@ -150,7 +150,7 @@ class TestOneWorker:
         *_, later, _ = steps_of(tx, 1, 1, len(updates), updates[:, None, None], x=x)
         return np.diff(later[:, 0, 0], prepend=0)
 
-    def test_without_smoothing_it_is_the_heavy_ball(self):
+    def test_quasi_global_momentum_without_smoothing_is_heavy_ball(self):
         g = np.random.default_rng(0).standard_normal(30).astype("f4")
         trace, due = 0.0, []
         for value in g:
@@ -159,7 +159,7 @@ class TestOneWorker:
         np.testing.assert_allclose(self.moves(0.0, -self.rate * g), due, atol=1e-6)
 
     @pytest.mark.parametrize("mu", [0.3, 0.6])
-    def test_with_smoothing_it_is_quasi_hyperbolic(self, mu):
+    def test_quasi_global_momentum_with_smoothing_is_quasi_hyperbolic(self, mu):
         g = np.random.default_rng(0).standard_normal(30).astype("f4")
         discount = mu + self.beta - mu * self.beta
         share = self.beta / discount
@@ -204,7 +204,7 @@ MEAN_PRESERVING = {
 
 
 @pytest.mark.parametrize("name", MEAN_PRESERVING)
-def test_mean_moves_by_the_mean_update(name):
+def test_the_mean_model_moves_by_the_mean_update(name):
     """The mean is kept because a worker and its neighbours decode the same model."""
     assert_mean_moves_by_mean_update(MEAN_PRESERVING[name], atol=2e-5)
 
@@ -233,7 +233,7 @@ class TestEstimates:
 
         return whole._replace(compress=compress)
 
-    def test_the_variance_is_the_derived_one_from_the_first_step(self):
+    def test_ecd_psgd_estimates_have_the_derived_variance_at_every_step(self):
         v, d, steps = 0.01, 40_000, 12
         tx = alg.ecd_psgd(self.noisy(v), axis_name=AXIS, topology="path")
         *_, later, states = steps_of(
@@ -246,7 +246,7 @@ class TestEstimates:
         # The relative error of a sample variance is sqrt(2/d) = 0.7%.
         np.testing.assert_allclose(found, due, rtol=0.04)
 
-    def test_estimates_stay_exact_without_noise(self):
+    def test_ecd_psgd_estimates_stay_exact_without_compression(self):
         """Without compression, the estimates equal the model at early and late steps.
 
         The first two steps average the old estimate and the new message with the
@@ -266,7 +266,7 @@ class TestResidues:
         return steps_of(tx, n, d, 1, np.zeros((1, n, d), "f4"), x)[2][0]
 
     @pytest.mark.parametrize("bits", [1, 3, 8, 13])
-    def test_models_within_the_bound_are_exact_up_to_a_quantization_step(self, bits):
+    def test_moniqua_decodes_models_within_theta_up_to_a_quantization_step(self, bits):
         """Models within theta of each other are decoded up to one quantization step.
 
         The test includes models far from zero, and differences of exactly theta.
@@ -282,7 +282,7 @@ class TestResidues:
         assert np.abs(error).max() < allowed + 2e-5
         assert np.abs(error).max() > 0.5 * allowed or bits == 13
 
-    def test_models_beyond_the_bound_are_wrong_by_the_modulus(self):
+    def test_moniqua_decodes_models_beyond_theta_wrongly_by_the_modulus(self):
         """Models more than theta apart are decoded wrongly.
 
         As in the paper, nothing detects this error.
@@ -296,12 +296,12 @@ class TestResidues:
         )
 
     @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
-    def test_not_finite_is_not_finite_for_the_receiver(self, bad):
+    def test_moniqua_passes_non_finite_values_on_to_receivers(self, bad):
         x = np.zeros((3, 4), "f4")
         x[1, 2] = bad
         assert not np.isfinite(self.mixed(x, 1.0, 2)).any()
 
-    def test_bits_are_packed(self):
+    def test_moniqua_sends_three_bit_codes_packed(self):
         """The compiled step sends three bits per element plus a byte per message."""
         row = Row("moniqua", {"theta": 4.0, "bits": 3})
         start = {"w": jnp.zeros(801)}
@@ -310,7 +310,7 @@ class TestResidues:
         packed = -(-801 // 4) + -(-801 // 8)
         assert wire.count(compiled).bytes_per_worker == 2 * (packed + 1)
 
-    def test_a_schedule_of_bounds(self):
+    def test_moniqua_decodes_the_same_values_when_a_schedule_halves_theta(self):
         """When the bound halves, the finer grid decodes to the same values."""
         x = np.array([[0.0], [0.6]], "f4")
         tx = alg.moniqua(
@@ -385,7 +385,7 @@ class TestRelay:
             [4, 4, 4, 4, 4],
         ]
 
-    def test_one_worker_and_idle_slots(self):
+    def test_relay_sgd_stays_finite_with_a_single_worker(self):
         *_, later, _ = steps_of(alg.relay_sgd(axis_name=AXIS), 1, 3, 4)
         assert np.isfinite(later).all()
 
@@ -393,7 +393,7 @@ class TestRelay:
 class TestExactness:
     """With heterogeneous workers, RelaySGD reaches the optimum and gossip does not."""
 
-    def test_on_a_path(self):
+    def test_relay_sgd_reaches_the_optimum_on_a_path_graph_unlike_gossip(self):
         gossip_floor = distance_to_optimum(
             alg.decentralized(axis_name=AXIS, topology="path", combine="after")
         )
@@ -408,7 +408,7 @@ class TestExactness:
 
 
 class TestOverlappedPush:
-    def test_masses_and_models_under_way_are_counted(self):
+    def test_push_sum_mass_is_conserved_including_messages_in_flight(self):
         push = topologies.from_matrix(shares(8), stochastic="column")
         tx = alg.overlapped_push(axis_name=AXIS, topology=push, staleness=3)
         x, updates, later, states = steps_of(tx, 8, 5, 60)
@@ -432,7 +432,7 @@ class TestOverlappedPush:
             states.mass[-1], np.full(8, 1 / (1 + staleness / 2)), atol=1e-5
         )
 
-    def test_a_worker_that_keeps_nothing_is_refused_where_messages_are_late(self):
+    def test_a_zero_self_weight_is_refused_if_messages_are_delayed(self):
         swap = topologies.from_matrix([[0.0, 1.0], [1.0, 0.0]])
         with pytest.raises(ValueError, match=r"keeps 0. Put weights on W's diagonal"):
             alg.overlapped_push(axis_name=AXIS, topology=swap)
@@ -440,7 +440,7 @@ class TestOverlappedPush:
 
 
 class TestGroups:
-    def test_group_mean(self):
+    def test_group_mean_averages_within_groups_under_vmap_and_on_devices(self):
         """Test under vmap and on devices, with sizes that do not divide the length."""
         x = np.random.default_rng(0).standard_normal((8, 5)).astype("f4")
 
@@ -457,7 +457,7 @@ class TestGroups:
                 lambda v: primitives.group_mean(v, 3, axis_name=AXIS), axis_name=AXIS
             )(x)
 
-    def test_shares_of_steps_are_those_of_a_cycle(self):
+    def test_each_levels_fraction_of_steps_matches_a_count_over_one_cycle(self):
         from bagua_jax.algorithms.hierarchical_averaging import _shares
 
         periods = (2, 3, 5)
@@ -467,7 +467,7 @@ class TestGroups:
         ]
         np.testing.assert_allclose(_shares(periods), np.bincount(level)[1:] / 30)
 
-    def test_groups_agree_when_they_should(self):
+    def test_hierarchical_averaging_synchronizes_each_group_at_its_period(self):
         tx = alg.hierarchical_averaging(axis_name=AXIS, periods={2: 2, 4: 4, 8: None})
         *_, later, _ = steps_of(tx, 8, 3, 8)
 
@@ -522,7 +522,7 @@ class TestFragments:
         np.testing.assert_allclose(seen[0], [1, 2, 0, 1, 2, 3, 0, 1, 2])
         np.testing.assert_allclose(seen[1], [1, 2, 3, 4, 0, 1, 2, 3, 0])
 
-    def test_four_bits_on_the_wire(self):
+    def test_streaming_diloco_with_4_bit_codes_sends_the_expected_bytes(self):
         """Each leaf is exchanged once in four steps, at four bits per element.
 
         Each part of a leaf goes to the worker that averages it, and the mean comes
@@ -540,7 +540,7 @@ class TestFragments:
         assert counted.bytes_per_worker == pytest.approx(2 * 7 * parts / 4)
         assert {c.dtype for c in counted.collectives} == {"u8"}
 
-    def test_compressed_fragments_lose_no_mass(self):
+    def test_residuals_keep_the_unsent_part_of_compressed_fragments(self):
         tx = alg.streaming_diloco(
             axis_name=AXIS,
             local_steps=1,
@@ -597,7 +597,7 @@ def test_many_bits_over_a_hierarchy_match_decentralized():
         np.testing.assert_allclose(one, other, rtol=0, atol=2e-3)
 
 
-def test_unmixed_workers_stay_apart_and_move_the_outer_model():
+def test_streaming_diloco_with_mixing_one_averages_only_into_the_outer_model():
     """With mixing=1, the other workers affect only the outer model."""
     tx = alg.streaming_diloco(
         axis_name=AXIS,

@@ -86,7 +86,9 @@ class TestCompressedMean:
         ],
         ids=lambda v: v if isinstance(v, str) else v.facts.name,
     )
-    def test_the_plan_follows_from_the_facts(self, compressor, plan):
+    def test_choose_plan_picks_the_collective_that_suits_the_compressor(
+        self, compressor, plan
+    ):
         assert choose_plan(compressor) == plan
 
     @pytest.mark.parametrize(
@@ -135,13 +137,15 @@ class TestCompressedMean:
             ),
         ],
     )
-    def test_what_cannot_work_is_refused(self, compressor, options, text):
+    def test_invalid_combinations_of_compressor_and_options_are_refused(
+        self, compressor, options, text
+    ):
         options = {"axis_name": AXIS, **options}
         with pytest.raises(ValueError, match=text) as info:
             alg.compressed_mean(compressor, **options)
         assert str(info.value).startswith("compressed_mean: ")
 
-    def test_what_is_risky_warns_once(self):
+    def test_a_compressor_without_a_declared_error_bound_warns_once(self):
         aimless = sign()
         aimless = aimless._replace(facts=aimless.facts._replace(delta=None))
         with pytest.warns(UserWarning, match=r"facts of sign\(l1\) state no d") as seen:
@@ -158,7 +162,9 @@ class TestCompressedMean:
         ],
         ids=["all_gather", "linear_sum", "scatter_reduce", "ring"],
     )
-    def test_nothing_is_lost(self, compressor, plan):
+    def test_updates_plus_residuals_equal_the_summed_mean_gradients(
+        self, compressor, plan
+    ):
         """The updates plus the residuals add up to the sum of the mean gradients."""
         tx = alg.compressed_mean(compressor, axis_name=AXIS, plan=plan)
         out, means, state = feed(tx, 40)
@@ -203,19 +209,21 @@ class TestCompressedMean:
 
 
 class TestDelayedGradients:
-    def test_no_delay_is_gradient_allreduce(self):
+    def test_zero_staleness_matches_gradient_allreduce(self):
         out, *_ = feed(alg.delayed_gradients(axis_name=AXIS, staleness=0), 5)
         expected, *_ = feed(alg.gradient_allreduce(axis_name=AXIS), 5)
         np.testing.assert_array_equal(out, expected)
 
-    def test_the_mean_of_tau_steps_ago(self):
+    def test_the_update_is_the_mean_gradient_of_staleness_steps_ago(self):
         out, means, state = feed(alg.delayed_gradients(axis_name=AXIS, staleness=3), 9)
         assert len(state.pending) == 3
         np.testing.assert_array_equal(out[:3], 0)
         np.testing.assert_allclose(out[3:, 0], means[:-3], atol=1e-6)
 
     @pytest.mark.parametrize(("tau", "steps"), [(0, 400), (1, 2000), (4, 3000)])
-    def test_stability_limit(self, tau, steps):
+    def test_sgd_converges_below_the_stability_limit_and_diverges_above(
+        self, tau, steps
+    ):
         """Test both sides of the stability limit for gradients that are tau steps old.
 
         The limit is learning rate * curvature = 2 sin(pi / (4 tau + 2)).
@@ -281,7 +289,7 @@ class TestSignum:
         out, means, _ = feed(tx, 3, n=1)
         np.testing.assert_array_equal(out[:, 0], -0.25 * np.sign(means))
 
-    def test_heterogeneous_workers_come_to_a_median(self):
+    def test_workers_converge_to_the_median_of_their_optima(self):
         targets = jnp.array([[0.0], [1.0], [10.0]])
         tx = alg.signum(0.01, axis_name=AXIS, momentum=0.0)
         x, _ = descend(tx, 1.0, targets, 400)
@@ -306,7 +314,7 @@ class TestOneBitAdam:
             expected, state = adam.update(jnp.float32(mean), state)
             np.testing.assert_allclose(update[0], expected, atol=2e-6)
 
-    def test_with_identity_it_is_preconditioned_heavy_ball(self):
+    def test_uncompressed_one_bit_adam_is_preconditioned_heavy_ball(self):
         """The iterates have the characteristic polynomial of the heavy-ball method.
 
         It is z^2 - (1 + b1 - (1 - b1) h) z + b1. Here h is the curvature times rate /
@@ -360,11 +368,11 @@ class TestDiana:
         _, _, state = feed(alg.diana(compressor, axis_name=AXIS), 30)
         copies_agree(state)
 
-    def test_identity_is_the_exact_mean(self):
+    def test_diana_with_the_identity_compressor_gives_the_exact_mean(self):
         out, means, _ = feed(alg.diana(identity(), axis_name=AXIS), 10)
         np.testing.assert_allclose(out[:, 0], means, atol=2e-6)
 
-    def test_it_reaches_the_optimum_where_qsgd_has_a_floor(self):
+    def test_diana_reaches_the_optimum_where_qsgd_has_a_noise_floor(self):
         targets = 3 * jax.random.normal(jax.random.key(5), (8, 16))
         optimum = np.asarray(targets).mean(0)
         codes = qsgd(2)
@@ -380,7 +388,7 @@ class TestDiana:
             alg.diana(topk(0.1), axis_name=AXIS)
 
     @pytest.mark.parametrize("alpha", [0.0, -1.0, 1.5])
-    def test_alpha_out_of_range(self, alpha):
+    def test_an_alpha_out_of_range_is_refused(self, alpha):
         with pytest.raises(ValueError, match=f"diana: alpha must .* got {alpha}"):
             alg.diana(qsgd(4), axis_name=AXIS, alpha=alpha)
 
@@ -390,7 +398,7 @@ class TestEF21:
         _, _, state = feed(alg.ef21(topk(0.1), axis_name=AXIS), 30)
         copies_agree(state)
 
-    def test_identity_is_the_exact_mean(self):
+    def test_ef21_with_the_identity_compressor_gives_the_exact_mean(self):
         out, means, _ = feed(alg.ef21(identity(), axis_name=AXIS), 10)
         np.testing.assert_allclose(out[:, 0], means, atol=2e-6)
 
@@ -430,7 +438,7 @@ class TestEF21:
 
 
 class TestDGC:
-    def test_without_momentum_it_is_topk_with_error_feedback(self):
+    def test_dgc_without_momentum_matches_topk_with_error_feedback(self):
         tx = alg.dgc(axis_name=AXIS, momentum=0.0, ratio=0.2)
         out, _, state = feed(tx, 20)
         plain = alg.compressed_mean(topk(0.2), axis_name=AXIS, plan="all_gather")
@@ -438,14 +446,14 @@ class TestDGC:
         np.testing.assert_allclose(out, expected, atol=1e-6)
         np.testing.assert_allclose(state.error, same.error.worker, atol=1e-6)
 
-    def test_at_full_density_it_is_plain_sgd(self):
+    def test_dgc_at_full_density_gives_the_mean_gradient_without_momentum(self):
         """DGC clears the momentum of sent elements, so ratio=1 leaves no momentum."""
         tx = alg.dgc(axis_name=AXIS, momentum=0.9, ratio=1.0)
         out, means, state = feed(tx, 5)
         np.testing.assert_allclose(out[:, 0], means, atol=1e-6)
         np.testing.assert_array_equal(state.velocity, 0)
 
-    def test_nothing_is_lost(self):
+    def test_sent_values_plus_residuals_equal_the_summed_momenta(self):
         """The sent values plus the residual add up to the sum of all momenta."""
         momentum, ratio = 0.9, 0.1
         tx = alg.dgc(axis_name=AXIS, momentum=momentum, ratio=ratio)
@@ -490,13 +498,13 @@ class TestPowerSGD:
             out.append(np.asarray(u, float))
         return np.stack(out), state
 
-    def test_exact_in_one_step_up_to_its_rank(self):
+    def test_a_gradient_within_the_rank_is_recovered_in_one_step(self):
         tx = alg.powersgd(axis_name=AXIS, rank=2, min_compression=1)
         g = self.matrices(1, 2)
         out, _ = self.run(tx, g, 1)
         np.testing.assert_allclose(out[0, 0], np.asarray(g).mean(0), atol=1e-5)
 
-    def test_it_is_an_orthogonal_projection(self):
+    def test_the_update_is_an_orthogonal_projection_of_the_mean_gradient(self):
         tx = alg.powersgd(axis_name=AXIS, rank=2, min_compression=1)
         g = jax.random.normal(jax.random.key(2), (N, *self.shape))
         out, _ = self.run(tx, g, 1)
@@ -521,7 +529,7 @@ class TestPowerSGD:
         ratios = np.array(tangents[1:]) / np.array(tangents[:-1])
         np.testing.assert_allclose(ratios, (2.0 / 4.0) ** 2, rtol=1e-2)
 
-    def test_nothing_is_lost(self):
+    def test_updates_plus_residuals_equal_the_summed_gradients(self):
         tx = alg.powersgd(axis_name=AXIS, rank=1)
         shape = (N, *self.shape)
         make = lambda t: jax.random.normal(jax.random.key(t), shape)  # noqa: E731
@@ -531,7 +539,7 @@ class TestPowerSGD:
         assert np.abs(held).max() > 0.5
         np.testing.assert_allclose(out.sum(0)[0] + held, due, atol=5e-5)
 
-    def test_before_start_step_it_is_exact(self):
+    def test_updates_are_exact_in_the_warmup_and_low_rank_after(self):
         tx = alg.powersgd(axis_name=AXIS, rank=1, warmup_steps=2)
         g = jax.random.normal(jax.random.key(6), (N, *self.shape))
         out, _ = self.run(tx, g, 3)
@@ -547,7 +555,7 @@ class TestPowerSGD:
         np.testing.assert_allclose(out[0, 0], np.asarray(g).mean(0), atol=1e-6)
         np.testing.assert_array_equal(state.error, 0)
 
-    def test_zero_and_tiny_gradients(self):
+    def test_zero_gradients_give_zero_and_later_tiny_ones_are_recovered(self):
         tx = alg.powersgd(axis_name=AXIS, rank=1)
         g = 1e-25 * self.matrices(8, 1)
         out, _ = self.run(tx, lambda t: 0 * g if t < 2 else g, 4)

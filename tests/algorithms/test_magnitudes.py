@@ -47,6 +47,6 @@ def test_orthonormal_steps_do_not_depend_on_large_gradients():
     np.testing.assert_array_equal(found, due)
 
 
-def test_norm_based_weights_of_edit_stay_finite():
+def test_the_edit_algorithm_gives_finite_updates_for_huge_gradients():
     found = two_steps(alg.edit(local_steps=1, axis_name="workers"), np.float32(LARGE))
     assert np.isfinite(found).all() and np.abs(found).max() > 0

@@ -70,7 +70,7 @@ def test_smoothed_errors_are_a_moving_average():
     assert np.abs(errors).max() > 0.01
 
 
-def test_errors_are_forgotten_after_a_reset():
+def test_a_reset_clears_the_error_feedback_residuals():
     assert not sent_and_kept(alg.Memory(reset=STEPS))[1].any()
     later = sent_and_kept(alg.Memory(reset=STEPS - 1))[1]
     last = GRADS[:, -1]
@@ -171,7 +171,7 @@ def test_resizing_keeps_the_mean_of_int8_residuals():
 
 @pytest.mark.parametrize("codec", [compressors.minmax_uint8(), compressors.sign("l1")])
 @pytest.mark.slow
-def test_an_owner_may_store_only_its_own_part(codec):
+def test_storing_only_the_owners_residual_shard_gives_identical_results(codec):
     """Storing only the owner's part gives the same bits as a zero-padded full tree.
 
     This also holds after a resize.
@@ -231,6 +231,6 @@ def test_int8_residuals_of_owners_are_resized():
         ({"dtype": "float16"}, r"Memory: dtype must be one of .*'float16'"),
     ],
 )
-def test_refusals(given, message):
+def test_invalid_memory_options_are_refused(given, message):
     with pytest.raises(ValueError, match=message):
         alg.Memory(**given)

@@ -62,7 +62,7 @@ def steps(tx, count: int):
 
 
 @every_algorithm
-def test_jax_proves_that_the_gate_stays_equal_on_all_experts(row):
+def test_shard_map_infers_that_the_gate_stays_replicated_over_experts(row):
     """The gate's ``out_specs`` omit the expert axis, and states keep their types."""
     tx = row.make(AXIS)
     mapped = jax.shard_map(
@@ -126,7 +126,7 @@ def plan_of(tree, axis_name=AXIS, **kwargs):
     return found[0].buckets
 
 
-def test_buckets_hold_leaves_of_one_varying_type():
+def test_a_bucket_contains_only_leaves_with_the_same_varying_axes():
     tree = {"a": "e", "b": "g", "c": "e", "d": "g"}
     assert plan_of(tree) == ((3, 1), (2, 0))
     assert plan_of(tree, check_vma=False) == ((3,), (2,), (1,), (0,))

@@ -52,7 +52,7 @@ def float64(x):
 
 
 class TestZeroOneAdam:
-    def test_schedules(self):
+    def test_closed_form_variance_and_sync_schedules_match_the_papers_loops(self):
         """The closed-form schedules match the loops that the paper describes."""
         module = importlib.import_module("bagua_jax.algorithms.zero_one_adam")
         t = jnp.arange(600)
@@ -65,7 +65,7 @@ class TestZeroOneAdam:
             assert np.diff(found).max() == clipper
             assert found[:start].tolist() == list(range(start))
 
-    def test_everything_at_every_step_is_adam_with_a_late_variance(self):
+    def test_exact_sync_at_every_step_is_adam_with_a_delayed_variance(self):
         tx = alg.zero_one_adam(
             LR,
             **axis,
@@ -84,7 +84,7 @@ class TestZeroOneAdam:
             v = 0.9 * v + 0.1 * g**2
             np.testing.assert_allclose(xs[t + 1], np.tile(x, (N, 1)), atol=2e-5)
 
-    def test_synchronizations(self):
+    def test_workers_agree_at_each_synchronization_and_lose_no_momentum(self):
         """Workers drift apart, agree at each synchronization, and lose no momentum."""
         start, steps = 6, 30
         tx = alg.zero_one_adam(
@@ -119,7 +119,7 @@ class TestZeroOneAdam:
         frozen = [states[t].nu for t in (start, steps)]
         np.testing.assert_array_equal(*frozen)
 
-    def test_a_learning_rate_that_starts_at_zero(self):
+    def test_the_model_moves_only_once_the_learning_rate_is_nonzero(self):
         """While the rate is 0, nothing moves and the momentum is not sent."""
         rate = lambda t: jnp.where(t < 2, 0.0, LR)  # noqa: E731
         xs, states = feed(alg.zero_one_adam(rate, **axis), 4)
@@ -127,7 +127,7 @@ class TestZeroOneAdam:
         assert np.ptp(states[2].mu, axis=0).max() > 0.01
         assert np.isfinite(xs).all() and np.abs(xs[3] - 1).max() > 0.01
 
-    def test_entries_without_a_gradient_stand(self):
+    def test_entries_without_a_gradient_do_not_move(self):
         alive = (np.arange(37) != 5).astype("f4")
         make = lambda t, n, d: alive * gradients(t, n, d)  # noqa: E731
         xs, _ = feed(alg.zero_one_adam(LR, **axis), 5, make)
@@ -153,7 +153,7 @@ class TestOneBitLamb:
             x = x + u
             np.testing.assert_allclose(xs[t + 1], jnp.tile(x, (N, 1)), atol=2e-6)
 
-    def test_one_scale_fits_layers_of_all_sizes(self):
+    def test_each_layers_compression_error_is_proportional_to_its_momentum(self):
         """The compression error of each layer is proportional to its momentum."""
 
         def step(noise, carry):
@@ -174,7 +174,7 @@ class TestOneBitLamb:
         ratio = np.abs(error["small"]).mean() / np.abs(error["big"]).mean()
         assert 1 / 3 < ratio < 3
 
-    def test_the_factor_follows_the_gradients_within_its_limits(self):
+    def test_the_scaling_factor_grows_within_its_limits_as_gradients_shrink(self):
         """As gradients shrink, the factor grows by up to 10% per step to factor_max."""
         make = lambda t, n, d: gradients(t, n, d) * np.float32(1 if t < 10 else 1e-3)  # noqa: E731
         tx = alg.one_bit_lamb(LR, **axis, warmup_steps=10, b2=0.5, factor_max=2.0)
@@ -186,7 +186,7 @@ class TestOneBitLamb:
         assert np.abs(change).max() <= 0.1 + 1e-6 and change.max() > 0.09
         assert factor.max() == 2 and factor[-1] == 2
 
-    def test_params_are_needed(self):
+    def test_an_update_without_params_is_refused(self):
         tx = alg.one_bit_lamb(LR, **axis)
         with pytest.raises(ValueError, match="one_bit_lamb: .* params is None"):
             jax.vmap(lambda g: tx.update(g, tx.init(g)), axis_name=AXIS)(jnp.ones(4))
@@ -197,7 +197,7 @@ class TestOneBitLamb:
 
 class TestDeMo:
     @pytest.mark.parametrize("shape", [(), (13,), (30,), (6, 10), (2, 9, 4), (0, 3)])
-    def test_blocks(self, shape):
+    def test_block_dct_matches_scipy_and_is_invertible(self, shape):
         """Each block matches scipy's DCT, and the blocks tile the array."""
         x = np.random.default_rng(0).standard_normal(shape).astype("f4")
         y = np.asarray(dct.block_dct(x, 5))
@@ -212,7 +212,7 @@ class TestDeMo:
         np.testing.assert_array_equal(dct.join_blocks(rows, shape, 5), x)
         np.testing.assert_allclose(dct.block_dct(y, 5, inverse=True), x, atol=1e-6)
 
-    def test_the_mean_is_over_senders(self):
+    def test_each_coefficient_is_averaged_over_the_workers_that_sent_it(self):
         rng = np.random.default_rng(1)
         n, rows, width, k = 5, 3, 8, 3
         chosen = np.stack([rng.permutation(width)[:k] for _ in range(n * rows)])
@@ -282,7 +282,7 @@ class TestDeMo:
         if names == AXIS:
             np.testing.assert_allclose(state.momentum, 0.5 * g * ~sent, atol=1e-6)
 
-    def test_signs_of_coefficients_need_coefficients(self):
+    def test_randk_is_refused_with_signs_or_with_rescaling(self):
         with pytest.raises(ValueError, match="signs=True is for cosine"):
             alg.demo(0.1, **axis, signs=True, compressor=randk(0.1, scaled=False))
         with pytest.raises(ValueError, match="relative error must be below 1"):
@@ -328,7 +328,7 @@ class TestDeMo:
 
 
 class TestGradientTracking:
-    def test_means(self):
+    def test_the_mean_model_follows_the_mean_gradient(self):
         """The mean estimate equals the mean gradient, and the mean model follows it."""
         tx = alg.gradient_tracking(LR, **axis)
         xs, states = feed(tx, 20, n=5)
@@ -346,7 +346,9 @@ class TestGradientTracking:
         np.testing.assert_allclose(xs[1], expected, atol=1e-6)
 
     @pytest.mark.parametrize("topology", ["ring", "one_peer_exponential"])
-    def test_exact_with_a_constant_step(self, topology):
+    def test_a_constant_step_size_reaches_the_optimum_unlike_plain_gossip(
+        self, topology
+    ):
         """Workers differ in curvature and optimum, so plain gossip is biased."""
         rng = np.random.default_rng(2)
         h = rng.uniform(0.3, 1.5, (8, 6)).astype("f4")
@@ -369,7 +371,7 @@ class TestGradientTracking:
         gossip = alg.decentralized(**axis, topology=topology)
         assert end(optax.chain(optax.sgd(0.3), gossip)) > 0.1
 
-    def test_rate(self):
+    def test_the_convergence_rate_matches_the_theory(self):
         """With equal curvatures, the convergence rate matches the theory.
 
         Each eigenvalue of the mixing matrix gives a characteristic polynomial. The rate

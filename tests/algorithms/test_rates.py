@@ -76,7 +76,7 @@ def train(row):
 
 @pytest.mark.parametrize("row", WITH_A_RATE, ids=ids(WITH_A_RATE))
 @pytest.mark.slow
-def test_schedules_that_reach_zero(row):
+def test_training_stays_stable_when_the_learning_rate_reaches_zero(row):
     """Models stay finite, stay near the optimum, and do not move at rate 0."""
     models, optimum = train(row)
     off = dict(zip(SCHEDULES, np.abs(models - optimum).mean(-1), strict=True))
@@ -92,7 +92,7 @@ def test_schedules_that_reach_zero(row):
 
 
 @pytest.mark.parametrize("name", ["slowmo", "quasi_global_momentum", "zero_one_adam"])
-def test_a_rate_that_is_set_from_outside_may_be_zero(name):
+def test_an_injected_learning_rate_of_zero_pauses_the_mean_model(name):
     """Pass a new scalar rate at every step, as ``optax.inject_hyperparams`` does."""
     (row,) = [row for row in WITH_A_RATE if row.algorithm == name]
     rates = jnp.array([0.1, 0.1, 0.1, 0, 0, 0, 0, 0, 0, 0.1, 0.1, 0.1], "f4")

@@ -77,7 +77,7 @@ def recorded(merged, every, first, moves, fragments, start):
 
 
 @pytest.mark.parametrize(("delay", "alpha"), TORCHFT)
-def test_torchft(delay, alpha):
+def test_streaming_diloco_matches_a_recorded_torchft_run(delay, alpha):
     """torchft sends a fragment ``delay`` steps before its scheduled synchronization.
 
     We send it at the scheduled step and merge it later. The runs are the same if our
@@ -100,7 +100,7 @@ def test_torchft(delay, alpha):
     np.testing.assert_array_equal(synchronized, merged_outer)
 
 
-def test_maxtext_streaming():
+def test_streaming_diloco_matches_a_recorded_maxtext_run():
     tx = alg.streaming_diloco(
         axis_name=AXIS,
         local_steps=6,
@@ -115,7 +115,7 @@ def test_maxtext_streaming():
     np.testing.assert_array_equal(models, recorded(MAXTEXT, every=2, first=3, **run))
 
 
-def test_maxtext_diloco():
+def test_diloco_matches_the_losses_that_maxtext_expects():
     """Match the losses that MaxText's tests/integration/diloco_test.py expects.
 
     The run (commit e591f30) takes three local SGD steps on a linear model,

@@ -278,18 +278,18 @@ def update(tx, updates, n=4, params="same"):
 
 @pytest.mark.parametrize("row", ONE_EACH, ids=ids(ONE_EACH))
 class TestEveryAlgorithm:
-    def test_integer_leaves(self, row):
+    def test_integer_leaves_are_refused(self, row):
         tree = {"w": jnp.ones((4, 3)), "n": jnp.ones((4, 2), jnp.int32)}
         with pytest.raises(ValueError, match=r"floating point, and '\['n'\]' is int32"):
             update(row.make(AXIS), tree)
 
     @pytest.mark.parametrize("tree", [{}, {"a": None}, {"a": jnp.zeros((4, 0))}])
-    def test_empty_trees(self, row, tree):
+    def test_empty_trees_are_refused(self, row, tree):
         with pytest.raises(ValueError, match="hold no elements") as info:
             update(row.make(AXIS), tree)
         assert str(info.value).startswith(row.algorithm)
 
-    def test_gradients_and_params_of_different_structure(self, row):
+    def test_gradients_and_params_of_different_structure_are_refused(self, row):
         tx = row.make(AXIS)
 
         def step(u):
@@ -298,7 +298,7 @@ class TestEveryAlgorithm:
         with pytest.raises(ValueError, match="same structure and shapes"):
             jax.vmap(step, axis_name=AXIS)({"a": jnp.ones((4, 3))})
 
-    def test_gradients_and_params_of_different_shapes(self, row):
+    def test_gradients_and_params_of_different_shapes_are_refused(self, row):
         tx = row.make(AXIS)
 
         def step(u):
@@ -307,7 +307,7 @@ class TestEveryAlgorithm:
         with pytest.raises(ValueError, match=r"\(3,\).*\(2,\)"):
             jax.vmap(step, axis_name=AXIS)({"a": jnp.ones((4, 3))})
 
-    def test_a_missing_axis_is_named(self, row):
+    def test_the_error_for_an_unbound_axis_names_the_axis(self, row):
         tx = row.make("wrokers")
         x = jnp.ones(3)
         state = tx.init(x)
@@ -317,7 +317,7 @@ class TestEveryAlgorithm:
         assert "vmap" in str(e.value)
         assert str(e.value).startswith(row.algorithm)
 
-    def test_three_axes_are_no_hierarchy(self, row):
+    def test_three_axis_names_are_refused(self, row):
         tx = row.make(("a", "b", "c"))
         x = jnp.ones((1, 1, 1, 3))
 
@@ -335,7 +335,7 @@ needs_params = [row for row in ONE_EACH if row.own_params]
 
 
 @pytest.mark.parametrize("row", needs_params, ids=ids(needs_params))
-def test_missing_params(row):
+def test_missing_params_are_refused(row):
     with pytest.raises(ValueError, match="params is None") as info:
         update(row.make(AXIS), jnp.ones((4, 3)), params=None)
     assert "tx.update(updates, state, params)" in str(info.value)
@@ -348,14 +348,14 @@ def test_weight_decay_needs_params():
 
 
 @pytest.mark.parametrize("n", [3, 7])
-def test_odd_n_for_shift_one(n):
+def test_shift_one_refuses_an_odd_number_of_workers(n):
     tx = alg.decentralized(axis_name=AXIS, topology="shift_one")
     with pytest.raises(ValueError, match=f"must be even, got n={n}"):
         update(tx, jnp.ones((n, 3)), n=n)
 
 
 @pytest.mark.parametrize("name", ["decentralized", "low_precision_decentralized"])
-def test_a_topology_whose_n_differs(name):
+def test_a_topology_for_the_wrong_number_of_workers_is_refused(name):
     tx = make(name, {"topology": topologies.ring(5)})
     with pytest.raises(ValueError, match=r"made for n=5 workers, and the axis has 4"):
         update(tx, jnp.ones((4, 3)))
@@ -374,7 +374,7 @@ def test_rotating_topology_by_name_is_refused_for_replicas():
 
 
 @pytest.mark.parametrize("k", [0, -1, 2.0, True])
-def test_accumulate(k):
+def test_accumulate_refuses_an_invalid_every_k(k):
     with pytest.raises(ValueError, match="every_k must be an integer >= 1"):
         accumulate(optax.sgd(0.1), k)
 
@@ -385,7 +385,7 @@ def test_stateful_compressors_are_refused_where_payloads_are_exchanged_stateless
         make("qadam", {"compressor": keeps})
 
 
-def test_workers_without_devices():
+def test_more_workers_than_devices_are_refused():
     with pytest.raises(ValueError, match=r"9 workers need 9 devices, and there are 8"):
         Workers.devices(9)
 

@@ -69,7 +69,7 @@ RENAMED = [
 
 
 @pytest.mark.parametrize("name", REGISTRY)
-def test_arguments_have_one_order(name):
+def test_all_algorithms_order_their_arguments_consistently(name):
     parameters = inspect.signature(REGISTRY[name].factory).parameters
     places = [ORDER.index(p) for p in parameters if p in ORDER]
     if list(parameters)[-1] == "warmup_steps":  # added after a release, so it is last
@@ -81,7 +81,7 @@ def test_arguments_have_one_order(name):
 
 
 @pytest.mark.parametrize("name", REGISTRY)
-def test_no_algorithm_has_an_old_name(name):
+def test_no_algorithm_signature_has_a_deprecated_argument_name(name):
     old = {old for _, old, _ in RENAMED}
     assert not old & set(inspect.signature(REGISTRY[name].factory).parameters)
 
@@ -138,7 +138,7 @@ def test_an_old_name_works_and_its_warning_gives_the_new_name(name, old, new):
         trained(name, **{old: first, new: first})
 
 
-def test_an_old_name_of_the_mesh_axis():
+def test_sharded_warns_that_its_axis_name_argument_is_deprecated():
     with pytest.warns(DeprecationWarning, match="sharded: axis_name is called shard_"):
         exchange = REGISTRY["gradient_allreduce"].factory(axis_name="workers")
         bagua_jax.sharded(exchange, {"w": P("rows")}, axis_name="rows", num_shards=2)
@@ -160,6 +160,6 @@ def test_error_feedback_none_is_a_deprecated_alias_of_auto():
     assert structure(by_none) == structure(by_default)
 
 
-def test_other_functions_are_not_touched():
+def test_translate_leaves_arguments_of_unknown_functions_unchanged():
     given = {"period": 3, "axis_name": "workers"}
     assert renamed.translate("mine", given) == given

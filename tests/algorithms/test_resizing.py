@@ -228,7 +228,7 @@ def test_unsent_errors_are_kept(n, m):
         np.testing.assert_allclose(virtual(state, m), expected, atol=2e-6)
 
 
-def test_on_devices_and_back(devices):
+def test_training_on_devices_stays_finite_after_a_resize_from_4_to_8(devices):
     row = next(r for r in ROWS if r.algorithm == "qadam")
     state = run(Workers.devices(4), row, 4)
     specs = training(Workers.devices(4), row).specs
@@ -253,7 +253,7 @@ def test_on_devices_and_back(devices):
         ),
     ],
 )
-def test_refusals(call, message):
+def test_resize_refuses_invalid_arguments(call, message):
     state = jnp.zeros((2, 2)), jnp.zeros((2, 2)), jnp.zeros(())
     given = dict(state=state, specs=(P(AXIS), P(AXIS), P()), like=state, workers=2)
     given |= call

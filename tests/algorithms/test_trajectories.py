@@ -212,7 +212,7 @@ def assert_equal_bits(oracle, make_tx, problem, **kinds):
         np.testing.assert_array_equal(got["x"], expected, err_msg=place)
 
 
-def test_explain_accepts_only_flipped_near_ties():
+def test_explain_accepts_only_mismatches_from_rounding_near_ties():
     problem = general(3)
     oracle = ORACLES["bytegrad"].oracle(Sgd(0.1), buckets.indices(SIZES, WHOLE), "both")
     start = oracle.init(problem.x0)
@@ -242,7 +242,7 @@ def test_explain_accepts_only_flipped_near_ties():
     "n, sgd, bucket_bytes",
     [(8, Sgd(0.2), WHOLE), (4, Sgd(0.1, 0.9), MANY), (1, Sgd(0.1), WHOLE)],
 )
-def test_gradient_allreduce(n, sgd, bucket_bytes):
+def test_gradient_allreduce_matches_the_numpy_reference(n, sgd, bucket_bytes):
     def make_tx():
         sync = gradient_allreduce(axis_name=AXIS, bucket_bytes=bucket_bytes)
         return optax.chain(sync, inner(sgd))
@@ -291,7 +291,9 @@ def test_bytegrad(n, sgd, error_feedback, bucket_bytes):
     ],
 )
 @pytest.mark.slow
-def test_bytegrad_bit_for_bit(n, error_feedback, bucket_bytes):
+def test_bytegrad_matches_the_numpy_reference_bit_for_bit(
+    n, error_feedback, bucket_bytes
+):
     split = buckets.indices(SIZES, bucket_bytes)
     assert len(split) == (1 if bucket_bytes == WHOLE else 2)
     problem = dyadic(n, pins(n, bucket_bytes))
@@ -337,7 +339,7 @@ def test_qadam(n, warmup_steps, weight_decay, error_feedback, bucket_bytes):
     assert_follows(oracle, make_tx, general(n, bucket_bytes, steady=True))
 
 
-def test_qadam_uncompressed():
+def test_uncompressed_qadam_matches_the_numpy_reference():
     """Run past the warm-up without compression, with non-default betas and eps."""
     settings = dict(warmup_steps=7, weight_decay=0.2, b1=0.8, b2=0.95, eps=1e-3)
     oracle = ORACLES["qadam"].oracle(3e-2, [], compressed=False, **settings)
@@ -372,7 +374,9 @@ def test_qadam_uncompressed():
     ],
 )
 @pytest.mark.slow
-def test_decentralized(n, sgd, topology, interval, combine, bucket_bytes):
+def test_decentralized_matches_the_numpy_reference(
+    n, sgd, topology, interval, combine, bucket_bytes
+):
     oracle = ORACLES["decentralized"].oracle(sgd, topology, interval, combine)
 
     def make_tx():
@@ -411,7 +415,9 @@ def replicas_are_copies(own, start):
     ],
 )
 @pytest.mark.slow
-def test_low_precision_decentralized(n, sgd, topology, bucket_bytes):
+def test_low_precision_decentralized_matches_the_numpy_reference(
+    n, sgd, topology, bucket_bytes
+):
     oracle = ORACLES["low_precision_decentralized"].oracle(
         sgd, buckets.indices(SIZES, bucket_bytes), topology
     )
@@ -426,7 +432,7 @@ def test_low_precision_decentralized(n, sgd, topology, bucket_bytes):
     )
 
 
-def test_low_precision_decentralized_bit_for_bit():
+def test_low_precision_decentralized_matches_the_reference_bit_for_bit():
     n, sgd = 4, Sgd(0.25)
     split = buckets.indices(SIZES, SPLIT)
     # This algorithm quantizes a model difference, whose pinned entries are -lr times

@@ -39,7 +39,7 @@ def models(tx, start, moves):
 
 @pytest.mark.parametrize("name", OPTIONS)
 @pytest.mark.slow
-def test_the_method_starts_from_the_mean_model(name):
+def test_after_the_warmup_the_algorithm_starts_afresh_from_the_mean_model(name):
     found = models(make(name, warmup_steps=WARM), 0 * MOVES[:, 0], MOVES)
     for own in found:
         np.testing.assert_allclose(own[:WARM], MOVES.mean(0).cumsum(0)[:WARM], 0, 1e-5)

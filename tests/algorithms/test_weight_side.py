@@ -38,7 +38,7 @@ class TestLocalSteps:
             alg.async_model_average(axis_name=AXIS, local_steps=4, warmup_steps=6),
         )
 
-    def test_mean_moves_by_the_mean_update(self):
+    def test_local_sgd_moves_the_mean_model_by_the_mean_update(self):
         assert_mean_moves_by_mean_update(self.local)
 
     def test_workers_agree_after_every_fourth_step_and_not_between(self):
@@ -66,7 +66,7 @@ class TestLocalSteps:
             self.local,
         )
 
-    def test_any_outer_optimizer(self):
+    def test_diloco_applies_a_custom_outer_optimizer_to_the_mean_gradient(self):
         """After one SGD step at rate 1, the outer optimizer gets the mean gradient."""
         x0, rng = np.zeros((8, 5), "f4"), np.random.default_rng(2)
         grads = rng.standard_normal((12, 8, 5)).astype("f4")
@@ -91,7 +91,7 @@ class TestLocalSteps:
         x, _, later, _ = steps_of(tx, 2, 1, 3, updates, x=np.zeros((2, 1), "f4"))
         np.testing.assert_allclose(later[:, 0, 0], [1, 1.05, 1.075], atol=1e-6)
 
-    def test_fixed_point_of_unequal_curvatures(self):
+    def test_local_sgd_with_unequal_curvatures_reaches_a_biased_fixed_point(self):
         """Local SGD converges to sum(q b) / sum(q), with q = 1 - (1 - rate h)^steps.
 
         h holds the workers' curvatures and b their optima. The true optimum is sum(h b)
@@ -119,7 +119,9 @@ class TestLocalSteps:
 
     @pytest.mark.parametrize(("factor", "stable"), [(0.97, True), (1.03, False)])
     @pytest.mark.parametrize("name", ["slowmo", "diloco"])
-    def test_outer_stability_limits(self, name, factor, stable):
+    def test_outer_steps_converge_below_the_stability_limit_and_diverge_above(
+        self, name, factor, stable
+    ):
         """Test both sides of the stability limit of the outer learning rate.
 
         Let eta be that rate, beta the outer momentum, and s = 1 - (1 - rate)^steps.
@@ -157,7 +159,7 @@ class TestLocalSteps:
         left = np.abs(np.asarray(train(jnp.ones(2)))).max()
         assert left < 0.1 if stable else left > 10
 
-    def test_compressed_diloco_loses_no_mass(self):
+    def test_compressed_diloco_keeps_the_unsent_part_in_its_residuals(self):
         tx = alg.diloco(
             axis_name=AXIS,
             local_steps=1,
@@ -196,7 +198,7 @@ GOSSIP = {
 
 
 @pytest.mark.parametrize("name", GOSSIP)
-def test_mean_moves_by_the_mean_update(name):
+def test_gossip_moves_the_mean_model_by_the_mean_update(name):
     """The mean is preserved despite compression and delays.
 
     D2 and exact diffusion need a larger tolerance, because their state stores rounding
@@ -223,7 +225,7 @@ IS_DECENTRALIZED = {
 
 
 @pytest.mark.parametrize("name", IS_DECENTRALIZED)
-def test_without_compression_it_is_decentralized_combining_after(name):
+def test_uncompressed_gossip_matches_decentralized_with_combine_after(name):
     same(IS_DECENTRALIZED[name], after)
 
 
@@ -253,15 +255,15 @@ class TestExactness:
     """With heterogeneous workers, only D2 and exact diffusion reach the optimum."""
 
     @pytest.mark.parametrize("combine", ["before", "after"])
-    def test_decentralized_has_a_floor(self, combine):
+    def test_decentralized_stops_short_of_the_optimum(self, combine):
         tx = alg.decentralized(axis_name=AXIS, topology=lazy(), combine=combine)
         assert distance_to_optimum(tx) > 0.3
 
     @pytest.mark.parametrize("name", ["d2", "exact_diffusion"])
-    def test_memory_removes_it(self, name):
+    def test_d2_and_exact_diffusion_reach_the_optimum(self, name):
         assert distance_to_optimum(GOSSIP[name]) < 1e-5
 
-    def test_d2_refuses_the_marginal_ring(self):
+    def test_d2_refuses_a_marginally_stable_ring(self):
         """D2 refuses an even ring with weights 1/3: its smallest eigenvalue is -1/3."""
         tx = alg.d2(axis_name=AXIS, topology="ring")
         with pytest.raises(ValueError, match=r"self_weight=0.5"):
@@ -337,14 +339,16 @@ def largest_step(w, staleness):
 
 @pytest.mark.parametrize("staleness", [0, 1, 3])
 class TestDelayLimit:
-    def test_closed_form(self, staleness):
+    def test_the_largest_stable_consensus_step_matches_its_closed_form(self, staleness):
         w = ring()
         smallest = np.linalg.eigvalsh(w).min()
         closed = 2 * np.sin(np.pi / (2 * (2 * staleness + 1))) / (1 - smallest)
         assert largest_step(w, staleness) == pytest.approx(closed, rel=1e-6)
 
     @pytest.mark.parametrize("factor", [0.95, 1.05])
-    def test_both_sides_of_the_stability_limit(self, staleness, factor):
+    def test_disagreement_shrinks_below_the_stability_limit_and_grows_above(
+        self, staleness, factor
+    ):
         """Disagreement shrinks below the critical step size, and grows above it."""
         gamma = factor * largest_step(ring(), staleness)
         rate = lifted_radius(ring(), gamma, staleness)
@@ -360,7 +364,9 @@ class TestDelayLimit:
         if apart[-1] > 1e-4:  # smaller values are only rounding noise
             assert grown == pytest.approx(rate, abs=3e-3)
 
-    def test_codes_agree_well_below_it(self, staleness):
+    def test_quantized_delayed_choco_reaches_consensus_at_half_the_limit(
+        self, staleness
+    ):
         tx = alg.delayed_choco(
             MINMAX,
             axis_name=AXIS,

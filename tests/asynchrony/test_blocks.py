@@ -43,7 +43,7 @@ class Forgetful(Folder):
         return found
 
 
-def test_every_block_has_one_learner(tmp_path):
+def test_every_data_block_goes_to_exactly_one_learner(tmp_path):
     begin = threading.Barrier(4)
 
     def work(_):

@@ -188,7 +188,7 @@ def test_a_client_that_has_closed_its_side_is_closed(strangers):
 @pytest.mark.parametrize(
     "says", [b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01" + bytes(99)]
 )
-def test_another_protocol_is_closed_at_once(strangers, says):
+def test_a_connection_with_the_wrong_protocol_is_closed_at_once(strangers, says):
     with Echo() as echo:
         assert is_closed(strangers(echo, says))
         wait_for(lambda: echo.closed == {"another protocol": 1})

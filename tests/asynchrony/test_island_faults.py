@@ -74,7 +74,7 @@ def at_every_call(tmp_path, case, kind=Folder) -> None:
 
 
 @pytest.mark.slow
-def test_a_learner_may_die_between_any_two_calls_of_the_store(tmp_path):
+def test_other_learners_agree_if_one_dies_between_any_two_store_calls(tmp_path):
     """The other learners continue, and agree on the outer models."""
 
     def case(k, store):
@@ -95,7 +95,7 @@ def test_a_learner_may_die_between_any_two_calls_of_the_store(tmp_path):
 
 @both_kinds
 @pytest.mark.slow
-def test_a_learner_may_sleep_between_any_two_calls_of_the_store(tmp_path, kind):
+def test_learners_agree_if_one_stalls_between_any_two_store_calls(tmp_path, kind):
     """The learner sleeps until the others have deleted all records that it knew.
 
     Its outdated actions after waking, such as writing a record that was decided long
@@ -187,7 +187,7 @@ def test_an_update_is_lost_only_if_it_did_not_arrive(tmp_path, arrives):
     assert len(set(counts)) == len(counts)
 
 
-def test_only_one_of_two_learners_with_the_same_number_is_accepted(tmp_path):
+def test_only_one_of_two_learners_with_the_same_id_is_accepted(tmp_path):
     both = [Learner(tmp_path, until=10**9, learner=3, pace_s=0.01) for _ in range(2)]
     while all(each.is_alive() for each in both):
         time.sleep(0.01)
@@ -198,7 +198,7 @@ def test_only_one_of_two_learners_with_the_same_number_is_accepted(tmp_path):
     assert winner.end().last > 0
 
 
-def test_the_number_of_a_finished_learner_is_reused(tmp_path):
+def test_the_id_of_a_finished_learner_is_reused(tmp_path):
     first = Learner(tmp_path, until=10**9, pace_s=0.01)
     reach(first, 1)
     second = Learner(tmp_path, until=10**9, pace_s=0.01)
@@ -221,7 +221,9 @@ def test_the_number_of_a_finished_learner_is_reused(tmp_path):
         ({"facts": {"data": "b"}}, "data is 'b' in this learner and 'a' in the run"),
     ],
 )
-def test_a_learner_of_another_run_is_refused(tmp_path, options, why):
+def test_a_learner_whose_settings_differ_from_the_run_is_refused(
+    tmp_path, options, why
+):
     Learner(tmp_path, until=1, facts={"data": "a"}).end()
     with pytest.raises(ValueError, match=why):
         Learner(tmp_path, **{"facts": {"data": "a"}} | options).end()
@@ -347,7 +349,7 @@ def test_a_dead_learner_is_waited_for_one_lease_and_only_once(tmp_path, monkeypa
     assert 50 < waited_s <= 100 and store.now == waited_s
 
 
-def test_a_learner_whose_number_was_taken_while_it_was_silent_ends(tmp_path):
+def test_a_learner_raises_if_its_id_was_taken_while_it_was_unresponsive(tmp_path):
     awake, options = threading.Event(), {"learner": 0, "lease_s": 0.2, "until": 10**9}
     awake.set()
     first = Learner(Watched(Folder(tmp_path), awake.wait), pace_s=0.01, **options)
@@ -396,7 +398,7 @@ def hub():
 
 
 @pytest.mark.parametrize("folder", ["a", "b"])
-def test_another_hub_takes_over(hub, tmp_path, folder):
+def test_training_continues_after_a_killed_hub_is_replaced(hub, tmp_path, folder):
     """The new hub gets the first hub's folder, or an empty one that learners refill."""
     hub.start(tmp_path / "a")
     learners = [Learner(hub.connect(), target, until=10**9) for target in (0, 1)]
@@ -430,7 +432,7 @@ def test_steps_continue_while_the_hub_is_down(hub, tmp_path):
     assert learner.end().steps > alone + 200
 
 
-def test_connections_that_are_cut_lose_nothing(hub, tmp_path):
+def test_learners_agree_although_connections_are_cut_mid_message(hub, tmp_path):
     """Each connection carries a few messages and is then cut in the middle of one."""
     hub.start(tmp_path)
     port = hub.connect()._where.removeprefix("tcp://")

@@ -140,7 +140,7 @@ def test_islands_match_compiled_diloco(case, tmp_path):
         np.testing.assert_array_equal(flat(outer), flat(found[0][1]))
 
 
-def test_a_run_is_repeated_from_its_records(tmp_path):
+def test_the_simulator_reproduces_a_run_from_its_records(tmp_path):
     """The `virtual` simulator reproduces a run with late updates and quorums."""
     targets, until = (0.0, 1.0, 4.0), 45  # old records are dropped from version 40 on
     options = {"quorum": 2, "first_quorum": 3, "until": until, "most_late": 99}
@@ -321,7 +321,9 @@ def test_watch_shows_no_numbers_that_a_learner_did_not_report(tmp_path, capsys):
     )
 
 
-def test_a_store_of_another_version_opens(tmp_path, monkeypatch, caplog):
+def test_a_store_from_a_different_library_version_opens_with_a_warning(
+    tmp_path, monkeypatch, caplog
+):
     with Island(tmp_path, jnp.zeros(1), **PLAIN_MEAN) as island:
         island.step(island.step(jnp.ones(1)))
     monkeypatch.setattr(processes, "environment", lambda: {"version of bagua-jax": "9"})
@@ -344,14 +346,16 @@ def test_a_store_of_another_version_opens(tmp_path, monkeypatch, caplog):
         ({"n": np.zeros(2, "i4")}, {}, r"params\['n'\] is of type int32"),
     ],
 )
-def test_a_learner_that_does_not_fit_is_refused(tmp_path, params, options, why):
+def test_a_learner_with_a_mismatched_model_or_options_is_refused(
+    tmp_path, params, options, why
+):
     with Island(tmp_path, np.zeros(2, "f4"), local_steps=2):
         with pytest.raises(ValueError, match=why):
             Island(tmp_path, params, local_steps=2, **options)
 
 
 @pytest.mark.slow
-def test_the_host_holds_less_than_three_copies_of_the_model(tmp_path):
+def test_peak_host_memory_is_below_three_times_the_model_size(tmp_path):
     """Measure the peak while the island sends uncompressed updates, saves and joins.
 
     Sharded arrays are copied to the host, like arrays on an accelerator.

@@ -68,7 +68,7 @@ def test_messages_round_trip_bit_for_bit(message):
 
 
 @given(st.binary(max_size=200))
-def test_noise_is_refused(data):
+def test_random_bytes_are_refused(data):
     with pytest.raises(Refused):
         decode(data, LAYOUT)
 
@@ -90,7 +90,7 @@ def test_an_altered_message_is_refused_or_parses_as_another_valid_one(message, d
 
 
 @given(messages(), st.integers(-60, 60).filter(bool))
-def test_another_length_is_refused(message, change):
+def test_a_truncated_or_padded_message_is_refused(message, change):
     data = encode(message, LAYOUT)
     changed = data + bytes(change) if change > 0 else data[:change]
     with pytest.raises(Refused):
@@ -106,7 +106,7 @@ def test_another_length_is_refused(message, change):
         LAYOUT._replace(full=(LIKE((5, 1), jnp.float32), LIKE((0,), jnp.float32))),
     ],
 )
-def test_another_model_is_refused_by_its_fingerprint(other):
+def test_a_message_with_a_mismatched_layout_fingerprint_is_refused(other):
     with pytest.raises(Refused, match="another model, compressor, number"):
         decode(encode(Message(Kind.PING, 0, 1), other), LAYOUT)
 
@@ -129,13 +129,13 @@ def test_each_field_of_the_header_is_checked(place, value, why):
         decode(bytes(data), LAYOUT)
 
 
-def test_a_message_with_other_arrays_is_not_written():
+def test_encode_refuses_arrays_that_do_not_match_the_layout():
     wrong = (np.zeros(5, np.float64), np.zeros(0, np.float32))
     with pytest.raises(ValueError, match=r"messages\.encode: STATE carries"):
         encode(Message(Kind.STATE, 0, 1, arrays=wrong), LAYOUT)
 
 
-def test_encoded_facts_preserve_differences_and_ignore_order():
+def test_encoded_run_settings_preserve_differences_and_ignore_key_order():
     long = "x" * 5000
     facts = {"model": long, "rate": "0.1", "größe": "½"}
     written = write_facts(facts)

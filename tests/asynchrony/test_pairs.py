@@ -423,7 +423,7 @@ def test_a_non_finite_model_is_refused(listening):
     assert gossip.refused == {"a model that is not finite": 1}
 
 
-def test_noise_is_refused_and_the_worker_continues(listening):
+def test_malformed_messages_are_refused_and_the_worker_continues(listening):
     gossip, replica, address = listening
     rng = np.random.default_rng(0)
     valid = question(gossip, Kind.ASK, 5)
@@ -500,7 +500,7 @@ def test_private_addresses_are_accepted():
         ({"timeout_s": 0}, "timeout_s must be positive"),
     ],
 )
-def test_arguments_are_checked(changes, why):
+def test_pair_gossip_refuses_invalid_arguments(changes, why):
     given = {"worker": 0, "addresses": ["127.0.0.1:5", "127.0.0.1:6"], "secret": SECRET}
     with pytest.raises(ValueError, match=why):
         PairGossip(Replica(jnp.zeros(2)), **given | changes)

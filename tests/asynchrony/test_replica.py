@@ -10,7 +10,7 @@ import pytest
 from bagua_jax.asynchrony import Replica
 
 
-def test_nothing_is_lost_between_a_loop_and_a_thread():
+def test_no_concurrent_step_or_correction_is_lost():
     """No concurrent step or correction is lost.
 
     The values are integers, so that sums are exact in any order.

@@ -152,13 +152,13 @@ def test_an_error_in_the_exchange_thread_is_raised_by_the_next_step(tmp_path):
             replica.step(no_step)
 
 
-def test_a_single_thread_of_xla_is_refused(monkeypatch):
+def test_an_xla_thread_pool_of_size_one_is_refused(monkeypatch):
     monkeypatch.setenv("NPROC", "1")
     with pytest.raises(ValueError, match=r"XLA has 1: .* Set .* NPROC=2"):
         alone()
 
 
-def test_a_round_that_does_not_end_is_reported_with_its_number():
+def test_a_hung_round_times_out_and_the_error_gives_its_number():
     never = threading.Event()
     replica, rounds = alone(timeout_s=0.2)
     rounds._run_round = lambda snapshot, finished: never.wait()
@@ -168,7 +168,7 @@ def test_a_round_that_does_not_end_is_reported_with_its_number():
     never.set()
 
 
-def test_a_round_that_does_not_end_stops_the_local_steps():
+def test_a_hung_round_stops_the_local_steps_with_a_timeout():
     never = threading.Event()
     replica, rounds = alone(timeout_s=0.2)
     rounds._run_round = lambda snapshot, finished: never.wait()

@@ -123,7 +123,7 @@ def test_exactly_one_concurrent_write_once_succeeds(stores, size):
     assert stores[1].put("rounds/0", data[winner], once=True)
 
 
-def test_names_waits_until_the_list_changes(stores):
+def test_listing_names_blocks_until_the_folder_changes(stores):
     one, other = stores
     one.put("a/0", b"")
     known = one.names("a")
@@ -137,7 +137,7 @@ def test_names_waits_until_the_list_changes(stores):
 
 
 @pytest.mark.parametrize("size", [0, 10, 100_000, 1_000_000])
-def test_news_writes_a_blob_and_lists_its_folder(stores, size):
+def test_the_news_call_writes_a_blob_and_lists_its_folder(stores, size):
     one, other = stores
     data, small = os.urandom(size), {"1": b"\n\0one", "2": b""}
     for name, blob in {"0": b"known", **small, "3": bytes(100_000)}.items():
@@ -155,7 +155,7 @@ def test_news_writes_a_blob_and_lists_its_folder(stores, size):
 
 
 @pytest.mark.parametrize("size", [10, 1_000_000])
-def test_a_write_may_depend_on_other_blobs(stores, size):
+def test_a_conditional_write_requires_other_blobs_to_exist_or_be_absent(stores, size):
     one, data = stores[0], bytes(size)
     one.put("a/0", b"")
     for refused in ({"needs": "1"}, {"unless": "0"}, {"needs": "0", "unless": "0"}):
@@ -168,7 +168,7 @@ def test_a_write_may_depend_on_other_blobs(stores, size):
 
 
 @pytest.mark.parametrize("stores", ["hub"], indirect=True)
-def test_news_and_deletions_may_exceed_a_message(stores):
+def test_news_and_drop_all_handle_more_data_than_fits_in_one_message(stores):
     one, other = stores
     blobs = {f"{k:02}": os.urandom(60_000) for k in range(20)}
     for name, data in blobs.items():
@@ -181,7 +181,9 @@ def test_news_and_deletions_may_exceed_a_message(stores):
 
 @pytest.mark.parametrize("stores", ["hub"], indirect=True)
 @pytest.mark.slow
-def test_a_version_takes_at_most_three_round_trips(stores, monkeypatch):
+def test_an_outer_step_averages_at_most_about_three_hub_round_trips(
+    stores, monkeypatch
+):
     """A learner writes its update, waits for the other's, and writes the record."""
     ask, asked, versions = stores[0]._ask, itertools.count(), 200
     monkeypatch.setattr(stores[0], "_ask", lambda *x: (next(asked), ask(*x))[1])
@@ -192,7 +194,7 @@ def test_a_version_takes_at_most_three_round_trips(stores, monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["../a", "/etc/a", "a/../../b", ".a", "", "a//b"])
-def test_a_name_cannot_leave_the_folder(stores, name):
+def test_blob_names_that_are_malformed_or_escape_the_folder_are_refused(stores, name):
     with pytest.raises(ValueError, match="a name must be words"):
         stores[0].put(name, b"")
     with pytest.raises(ValueError, match="a name must be words"):
@@ -210,7 +212,7 @@ def test_files_that_killed_programs_left_are_removed(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == [".new.part"]
 
 
-def test_a_hub_with_another_secret_is_refused_and_named(tmp_path):
+def test_a_wrong_hub_secret_is_refused_and_the_error_suggests_the_cause(tmp_path):
     pytest.importorskip("zmq")
     from bagua_jax.asynchrony.hub import Hub, Remote
 
@@ -224,7 +226,7 @@ def test_a_hub_with_another_secret_is_refused_and_named(tmp_path):
     assert not (tmp_path / "a").exists()
 
 
-def test_the_hub_command_serves_a_folder_and_reports_another_secret(tmp_path):
+def test_the_hub_command_serves_a_folder_and_reports_a_wrong_secret(tmp_path):
     pytest.importorskip("zmq")
     from bagua_jax.asynchrony.hub import Remote
 
@@ -330,7 +332,9 @@ def test_errors_name_a_missing_bucket_and_a_wrong_key(bucket, monkeypatch):
         ((412, 403), ValueError, "the credentials"),
     ],
 )
-def test_answers_of_an_object_store_to_conditional_writes(client, statuses, error, why):
+def test_failed_conditional_s3_writes_raise_the_matching_error(
+    client, statuses, error, why
+):
     from botocore.stub import ANY, Stubber
 
     asked = {"Bucket": "runs", "Key": ANY, "Body": ANY, "IfNoneMatch": "*"}

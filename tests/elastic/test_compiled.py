@@ -72,7 +72,7 @@ def test_a_program_keeps_its_fingerprint_until_the_membership_changes(compilatio
     assert made == loaded != later and len(compilations) == 1
 
 
-def test_a_single_branch_with_collectives_is_stored(compilations):
+def test_a_program_whose_only_collective_is_in_a_cond_is_cached(compilations):
     def step(x):
         total = lambda: x + lax.psum(x, "workers")  # noqa: E731
         return lax.cond(x[0] > 0, total, lambda: x)  # true on both workers
@@ -103,7 +103,7 @@ def test_the_step_for_fewer_workers_is_compiled_before_a_worker_dies(
     assert seven.step(state, *batch)[0].tolist() == [56] * 5 and not compilations
 
 
-def test_a_branch_next_to_another_collective_is_compiled_every_time(compilations):
+def test_a_program_with_collectives_in_and_outside_a_cond_is_not_cached(compilations):
     def step(x):
         total = lax.psum(x, "workers")
         return lax.cond(total[0] > 0, lambda: lax.psum(x * x, "workers"), lambda: total)

@@ -296,7 +296,7 @@ def two_hosts(monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_host_joins_and_its_loss_discards_only_its_workers_state(
+def test_a_host_joins_and_losing_it_discards_only_its_workers_state(
     launch, two_hosts, tmp_path
 ):
     a, b = two_hosts
@@ -397,7 +397,7 @@ def test_the_documented_example_trains_without_a_launcher(tmp_path):
     assert float(last) < 0.1 * float(first)
 
 
-def test_a_loop_without_keep_does_not_run_forever():
+def test_a_loop_that_never_calls_world_keep_raises():
     with pytest.raises(RuntimeError, match=r"Call world\.keep"):
         elastic.run(lambda world: [*world.steps(3)])
 

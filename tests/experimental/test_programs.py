@@ -273,7 +273,7 @@ def test_loops_are_unrolled_as_they_run(loop):
     assert kinds.count("exchange") == turns
 
 
-def test_a_long_loop_stays_one_program():
+def test_a_long_scan_is_not_unrolled():
     workers = Workers.devices(N)
 
     def step(x):
@@ -378,7 +378,9 @@ def whole_numbers():
 
 @pytest.mark.parametrize("size", [5_000, 70_000])
 @pytest.mark.parametrize("in_parts", [False, True])
-def test_replicas_of_a_worker_stay_equal(in_parts, size):
+def test_low_precision_decentralized_replicas_match_their_source_workers(
+    in_parts, size
+):
     workers = Workers.devices(N)
     tx = REGISTRY["low_precision_decentralized"].factory(
         whole_numbers(), axis_name="workers"
@@ -470,7 +472,9 @@ def test_a_thread_runs_exchanges_if_the_process_has_one_device():
 
 @pytest.mark.parametrize("shape", [(N, 3, 7), (N, 16), (N, 5), (N, 1), (2 * N, 4)])
 @pytest.mark.parametrize("message_bytes", [1, 4, 20, 32, 33, 10**6])
-def test_an_all_to_all_in_rounds_sends_every_column_once(shape, message_bytes):
+def test_a_chunked_all_to_all_gives_the_same_result_and_total_bytes(
+    shape, message_bytes
+):
     workers = Workers.devices(N)
 
     def step(x):

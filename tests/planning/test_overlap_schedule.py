@@ -69,7 +69,7 @@ def test_hierarchical_exchanges_tied_to_layers_beat_all_reduce(predict):
         assert b["mb_between"] < a["mb_between"] / 4
 
 
-def test_ring_averages_over_nodes_and_devices(benchmark):
+def test_ring_mean_approximates_the_mean_over_nodes_and_devices(benchmark):
     nodes, local, size = 4, 2, 1003  # neither count divides the vector's size
     x = np.random.default_rng(0).standard_normal((nodes, local, size), np.float32)
     ring = lambda v: benchmark.ring_mean(v, ("node", "local"))  # noqa: E731

@@ -58,7 +58,7 @@ def deviation(x):
         ("tpu7x:2x2x1", 8, 1, "tpu"),
     ],
 )
-def test_clusters_are_read(text, devices, nodes, platform):
+def test_cluster_descriptions_are_parsed(text, devices, nodes, platform):
     cluster = Cluster.parse(text)
     assert (cluster.num_devices, cluster.num_nodes) == (devices, nodes)
     assert cluster.platform == cluster.topology()["platform"] == platform
@@ -78,7 +78,7 @@ def test_an_invalid_cluster_description_is_refused(text):
         Cluster.parse(text)
 
 
-def test_target_of_each_gpu_is_complete():
+def test_the_xla_target_config_of_each_gpu_is_complete():
     for chip, facts in planning.GPUS.items():
         topology = Cluster.parse(f"2x8:{chip}").topology()
         config = topology["target_config"]
@@ -92,7 +92,7 @@ def test_target_of_each_gpu_is_complete():
 # --- constants ---
 
 
-def test_constants_are_derived_from_a_network():
+def test_nic_speed_and_round_trip_time_are_derived_from_a_network():
     net = network.preset("25gbit", 16, 8)
     found = Constants.of(net)
     # Eight GPUs share one network card. The result is in gigabytes per second.
@@ -103,7 +103,7 @@ def test_constants_are_derived_from_a_network():
     assert own.nic_speed_gbps == pytest.approx(8 * share)
 
 
-def test_constants_come_from_the_slowest_link():
+def test_nic_speed_and_round_trip_time_come_from_the_slowest_link():
     net = network.preset("geo", 10, 2)
     found = Constants.of(net)
     assert found.rtt_us == pytest.approx(280e3)
@@ -133,7 +133,7 @@ def test_times_match_the_timestamps_of_the_dump():
     assert "predicted" in str(line) and "1.25 GB/s" in str(line)
 
 
-def test_statistics_of_the_dump_are_not_read():
+def test_read_schedule_ignores_the_statistics_in_an_xla_dump():
     text = dump("layers")
     assert "total_cycles" in text
     changed = text.replace("wasted_cycles: 63", "wasted_cycles: 99")
@@ -179,7 +179,7 @@ def test_a_timeline_is_refused_if_xla_gives_no_schedule():
         planning.read_schedule("HloModule step")
 
 
-def test_a_schedule_survives_json():
+def test_a_schedule_round_trips_through_json():
     schedule = planning.read_schedule(dump("nested"))
     rows = json.loads(json.dumps(schedule.computations))
     assert planning.Schedule.of_json(rows) == schedule
@@ -320,7 +320,7 @@ def test_optional_flags_are_dropped_if_xla_does_not_know_them(monkeypatch, tmp_p
         compile_("2:h100")  # without these flags there is no timeline
 
 
-def test_a_changed_request_is_compiled_again(compiler, monkeypatch):
+def test_changed_compilation_inputs_miss_the_cache(compiler, monkeypatch):
     compile_()
     compile_("4x1:h100")
     compile_("4:h200")
@@ -353,7 +353,7 @@ def test_source_locations_do_not_affect_the_cache(compiler):
     ]
     + [lambda b: b[:99] + bytes([b[99] ^ 255]) + b[100:]],
 )
-def test_a_damaged_entry_is_compiled_again(compiler, tmp_path, damage):
+def test_a_corrupt_cache_entry_is_compiled_again(compiler, tmp_path, damage):
     compile_()
     (path,) = (tmp_path / "cache").iterdir()
     path.write_bytes(damage(path.read_bytes()))
@@ -369,7 +369,7 @@ def test_an_unwritable_cache_folder_causes_no_error(compiler, tmp_path):
     assert not compile_().from_cache
 
 
-def test_invalid_constants_are_refused(compiler):
+def test_invalid_or_unsupported_network_constants_are_refused(compiler):
     for constants in (Constants(0), Constants(1, rtt_us=-1), Constants(float("inf"))):
         with pytest.raises(ValueError, match=r"must be in \["):
             compile_(constants=constants)
@@ -382,7 +382,9 @@ def test_invalid_constants_are_refused(compiler):
 @pytest.mark.parametrize(
     "cluster, package", [("2:h100", "jax-cuda13-plugin"), ("v5e:2x2", "libtpu")]
 )
-def test_a_missing_compiler_is_named(monkeypatch, cluster, package):
+def test_the_error_for_a_missing_compiler_names_the_package_to_install(
+    monkeypatch, cluster, package
+):
     def version(name):
         if name in ("jax", "jaxlib"):
             return "0"
@@ -436,7 +438,7 @@ print(wire.count(compiled))
 
 
 @pytest.mark.plan
-def test_compilation_matches_jaxs_own(cuda, monkeypatch, tmp_path):
+def test_memory_and_traffic_match_jaxs_own_compilation(cuda, monkeypatch, tmp_path):
     """Compare with JAX's own compilation for the same topology, in another process.
 
     Without a GPU jax loads its CUDA plugin only under JAX_PLATFORMS=cpu.
@@ -465,7 +467,9 @@ def test_every_gpu_compiles(cuda, monkeypatch, tmp_path, chip):
 
 
 @pytest.mark.plan
-def test_kernels_are_reused_for_another_network(cuda, monkeypatch, tmp_path):
+def test_cached_kernels_are_reused_for_a_different_network_speed(
+    cuda, monkeypatch, tmp_path
+):
     """The kernel cache is reused for another network, and rebuilt if it is damaged."""
     monkeypatch.setenv("BAGUA_JAX_CACHE", str(tmp_path))
     sizes = []
@@ -480,7 +484,7 @@ def test_kernels_are_reused_for_another_network(cuda, monkeypatch, tmp_path):
 
 
 @pytest.mark.plan
-def test_a_slower_network_takes_longer(cuda, monkeypatch, tmp_path):
+def test_a_slower_network_gives_a_longer_predicted_time(cuda, monkeypatch, tmp_path):
     monkeypatch.setenv("BAGUA_JAX_CACHE", str(tmp_path))
     x = jax.ShapeDtypeStruct((4, 2**20), jnp.float32)
     cluster = Cluster.parse("2x2:h100")

@@ -29,7 +29,7 @@ def test_four_moment_recursion_matches_the_full_second_moment(n):
             second += q**2 / n * np.outer(both, both)
 
 
-def test_poisson_times_are_a_mean_over_arrivals():
+def test_the_error_at_a_time_is_a_poisson_average_over_arrival_counts():
     model = asynchrony.Arrivals(8, 0.1, 0.05)
     weights = [math.exp(-24) * 24.0**k / math.factorial(k) for k in range(90)]
     assert model.at(3.0) == pytest.approx(weights @ model.energies(89), rel=1e-9)

@@ -32,13 +32,13 @@ def threshold(model, upper=4.0):
 
 
 @pytest.mark.parametrize("beta", [0.0, 0.3, 0.9])
-def test_heavy_ball_variance(beta):
+def test_heavy_ball_variance_matches_its_closed_form(beta):
     found = modes.gradient_allreduce(N, H, GAMMA, momentum=beta).variance
     close(found[0], GAMMA * (1 + beta) / (H * (1 - beta) * (2 * (1 + beta) - A)))
     close(found[1:], 0)  # equal on all workers
 
 
-def test_dpsgd_before():
+def test_bias_variance_and_stability_limit_of_dpsgd_with_combine_before():
     found = modes.decentralized(RING, H, GAMMA)
     close(found.bias, A / (1 - RING + A))
     close(found.variance, GAMMA**2 / (1 - (RING - A) ** 2))
@@ -47,7 +47,7 @@ def test_dpsgd_before():
     assert limit == pytest.approx(2 / 3)
 
 
-def test_dpsgd_after():
+def test_bias_variance_and_stability_limit_of_dpsgd_with_combine_after():
     found = modes.decentralized(RING, H, GAMMA, combine="after")
     close(found.bias, RING * A / (1 - RING + RING * A))
     close(found.variance, RING**2 * GAMMA**2 / (1 - RING**2 * (1 - A) ** 2))
@@ -62,7 +62,7 @@ def test_the_variance_of_the_mean_is_independent_of_the_topology(w, combine):
     close(found, GAMMA / (H * (2 - A)))
 
 
-def test_d2():
+def test_d2_has_the_derived_poles_and_no_bias():
     found = modes.d2(LAZY, H, GAMMA)
     expected = np.stack([np.ones(N), -LAZY * (2 - A), LAZY * (1 - A)], -1)
     close(found.polynomials[1:], expected[1:])
@@ -90,7 +90,7 @@ def test_exact_diffusion_is_d2_on_a_lazy_matrix():
     assert one.stable
 
 
-def test_gradient_tracking_before():
+def test_gradient_tracking_with_combine_before_has_the_derived_poles():
     found = modes.gradient_tracking(RING, H, GAMMA, combine="before")
     for k in range(1, N):
         matrix = [[RING[k], -1], [A * (RING[k] - 1), RING[k] - A]]
@@ -100,7 +100,7 @@ def test_gradient_tracking_before():
     close(found.bias, np.eye(N)[0])
 
 
-def test_gradient_tracking_after():
+def test_gradient_tracking_with_combine_after_has_the_derived_polynomials():
     found = modes.gradient_tracking(RING, H, GAMMA)
     expected = np.stack([np.ones(N), -RING * (2 - A), RING * (RING - A)], -1)
     close(found.polynomials[1:], expected[1:])
@@ -108,7 +108,7 @@ def test_gradient_tracking_after():
 
 
 @pytest.mark.parametrize("tau", [0, 1, 2, 5, 9])
-def test_delay(tau):
+def test_delayed_gradients_have_the_derived_stability_limit_and_best_rate(tau):
     def model(k):
         return modes.delayed_gradients(1, 1.0, k, staleness=tau)
 
@@ -119,20 +119,20 @@ def test_delay(tau):
     assert min(model(0.9 * best).rate, model(1.1 * best).rate) > tau / (tau + 1)
 
 
-def test_variance_under_delay_one():
+def test_variance_under_a_delay_of_one_step_matches_its_closed_form():
     found = modes.delayed_gradients(N, H, GAMMA, staleness=1).variance[0]
     close(found, GAMMA**2 * (1 + A) / (A * (1 - A) * (2 + A)))
 
 
 @pytest.mark.parametrize("steps", [1, 3, 8])
-def test_local_sgd_with_equal_curvature(steps):
+def test_local_sgd_with_equal_curvature_has_the_derived_variance_and_rate(steps):
     found = modes.local_sgd(N, H, GAMMA, local_steps=steps)
     close(found.variance, np.eye(N)[0] * GAMMA / (H * (2 - A)))
     close(found.bias, np.eye(N)[0])
     assert found.rate == pytest.approx(1 - A)
 
 
-def test_local_sgd_with_unequal_curvature():
+def test_local_sgd_with_unequal_curvature_has_the_derived_fixed_point():
     h = np.array([[0.2], [0.5], [1.0]])
     b = np.array([[1.0], [-2.0], [0.5]])
     optimum = (h * b).sum() / h.sum()
@@ -163,7 +163,7 @@ def test_slowmo(outer):
     assert threshold(model, 10.0) * 7 / 8 == pytest.approx(2 * (1 + beta))
 
 
-def test_diloco():
+def test_diloco_has_the_derived_polynomial_and_stability_limit():
     s = 1 - (1 - A) ** 5
     found = modes.diloco(N, H, GAMMA, local_steps=5)
     close(found.polynomials[0], [1, -1.9 * (1 - 0.7 * s), 0.9 * (1 - 0.7 * s)])
@@ -177,14 +177,14 @@ def test_diloco():
     assert expected == pytest.approx(1.357, abs=1e-3)
 
 
-def test_frozen_adam():
+def test_frozen_adam_has_the_derived_characteristic_polynomial():
     found = modes.frozen_adam(N, H, GAMMA, second_moment=0.25, b1=0.9)
     close(found.polynomials[0], [1, -(1.9 - 0.1 * A / 0.5), 0.9])
 
 
 @pytest.mark.parametrize("tau", [0, 1, 2, 3])
 @pytest.mark.slow
-def test_delayed_choco_without_compression(tau):
+def test_uncompressed_delayed_choco_has_the_derived_stability_limit(tau):
     def model(k):
         return modes.delayed_choco(
             RING, 0.0, 0.0, consensus_step_size=k, staleness=tau
@@ -206,7 +206,7 @@ def test_choco_without_compression_is_dpsgd_after():
 
 
 @pytest.mark.parametrize("q", [0.1, 0.36, 0.5, 0.9])
-def test_error_feedback_on_one_worker(q):
+def test_error_feedback_on_one_worker_has_the_derived_rate_and_noise_floor(q):
     def model(k):
         return modes.compressed_mean(
             1, 1.0, k, message=unscaled(q), error_feedback=True
@@ -222,7 +222,7 @@ def test_error_feedback_on_one_worker(q):
     assert steady.mean == pytest.approx(a / (2 - a * (2 - q) / q))
 
 
-def test_unbiased_masks_on_one_worker():
+def test_unbiased_masks_on_one_worker_have_the_derived_rate_and_noise_floor():
     """Check the rate and noise floor of a rescaled mask with keep probability q.
 
     The best convergence factor is 1 - q; with error feedback it is sqrt(1 - q). For
@@ -236,7 +236,7 @@ def test_unbiased_masks_on_one_worker():
     assert best.rate == pytest.approx(1 - q)
 
 
-def test_compressed_gradients():
+def test_compressed_gradients_have_the_derived_rate_and_noise_floor():
     n, omega, a = 4, 3.0, 0.3
     scaled = Message(1.0, omega)
 
@@ -255,7 +255,7 @@ def test_compressed_gradients():
     assert order.up_to_constant and not order.confirmed
 
 
-def test_diana_is_a_map_of_three_energies():
+def test_diana_follows_a_linear_recursion_of_three_second_moments():
     """DIANA's second moments follow a linear recursion of three numbers.
 
     The numbers are E|y|^2, mean E|u_i|^2 and E<y, mean u>. Here y is the model minus
@@ -293,7 +293,7 @@ def test_ef21_has_the_rate_of_error_feedback_for_linear_masks():
         assert ModeMoments(one).rate == pytest.approx(ModeMoments(other).rate)
 
 
-def test_dcd():
+def test_dcd_is_stable_up_to_the_derived_compressor_variance():
     """DCD is stable up to a compressor variance of N / sum((1 - l) / (1 + l)).
 
     The sum is over all eigenvalues l of the mixing matrix, except the eigenvalue 1.
@@ -308,7 +308,7 @@ def test_dcd():
 
 
 @pytest.mark.parametrize("name", ["ring", "complete", "hypercube"])
-def test_thresholds_of_gossip_in_closed_form(name):
+def test_closed_form_gossip_stability_limits_match_numerical_ones(name):
     w = mixing.spectrum(topologies.REGISTRY[name](16)).eigenvalues
     idle = modes.low_precision_decentralized(w, 0.0, 0.0).without_mean()
     close(moments.dcd_largest_variance(w), ModeMoments(idle).largest_variance())
@@ -324,7 +324,7 @@ def test_thresholds_of_gossip_in_closed_form(name):
 
 
 @pytest.mark.parametrize("self_weight", [1 / 3, 0.6])
-def test_thresholds_on_a_long_ring(self_weight):
+def test_stability_limits_on_a_long_ring_match_their_closed_forms(self_weight):
     """On a long ring, the stability thresholds match their closed forms.
 
     Sums over modes become integrals over an angle t, and the mean of 1/(a + b cos t) is
@@ -340,13 +340,13 @@ def test_thresholds_on_a_long_ring(self_weight):
         assert found == pytest.approx(expected, rel=1e-9)
 
 
-def test_closed_thresholds_refuse_a_directed_graph():
+def test_the_closed_form_choco_stability_limit_refuses_a_directed_graph():
     w = mixing.spectrum(topologies.directed_ring(8)).eigenvalues
     with pytest.raises(ValueError, match="eigenvalues must be real"):
         moments.choco_largest_consensus_step(w, 0.5)
 
 
-def test_dcd_with_gradients():
+def test_dcd_with_gradients_has_the_derived_steady_state_and_rate():
     """The energies e of DCD's modes follow a linear recursion.
 
     With mixing eigenvalues l, learning rate gamma and compressor variance omega, the
@@ -365,7 +365,7 @@ def test_dcd_with_gradients():
     assert ModeMoments(model).rate == pytest.approx(np.linalg.eigvals(step).max())
 
 
-def test_quantized_gossip():
+def test_quantized_gossip_variance_matches_its_closed_form():
     model = modes.quantized_gossip(RING).select(slice(1, None))
     close(model.variance.sum(), (RING[1:] ** 2 / (1 - RING[1:] ** 2)).sum())
 
@@ -382,7 +382,7 @@ def test_marina_with_exact_messages_is_gradient_descent():
     close(now, [0.7**10, 0, 0])
 
 
-def test_ecd_estimates():
+def test_the_error_variance_of_ecd_estimates_follows_its_recursion():
     variance = 0.0
     for t in range(1, 30):
         variance = (1 - 2 / t) ** 2 * variance + (2 / t) ** 2
@@ -394,7 +394,7 @@ def test_ecd_estimates():
 # --- rules of compression -------------------------------------------------------------
 
 
-def test_interval_lemma():
+def test_interval_omega_is_the_worst_relative_variance_of_random_rounding():
     low, high = 0.7, 1.9
     x = np.linspace(low, high, 20001)
     assert ((x - low) * (high - x) / x**2).max() == pytest.approx(
@@ -405,7 +405,7 @@ def test_interval_lemma():
     assert natural == pytest.approx(compression.interval_omega(1.0, 2.0))
 
 
-def test_rules_of_classes():
+def test_variance_formulas_hold_for_composed_and_rescaled_compressors():
     """Check the variance formulas for composed and for rescaled compressors.
 
     Composing multiplies second moments. To rescale an unbiased compressor of variance
@@ -425,7 +425,7 @@ def test_rules_of_classes():
     assert compression.induced(3.0, 0.25) == 2.25
 
 
-def test_constants_match_the_compressor_facts():
+def test_compression_constants_match_those_that_compressors_declare():
     for name in ("qsgd", "topk", "sign", "identity", "minmax_uint8"):
         compressor = compressors.REGISTRY[name]()
         facts = compressor.facts
@@ -440,7 +440,7 @@ def test_constants_match_the_compressor_facts():
         assert found.bits_per_element == 8 * sent / 64
 
 
-def test_messages_are_exact_or_refused():
+def test_identity_and_randk_have_a_message_model_and_topk_is_refused():
     assert compression.message(None, 8) == compression.EXACT
     assert compression.message(compressors.identity(), 8) == compression.EXACT
     scaled = compression.message(compressors.randk(0.25, mask="private"), 8)
@@ -467,7 +467,7 @@ def test_messages_are_exact_or_refused():
     ],
     ids=lambda t: getattr(t, "name", t),
 )
-def test_spectrum(topology, even):
+def test_spectrum_diagonalizes_the_mixing_matrix(topology, even):
     found = mixing.spectrum(topology)
     w, u = topology.mixing_matrix(), found.basis
     close(u @ np.diag(found.eigenvalues) @ u.conj().T, w)
@@ -488,7 +488,7 @@ def test_spectrum_refuses_what_has_no_orthogonal_modes():
         mixing.spectrum(topologies.from_matrix(w))
 
 
-def test_random_matchings():
+def test_random_matchings_shrink_disagreement_by_the_derived_factor():
     n = 6
     eye, found = np.eye(n), []
     for i in range(n):
@@ -510,7 +510,7 @@ def test_random_matchings():
 # --- bounds ---------------------------------------------------------------------------
 
 
-def test_bounds_hold_and_unconfirmed_ones_are_marked():
+def test_convergence_bounds_are_satisfied_and_unconfirmed_ones_are_marked():
     spectrum = mixing.spectrum(topologies.ring(N))
     delta = 0.5
     step = rates.choco_consensus_step(spectrum.gap, spectrum.farthest, delta)

@@ -48,7 +48,7 @@ def test_the_operator_is_the_average_over_all_masks():
     np.testing.assert_allclose(found, expected, atol=1e-12)
 
 
-def test_a_shared_mask_is_one_matrix():
+def test_a_shared_mask_averages_the_cases_that_all_or_no_workers_send():
     """With a shared mask and probability 1/2, all workers send or none does."""
     fixed, random, _ = choco(topologies.ring(3).mixing_matrix(), 0.5, 0.6, 0.2)
     together = sum(random)
@@ -60,7 +60,7 @@ def test_a_shared_mask_is_one_matrix():
 
 
 @pytest.mark.parametrize("a", [0.0, 0.1])
-def test_modes_agree_with_the_whole_network(a):
+def test_the_rate_from_eigenmodes_matches_the_full_operator(a):
     n, q, gamma_c = 8, 0.3, 0.5
     graph = topologies.ring(n)
     lifted = moments.lift(*choco(graph.mixing_matrix(), q, gamma_c, a)[:2], q)
@@ -133,7 +133,7 @@ def test_64_workers_with_two_states_take_seconds():
     assert by_modes < 2 and time.process_time() - begin < 20
 
 
-def test_irregular_graphs_use_the_full_operator():
+def test_the_full_operator_matches_a_simulation_on_a_star_graph():
     """A star's modes are uneven, so compare the full operator with a simulation."""
     n, q, gamma_c, a = 4, 0.5, 0.4, 0.3
     w = topologies.star(n).mixing_matrix()

@@ -17,7 +17,7 @@ PRIVATE = compressors.randk(0.5, mask="private")
 
 
 @pytest.mark.parametrize("name", theory.COVERED)
-def test_options_match_the_factory(name):
+def test_prediction_options_match_the_algorithms_signature(name):
     ours = inspect.signature(theory.COVERED[name]).parameters
     theirs = inspect.signature(REGISTRY[name].factory).parameters
     options = {k: p for k, p in ours.items() if k != "setting"}
@@ -45,7 +45,7 @@ for _row in ROWS:
 
 
 @pytest.mark.parametrize("row", COVERED_ROWS, ids=ids(COVERED_ROWS))
-def test_bytes_match_the_compiled_program(row):
+def test_predicted_bytes_per_step_match_the_expected_traffic(row):
     """Predicted bytes equal ``row.sends``, which other tests check after compiling."""
     found = theory.predict(row.algorithm, PROBLEM, row.options, learning_rate=0.1)
     nbytes, _ = row.sends(8, (PROBLEM.d,))
@@ -53,7 +53,7 @@ def test_bytes_match_the_compiled_program(row):
 
 
 @pytest.mark.parametrize("plan", ["all_gather", "linear_sum"])
-def test_bytes_of_compressed_means(plan):
+def test_predicted_bytes_of_compressed_mean_match_each_plans_formula(plan):
     shared = compressors.randk(0.5)
     found = theory.predict(
         "compressed_mean",
@@ -115,7 +115,7 @@ HALF = compressors.randk(0.5, mask="private", scaled=False)
         ("gradient_allreduce", {"bucket_bytes": 4}, "must be in one bucket"),
     ],
 )
-def test_refusals_name_the_reason(name, options, why):
+def test_errors_for_unsupported_predictions_give_the_reason(name, options, why):
     with pytest.raises(ValueError, match=f"(?s){why}"):
         theory.predict(name, PROBLEM, options, learning_rate=0.1)
 
@@ -213,7 +213,7 @@ def test_unequal_curvature_is_refused():
         theory.predict("local_sgd", problem, {"local_steps": 2}, learning_rate=0.1)
 
 
-def test_floor_and_rate_of_parallel_sgd():
+def test_noise_floor_and_rate_of_parallel_sgd_match_their_closed_forms():
     found = theory.predict("gradient_allreduce", PROBLEM, learning_rate=0.4)
     expected = sum(0.4 * 0.09 / (8 * h * (2 - 0.4 * h)) for h in (1.0, 0.5))
     assert found.floor == pytest.approx(expected)
@@ -222,7 +222,7 @@ def test_floor_and_rate_of_parallel_sgd():
     assert found.largest_learning_rate == pytest.approx(2)
 
 
-def test_momentum_of_the_optimizer():
+def test_predicted_rate_and_largest_learning_rate_account_for_momentum():
     found = theory.predict(
         "gradient_allreduce", PROBLEM, learning_rate=0.4, momentum=0.5
     )
@@ -237,7 +237,7 @@ def test_divergence_is_reported():
     assert found.largest_learning_rate == pytest.approx(2 / 3)
 
 
-def test_bytes_to_a_target():
+def test_steps_and_bytes_to_reach_a_target_error_are_predicted():
     exact = PROBLEM._replace(sigma=0.0, target=0 * PROBLEM.target)
     found = theory.predict(
         "gradient_allreduce", exact, learning_rate=1.0, start=[1.0, 8.0], target=1e-3
@@ -282,7 +282,7 @@ def test_trajectory_converges_to_the_noise_floor():
     assert path[-1][1].consensus == pytest.approx(found.consensus)
 
 
-def test_a_directed_graph_has_complex_modes():
+def test_the_noise_floor_on_a_directed_graph_matches_a_direct_solution():
     options = {"topology": topologies.static_exponential(8), "combine": "after"}
     found = theory.predict("decentralized", PROBLEM, options, learning_rate=0.3)
     w = topologies.static_exponential(8).mixing_matrix()
@@ -316,7 +316,7 @@ def test_arrays_of_rates_and_momenta_match_scalar_calls():
 @pytest.mark.parametrize(
     "text", ["randk(0.5, mask=private)", "randk(.5,mask='private')"]
 )
-def test_a_compressor_may_be_text(text):
+def test_a_compressor_given_as_a_string_gives_the_same_prediction(text):
     found = theory.predict("diana", PROBLEM, compressor=text, learning_rate=0.1)
     assert found == theory.predict(
         "diana", PROBLEM, compressor=PRIVATE, learning_rate=0.1
@@ -335,7 +335,7 @@ def test_a_compressor_may_be_text(text):
         ("diana", {"compressor": "randk(len('a'))"}, "not a number or a word"),
     ],
 )
-def test_mistakes_are_named(name, given, message):
+def test_misspelled_or_invalid_arguments_raise_descriptive_errors(name, given, message):
     with pytest.raises(ValueError, match=message):
         theory.predict(name, PROBLEM, **{"learning_rate": 0.1} | given)
 

@@ -37,7 +37,7 @@ def test_measurement_agrees_with_prediction(name):
         "error feedback virtual iterate",
     ],
 )
-def test_a_wrong_prediction_fails(name):
+def test_a_prediction_that_is_ten_percent_off_is_rejected(name):
     """A prediction that is 10 % too large, or 0.001 instead of 0, must fail."""
     row = ROWS[name]
     right = np.asarray(row.predict(), float)
@@ -69,7 +69,9 @@ def make_row(rule, predicted, value, error=0.0):
         (Rule("sides"), 0.7, [np.nan, 1.1], 0.0, False),
     ],
 )
-def test_rules(rule, predicted, value, error, agrees):
+def test_comparison_rules_accept_only_measurements_within_tolerance(
+    rule, predicted, value, error, agrees
+):
     assert check(make_row(rule, predicted, value, error)).agrees is agrees
 
 
@@ -109,7 +111,7 @@ def test_the_command_writes_the_table(tmp_path, capsys):
     assert "pair gossip energy" in capsys.readouterr().err
 
 
-def test_there_are_rows_of_every_section():
+def test_every_section_of_the_prediction_table_has_rows():
     sections = [row.section for row in ROWS.values()]
     assert {s: sections.count(s) > 5 for s in ("A", "B", "C.1", "C.2", "C.3")} == {
         s: True for s in ("A", "B", "C.1", "C.2", "C.3")

@@ -24,7 +24,7 @@ def test_a_quadratic_has_the_chosen_heterogeneity_and_optimum():
     assert problems.quadratic(2, [1.0]).heterogeneity == 0
 
 
-def test_one_gradient_function_for_numpy_and_jax():
+def test_gradient_functions_agree_between_numpy_and_jax():
     problem = problems.quadratic(4, [1.0, 0.3], zeta=1.0)
     x = np.random.default_rng(1).standard_normal((4, 2))
     in_jax = jax.vmap(problems.quadratic_gradient)(
@@ -47,7 +47,7 @@ def test_one_gradient_function_for_numpy_and_jax():
         (([1.0],), "targets must have the shape"),
     ],
 )
-def test_refusals(arguments, why):
+def test_quadratic_refuses_invalid_curvatures_and_targets(arguments, why):
     targets = np.zeros((2, 5)) if "targets" in why else None
     with pytest.raises(ValueError, match=why):
         problems.quadratic(2, *arguments, targets=targets)

@@ -58,7 +58,7 @@ def loop(levels, targets, merge):
     return model
 
 
-def test_two_levels_train_as_a_plain_loop_does(trip):
+def test_training_with_two_server_levels_matches_a_reference_loop(trip):
     levels = virtual.two_levels(trip, [0, 0, 1, 1, 1, 2], between=3.0, every=4)
     assert (np.diff(levels.time) >= 0).all()
     assert np.bincount(levels.rank).min() > 10
@@ -67,7 +67,7 @@ def test_two_levels_train_as_a_plain_loop_does(trip):
     np.testing.assert_allclose(found, loop(levels, targets, 0.5), atol=2e-5)
 
 
-def test_one_region_alone_is_one_server(trip):
+def test_a_single_region_matches_the_single_server_asynchronous_schedule(trip):
     """With a single region, messages follow the asynchronous (ASP) schedule."""
     levels = virtual.two_levels(trip, [0] * N, between=3.0, every=4)
     workers = levels.worker[levels.rank == Rank.REGION]

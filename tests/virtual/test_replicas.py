@@ -69,7 +69,7 @@ def mean_of_first(models):
         lambda trip: virtual.pairs(trip, np.random.default_rng(1), 0.7, rest=0.5),
     ],
 )
-def test_replicas_train_as_a_plain_loop_does(scheme, trip):
+def test_training_of_replicas_matches_a_reference_loop(scheme, trip):
     exchanges = scheme(trip)
     targets = np.random.default_rng(2).standard_normal((N, D)).astype(np.float32)
     report = exchanges.events_by([0.0, 5.0, 20.0])

@@ -42,7 +42,7 @@ def assert_equal(a, b, updates=None):
 
 
 @pytest.mark.parametrize("staleness", [0, 1, 3, math.inf])
-def test_bounded_follows_the_recursion(trip, staleness):
+def test_the_bounded_staleness_schedule_matches_a_reference_recursion(trip, staleness):
     start, end = bounded_times(trip, staleness)
     s = virtual.bounded(trip, staleness)
     worker, count = s.worker[:, 0], s.count[:, 0]
@@ -54,7 +54,7 @@ def test_bounded_follows_the_recursion(trip, staleness):
 
 
 @pytest.mark.parametrize("staleness", [0, 1, 3])
-def test_the_bound_is_kept_and_reached(trip, staleness):
+def test_the_staleness_bound_is_reached_but_not_exceeded(trip, staleness):
     s = virtual.bounded_clocks(trip, staleness)
     assert s.staleness.max() == staleness
     s = virtual.bounded(trip, staleness)
@@ -65,7 +65,7 @@ def test_the_bound_is_kept_and_reached(trip, staleness):
         assert ended.max() - ended.min() <= staleness + 1  # one job is under way
 
 
-def test_identities_between_schemes(trip):
+def test_special_cases_match_the_synchronous_and_asynchronous_schedules(trip):
     bsp = virtual.quorum(trip, N)
     assert_equal(bsp, virtual.bounded_clocks(trip, 0))
     assert_equal(bsp, virtual.participation(trip, np.ones((N, T))))
@@ -117,7 +117,7 @@ def test_every_message_is_used_once_and_after_the_model_it_is_based_on(
     np.testing.assert_allclose(s.weight.sum(1), 1, rtol=1e-6)
 
 
-def test_weights():
+def test_weights_are_normalized_and_can_debias_partial_participation():
     rng = np.random.default_rng(1)
     trip = np.ones((4, 4000))
     s = virtual.quorum(trip, 4).weighted([1, 2, 3, 4])
@@ -158,7 +158,7 @@ def test_round_trip_times_follow_from_the_network():
     assert virtual.asynchronous(trip).time[0] == pytest.approx(3.2)
 
 
-def test_the_queue_limits_the_rate():
+def test_the_servers_bandwidth_limits_the_update_rate():
     """Workers cannot send faster than their server can receive."""
     link = Link(latency=1e-4, bandwidth=1e8)
     net = Network.from_levels(65, 1, inside=link, between=link)
@@ -170,7 +170,7 @@ def test_the_queue_limits_the_rate():
     assert free.messages / free.time[-1] > 10 * s.messages / s.time[-1]
 
 
-def test_backup_workers_wait_for_order_statistics():
+def test_mean_step_time_with_backup_workers_matches_the_order_statistic():
     compute = ShiftedExponential(1.0, 0.5)
     trip = compute.sample(np.random.default_rng(3), (N, 4000))
     times = np.diff(virtual.quorum(trip, 6, late="drop").time)
@@ -193,7 +193,7 @@ def test_backup_workers_wait_for_order_statistics():
         (lambda: virtual.sampled(np.random.default_rng(0), 3, 2, 4), "1 to the 3"),
     ],
 )
-def test_refusals(make, text):
+def test_invalid_schedule_arguments_are_refused(make, text):
     with pytest.raises(ValueError, match=text):
         make()
 

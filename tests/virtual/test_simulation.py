@@ -64,7 +64,7 @@ def loop(schedule, targets, learning_rate, momentum=0.0):
         functools.partial(virtual.quorum, q=5, grace=0.2),
     ],
 )
-def test_a_schedule_trains_as_a_plain_loop_does(scheme, trip, targets):
+def test_training_on_a_schedule_matches_a_reference_loop(scheme, trip, targets):
     schedule = scheme(trip)
     server = optax.sgd(0.1, momentum=0.5)
     report = np.array([0, 3, 3, len(schedule.time)])
@@ -140,7 +140,7 @@ def summed(targets, model, own, worker, count):
     return {"x": jnp.ones(D) * (own + 1)}, own + 1
 
 
-def test_a_worker_has_a_state_of_its_own_even_within_one_update(targets):
+def test_worker_state_advances_per_message_even_within_one_server_update(targets):
     trip = np.full((N, T), 7.0)
     trip[0] = 1.0  # worker 0 is fast, so one buffer gets several of its messages
     schedule = virtual.asynchronous(trip, buffer=5)
@@ -174,7 +174,7 @@ def test_residuals_keep_the_unsent_part_of_compressed_messages(trip, targets):
     np.testing.assert_allclose(unsent - found.params["x"], total, atol=1e-3)
 
 
-def test_delayed_nesterov_server_optimizer():
+def test_delayed_nesterov_reduces_to_nesterov_and_to_plain_sgd():
     gradients = np.random.default_rng(0).standard_normal((12, 5)).astype(np.float32)
 
     def run(tx):
@@ -195,7 +195,7 @@ def test_delayed_nesterov_server_optimizer():
         virtual.delayed_nesterov(0.5, every=4, share=0.3)
 
 
-def test_damping_follows_the_schedule(trip, targets):
+def test_staleness_damping_in_the_server_matches_damped_schedule_weights(trip, targets):
     """Damping in the server's transform equals damping the schedule's weights."""
     schedule = virtual.asynchronous(trip)
     server = optax.chain(virtual.damped(0.5), optax.sgd(0.1))

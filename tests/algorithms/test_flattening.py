@@ -23,7 +23,7 @@ def test_the_docstring_lists_the_algorithms_that_work_per_leaf():
 @pytest.mark.parametrize("row", ALIKE, ids=table.ids(ALIKE))
 @pytest.mark.sampled(6)
 @pytest.mark.slow
-def test_training_is_the_same(row):
+def test_flattening_does_not_change_training(row):
     """Algorithms that work per element or per bucket are not changed by flattening."""
     workers = Workers.simulate(4)
     size = row.options.get("bucket_bytes", buckets.DEFAULT_BUCKET_BYTES)
@@ -47,7 +47,7 @@ def tree(workers, kernel=jnp.float32):
 @pytest.mark.parametrize("n", [1, 2, 3, 8])
 @pytest.mark.sampled(4)
 @pytest.mark.slow
-def test_draws_and_messages_are_the_same_on_devices(n):
+def test_flattening_changes_neither_updates_nor_traffic_on_devices(n):
     """Flattening changes neither the updates nor the bytes and messages sent.
 
     The test uses stochastic quantization with error feedback; each bucket has its own

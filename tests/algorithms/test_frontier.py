@@ -273,7 +273,7 @@ def test_chained_sparta_averages_some_parameters_and_diloco_all():
 
 @pytest.mark.parametrize("place", [Workers.simulate, Workers.devices])
 @pytest.mark.sampled(2)
-def test_demo_can_step_late(place):
+def test_demo_with_delayed_gradients_applies_updates_one_step_late(place):
     """Chaining delayed_gradients applies each update one step late, as Psyche does."""
     tx = alg.demo(0.1, axis_name=AXIS, topk=4, signs=True)
     late = optax.chain(varying(tx, AXIS), alg.delayed_gradients(axis_name=AXIS))

@@ -54,7 +54,7 @@ def masses_of(opt):
 @every_kind
 @pytest.mark.sampled(4)
 @pytest.mark.slow
-def test_the_mean_model_is_kept_and_training_goes_on(row):
+def test_resizing_keeps_the_mean_model_and_training_continues(row):
     n, m = (3, 4) if fits(row, 3) else (4, 8)
     if not (fits(row, n) and fits(row, m)):
         pytest.skip("its graph or trace is of one number of workers")

@@ -272,7 +272,7 @@ def make_bytegrad(sgd, error_feedback, bucket_bytes):
 )
 @pytest.mark.sampled(3)
 @pytest.mark.slow
-def test_bytegrad(n, sgd, error_feedback, bucket_bytes):
+def test_bytegrad_follows_its_oracle(n, sgd, error_feedback, bucket_bytes):
     oracle = ORACLES["bytegrad"].oracle(
         sgd, buckets.indices(SIZES, bucket_bytes), error_feedback
     )

@@ -96,7 +96,9 @@ IN_ROUNDS = [(name, 10) for name in ("f16", "bytegrad", "qadam")]
 )
 @pytest.mark.sampled(3)
 @pytest.mark.slow
-def test_same_numbers_and_bytes_as_one_program(name, message_bytes, donated):
+def test_a_split_step_matches_the_unsplit_one_in_values_and_bytes(
+    name, message_bytes, donated
+):
     workers, state, step, specs = prepare(name)
     one = workers.spmd(step, in_specs=specs)
     many = split(
@@ -128,7 +130,7 @@ def test_same_numbers_and_bytes_as_one_program(name, message_bytes, donated):
 )
 @pytest.mark.sampled(4)
 @pytest.mark.slow
-def test_a_loop_of_steps_is_the_steps_one_by_one(name, donated):
+def test_a_loop_of_steps_matches_separate_calls(name, donated):
     workers, state, step, specs = prepare(name)
     turns = [batch(t) for t in range(4)]
     one = split(workers, step, in_specs=specs)

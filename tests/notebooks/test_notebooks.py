@@ -64,7 +64,7 @@ def test_the_command_lists_and_writes_notebooks(tmp_path, monkeypatch, capsys):
 @pytest.mark.parametrize("name", ALL)
 @pytest.mark.sampled(4)
 @pytest.mark.slow
-def test_study_holds(name: str):
+def test_the_claims_of_each_study_hold(name: str):
     rows = studies.run(name)["rows"]
     assert len(rows) >= 4
     assert all(isinstance(row, studies.Row) for row in rows)

@@ -114,7 +114,7 @@ def same(found, models):
 @pytest.mark.parametrize("n", [1, 3])
 @pytest.mark.sampled(2)
 @pytest.mark.slow
-def test_statistics_and_streams_in_a_loop_of_workers(devices, n):
+def test_batch_statistics_and_rng_streams_work_in_a_loop_of_workers(devices, n):
     models, expected = plain(n)
     assert len({float(m.norm.mean[...][0]) for m in models}) == n
     for place in (Workers.simulate, Workers.devices):

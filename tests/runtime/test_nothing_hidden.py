@@ -233,7 +233,7 @@ def test_a_receiver_sees_non_finite_values(name):
 @one_of_each_factory
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16"])
 @pytest.mark.sampled(3)
-def test_a_receiver_sees_it_in_half_precision(name, dtype):
+def test_a_receiver_sees_non_finite_values_in_half_precision(name, dtype):
     run = round_trip(name, dtype, (5000,))
     for where in range(3):
         for value in VALUES:

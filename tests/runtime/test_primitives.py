@@ -659,7 +659,7 @@ def test_padding_does_not_affect_the_quantization_range(place, shape):
 @pytest.mark.parametrize("size", [3, 9, 13])
 @pytest.mark.sampled(3)
 @pytest.mark.slow
-def test_zeros_that_fill_up_take_no_part_in_a_scale(place, size):
+def test_zeros_that_fill_a_shard_are_reset_before_the_next_hop(place, size):
     """The sign of 0 is +1, so padding must be reset to zero before the next hop."""
     workers, x = PLACES[place](8), random(8, size)
     zeros = np.zeros((8, size), np.float32)

@@ -399,7 +399,7 @@ def test_topologies_are_hashable_values_of_python_numbers(row):
 
 
 @every_row
-def test_name_period_and_sums(row):
+def test_topologies_have_their_name_period_and_stochastic_weights(row):
     for topology in built(row):
         n = topology.n
         assert (topology.name, topology.period) == (row.name, row.period(n))

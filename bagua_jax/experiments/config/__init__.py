@@ -337,7 +337,8 @@ class Conditions:
             equal on all workers. A difference stops the run.
         on_nan: Action if the loss or gradient of a worker is not finite: `stop` the
             run, `skip` the step on all workers (which costs a small all-reduce per
-            step), or `drop` the worker (only with `async`, for pairs or islands).
+            step), or `drop` the worker (only with `async --exchange pairs` or
+            `islands`).
         keep_checkpoints: Number of checkpoints to keep.
         track: Also send metrics to tensorboard, wandb or mlflow (several with commas),
             or to a custom package.module:function.

@@ -192,7 +192,6 @@ def _parse_with_config(where: str, argv: list[str]) -> Any:
     """
     on_config = {k for k, (flags, _) in COMMANDS.items() if issubclass(flags, OnConfig)}
     argv = _move_config_first(argv)
-    loaded, positional = configs.load("demo"), tyro.MISSING
     given = argv[:1] and argv[0] in on_config and argv[1:2] not in (["-h"], ["--help"])
     if given:
         if len(argv) < 2 or argv[1].startswith("-"):
@@ -207,6 +206,8 @@ def _parse_with_config(where: str, argv: list[str]) -> Any:
         if argv[0] == "sweep" and not loaded.sweep:
             name = f"{loaded.experiment}-sweep"
             loaded = dataclasses.replace(loaded, experiment=name)
+    else:
+        loaded, positional = configs.load("demo"), tyro.MISSING
     if where:
         loaded = dataclasses.replace(loaded, where=where)
     command: Any = None

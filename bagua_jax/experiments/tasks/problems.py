@@ -6,7 +6,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from bagua_jax import theory
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.tasks.base import Task
 from bagua_jax.experiments.tasks.data import Data, generator
@@ -113,6 +112,8 @@ def _dataset_task(title: str, dim: int, samples: int, name: Any) -> Task:
     """Make a task from a problem of ``theory.datasets`` with l2 = 1/samples."""
 
     def data(seed, workers):
+        from bagua_jax import theory  # other tasks start sooner without it
+
         del seed, workers
         try:
             problem = getattr(theory, name)()

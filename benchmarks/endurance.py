@@ -67,7 +67,8 @@ def steps_of(output: Path) -> int:
             with open(path, "rb") as file:
                 file.seek(max(0, path.stat().st_size - 2000))
                 line = file.read().splitlines()[-1]
-            last = max(last, json.loads(line).get("step", 0))
+            record = json.loads(line)  # asynchronous workers also log their saves
+            last = max(last, record.get("step", record.get("saves", 0)))
     return last
 
 
@@ -156,7 +157,7 @@ def main() -> None:
     parser.add_argument("--modes", nargs="+", choices=MODES, default=list(MODES))
     parser.add_argument("--steps", type=int, default=20_000)
     parser.add_argument(
-        "--every", type=float, default=1.0, help="seconds between samples"
+        "--every", type=float, default=0.2, help="seconds between samples"
     )
     parser.add_argument("--results", type=Path, default=RESULTS)
     arguments = parser.parse_args()

@@ -330,8 +330,8 @@ class Chain:
     def _send_at_once(self, move: Move, data: bytes) -> bool:
         """Try to write a move in one round trip; return whether it was written.
 
-        It is not written if it is too many versions late, or if the store may have been
-        reset.
+        It is not written if it is too many versions late, if the store may have been
+        reset, or if this learner has no previous move in the store.
         """
         if not (self._is_synced and self._last_move):
             return False

@@ -137,7 +137,8 @@ class Island:
         bucket_bytes: as in ``diloco``.
         seed: as in ``diloco``.
         first_quorum: number of learners that the first outer step waits for, without
-            a time limit. Learners that have finished or diverged count as well.
+            a time limit. A learner that has left its ``with`` block normally, or with a
+            ``FloatingPointError``, counts as well, until another one takes its number.
         discount: factor on a move's weight for each version that it is late.
         most_late: a move that is this many versions late is not sent, and the learner
             continues from the newest outer model.
@@ -155,7 +156,8 @@ class Island:
             fragment, for parameters that are not JAX arrays; ``None`` for the default.
         last_move: when the ``with`` block ends without an exception, leave the unsent
             steps and the residual in the store for the next version. This move is sent
-            uncompressed. With an aggregator it is compressed, and the residual is lost.
+            uncompressed. With an aggregator or ``weighted=False`` it is compressed, and
+            the residual is lost.
 
     Raises:
         ValueError: if an argument is invalid, another learner has that number, or the

@@ -352,7 +352,7 @@ class Line(threading.Thread):
         number, folder = os.environ[LINE].split(maxsplit=1)
         self.folder = Path(folder)
         self.peers: set[tuple[int, Any]] = set()
-        # Worker counts n for which the step for n - 1 workers was already compiled.
+        # Worker counts n for which compiling the step for n - 1 workers has begun.
         self.prepared: set[int] = set()
         self.pace = Pace(0, 1)
         self._socket = socket.socket(fileno=int(number))

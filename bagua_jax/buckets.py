@@ -97,7 +97,7 @@ class Layout(NamedTuple):
             parts = delay_until(parts, after)
         if len(parts) == 1:
             return mark(parts[0])
-        if not are_buckets_ordered():
+        if not are_buckets_ordered():  # the step is split into programs at the mark
             return mark(jnp.concatenate(parts))
         # XLA's CPU compiler makes fewer kernels if it joins arrays that are already in
         # memory.

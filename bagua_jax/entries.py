@@ -119,9 +119,9 @@ class Entry(NamedTuple):
         family: how workers communicate.
         invariant, oracle, examples, contracts: deprecated; kept for programs written
             for earlier versions.
-        late: a function that takes all arguments of the factory, and returns how long
-            an exchange may take. It returns ``None`` if the result is needed in the
-            same step.
+        late: a function that takes a mapping with all arguments of the factory, and
+            returns how long an exchange may take. It returns ``None`` if the result is
+            needed in the same step.
         by_leaf: whether the update depends on leaf boundaries, as a norm or a
             product of matrices does. Other algorithms may get buckets instead of leaves
             (:func:`bagua_jax.flattened`).

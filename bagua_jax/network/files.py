@@ -77,7 +77,8 @@ def load(
       :meth:`Network.from_levels`; all but ``num_nodes`` have defaults.
     - ``latency``, ``bandwidth``: instead of ``inside`` and ``between``, the name of a
       file with a table, or one value for all pairs. ``nodes`` then lists the place of
-      each worker, by its name in the table; ``round_trip: true`` halves the latencies.
+      each worker, by its name or number in the table; ``round_trip: true`` halves the
+      latencies.
     - ``nodes``, ``latency_seconds``, ``bytes_per_second``: instead of ``inside`` and
       ``between``, the node of each device and the matrices of :class:`Network`.
     - ``factors_by_message_bytes``, ``codec_seconds_per_element``: measurements, the

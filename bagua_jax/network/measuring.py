@@ -70,7 +70,8 @@ def time_exchanges(
         Measurements for :func:`bagua_jax.network.fit_network`.
 
     Communication:
-        Each collective runs about ``10 * repeats`` times.
+        For each size, each collective runs 2 to 21 times per repeat; the faster it is,
+        the more often it runs.
     """
     n = workers.num_workers
     work = {kind: (*how, _ring_pairs(range(n), n)) for kind, how in EXCHANGES.items()}

@@ -234,10 +234,10 @@ def _arnoldi(apply: Callable, start: np.ndarray, size: int):
 
 
 def _spectral_radius(apply: Callable, start: np.ndarray, size: int = 40) -> float:
-    """Return the spectral radius of an operator that preserves positive definiteness.
+    """Return the spectral radius of an operator that keeps matrices semidefinite.
 
     By the Perron-Frobenius theorem, the radius is a real eigenvalue with a positive
-    eigenvector.
+    semidefinite eigenvector.
     """
     found, previous = 0.0, math.inf
     for _ in range(50):
@@ -326,7 +326,7 @@ class ModeMoments(NamedTuple):
         return c[:, :, None] * c.conj()[:, None]
 
     def _message_energy(self, second: np.ndarray) -> np.ndarray:
-        """Return each mode's expected squared message, [m], from second moments."""
+        """Return the energy [m] that these state moments add to each mode's message."""
         r = self.modes.argument
         return np.einsum("ma,mab,mb->m", r, second, r.conj()).real
 

@@ -110,8 +110,8 @@ def compare(
     """List the changes that a compiler made to a program's communication.
 
     Collectives of :func:`intended` and :func:`count` are paired if kind, groups, dtype,
-    elements, weight and source path are equal. The remaining ones are paired if only
-    one of these differs. The possible changes are:
+    elements, weight and source path are equal. The remaining ones are paired if their
+    groups are equal and the changes below explain the difference:
 
     - *widened*, *narrowed*: another dtype is sent (bfloat16 as float32 on CPU, or a
       conversion that moved to the other side of a collective).

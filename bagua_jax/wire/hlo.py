@@ -38,8 +38,8 @@ def count(
     With S operand bytes in a group of n workers, each worker sends 2S(n-1)/n in an
     all-reduce, S(n-1)/n in a reduce-scatter, all-to-all or broadcast, S(n-1) in an
     all-gather, and S x (pairs with source != target) / devices in a permute. A ragged
-    all-to-all counts as if it sent its whole operand. Remote copies inside custom
-    kernels are not counted.
+    all-to-all counts as an ordinary all-to-all of its whole operand. Remote copies
+    inside custom kernels are not counted.
 
     Args:
         compiled: a ``jax.stages.Compiled``, or the text of its optimized HLO.

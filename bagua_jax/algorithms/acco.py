@@ -60,7 +60,8 @@ def acco(
 
     Returns:
         ``update`` needs ``params``. The parameters are usable after every step. After
-        even steps they are the committed parameters, and after odd steps an estimate.
+        even steps, counted from 0, they are the committed parameters, and after odd
+        steps an estimate.
 
     Communication:
         For each bucket and half-batch one all-reduce of the gradient, needed one step

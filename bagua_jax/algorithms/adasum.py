@@ -188,8 +188,8 @@ def _combine_pairs(
         aa, ab, bb = mean.reshape(sent.shape)
         shares = [ab / (2 * jnp.where(x == 0, 1, x)) for x in (aa, bb)]
 
-        # Compute the coefficients of (1 - shares[0]) a + (1 - shares[1]) b, divided by
-        # the larger of the two scales.
+        # Compute the coefficients of (1 - share of a) a + (1 - share of b) b, divided
+        # by the larger of the two scales.
         top = jnp.max(vector_exp, axis=-1, keepdims=True)
         scale = power_of_two(vector_exp - top)
         coeffs = scale - jnp.stack(shares, axis=-1) * scale[..., ::-1]

@@ -35,7 +35,7 @@ def d2(
 
     x_t stacks the workers' models, and u_t stacks the updates from their optimizers.
     The method is ``exact_diffusion`` with W instead of (I + W)/2. It converges faster,
-    but only for some W (see ``topology``).
+    but is stable only for some W (see ``topology``).
 
     Args:
         topology: W, symmetric, doubly stochastic and the same on all steps, with all

@@ -74,7 +74,7 @@ def delayed_gradients(
         on a quadratic with largest curvature lambda, plain gradient descent with
         learning rate gamma is stable if and only if
 
-        .. math:: \gamma \lambda < 2 \sin \frac{\pi}{2 (2 \tau + 1)},
+        .. math:: \gamma \lambda < 2 \sin \frac{\pi}{2 (2 \tau + 1)}.
 
         The limit is 2 for tau = 0, 1 for tau = 1, and about pi/(2 tau) for large tau.
 

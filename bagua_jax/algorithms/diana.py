@@ -71,8 +71,8 @@ def diana(
         For each bucket one all-gather of the payload, or one all-reduce if payloads may
         be added. A worker receives n - 1 payloads, though it only needs their mean.
         For a bucket of N elements, this is more than an exact all-reduce needs once n
-        is at least 8 N / (payload bytes). With 4 bits per element, that is 16 workers.
-        Use a sparse compressor for so many workers.
+        exceeds 8 N / (payload bytes). With 4 bits per element, that is 16 workers. Use
+        a sparse compressor for so many workers.
 
     State:
         One tree like params for the worker's shift, worker-local, and one for the mean

@@ -242,7 +242,7 @@ def one_bit_lamb(
         rate = rates.at(learning_rate, state.count)
 
         def layer_rates(elements, m, x, a, d, growth, statistics):
-            """Return the learning rates and new statistics of all leaves at once.
+            """Return the negated learning rates and new statistics of all leaves.
 
             For each leaf, m, x, a and d are the sums of squares of the momentum, the
             parameters, Adam's direction, and that direction with weight decay.

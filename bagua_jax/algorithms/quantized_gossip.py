@@ -39,8 +39,8 @@ def quantized_gossip(
 
     x_i is the model of worker i, and u_i is the update from its optimizer. The method
     is a baseline for comparisons. For training use ``choco_sgd``,
-    ``low_precision_decentralized`` or ``moniqua``, whose compression errors do not
-    grow with the size of the parameters.
+    ``low_precision_decentralized`` or ``moniqua``, whose compression errors depend on
+    differences between models, not on the models' magnitude.
 
     Args:
         compressor: C, stateless.

@@ -58,7 +58,7 @@ def zero_one_adam(
     r"""Adam with few variance updates, and few synchronizations in one bit per element.
 
     Worker i has the gradient g_i, the momentum m_i, the model x_i, and the sum u_i of
-    its steps since the last synchronization. The variance v is shared. On every step
+    gamma m_i since the last synchronization. The variance v is shared. On every step
     t = 0, 1, ..., with s the sum of gamma since the last synchronization:
 
     .. math::

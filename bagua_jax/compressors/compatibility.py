@@ -67,8 +67,8 @@ _TYPICAL_LENGTH = 2**16  # assumed length of a vector whose length is not yet kn
 # A format needs a scale if its largest value divided by its smallest is below this
 # limit. The limit is between the ratios of float8_e5m2 and float16.
 _MIN_DYNAMIC_RANGE = 2.0**32
-# A compressor that is refused at all of these lengths is rejected immediately, before
-# the real lengths are known.
+# An unbiased compressor that is refused at all of these lengths is rejected at once,
+# before the real lengths are known.
 _PROBE_LENGTHS = (2, 64, _TYPICAL_LENGTH)
 
 

@@ -208,8 +208,7 @@ def fp8(
     def error(d: int) -> float:
         """Return the worst relative error for d elements.
 
-        It occurs if the largest element is exact, and all others are midway between two
-        values of the format.
+        It occurs if the largest element is exact, and all others scale to ``tie``.
         """
         others = min(d, block or d) - 1
         return others * tie_error**2 / (format.largest**2 + others * tie**2)
@@ -256,9 +255,9 @@ def mxfp8(element: Byte = "e4m3", rounding: Rounding = "nearest") -> Compressor:
 
     Notes:
         After scaling, the largest element of a block may exceed the format's largest
-        value by up to an eighth. It is then clipped, as the specification says, which
-        causes the largest relative error. With stochastic rounding the scale is doubled
-        instead. A NaN or infinity makes its block NaN.
+        value. It is then clipped, as the specification says, and loses up to an eighth
+        of its magnitude. This is the largest relative error. With stochastic rounding
+        the scale is doubled instead. A NaN or infinity makes its block NaN.
 
     References:
         Open Compute Project, `OCP Microscaling Formats (MX) Specification`, 2023.

@@ -48,7 +48,9 @@ class RunError(RuntimeError):
 class Diverged(RunError, FloatingPointError):
     """A loss or an evaluation metric is not finite."""
 
-    status = 4  # if an asynchronous worker exits with this, the others are stopped
+    # If an asynchronous worker exits with this status, the others are stopped, unless
+    # on_nan is "drop".
+    status = 4
 
 
 _ALIASES = {  # name in other libraries -> name in this package

@@ -22,7 +22,7 @@ _EVAL_WORDS = ("eval", "test", "val", "valid", "validation", "dev")
 
 
 def is_curve(path: Path) -> bool:
-    """Return whether a path is a CSV or TSV file, or holds TensorBoard events."""
+    """Return whether a path is a file, or a folder with TensorBoard events."""
     if path.is_dir():
         return any(path.glob(_EVENT_FILE_GLOB))
     return path.is_file()

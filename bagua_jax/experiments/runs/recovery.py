@@ -36,7 +36,7 @@ class Recovery:
     """The in-memory copies of this process's state during one attempt or world.
 
     An attempt lasts until the next restart. A world is the set of processes that train
-    together in an elastic run, until one of them joins or leaves.
+    together in an elastic run, until a process joins or leaves.
 
     Args:
         folder: folder of this host's copies.

@@ -4,8 +4,9 @@
 # *Question.* How old can gradients be, how large can DiLoCo's outer step be, and to
 # which point does local SGD converge if workers differ?
 #
-# *Prediction.* At curvature h and learning rate $\gamma$, gradients that are $\tau$
-# steps old give the characteristic equation $z^{\tau+1} - z^\tau + \gamma h = 0$, which
+# *Prediction.* On a quadratic with curvature h, and with learning rate $\gamma$,
+# gradients that are $\tau$ steps old give the characteristic equation
+# $z^{\tau+1} - z^\tau + \gamma h = 0$, which
 # is stable if and only if $\gamma h < 2\sin\frac{\pi}{2(2\tau+1)}$. DiLoCo (Douillard
 # et al., 2023) takes an outer Nesterov step along the mean update of H local steps,
 # which covers the fraction $s = 1 - (1 - \gamma h)^H$ of the distance to the optimum.

@@ -1,8 +1,8 @@
 """Workers with simulated clocks: step times, staleness, and stability on quadratics.
 
-A job is the computation of one gradient. It takes the time a + b Exp, where Exp is an
-exponential random variable with mean 1. SSP(s) is stale synchronous parallel training,
-in which a worker may be s jobs ahead of the slowest.
+A job is the computation of one gradient. In most rows it takes the time a + b Exp,
+where Exp is an exponential random variable with mean 1. SSP(s) is stale synchronous
+parallel training, in which a worker may be s jobs ahead of the slowest.
 """
 
 import dataclasses
@@ -111,7 +111,7 @@ def rate_of_a_busy_server(effort):
 def step_time_of_two_bounded_workers(effort):
     """A step of 2 workers takes (2s + 3)/(2s + 2) mean job times.
 
-    The staleness bound is s = 0, 1, 4.
+    Job times are exponential, and the staleness bound is s = 0, 1, 4.
     """
     jobs = draw(EXPONENTIAL, 2, 20_000 * effort)
     return join(
@@ -123,7 +123,7 @@ def step_time_of_two_bounded_workers(effort):
 def step_time_of_bounded_workers(effort):
     """Step times of 8 workers with staleness bounds 1 and 3 match a Markov chain.
 
-    The chain for bound 3 has 330 states.
+    Job times are exponential. The chain for bound 3 has 330 states.
     """
     jobs = draw(EXPONENTIAL, 8, 10_000 * effort)
     return join([seconds_per_update(virtual.bounded_clocks(jobs, s)) for s in (1, 3)])
@@ -169,7 +169,10 @@ def staleness_is_geometric():
 
 @row("D", Rule("at most"), lambda: [35, 2])
 def largest_staleness(effort):
-    """With bound s = 2, staleness is at most (2s + 1)(n - 1) updates and s steps."""
+    """With bound s = 2, staleness is at most (2s + 1)(n - 1) updates and s steps.
+
+    There are n = 8 workers.
+    """
     jobs = np.random.default_rng(0).lognormal(0, 2, (8, 2000 * effort))
     by_message = virtual.bounded(jobs, 2).staleness.max()
     return exact([by_message, virtual.bounded_clocks(jobs, 2).staleness.max()])

@@ -558,7 +558,7 @@ def _applied_gradient_fraction(memory, effort):
 def errors_that_fade_lose_a_part():
     """If residuals decay by r, q/(1 - r (1 - q)) of a constant gradient is applied.
 
-    q = 1/4 is the probability that an element is sent.
+    q = 1/4 is the probability that an element is sent, and r = 0.5, 0.95, 1.
     """
     decays = [0.5, 0.95, 1.0]
 

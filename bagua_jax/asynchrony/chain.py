@@ -10,7 +10,7 @@ The blobs of fragment P of the model, with K a version::
 
     P/move.LEARNER.COUNT.BASE.SIZE   a compressed move from version BASE
     P/move.LEARNER.COUNT.BASE.SIZE.last   the final move of a learner that has left
-    P/left.LEARNER                   marks a learner that left before version 1
+    P/left.LEARNER.TOKEN             marks a learner that left before version 1
     P/round.K                        the record: which moves make version K + 1
     P/state.K                        outer model and optimizer, for learners that join
     P/arrays/K.TOKEN.I               the large arrays of that state, one blob each
@@ -26,7 +26,6 @@ newest states are dropped. Three rules keep the chain consistent:
 - A learner that is ahead of a new store writes its state there.
 """
 
-import contextlib
 import functools
 import hashlib
 import json
@@ -237,8 +236,10 @@ class Chain:
         moves = Listing.of(self._names).moves
         own = [move.count for move in moves if move.learner == self._number]
         self._count = max([self._merged_counts.get(str(self._number), 0), *own])
-        if (mark := f"left.{self._number}") in self._names:
-            self._retry(lambda: self._store.drop(f"{self._place}/{mark}"))
+        if self._members.is_named:  # the same learner returns: others must wait again
+            marks = [x for x in self._names if x.startswith(f"left.{self._number}.")]
+            for mark in marks:
+                self._retry(lambda x=mark: self._store.drop(f"{self._place}/{x}"))
 
     def send(self, message: list[Any], base: int, size: int, is_last: bool) -> bool:
         """Write a move (this learner's model update) to the store.
@@ -293,9 +294,14 @@ class Chain:
 
     def withdraw(self) -> None:
         """Tell others not to wait for this learner to complete the first quorum."""
-        if self.version == 0 and self._rules.first_quorum > 1:
-            with contextlib.suppress(Unreachable):
-                self._put(f"left.{self._number}", b"")
+        sent = [move for move in list(self._messages) if move.learner == self._number]
+        counts_already = any(not move.is_last for move in sent)
+        if self.version > 0 or self._rules.first_quorum == 1 or counts_already:
+            return
+        try:
+            self._put(f"left.{self._number}.{self._members.token}", b"")
+        except (Unreachable, OSError, ValueError) as error:
+            _log.warning("learner %d: others may wait for it: %s", self._number, error)
 
     def finish_saving(self) -> None:
         """Wait until a state that is being written is in the store."""
@@ -468,8 +474,8 @@ class Chain:
         here = self._members.training() | senders
         enough = max(min(self._rules.quorum or len(here), len(here)), 1)
         if self.version == 0:
-            left = {int(x[5:]) for x in self._names if x.startswith("left.")} - here
-            enough = max(enough, self._rules.first_quorum - len(left))
+            left = sum(name.startswith("left.") for name in self._names)
+            enough = max(enough, self._rules.first_quorum - left)
         return len(senders) >= enough
 
     def _propose(self, found: Listing) -> float:

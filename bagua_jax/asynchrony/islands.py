@@ -137,8 +137,8 @@ class Island:
         bucket_bytes: as in ``diloco``.
         seed: as in ``diloco``.
         first_quorum: number of learners that the first outer step waits for, without
-            a time limit. A learner that has left its ``with`` block normally, or with a
-            ``FloatingPointError``, counts as well, until another one takes its number.
+            a time limit. A learner that left normally or with ``FloatingPointError``
+            counts as well, until it joins again with the same ``learner``.
         discount: factor on a move's weight for each version that it is late.
         most_late: a move that is this many versions late is not sent, and the learner
             continues from the newest outer model.
@@ -473,12 +473,13 @@ class Island:
         finally:
             for chain in chains:
                 chain.stop(at_once=True)
-                # After other errors the learner is usually started again.
-                if error is None or isinstance(error, FloatingPointError):
-                    chain.withdraw()
             self._team.close()
             if self._team.talks:
                 self._members.leave()
+        # After other errors the learner is usually started again.
+        if error is None or isinstance(error, FloatingPointError):
+            for chain in chains:
+                chain.withdraw()
         if error is not None and self._team.talks:
             lost = describe_unsent(self._report())
             _log.warning("learner %d has stopped. %s", self.learner, lost)

@@ -46,6 +46,7 @@ class Members:
     Attributes:
         token: this program's ID. A program that later takes over its number has a
             different token.
+        is_named: whether the program asked for a specific number.
         gone: tokens of the programs that have left, or have been silent for a lease.
     """
 
@@ -61,7 +62,7 @@ class Members:
         # Maps each token to its last heartbeat count, and to the number of polls since
         # that count changed.
         self._silent_polls: dict[str, tuple[Any, int]] = {}
-        self._write_lock = threading.Lock()
+        self._write_lock, self.is_named = threading.Lock(), number is not None
         self._identity = {"token": self.token, "process": _process_identity()}
         self._beats, self._is_counted = 0, False
         self._progress: dict[int, tuple[Any, float]] = {}  # learner -> (progress, time)

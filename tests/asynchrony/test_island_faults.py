@@ -230,16 +230,19 @@ def test_a_learner_whose_settings_differ_from_the_run_is_refused(
 
 
 @pytest.mark.parametrize("steps", [0, 1, 2], ids=["idle", "finished", "diverged"])
-def test_the_first_quorum_does_not_wait_for_a_learner_that_left(tmp_path, steps):
+@pytest.mark.parametrize("numbers", [(1, 0), (None, None)], ids=["named", "unnamed"])
+def test_the_first_quorum_does_not_wait_for_a_learner_that_left(
+    tmp_path, steps, numbers
+):
     options = {"local_steps": 2, "first_quorum": 2}
     start = [np.zeros(6000, np.float32)]
     with (
         pytest.raises(FloatingPointError) if steps == 2 else contextlib.nullcontext(),
-        Island(tmp_path, start, learner=1, **options) as island,
+        Island(tmp_path, start, learner=numbers[0], **options) as island,
     ):
         for step in range(steps):
             island.step([start[0] + (1, np.nan)[step]])
-    with Island(tmp_path, start, learner=0, wait_s=30, **options) as island:
+    with Island(tmp_path, start, learner=numbers[1], wait_s=30, **options) as island:
         island.step(island.step(start))
         assert island.version == 1
 

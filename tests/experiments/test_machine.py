@@ -12,7 +12,9 @@ from bagua_jax.experiments.runs import machine
 from bagua_jax.processes import devices
 
 FAULTS = """
+import ctypes
 import resource
+import sys
 import threading
 import numpy as np
 from bagua_jax.experiments.runs import machine
@@ -26,22 +28,24 @@ def faults():
         np.ones(size)
     return resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before
 
-before = faults()
-machine.keep_freed_memory()
+# With huge pages, the number of faults would depend on the blocks' random alignment.
+ctypes.CDLL(None).prctl(41, 1, 0, 0, 0)  # PR_SET_THP_DISABLE
+if sys.argv[1] == "keep":
+    machine.keep_freed_memory()  # before any thread has its own arena, as in commands
 faults()
-print(before, faults())
+print(faults())
 """
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="mallopt is glibc's")
 def test_the_allocator_reuses_freed_memory():
     plain = {k: v for k, v in os.environ.items() if not k.startswith("MALLOC_")}
-    command = [sys.executable, "-c", FAULTS]
-    done = subprocess.run(
-        command, env=plain, capture_output=True, text=True, check=True
+    default, kept = (
+        int(subprocess.check_output([sys.executable, "-c", FAULTS, mode], env=plain))
+        for mode in ("default", "keep")
     )
-    before, after = map(int, done.stdout.split())
-    assert after < before / 4
+    # Above 8 cores, threads keep their own arenas, and so half of the faults remain.
+    assert kept < default * (0.25 if (os.cpu_count() or 1) <= 8 else 0.75)
 
 
 def test_a_cuda_plugin_without_a_gpu_logs_no_traceback(monkeypatch, caplog):

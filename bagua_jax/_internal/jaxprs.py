@@ -218,13 +218,14 @@ def backward(equation: Any) -> Callable[..., tuple[Any, ...]]:
         A function of residuals and cotangents, which returns the cotangents of the
         inputs that the equation has.
     """
-    rule, is_zero = equation.params["bwd"], equation.params["in_zeros"]
+    count = equation.params["num_res"]
+    tangents = [v.aval for v in equation.invars[count:]]
 
     def run(*args):
-        out = rule.call_wrapped(*args)
-        # jax 0.12 returns logs after the cotangents; drop the logs.
-        out = out[0] if isinstance(out[0], list | tuple) else out
-        return tuple(x for x, zero in zip(out, is_zero, strict=True) if not zero)
+        def linear(*xs):
+            return apply(equation, *args[:count], *xs)
+
+        return jax.linear_transpose(linear, *tangents)(list(args[count:]))
 
     return run
 

@@ -55,7 +55,8 @@ def mean(x: jax.Array, axis: str) -> jax.Array:
 def all_gather(x: jax.Array, axis: str, *, tiled: bool = False) -> jax.Array:
     """Gather from all workers; the result is replicated."""
     if inside_shard_map(axis):
-        return lax.all_gather(x, axis, tiled=tiled, to="invarying")
+        # jax 0.12 refuses an operand that is already replicated.
+        return lax.all_gather(worker_local(x, axis), axis, tiled=tiled, to="invarying")
     return lax.all_gather(x, axis, tiled=tiled)
 
 

@@ -124,14 +124,14 @@ def listen(port: int, wait: float) -> Iterator[Finding]:
                         "note", f"{public} Set {addresses.CLOSED}=closed to allow it."
                     )
                     continue
-                peer = _Peer(sock)
-                try:
-                    other = peer.receive()
-                    if other.get("doctor") != 1:
+                with contextlib.closing(_Peer(sock)) as peer:
+                    try:
+                        other = peer.receive()
+                        if other.get("doctor") != 1:
+                            continue
+                    except _PeerError:  # a port scanner or a browser
                         continue
-                except _PeerError:  # a port scanner or a browser
-                    continue
-                yield from _check_pair(peer, mine, other, f"{who}", connected=False)
+                    yield from _check_pair(peer, mine, other, f"{who}", connected=False)
                 return
     yield Finding(
         "WRONG",
@@ -178,8 +178,7 @@ def connect(address: str, port: int, wait: float) -> Iterator[Finding]:
             yield Finding("note", f"{reason}. Retrying for {wait:g} s ...")
             reported = reason
         time.sleep(0.5)
-    with sock:
-        peer = _Peer(sock)
+    with sock, contextlib.closing(_Peer(sock)) as peer:
         own, there = sock.getsockname()[0], addresses.join(address, port)
         yield Finding("ok", f"{there} answers; it sees this host as {own}")
         yield from _check_pair(
@@ -198,6 +197,12 @@ class _Peer:
         sock.settimeout(_TIMEOUT)
         self.is_same_host = sock.getsockname()[0] == sock.getpeername()[0]
         self._reader, self._writer = sock.makefile("rb"), sock.makefile("wb")
+
+    def close(self) -> None:
+        """Close the file objects; the socket stays open as long as they do."""
+        self._reader.close()
+        with contextlib.suppress(OSError):  # the other host is gone, and data is unsent
+            self._writer.close()
 
     def send(self, **message: Any) -> None:
         with self._as_peer_errors():

@@ -3,6 +3,7 @@
 import collections
 import gc
 import hashlib
+import importlib
 import math
 import os
 import resource
@@ -57,6 +58,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list) -> None:
     the same value of some argument. If the command line names a test with ``::``, all
     cases run.
     """
+    _skip_examples_without_nnx(items)
     if config.getoption("--all") or any("::" in word for word in config.args):
         return
     cases = collections.defaultdict(list)
@@ -70,6 +72,17 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list) -> None:
     config.hook.pytest_deselected(items=left_out)
     unwanted = set(left_out)
     items[:] = [item for item in items if item not in unwanted]
+
+
+def _skip_examples_without_nnx(items: list) -> None:
+    """Skip doctests that need flax.nnx if the installed jax breaks its import."""
+    for item in items:
+        is_example = isinstance(item, pytest.DoctestItem)
+        if is_example and any("import nnx" in x.source for x in item.dtest.examples):
+            try:
+                importlib.import_module("flax.nnx")
+            except ImportError as error:
+                item.add_marker(pytest.mark.skip(reason=f"flax.nnx: {error}"))
 
 
 def pytest_collection_finish() -> None:

@@ -70,6 +70,8 @@ def test_recipe_matches_the_plain_program(name, monkeypatch):
     """Losses match at every step up to rounding, and stay close with quantization."""
     if name == "equinox_module":
         pytest.importorskip("equinox")
+    if name == "nnx":
+        pytest.importorskip("flax.nnx", exc_type=ImportError)
     monkeypatch.setattr(sys, "argv", ["recipe"])
     program = text_of(name)
     assert len(program.splitlines()) < 60

@@ -387,7 +387,10 @@ def test_the_edit_algorithm_freezes_a_leaf_if_all_workers_are_outliers(outer):
         def run(share):
             def step(carry, size):
                 x, state = carry
-                moves = {"calm": jnp.full(7, 0.1), "jumps": share * jnp.full(5, size)}
+                # A constant size would have no variance, so rounding could look like an
+                # outlier.
+                calm = jnp.full(7, 0.1 / size)
+                moves = {"calm": calm, "jumps": share * jnp.full(5, size)}
                 updates, state = tx.update(moves, state, x)
                 x = optax.apply_updates(x, updates)
                 return (x, state), (x, state.outer_state)

@@ -5,6 +5,7 @@ wrote them. ``differences.yaml`` lists the allowed differences, each with its re
 """
 
 import ast
+import enum
 import fnmatch
 import functools
 import importlib
@@ -121,7 +122,8 @@ def faults_of(path: str, then: str | None, module: Any, name: str) -> dict[str, 
         if not hasattr(thing, part) and part not in fields:
             return {path: "is gone"}
         thing = getattr(thing, part, None)
-    if then is None:
+    # The signature of an enum comes from Python, and depends on its version.
+    if then is None or isinstance(thing, enum.EnumType):
         return {}
     today = record.signature(thing) if callable(thing) else None
     if today is None:

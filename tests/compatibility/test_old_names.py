@@ -46,7 +46,8 @@ def python(*words: str) -> tuple[str, str]:
 
 
 def test_imports_of_old_paths_warn_at_the_importing_line():
-    warned = python("-c", IMPORTS)[1].splitlines()
+    printed = python("-c", IMPORTS)[1].splitlines()
+    warned = [line for line in printed if line[0] != " "]  # 3.13 adds the source line
     lines = dict.fromkeys(w.partition(": ")[0] for w in warned)
     assert list(lines) == [f"<string>:{number}" for number in (4, 5, 6, 7)]
     assert (

@@ -102,7 +102,7 @@ REFUSED = [
     ("[a.steps for x in y] < 1", ["is not allowed"]),
     ("__import__('os').system('true') < 1", ["is not allowed"]),
     ("(lambda: 1)() < a.steps", ["is not allowed"]),
-    ("f'{a.steps}' < 1", ["expression"]),
+    ("f'{a.steps}' < 1", []),  # the reason depends on the version of Python
     ("1e400 < a.steps", ["too large"]),
 ]
 

@@ -5,13 +5,15 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from flax import nnx
 from jax import lax
 from jax.sharding import PartitionSpec as P
 
 import bagua_jax
 from bagua_jax import Workers
 from bagua_jax.algorithms import gradient_allreduce
+
+# flax.nnx uses private parts of jax, and a new jax can break its import.
+nnx = pytest.importorskip("flax.nnx", exc_type=ImportError)
 
 AXIS, ROWS, WIDTH, HIDDEN, STEPS = "workers", 8, 50, 100, 3
 SGD = optax.sgd(0.1, momentum=0.5)

@@ -255,7 +255,7 @@ def test_operations_that_mix_batch_rows_warn():
 
 def test_nnx_modules_updated_in_place_match_plain_nnx_training():
     """With BatchNorm, dropout and aux outputs, the module matches the plain program."""
-    nnx = pytest.importorskip("flax.nnx")
+    nnx = pytest.importorskip("flax.nnx", exc_type=ImportError)
     workers, _ = places("simulated", 4)
 
     class Net(nnx.Module):
@@ -411,7 +411,7 @@ def test_complex_parameters_need_split_real_and_imaginary():
 @pytest.mark.parametrize("by_name", [False, True])
 def test_nnx_random_streams_work_with_a_plain_parameter_tree(by_name):
     """The stream's counter advances whether rngs is passed by position or by name."""
-    nnx = pytest.importorskip("flax.nnx")
+    nnx = pytest.importorskip("flax.nnx", exc_type=ImportError)
     workers, _ = places("simulated", 4)
 
     def loss_fn(params, x, rngs):

@@ -374,6 +374,8 @@ def test_the_edit_algorithm_freezes_a_leaf_if_all_workers_are_outliers(outer):
     From the sixth exchange on, that is the case for one of the two leaves.
     """
     sizes = np.array([1.0, 1.1, 0.9, 1.0, 1.05, 50, 60, 70, 80], "f4")
+    # Constant sizes would have no variance, so rounding could look like an outlier.
+    calms = np.linspace(0.1, 0.06, len(sizes), dtype="f4")
 
     def train(threshold):
         tx = alg.edit(
@@ -385,18 +387,15 @@ def test_the_edit_algorithm_freezes_a_leaf_if_all_workers_are_outliers(outer):
         )
 
         def run(share):
-            def step(carry, size):
-                x, state = carry
-                # A constant size would have no variance, so rounding could look like an
-                # outlier.
-                calm = jnp.full(7, 0.1 / size)
-                moves = {"calm": calm, "jumps": share * jnp.full(5, size)}
+            def step(carry, both):
+                (x, state), (calm, size) = carry, both
+                moves = {"calm": jnp.full(7, calm), "jumps": share * jnp.full(5, size)}
                 updates, state = tx.update(moves, state, x)
                 x = optax.apply_updates(x, updates)
                 return (x, state), (x, state.outer_state)
 
             x = {"calm": jnp.zeros(7), "jumps": jnp.zeros(5)}
-            return jax.lax.scan(step, (x, tx.init(x)), sizes)[1]
+            return jax.lax.scan(step, (x, tx.init(x)), (calms, sizes))[1]
 
         return per_worker(run, 2)(jnp.array([0.9, 1.1], "f4"))
 

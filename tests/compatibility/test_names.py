@@ -122,8 +122,9 @@ def faults_of(path: str, then: str | None, module: Any, name: str) -> dict[str, 
         if not hasattr(thing, part) and part not in fields:
             return {path: "is gone"}
         thing = getattr(thing, part, None)
-    # The signature of an enum comes from Python, and depends on its version.
-    if then is None or isinstance(thing, enum.EnumType):
+    # The records have Python 3.11's signature of enums, which Python 3.12 changed.
+    is_newer_enum = isinstance(thing, enum.EnumType) and sys.version_info >= (3, 12)
+    if then is None or is_newer_enum:
         return {}
     today = record.signature(thing) if callable(thing) else None
     if today is None:

@@ -3,6 +3,7 @@
 import dataclasses
 import io
 import json
+import sys
 
 import jax
 import jax.numpy as jnp
@@ -102,7 +103,11 @@ REFUSED = [
     ("[a.steps for x in y] < 1", ["is not allowed"]),
     ("__import__('os').system('true') < 1", ["is not allowed"]),
     ("(lambda: 1)() < a.steps", ["is not allowed"]),
-    ("f'{a.steps}' < 1", []),  # the reason depends on the version of Python
+    # From Python 3.12 on, an f-string may contain its own kind of quotes.
+    (
+        "f'{a.steps}' < 1",
+        ["expression" if sys.version_info < (3, 12) else "not allowed"],
+    ),
     ("1e400 < a.steps", ["too large"]),
 ]
 

@@ -31,6 +31,7 @@ def faults():
 # With huge pages, the number of faults would depend on the blocks' random alignment.
 ctypes.CDLL(None).prctl(41, 1, 0, 0, 0)  # PR_SET_THP_DISABLE
 if sys.argv[1] == "keep":
+    machine.os.cpu_count = lambda: 2  # above 8 cores, threads keep their own arenas
     machine.keep_freed_memory()  # before any thread has its own arena, as in commands
 faults()
 print(faults())
@@ -44,8 +45,7 @@ def test_the_allocator_reuses_freed_memory():
         int(subprocess.check_output([sys.executable, "-c", FAULTS, mode], env=plain))
         for mode in ("default", "keep")
     )
-    # Above 8 cores, threads keep their own arenas, and so half of the faults remain.
-    assert kept < default * (0.25 if (os.cpu_count() or 1) <= 8 else 0.75)
+    assert kept < default / 4
 
 
 def test_a_cuda_plugin_without_a_gpu_logs_no_traceback(monkeypatch, caplog):

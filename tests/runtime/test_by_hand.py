@@ -63,8 +63,9 @@ def test_a_loop_compiles_to_the_hand_written_program(devices):
     mapped = jax.shard_map(by_hand, mesh=workers.mesh, in_specs=specs, out_specs=specs)
     ours = instructions(loop.step.lower(state, x))
     theirs = instructions(jax.jit(mapped, donate_argnums=0).lower(state, x))
-    # XLA may print independent instructions in another order.
     assert sorted(ours.splitlines()) == sorted(theirs.splitlines())
+    # Later versions print independent instructions in another order.
+    assert ours == theirs or not jax.__version__.startswith("0.10.")
     assert ours.count("may-alias") == len(jax.tree.leaves(state))
     assert ours.count("all-to-all(") and ours.count("u8[")
 

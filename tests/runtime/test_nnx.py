@@ -12,8 +12,12 @@ import bagua_jax
 from bagua_jax import Workers
 from bagua_jax.algorithms import gradient_allreduce
 
-# flax.nnx uses private parts of jax, and a new jax can break its import.
-nnx = pytest.importorskip("flax.nnx", exc_type=ImportError)
+# flax.nnx uses private parts of jax, and a new jax can break its import. With the
+# oldest supported jax it must work.
+if jax.__version__.startswith("0.10."):
+    from flax import nnx
+else:
+    nnx = pytest.importorskip("flax.nnx", exc_type=ImportError)
 
 AXIS, ROWS, WIDTH, HIDDEN, STEPS = "workers", 8, 50, 100, 3
 SGD = optax.sgd(0.1, momentum=0.5)

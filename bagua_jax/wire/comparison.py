@@ -309,7 +309,7 @@ class _Pairing:
         return Change(source, result, tuple(dict.fromkeys(words)))
 
 
-# Used to remove repeats of a loop's scope from a path before paths are compared. The
+# Matches repeats of a loop's scope, which are removed before paths are compared. The
 # source may repeat the scope, but XLA's path has it only once.
 _REPEATED_LOOP_SCOPE = re.compile(r"(while/body/\w+/)\1+")
 

@@ -278,20 +278,43 @@ class OldName(DeprecationWarning):
 
 def _warn(old: str, new: str) -> None:
     warning = importlib.import_module(f"{_PACKAGE}._internal.warning")
-    warning.warn(f"{old} is called {new}; the old name still works.", OldName)
+    if "._" in new:  # do not advertise a private path
+        warning.warn(f"{old} is internal now; the old path still works.", OldName)
+    else:
+        warning.warn(f"{old} is called {new}; the old name still works.", OldName)
 
 
 # --- modules, and names in them ---
 
 
-def _current_path(module: str) -> str:
-    """Return the new path of a module, also if a package above it was renamed."""
+def _paths(module: str) -> list[str]:
+    """Return all paths that a module has had, from this one to its current one.
+
+    A module also moves if a package above it is renamed.
+    """
     old = module
     while old:
         if old in MODULES:
-            return _current_path(MODULES[old] + module[len(old) :])
+            return [module, *_paths(MODULES[old] + module[len(old) :])]
         old = old.rpartition(".")[0]
-    return module
+    return [module]
+
+
+def _old_names(path: str) -> dict[str, str]:
+    """Return the old attributes of a path, with their targets as ``module:name``.
+
+    A submodule that has moved is such an attribute, too. Its target has no name.
+    """
+    found = {}
+    for old, new in MODULES.items():
+        parent, _, name = old.rpartition(".")
+        if parent == path:
+            found[name] = f"{new}:"
+    for old, new in NAMES.items():
+        module, _, name = old.partition(":")
+        if module == path:
+            found[name] = new
+    return found
 
 
 def find_spec(name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
@@ -301,13 +324,12 @@ def find_spec(name: str, path: Any = None, target: Any = None) -> ModuleSpec | N
     a renamed package by their old path, and load them a second time.
     """
     package, _, old = name.partition(".")
-    names = {
-        key.partition(":")[2]: new
-        for key, new in NAMES.items()
-        if key.startswith(f"{old}:")
-    }
+    *earlier, new = _paths(old)
+    names = {}
+    for each in reversed(earlier or [old]):  # the oldest meaning of a name counts
+        names |= _old_names(each)
     util = importlib.import_module("importlib.util")
-    if (new := _current_path(old)) != old:
+    if earlier:
         if (real := util.find_spec(f"{package}.{new}")) is None:
             return None
         spec = util.spec_from_loader(name, _Redirect(real, names), origin=real.origin)
@@ -387,7 +409,9 @@ def _make_getattr(
         if name not in names:
             return otherwise(name)
         home, _, attribute = names[name].partition(":")
-        home = f"{_PACKAGE}.{_current_path(home)}"
+        if not attribute:
+            return importlib.import_module(f"{module}.{name}")
+        home = f"{_PACKAGE}.{_paths(home)[-1]}"
         thing = getattr(importlib.import_module(home), attribute)
         _warn(f"{module}.{name}", getattr(thing, "replaced_by", f"{home}.{attribute}"))
         return thing

@@ -51,8 +51,12 @@ def test_imports_of_old_paths_warn_at_the_importing_line():
     lines = dict.fromkeys(w.partition(": ")[0] for w in warned)
     assert list(lines) == [f"<string>:{number}" for number in (4, 5, 6, 7)]
     assert (
-        "<string>:4: OldName: bagua_jax.marks is called "
-        "bagua_jax._internal.cut_marks; the old name still works."
+        "<string>:4: OldName: bagua_jax.marks is internal now; "
+        "the old path still works."
+    ) in warned
+    assert (
+        "<string>:7: OldName: bagua_jax.schedules is called bagua_jax.branches; "
+        "the old name still works."
     ) in warned
 
 

@@ -48,15 +48,15 @@ if TYPE_CHECKING:
     from bagua_jax._internal.replication import worker_key, worker_local
     from bagua_jax.resizing import resize
     from bagua_jax.stacking import stacked
-    from bagua_jax.training.comparing import compare
+    from bagua_jax.training._data_parallel import data_parallel
+    from bagua_jax.training._global_batch.compare import compare
+    from bagua_jax.training._global_batch.spread import each_worker, spread
+    from bagua_jax.training._global_batch.worker_gradients import Models, WorkerGradient
     from bagua_jax.training.flattening import flattened
     from bagua_jax.training.gradients import nnx_value_and_grad, value_and_grad
     from bagua_jax.training.guards import skip_not_finite
-    from bagua_jax.training.jitted import data_parallel
     from bagua_jax.training.loss_scale import dynamic_loss_scale, scale_gradient
     from bagua_jax.training.sharding import sharded
-    from bagua_jax.training.spreading import each_worker, spread
-    from bagua_jax.training.worker_gradients import Models, WorkerGradient
     from bagua_jax.training.workers import Workers
     from bagua_jax.training.wrappers import accumulate, local, varying
 
@@ -105,16 +105,16 @@ __all__ = [
 ]
 
 _MODULE_OF = {
-    "Models": "training.worker_gradients",
-    "WorkerGradient": "training.worker_gradients",
-    "each_worker": "training.spreading",
-    "spread": "training.spreading",
+    "Models": "training._global_batch.worker_gradients",
+    "WorkerGradient": "training._global_batch.worker_gradients",
+    "each_worker": "training._global_batch.spread",
+    "spread": "training._global_batch.spread",
     "Workers": "training.workers",
     "accumulate": "training.wrappers",
-    "compare": "training.comparing",
+    "compare": "training._global_batch.compare",
     "dynamic_loss_scale": "training.loss_scale",
     "scale_gradient": "training.loss_scale",
-    "data_parallel": "training.jitted",
+    "data_parallel": "training._data_parallel",
     "flattened": "training.flattening",
     "local": "training.wrappers",
     "nnx_value_and_grad": "training.gradients",

@@ -94,7 +94,7 @@ def model_of(params):
 
 def recorder_of(arguments, config, params):
     """Make the recorder that logs a worker's steps and models."""
-    from bagua_jax.experiments.runs import asynchronous as runs
+    from bagua_jax.experiments.runs._training import asynchronous as runs
 
     every, run = config.eval_every, config.key
     like = model_of(params)
@@ -149,7 +149,7 @@ def work(arguments) -> None:
         )
 
     from bagua_jax.experiments import tasks
-    from bagua_jax.experiments.runs import asynchronous as runs
+    from bagua_jax.experiments.runs._training import asynchronous as runs
 
     config = configure(arguments, arguments.mode)
     task = with_ballast(tasks.load(arguments.task), arguments.ballast)
@@ -176,7 +176,7 @@ def work(arguments) -> None:
 def train_alone(arguments, config, task, data, worker: int, pace: float) -> None:
     """Train without any communication."""
     from bagua_jax import asynchrony
-    from bagua_jax.experiments.runs import asynchronous as runs
+    from bagua_jax.experiments.runs._training import asynchronous as runs
     from bagua_jax.experiments.tasks.data import Shards
 
     shards = Shards.deal(data, N, config.sharding, config.batch_size, config.seed)
@@ -207,8 +207,8 @@ def train_together(arguments, config, task, data, worker: int, pace: float) -> N
     import numpy as np
 
     from bagua_jax import Workers
-    from bagua_jax.experiments.runs import asynchronous as runs
-    from bagua_jax.experiments.runs import program
+    from bagua_jax.experiments.runs._training import asynchronous as runs
+    from bagua_jax.experiments.runs._training import program
     from bagua_jax.experiments.tasks.data import Shards
     from benchmarks.network import process
 
@@ -336,7 +336,7 @@ def run(arguments, network, mode: str, folder: Path, kill: bool = False) -> None
 
 def records(folder: Path, worker: int) -> list[dict]:
     """Read the step records of a worker."""
-    from bagua_jax.experiments.runs import integrity
+    from bagua_jax.experiments.runs._files import integrity
 
     return integrity.peek(folder / f"steps-{worker}.jsonl")
 
@@ -472,7 +472,7 @@ def main() -> int:
 def judge(arguments, mode: str, folder: Path) -> dict[str, Any]:
     """Collect the numbers of one run."""
     from bagua_jax.experiments import tasks
-    from bagua_jax.experiments.runs import asynchronous as runs
+    from bagua_jax.experiments.runs._training import asynchronous as runs
 
     config = configure(arguments, mode)
     task = tasks.load(arguments.task)

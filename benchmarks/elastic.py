@@ -43,7 +43,7 @@ def work(case: str) -> None:
 
     import bagua_jax
     from bagua_jax import algorithms, elastic
-    from bagua_jax.elastic.compiled import is_busy
+    from bagua_jax.elastic._compile_cache import is_busy
     from bagua_jax.experiments.tasks.gpt import GPT
     from bagua_jax.experiments.tasks.images import read_images
 
@@ -274,7 +274,7 @@ def main() -> None:
         row.update({key: round(value, 2) for key, value in row.items()})
         print(f"{name:44}", *(f"{value:17g}" for value in row.values()))
     if args.save:
-        from bagua_jax.experiments.runs.machine import processor
+        from bagua_jax.experiments.runs._processes.machine import processor
 
         saved = json.loads(RESULTS.read_text()) if RESULTS.exists() else {}
         saved |= {"processor": processor(), **rows}

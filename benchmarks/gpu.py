@@ -41,7 +41,7 @@ from rich.console import Console
 from rich.table import Table
 
 from bagua_jax import Workers, compressors, planning, worker_local
-from bagua_jax.experiments.runs.machine import keep_freed_memory, processor
+from bagua_jax.experiments.runs._processes.machine import keep_freed_memory, processor
 from bagua_jax.experiments.tasks.gpt import GPT, GPT_1B, recomputed
 from bagua_jax.testing import Case
 from bagua_jax.testing import algorithms as checks

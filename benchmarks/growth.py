@@ -26,8 +26,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from bagua_jax.entries import Contract
+from bagua_jax.experiments._catalog import survey
 from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.tables import survey
 
 HOME = Path(__file__).parents[1]
 RESULT = HOME / "benchmarks" / "results" / "growth.json"
@@ -224,7 +224,7 @@ def faults(numbers: Mapping[str, Found], memory: Mapping[str, Found]) -> list[st
 def draw(numbers: Mapping[str, Found], memory: Mapping[str, Found]) -> None:
     """Plot every algorithm's costs, coloured by family; all-reduce is black."""
     from bagua_jax.experiments import studies
-    from bagua_jax.experiments.tables.figures import drawing
+    from bagua_jax.experiments._reports.figures import drawing
 
     places = [
         ("workers n", WORKERS, [at(n, LARGE) for n in WORKERS]),

@@ -292,7 +292,7 @@ MUTATIONS = {
     ),
     "checksums of nothing": Mutation(
         "the checksum of a document omits its contents",
-        "bagua_jax/experiments/runs/integrity.py",
+        "bagua_jax/experiments/runs/_files/integrity.py",
         "check = check_of(name, json.dumps([value, seal], allow_nan=False))",
         "check = check_of(name, json.dumps([seal], allow_nan=False))",
         "tests/experiments/test_integrity.py",
@@ -320,7 +320,7 @@ MUTATIONS = {
     ),
     "peers of another model": Mutation(
         "a message with another fingerprint is accepted",
-        "bagua_jax/asynchrony/messages.py",
+        "bagua_jax/asynchrony/_messages.py",
         "if fingerprint != layout.fingerprint and kind != Kind.FACTS:",
         "if False:",
         "tests/asynchrony/test_messages.py",
@@ -329,7 +329,7 @@ MUTATIONS = {
         "a task imports from the tables",
         "bagua_jax/experiments/tasks/base.py",
         "from bagua_jax.experiments.tasks.data import Data\n",
-        "from bagua_jax.experiments.tables import table\n"
+        "from bagua_jax.experiments._reports import table\n"
         "from bagua_jax.experiments.tasks.data import Data\n",
         "tests/test_imports.py -k rooms",
     ),

@@ -13,7 +13,7 @@ import jax
 from bagua_jax import Workers
 from bagua_jax.experiments import config, tasks
 from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs import program, shared
+from bagua_jax.experiments.runs._training import batched, program
 
 SEEDS = 10
 CASES = (  # task, workers, batch size
@@ -45,14 +45,14 @@ def main() -> None:
         task, data = tasks.with_data(name, 0, n)
         batches = [*map(tasks.Shards.deal(data, n, "iid", size, 0).batch, range(SEEDS))]
         one = program.build(run, task, workers, batches[0])
-        every = shared.build(runs, task, workers, batches)
+        every = batched.build(runs, task, workers, batches)
         pairs = [
             (milliseconds(one, batches[:1]), milliseconds(every, batches))
             for _ in range(5)
         ]
         alone, together = map(statistics.median, zip(*pairs, strict=True))
         print(
-            f"{name:14} {n:7} {size:6} {shared.flops(run, task) / 1e6:9.2f} "
+            f"{name:14} {n:7} {size:6} {batched.flops(run, task) / 1e6:9.2f} "
             f"{alone:10.3f} {together:13.3f} {alone / together:8.1f}",
             flush=True,
         )

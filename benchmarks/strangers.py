@@ -58,7 +58,7 @@ def work(worker: int, addresses: list[str], files: int) -> NoReturn:
     from bagua_jax.asynchrony import PairGossip, Replica
 
     try:
-        from bagua_jax.experiments.runs.checkpoint import save_worker
+        from bagua_jax.experiments.runs._files.checkpoint import save_worker
     except ImportError:  # older commits have this function under another name
         from bagua_jax.experiments.saves import (  # pyright: ignore[reportMissingImports]
             save,
@@ -94,7 +94,7 @@ GREETING = (
 
 def recorded(secret: bytes) -> bytes:
     """Record how a peer's handshake begins: its greeting and HELLO."""
-    from bagua_jax.asynchrony.transport import Server
+    from bagua_jax.processes._sockets import Server
 
     heard = b""
     with socket.create_server(("127.0.0.1", 0)) as tap, _port() as own:
@@ -190,12 +190,12 @@ def _clients(addresses: list[str], count: int, secret: bytes | None) -> NoReturn
     """Open many ZeroMQ connections that send nothing, with or without the secret."""
     import zmq
 
-    from bagua_jax.asynchrony import transport
+    from bagua_jax.processes import _sockets
 
     context = zmq.Context()
     context.max_sockets = count + 10
-    server, _ = transport._keys(secret or os.urandom(32))
-    mine, private = transport._keys(secret) if secret else zmq.curve_keypair()
+    server, _ = _sockets._keys(secret or os.urandom(32))
+    mine, private = _sockets._keys(secret) if secret else zmq.curve_keypair()
     for number in range(count):
         client = context.socket(zmq.DEALER)
         client.curve_serverkey = server

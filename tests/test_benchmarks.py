@@ -15,7 +15,7 @@ import pytest
 from rich.console import Console
 
 from bagua_jax import planning
-from bagua_jax.experiments.runs.integrity import Journal
+from bagua_jax.experiments.runs._files.integrity import Journal
 
 
 @pytest.fixture

@@ -157,9 +157,10 @@ FLOORS = (
     ("__main__",),
     ("cli",),
     ("_former",),
-    ("commands",),
+    ("_commands",),
     ("studies",),
-    ("tables",),
+    ("_costs",),
+    ("_reports", "_catalog"),
     ("runs",),
     ("tasks",),
     ("config",),
@@ -189,7 +190,7 @@ def test_rooms_of_experiments_are_few_and_their_imports_point_down():
     assert rooms == set(floor)
     arrows = _arrows()
     assert {a: w for a, w in arrows.items() if floor[a[0]] >= floor[a[1]]} == {}
-    assert len(arrows) < 25
+    assert len(arrows) < 40
 
 
 def test_modules_of_experiments_import_each_other_without_a_cycle():
@@ -271,21 +272,21 @@ INTERNALS = {
     r"\.(eqns|get_bind_params|ctx|source_info|primitive)|jax\.extend\.core.*": {
         "_internal.jaxprs",
         "_internal.cut_marks",
-        "experimental.grouping",
-        "experimental.operations",
+        "experimental._grouping",
+        "experimental._operations",
         "experimental.programs",
-        "training.batch_axes",
-        "training.custom_backward",
-        "training.global_view",
-        "training.mistakes",
-        "training.weighing",
+        "training._global_batch.batch_axes",
+        "training._global_batch.custom_backward",
+        "training._global_batch.interpreter",
+        "training._per_worker.mistakes",
+        "training._per_worker.sample_weights",
     },
     r"jax\.(extend\.mlir|interpreters).*": {"wire.stablehlo", "planning.child"},
     r"'.*(HloModule|op_name).*": {"wire.hlo", "planning.schedule"},
     r"(jax\._src|jaxlib).*": {
         "processes.coordinator",
-        "elastic.compiled",
-        "elastic.supervisor",
+        "elastic._compile_cache",
+        "elastic._supervisor",
         "planning.child",
     },
     r"\.(co_qualname|_should_skip_update_fn)": {"_internal.checks"},

@@ -16,7 +16,8 @@ The deterministic counterparts, with a staleness that you set in advance, are
 the algorithms ``async_model_average``, ``delayed_choco`` and ``delayed_gradients``.
 """
 
-from bagua_jax.asynchrony.chain import Move, Record, read_records
+from bagua_jax.asynchrony._islands.status import LearnerStatus, RunStatus, read_status
+from bagua_jax.asynchrony._islands.versions import Move, Record, read_records
 from bagua_jax.asynchrony.events import Event, event, read, replay, staleness
 from bagua_jax.asynchrony.hub import Hub, open_store
 from bagua_jax.asynchrony.islands import Island
@@ -24,7 +25,6 @@ from bagua_jax.asynchrony.pairs import PairArithmetic, PairGossip
 from bagua_jax.asynchrony.replica import Moment, Replica
 from bagua_jax.asynchrony.rounds import Exchange, Rounds, make_exchange
 from bagua_jax.asynchrony.s3 import S3
-from bagua_jax.asynchrony.status import LearnerStatus, RunStatus, read_status
 from bagua_jax.asynchrony.stores import Folder, Store, Unreachable
 
 __all__ = [

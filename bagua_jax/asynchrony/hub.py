@@ -2,7 +2,7 @@
 
 The hub knows nothing about models, and its memory holds only unfinished uploads, so it
 may be killed and restarted at any time. Connections are encrypted, and both sides prove
-that they know the secret (:mod:`bagua_jax.asynchrony.transport`).
+that they know the secret (:mod:`bagua_jax.processes._sockets`).
 
 A request is ``[number, verb, name, arguments, data]``, and its reply is ``[number,
 status, data]``. Blobs longer than ``PART`` are sent in parts, several at once. Every
@@ -35,7 +35,7 @@ from bagua_jax.asynchrony.stores import (
     news,
     put_if_allowed,
 )
-from bagua_jax.asynchrony.transport import (
+from bagua_jax.processes._sockets import (
     Server,
     connect,
     endpoint,
@@ -125,7 +125,7 @@ class Hub:
 
     Example:
         >>> import tempfile
-        >>> from bagua_jax.experiments.runs.supervise import free_addresses
+        >>> from bagua_jax.experiments.runs._processes.supervise import free_addresses
         >>> [address], secret = free_addresses(1), bytes(range(32))
         >>> with Hub(tempfile.mkdtemp(), address, secret):
         ...     store = Remote(address, secret)

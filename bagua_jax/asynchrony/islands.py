@@ -19,14 +19,14 @@ from bagua_jax import buckets, processes
 from bagua_jax._internal import checks
 from bagua_jax.aggregators import Aggregator
 from bagua_jax.asynchrony import events
-from bagua_jax.asynchrony.blocks import Blocks
-from bagua_jax.asynchrony.chain import Chain, Rules
+from bagua_jax.asynchrony._islands.blocks import Blocks
+from bagua_jax.asynchrony._islands.members import Members, describe_unsent
+from bagua_jax.asynchrony._islands.multihost import team_of
+from bagua_jax.asynchrony._islands.versions import Chain, Rules
+from bagua_jax.asynchrony._messages import read_facts, write_facts
 from bagua_jax.asynchrony.hub import open_store
-from bagua_jax.asynchrony.members import Members, describe_unsent
-from bagua_jax.asynchrony.messages import read_facts, write_facts
 from bagua_jax.asynchrony.outer import Outer, OuterSteps
 from bagua_jax.asynchrony.stores import Store, Unreachable, patiently
-from bagua_jax.asynchrony.team import team_of
 from bagua_jax.averaging import Averaging, averaging
 from bagua_jax.compressors import Compressor
 from bagua_jax.compressors.compatibility import is_stateful
@@ -183,7 +183,7 @@ class Island:
         Douillard et al., `DiLoCo: Distributed Low-Communication Training of Language
         Models`, 2023 (arXiv 2311.08105), and `Streaming DiLoCo with overlapping
         communication`, 2025 (arXiv 2501.18512). The protocol by which learners agree on
-        the outer model (:mod:`bagua_jax.asynchrony.chain`) is ours.
+        the outer model (:mod:`bagua_jax.asynchrony._islands.versions`) is ours.
 
     Example:
         Two learners in the same program; usually each has its own:

@@ -16,7 +16,7 @@ import optax
 
 from bagua_jax import buckets, processes
 from bagua_jax.asynchrony import events
-from bagua_jax.asynchrony.messages import (
+from bagua_jax.asynchrony._messages import (
     Different,
     Kind,
     Layout,
@@ -28,9 +28,9 @@ from bagua_jax.asynchrony.messages import (
     write_facts,
 )
 from bagua_jax.asynchrony.replica import Moment, Replica
-from bagua_jax.asynchrony.transport import Server, endpoint, require_secret, require_zmq
 from bagua_jax.compressors import Compressor, identity
 from bagua_jax.compressors.numerics import all_finite
+from bagua_jax.processes._sockets import Server, endpoint, require_secret, require_zmq
 
 __all__ = ["PairArithmetic", "PairGossip"]
 

@@ -24,8 +24,8 @@ from bagua_jax._internal.checks import require_at_least
 from bagua_jax._internal.fusion import in_place
 from bagua_jax._internal.jaxprs import as_traced
 from bagua_jax._internal.replication import varying_axes
-from bagua_jax.experimental.grouping import Group, group_operations
-from bagua_jax.experimental.operations import FlatStep, TracedStep, condition_of
+from bagua_jax.experimental._grouping import Group, group_operations
+from bagua_jax.experimental._operations import FlatStep, TracedStep, condition_of
 from bagua_jax.training.workers import Workers
 from bagua_jax.wire import WireCount, count
 

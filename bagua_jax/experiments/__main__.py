@@ -8,7 +8,7 @@ import sys
 
 import bagua_jax
 from bagua_jax._internal import extras
-from bagua_jax.experiments.commands import terminal
+from bagua_jax.experiments._commands import terminal
 
 __all__ = ["main"]
 

@@ -21,30 +21,24 @@ from bagua_jax import Workers
 from bagua_jax._internal.renamed import replaced_by
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments import tasks
+from bagua_jax.experiments._costs import plan
+from bagua_jax.experiments._costs.lowering import Place
+from bagua_jax.experiments._reports import report
+from bagua_jax.experiments._reports.comparison import Comparison, Result
+from bagua_jax.experiments._reports.curves import cumulative
 from bagua_jax.experiments.config import ExperimentConfig, Run, catalog, claims
 from bagua_jax.experiments.config.messages import RunError, describe_exception
-from bagua_jax.experiments.runs import (
-    asynchronous,
-    checkpoint,
-    finished,
-    folders,
-    integrity,
-    program,
-)
-from bagua_jax.experiments.runs import supervise as supervision
-from bagua_jax.experiments.runs import train as training
-from bagua_jax.experiments.runs.comparison import Comparison, Result
-from bagua_jax.experiments.tables import plan, report
-from bagua_jax.experiments.tables.curves import cumulative
-from bagua_jax.experiments.tables.lowering import Place
+from bagua_jax.experiments.runs import finished
+from bagua_jax.experiments.runs._files import checkpoint, folders, integrity
+from bagua_jax.experiments.runs._processes import supervise as supervision
+from bagua_jax.experiments.runs._training import asynchronous, program
+from bagua_jax.experiments.runs._training import train as training
 from bagua_jax.experiments.tasks import Data, Task
 from bagua_jax.network import Network
 from bagua_jax.planning import Cluster
 
 OneRun = ExperimentConfig | Run
-_RUNS = "bagua_jax.experiments.runs"
 _CONFIG = "bagua_jax.experiments.config"
-_TABLES = "bagua_jax.experiments.tables"
 
 
 def _as_run(config: OneRun) -> Run:
@@ -97,7 +91,7 @@ def path_of(config: OneRun) -> Path:
 # --- files ---
 
 
-@replaced_by(f"{_RUNS}.folders.open_run")
+@replaced_by("bagua_jax.experiments.runs._files.folders.open_run")
 def open_run(config: OneRun, *, overwrite: bool, folder: Path | None = None) -> Path:
     """Create the folder of a run, or check that an existing one belongs to it."""
     return folders.open_run(_as_run(config), overwrite=overwrite, folder=folder)
@@ -112,7 +106,7 @@ def read_json(path: Path) -> Any:
         return None
 
 
-@replaced_by(f"{_RUNS}.integrity.read")
+@replaced_by("bagua_jax.experiments.runs._files.integrity.read")
 def read_lines(path: Path) -> list[dict[str, Any]]:
     """Read a JSON Lines file up to the first incomplete line."""
     return integrity.peek(path)
@@ -122,13 +116,13 @@ def _to_json_lines(records: Iterable[Mapping[str, Any]]) -> str:
     return "".join(json.dumps(record, allow_nan=False) + "\n" for record in records)
 
 
-@replaced_by(f"{_RUNS}.integrity.Journal")
+@replaced_by("bagua_jax.experiments.runs._files.integrity.Journal")
 def write_lines(path: Path, records: Iterable[Mapping[str, Any]]) -> None:
     """Write a JSON Lines file atomically."""
     integrity.write_whole(path, _to_json_lines(records))
 
 
-@replaced_by(f"{_RUNS}.integrity.Journal.append")
+@replaced_by("bagua_jax.experiments.runs._files.integrity.Journal.append")
 def append_lines(path: Path, records: Iterable[Mapping[str, Any]]) -> None:
     """Append to a JSON Lines file; the data is on disk when this returns."""
     with open(path, "a", encoding="utf-8") as file:
@@ -137,14 +131,14 @@ def append_lines(path: Path, records: Iterable[Mapping[str, Any]]) -> None:
         os.fsync(file.fileno())
 
 
-@replaced_by(f"{_RUNS}.integrity.Journal")
+@replaced_by("bagua_jax.experiments.runs._files.integrity.Journal")
 def mend_lines(path: Path) -> None:
     """Remove an incomplete last line, so that more lines can be appended."""
     if path.exists():
         os.truncate(path, path.read_bytes().rfind(b"\n") + 1)
 
 
-@replaced_by(f"{_RUNS}.checkpoint.restore")
+@replaced_by("bagua_jax.experiments.runs._files.checkpoint.restore")
 def restore(
     folder: Path,
     like: Any,
@@ -161,7 +155,7 @@ def restore(
     return checkpoint.restore(folder, like, identity, say=say)[:2]
 
 
-@replaced_by(f"{_RUNS}.checkpoint.save_worker")
+@replaced_by("bagua_jax.experiments.runs._files.checkpoint.save_worker")
 def save_worker(folder: Path, worker: int, state: Any, steps: int) -> None:
     """Save the state of an asynchronous worker, and replace its previous one."""
     try:
@@ -176,14 +170,14 @@ def _load_saved_worker(folder: Path, worker: int) -> checkpoint.WorkerCheckpoint
     return saved
 
 
-@replaced_by(f"{_RUNS}.checkpoint.load_worker")
+@replaced_by("bagua_jax.experiments.runs._files.checkpoint.load_worker")
 def load_worker(folder: Path, worker: int, like: Any) -> tuple[Any, int]:
     """Read the state that an asynchronous worker saved, and its steps."""
     saved = _load_saved_worker(folder, worker)
     return saved.state(like), saved.steps
 
 
-@replaced_by(f"{_RUNS}.checkpoint.load_worker")
+@replaced_by("bagua_jax.experiments.runs._files.checkpoint.load_worker")
 def steps_of(folder: Path, workers: int) -> list[int] | None:
     """Return the steps that each worker had saved; None if one has saved nothing."""
     saved = [checkpoint.load_worker(folder, worker) for worker in range(workers)]
@@ -193,7 +187,7 @@ def steps_of(folder: Path, workers: int) -> list[int] | None:
 # --- runs ---
 
 
-@replaced_by(f"{_RUNS}.train.execute")
+@replaced_by("bagua_jax.experiments.runs._training.train.execute")
 def run(
     config: OneRun,
     task: Task,
@@ -206,7 +200,7 @@ def run(
     return training.execute(_as_run(config), task, data, console, overwrite=overwrite)
 
 
-@replaced_by(f"{_RUNS}.program.functions")
+@replaced_by("bagua_jax.experiments.runs._training.program.functions")
 def functions(
     config: OneRun, task: Task, axis_name: Any
 ) -> tuple[Callable[..., Any], Callable[..., Any]]:
@@ -220,7 +214,7 @@ def functions(
     return init, step_with_loss
 
 
-@replaced_by(f"{_RUNS}.program.build")
+@replaced_by("bagua_jax.experiments.runs._training.program.build")
 def build(config: OneRun, task: Task, workers: Workers, batch: Any) -> program.Program:
     """Compile a run; its step returns the losses of the workers, [n]."""
     built = program.build(_as_run(config), task, workers, batch)
@@ -232,7 +226,7 @@ def build(config: OneRun, task: Task, workers: Workers, batch: Any) -> program.P
     return built._replace(step=step)
 
 
-@replaced_by(f"{_RUNS}.program.metric_names")
+@replaced_by("bagua_jax.experiments.runs._training.program.metric_names")
 def metric_names(config: OneRun, task: Task, data: Data) -> dict[bool, list[str]]:
     """List the metrics that a run will have."""
     try:
@@ -245,13 +239,13 @@ def metric_names(config: OneRun, task: Task, data: Data) -> dict[bool, list[str]
     return program.metric_names(_as_run(config), list(judged))
 
 
-@replaced_by(f"{_RUNS}.program.wire_facts")
+@replaced_by("bagua_jax.experiments.runs._training.program.wire_facts")
 def wire_facts(text: str | None, arguments: Mapping[str, Any]) -> dict[str, Any] | None:
     """Count the traffic of a worker per step, during and after the warm-up."""
     return program.wire_facts(text, arguments, ())
 
 
-@replaced_by(f"{_RUNS}.train.execute")
+@replaced_by("bagua_jax.experiments.runs._training.train.execute")
 def train(
     config: OneRun, task: Task, data: Data, console: Console, folder: Path
 ) -> dict[str, Any]:
@@ -266,7 +260,7 @@ def train(
     return member.end[0]
 
 
-@replaced_by(f"{_RUNS}.supervise.supervise")
+@replaced_by("bagua_jax.experiments.runs._processes.supervise.supervise")
 def supervise(
     command: Sequence[str],
     count: int,
@@ -323,7 +317,7 @@ class Shards(tasks.Shards):
 class Trainer(asynchronous.Trainer):
     """The compiled local step of one worker, with its optimizer and data."""
 
-    replaced_by = f"{_RUNS}.asynchronous.Trainer"
+    replaced_by = "bagua_jax.experiments.runs._training.asynchronous.Trainer"
 
     def __init__(
         self, config: OneRun, task: Task, shards: Shards, worker: int, start: int = 0
@@ -331,13 +325,13 @@ class Trainer(asynchronous.Trainer):
         super().__init__(_as_run(config), task, shards, worker, start)
 
 
-@replaced_by(f"{_RUNS}.asynchronous.require_suitable")
+@replaced_by("bagua_jax.experiments.runs._training.asynchronous.require_suitable")
 def require_suitable(config: OneRun, setting: asynchronous.Setting) -> None:
     """Reject a run that cannot be trained asynchronously."""
     asynchronous.require_suitable(_as_run(config), setting)
 
 
-@replaced_by(f"{_RUNS}.asynchronous.work")
+@replaced_by("bagua_jax.experiments.runs._training.asynchronous.work")
 def work(
     config: OneRun,
     task: Task,
@@ -355,7 +349,7 @@ def work(
     )
 
 
-@replaced_by(f"{_RUNS}.asynchronous.averaged")
+@replaced_by("bagua_jax.experiments.runs._training.asynchronous.averaged")
 def averaged(
     config: OneRun, task: Task, data: Data, folder: Path
 ) -> Iterator[dict[str, float]]:
@@ -363,7 +357,7 @@ def averaged(
     return asynchronous.averaged(_as_run(config), task, data, folder)
 
 
-@replaced_by(f"{_RUNS}.asynchronous.replay")
+@replaced_by("bagua_jax.experiments.runs._training.asynchronous.replay")
 def replay(
     config: OneRun,
     task: Task,
@@ -375,14 +369,14 @@ def replay(
     return asynchronous.replay(_as_run(config), task, data, setting, folder)
 
 
-@replaced_by(f"{_RUNS}.asynchronous.staleness")
+@replaced_by("bagua_jax.experiments.runs._training.asynchronous.staleness")
 def staleness(folder: Path, workers: int) -> list[dict[int, int]]:
     """Count each worker's exchanges by their staleness, in steps."""
     run = configs.load_run(folder / "config.yaml")
     return asynchronous.staleness(run, folder)[:workers]
 
 
-@replaced_by(f"{_RUNS}.asynchronous.why_not_replayed")
+@replaced_by("bagua_jax.experiments.runs._training.asynchronous.why_not_replayed")
 def why_not_replayed(folder: Path, workers: int) -> str:
     """Return why a run cannot be replayed, or an empty string if it can."""
     run = configs.load_run(folder / "config.yaml")
@@ -403,7 +397,7 @@ def _load_results(results: Summaries) -> list[Result]:
     return found
 
 
-@replaced_by(f"{_TABLES}.curves.cumulative")
+@replaced_by("bagua_jax.experiments._reports.curves.cumulative")
 def cumulative_bytes(steps: np.ndarray, wire: Mapping[str, Any]) -> np.ndarray:
     """Count the total bytes of a worker after each step, warm-up included."""
     names = {"warmup": "warmup_bytes_per_worker", "steady": "bytes_per_worker"}
@@ -420,7 +414,7 @@ def judge(stated: Iterable[claims.Claim], results: Summaries) -> list[claims.Ver
     return claims.judge(stated, summaries, metrics)
 
 
-@replaced_by(f"{_TABLES}.report.write")
+@replaced_by("bagua_jax.experiments._reports.report.write")
 def write_report(
     config: ExperimentConfig,
     title: str,
@@ -435,7 +429,7 @@ def write_report(
     report.write(config, title, compared, failures, console)
 
 
-@replaced_by(f"{_TABLES}.plan.make")
+@replaced_by("bagua_jax.experiments._costs.plan.make")
 def make_plans(
     config: ExperimentConfig,
     cluster: Cluster,

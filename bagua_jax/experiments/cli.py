@@ -21,7 +21,7 @@ import tyro
 
 from bagua_jax._internal import extras, renamed
 from bagua_jax.experiments import config as configs
-from bagua_jax.experiments.commands import (
+from bagua_jax.experiments._commands import (
     asynchronous,
     calibrate,
     compare,
@@ -39,8 +39,8 @@ from bagua_jax.experiments.commands import (
     what_if,
     wire,
 )
-from bagua_jax.experiments.commands import list as list_
-from bagua_jax.experiments.commands.base import FAILED, USAGE, OnConfig, complain
+from bagua_jax.experiments._commands import list as list_
+from bagua_jax.experiments._commands.base import FAILED, USAGE, OnConfig, complain
 from bagua_jax.experiments.config import ExperimentConfig, OptimizerConfig, claims
 from bagua_jax.experiments.config.messages import (
     ConfigError,
@@ -49,7 +49,7 @@ from bagua_jax.experiments.config.messages import (
     shorten,
     unknown,
 )
-from bagua_jax.experiments.runs import machine, supervise
+from bagua_jax.experiments.runs._processes import machine, supervise
 
 __all__ = ["COMMANDS", "main", "parse"]
 

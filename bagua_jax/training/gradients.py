@@ -13,9 +13,10 @@ from bagua_jax import primitives
 from bagua_jax._internal import extras, warning
 from bagua_jax.compressors import numerics
 from bagua_jax.primitives import AxisName
-from bagua_jax.training import global_view, mistakes, weighing
-from bagua_jax.training.spreading import wrap_gradients
-from bagua_jax.training.worker_gradients import Models, are_arrays
+from bagua_jax.training._global_batch import interpreter
+from bagua_jax.training._global_batch.spread import wrap_gradients
+from bagua_jax.training._global_batch.worker_gradients import Models, are_arrays
+from bagua_jax.training._per_worker import mistakes, sample_weights
 from bagua_jax.training.workers import Workers
 
 __all__ = ["nnx_value_and_grad", "value_and_grad"]
@@ -162,7 +163,7 @@ def value_and_grad(
         (loss, aux), grads = grad_fn(*own, **kwargs)
         if share is not None:
             grads = jax.tree.map(lambda g: _drop_not_finite(g, share), grads)
-        weighing.note(grads, total)
+        sample_weights.note(grads, total)
         loss = mistakes.mark_loss(loss)
         return ((loss, aux) if has_aux else loss), grads
 
@@ -220,7 +221,7 @@ def _global_value_and_grad(
         rest = jax.tree.leaves((rest, kwargs))
         held = {id(x) for x in rest}
         others = [x for x in jax.tree.leaves(args) if id(x) not in held]
-        parts_of = global_view.parts_of_models if per_worker else global_view.parts
+        parts_of = interpreter.parts_of_models if per_worker else interpreter.parts
         loss, aux, parts, message = parts_of(
             loss_fn, trained, n, batch, others, workers.place
         )

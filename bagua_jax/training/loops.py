@@ -11,9 +11,9 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import primitives
-from bagua_jax.training import mapping, meshes, mistakes
-from bagua_jax.training.mapping import Traced
-from bagua_jax.training.specs import (
+from bagua_jax.training._per_worker import mapping, meshes, mistakes
+from bagua_jax.training._per_worker.mapping import Traced
+from bagua_jax.training._per_worker.specs import (
     BATCH,
     batch_axis,
     flat_specs,

@@ -16,9 +16,15 @@ from jax.sharding import PartitionSpec as P
 from bagua_jax import processes
 from bagua_jax._internal import warning
 from bagua_jax.primitives import AxisName
-from bagua_jax.training import loops, mapping, meshes, spmd_checks
-from bagua_jax.training.meshes import make_mesh
-from bagua_jax.training.specs import BATCH, batch_axis, broadcast, flat_specs
+from bagua_jax.training import loops
+from bagua_jax.training._per_worker import mapping, meshes, spmd_checks
+from bagua_jax.training._per_worker.meshes import make_mesh
+from bagua_jax.training._per_worker.specs import (
+    BATCH,
+    batch_axis,
+    broadcast,
+    flat_specs,
+)
 
 __all__ = ["Workers", "make_mesh"]
 

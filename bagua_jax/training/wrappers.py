@@ -10,7 +10,7 @@ from bagua_jax import branches
 from bagua_jax._internal import checks, jaxprs, precision, replication
 from bagua_jax._internal.layouts import older_fields
 from bagua_jax._internal.replication import AxisName
-from bagua_jax.training import weighing
+from bagua_jax.training._per_worker import sample_weights
 
 __all__ = ["AccumulateState", "accumulate", "local", "varying"]
 
@@ -247,7 +247,7 @@ def accumulate(
         def step(results):
             # Restore the gradients' dtype, so that tx computes and communicates in it.
             averaged = optax.tree.cast_like(mean, updates)
-            weighing.note(averaged, total, is_derived=True)
+            sample_weights.note(averaged, total, is_derived=True)
             return tx.update(averaged, results[1], params, **extra_args)
 
         types = jax.eval_shape(step, (None, state.inner_state))[0]
@@ -282,7 +282,7 @@ def _weight_of(updates: optax.Updates, given: Any) -> jax.Array:
             "tokens that all of them have in this micro-batch. Sum the workers' "
             "counts: weight=jax.lax.psum(count, axis_name)."
         )
-    found = weighing.find(updates, "accumulate") if given is None else given
+    found = sample_weights.find(updates, "accumulate") if given is None else given
     return jnp.asarray(1 if found is None else found, jnp.float32)
 
 

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from bagua_jax._internal.arguments import require, require_within
-from bagua_jax.asynchrony.chain import Record
+from bagua_jax.asynchrony._islands.versions import Record
 from bagua_jax.virtual.clocks import Clock, Trips
 
 __all__ = [

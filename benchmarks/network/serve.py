@@ -11,7 +11,7 @@ import json
 import resource
 import sys
 
-from bagua_jax.experiments.runs import machine
+from bagua_jax.experiments.runs._processes import machine
 from benchmarks.network import process
 from benchmarks.network.problem import Images
 

@@ -16,10 +16,10 @@ from pathlib import Path
 import pytest
 from asynchrony.processes import free_ports
 
-from bagua_jax.asynchrony import door
+from bagua_jax.processes import _connection_limit
 
 zmq = pytest.importorskip("zmq")
-from bagua_jax.asynchrony.transport import Server  # noqa: E402
+from bagua_jax.processes._sockets import Server  # noqa: E402
 
 ROOT = Path(__file__).parents[2]
 SECRET = bytes(range(32))
@@ -30,7 +30,7 @@ GREETING = b"\xff\0\0\0\0\0\0\0\x01\x7f\x03\x01CURVE".ljust(64, b"\0")
 @pytest.fixture(autouse=True)
 def patience(monkeypatch):
     """Allow slow handshakes on a busy machine. Timeout tests set their own limit."""
-    monkeypatch.setattr(door, "PROOF_S", 300.0)
+    monkeypatch.setattr(_connection_limit, "PROOF_S", 300.0)
 
 
 class Echo:
@@ -133,26 +133,28 @@ def test_too_many_unauthenticated_connections_close_the_oldest(strangers, says):
     """A connected peer stays connected, and a new peer can still connect."""
     with Echo() as echo, peer(echo) as old:
         assert old() == b"hello"
-        held = [strangers(echo, says) for _ in range(door.MOST_STRANGERS + 20)]
+        held = [
+            strangers(echo, says) for _ in range(_connection_limit.MOST_STRANGERS + 20)
+        ]
         wait_for(lambda: echo.closed["too many strangers"] == 20)
         assert all(map(is_closed, held[:20]))
         assert old() == b"hello"
         with peer(echo) as new:
             assert new() == b"hello"
         assert echo.closed == {"too many strangers": 21}
-        assert len(echo.server.door._strangers) == door.MOST_STRANGERS - 1
+        assert len(echo.server.door._strangers) == _connection_limit.MOST_STRANGERS - 1
 
 
 @pytest.mark.parametrize("says", [b"", GREETING[:7], GREETING])
 def test_a_slow_handshake_is_closed(strangers, monkeypatch, says):
-    monkeypatch.setattr(door, "PROOF_S", 0.2)
+    monkeypatch.setattr(_connection_limit, "PROOF_S", 0.2)
     with Echo() as echo:
         assert is_closed(strangers(echo, says))
         wait_for(lambda: echo.closed == {"no proof within 0.2 s": 1})
 
 
 def test_occasional_bytes_do_not_extend_the_handshake_timeout(strangers, monkeypatch):
-    monkeypatch.setattr(door, "PROOF_S", 0.5)
+    monkeypatch.setattr(_connection_limit, "PROOF_S", 0.5)
     with Echo() as echo:
         slow = strangers(echo)
         with pytest.raises(ConnectionError):
@@ -164,7 +166,7 @@ def test_occasional_bytes_do_not_extend_the_handshake_timeout(strangers, monkeyp
 
 def test_the_handshake_timeout_does_not_apply_to_authenticated_peers(monkeypatch):
     for proof_s in (1.0, 10.0, 100.0):
-        monkeypatch.setattr(door, "PROOF_S", proof_s)
+        monkeypatch.setattr(_connection_limit, "PROOF_S", proof_s)
         with Echo() as echo, peer(echo) as ask:
             assert ask() == b"hello"
             if echo.closed:  # the machine is busy, and the handshake timed out
@@ -251,7 +253,7 @@ def test_a_replayed_handshake_does_not_authenticate(strangers, monkeypatch):
         tapping.join()
         said = b"".join(heard)
         assert b"HELLO" in said and b"INITIATE" in said
-        monkeypatch.setattr(door, "PROOF_S", 1.0)
+        monkeypatch.setattr(_connection_limit, "PROOF_S", 1.0)
         assert is_closed(strangers(echo, said))
         # Replay only the greeting and HELLO, like a client that waits for WELCOME.
         assert is_closed(strangers(echo, said[: 64 + 202]))
@@ -301,7 +303,7 @@ def test_idle_peers_do_not_evict_an_active_one():
 
 STARVED = """
 import resource, sys, tempfile, time
-from bagua_jax.asynchrony.transport import Server
+from bagua_jax.processes._sockets import Server
 resource.setrlimit(resource.RLIMIT_NOFILE, (160, 160))
 server = Server(sys.argv[1], bytes(range(32)), 1000)
 print("listens", flush=True)
@@ -342,9 +344,11 @@ def test_connections_leave_descriptors_free_for_files():
 
 
 def test_an_unlimited_number_of_descriptors_is_handled(monkeypatch):
-    limit = door.resource.RLIM_INFINITY
-    monkeypatch.setattr(door.resource, "getrlimit", lambda which: (limit, limit))
-    assert door._free_descriptors() > 10**6
+    limit = _connection_limit.resource.RLIM_INFINITY
+    monkeypatch.setattr(
+        _connection_limit.resource, "getrlimit", lambda which: (limit, limit)
+    )
+    assert _connection_limit._free_descriptors() > 10**6
 
 
 # --- the benchmark ---

@@ -326,7 +326,7 @@ def test_a_dead_learner_is_waited_for_one_lease_and_only_once(tmp_path, monkeypa
 
     The test uses a fake clock that advances only while waiting for the store.
     """
-    from bagua_jax.asynchrony import members
+    from bagua_jax.asynchrony._islands import members
 
     class Clock(Folder):
         now = 0.0

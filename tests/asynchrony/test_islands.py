@@ -20,7 +20,8 @@ from asynchrony.processes import free_ports
 from bagua_jax import Workers, compressors, processes, virtual
 from bagua_jax.algorithms import diloco, sparse_loco, streaming_diloco
 from bagua_jax.algorithms.sparse_loco import sparse_exchange
-from bagua_jax.asynchrony import Folder, Island, read_records, read_status, status
+from bagua_jax.asynchrony import Folder, Island, read_records, read_status
+from bagua_jax.asynchrony._islands import status
 from bagua_jax.experiments import cli
 
 N, H, ROUNDS = 3, 4, 4

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bagua_jax.asynchrony.messages import (
+from bagua_jax.asynchrony._messages import (
     Kind,
     Layout,
     Message,

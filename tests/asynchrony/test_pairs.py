@@ -28,15 +28,15 @@ from bagua_jax.asynchrony import (
     replay,
     staleness,
 )
-from bagua_jax.asynchrony.messages import (
+from bagua_jax.asynchrony._messages import (
     Kind,
     Message,
     decode,
     encode,
     write_facts,
 )
-from bagua_jax.asynchrony.transport import Server, endpoint
 from bagua_jax.compressors import Compressor, blockwise, minmax_uint8, qsgd, randk, topk
+from bagua_jax.processes._sockets import Server, endpoint
 
 zmq = pytest.importorskip("zmq")
 SECRET = bytes(range(32))

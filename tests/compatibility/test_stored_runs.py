@@ -22,7 +22,7 @@ from bagua_jax.experiments import cli
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments.config import catalog
 from bagua_jax.experiments.config.messages import RunError
-from bagua_jax.experiments.runs import folders, integrity
+from bagua_jax.experiments.runs._files import folders, integrity
 
 HERE = Path(__file__).parent
 VERSIONS = sorted(path.parent.name for path in HERE.glob(f"*/{stored_runs.ARCHIVE}"))

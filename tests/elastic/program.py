@@ -18,7 +18,7 @@ import optax
 
 import bagua_jax
 from bagua_jax import Workers, algorithms, elastic, processes, saving
-from bagua_jax.elastic import worker
+from bagua_jax.elastic import _worker
 
 name, steps = sys.argv[1], int(*sys.argv[2:] or [10**9])
 BATCH = 24  # the global batch size
@@ -83,7 +83,7 @@ def train(world):
     first = world.step
     for k in world.steps(steps):
         if asked("cut"):
-            worker._close_connections(world._supervisor.peers)
+            _worker._close_connections(world._supervisor.peers)
         if asked("hang"):
             time.sleep(3600)
         if asked("fail"):

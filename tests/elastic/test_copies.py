@@ -15,9 +15,9 @@ import bagua_jax
 from bagua_jax import Workers
 from bagua_jax.algorithms import compressed_mean
 from bagua_jax.compressors import topk
-from bagua_jax.elastic import memory
-from bagua_jax.elastic.copies import Copies, Copy
-from bagua_jax.elastic.memory import Mark, newest
+from bagua_jax.elastic import _copy_files
+from bagua_jax.elastic._copies import Copies, Copy
+from bagua_jax.elastic._copy_files import Mark, newest
 
 KEY = jax.random.key(0)
 
@@ -136,7 +136,7 @@ def test_folders_of_dead_processes_are_removed():
     said = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     left = said.stdout.strip()
     assert os.path.isdir(left)
-    own = memory.make_folder()
-    other = memory.make_folder()
+    own = _copy_files.make_folder()
+    other = _copy_files.make_folder()
     assert not os.path.isdir(left) and own.is_dir()
     own.rmdir(), other.rmdir()

@@ -324,7 +324,7 @@ def test_a_host_joins_and_losing_it_discards_only_its_workers_state(
 
 TRACKER = """
 import contextlib, os, pathlib
-from bagua_jax.experiments.tables import report
+from bagua_jax.experiments._reports import report
 
 report._draw_figures = lambda *args: []
 
@@ -423,7 +423,7 @@ def test_invalid_launch_flags_are_refused(words, message, capsys, monkeypatch):
 def test_a_launcher_ends_on_a_sigterm_during_garbage_collection():
     program = """
 import signal, time
-from bagua_jax.experiments.runs.supervise import exit_on_sigterm
+from bagua_jax.experiments.runs._processes.supervise import exit_on_sigterm
 class Garbage:
     def __del__(self):
         signal.raise_signal(signal.SIGTERM)

@@ -5,19 +5,19 @@ import time
 
 import pytest
 
-from bagua_jax.elastic import links
-from bagua_jax.experiments.runs.supervise import free_addresses
+from bagua_jax.elastic import _host_links
+from bagua_jax.experiments.runs._processes.supervise import free_addresses
 
 pytest.importorskip("zmq")
 
 
 def test_repeated_requests_arrive_once_and_a_wrong_secret_gets_no_answer(monkeypatch):
-    monkeypatch.setattr(links, "_RESEND_AFTER_S", 0)
+    monkeypatch.setattr(_host_links, "_RESEND_AFTER_S", 0)
     (address,) = free_addresses(1)
     with (
-        contextlib.closing(links.Listener(address, b"a" * 16)) as listener,
-        contextlib.closing(links.Link(address, b"b" * 16)) as mistaken,
-        contextlib.closing(links.Link(address, b"a" * 16)) as link,
+        contextlib.closing(_host_links.Listener(address, b"a" * 16)) as listener,
+        contextlib.closing(_host_links.Link(address, b"b" * 16)) as mistaken,
+        contextlib.closing(_host_links.Link(address, b"a" * 16)) as link,
     ):
         sent, echoed, until = [], [], time.monotonic() + 600
         while len(echoed) < 150 and time.monotonic() < until:

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from bagua_jax.elastic.membership import (
+from bagua_jax.elastic._membership import (
     CRASHED,
     End,
     Kill,

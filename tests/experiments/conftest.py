@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 import yaml
 
+from bagua_jax.experiments._reports import report
 from bagua_jax.experiments.cli import main
-from bagua_jax.experiments.runs import checkpoint, train
-from bagua_jax.experiments.tables import report
+from bagua_jax.experiments.runs._files import checkpoint
+from bagua_jax.experiments.runs._training import train
 
 SMALL = {
     "experiment": "small",

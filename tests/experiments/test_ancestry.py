@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from bagua_jax.experiments.runs import integrity
+from bagua_jax.experiments.runs._files import integrity
 
 TASK = {"task": "breast_cancer"}  # its data do not depend on the number of workers
 WEIGHTS = [{"name": "local_sgd", "local_steps": 4}]

@@ -16,10 +16,11 @@ import pytest
 
 from bagua_jax.asynchrony import Folder, read_records
 from bagua_jax.experiments import config
+from bagua_jax.experiments._reports import page
 from bagua_jax.experiments.config.messages import RunError
-from bagua_jax.experiments.runs import asynchronous, checkpoint, folders, integrity
+from bagua_jax.experiments.runs._files import checkpoint, folders, integrity
+from bagua_jax.experiments.runs._training import asynchronous
 from bagua_jax.experiments.runs.finished import load
-from bagua_jax.experiments.tables import page
 
 PACE = ("--pace", "0.004", "0.008")
 

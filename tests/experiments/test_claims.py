@@ -11,12 +11,13 @@ import pytest
 from rich.console import Console
 
 from bagua_jax.experiments import config, tasks
+from bagua_jax.experiments._reports import report
+from bagua_jax.experiments._reports.comparison import Result
 from bagua_jax.experiments.config import ConfigError, catalog, claims
 from bagua_jax.experiments.config.claims import Verdict
-from bagua_jax.experiments.runs import integrity, program
-from bagua_jax.experiments.runs.comparison import Result
+from bagua_jax.experiments.runs._files import integrity
+from bagua_jax.experiments.runs._training import program
 from bagua_jax.experiments.runs.finished import Finished
-from bagua_jax.experiments.tables import report
 
 PUBLISHED = [name for name in config.shipped() if name.startswith("published/")]
 

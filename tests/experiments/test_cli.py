@@ -17,8 +17,9 @@ import pytest
 
 from bagua_jax import algorithms
 from bagua_jax.experiments import cli, config, tasks
-from bagua_jax.experiments.runs import checkpoint, integrity, progress, train
-from bagua_jax.experiments.tables import lists, manual, stored_lists
+from bagua_jax.experiments._catalog import lists, manual, stored_lists
+from bagua_jax.experiments.runs._files import checkpoint, integrity
+from bagua_jax.experiments.runs._training import progress, train
 
 
 def python(*argv: str, cwd, **env: str) -> subprocess.CompletedProcess:
@@ -68,7 +69,7 @@ def test_help_and_lists_need_no_jax(tmp_path):
     assert done.stdout.startswith("Sections: algorithms (")
 
 
-STORE_LISTS = "run python -m bagua_jax.experiments.tables.lists"
+STORE_LISTS = "run python -m bagua_jax.experiments._catalog.lists"
 
 
 @pytest.mark.parametrize("command", ["run", "sweep", "tune", "async", "plan", "wire"])

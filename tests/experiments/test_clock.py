@@ -7,9 +7,9 @@ import pytest
 
 from bagua_jax import network
 from bagua_jax.experiments import config
+from bagua_jax.experiments._reports import clock
 from bagua_jax.experiments.config import catalog
 from bagua_jax.experiments.config.messages import ConfigError
-from bagua_jax.experiments.tables import clock
 
 
 def run(algorithm: str) -> config.Run:

@@ -10,12 +10,18 @@ from scipy import stats
 
 from bagua_jax import network, wire
 from bagua_jax.experiments import load
+from bagua_jax.experiments._reports import (
+    aligned,
+    curves_from_files,
+    figures,
+    page,
+    ranking,
+    seeds,
+)
 from bagua_jax.experiments.config import ConfigError
 from bagua_jax.experiments.config.messages import RunError
 from bagua_jax.experiments.config.networks import network_of
-from bagua_jax.experiments.runs import curves_from_files
 from bagua_jax.experiments.runs.finished import Finished
-from bagua_jax.experiments.tables import aligned, figures, page, ranking, replicas
 
 QADAM = {"name": "qadam", "learning_rate": 0.1, "warmup_steps": 2}
 
@@ -46,7 +52,7 @@ def test_runs_of_separate_commands_are_put_on_common_axes(lab):
     lab.run(output="tuesday", **first | {"steps": 6, "algorithms": ["bytegrad"]})
     runs = [run for day in ("monday", "tuesday") for run in load(lab.root / day)]
     names = ["gradient_allreduce, steps 12", "qadam, steps 12", "bytegrad, steps 6"]
-    assert [*replicas.grouped(runs)] == names
+    assert [*seeds.grouped(runs)] == names
 
     described = lab.root / "slow.yaml"
     link = "{latency_seconds: 0.01, gbit_per_second: 0.001}"
@@ -110,7 +116,7 @@ def made(seed: int, folder: str = "runs/a", label: str = "byte", **changes) -> F
 def test_seeds_share_a_row_and_row_names_omit_irrelevant_settings():
     slow = {"optimizer.learning_rate": 0.01, "eval_every": 9, "where": "devices"}
     runs = [made(0), made(1), made(0, label="other", **slow), made(0, **slow)]
-    found = replicas.grouped(runs)
+    found = seeds.grouped(runs)
     assert [(name, len(own)) for name, own in found.items()] == [
         ("byte, rate 0.01", 1),
         ("byte, rate 0.1", 2),
@@ -119,9 +125,9 @@ def test_seeds_share_a_row_and_row_names_omit_irrelevant_settings():
     # A setting that distinguishes two of the runs is also shown for the third.
     rates = [{"optimizer.learning_rate": rate} for rate in (0.1, 0.2, 0.3)]
     runs = [made(0, **rates[0]), made(0, **rates[1]), made(0, steps=9, **rates[2])]
-    assert "byte, steps 9, rate 0.3" in replicas.grouped(runs)
+    assert "byte, steps 9, rate 0.3" in seeds.grouped(runs)
     # Two runs with equal settings get two rows, named after their folders.
-    again = replicas.grouped([made(0), made(0, "runs/b")])
+    again = seeds.grouped([made(0), made(0, "runs/b")])
     assert [*again] == ["byte, in runs/a", "byte, in runs/b"]
     shown = aligned.align([made(0), made(1)])
     table, said = aligned.table(shown, "eval/loss")
@@ -140,15 +146,15 @@ def test_seeds_share_a_row_and_row_names_omit_irrelevant_settings():
 
 def test_a_run_that_a_sweep_repeats_is_counted_once():
     swept = [made(seed, **{"algorithm.may_diverge": True}) for seed in (0, 1)]
-    found = replicas.grouped([made(0), *swept])
+    found = seeds.grouped([made(0), *swept])
     assert {name: len(own) for name, own in found.items()} == {"byte": 2}
 
 
 def test_ties_follow_a_paired_t_test():
     rng, seen = np.random.default_rng(0), set()
-    for seeds in [2, 3, 5] * 20:
-        first = 10 * rng.normal(size=seeds)
-        second = first + rng.normal(2, size=seeds)
+    for count in [2, 3, 5] * 20:
+        first = 10 * rng.normal(size=count)
+        second = first + rng.normal(2, size=count)
         tie = ranking.is_tie(dict(enumerate(first)), dict(enumerate(second)))
         assert tie == (stats.ttest_rel(first, second).pvalue >= 0.05)
         seen.add(tie)

@@ -6,9 +6,8 @@ import shutil
 import pytest
 
 from bagua_jax.experiments import cli
+from bagua_jax.experiments._reports import comparison, report
 from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs import comparison
-from bagua_jax.experiments.tables import report
 
 MORE = {
     "steps": 4,

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from bagua_jax.experiments.runs import connectivity
+from bagua_jax.experiments.runs._processes import connectivity
 
 KINDS = ["ok"] * 7 + ["next"] * 2
 LAUNCHERS = ("SLURM_", "OMPI_", "RANK", "WORLD_SIZE", "MASTER_", "GLOO_", "BAGUA_JAX_")

@@ -16,7 +16,8 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax import Workers
 from bagua_jax.experiments.config.messages import RunError
-from bagua_jax.experiments.runs import checkpoint, program, train
+from bagua_jax.experiments.runs._files import checkpoint
+from bagua_jax.experiments.runs._training import program, train
 from bagua_jax.experiments.tasks import TASKS
 from bagua_jax.experiments.tasks.data import Shards
 

@@ -14,7 +14,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from bagua_jax.experiments.runs import asynchronous, integrity
+from bagua_jax.experiments.runs._files import integrity
+from bagua_jax.experiments.runs._training import asynchronous
 
 
 @contextlib.contextmanager

@@ -10,8 +10,8 @@ import pytest
 
 from bagua_jax._internal import formats
 from bagua_jax.experiments.config.messages import RunError
-from bagua_jax.experiments.runs import integrity
-from bagua_jax.experiments.runs.integrity import Journal, Unchecked
+from bagua_jax.experiments.runs._files import integrity
+from bagua_jax.experiments.runs._files.integrity import Journal, Unchecked
 
 RECORDS = [{"step": i, "train/loss": 1 / (i + 1), "ü": None} for i in range(8)]
 

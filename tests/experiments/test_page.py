@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from bagua_jax import experiments
-from bagua_jax.experiments.tables import page
+from bagua_jax.experiments._reports import page
 
 LONG = "late_by_two_steps_from_the_first_to_the_last"
 LATE = {"name": "delayed_gradients", "staleness": 2, "label": LONG}

@@ -16,7 +16,7 @@ import numpy as np
 import pytest
 
 from bagua_jax import processes
-from bagua_jax.experiments.runs import supervise
+from bagua_jax.experiments.runs._processes import supervise
 from bagua_jax.processes import addresses
 
 ALGORITHMS = [
@@ -419,7 +419,7 @@ def watch(
     start = (
         "import os, signal, sys, time\n"
         "from pathlib import Path\n"
-        "from bagua_jax.experiments.runs.supervise import beat, tie\n"
+        "from bagua_jax.experiments.runs._processes.supervise import beat, tie\n"
         "tie()\n"
         "me = int(os.environ['BAGUA_JAX_PROCESS'][0])\n"
         f"count = Path({str(tmp_path)!r}) / f'attempts{{me}}'\n"

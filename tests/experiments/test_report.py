@@ -9,12 +9,12 @@ from jax.sharding import PartitionSpec as P
 from rich.console import Console
 
 from bagua_jax import Workers, branches, primitives, worker_local
-from bagua_jax.experiments.runs.comparison import Result
+from bagua_jax.experiments._reports import report
+from bagua_jax.experiments._reports.comparison import Result
+from bagua_jax.experiments._reports.curves import trailing_median
+from bagua_jax.experiments.runs._training.program import wire_facts
+from bagua_jax.experiments.runs._training.progress import progress
 from bagua_jax.experiments.runs.finished import Finished
-from bagua_jax.experiments.runs.program import wire_facts
-from bagua_jax.experiments.runs.progress import progress
-from bagua_jax.experiments.tables import report
-from bagua_jax.experiments.tables.curves import trailing_median
 
 
 def shown(width: int, *, terminal: bool) -> str:

@@ -15,11 +15,11 @@ import numpy as np
 import pytest
 
 from bagua_jax import buckets, network, wire
+from bagua_jax.experiments._catalog import survey
 from bagua_jax.experiments.studies.models import WORKLOADS, parameters
 from bagua_jax.experiments.studies.reproduce import compare, counts, model, page, tables
 from bagua_jax.experiments.studies.reproduce import what_if as what_if_
 from bagua_jax.experiments.studies.reproduce.cells import Table
-from bagua_jax.experiments.tables import survey
 from bagua_jax.network import GBIT, Link, Network
 
 ROOT = Path(__file__).parents[2]

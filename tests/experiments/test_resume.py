@@ -17,7 +17,7 @@ import pytest
 from bagua_jax import saving
 from bagua_jax.experiments import config, tasks
 from bagua_jax.experiments.config.messages import RunError
-from bagua_jax.experiments.runs import checkpoint, folders, integrity
+from bagua_jax.experiments.runs._files import checkpoint, folders, integrity
 
 ALGORITHMS = {
     "gradient_allreduce": {},

@@ -8,7 +8,7 @@ import pytest
 
 from bagua_jax.experiments import config, load, tasks
 from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs import shared, train
+from bagua_jax.experiments.runs._training import batched, train
 
 SMALL = {
     "where": "simulate",
@@ -101,7 +101,7 @@ def test_runs_that_cannot_be_batched_are_split_and_the_reason_is_shown(
     assert status == 0 and "gradient_allreduce: 4 runs in 2 programs: " in out
     assert out.count("programs") == 1 and len(load(lab.root / "runs")) == 4
 
-    monkeypatch.setattr(shared, "_MAX_PARAMETERS", 1)
+    monkeypatch.setattr(batched, "_MAX_PARAMETERS", 1)
     status, out = sweep(lab, "large", steps=4)
     assert status == 0 and "gradient_allreduce: 4 runs in 4 programs: a model" in out
     assert len(load(lab.root / "large")) == 4
@@ -117,4 +117,4 @@ def test_only_long_runs_with_large_batches_are_not_batched_with_other_runs(
     sizes = {"workers": 16, "batch_size": batch_size, "steps": steps}
     own = config.load(lab.config(task="digits", where="simulate", **sizes))
     run = catalog.written_out(own.algorithms[0], own)
-    assert bool(shared.cannot_batch_reason(run, tasks.load("digits"))) == alone
+    assert bool(batched.cannot_batch_reason(run, tasks.load("digits"))) == alone

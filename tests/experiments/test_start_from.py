@@ -8,7 +8,7 @@ import pytest
 
 from bagua_jax.experiments import config, tasks
 from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs import ancestry
+from bagua_jax.experiments.runs._training import ancestry
 
 ADAM = {"name": "adam", "learning_rate": 0.05}
 COMMON = {"task": "breast_cancer", "optimizer": ADAM}

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from bagua_jax.algorithms import REGISTRY
-from bagua_jax.experiments.tables import survey
-from bagua_jax.experiments.tables.examples import EXAMPLES
+from bagua_jax.experiments._catalog import survey
+from bagua_jax.experiments._catalog.examples import EXAMPLES
 
 ROWS = {survey.label(row): row for row in survey.SURVEY}
 ROOT = Path(__file__).parents[2]
@@ -20,7 +20,7 @@ def test_every_algorithm_and_every_stored_count_has_a_row():
     assert {row.algorithm for row in survey.SURVEY} == set(REGISTRY)
     assert len(ROWS) == len(survey.SURVEY)
     assert set(survey.read()) <= set(ROWS), (
-        "run python -m bagua_jax.experiments.tables.survey again"
+        "run python -m bagua_jax.experiments._catalog.survey again"
     )
 
 

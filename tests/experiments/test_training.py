@@ -13,7 +13,7 @@ import bagua_jax
 from bagua_jax import Workers
 from bagua_jax.experiments import config, tasks
 from bagua_jax.experiments.config import ConfigError, catalog, optimizers
-from bagua_jax.experiments.runs import program, train
+from bagua_jax.experiments.runs._training import program, train
 from bagua_jax.experiments.tasks.data import Shards, shard
 
 N, STEPS, BATCH = 3, 5, 8

@@ -10,7 +10,7 @@ from wire_programs import path_of, scatter_gather
 
 from bagua_jax import planning
 from bagua_jax.experiments import cli
-from bagua_jax.experiments.commands.wire import WireCommand
+from bagua_jax.experiments._commands.wire import WireCommand
 
 SENT = 2 * 128 * 3 / 4  # bytes per worker to all-reduce 32 float32 over 4 workers
 WARM = {"name": "qadam", "learning_rate": 0.01, "warmup_steps": 3}

@@ -14,8 +14,8 @@ import optax
 import pytest
 
 from bagua_jax.experiments.config.messages import RunError
-from bagua_jax.experiments.runs import integrity
-from bagua_jax.experiments.runs.checkpoint import load_worker, save_worker
+from bagua_jax.experiments.runs._files import integrity
+from bagua_jax.experiments.runs._files.checkpoint import load_worker, save_worker
 
 
 def state(seed=0, dtype=jnp.float32):

@@ -267,7 +267,7 @@ def test_the_thread_count_is_raised_for_cpu_workers_only(monkeypatch, gpus, thre
 def test_public_addresses_count_as_private_only_in_a_network_declared_closed(
     monkeypatch,
 ):
-    from bagua_jax.asynchrony import transport
+    from bagua_jax.processes import _sockets
 
     private = [
         "127.0.0.1",
@@ -280,12 +280,12 @@ def test_public_addresses_count_as_private_only_in_a_network_declared_closed(
     assert all(map(addresses.is_private, private))
     public = ["8.8.8.8", "100.128.0.1", "2600::1"]
     assert not any(map(addresses.is_private, public))
-    assert transport.endpoint("100.64.0.7:5555") == "tcp://100.64.0.7:5555"
+    assert _sockets.endpoint("100.64.0.7:5555") == "tcp://100.64.0.7:5555"
     with pytest.raises(ValueError, match="BAGUA_JAX_NETWORK=closed"):
-        transport.endpoint("8.8.8.8:5555")
+        _sockets.endpoint("8.8.8.8:5555")
     monkeypatch.setenv("BAGUA_JAX_NETWORK", "closed")
     assert all(map(addresses.is_private, public))
-    assert transport.endpoint("8.8.8.8:5555") == "tcp://8.8.8.8:5555"
+    assert _sockets.endpoint("8.8.8.8:5555") == "tcp://8.8.8.8:5555"
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="asks Linux for interfaces")

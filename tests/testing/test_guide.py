@@ -118,7 +118,7 @@ def test_a_new_algorithm_is_listed_and_runs_before_its_bytes_are_counted(copy):
 
 @pytest.mark.slow
 def test_generated_pages_include_the_new_algorithm(copy):
-    python(copy, "bagua_jax.experiments.tables.survey")
+    python(copy, "bagua_jax.experiments._catalog.survey")
     page = (copy / "docs" / "algorithms.md").read_text()
     assert "| `round_robin` |" in page
     assert "`round_robin`" in page.partition("\n\n| gossip")[0]

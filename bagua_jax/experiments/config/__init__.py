@@ -574,7 +574,7 @@ class Run(Conditions):
         """Name of the run in its records: the hash of its identity.
 
         A stored run keeps its key, even if a later version computes another hash: see
-        :func:`bagua_jax.experiments.runs.folders.find`.
+        :func:`bagua_jax.experiments.runs._files.folders.find`.
         """
         return key_of(self.identity)
 

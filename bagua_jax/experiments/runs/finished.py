@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from bagua_jax._internal import extras
 from bagua_jax.experiments.config import Run
 from bagua_jax.experiments.config.messages import RunError
-from bagua_jax.experiments.runs import integrity, older
-from bagua_jax.experiments.runs.folders import (
+from bagua_jax.experiments.runs._files import format_1, integrity
+from bagua_jax.experiments.runs._files.folders import (
     METRICS,
     SUMMARY,
     TIMING,
@@ -103,8 +103,8 @@ def read_as(run: Run, folder: Path) -> Finished | None:
     Raises:
         RunError: if the folder belongs to another run, or a file is damaged.
     """
-    if older.is_older(folder):
-        summary, journals = older.read(run, folder)
+    if format_1.is_older(folder):
+        summary, journals = format_1.read(run, folder)
     else:
         summary, journals = _read_verified_results(run, folder)
     if summary is None:
@@ -129,18 +129,18 @@ def read_as(run: Run, folder: Path) -> Finished | None:
     )
 
 
-def _read_verified_results(run: Run, folder: Path) -> older.Contents:
+def _read_verified_results(run: Run, folder: Path) -> format_1.Contents:
     """Read the summary and the records that it was made from."""
     summary = integrity.read_document(folder / SUMMARY, run.key)
     if summary is None:
-        return older.Contents(None, {})
+        return format_1.Contents(None, {})
     journals = {}
     for file, mark in summary.marks.items():
         journal = integrity.read(folder / file, run.key)
         if fault := journal.differ_from(mark):
             raise RunError(fault)
         journals[file] = journal.records[: mark[0]]
-    return older.Contents(summary.value, journals)
+    return format_1.Contents(summary.value, journals)
 
 
 def flat(facts: dict[str, Any], above: str = "") -> dict[str, Any]:

@@ -25,8 +25,8 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
-from bagua_jax.experiments.runs.machine import processor
-from bagua_jax.experiments.tables.figures import STYLE as STYLE
+from bagua_jax.experiments._reports.figures import STYLE as STYLE
+from bagua_jax.experiments.runs._processes.machine import processor
 
 __all__ = [
     "FAST",

@@ -21,7 +21,7 @@ from bagua_jax import compressors
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.compressors import Compressor
 from bagua_jax.compressors.compatibility import is_stateful, relative_error
-from bagua_jax.experiments.tables.survey import FIRST
+from bagua_jax.experiments._catalog.survey import FIRST
 
 __all__ = [
     "CLASSES",

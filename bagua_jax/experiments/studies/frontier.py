@@ -17,15 +17,15 @@ import numpy as np
 
 from bagua_jax import network, wire
 from bagua_jax.experiments import config as configs
+from bagua_jax.experiments._reports.curves import cumulative
+from bagua_jax.experiments._reports.report import human_bytes
 from bagua_jax.experiments.config import catalog, sweep
 from bagua_jax.experiments.config.messages import ConfigError, RunError
-from bagua_jax.experiments.runs import devices
+from bagua_jax.experiments.runs._training import devices
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.experiments.studies import articles
 from bagua_jax.experiments.studies.loss_table import ALONE, BUDGET, Row, measure
 from bagua_jax.experiments.studies.trials import OutOfTime, Trials
-from bagua_jax.experiments.tables.curves import cumulative
-from bagua_jax.experiments.tables.report import human_bytes
 from bagua_jax.network import GBIT, Link, Network
 
 __all__ = ["NETWORKS", "Curve", "main", "race", "step_seconds"]

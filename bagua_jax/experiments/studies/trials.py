@@ -28,15 +28,9 @@ from bagua_jax.experiments.config import (
     catalog,
     optimizers,
 )
-from bagua_jax.experiments.runs import (
-    ancestry,
-    folders,
-    integrity,
-    machine,
-    program,
-    shared,
-    train,
-)
+from bagua_jax.experiments.runs._files import folders, integrity
+from bagua_jax.experiments.runs._processes import machine
+from bagua_jax.experiments.runs._training import ancestry, batched, program, train
 
 __all__ = ["OutOfTime", "Trial", "Trials", "climb", "neighbors", "peak_rate"]
 
@@ -169,7 +163,7 @@ class Trials:
 
         def scaled(factor):
             rate = {(part, "learning_rate"): lambda count: factor * schedule(count)}
-            return shared.with_inputs(run, rate)
+            return batched.with_inputs(run, rate)
 
         def step(state, batch, factor):
             _, train_step = program.functions(scaled(factor), task, workers.axis_name)

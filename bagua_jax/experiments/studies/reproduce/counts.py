@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 if TYPE_CHECKING:
-    from bagua_jax.experiments.tables import survey
+    from bagua_jax.experiments._catalog import survey
     from bagua_jax.wire import WireCount
 
 __all__ = [
@@ -195,7 +195,7 @@ def measure(program: Program, params: Any, nodes: int, per_node: int) -> Sent:
     import jax
 
     from bagua_jax import Workers
-    from bagua_jax.experiments.tables import survey
+    from bagua_jax.experiments._catalog import survey
 
     shape = (nodes, per_node) if program.hierarchical else nodes * per_node
     place = Workers.devices(shape, devices=jax.devices("cpu"))
@@ -214,7 +214,7 @@ def measure_planned(program: Program, params: Any, cluster: str) -> Sent:
         cluster: such as ``16x8:h100``.
     """
     from bagua_jax import Workers, planning, wire
-    from bagua_jax.experiments.tables import survey
+    from bagua_jax.experiments._catalog import survey
 
     target = planning.Cluster.parse(cluster)
     shape = (target.num_nodes, target.per_node)
@@ -269,8 +269,8 @@ def main() -> int:
     jax.config.update("jax_platforms", "cpu")
     jax.config.update("jax_num_cpu_devices", NODES * PER_NODE)
 
+    from bagua_jax.experiments._catalog import survey
     from bagua_jax.experiments.studies.models import WORKLOADS, flops, parameters
-    from bagua_jax.experiments.tables import survey
 
     if arguments.plan:
         numbers = json.loads(arguments.numbers.read_text("utf-8"))

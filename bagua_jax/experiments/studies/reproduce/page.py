@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from bagua_jax.experiments._reports.figures import drawing
+from bagua_jax.experiments._reports.terminal import Table as Grid
 from bagua_jax.experiments.studies.reproduce import counts, tables
 from bagua_jax.experiments.studies.reproduce.cells import Table
 from bagua_jax.experiments.studies.reproduce.compare import Comparison, Errors
-from bagua_jax.experiments.tables.figures import drawing
-from bagua_jax.experiments.tables.table import Table as Grid
 
 if TYPE_CHECKING:
     from rich.console import Console

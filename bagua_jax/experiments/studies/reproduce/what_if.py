@@ -17,8 +17,8 @@ import numpy as np
 from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.entries import Family, Late
+from bagua_jax.experiments._reports.figures import drawing
 from bagua_jax.experiments.studies.reproduce import counts
-from bagua_jax.experiments.tables.figures import drawing
 from bagua_jax.network import GBIT, NVLINKS, Cost, Link, step_time
 
 __all__ = [
@@ -234,7 +234,7 @@ class Prediction(NamedTuple):
 
 def predict(overlap: Overlap = "none") -> Prediction:
     """Predict every counted configuration of the survey, ordered by family."""
-    from bagua_jax.experiments.tables import survey
+    from bagua_jax.experiments._catalog import survey
 
     library = counts.read()["library"]
     order = list(FAMILIES)

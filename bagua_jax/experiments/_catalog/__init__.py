@@ -1,0 +1,1 @@
+"""What can be named: algorithms, compressors, topologies and config fields."""

@@ -1,0 +1,540 @@
+"""``bagua-jax async``: train with asynchronous workers, one process each."""
+
+import dataclasses
+import errno
+import itertools
+import math
+import os
+import secrets
+import shutil
+import sys
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+import tyro
+
+from bagua_jax.experiments._commands import base
+from bagua_jax.experiments._commands.terminal import interruptible
+from bagua_jax.experiments.config import Run, require_ranges
+from bagua_jax.experiments.config.messages import ConfigError, Diverged, RunError
+from bagua_jax.experiments.runs._files.folders import (
+    METRICS,
+    TIMING,
+    find,
+    locked,
+    opened,
+    require_writable,
+    write_config,
+)
+from bagua_jax.experiments.runs._processes import supervise
+
+__all__ = ["AsyncCommand", "main"]
+
+_SECRET_VARIABLE = "BAGUA_JAX_SECRET"
+_PROGRESS_SECONDS = 0.5  # seconds between two checks of a run's progress
+# XLA threads per process. The number is fixed because it affects the rounding of sums.
+_XLA_THREADS = "2"
+
+
+@dataclass(frozen=True)
+class AsyncCommand(base.OnConfig):
+    """Train with workers that never wait for each other, each in its own process.
+
+    Each worker takes local steps while a background thread averages models. With
+    `rounds`, all workers run the config's algorithm together. With `pairs`, two workers
+    average at a time, and a worker may die and return. With `islands`, workers share an
+    outer model, which is updated from the moves (parameter changes) of the workers that
+    are present.
+
+    This command starts and supervises the processes on this host. With pairs and
+    islands, a process that dies or hangs is restarted alone. With rounds, all processes
+    are restarted from their saved states. For several hosts, start each worker with
+    `--worker`.
+    """
+
+    exchange: Literal["rounds", "pairs", "islands"] = "rounds"
+    """How workers communicate. `rounds` runs the config's algorithm, which must
+    exchange models, over jax.distributed. `pairs` averages two workers at a time.
+    `islands` runs diloco, streaming_diloco, local_sgd or sparse_loco. Pairs and islands
+    do not use jax.distributed."""
+    quorum: int | None = None
+    """Number of moves (parameter changes of workers) that islands need for the next
+    outer model. By default they wait for all workers."""
+    grace: float = 0.0
+    """Seconds that islands wait for more moves after the quorum is reached."""
+    store: Annotated[str, tyro.conf.arg(metavar="FOLDER|HOST:PORT")] = ""
+    """Storage that islands share: a folder, or the address of a `bagua-jax hub`. By
+    default it is in the run's folder."""
+    compressor: str = ""
+    """Compressor for pairs, such as minmax_uint8. By default full precision is used."""
+    interval: float = 0.0
+    """Seconds that a worker waits between exchanges."""
+    timeout: float = 5.0
+    """Seconds to wait for a peer; it must exceed the transfer time of a model. An
+    island that takes no step for twice as long counts as dead."""
+    pace: tuple[float, ...] = ()
+    """Minimum seconds per step for each worker, to imitate slow workers."""
+    seconds: float | None = None
+    """Stop every worker after this many seconds, however many steps it has taken."""
+    staleness_bound: int | None = None
+    """Maximum number of steps (at least 1) that a worker takes between sending its
+    parameters and applying the result. At the bound it waits; the waiting time is
+    shown."""
+    replay: bool = False
+    """After training, replay the run in one process from its log, and compare."""
+    overwrite: bool = False
+    """Start again, and move the earlier run to the folder `replaced` next to it."""
+    worker: int | None = None
+    """Run only the worker with this index, on this host. Rounds and pairs need
+    `--addresses`, and islands need `--store`. Pairs also need the same secret on all
+    workers, in the environment variable BAGUA_JAX_SECRET."""
+    resume: bool = False
+    """With `--worker`, continue from this worker's saved state. Without `--worker`,
+    an interrupted run continues automatically."""
+    addresses: Annotated[tuple[str, ...], tyro.conf.arg(metavar="HOST:PORT")] = ()
+    """Loopback or private address on which each worker listens. With rounds, the
+    first address is the coordinator's."""
+    policy: Annotated[supervise.Policy, tyro.conf.arg(name="")] = supervise.Policy(
+        restarts=3
+    )
+
+    def __post_init__(self):
+        names = "interval", "timeout", "pace", "seconds", "grace"
+        seconds = dict.fromkeys(names, (0, 10**9))
+        counts = dict.fromkeys(("staleness_bound", "quorum"), (1, 10**9))
+        require_ranges(self, seconds | counts)
+
+
+def main(command: AsyncCommand) -> int:
+    """Train the runs of a config one after the other, or run a single worker."""
+    os.environ.setdefault("NPROC", _XLA_THREADS)
+    config = command.experiment
+    if command.worker is not None:
+        return _run_worker(command)
+
+    from bagua_jax.experiments import tasks
+    from bagua_jax.experiments.config import catalog
+    from bagua_jax.experiments.runs._training import asynchronous as runs
+
+    if config.start_from:
+        raise ConfigError("start_from: works only with `bagua-jax run` and `sweep`.")
+    if config.resume_from:
+        raise ConfigError(
+            "resume_from: works only with `bagua-jax run`; a worker of `async` resumes "
+            "from its own checkpoint."
+        )
+    if config.per_node > 1:
+        raise ConfigError(
+            "per_node: works only with `bagua-jax run`, because workers of `async` are "
+            f"not grouped into nodes; got {config.per_node}."
+        )
+    chosen = catalog.resolve(config)
+    if command.addresses:
+        raise ConfigError(
+            "--addresses: needs --worker; without it, free ports are chosen."
+        )
+    if command.resume:
+        raise ConfigError(
+            "--resume: needs --worker; without it, an interrupted run resumes "
+            "automatically."
+        )
+    if command.exchange == "pairs":  # one run, because pairs ignore the algorithm
+        chosen = chosen[:1]
+    for run in chosen:
+        runs.require_suitable(run, _make_setting(command))
+    task, data = tasks.with_data(config.task, config.seed, config.workers)
+    shards = tasks.Shards.deal(
+        data, config.workers, config.sharding, config.samples, config.seed
+    )
+    tasks.try_out(task, shards, data.test)
+    console = base.console()
+    failed = False
+    for run in chosen:
+        folder = _run_folder(run, command)
+        require_writable(folder)
+        try:
+            with locked(folder):
+                run, state = _open_run(command, run, folder, console)
+                if state == "reported":
+                    console.print(
+                        f"finished before, in {folder} (--overwrite repeats it)"
+                    )
+                    continue
+                if state != "finished":
+                    _run_workers(command, run, folder, console, state == "interrupted")
+                _save_report(command, run, task, data, folder, console)
+        except (RunError, OSError) as error:
+            failed = True
+            base.complain(f"{folder.name}: {error}", base.FAILED)
+    return base.FAILED if failed else 0
+
+
+_State = Literal["new", "interrupted", "finished", "reported"]
+"""State of a run: "finished" when all workers are done, "reported" after its report."""
+
+
+def _open_run(
+    command: AsyncCommand, run: Run, folder: Path, console
+) -> tuple[Run, _State]:
+    """Create or open the folder of a run; return the run and its state."""
+
+    def say(message: str) -> None:
+        console.print(f"{folder.name}: {message}", soft_wrap=True)
+
+    run = opened(run, overwrite=command.overwrite, folder=folder, say=say)
+    fault = _report_fault(run, folder)
+    if fault is None:
+        return run, "reported"
+    if fault:
+        say(f"{fault}; it is created again.")
+    return run, _recover_state(run, folder, console)
+
+
+def _report_fault(run: Run, folder: Path) -> str | None:
+    """Return what is wrong with a run's report.
+
+    The result is ``None`` if the report is intact, and "" if there is no report.
+    """
+    from bagua_jax.experiments.runs._files import integrity
+
+    try:
+        summary = integrity.read_document(folder / "summary.json", run.key)
+    except RunError as error:
+        return str(error)
+    if summary is None:
+        return ""
+    if TIMING not in summary.marks:
+        return f"the report was written without {TIMING}"
+    metrics = integrity.read(folder / METRICS, run.key)
+    mark = summary.marks[METRICS]
+    return metrics.differ_from(mark) or metrics.fault or metrics.mended or None
+
+
+def _recover_state(run: Run, folder: Path, console) -> _State:
+    """Infer the state of a run from the files of its workers.
+
+    If the run must start from the beginning, the old files are moved away.
+    """
+    import jax
+
+    from bagua_jax.experiments import tasks
+    from bagua_jax.experiments.runs._files import checkpoint
+    from bagua_jax.experiments.runs._training import asynchronous as runs
+
+    def say(message: str) -> None:
+        console.print(f"{folder.name}: {message}", soft_wrap=True)
+
+    params = jax.eval_shape(tasks.load(run.task).init, jax.random.key(run.seed))
+    size = sum(math.prod(x.shape) for x in jax.tree.leaves(params))
+    left, steps = [], []
+    for worker in range(run.workers):
+        left.append(runs.left(folder, worker, size, run.key))
+        saved = checkpoint.load_worker(folder, worker, run.key)
+        steps += [] if saved is None else [str(saved.steps)]
+        if damage := runs.require_whole(left[-1], worker, saved):
+            say(f"{damage}; it is repaired.")
+    if all(map(runs.has_finished, left)):
+        say("every worker had finished.")
+        return "finished"
+    if len(steps) == run.workers:
+        say(f"the workers continue from steps {', '.join(steps)}.")
+        return "interrupted"
+    if any(own.steps.records or own.steps.fault for own in left):
+        say(
+            "the run was interrupted before every worker had saved its model, so it "
+            "starts from the beginning."
+        )
+        opened(run, overwrite=True, folder=folder, say=say)
+    return "new"
+
+
+def _make_setting(command: AsyncCommand, addresses: tuple[str, ...] = ()):
+    from bagua_jax.experiments.runs._training.asynchronous import Setting
+
+    return Setting(
+        command.exchange,
+        addresses,
+        command.compressor,
+        command.interval,
+        command.timeout,
+        command.pace,
+        math.inf if command.seconds is None else command.seconds,
+        command.staleness_bound,
+        command.store,
+        command.quorum,
+        command.grace,
+    )
+
+
+def _result_affecting_flags(command: AsyncCommand) -> dict[str, Any]:
+    """Return ``--exchange``, and the non-default flags that affect a run's results."""
+    decisive = ("exchange", "compressor", "interval", "pace", "seconds")
+    decisive += ("staleness_bound", "quorum", "grace")
+    defaults = {f.name: f.default for f in dataclasses.fields(command)}
+    chosen = {name: getattr(command, name) for name in decisive}
+    return {k: v for k, v in chosen.items() if k == "exchange" or v != defaults[k]}
+
+
+def _run_folder(run: Run, command: AsyncCommand) -> Path:
+    label = run.label
+    if command.exchange == "pairs":
+        label = "pairs" + f"-{command.compressor}" * bool(command.compressor)
+    elif command.exchange == "islands":
+        label = f"islands-{label}"
+    return Path(run.output) / run.experiment / f"async-{label}-s{run.seed}"
+
+
+# --- one worker ---
+
+
+def _run_worker(command: AsyncCommand) -> int:
+    from bagua_jax.experiments.runs._training import devices
+
+    n, worker = command.experiment.workers, command.worker
+    if worker is None or not 0 <= worker < n:
+        raise ConfigError(f"--worker: must be from 0 to {n - 1}; got {worker}.")
+    if command.exchange == "islands":
+        if command.addresses:
+            raise ConfigError(
+                "--addresses: islands communicate through a store: use --store."
+            )
+        if not (command.store or supervise.is_launched()):
+            raise ConfigError(
+                "--store: --worker needs the folder or the hub where all islands meet."
+            )
+    elif len(command.addresses) != n:
+        raise ConfigError(
+            f"--addresses: --worker needs the addresses of all {n} workers."
+        )
+    try:
+        _check_and_join_peers(command, worker)
+    except (ValueError, ImportError) as error:  # bad address or secret, no pyzmq
+        raise ConfigError(str(error)) from None
+    except ConnectionError as error:
+        raise devices.NotJoined(str(error)) from error
+
+    from bagua_jax.experiments import tasks
+    from bagua_jax.experiments.config import catalog
+    from bagua_jax.experiments.runs._files import format_1
+    from bagua_jax.experiments.runs._training import asynchronous as runs
+
+    run, *_ = catalog.resolve(command.experiment)
+    setting = _make_setting(command, command.addresses)
+    runs.require_suitable(run, setting)
+    folder = _run_folder(run, command)
+    require_writable(folder)
+    run = find(run, folder)
+    format_1.seal_worker(run, folder, worker)
+    task, data = tasks.with_data(run.task, run.seed, n)
+    interruptible()
+    try:
+        found = runs.work(
+            run,
+            task,
+            data,
+            setting,
+            worker,
+            folder,
+            _read_secret(),
+            resume=command.resume,
+            returns=supervise.is_launched(),
+        )
+    except OSError as error:
+        if getattr(error.__cause__, "errno", None) == errno.EADDRINUSE:
+            raise devices.NotJoined(str(error)) from error  # its port was taken
+        raise
+    print(found, flush=True)
+    return 0
+
+
+def _read_secret() -> bytes:
+    return bytes.fromhex(os.environ.get(_SECRET_VARIABLE, ""))
+
+
+def _check_and_join_peers(command: AsyncCommand, worker: int) -> None:
+    """Reject invalid addresses and secrets; with rounds, join the other processes."""
+    from bagua_jax import processes
+    from bagua_jax.experiments.runs._training import devices
+    from bagua_jax.processes import addresses
+    from bagua_jax.processes._sockets import endpoint, require_secret
+
+    for address in command.addresses:
+        endpoint(address)  # rejects a public address
+    if command.exchange == "pairs":
+        require_secret(_read_secret())
+    if command.exchange != "rounds":
+        return
+    import jax
+
+    jax.config.update("jax_num_cpu_devices", 1)
+    jax.config.update("jax_cpu_collectives_implementation", "gloo")
+    first = command.addresses[0]
+    addresses.listening(1, first)  # rejects a public address for gloo
+    processes.initialize(
+        facts=devices.facts_of(command.experiment),
+        coordinator_address=first,
+        num_processes=command.experiment.workers,
+        process_id=worker,
+        coordinator_bind_address=first,
+    )
+
+
+# --- all workers ---
+
+
+def _run_workers(
+    command: AsyncCommand, run: Run, folder: Path, console, resume: bool
+) -> None:
+    """Start the workers and supervise them.
+
+    Raises:
+        RunError: if a worker failed permanently, and the config does not allow dropping
+            it.
+    """
+    from bagua_jax.experiments.runs._training.progress import progress
+
+    n, rounds = run.workers, command.exchange == "rounds"
+    # Workers read this file. Write it again, because the folder may have been moved.
+    write_config(folder, run)
+    words = [sys.executable, "-m", "bagua_jax.experiments", "async"]
+    words += [str(folder / "config.yaml"), "--exchange", command.exchange]
+    words += ["--interval", str(command.interval), "--timeout", str(command.timeout)]
+    words += ["--compressor", command.compressor] if command.compressor else []
+    words += ["--pace", *map(str, command.pace)] if command.pace else []
+    words += ["--seconds", str(command.seconds)] if command.seconds else []
+    if command.staleness_bound:
+        words += ["--staleness-bound", str(command.staleness_bound)]
+    words += ["--quorum", str(command.quorum)] if command.quorum else []
+    words += ["--grace", str(command.grace)] if command.grace else []
+    words += ["--store", command.store] if command.store else []
+    # Delete the compilation cache of earlier commands: damage in it would go unnoticed.
+    shutil.rmtree(folder / "compiled", ignore_errors=True)
+    # Make a new secret, except with --store: a hub already has a secret, which the
+    # workers inherit from the environment.
+    secret = {} if command.store else {_SECRET_VARIABLE: secrets.token_hex(32)}
+
+    def program(worker: int, addresses: Sequence[str], resumes: bool):
+        own = ["--worker", str(worker)]
+        own += [] if command.exchange == "islands" else ["--addresses", *addresses]
+        return supervise.Program([*words, *own, *["--resume"] * resumes], secret)
+
+    def all_programs(attempt: int) -> list[supervise.Program]:
+        addresses = supervise.free_addresses(n)
+        resumes = _recover_state(run, folder, console) != "new" if attempt else resume
+        return [program(worker, addresses, resumes) for worker in range(n)]
+
+    def programs_of(worker: int):
+        return lambda attempt: [program(worker, reserved, resume and not attempt)]
+
+    reserved = supervise.free_addresses(n)
+    with progress(console, folder.name, 0, run.steps) as show:
+        last_update = 0.0
+
+        def update_progress() -> None:
+            nonlocal last_update
+            if time.monotonic() > last_update + _PROGRESS_SECONDS:
+                last_update = time.monotonic()
+                _show_latest_step(folder, run, show)
+
+        statuses = supervise.supervise(
+            [all_programs] if rounds else [programs_of(worker) for worker in range(n)],
+            n,
+            folder,
+            name="async",
+            labels=[folder.name],
+            workers=n,
+            policy=command.policy,
+            log="log-{}.txt",
+            shown=False,
+            fatal=() if run.on_nan == "drop" else (Diverged.status,),
+            look=update_progress,
+        )
+        _show_latest_step(folder, run, show)
+    dropped = Diverged.status if run.on_nan == "drop" else 0
+    failed = [k for k, status in enumerate(statuses) if status not in (0, dropped)]
+    if failed or all(statuses):
+        some = not rounds and 0 in statuses
+        whose = f"worker {', '.join(map(str, failed))}" if some else "the workers"
+        hint = " With on_nan: drop, other workers in pairs or islands would continue."
+        raise RunError(
+            f"{whose} failed. The same command resumes all workers from their "
+            f"checkpoints.{hint * (Diverged.status in statuses and not dropped)}"
+        )
+
+
+def _show_latest_step(folder: Path, run: Run, show) -> None:
+    from bagua_jax.experiments.runs._files import integrity
+
+    lines = integrity.peek(folder / "steps-0.jsonl")
+    start = max((k for k, line in enumerate(lines) if "starts" in line), default=0)
+    steps = [line for line in lines[start:] if line.get("train/loss") is not None]
+    if steps and steps[-1]["step"] <= run.steps:
+        taken = steps[-1]["step"] - lines[start]["starts"]
+        rate = taken / max(steps[-1]["seconds"] - lines[start]["seconds"], 1e-9)
+        show(steps[-1]["step"], steps[-1]["train/loss"], rate, "worker 0")
+
+
+def _save_report(command: AsyncCommand, run, task, data, folder: Path, console) -> None:
+    from bagua_jax.experiments._reports.terminal import Table
+    from bagua_jax.experiments.runs._files import integrity
+    from bagua_jax.experiments.runs._training import asynchronous as runs
+
+    metrics = list(runs.averaged(run, task, data, folder))
+    staleness = runs.staleness(run, folder)
+    last = metrics[-1]
+    summary = {
+        "label": folder.name.removesuffix(f"-s{run.seed}"),
+        "algorithm": run.algorithm.name,
+        "steps": last["step"],
+        "diverged": False,
+        **{k: v for k, v in last.items() if k != "step"},
+        "wire": None,  # traffic depends on which workers meet, and when
+        "time/steps_per_s": last["step"] / last["seconds"],
+        "async": _result_affecting_flags(command),
+    }
+    summary["staleness"] = [{str(k): v for k, v in own.items()} for own in staleness]
+    summary["waited_s"] = runs.waited(run, folder)
+    why_not = runs.why_not_replayed(run, folder)
+    if command.replay and not why_not:
+        difference = runs.replay(run, task, data, _make_setting(command), folder)
+        summary["replay/largest_difference"] = difference
+    timing = [
+        {
+            "step": after["step"],
+            "steps": after["step"] - before["step"],
+            "seconds": after["seconds"] - before["seconds"],
+        }
+        for before, after in itertools.pairwise(metrics)
+    ]
+    marks = {}
+    for name, records in ((METRICS, metrics), (TIMING, timing)):
+        with integrity.Journal(folder / name, run.key, records) as journal:
+            marks[name] = journal.mark
+    integrity.write_document(folder / "summary.json", summary, run.key, marks)
+
+    rows = []
+    waited = summary["waited_s"]
+    for worker, own in enumerate(staleness):
+        each = sorted(k for k, count in own.items() for _ in range(count))
+        middle = str(each[len(each) // 2]) if each else "-"
+        most = str(each[-1]) if each else "-"
+        cells = [str(worker), str(len(each)), middle, most]
+        rows.append([*cells, f"{waited[worker]:.3g}"])
+    headers = ("worker", "exchanges", "median steps late", "most", "s waited for it")
+    title = f"{folder.name}: exchanges and their staleness"
+    console.print(Table(headers, rows, title=title))
+    final = {k: v for k, v in metrics[-1].items() if k.startswith(("eval/", "cons"))}
+    words = [f"{name} {value:.4g}" for name, value in final.items()]
+    console.print(f"averaged model: {', '.join(words)}")
+    if command.replay and why_not:
+        console.print(f"not replayed: {why_not}", soft_wrap=True)
+    elif command.replay:
+        difference = summary["replay/largest_difference"]
+        console.print(
+            f"replayed in one process: largest difference {difference:.3g}"
+            + (", bit for bit" if difference == 0 else ""),
+        )
+    console.print(f"in {folder}", soft_wrap=True)

@@ -1,0 +1,105 @@
+"""Shared parts of subcommands: a config with its flags, and a console."""
+
+import contextlib
+import functools
+import os
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import tyro
+
+from bagua_jax.experiments._commands.terminal import interruptible
+from bagua_jax.experiments.config import AlgorithmConfig, ExperimentConfig
+from bagua_jax.experiments.config.messages import ConfigError, RunError, shorten
+from bagua_jax.experiments.runs._files.folders import SUMMARY, holding
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from bagua_jax.experiments.runs.finished import Finished
+
+__all__ = [
+    "FAILED",
+    "USAGE",
+    "OnConfig",
+    "complain",
+    "console",
+    "read_runs",
+]
+
+USAGE = 2
+FAILED = 1
+
+
+@dataclass(frozen=True)
+class OnConfig:
+    """A command that takes a config, and all fields of the config as flags.
+
+    Attributes:
+        config: A YAML file, or a name from `bagua-jax list configs`. It comes before
+            all flags.
+        experiment: The config, with the flags applied.
+        listed: All algorithms of the config, also those that a flag leaves out.
+    """
+
+    config: Annotated[tyro.conf.Positional[str], tyro.conf.arg(metavar="CONFIG")]
+    experiment: Annotated[ExperimentConfig, tyro.conf.arg(name="")]
+    listed: tyro.conf.Suppress[tuple[AlgorithmConfig, ...]] = ()
+
+
+def complain(message: str, status: int) -> int:
+    """Print an error to stderr, and return the exit status."""
+    with contextlib.suppress(OSError):  # stderr may be a log on a full disk
+        print(shorten(f"bagua-jax: {message}"), file=sys.stderr)
+    return status
+
+
+def console(*, quiet: bool = False) -> "Console":
+    """Make the console that a command prints to.
+
+    From here on Ctrl-C raises KeyboardInterrupt, so call this after all imports.
+    """
+    from rich.console import Console
+
+    interruptible()
+    # Print text without markup: a folder may be called "runs [old]".
+    make = functools.partial(
+        Console, quiet=quiet, markup=False, emoji=False, highlight=False
+    )
+    found = make()
+    if not found.is_terminal and "COLUMNS" not in os.environ:
+        # The output goes to a file or pipe, which has room for wide tables.
+        found = make(width=120)
+    return found
+
+
+def read_runs(folders: Sequence[Path]) -> "list[Finished]":
+    """Read all finished runs in or below the folders, and learning curves from files.
+
+    Runs that cannot be read are left out, with a message.
+
+    Args:
+        folders: folders of runs, CSV files, or folders of TensorBoard events.
+
+    Raises:
+        RunError: if there is no finished run.
+    """
+    from bagua_jax.experiments._reports import curves_from_files
+    from bagua_jax.experiments.runs import finished
+
+    names = (SUMMARY, "environment.json")  # unfinished runs have no summary
+    places, found, others = {}, [], []
+    for top in folders:
+        own = {place.resolve(): place for place in holding(top, *names)}
+        if not own and curves_from_files.is_curve(top):
+            others.append(curves_from_files.read_curve(top))
+        places |= own
+    for place in places.values():
+        try:
+            found.append(finished.read(place))
+        except (ConfigError, RunError) as error:
+            complain(f"left out: {error}", FAILED)
+    return [*found, *others] or finished.load(folders[0])

@@ -1,0 +1,139 @@
+"""``bagua-jax compare``: compare finished runs in a table and a figure."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Literal
+
+import tyro
+
+from bagua_jax.experiments._commands import base
+from bagua_jax.experiments.config import require_ranges
+from bagua_jax.experiments.config.messages import ConfigError, quote, unknown
+
+if TYPE_CHECKING:
+    from bagua_jax.experiments.runs.finished import Finished
+
+__all__ = ["CompareCommand", "main"]
+
+
+@dataclass(frozen=True)
+class CompareCommand:
+    """Compare finished runs of any experiments.
+
+    The table shows each run's final metric, and the steps, epochs, bytes and seconds
+    that it needed to reach the best value common to all runs. Runs are named by the
+    settings in which they differ; runs that differ only in their seed are one row.
+    Each task has its own table and figure.
+
+    Attributes:
+        runs: Folders of runs or of experiments, such as runs/demo. Learning curves of
+            other programs are read from CSV files and folders of TensorBoard events.
+        against: Horizontal axes of the figure.
+        network: Also predict the training time on a network: 10gbit to 400gbit, ib100
+            to ib400, wan, geo, or a file; see docs/planning.md. Unless the file says
+            otherwise, each worker is a node.
+        compute: Compute time of a step on the predicted machine, in seconds.
+        metric: Metric to compare, such as accuracy. The default is the task's first
+            metric.
+        until: Show the cost of reaching this value of the metric, instead of the best
+            value that all runs reached.
+        figure: File for the figure: PNG, SVG or PDF. By default compare.png in the
+            first folder. Figures of further tasks are numbered.
+        every: Draw every setting. By default, a figure with more than eight settings
+            shows the best of each algorithm.
+    """
+
+    runs: Annotated[
+        tyro.conf.Positional[tuple[Path, ...]], tyro.conf.arg(metavar="RUN")
+    ]
+    against: tuple[Literal["steps", "epochs", "bytes", "seconds", "predicted"], ...] = (
+        "steps",
+        "bytes",
+        "seconds",
+        "predicted",
+    )
+    network: str = ""
+    compute: float = 0.0
+    metric: str = ""
+    until: float | None = None
+    figure: Path | None = None
+    every: bool = False
+
+    def __post_init__(self):
+        require_ranges(self, {"compute": (0, 10**9)}, "--")
+        if self.figure and self.figure.suffix not in (".png", ".svg", ".pdf"):
+            raise ConfigError(
+                "--figure: must end in .png, .svg or .pdf, got "
+                f"{quote(str(self.figure))}."
+            )
+
+
+def main(command: CompareCommand) -> int:
+    """Read the runs, and make a table and a figure for each task."""
+    from bagua_jax.experiments._reports.seeds import by_task
+
+    if not command.runs:
+        raise ConfigError("compare: name the folders of runs, such as runs/demo.")
+    tasks = by_task(base.read_runs(command.runs))
+    first = command.runs[0]
+    path = command.figure or (first if first.is_dir() else first.parent) / "compare.png"
+    for number, (task, runs) in enumerate(tasks.items(), 1):
+        if number > 1:
+            print()
+        own = path.with_stem(f"{path.stem}-{number}") if number > 1 else path
+        _compare_task_runs(command, task, runs, own)
+    return 0
+
+
+def _compare_task_runs(
+    command: CompareCommand, task: str, runs: "Sequence[Finished]", path: Path
+) -> None:
+    from bagua_jax.experiments._reports import aligned, ranking, seeds
+
+    common = [
+        key.removeprefix("eval/")
+        for key in runs[0].summary
+        if key.startswith("eval/") and all(key in run.summary for run in runs)
+    ]
+    if not common:
+        names = (run.settings.get("task", run.folder.name) for run in runs)
+        tasks = ", ".join(dict.fromkeys(map(str, names)))
+        raise ConfigError(
+            f"compare: the runs need a common metric, but the runs of {tasks} share "
+            "none. Name runs of one task."
+        )
+    if command.metric and command.metric not in common:
+        raise unknown("--metric", command.metric, common, "metric")
+    metric = f"eval/{command.metric or common[0]}"
+    # Put gradient_allreduce first, so that it is drawn in black.
+    runs = sorted(runs, key=lambda run: run.label != "gradient_allreduce")
+    shown = aligned.align(runs, command.network, command.compute)
+    known = [axis for axis in aligned.AXES if any(axis in own.axes[0] for own in shown)]
+    if not {*command.against} & {*known}:
+        raise ConfigError(
+            f"--against: must be among {', '.join(known)} for these runs; got "
+            f"{', '.join(command.against) or 'nothing'}. `predicted` needs --network."
+        )
+    console = base.console()
+    table, caption = aligned.table(shown, metric, command.until, console.width >= 120)
+    title = seeds.experiments_of(runs)
+    title += f" (task {task})" * (task != title)
+    console.print(title, style="bold")
+    console.print(table)
+    if command.until is None:
+        caption += " --until sets another target."
+    if any("predicted" in axes for own in shown for axes in own.axes):
+        caption += (
+            f" predicted s: communication on {command.network}, plus "
+            f"{command.compute:g} s per step (--compute)."
+        )
+    console.print(caption, style="dim")
+    best = ranking.best_of_each({own.name: own.runs for own in shown}, metric)
+    if len(shown) > max(8, len(best)) and best and not command.every:
+        shown = [own for own in shown if own.name in best]
+        console.print(
+            "Drawing the best of each algorithm (--every draws all) ...", style="dim"
+        )
+    aligned.draw(shown, metric, command.against, path, command.network, title)
+    console.print(f"written: {path}", soft_wrap=True)

@@ -1,0 +1,162 @@
+"""``bagua-jax run``: train the algorithms of a config and compare them."""
+
+import shlex
+from dataclasses import dataclass
+from pathlib import Path
+
+from bagua_jax.experiments._commands import base
+from bagua_jax.experiments.config import ExperimentConfig, claims
+from bagua_jax.experiments.config.messages import RunError
+from bagua_jax.experiments.runs._files.folders import SUMMARY, require_writable
+from bagua_jax.experiments.runs._processes.machine import processor
+
+__all__ = ["RunCommand", "headline", "main"]
+
+
+@dataclass(frozen=True)
+class RunCommand(base.OnConfig):
+    """Train the algorithms of a config and compare them.
+
+    Each algorithm is one run, with a folder runs/EXPERIMENT/LABEL-HASH-sSEED. Finished
+    runs are not repeated, and interrupted runs continue. Every field of the config is
+    also a flag, and the config gives its default: `bagua-jax run CONFIG --help` shows
+    them. Without CONFIG the defaults below are those of the config `demo`.
+
+    Attributes:
+        overwrite: Start the runs again, and move their old folders to the folder
+            runs/EXPERIMENT/replaced.
+        check: Check the config and all flags, list the run folders, and stop.
+        clock: Also predict the training time on a network, as NETWORK:SECONDS with the
+            compute time of a step, such as 10gbit:0.01 or lab.yaml:0.01. For random
+            compute times write NETWORK:A+B: A seconds plus an exponentially distributed
+            time with mean B.
+        figures: Draw the curves as PNG and SVG files, after the HTML report is written.
+    """
+
+    overwrite: bool = False
+    check: bool = False
+    clock: str = ""
+    figures: bool = True
+
+
+def main(command: RunCommand) -> int:
+    """Train the algorithms, write the report, and check the config's claims."""
+    config = command.experiment
+    timed = None
+    if command.clock:
+        from bagua_jax.experiments._reports import clock
+
+        timed = clock.parse(command.clock, config.workers)
+    if command.check:
+        return _check_and_list_runs(config)
+
+    from bagua_jax import processes
+    from bagua_jax.experiments.config import catalog
+    from bagua_jax.experiments.runs._processes import supervise
+    from bagua_jax.experiments.runs._training import devices, program, progress, train
+    from bagua_jax.experiments.tasks import Shards, try_out, with_data
+
+    devices.prepare(config)
+    console = base.console(quiet=not processes.is_first())
+    runs = catalog.resolve(config)
+    task, data = with_data(config.task, config.seed, config.workers)
+    shards = Shards.deal(
+        data, config.workers, config.sharding, config.samples, config.seed
+    )
+    eval_metrics = try_out(task, shards, data.test)
+
+    stated = [claims.parse(text) for text in config.claims]
+    for run in runs if stated else ():
+        claims.check_metrics(stated, run, program.metric_names(run, eval_metrics))
+
+    folder = Path(config.output) / config.experiment
+    processes.from_first(lambda: require_writable(folder), RunError)
+
+    console.print(title := headline(config, task.title))
+    if config.sweep:
+        console.print(
+            "`run` leaves out the config's `sweep:` section. For that, use "
+            f"`bagua-jax sweep {shlex.quote(command.config)}`.",
+            soft_wrap=True,
+        )
+    finished, failures = [], []
+    series = progress.Series(
+        [command.overwrite or not (run.folder / SUMMARY).exists() for run in runs]
+    )
+    for index, run in enumerate(runs):
+        try:
+            with series.at(index):
+                train.execute(run, task, data, console, overwrite=command.overwrite)
+            finished.append(run)
+        except train.Stopped:
+            raise
+        except RunError as error:
+            failures.append(f"{run.label}: {error}")
+            base.complain(failures[-1], base.FAILED)
+
+    def write_report() -> bool:
+        from bagua_jax.experiments._reports import comparison, curves, report
+
+        compared = comparison.gather(config, runs, finished, command.listed, stated)
+        report.write(
+            config,
+            task.title,
+            compared,
+            failures,
+            console,
+            timed,
+            title,
+            command.figures,
+        )
+        for result in compared.results:
+            if not result.earlier and (rose := curves.ended_above(result.found)):
+                base.complain(f"{result.label} {rose}.", 0)
+        return compared.holds
+
+    # Figures can take long on a busy machine. Tell the supervisor, so that the other
+    # processes do not count as hung.
+    supervise.beat("reporting", runs[-1].label, runs[-1].steps)
+    holds = processes.from_first(write_report, RunError)
+    return 0 if holds and not failures else base.FAILED
+
+
+def _check_and_list_runs(config: ExperimentConfig) -> int:
+    """Check config and flags, and list the run folders. Custom tasks are not loaded."""
+    from bagua_jax.experiments import tasks
+    from bagua_jax.experiments.config import catalog, names
+    from bagua_jax.experiments.runs._files import folders
+
+    runs = catalog.resolve(config)
+    if not names.is_own(config.task):
+        tasks.load(config.task)
+    console = base.console()
+    for run in map(folders.find, runs):
+        state = "finished" if (run.folder / "summary.json").exists() else "to run"
+        console.print(f"{run.folder}: {state}", soft_wrap=True)
+    return 0
+
+
+def headline(config: ExperimentConfig, title: str) -> str:
+    """Describe the task and its devices in one line.
+
+    Args:
+        config: config of the experiment.
+        title: title of the task.
+    """
+    import jax
+
+    machine = processor()
+    n, device = config.workers, jax.devices()[0]
+    workers = "1 worker" if n == 1 else f"{n} workers"
+    if device.platform != "cpu":
+        machine = f"{device.device_kind}, {machine}"
+    if config.where == "simulate":
+        place = f"simulation of {workers} on one device"
+    elif device.platform == "cpu":
+        place = f"{workers} on host devices"
+        place += " of one machine" if config.where == "devices" else ""
+    else:
+        place = f"{workers} on {n} x {device.device_kind}"
+    if config.where == "processes":
+        place += f" in {jax.process_count()} processes"
+    return f"{config.experiment}: {title}, {place} ({machine})"

@@ -1,0 +1,385 @@
+"""``bagua-jax sweep``: run a config with many values for some of its fields."""
+
+import dataclasses
+import functools
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+import tyro
+
+from bagua_jax.experiments import config as configs
+from bagua_jax.experiments._commands import base
+from bagua_jax.experiments.config import ExperimentConfig, Run, require_ranges, sweep
+from bagua_jax.experiments.config.messages import (
+    ConfigError,
+    RunError,
+    describe_exception,
+    quote,
+)
+from bagua_jax.experiments.runs._files import folders
+from bagua_jax.experiments.runs._files.folders import SUMMARY, require_writable
+from bagua_jax.experiments.runs._processes import supervise
+
+if TYPE_CHECKING:
+    from bagua_jax.experiments.tasks import Task
+
+__all__ = ["SweepCommand", "main"]
+
+
+@dataclass(frozen=True)
+class SweepCommand(base.OnConfig):
+    """Run a config with every combination of some values, and compare the settings.
+
+    The table shows mean and standard error over seeds, and the best setting of each
+    algorithm. Finished runs are not repeated. If a run fails, the others continue.
+
+    Attributes:
+        grid: Fields and their values, such as seed=0..4
+            optimizer.learning_rate=0.1,0.03 algorithms=bytegrad,qadam
+            algorithms.LABEL.ARGUMENT=a,b. Random values are written uniform(0, 1) and
+            log(1e-4, 1). These fields are added to the config's `sweep`.
+        draws: Number of random samples for uniform(...) and log(...).
+        launcher: Run in this process (`here`), in several processes of this host, or as
+            a SLURM job array.
+        processes: Number of processes for `--launcher processes`, or of jobs
+            for `slurm`.
+        part: Run only one part of the runs, such as 0/4 for the first of four, without
+            a report.
+        check: Check the config and the grid, list the runs, and stop.
+    """
+
+    grid: tuple[str, ...] = ()
+    draws: int = 10
+    launcher: Literal["here", "processes", "slurm"] = "here"
+    processes: Annotated[int, tyro.conf.arg(aliases=["-n"])] = 2
+    part: str = ""
+    check: bool = False
+
+    def __post_init__(self):
+        require_ranges(self, {"draws": (1, 10_000), "processes": (1, 4_096)})
+
+
+def main(command: SweepCommand) -> int:
+    """Train all runs, then compare them."""
+    config, grid = _merge_grid(command)
+    widest = _largest_config(config, grid, command.draws)
+    if widest.where == "processes":
+        raise ConfigError(
+            "where: each run of a sweep needs a single process; got processes. Use "
+            "simulate or devices."
+        )
+    part, parts = _parse_part(command.part)
+    if command.launcher == "here" or command.part:
+        from bagua_jax.experiments.runs._training import devices
+
+        devices.prepare_host_devices(widest)
+
+    from bagua_jax.experiments import tasks
+    from bagua_jax.experiments._reports import sweep as tables
+    from bagua_jax.experiments.config import catalog, names
+
+    found: dict[Path, Run] = {}
+    tried: set[str] = set()
+    labels = [algorithm.label for algorithm in config.algorithms]
+    for place, label in enumerate(labels):
+        own = sweep.fields_of(label, grid, labels)
+        for point in sweep.points(own, command.draws, config.seed):
+            chosen = sweep.expand(config, point)
+            run = catalog.written_out(chosen.algorithms[place], chosen)
+            arguments = run.identity["algorithm"] | {"seed": None}
+            setting = repr(run.identity | {"seed": None, "algorithm": arguments})
+            if setting not in tried:  # find invalid settings before the first run
+                tried.add(setting)
+                catalog.try_out(run)
+            # In a sweep, divergence is a result and not an error.
+            own = dataclasses.replace(run.algorithm, may_diverge=True)
+            run = dataclasses.replace(run, algorithm=own)
+            found.setdefault(run.folder, run)  # two settings may give the same run
+    # Runs that differ only in their seed share a compiled program: keep them together.
+    runs = sorted(
+        map(folders.find, found.values()),
+        key=lambda run: (labels.index(run.label), run.folder.name),
+    )
+    folder = Path(config.output) / config.experiment
+    console = base.console()
+    if command.check:
+        if not names.is_own(config.task):
+            tasks.load(config.task)
+        for place, name in _display_names(runs).items():
+            state = "finished" if (place / SUMMARY).exists() else "to run"
+            console.print(f"{name}: {state}", soft_wrap=True)
+        return 0
+    require_writable(folder)
+    if command.part:
+        return base.FAILED if _train_runs(runs[part::parts], console) else 0
+
+    settings = f"{len(runs)} runs, {', '.join(f'{k}={v}' for k, v in grid.items())}"
+    console.print(f"{config.experiment}: {settings}", soft_wrap=True)
+    if command.launcher == "here":
+        failures = _train_runs(runs, console)
+    else:
+        written = folder / "sweep.yaml"
+        written.write_text(configs.dump(config), "utf-8")
+        words = ["sweep", str(written), "--draws", str(command.draws)]
+        if command.launcher == "slurm":
+            return _submit_slurm_job(words, command.processes, folder, console)
+        _train_in_processes(words, command.processes, runs, folder, console)
+        failures = [
+            f"{run.folder.name}: see its log.txt"
+            for run in runs
+            if not (run.folder / SUMMARY).exists()
+        ]
+    if len(failures) < len(runs):
+        tables.write(config, grid, runs, console)
+    for failure in failures:
+        base.complain(f"failed: {failure}", base.FAILED)
+    return base.FAILED if failures else 0
+
+
+def _merge_grid(command: SweepCommand) -> tuple[ExperimentConfig, dict[str, Any]]:
+    """Combine the sweep of the config with the flags, which take precedence."""
+    config = command.experiment
+    if not isinstance(config.sweep, dict):
+        raise ConfigError(f"sweep: must be a mapping, got {quote(config.sweep)}.")
+    flags = sweep.parse_grid(command.grid)
+    grid = dict(config.sweep) | flags
+    if names := grid.pop("algorithms", None):
+        listed = ",".join(names) if isinstance(names, list) else str(names)
+        wanted = configs.parse_algorithms(listed)
+        chosen = configs.select(config, wanted)
+        config = dataclasses.replace(config, algorithms=chosen)
+    known = {own.label for own in (*command.listed, *command.experiment.algorithms)}
+    left_out = known - {own.label for own in config.algorithms}
+    # Drop the fields of algorithms that were left out. Fields from flags are kept, so
+    # that an unknown label in a flag is reported as an error.
+    for field in config.sweep.keys() - flags.keys():
+        if sweep.algorithm_of(field, known) in left_out:
+            del grid[field]
+    if "task" in grid:
+        raise ConfigError(
+            "sweep: task cannot vary, because settings are compared by one metric. "
+            "Make a sweep for each task."
+        )
+    if not grid:
+        raise ConfigError(
+            "sweep: no field varies. Add `--grid seed=0..4`, or a `sweep:` section "
+            "in the config."
+        )
+    return dataclasses.replace(config, sweep=grid), grid
+
+
+def _largest_config(
+    config: ExperimentConfig, grid: dict[str, Any], draws: int
+) -> ExperimentConfig:
+    """Return a config with enough workers and devices for every run of a sweep."""
+    own = {k: v for k, v in grid.items() if k in ("workers", "per_node", "where")}
+    tried = [
+        sweep.expand(config, point) for point in sweep.points(own, draws, config.seed)
+    ]
+    where = max((each.where for each in tried), key=_WHERE_ORDER.index)
+    widest = max(tried, key=lambda each: each.workers)
+    return dataclasses.replace(widest, where=where)
+
+
+_WHERE_ORDER = ("simulate", "devices", "processes")
+
+
+def _parse_part(text: str) -> tuple[int, int]:
+    part, _, parts = (text or "0/1").partition("/")
+    if not (part.isdecimal() and parts.isdecimal() and int(part) < int(parts)):
+        raise ConfigError(
+            f"--part: must be PART/PARTS, such as 0/4; got {quote(text)}."
+        )
+    return int(part), int(parts)
+
+
+def _display_names(runs: Sequence[Run]) -> dict[Path, str]:
+    """Name runs by their differences, such as ``bytegrad, rate 0.1, seed 2``."""
+    from bagua_jax.experiments._reports.seeds import differences, said
+    from bagua_jax.experiments.runs.finished import flat
+
+    found = {}
+    for label in dict.fromkeys(run.label for run in runs):
+        own = [run for run in runs if run.label == label]
+        settings = [flat(run.identity) | {"algorithm.seed": None} for run in own]
+        for run, values in zip(own, differences(settings), strict=True):
+            parts = (said(*pair) for pair in values.items())
+            found[run.folder] = ", ".join([label, *parts, f"seed {run.seed}"])
+    return found
+
+
+def _train_runs(runs: Sequence[Run], console) -> list[str]:
+    """Train runs, several at once if possible; return a line for each failure."""
+    from bagua_jax.experiments import tasks
+    from bagua_jax.experiments.runs._training import batched
+    from bagua_jax.experiments.runs._training.progress import duration
+
+    load = functools.lru_cache(tasks.load)  # reuse task objects to compile only once
+    kinds: dict[str, list[Run]] = {}
+    failures, finished = [], 0
+    for run in runs:
+        if (run.folder / SUMMARY).exists():
+            finished += 1
+            end = _train_single(run, load(run.task))  # repairs damaged files
+            failures += [end] if isinstance(end, str) else []
+        else:
+            kinds.setdefault(batched.kind(run), []).append(run)
+    begun, done, names = time.monotonic(), 0, _display_names(runs)
+    for own in kinds.values():
+        for ended in _train_batched(own, load(own[0].task), console):
+            for run, end in ended:
+                done += 1
+                if isinstance(end, str):
+                    failures.append(end)
+                    result = "failed"
+                else:
+                    metric = next(k for k in end if k.startswith("eval/"))
+                    result = f"{metric.removeprefix('eval/')} {end[metric]:.4g}"
+                    result = "diverged" if end["diverged"] else result
+                line = (
+                    f"{finished + done} of {len(runs)}  {names[run.folder]}: {result}"
+                )
+                console.print(line, soft_wrap=True)
+            if left := len(runs) - finished - done:
+                seconds = (time.monotonic() - begun) / done * left
+                console.print(f"{duration(seconds)} left for all", soft_wrap=True)
+    return failures
+
+
+def _train_batched(
+    runs: Sequence[Run], task: "Task", console
+) -> Iterator[list[tuple[Run, dict[str, Any] | str]]]:
+    """Train runs that can be batched into one program (equal ``shared.kind``).
+
+    Yield a list for each program, which pairs each run with its summary or with the
+    reason why it failed. If a batch fails, it is split into groups of runs that differ
+    only in their seed. If such a group fails, its runs are trained one by one.
+    """
+    from rich.console import Console
+
+    from bagua_jax.experiments.runs._training import batched, train
+
+    def say(parts: int, reason: str) -> None:
+        line = f"{runs[0].label}: {len(runs)} runs in {parts} programs: {reason}"
+        console.print(line, soft_wrap=True)
+
+    reason = batched.cannot_batch_reason(runs[0], task) if len(runs) > 1 else ""
+    if reason:
+        say(len(runs), reason)
+    if reason or len(runs) == 1:
+        yield from ([(run, _train_single(run, task))] for run in runs)
+        return
+    bar = console if console.is_terminal else Console(quiet=True)
+    for batch in batched.batches(runs):
+        try:
+            ends = train.execute_together(batch, task, bar)
+        except Exception as error:  # a faulty run fails again when trained separately
+            parts = batched.splits(batch)
+            is_ours = isinstance(error, ConfigError | RunError)
+            say(len(parts), str(error) if is_ours else describe_exception(error))
+            for part in parts:
+                yield from _train_batched(part, task, console)
+            continue
+        yield [
+            (run, _failure_message(run, end) if isinstance(end, Exception) else end)
+            for run, end in zip(batch, ends, strict=True)
+        ]
+
+
+def _train_single(run: Run, task: "Task") -> dict[str, Any] | str:
+    """Train one run; return its summary, or why it failed."""
+    from rich.console import Console
+
+    from bagua_jax.experiments import tasks
+    from bagua_jax.experiments.runs._training import train
+
+    try:
+        data = tasks.data_of(task, run.seed, run.workers)
+        return train.execute(run, task, data, Console(quiet=True))
+    except (ConfigError, RunError) as error:
+        return _failure_message(run, error)
+
+
+def _failure_message(run: Run, error: Exception) -> str:
+    return f"{run.folder.name}: {error}"
+
+
+def _train_in_processes(
+    words: Sequence[str], count: int, runs: Sequence[Run], folder: Path, console
+) -> None:
+    """Divide the runs among processes of this host, and wait for them."""
+    program = [sys.executable, "-m", "bagua_jax.experiments", *words]
+    logs, shown = folder / "processes", -1
+    require_writable(logs)
+
+    def programs_of_part(number: int):
+        own = supervise.Program([*program, "--part", f"{number}/{count}"])
+        return lambda attempt: [own]
+
+    def print_progress() -> None:
+        nonlocal shown
+        done = sum((run.folder / SUMMARY).exists() for run in runs)
+        if done != shown:
+            console.print(f"{done}/{len(runs)} finished")
+            shown = done
+
+    supervise.supervise(
+        [programs_of_part(number) for number in range(count)],
+        count,
+        logs,
+        name="sweep",
+        labels=[run.label for run in runs],
+        workers=count,
+        policy=supervise.Policy(),
+        shown=False,
+        look=print_progress,
+    )
+
+
+_SBATCH_TEMPLATE = """\
+#!/bin/bash
+#SBATCH --job-name={name}
+#SBATCH --array=0-{last}
+#SBATCH --output={folder}/job-%a.log
+cd {here}
+{program} --part "$SLURM_ARRAY_TASK_ID/{count}"
+"""
+
+
+def _submit_slurm_job(words: Sequence[str], count: int, folder: Path, console) -> int:
+    """Write a SLURM job array, and submit it if this host has SLURM."""
+    program = shlex.join([sys.executable, "-m", "bagua_jax.experiments", *words])
+    job = folder / "sweep.sbatch"
+    text = _SBATCH_TEMPLATE.format(
+        name=folder.name,
+        last=count - 1,
+        count=count,
+        folder=shlex.quote(str(folder.absolute())),
+        here=shlex.quote(os.getcwd()),
+        program=program,
+    )
+    job.write_text(text, "utf-8")
+    then = (
+        f"Once the jobs are done, `bagua-jax {shlex.join(words)}` reports the results."
+    )
+    if shutil.which("sbatch") is None:
+        submit = shlex.join(["sbatch", str(job)])
+        console.print(
+            f"written: {job}. This host has no sbatch: run `{submit}` on the cluster. "
+            f"{then}",
+            soft_wrap=True,
+        )
+        return 0
+    done = subprocess.run(["sbatch", str(job)], capture_output=True, text=True)
+    if done.returncode:
+        raise RunError(f"sbatch rejected {job}: {done.stderr.strip()}")
+    console.print(f"{done.stdout.strip()}. {then}", soft_wrap=True)
+    return 0

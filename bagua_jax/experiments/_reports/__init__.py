@@ -1,0 +1,1 @@
+"""What finished runs show: tables, figures and pages."""

@@ -1,0 +1,184 @@
+"""Predicted times of synchronous runs on a stated network."""
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+
+from bagua_jax import network, virtual, wire
+from bagua_jax.entries import Late
+from bagua_jax.experiments._reports.terminal import Table
+from bagua_jax.experiments.config import Run, catalog
+from bagua_jax.experiments.config.messages import ConfigError, quote
+from bagua_jax.experiments.config.networks import network_between, network_of
+from bagua_jax.network import Network, ShiftedExponential
+
+if TYPE_CHECKING:
+    from bagua_jax.experiments._reports.comparison import Result
+
+__all__ = ["Clock", "duration", "overlapped", "parse", "table"]
+
+_BACKWARD_SHARE = 2 / 3  # share of the backward pass in a step's compute time
+
+
+class Clock(NamedTuple):
+    """A network and the compute time of a step.
+
+    Attributes:
+        network: a preset or a file, as for :func:`bagua_jax.network.load`.
+        compute: seconds of a worker's step without communication.
+        per_node: workers per node; by default taken from the run or the network.
+    """
+
+    network: str
+    compute: ShiftedExponential
+    per_node: int | None = None
+
+    def __str__(self) -> str:
+        """Return the value of the flag ``--clock``."""
+        return f"{self.network}:{self.compute.shift:g}+{self.compute.scale:g}"
+
+    def seconds(self, summary: Mapping[str, Any], run: Run) -> np.ndarray | None:
+        """Predict the elapsed time after 0, 1, 2, ... steps, [steps + 1].
+
+        Workers wait for each other at every exchange: at each step, or after the
+        ``local_steps`` of the algorithm. All runs use the same random compute times. If
+        an algorithm uses the result of an exchange some steps later, or the exchange
+        overlaps with the backward pass (:func:`overlapped`), only the part that
+        outlasts the compute is added.
+
+        Returns:
+            ``None`` if the run's communication was not counted.
+        """
+        facts = summary["wire"]
+        if not facts or "collectives" not in facts:
+            return None
+        net = network_between(self.network, run, self.per_node)
+        late = catalog.late(run)
+        rng = np.random.default_rng(run.seed)
+        # Draw step by step, so that runs of different lengths start with equal times.
+        compute = self.compute.sample(rng, (run.steps, run.workers)).T
+        warm = min(facts["warmup_steps"], run.steps)
+        ends = np.zeros(run.steps + 1)
+        local = run.algorithm.arguments.get("local_steps", 1)
+        for part, key, every in (
+            (slice(0, warm), "warmup_collectives", 1),
+            (slice(warm, run.steps), "collectives", local),
+        ):
+            sent = wire.WireCount.from_records(facts[key])
+            parts = facts.get("parts", 1) if run.overlap else 1
+            took = self._wait_seconds(sent, net, late, parts, every)
+            if part.start < part.stop:
+                times = virtual.step_times(compute[:, part], took, every)
+                ends[part.start + 1 : part.stop + 1] = ends[part.start] + times
+        return ends
+
+    def _wait_seconds(
+        self,
+        sent: wire.WireCount,
+        net: Network,
+        late: Late | None,
+        parts: int,
+        every: int,
+    ) -> float:
+        """Predict how many seconds workers wait for one exchange."""
+        times = network.communication_time(sent, net).collectives
+        # Seconds of collectives, keyed by whether their result is needed only in a
+        # later step.
+        costs = {True: 0.0, False: 0.0}
+        for site, part in zip(sent.collectives, times, strict=True):
+            crosses = any(len({*net.nodes[[*group]]}) > 1 for group in site.groups)
+            may_be_late = late is not None and (late.inside or crosses)
+            costs[may_be_late] += part.weight * part.cost.seconds
+        compute = self.compute.asynchronous
+        own = overlapped(costs[False] * every, compute, parts) / every
+        return every * (own + (late.exposed(costs[True], compute + own) if late else 0))
+
+
+def overlapped(exchange: float, compute: float, parts: int) -> float:
+    r"""Predict the exposed time of an exchange that overlaps with the backward pass.
+
+    .. math:: \max\Big(\frac km,\ k - \frac{2w}3 \Big(1 - \frac1m\Big)\Big)
+
+    The gradient is sent in m equal parts. The first part is ready after 1/m of the
+    backward pass, which takes two thirds of the compute time. The last part overlaps
+    with nothing.
+
+    Args:
+        exchange: k, seconds of the exchange.
+        compute: w, seconds of the step without communication.
+        parts: m; 1 means no overlap.
+
+    Example:
+        >>> [round(overlapped(0.2, 0.3, parts), 3) for parts in (1, 4, 1000)]
+        [0.2, 0.05, 0.0]
+    """
+    return max(exchange / parts, exchange - _BACKWARD_SHARE * compute * (1 - 1 / parts))
+
+
+_NUMBER = r"(\d+\.?\d*(?:e-?\d+)?)"
+
+
+def duration(text: str, flag: str) -> ShiftedExponential:
+    """Parse the seconds of a worker's step, ``A`` or ``A+B``.
+
+    A is a constant time, and B is the mean of an additional exponential time.
+
+    Raises:
+        ConfigError: if the text has another form; the message names the flag.
+
+    Example:
+        >>> duration("0.01+0.005", "--gradient-seconds")
+        ShiftedExponential(shift=0.01, scale=0.005)
+    """
+    found = re.fullmatch(rf"{_NUMBER}(?:\+{_NUMBER})?", text)
+    if not found:
+        raise ConfigError(
+            f"{flag}: must be seconds A, or A+B to add an exponentially distributed "
+            f"time with mean B, such as 0.01+0.005; got {quote(text)}."
+        )
+    return ShiftedExponential(float(found[1]), float(found[2] or 0))
+
+
+def parse(text: str, workers: int) -> Clock:
+    """Parse ``NETWORK:A+B``.
+
+    Args:
+        text: value of the flag.
+        workers: number of workers in the network.
+
+    Raises:
+        ConfigError: if the text has another form, or there is no such network.
+
+    Example:
+        >>> str(parse("10gbit:0.01+0.005", 8))
+        '10gbit:0.01+0.005'
+    """
+    name, colon, seconds = text.rpartition(":")
+    if not colon:
+        raise ConfigError(
+            "--clock: must be NETWORK:A+B, with the seconds of a worker's step, such "
+            f"as 10gbit:0.01+0.005; got {quote(text)}."
+        )
+    compute = duration(seconds, "--clock")
+    network_of(name, workers, flag="--clock")
+    return Clock(name, compute)
+
+
+def table(
+    clock: Clock, seconds: Mapping[str, np.ndarray | None], results: Sequence["Result"]
+) -> Table:
+    """Tabulate predicted times of runs, and the share of communication."""
+    rows = []
+    for result in results:
+        found = seconds[result.label]
+        if found is None:
+            rows.append([result.label, "not counted", "", ""])
+            continue
+        alone = clock.compute.asynchronous * result.run.steps
+        each = 1e3 * found[-1] / result.run.steps
+        cells = f"{found[-1]:.3g}", f"{each:.3g}", f"{1 - alone / found[-1]:.0%}"
+        rows.append([result.label, *cells])
+    title = f"predicted seconds ({clock})"
+    return Table(["algorithm", title, "ms per step", "waiting and sending"], rows)

@@ -1,0 +1,323 @@
+"""The report of an experiment: tables, figures, a page, and results.json."""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from rich.console import Console
+from rich.text import Text
+
+from bagua_jax.experiments._reports import clock as clocks
+from bagua_jax.experiments._reports import page
+from bagua_jax.experiments._reports.clock import Clock
+from bagua_jax.experiments._reports.comparison import Comparison, LeftOut, Result
+from bagua_jax.experiments._reports.curves import (
+    cumulative,
+    ended_above,
+    trailing_median,
+    words,
+)
+from bagua_jax.experiments._reports.loss_figures import Curve, Figure, draw_all
+from bagua_jax.experiments._reports.seeds import written
+from bagua_jax.experiments._reports.terminal import Table
+from bagua_jax.experiments.config import ExperimentConfig, claims
+from bagua_jax.experiments.runs._files import folders, integrity
+
+__all__ = ["human_bytes", "write"]
+
+
+def write(
+    config: ExperimentConfig,
+    title: str,
+    compared: Comparison,
+    failures: Sequence[str],
+    console: Console,
+    clock: Clock | None = None,
+    headline: str = "",
+    figures: bool = True,
+) -> None:
+    """Print the tables, then save the results, a page, and finally the figures.
+
+    Args:
+        config: config of the experiment; its folder gets the files.
+        title: title of the task.
+        compared: finished runs, and the verdicts on the config's claims.
+        failures: an error message for each run that did not finish.
+        console: prints the tables.
+        clock: network and compute time for predicted seconds.
+        headline: line above the table; by default experiment and task.
+        figures: whether to draw PNG and SVG files.
+    """
+    if compared.results:
+        headline = headline or f"{config.experiment}: {title}"
+        _write_all(config, title, compared, failures, console, clock, headline, figures)
+    if compared.unjudged:
+        console.print(
+            f"{compared.unjudged} claims are not judged: their runs are missing."
+        )
+
+
+def _write_all(
+    config: ExperimentConfig,
+    title: str,
+    compared: Comparison,
+    failures: Sequence[str],
+    console: Console,
+    clock: Clock | None,
+    headline: str,
+    figures: bool,
+) -> None:
+    folder, results = Path(config.output) / config.experiment, compared.results
+    console.print(f"\n{headline}", style="bold")
+    console.print(_table(results, console.width))
+    console.print(_caption(config, _first_metric(results)), style="dim")
+    seconds = {r.label: clock.seconds(r.found.summary, r.run) for r in results if clock}
+    if clock:
+        console.print(clocks.table(clock, seconds, compared.results))
+    if any(result.earlier for result in results):
+        console.print("* from an earlier command with the same settings.")
+    for line in _describe_left_out(compared):
+        console.print(line)
+    for failure in failures:
+        console.print(f"failed: {failure}", soft_wrap=True)
+    if compared.verdicts:
+        console.print(_claims_table(compared.verdicts))
+    own = [
+        {"folder": r.run.folder.name, "earlier": r.earlier, **r.found.summary}
+        for r in results
+    ]
+    before = integrity.glance(folder / "results.json")
+    others = _other_results(before, own, compared.left_out)
+    shown = {result["folder"] for result in before.get("results", [])}
+    # If the existing figures show runs that are not in this report, move them aside.
+    if shown - {result["folder"] for result in own}:
+        moved = [folders.put_aside(path) for path in folder.glob("loss_vs_*.*")]
+        if moved:
+            where = moved[0].parent
+            console.print(
+                f"Earlier figures, which show runs that are now left out: {where}"
+            )
+    content = {
+        "title": headline,
+        "where": config.where,
+        "results": own,
+        "not_compared": others,
+        "left_out": [
+            {"folder": left.folder, "because": left.because}
+            for left in compared.left_out
+        ],
+        "failures": list(failures),
+        "claims": [verdict._asdict() for verdict in compared.verdicts],
+    }
+    if clock:
+        ends = {k: None if t is None else float(t[-1]) for k, t in seconds.items()}
+        content["virtual_time"] = {"clock": str(clock), "seconds": ends}
+    integrity.write_document(folder / "results.json", content, config.experiment)
+    everything = [r.found for r in results]
+    everything += [left.found for left in compared.left_out if left.found]
+    page.write(everything, folder / "report.html")  # reads the claims in results.json
+    console.print(f"Open {folder / 'report.html'} in a browser.", soft_wrap=True)
+    names = ["results.json", "report.html"]
+    if figures:
+        console.print("Drawing figures (--no-figures skips them) ...", style="dim")
+        names += [
+            p.name for p in _draw_figures(config, title, results, folder, seconds)
+        ]
+    console.print(f"In {folder}: {', '.join(names)}", soft_wrap=True)
+
+
+def _other_results(
+    before: Mapping[str, Any],
+    compared: Sequence[Mapping[str, Any]],
+    left_out: Sequence[LeftOut],
+) -> list[dict[str, Any]]:
+    """Return the results of the experiment's other runs.
+
+    These are runs that were left out, and runs in an earlier results.json. Their
+    numbers are kept even if their folders are gone.
+    """
+    found = {}
+    for name in ("not_compared", "results"):
+        for result in before.get(name, []):
+            found[result["folder"]] = result
+    for left in left_out:
+        if left.found:
+            found[left.folder] = {"folder": left.folder, **left.found.summary}
+    for result in compared:
+        found.pop(result["folder"], None)
+    return [result | {"earlier": True} for result in found.values()]
+
+
+# --- the tables ---
+
+
+def _claims_table(verdicts: Sequence[claims.Verdict]) -> Table:
+    rows = (
+        (claim, measured, Text("yes") if holds else Text("no", "bold red"))
+        for claim, measured, holds in verdicts
+    )
+    headers = ["claim", "measured", "holds"]
+    return Table(headers, rows, left=headers)
+
+
+def human_bytes(number: float) -> str:
+    """Format a number of bytes with three digits.
+
+    >>> human_bytes(365_862.0), human_bytes(12), human_bytes(2.5e6)
+    ('366 kB', '12 B', '2.5 MB')
+    """
+    thousands = 0
+    while number >= 999.5 and thousands < 4:
+        number, thousands = number / 1000, thousands + 1
+    return f"{number:.3g} {('B', 'kB', 'MB', 'GB', 'TB')[thousands]}"
+
+
+def _first_metric(results: Sequence[Result]) -> str:
+    return next(
+        key.removeprefix("eval/")
+        for key in results[0].found.summary
+        if key.startswith("eval/")
+    )
+
+
+def _format_metric(metric: str, value: float) -> str:
+    return f"{100 * value:.1f}%" if "accuracy" in metric else f"{value:.3g}"
+
+
+_TRAIN_LOSS_HEADERS = ("training loss", "train loss")  # in wide and narrow tables
+
+
+def _table(results: Sequence[Result], width: int) -> Table:
+    metric = _first_metric(results)
+    is_wide = width >= 98
+    columns = {  # header: cell for a summary
+        words(metric): lambda s: _format_metric(metric, s[f"eval/{metric}"]),
+        "workers' own models": lambda s: _format_worker_range(metric, s),
+        "workers' training loss": lambda s: f"{s['train/loss_last_10']:.3g}",
+        "bytes /step": lambda s: _wire_cell(s, "bytes_per_worker", human_bytes),
+        "messages /step": lambda s: _wire_cell(
+            s, "messages_per_worker", "{:.3g}".format
+        ),
+        "consensus distance²": lambda s: f"{s['consensus/distance_sq']:.2g}",
+        "steps /s": lambda s: written(float(f"{s['time/steps_per_s']:.3g}")),
+    }
+    if not is_wide:
+        del columns["workers' own models"]
+        short = {"messages /step": "msgs /step", "consensus distance²": "cons. dist.²"}
+        short["workers' training loss"] = "train loss"
+        columns = {short.get(name, name): show for name, show in columns.items()}
+    # Columns whose headers have these endings are also shown for diverged runs.
+    always_valid = ("/step", "/s")
+    rows = []
+    for result in results:
+        summary = result.found.summary
+        diverged = summary.get("diverged")
+        rose = "rose to " if ended_above(result.found) else ""
+        cells = (
+            "diverged"
+            if diverged and not name.endswith(always_valid)
+            else rose * name.endswith(_TRAIN_LOSS_HEADERS) + show(summary)
+            for name, show in columns.items()
+        )
+        rows.append([Text(result.label, "bold"), *cells])
+    return Table(["algorithm", *columns], rows)
+
+
+def _wire_cell(summary: dict[str, Any], key: str, show: Callable[[float], str]) -> str:
+    return show(summary["wire"][key]) if summary["wire"] else "not counted"
+
+
+def _has_traffic(summary: dict[str, Any]) -> bool:
+    return bool(summary["wire"] and summary["wire"]["bytes_per_worker"])
+
+
+def _format_worker_range(metric: str, summary: dict[str, Any]) -> str:
+    if f"eval/{metric}_worker_min" not in summary:
+        return "same"
+    low, high = (
+        _format_metric(metric, summary[f"eval/{metric}_worker_{end}"])
+        for end in ("min", "max")
+    )
+    return f"{low.removesuffix('%')}–{high}"
+
+
+def _caption(config: ExperimentConfig, metric: str) -> str:
+    sent = "would send" if config.where == "simulate" else "sends"
+    return (
+        f"{words(metric)}: of the averaged model. workers' own models: lowest and "
+        "highest value, if they differ. training loss: each worker's model on its "
+        "own batches, mean over workers and the last 10 steps. bytes, messages: what a "
+        f"worker {sent} per step after any warm-up, counted in the compiled program. "
+        "consensus distance²: mean over workers of |x_i - mean|². steps/s: on this "
+        "machine, whose cores all workers share."
+    )
+
+
+def _describe_left_out(compared: Comparison) -> Iterable[str]:
+    """List runs of earlier commands that are not compared, by reason."""
+    reasons: dict[str, list[str]] = {}
+    for left in compared.left_out:
+        reasons.setdefault(left.because, []).append(left.folder)
+    for because, names in reasons.items():
+        more = f" and {len(names) - 3} more" if len(names) > 3 else ""
+        yield f"not compared: {', '.join(names[:3])}{more}: {because}"
+
+
+# --- the figures ---
+
+
+def _draw_figures(
+    config: ExperimentConfig,
+    title: str,
+    results: Sequence[Result],
+    folder: Path,
+    seconds: Mapping[str, np.ndarray | None],
+) -> list[Path]:
+    metric = _first_metric(results)
+    sent = "would have sent" if config.where == "simulate" else "sent"
+    axes = {
+        "steps": "optimizer steps",
+        "bytes": f"bytes that a worker {sent}",
+        "seconds": "virtual seconds",
+    }
+    title, found = f"{config.experiment}: {title}", []
+    for axis, name in axes.items():
+        curves = [
+            _make_curve(result, i, axis, metric, seconds.get(result.label))
+            for i, result in enumerate(results)
+            if axis == "steps"
+            or (axis == "bytes" and _has_traffic(result.found.summary))
+            or (axis == "seconds" and seconds.get(result.label) is not None)
+        ]
+        if curves:
+            paths = [folder / f"loss_vs_{axis}.{suffix}" for suffix in ("png", "svg")]
+            found.append(Figure(paths, title, name, words(metric), curves))
+    draw_all(found[0], found[1:])
+    return [path for figure in found for path in figure.paths]
+
+
+def _make_curve(
+    result: Result, style: int, axis: str, metric: str, seconds: np.ndarray | None
+) -> Curve:
+    summary, lines = result.found.summary, result.found.metrics
+    trained = [line for line in lines if "train/loss" in line]
+    evals = [line for line in lines if f"eval/{metric}" in line]
+    losses = np.array([line["train/loss"] for line in trained])
+    values = [line[f"eval/{metric}"] for line in evals]
+    steps, at = (np.array([x["step"] for x in part]) for part in (trained, evals))
+    if summary.get("diverged"):  # large values would hide the other curves
+        bounded = np.logical_and.accumulate(np.abs(losses) <= 10 * np.abs(losses[:1]))
+        losses, steps = losses[bounded], steps[bounded]
+    if axis == "bytes":
+        sent = page.sent(summary)
+        # Runs without counted traffic are not plotted against bytes.
+        assert sent
+        steps, at = (cumulative(x, sent) for x in (steps, at))
+    elif axis == "seconds" and seconds is not None:
+        steps, at = seconds[steps], seconds[at]
+    # Skip the evaluation at step 0 on the bytes axis, which is logarithmic and has no
+    # 0. Also skip it if the metric is accuracy.
+    first = int(axis == "bytes" or metric == "accuracy")
+    points = np.array([steps, losses, trailing_median(losses)])
+    return Curve(result.label, style, points, np.array([at, values], float)[:, first:])

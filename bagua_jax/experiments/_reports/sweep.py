@@ -1,0 +1,346 @@
+"""The report of a sweep: each setting over its seeds, and the best settings."""
+
+import math
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+from rich.console import Console
+from rich.text import Text
+
+from bagua_jax._internal import formats
+from bagua_jax.experiments._reports import page, ranking
+from bagua_jax.experiments._reports.curves import trailing_median
+from bagua_jax.experiments._reports.figures import (
+    band,
+    drawing,
+    legend_columns,
+    line_style,
+    scale_losses,
+)
+from bagua_jax.experiments._reports.report import human_bytes
+from bagua_jax.experiments._reports.seeds import (
+    over_seeds,
+    said,
+    used_settings,
+    written,
+)
+from bagua_jax.experiments._reports.terminal import Table
+from bagua_jax.experiments.config import ExperimentConfig, Run
+from bagua_jax.experiments.runs._files import integrity
+from bagua_jax.experiments.runs._files.folders import SUMMARY, write_json
+from bagua_jax.experiments.runs.finished import Finished, load
+
+__all__ = ["Setting", "best", "settings", "write"]
+
+
+class Setting(NamedTuple):
+    """One setting of one algorithm.
+
+    Attributes:
+        label: label of the algorithm.
+        values: values of the fields that vary, except the seed and fields that the
+            algorithm does not use.
+        runs: finished runs, one for each seed.
+        metric: the task's first metric, such as ``eval/accuracy``.
+    """
+
+    label: str
+    values: dict[str, Any]
+    runs: list[Finished]
+    metric: str
+
+    @property
+    def name(self) -> str:
+        """Label and values, such as ``bytegrad, rate 0.1``."""
+        return ", ".join([self.label, *(said(*pair) for pair in self.values.items())])
+
+    @property
+    def diverged(self) -> int:
+        """Number of runs that diverged."""
+        return sum(bool(run.summary["diverged"]) for run in self.runs)
+
+    def over_seeds(self, key: str) -> tuple[float, float]:
+        """Return mean and standard error of a number in the summaries.
+
+        Both are NaN if a run diverged; the error is NaN for one run.
+        """
+        if self.diverged:
+            return math.nan, math.nan
+        return over_seeds([run.summary[key] for run in self.runs])
+
+
+def settings(found: Iterable[Finished], fields: Collection[str]) -> list[Setting]:
+    """Group finished runs that differ only in their seed.
+
+    Args:
+        found: finished runs.
+        fields: paths of the config that vary.
+    """
+    groups: dict[str, Setting] = {}
+    for run in found:
+        values, own = {}, used_settings(run)
+        for path in fields:
+            key = path
+            if path.startswith("algorithms."):
+                at = f"algorithms.{run.label}."
+                key = path.removeprefix(at) if path.startswith(at) else ""
+                key = key if key.startswith("optimizer.") else f"algorithm.{key}"
+            elif f"algorithms.{run.label}.{path}" in fields:
+                continue  # this algorithm has its own values for the field
+            if key != "seed" and key in own:
+                values[path] = own[key]
+        metric = next(key for key in run.summary if key.startswith("eval/"))
+        setting = Setting(run.label, values, [], metric)
+        groups.setdefault(repr((run.label, values)), setting).runs.append(run)
+    order = list(dict.fromkeys(own.label for own in groups.values()))
+    return sorted(
+        groups.values(), key=lambda own: (order.index(own.label), *_sort_key(own))
+    )
+
+
+def _sort_key(setting: Setting) -> list[tuple[float, str]]:
+    return [
+        (value, "") if isinstance(value, int | float) else (math.inf, str(value))
+        for value in setting.values.values()
+    ]
+
+
+def best(found: Sequence[Setting]) -> dict[str, Setting]:
+    """Choose the setting with the best mean over seeds for each algorithm.
+
+    The best accuracy is the highest; the best of any other metric is the lowest.
+
+    Returns:
+        Settings by label. Settings with a diverged run are not chosen.
+    """
+    chosen: dict[str, Setting] = {}
+    for own in found:
+        if own.diverged:
+            continue
+        mean = own.over_seeds(own.metric)[0]
+        sign = -1 if "accuracy" in own.metric else 1
+        other = chosen.get(own.label)
+        if other is None or sign * mean < sign * other.over_seeds(other.metric)[0]:
+            chosen[own.label] = own
+    return chosen
+
+
+def write(
+    config: ExperimentConfig,
+    grid: Mapping[str, Any],
+    runs: Sequence[Run],
+    console: Console,
+) -> None:
+    """Print the table of a sweep, and save it with its page and its figure.
+
+    Args:
+        config: config of the experiment.
+        grid: the fields that vary.
+        runs: runs of the sweep; unfinished ones are left out.
+        console: prints the table.
+    """
+    folder = Path(config.output) / config.experiment
+    done = (run.folder for run in runs if (run.folder / SUMMARY).exists())
+    found = settings([own for place in done for own in load(place)], grid)
+    chosen = best(found)
+    fields = [field for field in grid if field != "seed"]
+    console.print(_settings_table(found, chosen, fields))
+    rule = "highest" if "accuracy" in found[0].metric else "lowest"
+    console.print(
+        "± is the standard error over seeds. *: the best setting of its algorithm, "
+        f"with the {rule} mean {_metric_name(found[0].metric)} and no diverged run. "
+        f"{ranking.TIE}",
+        style="dim",
+    )
+    rows = [
+        {
+            "algorithm": own.label,
+            "settings": own.values,
+            "best": chosen.get(own.label) is own,
+            "tie": _rank_marker(own, chosen) == " =",
+            "diverged": own.diverged,
+            "metric": own.metric,
+            "mean": _finite_or_none(own.over_seeds(own.metric)[0]),
+            "standard_error": _finite_or_none(own.over_seeds(own.metric)[1]),
+            "runs": [run.folder.name for run in own.runs],
+        }
+        for own in found
+    ]
+    before = integrity.glance(folder / "sweep.json")
+    swept = {name for row in rows for name in row["runs"]}
+    others = [*before.get("earlier", []), *before.get("settings", [])]
+    content = {
+        "format": formats.FORMAT,
+        "settings": rows,
+        "earlier": [row for row in others if swept.isdisjoint(row["runs"])],
+    }
+    write_json(folder / "sweep.json", content)
+    page.write([run for own in found for run in own.runs], folder / "report.html")
+    console.print(f"Open {folder / 'report.html'} in a browser.", soft_wrap=True)
+    written = ["sweep.json", "report.html"]
+    if chosen:
+        console.print("Drawing the figure ...", style="dim")
+        _draw_figure(found, chosen, folder / "sweep.png", config.experiment)
+        written.append("sweep.png")
+    names = ", ".join(written)
+    console.print(f"In {folder}: {names}", soft_wrap=True)
+
+
+def _finite_or_none(value: float) -> float | None:
+    return value if math.isfinite(value) else None
+
+
+def _metric_name(metric: str) -> str:
+    return metric.removeprefix("eval/").replace("_", " ")
+
+
+def _format_metric(metric: str, mean: float, error: float) -> str:
+    """Format a mean with its error; empty if the mean is not finite.
+
+    >>> _format_metric("eval/accuracy", 0.97123, 0.0021)
+    '97.12 ± 0.21%'
+    >>> _format_metric("eval/loss", 0.5, math.nan)
+    '0.5'
+    """
+    if not math.isfinite(mean):
+        return ""
+    if "accuracy" in metric:
+        return written(100 * mean, 100 * error) + "%"
+    return written(mean, error)
+
+
+def _diverged_note(setting: Setting) -> str:
+    """Return how many of a setting's runs diverged."""
+    count = len(setting.runs)
+    return "diverged" + f" ({setting.diverged} of {count})" * (setting.diverged < count)
+
+
+def _rank_marker(setting: Setting, chosen: Mapping[str, Setting]) -> str:
+    """Mark the best setting of an algorithm, and those that tie with it."""
+    if setting.diverged:
+        return ""
+    top = chosen[setting.label]
+    finals = (ranking.by_seed(each.runs, setting.metric) for each in (setting, top))
+    return " *" if setting is top else " =" * ranking.is_tie(*finals)
+
+
+def _settings_table(
+    found: Sequence[Setting], chosen: Mapping[str, Setting], fields: Sequence[str]
+) -> Table:
+    metric = found[0].metric
+    headers = [_short(field) for field in fields]
+    rows = []
+    for own in found:
+        label = Text(own.label + _rank_marker(own, chosen), "bold")
+        values = (own.values.get(field, "") for field in fields)
+        cells = [f"{v:g}" if isinstance(v, float) else str(v) for v in values]
+        sent = own.runs[0].summary["wire"]
+        rows.append(
+            [
+                label,
+                *cells,
+                str(len(own.runs)),
+                _format_metric(metric, *own.over_seeds(own.metric))
+                or _diverged_note(own),
+                _format_metric("", *own.over_seeds("train/loss_last_10")),
+                human_bytes(sent["bytes_per_worker"]) if sent else "not counted",
+            ]
+        )
+    numbers = ["seeds", _metric_name(metric), "training loss", "bytes /step"]
+    return Table(
+        ["algorithm", *headers, *numbers], rows, optional=["training loss", "seeds"]
+    )
+
+
+# --- the figure ---
+
+
+def _draw_figure(
+    found: Sequence[Setting], chosen: Mapping[str, Setting], path: Path, title: str
+) -> None:
+    """Plot the best settings, and the final metric against the field that varies."""
+    metric = found[0].metric
+    varies = _varying_numeric_field([own for own in found if not own.diverged])
+    with drawing() as plt:
+        figure, panels = plt.subplots(1, 2 + bool(varies), squeeze=False)
+        panels = panels[0]
+        figure.set_figwidth(figure.get_figwidth() * len(panels) / 2)
+        labels = dict.fromkeys(own.label for own in found)
+        looks = {label: line_style(i) for i, label in enumerate(labels)}
+        for own in chosen.values():
+            for panel, key in zip(panels, ("train/loss", metric), strict=False):
+                _plot_mean(panel, own, key, looks[own.label])
+        for panel, name in zip(
+            panels, ("training loss", _metric_name(metric)), strict=False
+        ):
+            panel.set_xlabel("optimizer steps")
+            panel.set_title(f"{name}, best settings")
+            if "accuracy" not in name:
+                scale_losses(panel)
+        if varies:
+            _plot_metric_vs_field(panels[2], found, varies, metric, looks)
+        figure.suptitle(f"{title}: mean over seeds, ± one standard error", fontsize=10)
+        handles, labels = panels[0].get_legend_handles_labels()
+        columns = legend_columns(labels, figure)
+        figure.legend(handles, labels, loc="outside lower center", ncols=columns)
+        figure.savefig(path)
+
+
+def _plot_mean(panel: Any, own: Setting, key: str, look: Mapping[str, Any]) -> None:
+    """Plot the mean of a curve over seeds with its standard error."""
+    curves = [{r["step"]: r[key] for r in run.metrics if key in r} for run in own.runs]
+    steps = sorted(set.intersection(*map(set, curves)))
+    if "accuracy" in key and len(steps) > 2:
+        steps = steps[1:]  # skip the untrained model
+    table = np.array([[curve[step] for step in steps] for curve in curves])
+    if key == "train/loss":
+        table = np.apply_along_axis(trailing_median, 1, table)
+    band(panel, np.array(steps), table, look, own.name)
+
+
+def _short(field: str) -> str:
+    return field.rpartition(".")[2].replace("_", " ")
+
+
+def _varying_numeric_field(found: Sequence[Setting]) -> str:
+    """Return the numeric field that varies; empty unless there is exactly one."""
+    fields = dict.fromkeys(field for own in found for field in own.values)
+    numeric = []
+    for field in fields:
+        values = {own.values[field] for own in found if field in own.values}
+        if len(values) > 1 and all(isinstance(v, int | float) for v in values):
+            numeric.append(field)
+    return numeric[0] if len(numeric) == 1 else ""
+
+
+def _plot_metric_vs_field(
+    panel: Any,
+    found: Sequence[Setting],
+    field: str,
+    metric: str,
+    looks: Mapping[str, Mapping[str, Any]],
+) -> None:
+    everything = []
+    for label, look in looks.items():
+        rows = sorted(
+            (own.values[field], *own.over_seeds(metric))
+            for own in found
+            if own.label == label and field in own.values and not own.diverged
+        )
+        if rows:
+            at, means, errors = np.array(rows).T
+            errors = np.nan_to_num(errors)
+            panel.errorbar(at, means, errors, marker="o", capsize=2, **look)
+            everything += at.tolist()
+    at = np.unique(everything)
+    if at[0] > 0 and at[-1] >= 9 * at[0]:
+        panel.set_xscale("log")
+        panel.minorticks_off()
+    along = np.log(at) if panel.get_xscale() == "log" else at
+    if len(at) == 1 or np.diff(along).min() > (along[-1] - along[0]) / 8:
+        # The values are far enough apart to label each one.
+        panel.set_xticks(at, [f"{x:g}" for x in at])
+    panel.set_xlabel(_short(field))
+    panel.set_title(f"final {_metric_name(metric)}")

@@ -1,0 +1,547 @@
+"""Run folders: every run has one, and no command deletes it.
+
+::
+
+    runs/<experiment>/<label>-<hash>-s<seed>/
+        config.yaml       the complete config of the run; `bagua-jax run` accepts it
+        environment.json  versions, machine, git commit, command line
+        metrics.jsonl     one line per step, bit-identical after an interruption
+        timing.jsonl      measured seconds of each group of steps
+        copies/           second copies of the config and the records, for repairs
+        checkpoints/      the newest few, by step
+        log.txt           messages with their times
+        summary.json      final numbers; written last, so it marks a finished run
+    runs/<experiment>/replaced/
+        ...               folders of runs that `--overwrite` started again
+
+The config identifies the run in a folder. The hash in the folder's name only makes
+names unique: in a later version the same config can have another hash.
+
+All files but environment.json and log.txt have checksums:
+:mod:`bagua_jax.experiments.runs._files.integrity`.
+"""
+
+import contextlib
+import dataclasses
+import functools
+import json
+import math
+import re
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import bagua_jax  # loads `processes` on first use, so --help needs no jax
+from bagua_jax._internal import formats, warning
+from bagua_jax.experiments import config as configs
+from bagua_jax.experiments.config import Run
+from bagua_jax.experiments.config.messages import AGAIN, ConfigError, RunError
+from bagua_jax.experiments.runs._files import integrity
+from bagua_jax.experiments.runs._files.integrity import (
+    CONFIG,
+    COPIES,
+    METRICS,
+    SUMMARY,
+    TIMING,
+    Journal,
+    Mark,
+    Newer,
+)
+from bagua_jax.experiments.runs._processes import machine
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from bagua_jax.experiments.tasks import Task
+
+__all__ = [
+    "METRICS",
+    "REPLACED",
+    "SUMMARY",
+    "TIMING",
+    "RunFolder",
+    "Stored",
+    "find",
+    "holding",
+    "is_named_after",
+    "locked",
+    "log",
+    "open_run",
+    "opened",
+    "put_aside",
+    "read_run",
+    "require_writable",
+    "write_config",
+    "write_json",
+]
+
+REPLACED = "replaced"
+"""Subfolder of an experiment for runs that `--overwrite` started again."""
+
+_LOCK_FILE = ".lock"
+_STAMP_REGEX = re.compile(r"# bagua-jax (\S+), format (\d+), run (\w+)$", re.MULTILINE)
+
+
+# --- identifying the run in a folder ---
+
+
+class Stored(NamedTuple):
+    """The run in a folder.
+
+    Attributes:
+        run: the run, with all arguments that its algorithm has in this version, and
+            with its folder and key on disk.
+        asked: the run that the same config describes in this version. It differs from
+            ``run`` if the default of an argument has changed.
+        number: version number of the folder's file format.
+        fault: description of the damage in the config, if its second copy was read
+            instead.
+    """
+
+    run: Run
+    asked: Run
+    number: int
+    fault: str = ""
+
+
+def write_config(folder: Path, run: Run) -> None:
+    """Write the config of a run, with the key that identifies the run's records."""
+    stamp = f"# bagua-jax {formats.stamp()['version']}, format {formats.FORMAT}"
+    text = f"{configs.dump(run)}{stamp}, run {run.key}\n"
+    (folder / COPIES).mkdir(exist_ok=True)
+    for place in (folder / COPIES / CONFIG, folder / CONFIG):
+        integrity.write_text(place, text)
+
+
+def read_run(folder: Path) -> Stored | None:
+    """Read the config of the run in a folder.
+
+    Args:
+        folder: folder of a run, written by any version.
+
+    Returns:
+        The run, or ``None`` if the folder has no config.
+
+    Raises:
+        Newer: if a later version wrote the folder in a newer format.
+        RunError: if both copies of the config are damaged.
+        ConfigError: if this version does not support the config.
+    """
+    from bagua_jax.experiments.runs._files import format_1
+
+    path, number, stamp, fault = folder / CONFIG, 2, None, ""
+    if not path.exists() and not (folder / COPIES / CONFIG).exists():
+        return None
+    if format_1.is_older(folder):
+        number = 1
+        _warn_no_checksums(folder.parent)
+    else:
+        path, stamp, fault = _find_intact_config(folder)
+    run, asked, raw = format_1.today(path)
+    key = configs.key_of(raw.identity)  # formats 1 and 2 do not store it
+    if stamp:
+        number, key = int(stamp[2]), stamp[3]
+    return Stored(run.stored_in(folder, key), asked, number, fault)
+
+
+@functools.cache
+def _warn_no_checksums(experiment: Path) -> None:
+    """Warn once per experiment that its files have no checksums."""
+    warning.warn(
+        f"{experiment}: an earlier version wrote these runs without checksums. They "
+        "are read unchecked, and get checksums when a command next writes to them."
+    )
+
+
+def _find_intact_config(folder: Path) -> tuple[Path, re.Match | None, str]:
+    """Find an undamaged copy of the config.
+
+    Returns:
+        Its path, its version stamp, and a description of the damage in the first copy.
+        The description is empty if the first copy is intact.
+    """
+    faults = []
+    for path in (folder / CONFIG, folder / COPIES / CONFIG):
+        if not path.exists():
+            faults.append(RunError(f"{path} is missing"))
+            continue
+        stamp = _STAMP_REGEX.search(path.read_bytes().decode(errors="replace"))
+        facts = {"version": stamp[1], "format": int(stamp[2])} if stamp else {}
+        if reason := formats.newer(facts):
+            raise Newer(f"{path} {reason}.")
+        try:
+            integrity.read_text(path)
+        except RunError as error:
+            faults.append(error)
+        else:
+            return path, stamp, "; ".join(map(str, faults))
+    raise faults[0]
+
+
+def find(run: Run, folder: Path | None = None) -> Run:
+    """Find the existing folder of a run by comparing configs.
+
+    Two configs describe the same run if they are equal after all arguments are filled
+    in, with the names of this version. So a run is found even if a later version added
+    or renamed arguments of its algorithm. If a default has changed, the run continues
+    with the old default.
+
+    Args:
+        run: the run.
+        folder: the only folder to look at. By default all folders of the experiment
+            with the label and the seed of the run.
+
+    Returns:
+        The run with its folder and key on disk, or the unchanged run if it has no
+        folder.
+    """
+    from bagua_jax.experiments.config import catalog
+
+    if folder is None:
+        names = f"{run.label}-{'[0-9a-f]' * 8}-s{run.seed}"
+        places = dict.fromkeys([run.folder, *sorted(run.folder.parent.glob(names))])
+    else:
+        run, places = run.stored_in(folder, run.key), [folder]
+    accepted = str([*catalog.parameters(run.algorithm.name).values()])
+    best, progress = run, -1.0
+    for place in places:
+        found = _try_read_run(place, accepted)
+        if found is None or _newest_saved_step(place) <= progress:
+            continue
+        if run.identity in (found.run.identity, found.asked.identity):
+            best, progress = found.run, _newest_saved_step(place)
+        if progress == math.inf:
+            break
+    if best.identity != run.identity:
+        algorithm = dataclasses.replace(best.algorithm, label=run.algorithm.label)
+        run = dataclasses.replace(run, algorithm=algorithm)
+    return run.stored_in(best.folder, best.key)
+
+
+def is_named_after(run: Run, folder: Path) -> bool:
+    """Return whether a folder has the name that `bagua-jax run` gives to a run."""
+    name = rf"{re.escape(run.label)}-[0-9a-f]{{8}}-s{run.seed}"
+    return re.fullmatch(name, folder.name) is not None
+
+
+def _try_read_run(folder: Path, accepted: str) -> Stored | None:
+    """Read the run in a folder, or return ``None`` if it cannot be read.
+
+    The result is cached, because a sweep looks for thousands of runs in thousands of
+    folders. It is read again if the config file or the arguments that the algorithm
+    accepts have changed.
+    """
+    for path in (folder / CONFIG, folder / COPIES / CONFIG):
+        with contextlib.suppress(OSError):
+            facts = path.stat()
+            return _read_run_cached(folder, accepted, facts.st_mtime_ns, facts.st_size)
+    return None
+
+
+@functools.cache
+def _read_run_cached(folder: Path, *facts: Any) -> Stored | None:
+    del facts  # part of the cache's key
+    try:
+        return read_run(folder)
+    except (ConfigError, RunError):
+        return None
+
+
+def _newest_saved_step(folder: Path) -> float:
+    """Return the step of a run's newest checkpoint, or infinity if it has finished."""
+    if (folder / SUMMARY).exists():
+        return math.inf
+    names = (path.name for path in folder.glob("checkpoints/*"))
+    return max((int(name) for name in names if name.isdecimal()), default=0)
+
+
+def holding(top: Path, *names: str) -> list[Path]:
+    """List the folders at or below ``top`` that contain any of the named files.
+
+    Runs in ``replaced`` are left out, unless ``top`` itself is in that folder.
+    """
+    found = {path.parent for name in names for path in top.rglob(name)}
+    return sorted(x for x in found if REPLACED not in x.relative_to(top).parts)
+
+
+# --- opening a folder to write to it ---
+
+
+def require_writable(folder: Path) -> None:
+    """Make a folder, and check that files can be written to it.
+
+    Raises:
+        RunError: if the folder cannot be created or written to.
+    """
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryFile(dir=folder):
+            pass
+    except OSError as error:
+        raise RunError(
+            f"output: cannot write to {folder}: {error.strerror}. Choose another "
+            "folder with --output."
+        ) from None
+
+
+def opened(
+    run: Run,
+    *,
+    overwrite: bool,
+    folder: Path | None = None,
+    say: Callable[[str], None] = lambda message: None,
+) -> Run:
+    """Open or make the folder of a run, to write to it.
+
+    A folder of format 1 is converted to the current format. A damaged config is written
+    again, which is safe because all other files state which run they belong to.
+
+    Args:
+        run: the run, as returned by :func:`find`.
+        overwrite: whether to move the folder's contents to ``replaced`` first.
+        folder: the folder to open, by default the run's.
+        say: prints a message.
+
+    Returns:
+        The run, with the folder and key on disk.
+
+    Raises:
+        RunError: if the folder holds another run, or a config that this version does
+            not support.
+        OSError: if the folder cannot be written to.
+    """
+    from bagua_jax.experiments.runs._files import format_1
+
+    folder = run.folder if folder is None else folder
+    folder.mkdir(parents=True, exist_ok=True)
+    if overwrite and (aside := _move_aside(folder)):
+        say(f"moved the earlier run in {folder} to {aside}")
+    try:
+        found = read_run(folder)
+    except Newer:
+        raise
+    except RunError as error:
+        log(folder, f"{error}; written again")
+        found = None
+    except ConfigError as error:
+        raise RunError(f"this version does not support {error} {AGAIN}") from None
+    if found is None:
+        run = run.stored_in(folder, run.key)
+        if not (folder / "environment.json").exists():
+            facts = {"format": formats.FORMAT} | machine.environment()
+            write_json(folder / "environment.json", facts)
+        write_config(folder, run)
+        return run
+    if found.run.identity != run.identity:
+        raise RunError(f"{folder / CONFIG} belongs to another run. {AGAIN}")
+    run = run.stored_in(folder, found.run.key)
+    if found.number == 1:
+        format_1.seal(run, folder)
+    if found.fault:
+        log(folder, f"{found.fault}; written again")
+    if found.fault or found.number < formats.FORMAT:
+        write_config(folder, run)
+    return run
+
+
+def open_run(run: Run, *, overwrite: bool, folder: Path | None = None) -> Path:
+    """Return the folder that :func:`opened` opens."""
+    return opened(run, overwrite=overwrite, folder=folder).folder
+
+
+def as_begun(task: "Task", folder: Path) -> "Task":
+    """Return a task as it was defined in the version that started the run.
+
+    Versions that wrote file formats 1 and 2 had neither sample weights nor stacked
+    layers. Their runs continue without both features, because the stored optimizer
+    state does not fit a task that has them.
+
+    Args:
+        task: task of the run.
+        folder: folder of the run.
+    """
+    facts = integrity.glance(folder / "environment.json")
+    if facts and facts.get("format", 2) < 3:
+        return task._replace(weight=None, layers=())
+    return task
+
+
+def _move_aside(folder: Path) -> Path | None:
+    """Move the contents of a locked folder to ``replaced``, without the lock file."""
+    if not any(path.name != _LOCK_FILE for path in folder.iterdir()):
+        return None
+    aside = put_aside(folder)
+    folder.mkdir()
+    if (aside / _LOCK_FILE).exists():
+        (aside / _LOCK_FILE).rename(folder / _LOCK_FILE)
+    return aside
+
+
+def put_aside(path: Path) -> Path:
+    """Move a file or folder of an experiment to ``replaced``; return its new path."""
+    top = path.parent / REPLACED
+    top.mkdir(exist_ok=True)
+    number = 1
+    while (aside := top / f"{path.stem}-{number}{path.suffix}").exists():
+        number += 1
+    return path.rename(aside)
+
+
+@contextlib.contextmanager
+def locked(folder: Path) -> Iterator[None]:
+    """Lock a run folder against other processes.
+
+    The lock ends with the process. Systems without ``fcntl`` have no locks.
+
+    Raises:
+        RunError: if another process holds the lock.
+    """
+    try:
+        import fcntl
+    except ImportError:
+        yield
+        return
+    folder.mkdir(parents=True, exist_ok=True)
+    with open(folder / _LOCK_FILE, "w") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise RunError(
+                f"another process is working in {folder}. Wait until it has ended, or "
+                "choose another folder with --output."
+            ) from None
+        yield
+
+
+def write_json(path: Path, value: Any) -> None:
+    """Write a JSON file atomically."""
+    integrity.write_whole(path, json.dumps(value, indent=2, allow_nan=False) + "\n")
+
+
+def log(folder: Path, message: str) -> None:
+    """Append a line with the time to the run's log.txt."""
+    with open(folder / "log.txt", "a", encoding="utf-8") as file:
+        file.write(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {message}\n")
+
+
+# --- the folder of a run in progress ---
+
+
+class RunFolder:
+    """The folder of a run in progress: its log, records and summary.
+
+    With several processes, only the first one reads and writes files.
+
+    Args:
+        run: the run.
+        console: prints the messages that also go to the log.
+
+    Attributes:
+        run: the run, with its folder and key on disk.
+        path: path of the folder.
+    """
+
+    def __init__(self, run: Run, console: "Console"):
+        path = bagua_jax.processes.from_first(lambda: str(find(run).folder))
+        self.path, self._console = Path(path), console
+        self.run = run.stored_in(self.path, run.key)
+
+    def enter(
+        self, stack: contextlib.ExitStack, *, overwrite: bool
+    ) -> dict[str, Any] | None:
+        """Lock and open the folder, and return the summary of a finished run.
+
+        Args:
+            stack: unlocks the folder when it closes.
+            overwrite: as in :func:`opened`. The errors of that function and of
+                :func:`locked` are raised here, too.
+        """
+        stack.enter_context(locked(self.path))
+        self.run = opened(self.run, overwrite=overwrite, say=self.say)
+        summary = self.summary()
+        if summary is None:
+            by = "bagua-jax {version}, format {format}".format(**formats.stamp())
+            log(self.path, f"starts: {' '.join(sys.argv)} ({by})")
+        return summary
+
+    def say(self, message: str) -> None:
+        """Write a message to the console and to the run's log."""
+        if bagua_jax.processes.is_first():
+            log(self.path, message)
+        self._console.print(f"{self.run.label}: {message}", soft_wrap=True)
+
+    def failed(self, text: str) -> None:
+        """Log why the run failed, in every process, unless the disk is full."""
+        with contextlib.suppress(OSError):
+            log(self.path, f"failed: {text}")
+
+    @functools.cached_property
+    def _old_records(self) -> dict[str, integrity.Records]:
+        """The records that existed when the run was opened, by file name."""
+        names = (METRICS, TIMING) if bagua_jax.processes.is_first() else ()
+        return {k: integrity.read(self.path / k, self.run.key) for k in names}
+
+    def differ_from(self, marks: Mapping[str, Mark]) -> str:
+        """Return why the records differ from ``marks``, or an empty string.
+
+        A mark is the number of records in a file, and the checksum of the last one.
+        """
+        faults = (
+            self._old_records[name].differ_from(mark) for name, mark in marks.items()
+        )
+        return "; ".join(filter(None, faults))
+
+    @contextlib.contextmanager
+    def journals(self, marks: Mapping[str, Mark]) -> Iterator[dict[str, Journal]]:
+        """Open the records for writing, by file name.
+
+        Args:
+            marks: count and last checksum of the records to keep, by file name. Later
+                records are dropped. Without marks all records are dropped.
+        """
+        with contextlib.ExitStack() as files:
+            journals = {}
+            for name, found in self._old_records.items():
+                if found.fault:
+                    self.say(f"{found.fault}; computed again from the checkpoint")
+                elif found.mended:
+                    self.say(f"{found.mended}; restored from the other copy")
+                kept = found.records[: marks[name][0] if marks else 0]
+                journal = Journal(self.path / name, self.run.key, kept)
+                journals[name] = files.enter_context(journal)
+            yield journals
+
+    def summary(self) -> dict[str, Any] | None:
+        """Read the summary of a finished run, and repair damaged copies of its records.
+
+        Returns:
+            ``None`` if the run has not finished, or if its summary or both copies of
+            its records are damaged. It then continues from a checkpoint.
+        """
+        try:
+            found = integrity.read_document(self.path / SUMMARY, self.run.key)
+        except Newer:
+            raise
+        except RunError as error:
+            self.say(f"{error}; written again")
+            return None
+        if found is None:
+            return None
+        if fault := self.differ_from(found.marks):
+            self.say(f"{fault}; the run continues from an earlier checkpoint")
+            return None
+        if any(
+            (len(own.checks), own.fault, own.mended) != (found.marks[name][0], "", "")
+            for name, own in self._old_records.items()
+        ):
+            with self.journals(found.marks):
+                pass
+        return found.value
+
+    def finish(self, summary: Mapping[str, Any], marks: Mapping[str, Mark]) -> None:
+        """Write the summary, with the count and last checksum of the run's records."""
+        integrity.write_document(self.path / SUMMARY, summary, self.run.key, marks)
+        log(self.path, "finished")

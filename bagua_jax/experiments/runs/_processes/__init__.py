@@ -1,0 +1,1 @@
+"""Start, watch and connect the processes of a run."""

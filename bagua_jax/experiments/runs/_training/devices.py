@@ -1,0 +1,135 @@
+"""Prepare the devices of a run before jax starts its first backend."""
+
+import contextlib
+import dataclasses
+import os
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import jax
+import platformdirs
+
+from bagua_jax import processes
+from bagua_jax.elastic import _compile_cache
+from bagua_jax.experiments.config import ExperimentConfig
+from bagua_jax.experiments.config.messages import ConfigError, RunError
+from bagua_jax.experiments.runs._processes import supervise
+from bagua_jax.experiments.runs._training import recovery
+
+__all__ = [
+    "NotJoined",
+    "facts_of",
+    "join_processes",
+    "prepare",
+    "prepare_host_devices",
+    "request_host_devices",
+]
+
+_MAX_SIMULATED = 256
+"""Maximum number of simulated workers for which host devices are created, one per
+worker. More would take minutes."""
+
+
+class NotJoined(RunError):
+    """The processes of a run could not connect; another attempt may succeed."""
+
+    status = supervise.CRASHED
+
+
+def prepare(config: ExperimentConfig) -> None:
+    """Join the processes of a run or make its host devices, and start jax.
+
+    Raises:
+        ConfigError: if there are too few devices, or the processes cannot be joined.
+        NotJoined: if a process does not answer.
+    """
+    if config.where == "processes":
+        if copies := recovery.current():
+            if copies.line:  # in an elastic run the devices are already set up
+                return
+            _compile_cache.share(copies.folder / "compiled")
+        join_processes(config.workers, facts_of(config))
+    else:
+        prepare_host_devices(config)
+    n, found = config.workers, jax.devices()
+    too_few = config.where == "devices" and len(found) < n
+    # With several processes, the numbers of devices and workers must be equal.
+    if too_few or (config.where == "processes" and len(found) != n):
+        raise ConfigError(
+            f"workers: {n} workers need {n} devices, and there are {len(found)} "
+            f"({found[0].device_kind}). Use another number of workers, or --where "
+            "simulate."
+        )
+
+
+def join_processes(workers: int, facts: Mapping[str, Any]) -> None:
+    """Join the other processes of a run.
+
+    Args:
+        workers: number of workers in all processes together.
+        facts: values that must be equal in all processes, by name.
+
+    Raises:
+        ConfigError: if there are no other processes, their number does not divide the
+            workers, or the facts differ.
+        NotJoined: if a process does not answer.
+    """
+    try:
+        processes.start(workers, facts=facts)
+    except ValueError as error:
+        raise ConfigError(f"where: {error}") from None
+    except ConnectionError as error:
+        raise NotJoined(str(error)) from error
+    # Gloo logs every connection to file descriptor 1: send that to stderr.
+    kept = {"encoding": sys.stdout.encoding, "errors": sys.stdout.errors}
+    sys.stdout = os.fdopen(os.dup(1), "w", buffering=1, **kept)
+    os.dup2(2, 1)
+
+
+def facts_of(config: ExperimentConfig) -> dict[str, Any]:
+    """List the fields of a config by path, to compare them between processes.
+
+    The output folder is left out: its path may differ between hosts.
+    """
+    fields = dataclasses.asdict(config)
+    del fields["output"]
+    leaves, _ = jax.tree_util.tree_flatten_with_path(
+        fields, is_leaf=lambda x: x is None
+    )
+    return {
+        "config." + jax.tree_util.keystr(path, simple=True, separator="."): leaf
+        for path, leaf in leaves
+    }
+
+
+def prepare_host_devices(config: ExperimentConfig) -> None:
+    """Make a host device for each worker, and cache compiled programs on disk.
+
+    A simulation needs host devices too, because its step is also compiled for separate
+    devices to count its traffic.
+    """
+    if config.where != "simulate":
+        request_host_devices(config.workers)
+    elif config.workers <= _MAX_SIMULATED:
+        _set_host_devices(config.workers)
+    # Runs with several processes do not call this function, so they do not use this
+    # cache: see processes.require_own_programs.
+    if jax.config.values["jax_compilation_cache_dir"] is None:
+        home = os.environ.get("BAGUA_JAX_CACHE")
+        home = Path(home or platformdirs.user_cache_dir("bagua-jax"))
+        jax.config.update("jax_compilation_cache_dir", str(home / "programs"))
+        jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.01)
+
+
+def request_host_devices(count: int) -> None:
+    """Make host devices for workers that run at the same time."""
+    # Ask for two threads per device. With fewer, collectives of jax 0.10 can deadlock.
+    os.environ.setdefault("NPROC", str(2 * count))
+    _set_host_devices(count)
+
+
+def _set_host_devices(count: int) -> None:
+    with contextlib.suppress(RuntimeError):  # jax has started: keep its devices
+        jax.config.update("jax_num_cpu_devices", count)

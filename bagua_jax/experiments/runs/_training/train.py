@@ -1,0 +1,710 @@
+"""Train a run: compile, step, evaluate, save, and continue after an interruption."""
+
+import contextlib
+import functools
+import math
+import signal
+import threading
+import time
+import traceback
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import jax
+import numpy as np
+from jax.sharding import Mesh
+from optax.contrib import ScheduleFreeState, schedule_free_eval_params
+from rich.console import Console
+
+from bagua_jax import Workers, processes
+from bagua_jax.experiments.config import Run, optimizers
+from bagua_jax.experiments.config.messages import (
+    ConfigError,
+    Diverged,
+    RunError,
+    describe_exception,
+)
+from bagua_jax.experiments.runs._files import checkpoint
+from bagua_jax.experiments.runs._files.folders import (
+    METRICS,
+    TIMING,
+    RunFolder,
+    as_begun,
+)
+from bagua_jax.experiments.runs._files.integrity import Journal, Mark
+from bagua_jax.experiments.runs._processes import machine, supervise
+from bagua_jax.experiments.runs._processes.supervise import beat
+from bagua_jax.experiments.runs._training import ancestry, batched, recovery
+from bagua_jax.experiments.runs._training.program import (
+    Program,
+    TrainState,
+    build,
+    wire_facts,
+)
+from bagua_jax.experiments.runs._training.progress import progress
+from bagua_jax.experiments.runs.trackers import track
+from bagua_jax.experiments.tasks import Data, Shards, Task, data_of
+from bagua_jax.processes.devices import evenly
+
+__all__ = [
+    "Crashed",
+    "Member",
+    "Stopped",
+    "compile_judge",
+    "evaluate",
+    "execute",
+    "execute_together",
+    "judged_params",
+    "train",
+]
+
+_DIVERGED_RATIO = 1e6
+"""A run with ``may_diverge`` ends if its loss exceeds this times max(1, first loss)."""
+_SKIP_METRIC = "train/skipped_by"
+"""Metric of a skipped step: number of workers whose loss or gradient was not finite. It
+is 0 if only the update was not finite."""
+_MAX_SKIPS = 10
+"""Consecutive skipped steps after which the run fails."""
+_MAX_PENDING = 256
+"""Maximum number of per-step reports kept on device before they are written out."""
+_WRITE_EVERY_S = 0.2
+"""Approximate seconds between two writes of metrics."""
+
+
+class Stopped(RunError):
+    """One of several processes failed; the others wait for it and must be stopped."""
+
+
+class Crashed(Stopped):
+    """Like :class:`Stopped`, but a restart may fix the failure."""
+
+    status = supervise.CRASHED
+
+
+# --- training one run, or several runs as one program ---
+
+
+def execute(
+    run: Run, task: Task, data: Data, console: Console, *, overwrite: bool = False
+) -> dict[str, Any]:
+    """Train a run in its folder, or read the result if it has finished before.
+
+    Args:
+        run: the run.
+        task: the task to train.
+        data: data of the task.
+        console: shows progress and messages.
+        overwrite: start again, and move the earlier run to the ``replaced`` folder.
+
+    Returns:
+        The summary.
+
+    Raises:
+        RunError: if the run fails in every process.
+        Stopped: if one of several processes fails.
+    """
+    folder = RunFolder(run, console)
+    several = processes.count() > 1
+    copies = recovery.current()
+    try:
+        with contextlib.ExitStack() as stack:
+            if copies:
+                finished = copies.open(folder, stack, overwrite=overwrite)
+            else:
+                finished = processes.from_first(
+                    lambda: folder.enter(stack, overwrite=overwrite), RunError
+                )
+            if finished is not None:
+                console.print(
+                    f"{run.label}: finished before, in {folder.path} (--overwrite "
+                    "repeats it)",
+                    soft_wrap=True,
+                )
+                return finished
+            member = Member(folder.run, data, folder)
+            train([member], task, console)
+            if isinstance(member.end, RunError):
+                raise member.end
+            assert member.end is not None
+            summary, marks = member.end
+            if processes.is_first():
+                if ancestors := ancestry.read(folder.path, folder.run.key):
+                    summary["ancestors"] = ancestors
+                if worlds := recovery.worlds(folder):
+                    summary["worlds"] = worlds
+                folder.finish(summary, marks)
+            return summary
+    except (ConfigError, RunError) as error:
+        folder.failed(str(error))
+        raise
+    except OSError as error:
+        folder.failed(str(error))
+        raise (Stopped if several else RunError)(str(error)) from error
+    except Exception as error:  # raised by the code of the task or the algorithm
+        if copies and copies.line:  # the elastic supervisor checks for dead peers
+            raise
+        folder.failed(traceback.format_exc())
+        where = f"The traceback is in {folder.path / 'log.txt'}."
+        kind = Crashed if several else RunError
+        raise kind(f"{describe_exception(error)}. {where}") from error
+
+
+def execute_together(
+    runs: Sequence[Run], task: Task, console: Console
+) -> list[dict[str, Any] | RunError]:
+    """Train several simulated runs as one program, each in its own folder.
+
+    The folders are the same as those that :func:`execute` writes; either function
+    continues a run that the other has started.
+
+    Args:
+        runs: unfinished runs with the same :func:`.shared.kind`.
+        task: the task to train.
+        console: shows progress.
+
+    Returns:
+        For each run its summary, or the error that ended it. A failed run does not
+        stop the other runs.
+
+    Raises:
+        Exception: if the runs cannot share a program. They can still be trained
+            separately.
+    """
+    with contextlib.ExitStack() as stack:
+        members = []
+        for run in runs:
+            folder = RunFolder(run, Console(quiet=True))
+            folder.enter(stack, overwrite=False)
+            data = data_of(task, run.seed, run.workers)
+            members.append(Member(folder.run, data, folder))
+        train(members, task, console)
+        found: list[dict[str, Any] | RunError] = []
+        for member in members:
+            if isinstance(member.end, RunError):
+                member.folder.failed(str(member.end))
+                found.append(member.end)
+            elif member.end:
+                member.folder.finish(*member.end)
+                found.append(member.end[0])
+        return found
+
+
+class Member:
+    """One of the runs that a program trains, with the files that it writes.
+
+    Args:
+        run: the run.
+        data: data of the task.
+        folder: folder of the run.
+
+    Attributes:
+        end: ``None`` during training; afterwards the run's summary with its
+            :attr:`marks`, or the error that ended the run. Only the first process has
+            the summary.
+    """
+
+    def __init__(self, run: Run, data: Data, folder: RunFolder):
+        self.run, self.data, self.folder = run, data, folder
+        self.shards = Shards.deal(
+            data, run.workers, run.sharding, run.samples, run.seed
+        )
+        self.end: tuple[dict[str, Any], dict[str, Mark]] | RunError | None = None
+        self._marks: dict[str, Mark] = {}
+
+    @property
+    def _checkpoint_folder(self) -> Path:
+        return self.folder.path / "checkpoints"
+
+    def restore(self, task: Task, state: TrainState) -> tuple[int, TrainState]:
+        """Return the step and state of the newest checkpoint or in-memory copy."""
+        start, state, self._marks = checkpoint.restore(
+            self._checkpoint_folder,
+            state,
+            self.run.identity,
+            trouble=self.folder.differ_from,
+            say=self.folder.say,
+            run=self.run.key,
+        )
+        if copies := recovery.current():
+            found = copies.restore(self.folder, start, state, self._marks)
+            start, state, self._marks = found
+        if (self.run.resume_from or self.run.start_from) and not start:
+            ancestor, state = ancestry.inherit(self.run, task, state)
+            self.folder.say(
+                f"starts from step {ancestor.step} of {ancestor.folder}, which was "
+                f"trained on {ancestor.run.workers} workers"
+            )
+        self.shards = self.shards._replace(first=ancestry.steps_before(self.run))
+        return start, state
+
+    def open(self, files: contextlib.ExitStack) -> None:
+        """Open the metrics and timing files, to append from the checkpoint's step."""
+        self._journals = files.enter_context(self.folder.journals(self._marks))
+        before = self._journals[METRICS].reread() if processes.is_first() else []
+        self._log_to_trackers = files.enter_context(track(self.run, before))
+        losses = (line["train/loss"] for line in before if "train/loss" in line)
+        self._first_loss = processes.from_first(lambda: next(losses, None))
+
+    def write(
+        self, records: list[dict[str, Any]], stretch: Mapping[str, Any] | None = None
+    ) -> None:
+        """Write the metrics of a group of steps, and how long the steps took."""
+        if processes.is_first():
+            self._journals[METRICS].append(records)
+            self._log_to_trackers(records)
+            if stretch:
+                self._journals[TIMING].append([stretch])
+
+    def digest(
+        self,
+        program: Program,
+        judge: Callable[[Any, Any], dict],
+        step: int,
+        table: np.ndarray,
+        model: Any,
+        stretch: Mapping[str, Any],
+    ) -> dict[str, Any]:
+        """Record the results of a group of steps, and end the run if it has diverged.
+
+        Args:
+            program: the program that took the steps.
+            judge: the task's ``evaluate``, compiled.
+            step: the last step of the group.
+            table: loss, finite flag and skip count of each worker, [steps, workers, 3].
+            model: parameters to evaluate, or ``None``.
+            stretch: the number of steps in the group, and the seconds they took.
+
+        Returns:
+            The last record, or an empty dict if the run has ended.
+        """
+        may_diverge, records, end = self.run.algorithm.may_diverge, [], ""
+        try:
+            for taken, reports in enumerate(table, step + 1 - len(table)):
+                if skips := int(reports[0, 2]):
+                    cause = _skip_reason(program.workers, reports)
+                    self.folder.say(f"step {taken} is skipped: {cause}")
+                if skips > _MAX_SKIPS:
+                    raise Diverged(f"{skips} steps in a row were skipped.")
+                limit = math.inf
+                if may_diverge and self._first_loss is not None:
+                    limit = _DIVERGED_RATIO * max(1, self._first_loss)
+                record = _step_metrics(taken, reports, limit, program.workers, self.run)
+                records.append(record)
+                if self._first_loss is None:
+                    self._first_loss = record.get("train/loss")
+            if model is not None:
+                beat("evaluating", self.run.label, step)
+                records[-1] |= evaluate(program, judge, model, self.data.test)
+        except Diverged as error:
+            if not may_diverge:
+                self.end = error
+                return {}
+            end = str(error)
+        self.write(records, {"step": step, **stretch})
+        if end:
+            self.folder.say(f"diverged: {end}")
+            self.finish(program, diverged=True)
+            return {}
+        return records[-1]
+
+    @property
+    def marks(self) -> dict[str, Mark]:
+        """The number of records so far and their last checksum, by file name."""
+        return {name: journal.mark for name, journal in self._journals.items()}
+
+    def save(self, step: int, state: TrainState) -> None:
+        """Write a checkpoint."""
+        beat("saving", self.run.label, step)
+        checkpoint.save(
+            self._checkpoint_folder,
+            step,
+            state,
+            self.run.identity,
+            self.marks,
+            keep=self.run.keep_checkpoints,
+            run=self.run.key,
+        )
+
+    def finish(self, program: Program, *, diverged: bool) -> None:
+        """End the run, and store its summary in ``end``."""
+        self.end = _make_summary(
+            self.run, program, self.shards, self._journals, diverged=diverged
+        )
+
+
+def train(members: Sequence[Member], task: Task, console: Console) -> None:
+    """Train one run, or several as one program, from the newest checkpoint to the end.
+
+    Args:
+        members: the runs; each has an ``end`` when this returns. All must have the same
+            :func:`bagua_jax.experiments.runs._training.batched.kind`.
+        task: the task to train.
+        console: shows progress.
+
+    Raises:
+        RunError: if the folder of a run is damaged or belongs to another run, if
+            replicas differ, or if several runs have checkpoints of different steps.
+    """
+    run = members[0].run  # all members have the same program
+    task = as_begun(task, run.folder)
+    label = run.label if len(members) == 1 else f"{run.label}, {len(members)} runs"
+    beat("compiling", run.label)
+    if run.where == "simulate":
+        workers = Workers.simulate(run.shape)
+    else:
+        used = evenly(run.workers)
+        placed = [used[i] for i in run.places]
+        if run.where == "processes" and len(used) < jax.device_count():
+            placed = placed or used
+        workers = Workers.devices(run.shape, devices=placed or None)
+
+    def feed(step: int) -> list[Any]:
+        return [member.shards.batch(step, workers.own) for member in members]
+
+    with console.status(f"{label}: compiling"):
+        if len(members) > 1:
+            runs = [member.run for member in members]
+            program = batched.build(runs, task, workers, feed(0))
+        else:
+            program = build(run, task, workers, feed(0)[0])
+    judge = compile_judge(task)
+    on_cpu = jax.default_backend() == "cpu"
+    copies = recovery.current()
+
+    restored = [
+        member.restore(task, program.part(program.state, i))
+        for i, member in enumerate(members)
+    ]
+    (start, *others), states = zip(*restored, strict=True)
+    if any(other != start for other in others):
+        raise RunError("the runs have checkpoints of different steps.")
+    state = program.join(states)
+
+    with (
+        contextlib.ExitStack() as files,
+        progress(console, label, start, run.steps) as show,
+        _defer_interrupt() as interrupted,
+    ):
+        for i, member in enumerate(members):
+            member.open(files)
+            if start:
+                member.folder.say(f"continues after step {start}")
+            else:
+                params = judged_params(program.part(state, i))
+                found = evaluate(program, judge, params, member.data.test)
+                member.write([{"step": 0} | found])
+        pending, note, since, stride = [], "", time.perf_counter(), 8
+        for step in range(start + 1, run.steps + 1):
+            beat("step", run.label, step)
+            state, reports = program.step(state, program.feed(feed(step - 1)))
+            # On CPU, wait for each step to finish: with more host devices than cores,
+            # two concurrent steps deadlock.
+            if on_cpu:
+                jax.block_until_ready((state, reports))
+            pending.append(reports)
+            if run.where != "simulate" and step % run.check_replicas_every == 0:
+                _require_equal_replicas(step, program, state)
+            last = step == run.steps
+            evaluated = last or step % run.eval_every == 0
+            stop = interrupted()
+            saved = last or stop or step % run.checkpoint_every == 0
+            if not evaluated and not saved and len(pending) < stride:
+                continue
+
+            votes = copies.votes() if copies else (0.0, 0.0)
+            table, agreed = _gather(workers, pending, since, votes)
+            seconds = agreed[0]
+            # Divide the measured time equally among the runs that share the program.
+            stretch = {"steps": len(pending), "seconds": seconds / len(members)}
+            newest: dict[str, Any] = {}
+            for i, member in enumerate(members):
+                if member.end:
+                    continue
+                own = program.part(state, i) if evaluated or saved else state
+                model = judged_params(own) if evaluated else None
+                record = member.digest(
+                    program, judge, step, table[:, :, i], model, stretch
+                )
+                if not member.end:
+                    newest = record
+                    if saved:
+                        member.save(step, own)
+                    if copies and not last:
+                        marks = member.marks
+                        copies.keep(member.folder, workers, step, state, marks, agreed)
+            if not newest:
+                return
+            note = _format_first_metric(newest) if evaluated else note
+            loss = newest.get("train/loss", math.nan)
+            show(step, loss, len(pending) / seconds, note)
+            if stop and not last:
+                raise KeyboardInterrupt
+            wanted = _WRITE_EVERY_S * len(members) * len(pending) / seconds
+            stride = max(1, min(_MAX_PENDING, round(wanted)))
+            pending, since = [], time.perf_counter()
+        for member in members:
+            if not member.end:
+                member.finish(program, diverged=False)
+
+
+@contextlib.contextmanager
+def _defer_interrupt() -> Iterator[Callable[[], bool]]:
+    """Delay the first Ctrl-C until a checkpoint is saved; a second one acts at once.
+
+    With several processes Ctrl-C always acts at once, because they would not stop at
+    the same step.
+
+    Yields:
+        A function that returns whether Ctrl-C was pressed.
+    """
+    pressed = threading.Event()
+
+    def on_interrupt(number: int, frame: Any) -> None:
+        if pressed.is_set():
+            raise KeyboardInterrupt
+        pressed.set()
+
+    is_default = signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    in_main = threading.current_thread() is threading.main_thread()
+    if processes.count() > 1 or not is_default or not in_main:
+        yield pressed.is_set
+        return
+    signal.signal(signal.SIGINT, on_interrupt)
+    try:
+        yield pressed.is_set
+    finally:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+# --- evaluation ---
+
+
+@functools.lru_cache(maxsize=4)
+def compile_judge(task: Task) -> Callable[[Any, Any], dict]:
+    """Compile a task's ``evaluate``, and keep the order of its metrics."""
+    names: list[str] = []
+
+    @jax.jit
+    def metric_values(params, test):
+        found = task.evaluate(params, test)
+        names[:] = found  # jit would sort the keys of a returned dict
+        return list(found.values())
+
+    def judge(params, test):
+        return dict(zip(names, metric_values(params, test), strict=True))
+
+    return judge
+
+
+def judged_params(state: TrainState) -> Any:
+    """Return the parameters to evaluate.
+
+    With a schedule-free optimizer, ``state.params`` is the point at which gradients are
+    computed, and differs from the model to evaluate.
+    """
+    is_free = lambda x: isinstance(x, ScheduleFreeState)  # noqa: E731
+    for own in jax.tree.leaves(state.opt_state, is_leaf=is_free):
+        if is_free(own):
+            return schedule_free_eval_params(own, state.params)
+    return state.params
+
+
+def evaluate(
+    program: Program, judge: Callable[[Any, Any], dict], params: Any, test: Any
+) -> dict[str, float]:
+    """Evaluate a model on the test data.
+
+    Args:
+        program: states whether each worker has its own parameters.
+        judge: the task's ``evaluate``, compiled.
+        params: parameters, with a leading worker axis if each worker has its own model.
+        test: test data of the task.
+
+    Returns:
+        ``eval/<name>`` for each metric of the task. If workers have their own
+        parameters, these are metrics of the average model. ``eval/<name>_worker_min``
+        and ``_max`` are then the extremes over workers, and ``consensus/distance_sq``
+        is the mean squared distance of the workers' models from their average.
+
+    Raises:
+        Diverged: if a metric is not finite.
+        RunError: if the task returns no metric.
+    """
+    params = processes.fetch(params)
+    if not program.stacked:
+        return _to_eval_metrics(judge(params, test))
+    mean = jax.tree.map(lambda x: x.mean(0, dtype=np.float64).astype(x.dtype), params)
+    metrics = _to_eval_metrics(judge(mean, test))
+    leaves, structure = jax.tree.flatten(params)
+    each = [
+        judge(jax.tree.unflatten(structure, own), test)
+        for own in zip(*leaves, strict=True)
+    ]
+    for name in each[0]:
+        values = [float(worker[name]) for worker in each]
+        metrics[f"eval/{name}_worker_min"] = min(values)
+        metrics[f"eval/{name}_worker_max"] = max(values)
+    squares = jax.tree.map(
+        lambda x: np.sum((x - x.mean(0, dtype=np.float64)) ** 2) / len(x), params
+    )
+    metrics["consensus/distance_sq"] = float(sum(jax.tree.leaves(squares)))
+    return metrics
+
+
+def _to_eval_metrics(numbers: dict[str, Any]) -> dict[str, float]:
+    metrics = {f"eval/{name}": float(value) for name, value in numbers.items()}
+    if not metrics:
+        raise RunError("the task's evaluate must return at least one number; got none.")
+    if not all(map(math.isfinite, metrics.values())):
+        raise Diverged(
+            f"the evaluation gives {metrics}, but all values must be finite."
+        )
+    return metrics
+
+
+# --- reports of steps ---
+
+
+def _gather(
+    workers: Workers, pending: list[jax.Array], since: float, votes: tuple[float, float]
+) -> tuple[np.ndarray, tuple[float, float, float]]:
+    """All-gather the per-step reports (loss, finite flag, skips) of all workers.
+
+    The message has the same shape for any number of steps, so it compiles once.
+
+    Returns:
+        The reports, [steps, workers, runs, 3], and three numbers: the seconds since
+        ``since``, and the two ``votes``. Each number is the maximum over all processes,
+        so that all processes end the next group of steps together.
+    """
+    rows = [workers.rows(x).reshape(len(workers.own), -1, 3) for x in pending]
+    message = np.zeros((len(rows[0]), _MAX_PENDING + 1, *rows[0].shape[1:]), np.float32)
+    message[:, : len(rows)] = np.stack(rows, 1)
+    message[:, -1] = time.perf_counter() - since, *votes
+    message = processes.fetch(workers.stack(message))
+    agreed = tuple(message[:, -1].max((0, 1)).tolist())
+    return message[:, : len(pending)].swapaxes(0, 1), agreed
+
+
+def _step_metrics(
+    step: int, reports: np.ndarray, limit: float, workers: Workers, run: Run
+) -> dict[str, Any]:
+    """Make the metrics of a step; a skipped step may have no loss.
+
+    Raises:
+        Diverged: if the loss is above the limit or not finite.
+    """
+    losses, is_ok, skips = reports.T
+    finite = np.isfinite(losses)
+    if skips.any():
+        record: dict[str, Any] = {"step": step, _SKIP_METRIC: int((is_ok == 0).sum())}
+        if finite.any():
+            record["train/loss"] = float(np.mean(losses[finite], dtype=np.float64))
+        return record
+    loss = float(np.mean(losses, dtype=np.float64))
+    if not math.isfinite(loss) or loss > limit:
+        first = "" if finite.all() else f", first on {_name_workers(workers, ~finite)}"
+        raise Diverged(
+            f"the training loss is {loss:.6g} on step {step}{first}. "
+            f"{_divergence_advice(run, step)}"
+        )
+    return {"step": step, "train/loss": loss}
+
+
+def _divergence_advice(run: Run, step: int) -> str:
+    """Suggest a fix for a loss that is not finite."""
+    general = "Lower the learning rate, or compress less."
+    chosen = run.algorithm.arguments.get("learning_rate", run.optimizer.learning_rate)
+    rate = optimizers.rate(chosen, run.steps, "learning_rate")
+    if not callable(rate):
+        return general
+    counts = range(max(0, step - 100), step)
+    rates = {t + 1: float(np.asarray(rate(np.int32(t)))) for t in counts}
+    lowest = min(rates, key=lambda t: rates[t])
+    if rates[lowest] > 1e-3 * max(rates.values()):
+        return general
+    return (
+        f"The learning rate is {rates[lowest]:.3g} on step {lowest}, and some "
+        "algorithms divide by it: use a schedule that stays above 0, such as "
+        f"cosine(0.1, end=0.001). If that does not help: {general}"
+    )
+
+
+def _skip_reason(workers: Workers, reports: np.ndarray) -> str:
+    is_finite = reports[:, 1] == 1
+    if is_finite.all():
+        return "the update is not finite, though every gradient is"
+    return f"not finite on {_name_workers(workers, ~is_finite)}"
+
+
+def _name_workers(workers: Workers, which: np.ndarray) -> str:
+    """Name workers, with process and host if there are several processes."""
+    numbers = np.arange(workers.num_workers)[which]
+    if processes.count() == 1 or not isinstance(workers.mesh, Mesh):
+        return ", ".join(f"worker {i}" for i in numbers)
+    hosts, devices = processes.hosts(), workers.mesh.devices.flat
+    at = [devices[int(i)].process_index for i in numbers]
+    return ", ".join(
+        f"worker {i} (process {p}, host {hosts[p]})"
+        for i, p in zip(numbers, at, strict=True)
+    )
+
+
+def _require_equal_replicas(step: int, program: Program, state: TrainState) -> None:
+    """Raise if leaves that all workers share differ between workers."""
+    assert program.checksums is not None  # None only if several runs share a program
+    sums = processes.fetch(program.checksums(state))
+    values, counts = np.unique(sums, return_counts=True)
+    if len(values) > 1:
+        strays = sums != values[np.argmax(counts)]
+        raise RunError(
+            f"replicas differ at step {step}: {_name_workers(program.workers, strays)} "
+            f"differ from the other {int((~strays).sum())}. The training code cannot "
+            "cause this: suspect the hardware, or a bug in a library."
+        )
+
+
+def _format_first_metric(record: dict[str, Any]) -> str:
+    name = next(k for k in record if k.startswith("eval/"))
+    return f"{name.removeprefix('eval/').replace('_', ' ')} {record[name]:.4g}"
+
+
+def _make_summary(
+    run: Run,
+    program: Program,
+    shards: Shards,
+    journals: Mapping[str, Journal],
+    *,
+    diverged: bool,
+) -> tuple[dict[str, Any], dict[str, Mark]]:
+    """Collect the final numbers of a run, or the last finite ones if it diverged.
+
+    All processes except the first return empty dicts.
+    """
+    if not processes.is_first():
+        return {}, {}
+    lines, timing = (journals[name].reread() for name in (METRICS, TIMING))
+    losses = [line["train/loss"] for line in lines[1:] if "train/loss" in line][-10:]
+    seconds = sum(t["seconds"] for t in timing)
+    evaluated = [line for line in lines if any(k.startswith("eval/") for k in line)]
+    of_step = ("step", "train/loss", _SKIP_METRIC)
+    final = {k: v for k, v in evaluated[-1].items() if k not in of_step}
+    params = program.state.params
+    if program.stacked:
+        params = jax.eval_shape(lambda x: jax.tree.map(lambda x: x[0], x), params)
+    summary = {
+        "label": run.label,
+        "algorithm": run.algorithm.name,
+        "steps": lines[-1]["step"],
+        "epochs": lines[-1]["step"] * run.samples / shards.members.shape[1],
+        "diverged": diverged,
+        "train/loss_last_10": sum(losses) / len(losses) if losses else None,
+        **final,
+        "consensus/distance_sq": final.get("consensus/distance_sq", 0.0),
+        "wire": wire_facts(program.text, run.algorithm.arguments, params),
+        "time/steps_per_s": sum(t["steps"] for t in timing) / seconds,
+        "processor": machine.processor(),
+        "devices": jax.devices()[0].device_kind,
+    }
+    return summary, {name: journal.mark for name, journal in journals.items()}

@@ -1,1 +1,0 @@
-"""Tables, figures and pages about runs, algorithms and compiled programs."""

@@ -1,0 +1,203 @@
+"""A decorator that runs a jitted training step once for each worker."""
+
+import functools
+import inspect
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import numpy as np
+from jax.sharding import Mesh
+
+from bagua_jax._internal.replication import AxisName
+from bagua_jax.training import loops
+from bagua_jax.training._per_worker.specs import batch_specs
+from bagua_jax.training.workers import Workers
+
+__all__ = ["data_parallel"]
+
+
+def data_parallel(
+    mesh: Mesh,
+    *,
+    axis: AxisName,
+    init: Callable[..., Any] | None = None,
+    in_specs: Any = None,
+    donate: bool = False,
+    out: Any = None,
+) -> Callable[[Callable[..., Any]], Any]:
+    """Run a jitted training step once for each worker along a mesh axis.
+
+    This is for programs that shard parameters and global batches [B, ...] with
+    ``NamedSharding``. Under ``jax.jit`` XLA sums the gradients itself, before any optax
+    transform sees them. Use this decorator instead of ``@jax.jit``, compute the
+    gradient with :func:`bagua_jax.value_and_grad`, and chain a transform: each worker
+    runs the step on its part of the batch.
+
+    The first call compiles ``Workers.on(mesh, axis).loop(..., flat=True)``.
+
+    Args:
+        mesh: your own mesh; XLA handles its other axes as it does under ``jax.jit``.
+        axis: the workers' mesh axis (or two axes), over which batches are sharded.
+        init: makes the state, such as ``lambda params: (params, tx.init(params))``. The
+            step then has a function ``init``. It is only needed if the step is a
+            ``lax.scan`` over steps and some of its state differs between workers; an
+            error then tells you to pass it. ``step.init(params, inputs=(x, y))``, with
+            examples of the step's other arguments, returns a state with the structure
+            that it has after a step, to restore a checkpoint.
+        in_specs: specs of the arguments after the state: one spec, or a tuple with a
+            spec or a tree of specs (a prefix) for each. ``P(axis)``: a batch [B, ...],
+            of which each worker has B / n rows; ``P()``: equal on all workers;
+            ``P(None, axis)``: batches [steps, B, ...], for a scan over steps. By
+            default all arrays are batches of the same length; numbers and keys are
+            equal on all workers.
+        donate: whether a step may overwrite the state that it gets.
+        out: how scalar outputs are combined over the workers: ``"mean"``, the default,
+            or ``"sum"``, for counts. Pass one string for all outputs after the state,
+            or a tuple with a string or a tree of strings (a prefix) per output.
+
+    Returns:
+        A decorator of ``step(state, *inputs)``, which returns the new state, or a tuple
+        with the state first. State and outputs keep your mesh and shardings.
+        Floating-point scalars, such as the loss, are averaged over the workers; arrays
+        are concatenated along their first axis. A leaf of the state that differs
+        between workers has a leading worker axis after the first step:
+        ``step.loop.promoted`` names these leaves, and ``step.loop.average(state)``
+        averages them. The step also has the attributes ``workers`` and ``lower``.
+
+    Raises:
+        ValueError: if the axis is not in the mesh; when the step is called, in the same
+            cases as ``Workers.loop``.
+
+    Warns:
+        UserWarning: in the first call, if the step communicates nothing, because a
+            transform is missing in the chain; if all workers compute the same gradient,
+            or draw the same noise for different rows; if a loss is divided by a
+            worker's own count; or if a sum is averaged and ``out`` is not passed.
+
+    Communication:
+        That of the step, and an all-reduce for each scalar that it returns.
+
+    Example:
+        >>> import jax, jax.numpy as jnp, optax
+        >>> from bagua_jax import value_and_grad
+        >>> from bagua_jax.algorithms import gradient_allreduce
+        >>> mesh = jax.make_mesh((2,), ("data",))
+        >>> tx = optax.chain(gradient_allreduce(axis_name="data"), optax.sgd(0.5))
+        >>> @data_parallel(mesh, axis="data")  # was: jax.jit
+        ... def train_step(state, x):
+        ...     params, opt_state = state
+        ...     loss_fn = lambda p: jnp.mean((p - x) ** 2)
+        ...     loss, grads = value_and_grad(loss_fn, "data")(params)
+        ...     updates, opt_state = tx.update(grads, opt_state, params)
+        ...     return (optax.apply_updates(params, updates), opt_state), loss
+        >>> params = jnp.zeros(())
+        >>> state, loss = train_step((params, tx.init(params)), jnp.arange(4.0))
+        >>> float(state[0]), float(loss)
+        (1.5, 3.5)
+    """
+    workers = Workers.on(mesh, axis)
+
+    def decorate(step: Callable[..., Any]) -> Any:
+        name = getattr(step, "__name__", "train_step")
+        cached_loop: list[loops.Loop] = []
+        init_shapes: list[tuple] = []  # shapes of the arguments of init
+
+        def loop_for(state, inputs) -> loops.Loop:
+            if not cached_loop:
+                begin = (lambda state: state) if init is None else init
+                args = init_shapes[0] if init_shapes else (state,)
+                if init is not None and not init_shapes:
+                    raise ValueError(
+                        "data_parallel: if init is passed, make the state with "
+                        f"{name}.init(...)."
+                    )
+                try:
+                    cached_loop.append(_make_loop(workers, begin, step, args, inputs))
+                except TypeError as error:
+                    if init is not None:
+                        raise
+                    cure = ValueError(
+                        "data_parallel: a loop or a branch in the step starts with "
+                        "values that are equal on all workers, and ends with values "
+                        "that differ. If it sums gradients, start it from "
+                        f"jnp.zeros_like(bagua_jax.worker_local(params, {axis!r})) "
+                        "instead of zeros_like(params). If it carries the state "
+                        "through steps, pass data_parallel(mesh, axis=..., init=lambda "
+                        "params: (params, tx.init(params))), and make the state with "
+                        f"{name}.init(params). JAX's error: {error}"
+                    )
+                    for note in getattr(error, "__notes__", ()):
+                        cure.add_note(note)
+                    raise cure from error
+                run.loop = cached_loop[0]
+            return cached_loop[0]
+
+        def with_worker_axes(state, loop: loops.Loop):
+            """Add worker axes to a state from a plain ``tx.init``, which has none."""
+            types = jax.tree.leaves(loop.types)
+            leaves = jax.tree.leaves(state)
+            own = [s != loops.SHARED for s in loops.spec_leaves(loop.specs)]
+            if len(leaves) != len(own):
+                return state  # loop.step will report the mismatch
+            lacks = any(
+                is_own and np.ndim(leaf) == leaf_type.ndim
+                for is_own, leaf, leaf_type in zip(own, leaves, types, strict=True)
+            )
+            return loop.stack(state) if lacks else state
+
+        def _make_loop(workers, begin, step, args, inputs):
+            return loops.make(
+                workers,
+                begin,
+                step,
+                args,
+                inputs,
+                batch_specs(workers, inputs, in_specs),
+                flat=True,
+                donate=donate,
+                caller="data_parallel",
+                out=out,
+            )
+
+        def to_positional(state, inputs, named):
+            """Accept arguments by name, as jax.jit does."""
+            if not named:
+                return inputs
+            bound = inspect.signature(step).bind(state, *inputs, **named)
+            if bound.kwargs:
+                raise TypeError(
+                    "data_parallel: the step has keyword-only arguments, "
+                    f"{', '.join(bound.kwargs)}. Let it accept them by position, too."
+                )
+            return bound.args[1:]
+
+        def run_step(state, *inputs, **named):
+            inputs = to_positional(state, inputs, named)
+            loop = loop_for(state, inputs)
+            if loop.promoted:
+                state = with_worker_axes(state, loop)
+            return loop.step(state, *inputs)
+
+        run: Any = run_step  # a function with attributes
+
+        def lower(state, *inputs, **named):
+            inputs = to_positional(state, inputs, named)
+            loop = loop_for(state, inputs)
+            return loop.step.lower(with_worker_axes(state, loop), *inputs)
+
+        if init is not None:
+            start = workers.spmd(init)
+
+            def begin(*args, inputs=None):
+                init_shapes[:] = [jax.tree.map(loops.shape_of, args)]
+                if inputs is None:
+                    return start(*args)
+                return loop_for(None, tuple(inputs)).init(*args)
+
+            run.init = begin
+        run.lower, run.workers = lower, workers
+        functools.update_wrapper(run, step)
+        return run
+
+    return decorate

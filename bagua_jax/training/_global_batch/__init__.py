@@ -1,0 +1,1 @@
+"""Per-worker gradients of a loss of the whole batch."""

@@ -1,0 +1,451 @@
+"""Each worker's part of the gradient of a loss that is written for the global batch.
+
+Under ``jax.jit`` over sharded arrays a loss is a function of the global batch. XLA sums
+its gradient over the devices, so an optax transform never sees the workers' parts.
+:func:`parts` separates them:
+
+1. ``jax.linearize`` runs the loss and returns its derivative, a program that is linear
+   in the tangents of the parameters.
+2. That program is evaluated with one tangent per worker, ``[n, ...]``: where a tangent
+   meets the batch, each worker's rows use the worker's own tangent.
+3. Transposing that program, with a cotangent of 1, gives each worker's part of the
+   gradient.
+
+If all tangents are equal, step 2 returns the same as the original program. Therefore
+the parts add up to the gradient of any loss. If an operation mixes the rows of
+different workers with parameters, it gets the mean of the tangents, and that part of
+the gradient is divided equally among the workers.
+"""
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+from jax.extend.core import Literal
+
+from bagua_jax._internal import jaxprs
+from bagua_jax.training._global_batch import batch_axes, custom_backward
+from bagua_jax.training._global_batch.batch_axes import LOST, PARAMS, has_rows
+from bagua_jax.training._global_batch.tangents import (
+    Global,
+    PerWorker,
+    Value,
+    batch_axis,
+    common_kind,
+    is_constant,
+    kind_of,
+    shape_of,
+    with_arrays,
+)
+
+__all__ = ["parts", "parts_of_models"]
+
+# Each element of the output depends on the same element of the input.
+_UNARY = {"neg", "convert_element_type", "copy", "reduce_precision", "real", "conj"}
+
+# Each element of the output depends on the same elements of both inputs, of which one
+# may be a scalar.
+_ELEMENTWISE = {"mul", "div", "add", "sub"}
+
+
+def parts(
+    fun: Callable[[Any], tuple[jax.Array, Any]],
+    params: Any,
+    n: int,
+    batch: int | None,
+    others: Sequence[Any],
+    place: Callable[[jax.Array], jax.Array],
+) -> tuple[jax.Array, Any, Any, str]:
+    """Evaluate a loss of the global batch, and each worker's part of its gradient.
+
+    Args:
+        fun: ``fun(params) -> (loss, aux)``, a scalar and any tree.
+        params: tree of floating arrays.
+        n: number of workers.
+        batch: number of rows B of the batch; each worker has B / n consecutive rows.
+            ``None`` infers B from the arrays that the loss reads.
+        others: arrays that are not batch data, even if their first axis has length B.
+        place: puts row k of an array [n, ...] on worker k.
+
+    Returns:
+        The loss; aux; the parts, a tree like ``params`` of arrays [n, ...] whose sum
+        over the workers is the gradient; and a warning if some parts are equal on all
+        workers, or an empty string.
+    """
+
+    def linearized(tangents, params):
+        loss, derivative, aux = jax.linearize(fun, params, has_aux=True)
+        return derivative(tangents), loss, aux
+
+    closed, shapes = jax.make_jaxpr(linearized, return_shape=True)(params, params)
+    leaves, structure = jax.tree.flatten(params)
+    program = _Interpreter(n, batch or _guess_batch(closed, others, n), others, place)
+    known, linear = program.partial_eval(closed, leaves)
+    spread = lambda x: place(jnp.broadcast_to(x, (n, *jnp.shape(x))))  # noqa: E731
+    tangents = jax.eval_shape(lambda: [spread(x) for x in leaves])
+    one = jnp.ones((), shapes[0].dtype)
+    (gradients,) = jax.linear_transpose(linear, tangents)(one)
+    _, loss, aux = jax.tree.unflatten(jax.tree.structure(shapes), [None, *known])
+    return loss, aux, structure.unflatten(map(place, gradients)), program.warning()
+
+
+def parts_of_models(
+    fun: Callable[[Any], tuple[jax.Array, Any]],
+    models: Any,
+    n: int,
+    batch: int | None,
+    others: Sequence[Any],
+    place: Callable[[jax.Array], jax.Array],
+) -> tuple[jax.Array, Any, Any, str]:
+    """Do the same as :func:`parts`, but with a separate model per worker.
+
+    ``fun`` takes one model, and ``models`` is a tree of arrays [n, ...]. Each worker's
+    rows of the batch go through the worker's model.
+    """
+    one = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), models)
+    closed, shapes = jax.make_jaxpr(fun, return_shape=True)(one)
+    program = _Interpreter(n, batch or _guess_batch(closed, others, n), others, place)
+
+    def loss_fn(models):
+        args = [PerWorker(x) for x in jax.tree.leaves(models)]
+        outs = program.run(closed.jaxpr, closed.consts, args)
+        return jax.tree.unflatten(jax.tree.structure(shapes), map(_worker_mean, outs))
+
+    (loss, aux), gradients = jax.value_and_grad(loss_fn, has_aux=True)(models)
+    return loss, aux, jax.tree.map(place, gradients), program.warning()
+
+
+def _guess_batch(closed: Any, others: Sequence[Any], n: int) -> int | None:
+    known = {id(x) for x in others}
+    is_data = [id(x) not in known for x in closed.consts]
+    return batch_axes.guess_size(closed.jaxpr, closed.consts, is_data, n)
+
+
+class _Interpreter:
+    """Evaluate a jaxpr that is linear in tangents, with one tangent per worker."""
+
+    def __init__(
+        self,
+        n: int,
+        batch: int | None,
+        others: Sequence[Any],
+        place: Callable[[Any], Any],
+    ):
+        self.n, self.batch, self.place = n, batch, place
+        self.others = {id(x) for x in others}
+        self.averaged: list[str] = []  # operations that got the mean of the tangents
+        self.is_divided = False  # whether any operation ran on each worker's rows
+
+    def warning(self) -> str:
+        """Return the warning about gradient parts that are equal on all workers.
+
+        The text is empty if there are no such parts.
+        """
+        if self.n == 1 or (self.is_divided and not self.averaged):
+            return ""
+        if not self.averaged:
+            return (
+                f"all {self.n} workers have the same gradient. The gradient is "
+                "correct, but there is nothing to exchange. Either the loss has no "
+                "batch that the workers can divide (its length must be a multiple of "
+                "their number), or the loss averages the batch before any operation "
+                "with parameters."
+            )
+        others = " and others" * (len(self.averaged) > 1)
+        return (
+            f"{self.averaged[0]}{others}: this operation mixes the rows of different "
+            "workers with parameters, so that its part of the gradient is equal on all "
+            "workers. Their mean is exact."
+        )
+
+    def partial_eval(
+        self, closed: Any, params: Sequence[Any]
+    ) -> tuple[list[Any], Callable[[Sequence[Any]], Any]]:
+        """Run everything that does not depend on the tangents.
+
+        Returns:
+            All outputs but the first, and a function from tangents [n, ...] to the
+            first output.
+        """
+        jaxpr, count = closed.jaxpr, len(params)
+        env = self.constants(jaxpr, closed.consts)
+        for v, x in zip(jaxpr.invars[count:], params, strict=True):
+            env[v] = Global(x, PARAMS)
+        depends, rest = set(jaxpr.invars[:count]), []
+        for eqn in jaxpr.eqns:
+            if any(not isinstance(v, Literal) and v in depends for v in eqn.invars):
+                depends.update(eqn.outvars)
+                rest.append(eqn)
+            else:
+                self._evaluate([eqn], env)
+        derivative, *others = jaxpr.outvars
+
+        def linear(tangents):
+            tangents = map(PerWorker, tangents)
+            inner = env | dict(zip(jaxpr.invars, tangents, strict=False))
+            self._evaluate(rest, inner)
+            return _worker_mean(self.read(inner, derivative))
+
+        return [self.read(env, v).x for v in others], linear
+
+    def constants(self, jaxpr: Any, consts: Sequence[Any]) -> dict[Any, Value]:
+        """Return the values of a jaxpr's constants, with their batch axes."""
+        axes = [
+            None if id(x) in self.others else batch_axes.of_array(x, self.batch)
+            for x in consts
+        ]
+        return dict(zip(jaxpr.constvars, map(Global, consts, axes), strict=True))
+
+    @staticmethod
+    def read(env: dict[Any, Value], v: Any) -> Value:
+        """Return the value of a variable or literal."""
+        return Global(v.val) if isinstance(v, Literal) else env[v]
+
+    def run(
+        self, jaxpr: Any, consts: Sequence[Any], args: Sequence[Value]
+    ) -> list[Value]:
+        """Evaluate a jaxpr."""
+        env = self.constants(jaxpr, consts)
+        env.update(zip(jaxpr.invars, args, strict=True))
+        self._evaluate(jaxpr.eqns, env)
+        return [self.read(env, v) for v in jaxpr.outvars]
+
+    def _evaluate(self, eqns: Sequence[Any], env: dict[Any, Value]) -> None:
+        for eqn in eqns:
+            ins = [self.read(env, v) for v in eqn.invars]
+            if any(isinstance(v, PerWorker) for v in ins):
+                outs = self._run_with_tangents(eqn, ins)
+            else:
+                outs = self.on_global(eqn, ins)  # type: ignore[arg-type]
+            env.update(zip(eqn.outvars, outs, strict=True))
+
+    def on_global(self, eqn: Any, ins: Sequence[Global]) -> list[Value]:
+        """Run an operation of the global program unchanged."""
+        axes = batch_axes.follow(eqn, [v.axis for v in ins], self.batch)
+        outs = jaxprs.apply(eqn, *(v.x for v in ins))
+        return [Global(x, axis) for x, axis in zip(outs, axes, strict=True)]
+
+    # --- operations with tangents ---
+
+    def _run_with_tangents(self, eqn: Any, ins: list[Value]) -> list[Value]:
+        name = eqn.primitive.name
+        if name in jaxprs.CALLS:
+            inner = jaxprs.callee(eqn)
+            return self.run(inner.jaxpr, inner.consts, ins)
+        if name in ("checkpoint", "remat2", "remat"):
+            return self._run_remat(eqn, ins)
+        if name == "scan":
+            return self._run_scan(eqn, ins)
+        if name == "cond":
+            return self._run_cond(eqn, ins)
+        if name == "custom_lin":
+            return custom_backward.run(self, eqn, ins)
+        first = ins[0]
+        if isinstance(first, PerWorker) and name in _UNARY:
+            (x,) = jax.vmap(functools.partial(jaxprs.apply, eqn))(first.x)
+            return [first._replace(x=x)]
+        if isinstance(first, PerWorker) and first.shape is None:
+            if name == "broadcast_in_dim":
+                shape, dims = eqn.params["shape"], eqn.params["broadcast_dimensions"]
+                return [PerWorker(first.x, tuple(shape), tuple(dims))]
+        rows = [(i, k) for i, v in enumerate(ins) if has_rows(k := batch_axis(v))]
+        if not rows:
+            return self._run_without_batch(eqn, ins)
+        i, k = rows[0]
+        return self._on_own_rows(eqn, ins, i, k) or self._on_all_rows(eqn, ins, i, k)
+
+    def _run_without_batch(self, eqn: Any, ins: list[Value]) -> list[Value]:
+        """Run an operation on tangents and parameters: once per worker."""
+        for i, v in enumerate(ins):
+            if isinstance(v, PerWorker) and v.shape and self.batch in v.shape:
+                # The tangent is broadcast along the batch axis, so each worker's
+                # tangent must fill only that worker's rows.
+                k = v.shape.index(self.batch)
+                if is_constant(v, k):
+                    return self._on_all_rows(eqn, ins, i, k)
+            axis = batch_axis(v)
+            if axis == LOST or (self.batch is None and axis is None):
+                k = batch_axes.longest_axis(eqn, i, self.n)
+                if k is not None and (outs := self._on_own_rows(eqn, ins, i, k)):
+                    return outs
+        in_axes = [0 if isinstance(v, PerWorker) else None for v in ins]
+        xs = [v.materialize() if isinstance(v, PerWorker) else v.x for v in ins]
+        outs = jax.vmap(functools.partial(jaxprs.apply, eqn), in_axes)(*xs)
+        return [PerWorker(x) for x in outs]
+
+    def _on_own_rows(self, eqn, ins, i: int, k: int) -> list[Value] | None:
+        """Run a product once per worker, on its rows (axis k of input i) and tangent.
+
+        Returns:
+            ``None`` for operations that cannot run in this way.
+        """
+        found = batch_axes.follow_product(eqn, i, k)
+        if found is None or shape_of(ins[i])[k] % self.n:
+            return None
+        at, out_axis = found
+        other = ins[1 - i]
+        if at is not None and not is_constant(other, at):
+            return None
+        pair = [self.split_rows(ins[i].x, k), other.materialize(at)]
+        pair = pair if i == 0 else pair[::-1]
+        (out,) = jax.vmap(functools.partial(jaxprs.apply, eqn))(*pair)
+        return [Global(self._merge_rows(out, out_axis), out_axis)]
+
+    def _on_all_rows(self, eqn, ins: list[Value], i: int, k: int) -> list[Value]:
+        """Run an operation once on the whole batch, instead of once per worker.
+
+        Args:
+            eqn: the operation.
+            ins: its inputs.
+            i: index of an input with rows.
+            k: the axis of that input that holds the rows.
+        """
+        shape, values = shape_of(ins[i]), []
+        is_elementwise = eqn.primitive.name in _ELEMENTWISE
+        for v in ins:
+            if isinstance(v, PerWorker):
+                if is_elementwise and not shape_of(v):
+                    v = PerWorker(v.x, shape)
+                v = self._to_global(v, k, shape)
+                if v.axis == PARAMS and jnp.ndim(v.x):
+                    sizes = ", ".join(str(list(shape_of(w))) for w in ins)
+                    self.averaged.append(f"{eqn.primitive.name} of {sizes}")
+            values.append(v)
+        if is_elementwise:
+            return [Global(x, k) for x in jaxprs.apply(eqn, *(v.x for v in values))]
+        return self.on_global(eqn, values)
+
+    def _to_global(self, v: PerWorker, k: int, like: tuple[int, ...]) -> Global:
+        """Convert the workers' tangents to one array of the global program.
+
+        If they are constant along the batch axis ``k``, each worker's tangent fills
+        that worker's rows. Otherwise the tangents are averaged.
+        """
+        shape = shape_of(v)
+        if len(shape) == len(like) and shape[k] == 1 != like[k]:  # broadcast one row
+            dims = tuple(range(len(shape))) if v.shape is None else v.dims
+            shape = (*shape[:k], like[k], *shape[k + 1 :])
+            v = PerWorker(v.x, shape, dims)
+        if len(shape) != len(like) or shape[k] % self.n or not is_constant(v, k):
+            return Global(v.mean(), PARAMS)
+        return Global(self._merge_rows(v.materialize(k), k), k)
+
+    # --- operations with a nested jaxpr: remat, cond and scan ---
+
+    def _run_remat(self, eqn: Any, ins: list[Value]) -> list[Value]:
+        jaxpr, found = eqn.params["jaxpr"], []
+        jaxpr, consts = getattr(jaxpr, "jaxpr", jaxpr), getattr(jaxpr, "consts", ())
+
+        def body(*xs):
+            outs = self.run(jaxpr, consts, with_arrays(xs, ins))
+            found[:] = outs
+            return [v.x for v in outs]
+
+        options = {k: eqn.params[k] for k in ("prevent_cse", "policy")}
+        return with_arrays(jax.checkpoint(body, **options)(*(v.x for v in ins)), found)
+
+    def _run_cond(self, eqn: Any, ins: list[Value]) -> list[Value]:
+        index, *operands = ins
+        index = _worker_mean(index)
+        found: list[list[Value]] = []
+
+        def branch(closed, kinds=None):
+            def run(*xs):
+                outs = self.run(closed.jaxpr, closed.consts, with_arrays(xs, operands))
+                if kinds is None:
+                    found.append(outs)
+                    return [v.x for v in outs]
+                return [self._to_kind(v, k) for v, k in zip(outs, kinds, strict=True)]
+
+            return run
+
+        xs = [v.x for v in operands]
+        for closed in eqn.params["branches"]:
+            jax.eval_shape(branch(closed), *xs)
+        kinds = [
+            functools.reduce(common_kind, same) for same in zip(*found, strict=True)
+        ]
+        branches = [branch(closed, kinds) for closed in eqn.params["branches"]]
+        return with_arrays(lax.switch(index, branches, *xs), kinds)
+
+    def _run_scan(self, eqn: Any, ins: list[Value]) -> list[Value]:
+        num_consts, num_carry = jaxprs.loop_sizes(eqn)
+        closed, params = eqn.params["jaxpr"], eqn.params
+        consts, carry = ins[:num_consts], ins[num_consts : num_consts + num_carry]
+        scanned: list[Value] = [
+            PerWorker(jnp.moveaxis(v.materialize(), 1, 0))
+            if isinstance(v, PerWorker)
+            else v
+            for v in ins[num_consts + num_carry :]
+        ]
+        slices = [
+            v if isinstance(v, PerWorker) else Global(None, batch_axes.sliced(v.axis))
+            for v in scanned
+        ]
+        kinds, found = [common_kind(v, v) for v in carry], []
+
+        def body(carried, xs):
+            args = [*consts, *with_arrays(carried, kinds), *with_arrays(xs, slices)]
+            outs = self.run(closed.jaxpr, closed.consts, args)
+            found[:] = outs
+            new = [self._to_kind(v, k) for v, k in zip(outs, kinds, strict=False)]
+            return new, [
+                v.materialize() if isinstance(v, PerWorker) else v.x
+                for v in outs[num_carry:]
+            ]
+
+        xs = [v.x for v in scanned]
+        warned = len(self.averaged)
+        # Trace the body again until the kind of each carried value stops changing. The
+        # kind is PerWorker, or Global with a certain batch axis.
+        while True:
+            start = [self._to_kind(v, k) for v, k in zip(carry, kinds, strict=True)]
+            one = [jax.ShapeDtypeStruct(x.shape[1:], x.dtype) for x in xs]
+            jax.eval_shape(body, start, one)
+            new = [common_kind(a, b) for a, b in zip(kinds, found, strict=False)]
+            if list(map(kind_of, new)) == list(map(kind_of, kinds)):
+                break
+            kinds = new
+            # Discard the warnings of this trace, because it assumed the wrong kinds for
+            # the carry.
+            del self.averaged[warned:]
+        options = {k: params[k] for k in ("length", "reverse", "unroll")}
+        last, ys = lax.scan(body, start, xs, **options)
+        stacked = [
+            PerWorker(jnp.moveaxis(y, 1, 0))
+            if isinstance(v, PerWorker)
+            else Global(y, batch_axes.stacked(v.axis))
+            for y, v in zip(ys, found[num_carry:], strict=True)
+        ]
+        return [*with_arrays(last, kinds), *stacked]
+
+    def _to_kind(self, v: Value, kind: Value) -> Any:
+        """Convert v to a per-worker or global array like ``kind``, for scan or cond."""
+        if isinstance(kind, Global):
+            if isinstance(v, Global):
+                return v.x
+            k = kind.axis
+            return self._to_global(v, k, shape_of(v)).x if has_rows(k) else v.mean()
+        if isinstance(v, PerWorker):
+            return v.materialize()
+        return jnp.broadcast_to(v.x, (self.n, *jnp.shape(v.x)))
+
+    # --- splitting and merging the rows of the batch ---
+
+    def split_rows(self, x: jax.Array, k: int) -> jax.Array:
+        """Split batch axis ``k`` among workers: [.., B, ..] -> [n, .., B / n, ..]."""
+        x = x.reshape(*x.shape[:k], self.n, x.shape[k] // self.n, *x.shape[k + 1 :])
+        return self.place(jnp.moveaxis(x, k, 0))
+
+    def _merge_rows(self, x: jax.Array, k: int) -> jax.Array:
+        """Undo ``split_rows``: [n, .., B / n, ..] -> [.., B, ..]."""
+        self.is_divided = True
+        x = jnp.moveaxis(x, 0, k)
+        return x.reshape(*x.shape[:k], -1, *x.shape[k + 2 :])
+
+
+def _worker_mean(v: Value) -> Any:
+    return v.mean() if isinstance(v, PerWorker) else v.x

@@ -1,0 +1,1 @@
+"""Run a function once per worker."""

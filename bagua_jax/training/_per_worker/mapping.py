@@ -1,0 +1,219 @@
+"""Run a per-worker function on all workers, by ``jax.vmap`` or ``jax.shard_map``.
+
+In this module, ``specs`` is a flat list with one spec for each leaf of the arguments;
+see :mod:`.specs`.
+"""
+
+import contextlib
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.sharding import AbstractMesh, Mesh
+from jax.sharding import PartitionSpec as P
+
+from bagua_jax._internal.fusion import are_buckets_ordered
+from bagua_jax.primitives import on_nodes, varying_axes, worker_local
+from bagua_jax.training._per_worker import convolutions, meshes
+from bagua_jax.training._per_worker.specs import (
+    BATCH,
+    batch_axis,
+    is_spec,
+    mesh_spec,
+    shape_of,
+)
+
+__all__ = ["Traced", "run", "run_and_infer", "trace"]
+
+
+class Traced(NamedTuple):
+    """A per-worker function that was traced, not run.
+
+    Attributes:
+        specs: a tree like the output: ``P()``, or ``P("workers")`` if it varies.
+        types: a tree like the output: shape and dtype on one worker.
+        jaxpr: the jaxpr of the ``shard_map`` of the function.
+    """
+
+    specs: Any
+    types: Any
+    jaxpr: Any
+
+
+def trace(workers: Any, fn: Callable[..., Any], args: tuple, specs: list) -> Traced:
+    """Trace a per-worker function, and infer which of its outputs vary.
+
+    ``shard_map`` on an abstract mesh gives each output a type with its varying axes.
+    """
+    found: list[Any] = []
+
+    def finish(out):
+        out = _as_arrays(out)
+        found[:] = _infer_specs_and_types(workers, out)
+        return jax.tree.map(lambda x: worker_local(x, workers.axis_name)[None], out)
+
+    mesh = _abstract_mesh_of(workers)
+    mapped = jax.shard_map(
+        _make_body(workers, fn, args, specs, finish),
+        mesh=mesh,
+        in_specs=tuple(mesh_spec(workers, spec) for spec in specs),
+        out_specs=workers.spec,
+        axis_names=set(workers.axes),
+    )
+    with meshes.tracing_on(mesh):
+        jaxpr = jax.make_jaxpr(mapped)(*map(shape_of, jax.tree.leaves(args))).jaxpr
+    out_specs, types = found
+    return Traced(out_specs, types, jaxpr)
+
+
+def run(
+    workers: Any, fn: Callable[..., Any], args: tuple, specs: list, out_specs: Any
+) -> Any:
+    """Run a per-worker function whose ``out_specs`` are known."""
+    if workers.mesh is None:
+        return _run_vmap(workers, fn, args, specs, out_specs)
+    return _run_shard_map(workers, fn, args, specs, lambda out: out_specs)
+
+
+def run_and_infer(
+    workers: Any, fn: Callable[..., Any], args: tuple, specs: list
+) -> tuple[Any, Any, Any]:
+    """Run a per-worker function; return its output, and its specs and types."""
+    if workers.mesh is None:  # vmap does not track which values vary
+        out_specs, types, _ = trace(workers, fn, args, specs)
+        return _run_vmap(workers, fn, args, specs, out_specs), out_specs, types
+    found: list[Any] = []
+
+    def infer(out):
+        found[:] = _infer_specs_and_types(workers, out)
+        return found[0]
+
+    out = _run_shard_map(workers, fn, args, specs, infer)
+    return out, *found
+
+
+def _abstract_mesh_of(workers: Any) -> AbstractMesh:
+    """Return an abstract mesh with the workers' axes."""
+    mesh = workers.mesh
+    if mesh is None:
+        return meshes.abstract_mesh(workers.shape, workers.axes)
+    return mesh.abstract_mesh if isinstance(mesh, Mesh) else mesh
+
+
+def _infer_specs_and_types(workers: Any, out: Any) -> tuple[Any, Any]:
+    """Return specs and types of values that are being traced."""
+    axes = set(workers.axes)
+    specs = jax.tree.map(lambda x: workers.spec if varying_axes(x) & axes else P(), out)
+    return specs, jax.tree.map(shape_of, out)
+
+
+def _as_arrays(tree: Any) -> Any:
+    """Convert Python numbers, which a function may return, to arrays."""
+    return jax.tree.map(jnp.asarray, tree)
+
+
+def _make_body(
+    workers: Any, fn: Callable[..., Any], args: tuple, specs: list, finish: Any
+):
+    """Adapt a function to shard_map: flat arguments, without the worker axis."""
+    structure = jax.tree.structure(args)
+
+    def body(*leaves):
+        local = [
+            leaf[0] if spec == workers.spec else _isolate_argument(leaf)
+            for leaf, spec in zip(leaves, specs, strict=True)
+        ]
+        return finish(fn(*jax.tree.unflatten(structure, local)))
+
+    return body
+
+
+def _isolate_argument(x: Any) -> Any:
+    """Give an argument a single use, by passing it through an optimization barrier.
+
+    The time of XLA's partitioner is quadratic in the number of uses of an argument.
+    """
+    # `experimental.programs` turns bucket ordering off. Skip the barrier there, because
+    # its copy of the argument would be passed from program to program.
+    return jax.lax.optimization_barrier(x) if are_buckets_ordered() else x
+
+
+def _run_shard_map(
+    workers: Any,
+    fn: Callable[..., Any],
+    args: tuple,
+    specs: list,
+    specs_of: Callable[[Any], Any],
+) -> Any:
+    """Run under shard_map; ``specs_of`` returns the specs of a traced output."""
+    # shard_map reads this list after tracing the function, which fills it in. Inferring
+    # the specs first would trace the function twice.
+    out_specs: list[Any] = []
+
+    def with_axis(x, spec):
+        if spec == P():
+            return x
+        x = worker_local(x, workers.axis_name)
+        return x if spec == BATCH else x[None]
+
+    def finish(out):
+        out = _as_arrays(out)
+        found = specs_of(out)
+        out_specs[:] = [
+            jax.tree.map(lambda s: mesh_spec(workers, s), found, is_leaf=is_spec)
+        ]
+        return [jax.tree.map(with_axis, out, found)]
+
+    mapped = jax.shard_map(
+        _make_body(workers, fn, args, specs, finish),
+        mesh=workers.mesh,
+        in_specs=tuple(mesh_spec(workers, spec) for spec in specs),
+        out_specs=out_specs,
+        axis_names=set(workers.axes),
+    )
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(meshes.tracing_on(_abstract_mesh_of(workers)))
+        if isinstance(workers.mesh, Mesh):
+            firsts = meshes.device_groups(workers.mesh, workers.axes)[:, 0]
+            stack.enter_context(on_nodes([d.process_index for d in firsts]))
+        return mapped(*jax.tree.leaves(args))[0]
+
+
+def _run_vmap(
+    workers: Any, fn: Callable[..., Any], args: tuple, specs: list, out_specs: Any
+) -> Any:
+    """Run under nested vmaps, one for each axis, the first axis outermost."""
+    structure, depth = jax.tree.structure(args), len(workers.shape)
+
+    def split(leaf, spec):
+        leaf = jnp.asarray(leaf)
+        if spec == P():
+            return leaf
+        if spec == workers.spec:
+            return leaf.reshape(workers.shape + leaf.shape[1:])
+        at = batch_axis(workers, spec) or 0
+        rows = leaf.shape[at] // workers.num_workers
+        rest = leaf.shape[at + 1 :]
+        leaf = leaf.reshape(leaf.shape[:at] + workers.shape + (rows,) + rest)
+        return jnp.moveaxis(leaf, range(at, at + depth), range(depth))
+
+    def join(x, spec):
+        if spec == P():
+            return x
+        if spec == workers.spec:
+            return x.reshape(workers.num_workers, *x.shape[depth:])
+        return x.reshape(-1, *x.shape[depth + 1 :])
+
+    def mapped(*leaves):
+        return _as_arrays(fn(*jax.tree.unflatten(structure, leaves)))
+
+    in_axes = tuple(None if spec == P() else 0 for spec in specs)
+    out_axes = jax.tree.map(
+        lambda spec: None if spec == P() else 0, out_specs, is_leaf=is_spec
+    )
+    for axis, size in zip(reversed(workers.axes), reversed(workers.shape), strict=True):
+        mapped = jax.vmap(mapped, in_axes, out_axes, axis_name=axis, axis_size=size)
+    mapped = convolutions.looped(mapped, workers.num_workers)
+    out = mapped(*map(split, jax.tree.leaves(args), specs))
+    return jax.tree.map(join, out, out_specs)

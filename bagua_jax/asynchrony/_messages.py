@@ -17,17 +17,6 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-__all__ = [
-    "Different",
-    "Kind",
-    "Layout",
-    "Message",
-    "Refused",
-    "decode",
-    "encode",
-    "read_facts",
-    "write_facts",
-]
 
 _HEADER = struct.Struct("<4s16sBBHQQQ")
 _MAGIC = b"BJX3"

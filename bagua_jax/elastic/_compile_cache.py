@@ -32,7 +32,6 @@ import numpy as np
 from jax._src import compiler
 from jaxlib.mlir import ir
 
-__all__ = ["IS_SUPPORTED", "ahead", "enter", "is_busy", "keeps_order", "share"]
 
 IS_SUPPORTED = True
 """Whether compiled programs are shared; true for every supported jaxlib."""

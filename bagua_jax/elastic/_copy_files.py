@@ -8,16 +8,6 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-__all__ = [
-    "FOLDER",
-    "File",
-    "Mark",
-    "files",
-    "make_folder",
-    "name_of",
-    "newest",
-    "newest_of",
-]
 
 FOLDER = "BAGUA_JAX_COPIES"
 """Environment variable: where copies are kept, if not in ``/dev/shm``."""

@@ -12,21 +12,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
-__all__ = [
-    "COST",
-    "CRASHED",
-    "HERE",
-    "ROOM",
-    "End",
-    "Kill",
-    "Limits",
-    "Membership",
-    "Order",
-    "Pace",
-    "Start",
-    "Tell",
-    "World",
-]
 
 CRASHED = 3
 """Exit status of a process whose failure may not recur after a restart."""

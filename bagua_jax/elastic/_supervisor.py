@@ -38,7 +38,6 @@ from bagua_jax.elastic._membership import (
 if TYPE_CHECKING:
     from bagua_jax.elastic._host_links import Link, Listener
 
-__all__ = ["EVENTS", "follow", "supervise"]
 
 EVENTS = "events.jsonl"
 """File next to the logs, with a line per start, exit, host change and world."""

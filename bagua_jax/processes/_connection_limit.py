@@ -18,7 +18,6 @@ import resource
 import socket
 import threading
 
-__all__ = ["MOST_STRANGERS", "PROOF_S", "RESERVE", "Door"]
 
 MOST_STRANGERS = 64
 """Maximum number of unauthenticated connections; one more closes the oldest."""

@@ -21,7 +21,6 @@ from bagua_jax._internal import extras
 from bagua_jax.processes import addresses
 from bagua_jax.processes._connection_limit import PROOF_S, Door
 
-__all__ = ["Server", "connect", "endpoint", "require_secret", "require_zmq"]
 
 _FOLDER = "bagua-jax-"  # prefix of our folders in the system's temporary directory
 _MIN_SECRET_BYTES = 16

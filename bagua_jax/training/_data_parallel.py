@@ -14,8 +14,6 @@ from bagua_jax.training import loops
 from bagua_jax.training._per_worker.specs import batch_specs
 from bagua_jax.training.workers import Workers
 
-__all__ = ["data_parallel"]
-
 
 def data_parallel(
     mesh: Mesh,

@@ -15,7 +15,6 @@ from typing import Any
 
 from bagua_jax.asynchrony.stores import Store, Unreachable, patiently
 
-__all__ = ["Members", "describe_unsent", "read_members"]
 
 _log = logging.getLogger("bagua_jax.asynchrony.members")  # users configure this name
 _PREFIX = "learners"

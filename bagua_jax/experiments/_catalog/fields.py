@@ -16,7 +16,6 @@ import docstring_parser
 
 from bagua_jax.experiments import config as configs
 
-__all__ = ["insert", "to_markdown"]
 
 _TABLES = {
     "The experiment": configs.ExperimentConfig,

@@ -16,8 +16,6 @@ from bagua_jax.experiments._catalog import stored_lists, survey
 from bagua_jax.experiments.config import catalog, links, optimizers
 from bagua_jax.topologies import Topology
 
-__all__ = ["LISTS", "Kind", "Listed", "compute", "describe"]
-
 
 class Listed(NamedTuple):
     """A row of ``bagua-jax list``."""

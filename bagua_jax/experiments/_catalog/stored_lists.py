@@ -10,7 +10,6 @@ from typing import Any
 
 from bagua_jax.experiments import config
 
-__all__ = ["claims", "read", "write"]
 
 _FILE = Path(__file__).with_suffix(".json")
 

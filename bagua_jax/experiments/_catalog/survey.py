@@ -29,24 +29,6 @@ if TYPE_CHECKING:
     from bagua_jax import Workers
     from bagua_jax.wire import WireCount
 
-__all__ = [
-    "ADAM",
-    "FIRST",
-    "SURVEY",
-    "Costs",
-    "Surveyed",
-    "compiled",
-    "costs",
-    "count",
-    "families",
-    "label",
-    "measure",
-    "program",
-    "read",
-    "resnet50",
-    "to_markdown",
-    "write_page",
-]
 
 WORKERS = 8
 _PAGE_PATH = Path("docs/algorithms.md")

@@ -21,14 +21,6 @@ if TYPE_CHECKING:
 
     from bagua_jax.experiments.runs.finished import Finished
 
-__all__ = [
-    "FAILED",
-    "USAGE",
-    "OnConfig",
-    "complain",
-    "console",
-    "read_runs",
-]
 
 USAGE = 2
 FAILED = 1

@@ -15,7 +15,6 @@ from bagua_jax.experiments.runs._processes import supervise
 if TYPE_CHECKING:
     from rich.console import Console
 
-__all__ = ["CalibrateCommand", "main"]
 
 _SIZES = tuple(1024 * 4**k for k in range(8))  # bytes, up to 16 MiB
 _QUICK = tuple(1024 * 16**k for k in range(4))  # up to 4 MiB

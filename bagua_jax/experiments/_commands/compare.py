@@ -14,8 +14,6 @@ from bagua_jax.experiments.config.messages import ConfigError, quote, unknown
 if TYPE_CHECKING:
     from bagua_jax.experiments.runs.finished import Finished
 
-__all__ = ["CompareCommand", "main"]
-
 
 @dataclass(frozen=True)
 class CompareCommand:

@@ -7,8 +7,6 @@ from bagua_jax.experiments._commands.terminal import interruptible
 from bagua_jax.experiments.config import require_ranges
 from bagua_jax.experiments.config.messages import ConfigError
 
-__all__ = ["DoctorCommand", "main"]
-
 
 @dataclass(frozen=True)
 class DoctorCommand:

@@ -22,8 +22,6 @@ if TYPE_CHECKING:
     from bagua_jax.network import Network
     from bagua_jax.planning import Cluster
 
-__all__ = ["PlanCommand", "main"]
-
 
 @dataclass(frozen=True)
 class PlanCommand(base.OnConfig):

@@ -8,8 +8,6 @@ import tyro
 
 from bagua_jax.experiments._commands import base
 
-__all__ = ["ReportCommand", "main"]
-
 
 @dataclass(frozen=True)
 class ReportCommand:

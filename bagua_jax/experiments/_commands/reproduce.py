@@ -9,8 +9,6 @@ import tyro
 from bagua_jax.experiments._commands import base
 from bagua_jax.experiments.config.messages import ConfigError
 
-__all__ = ["ReproduceCommand", "main"]
-
 
 @dataclass(frozen=True)
 class ReproduceCommand:

@@ -10,8 +10,6 @@ from bagua_jax.experiments.config.messages import RunError
 from bagua_jax.experiments.runs._files.folders import SUMMARY, require_writable
 from bagua_jax.experiments.runs._processes.machine import processor
 
-__all__ = ["RunCommand", "headline", "main"]
-
 
 @dataclass(frozen=True)
 class RunCommand(base.OnConfig):

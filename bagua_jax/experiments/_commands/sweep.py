@@ -31,8 +31,6 @@ from bagua_jax.experiments.runs._processes import supervise
 if TYPE_CHECKING:
     from bagua_jax.experiments.tasks import Task
 
-__all__ = ["SweepCommand", "main"]
-
 
 @dataclass(frozen=True)
 class SweepCommand(base.OnConfig):

@@ -12,7 +12,6 @@ TYPE_CHECKING = False  # avoids importing typing
 if TYPE_CHECKING:
     from typing import TextIO
 
-__all__ = ["degrade", "interruptible", "stop_at_once"]
 
 # --- characters ---
 

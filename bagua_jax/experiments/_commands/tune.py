@@ -27,8 +27,6 @@ if TYPE_CHECKING:
     from bagua_jax.network import ShiftedExponential
     from bagua_jax.planning import Cluster
 
-__all__ = ["TuneCommand", "main"]
-
 
 @dataclass(frozen=True)
 class TuneCommand(base.OnConfig):

@@ -7,8 +7,6 @@ from typing import Literal
 
 from bagua_jax.experiments._commands import base
 
-__all__ = ["WhatIfCommand", "main"]
-
 
 @dataclass(frozen=True)
 class WhatIfCommand:

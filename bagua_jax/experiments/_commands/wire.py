@@ -13,8 +13,6 @@ from bagua_jax.experiments.runs._files.folders import write_json
 if TYPE_CHECKING:
     from bagua_jax.experiments._costs.lowering import Place
 
-__all__ = ["WireCommand", "main"]
-
 
 @dataclass(frozen=True)
 class WireCommand(base.OnConfig):

@@ -18,8 +18,6 @@ from bagua_jax.experiments.config.messages import (
 from bagua_jax.experiments.runs._training.program import functions
 from bagua_jax.planning import Cluster
 
-__all__ = ["Place", "lower_each"]
-
 
 class Place(NamedTuple):
     """The devices that a step is compiled for.

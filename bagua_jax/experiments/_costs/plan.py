@@ -17,8 +17,6 @@ from bagua_jax.experiments.config import ExperimentConfig, Run
 from bagua_jax.network import Network
 from bagua_jax.planning import Cluster, Plan
 
-__all__ = ["Planned", "draw", "facts", "make", "table"]
-
 
 class Planned(NamedTuple):
     """The plan of one algorithm on one network."""

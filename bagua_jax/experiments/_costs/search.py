@@ -32,24 +32,6 @@ from bagua_jax.experiments.tasks import Data, Shards, Task
 from bagua_jax.network import Network
 from bagua_jax.theory import scaling
 
-__all__ = [
-    "Candidate",
-    "Count",
-    "Price",
-    "Priced",
-    "Scored",
-    "Workforce",
-    "counted",
-    "descend",
-    "how",
-    "measured",
-    "metric_of",
-    "predicted",
-    "race",
-    "time_gradient",
-    "what",
-    "workforce",
-]
 
 _MIN_SPEEDUP = 0.01  # smallest relative speedup for which a setting is changed
 _FINALISTS = 3

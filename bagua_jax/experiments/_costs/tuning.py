@@ -13,8 +13,6 @@ from bagua_jax.experiments._reports.curves import words
 from bagua_jax.experiments._reports.report import human_bytes
 from bagua_jax.experiments._reports.terminal import Table
 
-__all__ = ["Row", "draw", "facts", "front", "settings", "table"]
-
 
 class Row(NamedTuple):
     """A candidate and its results.

@@ -12,8 +12,6 @@ from bagua_jax.experiments._reports.terminal import Table
 from bagua_jax.experiments.config import ExperimentConfig, Run
 from bagua_jax.experiments.runs._training.program import warmup_steps
 
-__all__ = ["Sent", "facts", "make", "table"]
-
 
 class Sent(NamedTuple):
     """Traffic of a worker in one step of an algorithm."""

@@ -17,7 +17,6 @@ from bagua_jax.network import Network, ShiftedExponential
 if TYPE_CHECKING:
     from bagua_jax.experiments._reports.comparison import Result
 
-__all__ = ["Clock", "duration", "overlapped", "parse", "table"]
 
 _BACKWARD_SHARE = 2 / 3  # share of the backward pass in a step's compute time
 

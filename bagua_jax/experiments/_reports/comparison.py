@@ -23,8 +23,6 @@ from bagua_jax.experiments.runs import finished
 from bagua_jax.experiments.runs._files import folders
 from bagua_jax.experiments.runs.finished import Finished
 
-__all__ = ["Comparison", "LeftOut", "Result", "gather"]
-
 
 class Result(NamedTuple):
     """A finished run.

@@ -7,15 +7,6 @@ import numpy as np
 
 from bagua_jax.experiments.runs.finished import Finished
 
-__all__ = [
-    "cumulative",
-    "ended_above",
-    "seconds",
-    "thinned",
-    "trailing_median",
-    "words",
-]
-
 
 def trailing_median(values: np.ndarray, share: float = 0.05) -> np.ndarray:
     """Smooth a curve with a median over past values.

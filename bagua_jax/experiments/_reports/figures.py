@@ -10,16 +10,6 @@ from typing import Any
 
 import numpy as np
 
-__all__ = [
-    "STYLE",
-    "band",
-    "drawing",
-    "legend_columns",
-    "line_style",
-    "scale_bytes",
-    "scale_losses",
-    "scale_seconds",
-]
 
 STYLE = str(Path(str(resources.files("bagua_jax.experiments"))) / "bagua.mplstyle")
 """Path of the style sheet of all figures, for ``matplotlib.pyplot.style.use``."""

@@ -14,8 +14,6 @@ import numpy as np
 
 from bagua_jax.experiments._reports import figures
 
-__all__ = ["Curve", "Figure", "draw_all"]
-
 
 class Curve(NamedTuple):
     """The data of one run in a figure.

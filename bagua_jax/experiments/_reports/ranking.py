@@ -8,7 +8,6 @@ from typing import NamedTuple
 from bagua_jax.experiments._reports.seeds import over_seeds
 from bagua_jax.experiments.runs.finished import Finished
 
-__all__ = ["TIE", "Ranking", "best_of_each", "by_seed", "is_tie", "rank"]
 
 TIE = "=: ties with it, compared seed by seed (paired t-test, 95%)."
 """Footnote that explains the marker of ties in a table."""

@@ -24,8 +24,6 @@ from bagua_jax.experiments._reports.terminal import Table
 from bagua_jax.experiments.config import ExperimentConfig, claims
 from bagua_jax.experiments.runs._files import folders, integrity
 
-__all__ = ["human_bytes", "write"]
-
 
 def write(
     config: ExperimentConfig,

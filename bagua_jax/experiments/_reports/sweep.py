@@ -32,8 +32,6 @@ from bagua_jax.experiments.runs._files import integrity
 from bagua_jax.experiments.runs._files.folders import SUMMARY, write_json
 from bagua_jax.experiments.runs.finished import Finished, load
 
-__all__ = ["Setting", "best", "settings", "write"]
-
 
 class Setting(NamedTuple):
     """One setting of one algorithm.

@@ -14,20 +14,6 @@ from jax.extend.core import Literal
 
 from bagua_jax._internal import jaxprs
 
-__all__ = [
-    "LOST",
-    "PARAMS",
-    "Axis",
-    "sums_rows",
-    "longest_axis",
-    "follow",
-    "has_rows",
-    "follow_product",
-    "of_array",
-    "guess_size",
-    "sliced",
-    "stacked",
-]
 
 LOST = -1
 """The value depends on the batch, but its batch axis is unknown."""

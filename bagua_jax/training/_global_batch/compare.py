@@ -7,8 +7,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-__all__ = ["compare"]
-
 
 def compare(
     plain_step: Callable[..., Any],

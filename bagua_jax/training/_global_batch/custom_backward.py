@@ -23,8 +23,6 @@ from bagua_jax.training._global_batch.tangents import (
     shape_of,
 )
 
-__all__ = ["run"]
-
 
 def run(program: Any, eqn: Any, ins: list[Value]) -> list[Value]:
     """Run the derivative of a function that has its own backward pass.

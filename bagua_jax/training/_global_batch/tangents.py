@@ -8,18 +8,6 @@ from jax import lax
 
 from bagua_jax.training._global_batch.batch_axes import LOST, PARAMS, Axis
 
-__all__ = [
-    "Global",
-    "PerWorker",
-    "Value",
-    "batch_axis",
-    "common_kind",
-    "is_constant",
-    "kind_of",
-    "shape_of",
-    "with_arrays",
-]
-
 
 class Global(NamedTuple):
     """A value of the global program.

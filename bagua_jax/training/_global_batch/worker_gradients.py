@@ -12,8 +12,6 @@ import numpy as np
 from bagua_jax.training import loops
 from bagua_jax.training.workers import Workers
 
-__all__ = ["Models", "WorkerGradient"]
-
 
 class _HintInRepr(type):
     """Put a hint into JAX's errors, which show the type of an unsupported value."""

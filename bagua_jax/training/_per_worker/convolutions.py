@@ -17,8 +17,6 @@ from jax import lax
 
 from bagua_jax._internal import jaxprs
 
-__all__ = ["looped"]
-
 
 def looped(fn: Callable[..., Any], n: int) -> Callable[..., Any]:
     """Return ``fn`` with faster convolutions; results are equal up to rounding.

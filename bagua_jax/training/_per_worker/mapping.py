@@ -24,8 +24,6 @@ from bagua_jax.training._per_worker.specs import (
     shape_of,
 )
 
-__all__ = ["Traced", "run", "run_and_infer", "trace"]
-
 
 class Traced(NamedTuple):
     """A per-worker function that was traced, not run.

@@ -14,18 +14,6 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal.replication import AxisName, axis_names
 
-__all__ = [
-    "abstract_mesh",
-    "auto_mesh",
-    "device_groups",
-    "is_traced",
-    "jit",
-    "join_axes",
-    "make_mesh",
-    "mesh_axes",
-    "tracing_on",
-]
-
 
 def make_mesh(
     shape: tuple[int, ...], axis_names: tuple[str, ...], devices: Any = None

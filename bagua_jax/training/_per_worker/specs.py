@@ -17,20 +17,6 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import warning
 
-__all__ = [
-    "BATCH",
-    "batch_axis",
-    "batch_specs",
-    "broadcast",
-    "flat_specs",
-    "input_specs",
-    "is_raw_key",
-    "is_spec",
-    "leaf_names",
-    "mesh_spec",
-    "shape_of",
-    "spec_leaves",
-]
 
 BATCH = "batch"
 

@@ -12,8 +12,6 @@ from bagua_jax._internal import jaxprs
 from bagua_jax.training._per_worker import mapping
 from bagua_jax.training._per_worker.specs import is_spec, leaf_names, spec_leaves
 
-__all__ = ["check_missing_in_specs", "check_not_restacked", "remember_stacked"]
-
 
 def remember_stacked(args, flat_specs, out_specs, out_types, spec, n, grown) -> None:
     """Record leaves that were passed replicated and returned with a worker axis.

@@ -42,16 +42,6 @@ from bagua_jax.experiments.runs._files.integrity import (
 from bagua_jax.processes import shard_files
 from bagua_jax.saving import difference, from_arrays, to_arrays
 
-__all__ = [
-    "WorkerCheckpoint",
-    "load_worker",
-    "newest",
-    "restore",
-    "save",
-    "save_worker",
-    "write_worker",
-]
-
 
 @contextlib.contextmanager
 def _explain_write_errors(step: int, to: Path, before: str) -> Iterator[None]:

@@ -34,7 +34,6 @@ from bagua_jax.experiments.runs._files.integrity import (
     Journal,
 )
 
-__all__ = ["Contents", "is_older", "read", "seal", "seal_worker", "today"]
 
 _CONVERSION_MARKER = "# bagua-jax: checksums are being added\n"
 """Last line of a config while its folder is being converted."""

@@ -14,8 +14,6 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-__all__ = ["environment", "expect_no_accelerator", "keep_freed_memory", "processor"]
-
 
 def processor() -> str:
     """Return processor and number of cores, such as ``"AMD EPYC, 2 cores"``."""

@@ -28,19 +28,6 @@ from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.experiments.config import require_ranges
 from bagua_jax.experiments.config.messages import ConfigError
 
-__all__ = [
-    "ATTEMPT",
-    "CRASHED",
-    "Policy",
-    "Program",
-    "beat",
-    "beating",
-    "exit_on_sigterm",
-    "free_addresses",
-    "is_launched",
-    "supervise",
-    "tie",
-]
 
 CRASHED = 3
 """Exit status of a failure that a restart may fix."""

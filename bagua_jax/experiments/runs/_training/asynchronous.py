@@ -57,22 +57,6 @@ from bagua_jax.experiments.tasks import Task
 from bagua_jax.experiments.tasks.data import Data, Shards
 from bagua_jax.processes._sockets import require_zmq
 
-__all__ = [
-    "Recorder",
-    "Setting",
-    "Trainer",
-    "averaged",
-    "has_finished",
-    "left",
-    "paced",
-    "replay",
-    "require_suitable",
-    "staleness",
-    "waited",
-    "why_not_replayed",
-    "work",
-]
-
 
 class Setting(NamedTuple):
     """How the workers of a run communicate.

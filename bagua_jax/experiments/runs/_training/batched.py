@@ -29,15 +29,6 @@ from bagua_jax.experiments.runs._training.program import (
 )
 from bagua_jax.experiments.tasks import Task, data_of
 
-__all__ = [
-    "batches",
-    "build",
-    "flops",
-    "kind",
-    "splits",
-    "cannot_batch_reason",
-    "with_inputs",
-]
 
 _MAX_PARAMETERS = 10_000
 """Maximum number of parameters of a model whose runs are batched."""

@@ -29,20 +29,6 @@ from bagua_jax.experiments.tasks import Task
 from bagua_jax.primitives import AxisName
 from bagua_jax.training.guards import SkipNotFiniteState
 
-__all__ = [
-    "Program",
-    "TrainState",
-    "build",
-    "compile_once",
-    "forget_compiled",
-    "functions",
-    "gradient",
-    "host_text",
-    "metric_names",
-    "replica_checksums",
-    "warmup_steps",
-    "wire_facts",
-]
 
 _WIRE_METRICS = (
     "bytes_per_worker",

@@ -47,17 +47,6 @@ from bagua_jax.experiments.runs.trackers import track
 from bagua_jax.experiments.tasks import Data, Shards, Task, data_of
 from bagua_jax.processes.devices import evenly
 
-__all__ = [
-    "Crashed",
-    "Member",
-    "Stopped",
-    "compile_judge",
-    "evaluate",
-    "execute",
-    "execute_together",
-    "judged_params",
-    "train",
-]
 
 _DIVERGED_RATIO = 1e6
 """A run with ``may_diverge`` ends if its loss exceeds this times max(1, first loss)."""

@@ -44,7 +44,7 @@ class Mutation(NamedTuple):
     tests: str  # arguments of pytest
 
 
-_ALGORITHMS, _RUNTIME = "tests/algorithms", "tests/runtime"
+_ALGORITHMS = "tests/algorithms"
 MUTATIONS = {
     # --- randomness
     "same key at every step": Mutation(
@@ -59,7 +59,7 @@ MUTATIONS = {
         "bagua_jax/buckets.py",
         "key=jax.random.fold_in(keys, bucket)",
         "key=jax.random.fold_in(keys, 0)",
-        f"{_RUNTIME}/test_buckets.py {_ALGORITHMS}/test_keys.py",
+        f"tests/core/test_buckets.py {_ALGORITHMS}/test_keys.py",
     ),
     "same key in the buckets of compressed_mean": Mutation(
         "its loop does not fold in the bucket",
@@ -73,7 +73,7 @@ MUTATIONS = {
         "bagua_jax/primitives/scatter_reduce.py",
         "to_owners, to_all = jax.random.split(worker_key(key, axis))",
         "to_owners, to_all = jax.random.split(key)",
-        f"{_ALGORITHMS}/test_keys.py {_RUNTIME}/test_primitives.py",
+        f"{_ALGORITHMS}/test_keys.py tests/primitives/test_primitives.py",
     ),
     # --- NaNs and infinities
     "infinity is finite": Mutation(
@@ -81,35 +81,35 @@ MUTATIONS = {
         "bagua_jax/compressors/numerics.py",
         "    return bits < infinity\n",
         "    return bits <= infinity\n",
-        f"{_RUNTIME}/test_nothing_hidden.py -k 'receiver or numerics'",
+        "tests/compressors/test_nothing_hidden.py -k 'receiver or numerics'",
     ),
     "extrema drop NaN": Mutation(
         "codecs with a range hide it",
         "bagua_jax/compressors/numerics.py",
         "low, high = (jnp.where(top < infinity, v, jnp.nan) for v in (low, high))",
         "low, high = (jnp.nan_to_num(v) for v in (low, high))",
-        f"{_RUNTIME}/test_nothing_hidden.py",
+        "tests/compressors/test_nothing_hidden.py",
     ),
     "bad gradients are not skipped": Mutation(
         "the guard checks updates only",
         "bagua_jax/training/guards.py",
         "[*_finite(updates), *_finite(outcome)], axis_name=axis_name",
         "[*_finite(outcome)], axis_name=axis_name",
-        f"{_RUNTIME}/test_guards.py -k gradients",
+        "tests/training/test_guards.py -k gradients",
     ),
     "a bad step stays in the state": Mutation(
         "updates are zeroed, but the state is not rolled back",
         "bagua_jax/training/guards.py",
         "inner_state=jax.tree.map(select, inner_state, state.inner_state),",
         "inner_state=inner_state,",
-        f"{_RUNTIME}/test_guards.py -k state",
+        "tests/training/test_guards.py -k state",
     ),
     "the loss scale never grows": Mutation(
         "the count of good steps is reset on every step",
         "bagua_jax/training/loss_scale.py",
         "jnp.where(finite, branches.increment(state.good_steps), 0)",
         "jnp.where(finite, 1, 0)",
-        f"{_RUNTIME}/test_loss_scale.py",
+        "tests/training/test_loss_scale.py",
     ),
     # --- error feedback and averages
     "errors with the wrong sign": Mutation(
@@ -117,28 +117,28 @@ MUTATIONS = {
         "bagua_jax/primitives/scatter_reduce.py",
         "unsent = corrected.reshape(n, length) - decode(payload)",
         "unsent = decode(payload) - corrected.reshape(n, length)",
-        f"{_RUNTIME}/test_primitives.py -k telescopes",
+        "tests/primitives/test_primitives.py -k telescopes",
     ),
     "owners forget their error": Mutation(
         "the error of the second compression is not added back",
         "bagua_jax/primitives/scatter_reduce.py",
         "mean += owner if is_part else",
         "mean += 0 * owner[0] if is_part else 0 *",
-        f"{_RUNTIME}/test_primitives.py -k 'telescopes or error_feedback'",
+        "tests/primitives/test_primitives.py -k 'telescopes or error_feedback'",
     ),
     "padding is not cleared": Mutation(
         "padding of the last part changes ranges",
         "bagua_jax/primitives/scatter_reduce.py",
         "mean = mark(zero_padding(mean, index, n, total, padding))",
         "mean = mark(mean)",
-        f"{_RUNTIME}/test_primitives.py -k fill",
+        "tests/primitives/test_primitives.py -k fill",
     ),
     "a bucket of two dtypes": Mutation(
         "leaves are grouped by varying axes only",
         "bagua_jax/buckets.py",
         "kind = (leaf.dtype, types[leaf.index], ",
         "kind = (jnp.dtype(jnp.float32), types[leaf.index], ",
-        f"{_RUNTIME}/test_buckets.py",
+        "tests/core/test_buckets.py",
     ),
     # --- algorithms
     "warm-up is a step too long": Mutation(
@@ -251,14 +251,14 @@ MUTATIONS = {
         "bagua_jax/topologies/ring.py",
         "(circulant(n, 0.5, [(1, 0.5)]),)",
         "(circulant(n, 0.5, [(-1, 0.5)]),)",
-        f"{_RUNTIME}/test_topologies.py -k 'ring or directed'",
+        "tests/topologies/test_topologies.py -k 'ring or directed'",
     ),
     "wrong weights of a ring": Mutation(
         "weights do not sum to 1",
         "bagua_jax/topologies/ring.py",
         "side = (1 - self_weight) / 2",
         "side = self_weight",
-        f"{_RUNTIME}/test_topologies.py -k ring",
+        "tests/topologies/test_topologies.py -k ring",
     ),
     # --- wire, time, theory
     "half an all-reduce": Mutation(
@@ -273,7 +273,7 @@ MUTATIONS = {
         "bagua_jax/network/collectives.py",
         "hops=2 * (n - 1))",
         "hops=2 * (n - 1) - 1)",
-        f"{_RUNTIME}/test_network.py",
+        "tests/network/test_network.py",
     ),
     "wrong theory": Mutation(
         "the prediction for SlowMo omits its outer learning rate",
@@ -288,7 +288,7 @@ MUTATIONS = {
         "bagua_jax/saving.py",
         "if want.get(path) != have.get(path):",
         "if path not in have:",
-        f"{_RUNTIME}/test_saving.py",
+        "tests/core/test_saving.py",
     ),
     "checksums of nothing": Mutation(
         "the checksum of a document omits its contents",

@@ -17,7 +17,6 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-
 _HEADER = struct.Struct("<4s16sBBHQQQ")
 _MAGIC = b"BJX3"
 _FACTS = jax.ShapeDtypeStruct((8192,), np.uint8)

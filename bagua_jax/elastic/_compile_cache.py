@@ -32,7 +32,6 @@ import numpy as np
 from jax._src import compiler
 from jaxlib.mlir import ir
 
-
 IS_SUPPORTED = True
 """Whether compiled programs are shared; true for every supported jaxlib."""
 # This text marks a program with its world number. It has a fixed length, so that it can

@@ -26,7 +26,6 @@ from bagua_jax.processes.shard_files import Shard, join, place_like
 from bagua_jax.training.loops import Loop
 from bagua_jax.training.workers import Workers
 
-
 _ALIGNMENT = 64  # bytes
 _CHUNK_BYTES = 2**20  # bytes that are sent to other hosts at a time
 

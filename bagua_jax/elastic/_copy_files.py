@@ -8,7 +8,6 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-
 FOLDER = "BAGUA_JAX_COPIES"
 """Environment variable: where copies are kept, if not in ``/dev/shm``."""
 _FILE_NAME = re.compile(r"(\d+)\.(\d+)\.(\d+)-of-(\d+)")

@@ -15,7 +15,6 @@ from dataclasses import dataclass, field
 from bagua_jax.elastic._hosts import Message
 from bagua_jax.processes import _sockets
 
-
 _CALLER = "launch"
 _MAX_SIZE = 2**26  # maximum bytes of a message
 _MAX_HOSTS = 512

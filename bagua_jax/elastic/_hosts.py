@@ -18,7 +18,6 @@ from typing import Any
 
 from bagua_jax.elastic import _copy_files
 
-
 LINE = "BAGUA_JAX_ELASTIC"
 """Environment variable of a worker: socket to the launcher, and folder of copies."""
 Message = dict[str, Any]

@@ -12,7 +12,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
-
 CRASHED = 3
 """Exit status of a process whose failure may not recur after a restart."""
 ROOM = 3

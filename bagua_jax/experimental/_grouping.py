@@ -7,7 +7,6 @@ import numpy as np
 
 from bagua_jax.experimental._operations import FlatStep, is_exchange
 
-
 _CASTS = ("pcast", "pvary")
 _ALIASES = (*_CASTS, "reshape", "squeeze")  # these do not change the data
 

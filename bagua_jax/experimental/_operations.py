@@ -18,7 +18,6 @@ from bagua_jax._internal.jaxprs import called, loop_sizes
 from bagua_jax.training.workers import Workers
 from bagua_jax.wire import scoped_trips
 
-
 # A loop with exchanges is unrolled if it has at most this many iterations. Each
 # iteration then has its own programs.
 _MAX_UNROLLED = 32

@@ -18,7 +18,6 @@ import resource
 import socket
 import threading
 
-
 MOST_STRANGERS = 64
 """Maximum number of unauthenticated connections; one more closes the oldest."""
 PROOF_S = 5.0

@@ -21,7 +21,6 @@ from bagua_jax._internal import extras
 from bagua_jax.processes import addresses
 from bagua_jax.processes._connection_limit import PROOF_S, Door
 
-
 _FOLDER = "bagua-jax-"  # prefix of our folders in the system's temporary directory
 _MIN_SECRET_BYTES = 16
 _ENVELOPE = 256  # upper bound on the bytes that CURVE adds to a message

@@ -15,7 +15,6 @@ import threading
 from bagua_jax.asynchrony._islands.members import Members, read_members
 from bagua_jax.asynchrony.stores import Store
 
-
 _PREFIX = "blocks"
 
 

@@ -15,7 +15,6 @@ from typing import Any
 
 from bagua_jax.asynchrony.stores import Store, Unreachable, patiently
 
-
 _log = logging.getLogger("bagua_jax.asynchrony.members")  # users configure this name
 _PREFIX = "learners"
 _BEATS_PER_LEASE = 8  # heartbeats per lease

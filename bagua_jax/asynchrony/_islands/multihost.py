@@ -23,7 +23,6 @@ from bagua_jax import processes
 from bagua_jax.asynchrony.outer import Outer, OuterSteps, digest_of
 from bagua_jax.asynchrony.stores import Unreachable
 
-
 # While the first process waits, it broadcasts at this interval, so that the other
 # processes do not time out.
 _HEARTBEAT_S = 1.0

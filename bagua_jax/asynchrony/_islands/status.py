@@ -13,7 +13,6 @@ from bagua_jax.asynchrony._islands.versions import Record, read_records
 from bagua_jax.asynchrony.hub import open_store
 from bagua_jax.asynchrony.stores import Store
 
-
 _RECENT_VERSIONS = 20
 
 

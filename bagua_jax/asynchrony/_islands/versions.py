@@ -54,7 +54,6 @@ from bagua_jax.asynchrony.stores import (
     patiently,
 )
 
-
 _log = logging.getLogger("bagua_jax.asynchrony.chain")  # users configure this name
 _PAUSE_S = 0.02  # delay before a retry, if a blob was deleted or a request failed
 _FIRST_STATE_S = 10.0  # longest wait for the first learner to write the initial state

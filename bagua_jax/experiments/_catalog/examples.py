@@ -7,7 +7,6 @@ from collections.abc import Mapping
 
 from bagua_jax.entries import Example
 
-
 _MEAN_KEPT = "mean of x moves by the mean update"
 _CONSERVED = "sent + errors = gradients, summed over time"
 _REPLICAS = "replicas equal bit for bit"

@@ -16,7 +16,6 @@ import docstring_parser
 
 from bagua_jax.experiments import config as configs
 
-
 _TABLES = {
     "The experiment": configs.ExperimentConfig,
     "An entry of `algorithms`": configs.AlgorithmConfig,

@@ -4,7 +4,6 @@ import re
 import unicodedata
 from collections.abc import Iterator
 
-
 _GREEK = (
     "alpha beta gamma delta epsilon zeta eta theta iota kappa lambda mu nu xi pi rho "
     "sigma tau phi chi psi omega"

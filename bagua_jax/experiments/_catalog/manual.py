@@ -18,7 +18,6 @@ from bagua_jax.experiments._catalog.formula import readable
 from bagua_jax.experiments.config import catalog, links, names, optimizers
 from bagua_jax.experiments.config.messages import unknown
 
-
 _CHAIN_POSITIONS = {
     "gradient": "before the optimizer",
     "weight": "after the optimizer",

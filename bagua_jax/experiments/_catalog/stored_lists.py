@@ -10,7 +10,6 @@ from typing import Any
 
 from bagua_jax.experiments import config
 
-
 _FILE = Path(__file__).with_suffix(".json")
 
 

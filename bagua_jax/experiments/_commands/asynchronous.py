@@ -31,7 +31,6 @@ from bagua_jax.experiments.runs._files.folders import (
 )
 from bagua_jax.experiments.runs._processes import supervise
 
-
 _SECRET_VARIABLE = "BAGUA_JAX_SECRET"
 _PROGRESS_SECONDS = 0.5  # seconds between two checks of a run's progress
 # XLA threads per process. The number is fixed because it affects the rounding of sums.

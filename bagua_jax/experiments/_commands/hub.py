@@ -12,7 +12,6 @@ from bagua_jax.experiments._commands import base
 from bagua_jax.experiments.config import require_ranges
 from bagua_jax.experiments.config.messages import ConfigError
 
-
 # Minimum seconds between two reports of refused connections. The limit is needed
 # because a refused learner retries ten times per second.
 _REPORT_EVERY_S = 60.0

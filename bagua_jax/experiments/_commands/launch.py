@@ -20,7 +20,6 @@ from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.runs._files.folders import require_writable
 from bagua_jax.experiments.runs._processes import supervise
 
-
 _COORDINATOR_VARIABLE = "JAX_COORDINATOR_ADDRESS"
 _CLI_COMMAND = (sys.executable, "-m", "bagua_jax.experiments")
 

@@ -6,7 +6,6 @@ import tyro
 
 from bagua_jax.experiments._commands import base
 
-
 _HINT = "`bagua-jax list SECTION` shows one section; `list NAME` explains one row."
 
 

@@ -10,7 +10,6 @@ import tyro
 
 from bagua_jax.experiments._commands import base
 
-
 _KERNEL = {"name": "python3", "display_name": "Python 3", "language": "python"}
 
 

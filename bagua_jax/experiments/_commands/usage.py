@@ -4,7 +4,6 @@ import re
 import shutil
 import textwrap
 
-
 OVERVIEW = """\
 usage: bagua-jax COMMAND [--help]            Start with: bagua-jax run digits
 

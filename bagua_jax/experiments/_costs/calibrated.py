@@ -7,7 +7,6 @@ from bagua_jax.compressors import Compressor
 from bagua_jax.experiments._reports.report import human_bytes
 from bagua_jax.experiments._reports.terminal import Table
 
-
 CODECS: Sequence[Callable[[], Compressor]] = (
     compressors.minmax_uint8,
     lambda: compressors.blockwise(4),

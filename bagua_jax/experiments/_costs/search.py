@@ -32,7 +32,6 @@ from bagua_jax.experiments.tasks import Data, Shards, Task
 from bagua_jax.network import Network
 from bagua_jax.theory import scaling
 
-
 _MIN_SPEEDUP = 0.01  # smallest relative speedup for which a setting is changed
 _FINALISTS = 3
 _MIN_TRIAL_STEPS = 5

@@ -26,7 +26,6 @@ from bagua_jax.experiments._reports.terminal import Table
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.network import ShiftedExponential
 
-
 Axis = Callable[[np.ndarray], np.ndarray]
 """Maps numbers of steps, [k], to their cost, [k]."""
 

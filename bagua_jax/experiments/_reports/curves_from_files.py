@@ -12,7 +12,6 @@ from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config.messages import RunError
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 
-
 _EVENT_FILE_GLOB = "*tfevents*"
 _STEP_NAMES = ("step", "steps", "global_step", "iteration", "iter", "epoch")
 _TIME_NAMES = ("seconds", "time", "wall time", "wall_time", "_runtime", "relative time")

@@ -10,7 +10,6 @@ from typing import Any
 
 import numpy as np
 
-
 STYLE = str(Path(str(resources.files("bagua_jax.experiments"))) / "bagua.mplstyle")
 """Path of the style sheet of all figures, for ``matplotlib.pyplot.style.use``."""
 

@@ -36,7 +36,6 @@ from bagua_jax.experiments._reports.seeds import (
 from bagua_jax.experiments.config.networks import network_between
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 
-
 _MAIN_METRICS = ("accuracy", "distance_to_optimum", "loss")
 """Metrics that summaries use, in order of preference."""
 

@@ -8,7 +8,6 @@ from typing import NamedTuple
 from bagua_jax.experiments._reports.seeds import over_seeds
 from bagua_jax.experiments.runs.finished import Finished
 
-
 TIE = "=: ties with it, compared seed by seed (paired t-test, 95%)."
 """Footnote that explains the marker of ties in a table."""
 

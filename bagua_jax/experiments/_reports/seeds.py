@@ -12,7 +12,6 @@ from bagua_jax.experiments.config import catalog
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 
-
 _SET_BY_SWEEP = "algorithm.may_diverge"  # a sweep sets it for all its runs
 
 

@@ -10,7 +10,6 @@ from rich.measure import Measurement
 from rich.table import Table as RichTable
 from rich.text import Text
 
-
 _GAP = 2  # spaces between columns
 _NAME_WIDTH = 12  # names wrap at this width if the other columns need the room
 _TEXT_WIDTH = 30  # smallest width of a column of text

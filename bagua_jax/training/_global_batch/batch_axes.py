@@ -14,7 +14,6 @@ from jax.extend.core import Literal
 
 from bagua_jax._internal import jaxprs
 
-
 LOST = -1
 """The value depends on the batch, but its batch axis is unknown."""
 

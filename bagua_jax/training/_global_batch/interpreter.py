@@ -41,7 +41,6 @@ from bagua_jax.training._global_batch.tangents import (
     with_arrays,
 )
 
-
 # Each element of the output depends on the same element of the input.
 _UNARY = {"neg", "convert_element_type", "copy", "reduce_precision", "real", "conj"}
 

@@ -13,7 +13,6 @@ from bagua_jax.training import loops
 from bagua_jax.training._global_batch.worker_gradients import Models, WorkerGradient
 from bagua_jax.training.workers import Workers
 
-
 _AXIS = "bagua_jax.each_worker"
 
 

@@ -18,7 +18,6 @@ from jax.sharding import PartitionSpec as P
 from bagua_jax._internal import jaxprs, replication, warning
 from bagua_jax.training._per_worker.specs import batch_axis, leaf_names, spec_leaves
 
-
 _LOSS_MARK = "bagua_jax.loss"
 _RANDOM_PRIMITIVES = {"random_bits", "rng_bit_generator", "rng_uniform"}
 _PASS_THROUGH = {"broadcast_in_dim", "convert_element_type", "copy", "name", "neg"}

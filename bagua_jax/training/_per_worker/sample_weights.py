@@ -19,7 +19,6 @@ from jax.extend.core import get_opaque_trace_state
 from bagua_jax._internal import warning
 from bagua_jax._internal.jaxprs import outlives
 
-
 # Gradients with fewer elements cause no warning, because they likely belong to another
 # model.
 _MIN_SIZE_TO_WARN = 64

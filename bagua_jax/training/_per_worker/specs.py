@@ -17,7 +17,6 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import warning
 
-
 BATCH = "batch"
 
 

@@ -34,7 +34,6 @@ from bagua_jax.experiments.runs._files.integrity import (
     Journal,
 )
 
-
 _CONVERSION_MARKER = "# bagua-jax: checksums are being added\n"
 """Last line of a config while its folder is being converted."""
 

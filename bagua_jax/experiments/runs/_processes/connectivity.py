@@ -13,7 +13,6 @@ from bagua_jax import processes
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.processes import addresses, devices, launchers
 
-
 _TIMEOUT = 10.0
 """Seconds without a message after which the connection counts as broken."""
 _BULK_BYTES = 2**22

@@ -28,7 +28,6 @@ from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.experiments.config import require_ranges
 from bagua_jax.experiments.config.messages import ConfigError
 
-
 CRASHED = 3
 """Exit status of a failure that a restart may fix."""
 ATTEMPT = "BAGUA_JAX_ATTEMPT"

@@ -27,7 +27,6 @@ from bagua_jax.experiments.runs._training.program import TrainState, functions
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.saving import from_arrays
 
-
 _ANCESTRY_FILE = "ancestry.json"
 
 

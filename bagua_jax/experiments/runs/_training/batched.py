@@ -29,7 +29,6 @@ from bagua_jax.experiments.runs._training.program import (
 )
 from bagua_jax.experiments.tasks import Task, data_of
 
-
 _MAX_PARAMETERS = 10_000
 """Maximum number of parameters of a model whose runs are batched."""
 _MAX_STEP_FLOPS = 1e7

@@ -18,7 +18,6 @@ from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.runs._processes import supervise
 from bagua_jax.experiments.runs._training import recovery
 
-
 _MAX_SIMULATED = 256
 """Maximum number of simulated workers for which host devices are created, one per
 worker. More would take minutes."""

@@ -29,7 +29,6 @@ from bagua_jax.experiments.tasks import Task
 from bagua_jax.primitives import AxisName
 from bagua_jax.training.guards import SkipNotFiniteState
 
-
 _WIRE_METRICS = (
     "bytes_per_worker",
     "messages_per_worker",

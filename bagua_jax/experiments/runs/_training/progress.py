@@ -9,7 +9,6 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 from rich.table import Column
 
-
 Show = Callable[[int, float, float, str], None]
 """Called with the step, the loss, steps per second, and a note."""
 

@@ -26,7 +26,6 @@ from bagua_jax.experiments.runs._files.folders import RunFolder
 from bagua_jax.experiments.runs._files.integrity import Mark
 from bagua_jax.experiments.runs._processes import supervise
 
-
 _WORLDS_FILE = "worlds.json"
 _LAUNCH_FILE = ".launch"  # names the last launch that overwrote a run's folder
 _elastic_recovery: "Recovery | None" = None

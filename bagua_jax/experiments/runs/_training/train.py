@@ -47,7 +47,6 @@ from bagua_jax.experiments.runs.trackers import track
 from bagua_jax.experiments.tasks import Data, Shards, Task, data_of
 from bagua_jax.processes.devices import evenly
 
-
 _DIVERGED_RATIO = 1e6
 """A run with ``may_diverge`` ends if its loss exceeds this times max(1, first loss)."""
 _SKIP_METRIC = "train/skipped_by"

@@ -177,7 +177,7 @@ def _global_value_and_grad(
     has_aux: bool,
     batch: int | None,
 ) -> Callable[..., tuple[Any, Any]]:
-    """Differentiate a loss of the global batch, with :mod:`.global_view`."""
+    """Differentiate a loss of the global batch, and keep each worker's part."""
     n = workers.num_workers
 
     def wrapped(*args, **kwargs):

@@ -110,7 +110,7 @@ def test_objects_pickled_by_released_versions_can_be_used(path):
 
 
 def test_registry_entries_keep_their_old_fields():
-    with pytest.warns(renamed.OldName, match="Entry.examples is called .*SURVEY"):
+    with pytest.warns(renamed.OldName, match="Entry.examples is internal now"):
         assert REGISTRY["bytegrad"].examples[1].options == {"error_feedback": "both"}
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # also ignores warnings about risky compressors

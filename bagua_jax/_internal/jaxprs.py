@@ -9,18 +9,22 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 from jax.core import Tracer
+from jax.extend import source_info_util
 from jax.extend.core import ClosedJaxpr, Jaxpr, Literal, jaxpr_as_fun
 
 from bagua_jax._internal import replication
 
 __all__ = [
     "CALLS",
+    "INLINED",
     "apply",
     "as_result",
     "as_traced",
     "backward",
+    "body_of",
     "called",
     "callee",
+    "evaluate",
     "exchanges",
     "loop_sizes",
     "outlives",
@@ -193,6 +197,50 @@ def callee(equation: Any) -> Any:
     return params["jaxpr" if "jaxpr" in params else "call_jaxpr"]
 
 
+INLINED = (
+    *CALLS,
+    *("remat", "remat2", "checkpoint"),
+    *("custom_jvp_call", "custom_vjp_call", "custom_vjp_call_jaxpr"),
+)
+"""Names of the primitives that only call a function, if nothing differentiates them."""
+
+
+def body_of(equation: Any) -> tuple[Any, Sequence[Any]]:
+    """Return the jaxpr and the constants of a call, a ``scan`` or a ``shard_map``."""
+    inner = callee(equation)
+    return getattr(inner, "jaxpr", inner), getattr(inner, "consts", ())
+
+
+def evaluate(
+    jaxpr: Any,
+    consts: Sequence[Any],
+    args: Sequence[Any],
+    equation: Callable[[Any, list[Any]], Sequence[Any]],
+    literal: Callable[[Any], Any] = lambda x: x,
+) -> list[Any]:
+    """Walk through a jaxpr with values of any kind, and return its outputs.
+
+    Operations that ``equation`` traces keep the source line of the original.
+
+    Args:
+        jaxpr: an open jaxpr.
+        consts: a value for each of its constants.
+        args: a value for each of its inputs.
+        equation: ``(eqn, inputs) -> outputs``, both lists of values.
+        literal: makes the value of a literal from its number.
+    """
+    env = dict(zip(jaxpr.constvars, consts, strict=True))
+    env.update(zip(jaxpr.invars, args, strict=True))
+
+    def read(atoms):
+        return [literal(a.val) if isinstance(a, Literal) else env[a] for a in atoms]
+
+    for eqn in jaxpr.eqns:
+        with source_info_util.user_context(eqn.source_info.traceback):
+            env.update(zip(eqn.outvars, equation(eqn, read(eqn.invars)), strict=True))
+    return read(jaxpr.outvars)
+
+
 def apply(equation: Any, *xs: Any) -> list[Any]:
     """Run an equation on other inputs, and return its outputs."""
     if equation.primitive.name in ("custom_lin", "custom_vjp_call"):
@@ -230,10 +278,6 @@ def backward(equation: Any) -> Callable[..., tuple[Any, ...]]:
     return run
 
 
-_INLINED = {"jit", "pjit", "closed_call", "core_call", "remat", "remat2", "checkpoint"}
-_INLINED |= {"custom_jvp_call", "custom_vjp_call", "custom_vjp_call_jaxpr"}
-
-
 def run_varying(function: Callable[..., Any], args: Any, axes: Sequence[str]) -> Any:
     """Call a function with all values, constants included, typed as varying.
 
@@ -269,18 +313,14 @@ def run_varying(function: Callable[..., Any], args: Any, axes: Sequence[str]) ->
 
 def _eval_varying(closed: Any, arguments: Sequence[Any], axes: tuple[str, ...]) -> list:
     """Run a jaxpr equation by equation; all inputs and results vary over the axes."""
-    jaxpr = closed.jaxpr
-    values = dict(zip(jaxpr.constvars, closed.consts, strict=True))
-    values |= dict(zip(jaxpr.invars, arguments, strict=True))
 
-    def read(atoms):
-        found = [a.val if isinstance(a, Literal) else values[a] for a in atoms]
-        return replication.worker_local([jnp.asarray(x) for x in found], axes)
+    def varying(xs):
+        return replication.worker_local([jnp.asarray(x) for x in xs], axes)
 
-    for eqn in jaxpr.eqns:
-        results = _run_equation(eqn, read(eqn.invars), axes)
-        values |= dict(zip(eqn.outvars, results, strict=True))
-    return read(jaxpr.outvars)
+    def equation(eqn, inputs):
+        return _run_equation(eqn, varying(inputs), axes)
+
+    return varying(evaluate(closed.jaxpr, closed.consts, arguments, equation))
 
 
 def _run_equation(eqn: Any, inputs: list[Any], axes: tuple[str, ...]) -> Sequence[Any]:
@@ -311,7 +351,7 @@ def _run_equation(eqn: Any, inputs: list[Any], axes: tuple[str, ...]) -> Sequenc
         options = {key: params[key] for key in ("length", "reverse", "unroll")}
         carry, stacked = lax.scan(step, inputs[first:last], inputs[last:], **options)
         return [*carry, *stacked]
-    if name in _INLINED:
+    if name in INLINED:
         body = params.get("call_jaxpr", params.get("jaxpr"))
         return inner(body if hasattr(body, "jaxpr") else ClosedJaxpr(body, ()))(*inputs)
     with as_traced(eqn) as bind:

@@ -125,7 +125,7 @@ class Hub:
 
     Example:
         >>> import tempfile
-        >>> from bagua_jax.experiments.runs._processes.supervise import free_addresses
+        >>> from bagua_jax._internal.children import free_addresses
         >>> [address], secret = free_addresses(1), bytes(range(32))
         >>> with Hub(tempfile.mkdtemp(), address, secret):
         ...     store = Remote(address, secret)

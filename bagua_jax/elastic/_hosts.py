@@ -5,10 +5,8 @@ Orders and events are JSON, so the supervisor treats its own host and others ali
 
 import contextlib
 import json
-import os
 import re
 import shutil
-import signal
 import socket
 import subprocess
 from collections.abc import Mapping, Sequence
@@ -16,6 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from bagua_jax._internal.children import kill_group
 from bagua_jax.elastic import _copy_files
 
 LINE = "BAGUA_JAX_ELASTIC"
@@ -60,8 +59,7 @@ class _Process:
 
     def kill(self) -> None:
         """Kill the process and its children."""
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(self.popen.pid, signal.SIGKILL)
+        kill_group(self.popen.pid)
 
 
 class Host:

@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
-CRASHED = 3
-"""Exit status of a process whose failure may not recur after a restart."""
+from bagua_jax._internal.children import CRASHED, describe_exit
+
 ROOM = 3
 """Number of state copies that a worker may hold before it waits for the others.
 
@@ -295,7 +295,7 @@ class Membership:
     def ended(self, name: int, status: int) -> list[Order]:
         """Record that a process has ended, with an exit status, or -N for signal N."""
         worker, world = self.workers.pop(name), self.world
-        code = status if status >= 0 else 128 - status
+        how, code = describe_exit(status)
         if self.is_done:  # each process runs to its end independently
             if name in world.members:
                 self._final_status = self._final_status or code
@@ -307,7 +307,7 @@ class Membership:
         if worker.phase == "starting" and not status:
             return self._abort(1, "the program ended without calling elastic.run")
         if status > 0 and status != CRASHED:
-            return self._abort(status, f"worker {name} ended with exit status {status}")
+            return self._abort(status, f"worker {name} {how}")
         self._failure_status = code or 1
         if name in world.members:
             world.broken = world.broken or f"worker {name} is gone"

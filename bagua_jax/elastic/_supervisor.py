@@ -9,7 +9,6 @@ import contextlib
 import json
 import os
 import secrets
-import signal
 import socket
 import sys
 import time
@@ -20,10 +19,10 @@ from typing import TYPE_CHECKING, Any
 os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "2")  # hide a log line per connection
 from jaxlib import _jax  # pyright: ignore[reportAttributeAccessIssue]
 
+from bagua_jax._internal.children import CRASHED, describe_exit, free_addresses
 from bagua_jax.elastic import _copy_files
 from bagua_jax.elastic._hosts import Host, Message
 from bagua_jax.elastic._membership import (
-    CRASHED,
     HERE,
     End,
     Kill,
@@ -189,7 +188,7 @@ class _Supervisor:
         """Start a coordination service, and tell the members to join it."""
         if self.service:
             self.service.shutdown()
-        address, count = _free_address(self.address), len(world.members)
+        (address,), count = free_addresses(1, self.address), len(world.members)
         # Our timeout must expire before JAX's heartbeat timeout, because JAX can end a
         # worker in a way that looks like a bug.
         silence = round(min(3 * self.membership.limits.silence, 86_400))
@@ -235,11 +234,7 @@ class _Supervisor:
 
     def report_exit(self, name: int, event: Message) -> None:
         status, membership = event["status"], self.membership
-        cause = f"ended with exit status {status}"
-        if status < 0:
-            names = {each.value: each.name for each in signal.Signals}
-            cause = f"was killed by {names.get(-status, f'signal {-status}')}"
-        cause = self.causes.setdefault(name, cause)
+        cause = self.causes.setdefault(name, describe_exit(status)[0])
         self.record("ended", **self.describe(name), why=cause)
         is_expected = not status or name not in membership.world.members
         if self.status is None and not (membership.is_done and is_expected):
@@ -358,10 +353,3 @@ def _worker_environment(logs: Path, env: Mapping[str, str] | None) -> dict[str, 
         **(env or {}),
         **os.environ,
     }
-
-
-def _free_address(host: str) -> str:
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with socket.create_server((host, 0), family=family) as probe:
-        port = probe.getsockname()[1]
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

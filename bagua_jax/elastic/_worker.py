@@ -34,11 +34,12 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax import processes, saving
 from bagua_jax._internal import heap
+from bagua_jax._internal.children import CRASHED, free_addresses
 from bagua_jax.elastic import _compile_cache
 from bagua_jax.elastic._copies import Copies, Copy, distribute
 from bagua_jax.elastic._copy_files import Mark
 from bagua_jax.elastic._hosts import LINE
-from bagua_jax.elastic._membership import CRASHED, Pace
+from bagua_jax.elastic._membership import Pace
 from bagua_jax.processes import addresses, coordinator, devices, joining
 from bagua_jax.training.loops import Loop, spec_leaves
 from bagua_jax.training.workers import Workers
@@ -467,9 +468,7 @@ def _join_world(entry: Entry, workers: int | None) -> set[tuple[int, Any]]:
     local_workers = math.ceil((workers or count) / count)
     options: dict[str, Any] = {}
     if entry.rank == 0:  # JAX starts its own service, which is not used
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            port = probe.getsockname()[1]
-        options["coordinator_bind_address"] = f"127.0.0.1:{port}"
+        (options["coordinator_bind_address"],) = free_addresses(1)
     if devices.are_cpus():
         jax.config.update("jax_num_cpu_devices", local_workers)
         coordinator.gloo_listens_on(addresses.towards(entry.address))

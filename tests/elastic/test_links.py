@@ -5,8 +5,8 @@ import time
 
 import pytest
 
+from bagua_jax._internal.children import free_addresses
 from bagua_jax.elastic import _host_links
-from bagua_jax.experiments.runs._processes.supervise import free_addresses
 
 pytest.importorskip("zmq")
 

@@ -16,6 +16,7 @@ from typing import Annotated, Any, Literal
 
 import tyro
 
+from bagua_jax._internal.children import free_addresses
 from bagua_jax.experiments._commands import base
 from bagua_jax.experiments._commands.terminal import interruptible
 from bagua_jax.experiments.config import Run, require_ranges
@@ -420,14 +421,14 @@ def _run_workers(
         return supervise.Program([*words, *own, *["--resume"] * resumes], secret)
 
     def all_programs(attempt: int) -> list[supervise.Program]:
-        addresses = supervise.free_addresses(n)
+        addresses = free_addresses(n)
         resumes = _recover_state(run, folder, console) != "new" if attempt else resume
         return [program(worker, addresses, resumes) for worker in range(n)]
 
     def programs_of(worker: int):
         return lambda attempt: [program(worker, reserved, resume and not attempt)]
 
-    reserved = supervise.free_addresses(n)
+    reserved = free_addresses(n)
     with progress(console, folder.name, 0, run.steps) as show:
         last_update = 0.0
 

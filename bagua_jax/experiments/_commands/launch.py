@@ -10,6 +10,7 @@ from typing import Annotated, Any
 
 import tyro
 
+from bagua_jax._internal.children import free_addresses
 from bagua_jax.elastic import _copy_files, _hosts
 from bagua_jax.elastic._membership import Limits, Membership
 from bagua_jax.experiments._commands import base, run
@@ -113,7 +114,7 @@ def main(command: LaunchCommand) -> int:
         address = given
         if attempt or not given:
             host = given.rpartition(":")[0].strip("[]") or "127.0.0.1"
-            (address,) = supervise.free_addresses(1, host)
+            (address,) = free_addresses(1, host)
         env = {_COORDINATOR_VARIABLE: address, supervise.ATTEMPT: f"{attempt} {copies}"}
         return [supervise.Program(words, env)] * n
 

@@ -24,12 +24,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
+from bagua_jax._internal.children import CRASHED, describe_exit, kill_group
+from bagua_jax._internal.children import free_addresses as free_addresses
 from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.experiments.config import require_ranges
 from bagua_jax.experiments.config.messages import ConfigError
 
-CRASHED = 3
-"""Exit status of a failure that a restart may fix."""
 ATTEMPT = "BAGUA_JAX_ATTEMPT"
 """Environment variable: the number of the attempt, and the folder of state copies."""
 
@@ -205,8 +205,7 @@ class _Team:
     def stop(self) -> None:
         """Kill all processes."""
         for process in self.processes:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.popen.pid, signal.SIGKILL)  # with its child processes
+            kill_group(process.popen.pid)
         while self.processes:
             process = self.processes.pop()
             process.popen.wait()
@@ -320,17 +319,6 @@ def supervise(
     return [team.status or 0 for team in groups]
 
 
-def free_addresses(count: int, host: str = "127.0.0.1") -> list[str]:
-    """Find free ports. Another program may take one before it is used."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with contextlib.ExitStack() as stack:
-        probes = [stack.enter_context(socket.socket(family)) for _ in range(count)]
-        for probe in probes:
-            probe.bind((host, 0))
-        ports = [probe.getsockname()[1] for probe in probes]
-    return [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for port in ports]
-
-
 @contextlib.contextmanager
 def exit_on_sigterm() -> Iterator[None]:
     """Make SIGTERM raise ``SystemExit``, so that a launcher can clean up."""
@@ -406,15 +394,8 @@ def _poll_team(
     ):
         if code:
             process.listen()
-            return _Failure(process, *_describe_exit(code))
+            return _Failure(process, *describe_exit(code))
     return _detect_hang(team, groups, policy)
-
-
-def _describe_exit(code: int) -> tuple[str, int]:
-    if code > 0:
-        return f"ended with exit status {code}", code
-    name = signal.Signals(-code).name
-    return f"was killed by {name}", 128 - code
 
 
 def _detect_hang(

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 import warnings
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -362,17 +363,13 @@ def test_the_startup_roll_call_ignores_stray_connections():
     noise = [socket.create_connection(("127.0.0.1", port)) for _ in range(3)]
     noise[0].sendall(b"GET / HTTP/1.1\r\n\r\n")
     noise[1].sendall(b'{"process": [1], "count": 3, "host": {}}\n')
-    others = [
-        threading.Thread(target=roll_call.meet, args=(f"127.0.0.1:{port}", k, 3, 20.0))
-        for k in (1, 2)
-    ]
-    for thread in others:
-        thread.start()
-    with warnings.catch_warnings():
+    with ThreadPoolExecutor() as pool, warnings.catch_warnings():
         warnings.simplefilter("ignore")  # one stray connection causes a warning
+        where = f"127.0.0.1:{port}"
+        others = [pool.submit(roll_call.meet, where, k, 3, 20.0) for k in (1, 2)]
         roll_call.call(server, 3, 20.0, "here")
-    for thread in others:
-        thread.join()
+        # `meet` returns only if process 0 has admitted the peer.
+        assert [peer.exception() for peer in others] == [None, None]
     with socket.create_server(("127.0.0.1", port)):
         pass  # the port is free again for the coordinator
     for one in noise:

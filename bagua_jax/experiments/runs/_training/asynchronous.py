@@ -453,13 +453,10 @@ def work(
         (params, train.state), steps = saved.state((params, train.state)), saved.steps
         if setting.exchange == "rounds":
             params = _average_over_processes(params, Workers.devices(n))
+    is_island = setting.exchange == "islands"
+    if is_island and saved is not None:  # islands read the model from their store
+        (_, train.state), steps = saved.state((params, train.state)), saved.steps
     pace = setting.pace_s[worker] if setting.pace_s else 0.0
-    if setting.exchange == "islands":
-        if saved is not None:  # do not restore the model: islands read it from storage
-            (_, train.state), steps = saved.state((params, train.state)), saved.steps
-        place = run, setting, worker, folder, secret
-        return _work_on_island(*place, train, params, steps, saved, recorded)
-    replica = asynchrony.Replica(params, steps, setting.staleness)
 
     def save(marks: dict[str, Mark]) -> None:
         state = replica.params, train.state
@@ -469,7 +466,13 @@ def work(
     with Recorder(folder, worker, every, like, key, saved) as recorder:
         if recorder.mended:
             print(f"{recorder.mended}; it is repaired.", flush=True)
-        mixing = _make_mixer(run, setting, worker, replica, recorder.events, secret)
+        log = recorder.events
+        if is_island:
+            mixing = _make_island(run, setting, worker, folder, params, log, secret)
+            replica = _IslandReplica(mixing, steps)
+        else:
+            replica = asynchrony.Replica(params, steps, setting.staleness)
+            mixing = _make_mixer(run, setting, worker, replica, log, secret)
         joined = contextlib.ExitStack()
         try:
             joined.enter_context(mixing)
@@ -477,6 +480,7 @@ def work(
             raise ConfigError(str(error)) from None
         with joined:
             if returns and not replica.steps and saved is not None:
+                assert isinstance(replica, asynchrony.Replica)
                 params, train.state = saved.state((params, train.state))
                 replica.adopt(params, saved.steps)
             del saved  # free memory: it holds the model and the optimizer state
@@ -493,82 +497,56 @@ def work(
             recorder.stop(replica.steps, replica.waited_s)
             beat("waiting", folder.name, replica.steps)
         recorder.now(replica.steps, recorded(replica.params))
-    refused = dict(getattr(mixing, "refused", {}))
-    return {"steps": replica.steps, "refused": refused}
+    if isinstance(mixing, asynchrony.Island):
+        return {"steps": replica.steps, "late": mixing.lost}
+    return {"steps": replica.steps, "refused": dict(getattr(mixing, "refused", {}))}
 
 
-def _work_on_island(
+class _IslandReplica:
+    """An island with the interface of a ``Replica``, so that one loop drives both."""
+
+    def __init__(self, island: asynchrony.Island, steps: int):
+        self._island, self.params, self.steps = island, island.params, steps
+
+    @property
+    def waited_s(self) -> float:
+        return self._island.waited_s
+
+    def step(self, local_step: Callable[[Any], tuple[Any, Any]]) -> Any:
+        params, loss = local_step(self.params)
+        try:
+            self.params = self._island.step(params)
+        except FloatingPointError as error:
+            raise Diverged(f"worker {self._island.learner}: {error}") from None
+        self.steps += 1
+        return loss
+
+
+def _make_island(
     run: Run,
     setting: Setting,
     worker: int,
     folder: Path,
-    secret: bytes,
-    train: Trainer,
     params: Any,
-    steps: int,
-    saved: WorkerCheckpoint | None,
-    recorded: Callable[[Any], Any],
-) -> dict[str, Any]:
-    """Train as one worker of a run with ``--exchange islands``; see :func:`work`.
-
-    Args:
-        run: the run.
-        setting: how workers communicate.
-        worker: index of this worker.
-        folder: folder of the run.
-        secret: secret of the hub, if there is one.
-        train: takes a local step.
-        params: initial parameters, equal on all workers.
-        steps: number of steps already taken.
-        saved: this worker's checkpoint, if any.
-        recorded: selects the part of the parameters to record.
-    """
-    key, pace = run.key, setting.pace_s[worker] if setting.pace_s else 0.0
-    like = recorded(params)
-    with Recorder(folder, worker, run.eval_every, like, key, saved) as recorder:
-        if recorder.mended:
-            print(f"{recorder.mended}; it is repaired.", flush=True)
-        try:
-            island = asynchrony.Island(
-                setting.store or folder / "store",
-                params,
-                learner=worker,
-                quorum=setting.quorum,
-                grace_s=setting.grace_s,
-                first_quorum=setting.quorum or run.workers,
-                lease_s=2 * setting.timeout_s,
-                secret=secret,
-                facts={f"config.{k}": v for k, v in run.identity.items()},
-                log=recorder.events,
-                **_island_options(run),
-            )
-        except ValueError as error:  # the store has another run, or denies access
-            raise ConfigError(str(error)) from None
-        with island:
-            params, train.steps = island.params, steps
-            recorder.start(steps)
-            until = time.monotonic() + setting.most_s
-            paced_step = paced(train, pace)
-            while train.steps < run.steps and time.monotonic() < until:
-                beat("step", folder.name, train.steps + 1)
-                params, loss = paced_step(params)
-                try:
-                    params = island.step(params)
-                except FloatingPointError as error:
-                    raise Diverged(f"worker {worker}: {error}") from None
-                recorder.step(train.steps, float(loss), recorded(params))
-                if train.steps % run.checkpoint_every == 0:
-                    beat("saving", folder.name, train.steps)
-
-                    def save(marks: dict[str, Mark], state=(params, train.state)):
-                        steps = train.steps
-                        checkpoint.save_worker(folder, worker, steps, state, key, marks)
-
-                    recorder.save(save, train.steps)
-            recorder.stop(train.steps, island.waited_s)
-            beat("waiting", folder.name, train.steps)
-        recorder.now(train.steps, recorded(params))
-    return {"steps": train.steps, "late": island.lost}
+    log: Journal,
+    secret: bytes,
+) -> asynchrony.Island:
+    try:
+        return asynchrony.Island(
+            setting.store or folder / "store",
+            params,
+            learner=worker,
+            quorum=setting.quorum,
+            grace_s=setting.grace_s,
+            first_quorum=setting.quorum or run.workers,
+            lease_s=2 * setting.timeout_s,
+            secret=secret,
+            facts={f"config.{k}": v for k, v in run.identity.items()},
+            log=log,
+            **_island_options(run),
+        )
+    except ValueError as error:  # the store has another run, or denies access
+        raise ConfigError(str(error)) from None
 
 
 def _island_options(run: Run) -> dict[str, Any]:

@@ -78,7 +78,7 @@ def compressed_mean(
     EF-SGD, MEM-SGD                   ``topk(0.01)``
     EF-signSGD                        ``sign("l1"), plan="all_gather"``
     DoubleSqueeze, dist-EF-SGD        ``sign("l1"), error_feedback="both"``
-    block-quantized all-reduce        ``blockwise(4, 512)``
+    block-quantized all-reduce        ``blockwise(4, 512, keep_zero=True)``
     random-k with a common mask       ``randk(0.01, mask="shared")``
     f16 or bf16 compression           ``cast("bfloat16")``
     the same by a ring all-reduce     ``cast("float16"), plan="ring"``

@@ -1,13 +1,14 @@
 """Blockwise quantization to 2 to 8 bits, between the extrema of each block."""
 
 import math
+from collections.abc import Callable
 from typing import Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
-from bagua_jax._internal.arguments import require_choice, require_integer
+from bagua_jax._internal.arguments import require, require_choice, require_integer
 from bagua_jax.compressors.base import (
     Compressor,
     CompressorFacts,
@@ -38,10 +39,74 @@ class BlockwisePayload(NamedTuple):
     ranges: jax.Array  # [blocks, 2] float32, smallest and largest element
 
 
+_TINY = float(np.finfo(np.float32).tiny)
+_Round = Callable[[jax.Array], jax.Array]
+
+
+def _even_codes(
+    rows: jax.Array, low: jax.Array, high: jax.Array, top: int, rounded: _Round
+) -> jax.Array:
+    """Return codes 0 .. top, as floats, for equidistant levels from low to high."""
+    unit, power = unit_scale(rows, jnp.maximum(-low, high))
+    least = over_power(low, power)
+    span = over_power(high, power) - least
+    step = jnp.where(span > 0, span, 1) / top
+    return rounded(jnp.clip((unit - least) / step, 0, top))
+
+
+def _even_values(
+    codes: jax.Array, low: jax.Array, high: jax.Array, top: int
+) -> jax.Array:
+    """Invert :func:`_even_codes`."""
+    half = low / 2 + (high / 2 - low / 2) * (codes / top)
+    return half + half
+
+
+def _anchor(low: jax.Array, high: jax.Array, top: int) -> tuple[jax.Array, jax.Array]:
+    """Return the level nearest to zero, and its code, in the grid that keeps zero.
+
+    The code is computed in integers, so that sender and receiver find the same one on
+    any hardware.
+    """
+    anchor = jnp.clip(0, low, high)
+    sides = anchor - low, high - anchor
+    _, power = unit_scale(low, jnp.maximum(*sides))
+    below, above = ((over_power(s, power) * 2**20).astype(jnp.int32) for s in sides)
+    code = -(-(top - 1) * below // jnp.maximum(below + above, 1))
+    code = jnp.where(sides[1] >= _TINY, jnp.maximum(code, 1), top)
+    return anchor, jnp.where(sides[0] >= _TINY, code, 0).astype(jnp.float32)
+
+
+def _anchored_codes(
+    rows: jax.Array, low: jax.Array, high: jax.Array, top: int, rounded: _Round
+) -> jax.Array:
+    """Return codes 0 .. top, as floats, for levels on both sides of the anchor."""
+    anchor, middle = _anchor(low, high, top)
+    is_below = rows < anchor
+    reach = jnp.where(is_below, low - anchor, high - anchor)
+    share = jnp.where(jnp.abs(reach) >= _TINY, (rows - anchor) / reach, 0)
+    steps = rounded(jnp.minimum(share, 1) * jnp.where(is_below, middle, top - middle))
+    return middle + jnp.where(is_below, -steps, steps)
+
+
+def _anchored_values(
+    codes: jax.Array, low: jax.Array, high: jax.Array, top: int
+) -> jax.Array:
+    """Invert :func:`_anchored_codes`."""
+    anchor, middle = _anchor(low, high, top)
+    is_below = codes < middle
+    share = (codes - middle) / jnp.where(
+        is_below, -middle, jnp.maximum(top - middle, 1)
+    )
+    return anchor * (1 - share) + jnp.where(is_below, low, high) * share
+
+
 def blockwise(
     bits: int = 8,
     block: int = 512,
     rounding: Literal["nearest", "stochastic"] = "nearest",
+    *,
+    keep_zero: bool = False,
 ) -> Compressor:
     r"""Round to 2^bits levels between the smallest and largest element of each block.
 
@@ -53,8 +118,13 @@ def blockwise(
     over the elements x of one block, in float32. Here b is ``bits``, and the integer
     c_j is the *code* that is sent for element j. The error of an element is at most
     half a level (a whole one with stochastic rounding). Extrema and blocks of equal
-    elements are exact. Zero is rarely a level: use ``minmax_uint8`` if it has to be
-    one.
+    elements are exact.
+
+    Zero is rarely one of these levels, so frozen arrays and unused rows of an embedding
+    move. With ``keep_zero=True`` a block with both signs has k equal steps from its
+    minimum to zero, and 2^b - 1 - k from zero to its maximum, where
+    k = ceil((2^b - 2) |min x| / (max x - min x)) makes the larger step smallest. Zeros
+    are then decoded exactly, and no element changes its sign.
 
     Args:
         bits: bits per code, 2 .. 8; static.
@@ -62,6 +132,9 @@ def blockwise(
             vector may be shorter; its padding does not change its range.
         rounding: ``"nearest"`` (ties to even), or ``"stochastic"``, which rounds up
             with the probability that makes it unbiased, and needs a key.
+        keep_zero: whether zero is a level. The payload has the same size, and steps are
+            at most (2^b - 1) / (2^b - 2) times as large. Recommended for gradients and
+            for changes of weights.
 
     Returns:
         A compressor, which is unbiased if rounding is stochastic. The payload has 8
@@ -81,12 +154,18 @@ def blockwise(
         magnitude (twice that with stochastic rounding), so that error feedback works
         nevertheless. A NaN or infinity makes its whole block NaN.
 
+        With ``keep_zero`` let r = (D - 2) / (2 (2^b - 2)^2). The relative error is at
+        most r / (1 + r), so it is always a contraction; with stochastic rounding it is
+        at most (sqrt(1 + 4 r) - 1) / 2. The error of an element is at most
+        1 / (2^b - 2) of the largest magnitude, or twice that.
+
     References:
         Block quantisation as in CGX (Markov et al., 2021, arXiv 2111.08617). ZeRO++
         (Wang et al., 2023, arXiv 2306.10209) also quantizes blocks, but on a clamped
         symmetric grid. The constant is derived: two elements span the range R, so that
         \|x\|^2 >= R^2/2, and the error of the other D - 2 is at most half a level (or
-        their variance Delta^2/4). (1, -1, 0, ...) attains it.
+        their variance Delta^2/4). (1, -1, 0, ...) attains it. With ``keep_zero`` the
+        worst vector is (1, -1, -t, -t, ...), with t inside the first step.
 
     Example:
         >>> import jax.numpy as jnp
@@ -97,6 +176,9 @@ def blockwise(
         ([[0.0, 3.0], [-5.0, -5.0]], 2, 18)
         >>> c.decompress(payload, x).tolist()
         [0.0, 1.0, 2.0, 3.0, -5.0, -5.0]
+        >>> c, x = blockwise(bits=2, keep_zero=True), jnp.array([-1.0, 0.0, 1.4, 3.0])
+        >>> c.decompress(c.compress(None, x, ())[0], x).tolist()
+        [-1.0, 0.0, 1.5, 3.0]
     """
     require_integer(
         "blockwise", "bits", bits, 2, 8, "For one bit per element use sign()."
@@ -112,33 +194,36 @@ def blockwise(
         "Nearest rounding is biased and more precise; stochastic rounding is unbiased "
         "and needs a key.",
     )
-    name = f"blockwise(bits={bits}, block={block}, rounding={rounding})"
+    rule = "blockwise: keep_zero must be True or False"
+    require(isinstance(keep_zero, bool | np.bool), rule, keep_zero)
+    option = ", keep_zero=True" if keep_zero else ""
+    name = f"blockwise(bits={bits}, block={block}, rounding={rounding}{option})"
     max_code = 2**bits - 1
     stochastic = rounding == "stochastic"
+    to_codes = _anchored_codes if keep_zero else _even_codes
+    to_values = _anchored_values if keep_zero else _even_values
+    steps = max_code - bool(keep_zero)  # no step exceeds the range divided by this
 
     def compress(key, x, state):
+        def rounded(level):
+            if stochastic:
+                below = jnp.floor(level)
+                level = below + randomly_up(require_key(name, key), level - below)
+            return jnp.rint(level)
+
         rows = as_rows(x.astype(jnp.float32), block, "edge")
         low, high = extrema(rows)
         ranges = jnp.concatenate([low, high], axis=-1)
-        unit, power = unit_scale(rows, jnp.maximum(-low, high))
-        least = over_power(low, power)
-        span = over_power(high, power) - least
-        step = jnp.where(span > 0, span, 1) / max_code
-        level = jnp.clip((unit - least) / step, 0, max_code)
-        if stochastic:
-            below = jnp.floor(level)
-            up = randomly_up(require_key(name, key), level - below)
-            level = below + up
-        codes = joined(whole_bytes(jnp.rint(level)), x.shape[0])
+        codes = whole_bytes(to_codes(rows, low, high, max_code, rounded))
+        codes = joined(codes, x.shape[0])
         return BlockwisePayload(pack(codes, max_code + 1), ranges), state
 
     def decompress(payload, like):
         count = math.prod(like.shape)
-        levels = as_rows(unpack(payload.codes, max_code + 1, count), block)
+        codes = as_rows(unpack(payload.codes, max_code + 1, count), block)
         low, high = payload.ranges[:, :1], payload.ranges[:, 1:]
-        finite = is_finite(low) & is_finite(high)
-        half = low / 2 + (high / 2 - low / 2) * (levels.astype(jnp.float32) / max_code)
-        rows = jnp.where(finite, half + half, jnp.nan)
+        rows = to_values(codes.astype(jnp.float32), low, high, max_code)
+        rows = jnp.where(is_finite(low) & is_finite(high), rows, jnp.nan)
         return joined(saturate(rows, like.dtype), count)
 
     def payload_bytes(like):
@@ -146,10 +231,15 @@ def blockwise(
         return packed_bytes(max_code + 1, count) + 8 * row_shape(count, block)[0]
 
     def relative_error(d: int) -> float:
-        return max(min(d, block) - 2, 0) / (2 * max_code**2)
+        r = max(min(d, block) - 2, 0) / (2 * steps**2)
+        if not keep_zero:
+            return r
+        return (math.sqrt(1 + 4 * r) - 1) / 2 if stochastic else r / (1 + r)
 
     def attained(d: int) -> np.ndarray:
         x = np.zeros(d)
+        if keep_zero:
+            x[:block] = -1 / steps / (1 + stochastic * relative_error(d))
         x[:2] = (1, -1)[:d]
         return x
 
@@ -162,6 +252,6 @@ def blockwise(
         padding="edge",
         source="derived; sharp",
         attained=attained,
-        max_error=(2 if stochastic else 1) / max_code,
+        max_error=(2 if stochastic else 1) / steps,
     )
     return Compressor(stateless, compress, decompress, facts)

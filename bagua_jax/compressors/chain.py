@@ -72,7 +72,7 @@ def chain(
         if not isinstance(given, Compressor):
             raise ValueError(
                 f"chain: {role} must be a Compressor, got {given!r}. Call its factory, "
-                "as in chain(topk(0.01), blockwise(bits=4))."
+                "as in chain(topk(0.01), blockwise(4, keep_zero=True))."
             )
     first, second = sparsifier.facts, quantizer.facts
 

@@ -52,6 +52,26 @@ def blockwise(x: np.ndarray, bits: int, block: int) -> np.ndarray:
     return out
 
 
+def levels_with_zero(low: float, high: float, bits: int) -> np.ndarray:
+    """Of all grids with equal steps on each side of zero, find the finest by search."""
+    top = 2**bits - 1
+    if low >= 0 or high <= 0:
+        return np.linspace(low, high, top + 1)
+    k = min(range(1, top), key=lambda k: max(-low / k, high / (top - k)))
+    return np.append(np.linspace(low, 0, k + 1), np.linspace(0, high, top - k + 1)[1:])
+
+
+def blockwise_with_zero(x: np.ndarray, bits: int, block: int) -> np.ndarray:
+    """Variance of stochastic rounding to the :func:`levels_with_zero` of each block."""
+    out = np.empty_like(x, float)
+    for row in np.ndindex(x.shape[:-1]):
+        for start in range(0, x.shape[-1], block):
+            part = x[row][start : start + block]
+            grid = levels_with_zero(part.min(), part.max(), bits)
+            out[row][start : start + block] = between(part, grid)
+    return out
+
+
 def natural(x: np.ndarray) -> np.ndarray:
     """Variance of rounding each magnitude to one of the two nearest powers of two."""
     mantissa, exponent = np.frexp(np.abs(x))  # mantissa in [1/2, 1)

@@ -8,6 +8,7 @@ import numpy as np
 
 from bagua_jax import network, virtual, wire
 from bagua_jax.entries import Late
+from bagua_jax.experiments._reports import traffic
 from bagua_jax.experiments._reports.terminal import Table
 from bagua_jax.experiments.config import Run, catalog
 from bagua_jax.experiments.config.messages import ConfigError, quote
@@ -28,15 +29,26 @@ class Clock(NamedTuple):
         network: a preset or a file, as for :func:`bagua_jax.network.load`.
         compute: seconds of a worker's step without communication.
         per_node: workers per node; by default taken from the run or the network.
+        ports: network cards per node; by default taken from the network.
+        gpu: the GPU, which determines the links inside a node.
     """
 
     network: str
     compute: ShiftedExponential
     per_node: int | None = None
+    ports: int | None = None
+    gpu: str = "h100"
 
     def __str__(self) -> str:
         """Return the value of the flag ``--clock``."""
         return f"{self.network}:{self.compute.shift:g}+{self.compute.scale:g}"
+
+    def network_for(self, facts: Mapping[str, Any], run: Run) -> Network:
+        """Return the network between the workers of a run with this traffic."""
+        size = traffic.per_node(facts, run)
+        per_node = self.per_node or (size if size > 1 else None)
+        options = {"ports": self.ports, "gpu": self.gpu}
+        return network_between(self.network, run, per_node, **options)
 
     def seconds(self, summary: Mapping[str, Any], run: Run) -> np.ndarray | None:
         """Predict the elapsed time after 0, 1, 2, ... steps, [steps + 1].
@@ -53,7 +65,7 @@ class Clock(NamedTuple):
         facts = summary["wire"]
         if not facts or "collectives" not in facts:
             return None
-        net = network_between(self.network, run, self.per_node)
+        net = self.network_for(facts, run)
         late = catalog.late(run)
         rng = np.random.default_rng(run.seed)
         # Draw step by step, so that runs of different lengths start with equal times.
@@ -116,7 +128,7 @@ def overlapped(exchange: float, compute: float, parts: int) -> float:
     return max(exchange / parts, exchange - _BACKWARD_SHARE * compute * (1 - 1 / parts))
 
 
-_NUMBER = r"(\d+\.?\d*(?:e-?\d+)?)"
+_NUMBER = r"((?:\d+\.?\d*|\.\d+)(?:e-?\d+)?)"
 
 
 def duration(text: str, flag: str) -> ShiftedExponential:
@@ -128,7 +140,7 @@ def duration(text: str, flag: str) -> ShiftedExponential:
         ConfigError: if the text has another form; the message names the flag.
 
     Example:
-        >>> duration("0.01+0.005", "--gradient-seconds")
+        >>> duration("0.01+0.005", "--compute")
         ShiftedExponential(shift=0.01, scale=0.005)
     """
     found = re.fullmatch(rf"{_NUMBER}(?:\+{_NUMBER})?", text)
@@ -165,6 +177,40 @@ def parse(text: str, workers: int) -> Clock:
     return Clock(name, compute)
 
 
+def from_flags(clock: str, network: str, compute: str, workers: int) -> Clock | None:
+    """Read ``--network`` and ``--compute``, or ``--clock``, which holds both.
+
+    Raises:
+        ConfigError: as :func:`parse`, or if the flags do not fit together.
+    """
+    if clock and (network or compute):
+        raise ConfigError("--clock: holds --network and --compute; give it or them.")
+    if compute and not network:
+        raise ConfigError("--compute: needs --network, such as --network 10gbit.")
+    if not network:
+        return parse(clock, workers) if clock else None
+    network_of(network, workers)
+    return Clock(network, duration(compute or "0", "--compute"))
+
+
+def caption(network: str, compute: float, parameters: int = 0) -> str:
+    """Say what predicted seconds consist of."""
+    text = f"predicted s: communication on {network}"
+    if compute:
+        text += f", plus {compute:g} s per step (--compute)."
+    else:
+        text += (
+            " alone. Without --compute SECONDS, this ranks by messages, and "
+            "overstates the gain of sending less."
+        )
+    if parameters:
+        text += (
+            f" Messages are scaled to {parameters:,} parameters, which overestimates "
+            "low-rank ones."
+        )
+    return text
+
+
 def table(
     clock: Clock, seconds: Mapping[str, np.ndarray | None], results: Sequence["Result"]
 ) -> Table:
@@ -180,4 +226,6 @@ def table(
         cells = f"{found[-1]:.3g}", f"{each:.3g}", f"{1 - alone / found[-1]:.0%}"
         rows.append([result.label, *cells])
     title = f"predicted seconds ({clock})"
+    if not clock.compute.asynchronous:
+        title = f"predicted seconds on {clock.network}, without compute (--compute)"
     return Table(["algorithm", title, "ms per step", "waiting and sending"], rows)

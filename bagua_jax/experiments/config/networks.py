@@ -3,6 +3,7 @@
 import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -58,7 +59,7 @@ def network_of(
 
 
 def network_between(
-    name: str, run: Conditions, per_node: int | None = None
+    name: str, run: Conditions, per_node: int | None = None, **options: Any
 ) -> network.Network:
     """Return the network between the workers of a run, in their placement.
 
@@ -66,6 +67,8 @@ def network_between(
         name: as in :func:`network_of`, which also describes errors.
         run: provides the number of workers, the nodes and the placement.
         per_node: workers per node, by default as in the run or the network.
+        options: ``ports`` and ``gpu`` of :func:`network_of`.
     """
     per_node = per_node or (run.per_node if run.per_node > 1 else None)
-    return network_of(name, run.workers, per_node=per_node, places=run.places)
+    options |= {"per_node": per_node, "places": run.places}
+    return network_of(name, run.workers, **options)

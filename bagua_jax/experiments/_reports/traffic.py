@@ -1,0 +1,164 @@
+"""Bytes of finished runs: those that cross the network, and those of a larger model.
+
+With several workers per node only the bytes between nodes use the slow links, so tables
+and figures show those.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from bagua_jax import wire
+from bagua_jax.experiments.config import Conditions
+from bagua_jax.experiments.config.messages import ConfigError
+from bagua_jax.experiments.config.networks import network_of
+from bagua_jax.experiments.runs.finished import Finished
+
+_PHASES = {"steady": "", "warmup": "warmup_"}  # prefixes of the stored keys
+
+
+def per_node(facts: Mapping[str, Any], run: Conditions) -> int:
+    """Return the workers per node for which a run's traffic is shown and timed."""
+    return facts.get("per_node", run.per_node)
+
+
+def sent(run: Finished) -> dict[str, float] | None:
+    """Return the bytes per step for :func:`curves.cumulative`; ``None`` if not counted.
+
+    They are those that a node sends to other nodes if :func:`has_nodes`, and otherwise
+    those that a worker sends.
+    """
+    if not has_nodes([run]):
+        return of_worker(run.summary)
+    facts = run.summary["wire"]
+    size = per_node(facts, run.run)
+    return {
+        phase: between_nodes(facts[f"{key}collectives"], run.run, size)
+        for phase, key in _PHASES.items()
+    } | {"warmup_steps": facts["warmup_steps"]}
+
+
+def of_worker(summary: Mapping[str, Any]) -> dict[str, float] | None:
+    """Return the bytes that a worker sends over any link, as :func:`sent` does."""
+    facts = summary["wire"]
+    return facts and {
+        phase: facts[f"{key}bytes_per_worker"] for phase, key in _PHASES.items()
+    } | {"warmup_steps": facts["warmup_steps"]}
+
+
+def between_nodes(
+    records: Sequence[Mapping[str, Any]], run: Conditions, size: int
+) -> float:
+    """Return the bytes that a node of ``size`` workers sends to other nodes."""
+    nodes = np.array(run.places or range(run.workers)) // size
+    return size * wire.WireCount.from_records(records).bytes_between(nodes)
+
+
+def has_nodes(runs: Sequence[Finished]) -> bool:
+    """Return whether a run has several nodes with several workers each."""
+    return any(
+        1 < per_node(run.summary["wire"], run.run) < run.run.workers
+        for run in runs
+        if _is_counted(run)
+    )
+
+
+def header(runs: Sequence[Finished]) -> str:
+    """Name the bytes of :func:`sent` in a table."""
+    return "bytes between nodes" if has_nodes(runs) else "bytes"
+
+
+def axis(runs: Sequence[Finished]) -> str:
+    """Name the bytes of :func:`sent` on an axis, or in a caption."""
+    if has_nodes(runs):
+        return "bytes that a node sends to other nodes"
+    return "bytes that a worker sends"
+
+
+def on_same_nodes(
+    runs: Sequence[Finished],
+    cluster: tuple[int, int] | None = None,
+    network: str = "",
+) -> list[Finished]:
+    """Put runs without a hierarchy on the nodes of the runs they are compared with.
+
+    Otherwise each of their workers would count as a node with a network card.
+
+    Args:
+        runs: finished runs; those that were put on nodes before stay there.
+        cluster: number of nodes and workers per node, for all runs. By default the
+            nodes are the largest of any run, or else those of the network.
+        network: a preset or a file; empty for none.
+
+    Raises:
+        ConfigError: if the cluster has another number of workers than a run.
+    """
+    counted = [run.run for run in runs if _is_counted(run)]
+    largest = max((r.per_node for r in counted if r.per_node < r.workers), default=1)
+
+    def place(run: Finished) -> Finished:
+        n, size = run.run.workers, run.run.per_node
+        if cluster:
+            if math.prod(cluster) != n:
+                raise ConfigError(
+                    f"--cluster: must have the {n} workers of {run.folder.name}; got "
+                    f"{cluster[0]}x{cluster[1]}. `bagua-jax what-if` predicts other "
+                    "clusters."
+                )
+            size = cluster[1]
+        elif size == 1 and largest > 1 and n % largest == 0:
+            size = largest
+        elif size == 1 and network:
+            size = n // network_of(network, n).num_nodes
+        return _with_traffic(run, {"per_node": size} | run.summary["wire"])
+
+    return [place(run) if _is_counted(run) else run for run in runs]
+
+
+def for_parameters(runs: Sequence[Finished], parameters: float) -> list[Finished]:
+    """Scale the messages of runs to those of a model with this many parameters.
+
+    All messages grow in proportion. This overestimates low-rank compressors, whose
+    factors grow with the square root of a matrix's size.
+
+    Raises:
+        ConfigError: if the task of a run cannot be loaded.
+    """
+    import jax
+
+    from bagua_jax.experiments import tasks
+
+    sizes = {}
+    for name in {run.run.task for run in runs if _is_counted(run)}:
+        shapes = jax.eval_shape(tasks.load(name).init, jax.random.key(0))
+        sizes[name] = sum(leaf.size for leaf in jax.tree.leaves(shapes))
+    return [
+        _with_traffic(
+            run, scaled(run.summary["wire"], parameters / sizes[run.run.task])
+        )
+        if _is_counted(run)
+        else run
+        for run in runs
+    ]
+
+
+def scaled(facts: Mapping[str, Any], factor: float) -> dict[str, Any]:
+    """Multiply the size of every message in a run's stored traffic."""
+    found = dict(facts)
+    for key in _PHASES.values():
+        found[f"{key}bytes_per_worker"] *= factor
+        found[f"{key}collectives"] = [
+            {**one, "arrays": [[d, math.ceil(n * factor)] for d, n in one["arrays"]]}
+            for one in facts[f"{key}collectives"]
+        ]
+    return found
+
+
+def _is_counted(run: Finished) -> bool:
+    return "collectives" in (run.summary["wire"] or ())
+
+
+def _with_traffic(run: Finished, facts: Mapping[str, Any]) -> Finished:
+    return run._replace(summary=run.summary | {"wire": facts})

@@ -160,6 +160,7 @@ MODULES: Mapping[str, str] = {
 NAMES: Mapping[str, str] = {
     "algorithms.averaging:in_rounds": "averaging:average_batched",
     "algorithms.compressed_mean:choose_plan": "averaging:choose_plan",
+    "algorithms.rates:recent": "algorithms._former:recent",
     "algorithms.weights:at_times": "algorithms.weights:every_h_steps",
     "algorithms.weights:average_at_times": "algorithms.weights:average_every_h_steps",
     "algorithms.weights:compressed_average": "algorithms._former:compressed_average",

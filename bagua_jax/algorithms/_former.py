@@ -8,6 +8,7 @@ import functools
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import optax
 
 from bagua_jax import primitives
@@ -93,3 +94,15 @@ def transform_late(
         return step(x, state, plan)
 
     return weights.transform_updates(caller, init, update, axis_name, bucket_bytes)
+
+
+def recent(
+    learning_rate: optax.ScalarOrSchedule, count: jax.Array, decay: Any, window: int
+) -> Any:
+    """Return the largest ``decay**k * learning_rate(count - k)`` for k < window."""
+    if not callable(learning_rate):
+        return learning_rate
+    back = jnp.arange(window)
+    rates = jax.vmap(learning_rate)(jnp.maximum(count - back, 0))
+    shares = jnp.asarray(decay, jnp.float32) ** back.astype(jnp.float32)
+    return jnp.max(jnp.asarray(rates, jnp.float32) * shares)

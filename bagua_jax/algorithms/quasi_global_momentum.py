@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, primitives
-from bagua_jax._internal import checks, precision
+from bagua_jax._internal import checks, precision, restarts
 from bagua_jax.algorithms import rates, weights
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
@@ -80,13 +80,12 @@ def quasi_global_momentum(
         ``momentum=0`` is ``decentralized(combine="after")``.
 
     Differences from the paper:
-        Only heavy-ball momentum is implemented, not Nesterov momentum. As published, m
-        is wrong after a sharp fall of the rate: models still approach each other with
-        moves of the old rate, and these divided by the new rate make the model diverge
-        when the rate rises again. Here moves are divided by the largest recent rate,
-        :math:`\max_k \rho^k \gamma_{t-k}`, with rho the larger of beta and mu. That is
-        gamma, unless the schedule falls faster than m decays. At a rate of 0, m only
-        decays.
+        Only heavy-ball momentum is implemented, not Nesterov momentum. Under a schedule
+        that stays above 0 and never rises, the equations hold as published. At a rate
+        of 0, m only decays. After a fall that is faster than beta and mu, models still
+        approach each other with moves of the old rate, which makes m too large for a
+        restart. So if the rate rises after such a fall, m is multiplied by the old rate
+        over the new one.
 
     References:
         Lin et al., `Quasi-Global Momentum: Accelerating Decentralized Deep Learning on
@@ -126,19 +125,18 @@ def quasi_global_momentum(
     def step(updates, state, params, plan):
         rate = rates.at(learning_rate, state.count)
         decay = jnp.maximum(momentum, smoothing)
-        recent = rates.recent(learning_rate, state.count, decay, 160)
+        factor = restarts.momentum_factor(learning_rate, state.count, decay)
+        direction = optax.tree.scale(factor, state.direction)
 
         half = jax.tree.map(
             lambda x, m: x - rate * momentum * m,
             weights.adapt(params, updates, axis_name),
-            state.direction,
+            direction,
         )
         mixed = weights.mix(half, plan, graph(), axis_name, state.count)
         direction = jax.tree.map(
-            lambda m, x, y: (
-                smoothing * m + (1 - smoothing) * rates.divide(x - y, recent)
-            ),
-            state.direction,
+            lambda m, x, y: smoothing * m + (1 - smoothing) * rates.divide(x - y, rate),
+            direction,
             weights.worker_copy(params, axis_name),
             mixed,
         )

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets
-from bagua_jax._internal import checks
+from bagua_jax._internal import checks, restarts
 from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.algorithms import rates, weights
 from bagua_jax.entries import algorithm
@@ -76,11 +76,11 @@ def slowmo(
 
     Differences from the paper:
         The optimizer's own state is kept, the paper's option "maintain". The base
-        algorithm is local SGD, and alpha and beta are constant. As published, v becomes
-        infinite at a rate of 0, and much too large if the rate falls sharply within H
-        steps, so that the model diverges when the rate rises again. Here the move is
-        divided by the largest recent rate, :math:`\max_k \beta^{k/H} \gamma_{t-k}`.
-        That is gamma, unless the schedule falls faster than v decays.
+        algorithm is local SGD, and alpha and beta are constant. Under a schedule that
+        stays above 0 and never rises, the equations hold as published. At a rate of 0,
+        where v would be infinite, the move is applied and v only decays. A fall that is
+        faster than the decay of v makes v too large for a restart. So if the rate rises
+        after such a fall, v is multiplied by the old rate over the new one.
 
     References:
         Wang et al., `SlowMo: Improving Communication-Efficient Distributed SGD with
@@ -115,9 +115,11 @@ def slowmo(
             taken = warmup_steps + state.count
             rate = rates.at(learning_rate, taken)
             decay = outer_momentum ** (1 / local_steps)
-            recent = rates.recent(learning_rate, taken, decay, 16 * local_steps)
+            factor = restarts.momentum_factor(
+                learning_rate, taken, decay, since=local_steps, interval=local_steps
+            )
             move = optax.tree.sub(anchor, mean)
-            decayed = optax.tree.scale(outer_momentum, velocity)
+            decayed = optax.tree.scale(outer_momentum * factor, velocity)
             anchor = jax.tree.map(
                 lambda a, v, d: a - outer_learning_rate * (rate * v + d),
                 anchor,
@@ -125,7 +127,7 @@ def slowmo(
                 move,
             )
             velocity = jax.tree.map(
-                lambda v, d: v + rates.divide(d, recent), decayed, move
+                lambda v, d: v + rates.divide(d, rate), decayed, move
             )
             return anchor, anchor, velocity
 

@@ -1,8 +1,6 @@
 """0/1 Adam: local Adam steps, whose sum is sometimes averaged in one bit."""
 
-import functools
-from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -10,7 +8,7 @@ import optax
 from jax import lax
 
 from bagua_jax import branches, buckets, primitives
-from bagua_jax._internal import checks, precision
+from bagua_jax._internal import checks, precision, restarts
 from bagua_jax._internal.layouts import older_fields
 from bagua_jax.algorithms import moments, rates, weights
 from bagua_jax.compressors import Compressor, compatibility, sign
@@ -121,21 +119,20 @@ def zero_one_adam(
     Theory:
         With both updates on every step and C the identity it is Adam without bias
         correction, whose variance is one step late. Error feedback at both ends loses
-        nothing: u-bar summed over time is the sum of the mean u, minus the errors, as
-        long as the learning rate changes slowly.
+        nothing: u-bar summed over time is the sum of the mean u, minus the errors.
 
     Differences from the paper:
         eps is added to the root. An entry does not move while v = 0: at the first step,
         or if its gradient has always been zero. If the learning rate was 0 since the
-        last synchronization (s = 0), momentum and errors do not change. As published,
-        the method is wrong after a sharp fall of the rate, such as before a warm
-        restart: errors of the old rate, divided by the new s, give much too large a
-        momentum. Here errors are scaled with the mean rate if that changes by more than
-        the factor beta_1 between two synchronizations; they are then errors of momenta,
-        as in ``one_bit_adam``. Params are equal to the anchor up to the rounding of
-        params + update, which does not accumulate. DeepSpeed's program updates the
-        variance one step later (at 18, 20, ... instead of 17, 19, ...), freezes it one
-        step later, and compresses gradients before that.
+        last synchronization (s = 0), momentum and errors do not change. Under a
+        schedule that stays above 0 and never rises, the equations hold as published. If
+        the rate falls faster than by beta_1 in H steps, errors of the old rate are
+        divided by the new s, which makes m too large for a restart. So if the rate
+        rises after such a fall, m is multiplied by the old rate over the new one.
+        Params are equal to the anchor up to the rounding of params + update, which does
+        not accumulate. DeepSpeed's program updates the variance one step later (at 18,
+        20, ... instead of 17, 19, ...), freezes it one step later, and compresses
+        gradients before that.
 
     References:
         Lu et al., `Maximizing Communication Efficiency for Large-scale Training via 0/1
@@ -164,8 +161,16 @@ def zero_one_adam(
         caller, compressor, compatibility.FED_BACK, published="sign(l2)"
     )
 
-    def is_sync(count):
-        return _is_sync(count, var_freeze_step, local_step_scaler, local_step_clipper)
+    policy = var_freeze_step, local_step_scaler, local_step_clipper
+
+    def restart_factor(count):
+        # The momentum dates from the last whole interval, and from the steps since.
+        back = 1 + jnp.arange(2 * local_step_clipper)
+        since = jnp.where(jnp.cumsum(_is_sync(count - back, *policy)) < 2, back, 1)
+        decay = b1 ** (1 / _sync_interval(count, *policy))
+        return restarts.momentum_factor(
+            learning_rate, count, decay, since=since, interval=local_step_clipper
+        )
 
     def init(params):
         anchor = weights.worker_copy(params, axis_name)
@@ -188,18 +193,17 @@ def zero_one_adam(
         def precondition(tree):
             return moments.precondition(tree, state.nu, eps)
 
-        mu = optax.tree.update_moment(precision.wide(updates), state.mu, b1, 1)
+        mu = optax.tree.scale(restart_factor(state.count), state.mu)
+        mu = optax.tree.update_moment(precision.wide(updates), mu, b1, 1)
         moved = optax.tree.add(state.moved, optax.tree.scale(rate, mu))
+        total = (state.rates + rate).astype(state.rates.dtype)
 
         def synchronize(carry):
             mu, moved, total, anchor, unsent = carry
             is_idle = total == 0  # the learning rate was 0
-            change = _error_rescale_factor(
-                learning_rate, state.count, is_sync, local_step_clipper, b1
-            )
             mean, error = scatter_reduce(
                 moved,
-                optax.tree.scale(jnp.where(is_idle, 0, change), unsent),
+                optax.tree.scale(jnp.where(is_idle, 0.0, 1.0), unsent),
                 plan,
                 compressor,
                 axis_name=axis_name,
@@ -217,10 +221,10 @@ def zero_one_adam(
             return mu, *optax.tree.zeros_like((moved, total)), anchor, error
 
         mu, moved, total, anchor, error = branches.update_every(
-            is_sync(state.count),
+            _is_sync(state.count, *policy),
             local_step_clipper,
             synchronize,
-            (mu, moved, state.rates + rate, state.anchor, state.error),
+            (mu, moved, total, state.anchor, state.error),
         )
         # The variance has not changed since the anchor was set, so the sum of the steps
         # can be preconditioned at once.
@@ -241,45 +245,19 @@ def zero_one_adam(
     return weights.transform_updates(caller, init, step, axis_name, bucket_bytes)
 
 
-def _is_sync(count: jax.Array, start: int, scaler: int, clipper: int) -> jax.Array:
-    """Return whether the workers synchronize at step ``count`` (T_u in the paper).
+def _is_sync(count: jax.Array, start: int, scaler: int, most: int) -> jax.Array:
+    """Return whether the workers synchronize at step ``count`` (T_u in the paper)."""
+    return (count + 1) % _sync_interval(count, start, scaler, most) == 0
 
-    They synchronize every H steps. H is 1 until step ``start``, and then doubles every
-    ``scaler`` steps, up to ``clipper``.
+
+def _sync_interval(count: jax.Array, start: int, scaler: int, most: int) -> jax.Array:
+    """Return H at step ``count``: the workers synchronize every H steps.
+
+    H is 1 until step ``start``, and then doubles every ``scaler`` steps, up to
+    ``most``.
     """
-    doublings = jnp.clip((count - start) // scaler, 0, (clipper - 1).bit_length())
-    interval = jnp.minimum(2**doublings, clipper)
-    return (count + 1) % interval == 0
-
-
-def _error_rescale_factor(
-    learning_rate: optax.ScalarOrSchedule,
-    count: jax.Array,
-    is_sync: Callable[[jax.Array], jax.Array],
-    longest: int,
-    b1: float,
-) -> Any:
-    """Return the factor that scales errors to the learning rate of this interval.
-
-    An interval is the steps between two synchronizations. The factor is 1 unless the
-    mean rate has changed by more than the factor b1 since the last interval with a
-    positive rate. It is 0 if none of the last seven intervals had a positive rate.
-    """
-    if not callable(learning_rate):
-        return 1.0
-    steps = count - jnp.arange(8 * longest)  # the newest first
-    past = jax.vmap(learning_rate)(jnp.maximum(steps, 0))
-    interval = jnp.where(steps < 0, -1, jnp.cumsum(is_sync(steps)) - 1)
-
-    def mean_rate(index):
-        own = interval == index
-        return jnp.where(own, past, 0).sum() / jnp.maximum(own.sum(), 1).astype("f4")
-
-    now, *earlier = map(mean_rate, range(8))
-    last = functools.reduce(lambda x, y: jnp.where(x > 0, x, y), earlier)
-    ratio = now / jnp.where(last > 0, last, 1)
-    is_small_change = (ratio >= b1) & (ratio * b1 <= 1)
-    return jnp.where(last > 0, jnp.where(is_small_change, 1, ratio), 0)
+    doublings = jnp.clip((count - start) // scaler, 0, (most - 1).bit_length())
+    return jnp.minimum(2**doublings, most)
 
 
 def _is_variance_update(count: jax.Array, kappa: int) -> jax.Array:

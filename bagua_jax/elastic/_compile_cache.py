@@ -19,8 +19,8 @@ and would wait for each other forever.
 
 import contextlib
 import copy
-import fcntl
 import hashlib
+import os
 import re
 import shutil
 import threading
@@ -31,6 +31,8 @@ from typing import Any
 import numpy as np
 from jax._src import compiler
 from jaxlib.mlir import ir
+
+from bagua_jax._internal import locks
 
 IS_SUPPORTED = True
 """Whether compiled programs are shared; true for every supported jaxlib."""
@@ -129,7 +131,8 @@ def share(folder: Path) -> None:
         with contextlib.ExitStack() as stack:
             with contextlib.suppress(OSError):
                 lock = stack.enter_context(open(path.with_suffix(".lock"), "w"))
-                fcntl.flock(lock, fcntl.LOCK_EX)  # released if its holder dies
+                risk = "Several processes may compile the same program."
+                locks.lock(lock, wait=True, risk=risk)  # released if its holder dies
             if not path.exists():
                 executable = compile_locally()
                 _store_executable(backend, executable, path)
@@ -178,5 +181,6 @@ def _store_executable(backend: Any, executable: Any, path: Path) -> None:
     with contextlib.suppress(OSError):
         total, used, _ = shutil.disk_usage(path.parent)
         has_room = used + len(stored) < total / 2  # keep room for state copies
-        path.with_suffix(".part").write_bytes(stored if has_room else b"")
-        path.with_suffix(".part").rename(path)
+        part = path.with_suffix(f".{os.getpid()}.part")  # there may be no lock
+        part.write_bytes(stored if has_room else b"")
+        part.rename(path)

@@ -14,7 +14,6 @@ import contextlib
 import functools
 import math
 import os
-import resource
 import socket
 import threading
 
@@ -233,6 +232,10 @@ class Door:
 
 def _free_descriptors() -> float:
     """Count the free file descriptors, minus the reserve."""
+    try:
+        import resource
+    except ImportError:  # Windows
+        return math.inf
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if limit == resource.RLIM_INFINITY:
         return math.inf

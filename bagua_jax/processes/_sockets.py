@@ -5,7 +5,6 @@ is derived from a secret that all programs of a run share, and is never sent.
 """
 
 import contextlib
-import fcntl
 import hashlib
 import ipaddress
 import os
@@ -17,7 +16,7 @@ from pathlib import Path
 from typing import IO, Any
 from urllib.parse import urlsplit
 
-from bagua_jax._internal import extras
+from bagua_jax._internal import extras, locks
 from bagua_jax.processes import addresses
 from bagua_jax.processes._connection_limit import PROOF_S, Door
 
@@ -183,18 +182,19 @@ def _make_locked_folder() -> tuple[str, IO[str]]:
     """Make a folder that is locked as long as this process lives.
 
     Folders of killed processes are removed. A folder counts as abandoned if it is a
-    minute old and not locked.
+    minute old and not locked. If the system has no locks, no folder is removed.
     """
     for left in Path(tempfile.gettempdir()).glob(f"{_FOLDER}*"):
         # An error means that the folder belongs to another user, or is in use.
         with contextlib.suppress(OSError):
             if left.stat().st_mtime < time.time() - 60:
                 with open(left / "lock", "r+") as lock:
-                    fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                    shutil.rmtree(left)
+                    if locks.lock(lock, wait=False):
+                        shutil.rmtree(left)
     folder = tempfile.mkdtemp(prefix=_FOLDER)
     lock = open(os.path.join(folder, "lock"), "w")  # noqa: SIM115
-    fcntl.flock(lock, fcntl.LOCK_EX)
+    risk = "Temporary folders of killed workers are not removed."
+    locks.lock(lock, wait=True, risk=risk)
     return folder, lock
 
 

@@ -108,8 +108,10 @@ def interfaces() -> dict[str, str]:
     """
     found = {}
     if sys.platform.startswith("linux"):
-        import fcntl
-
+        try:
+            import fcntl
+        except ImportError:
+            return found
         get_address = 0x8915  # SIOCGIFADDR
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
             for _, name in socket.if_nameindex():

@@ -6,6 +6,7 @@ authenticated peers, and leaves file descriptors free for files.
 
 import contextlib
 import importlib
+import resource
 import socket
 import subprocess
 import sys
@@ -344,10 +345,8 @@ def test_connections_leave_descriptors_free_for_files():
 
 
 def test_an_unlimited_number_of_descriptors_is_handled(monkeypatch):
-    limit = _connection_limit.resource.RLIM_INFINITY
-    monkeypatch.setattr(
-        _connection_limit.resource, "getrlimit", lambda which: (limit, limit)
-    )
+    limit = resource.RLIM_INFINITY
+    monkeypatch.setattr(resource, "getrlimit", lambda which: (limit, limit))
     assert _connection_limit._free_descriptors() > 10**6
 
 

@@ -35,7 +35,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import bagua_jax  # loads `processes` on first use, so --help needs no jax
-from bagua_jax._internal import formats, warning
+from bagua_jax._internal import formats, locks, warning
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments.config import Run
 from bagua_jax.experiments.config.messages import AGAIN, ConfigError, RunError
@@ -394,20 +394,16 @@ def put_aside(path: Path) -> Path:
 def locked(folder: Path) -> Iterator[None]:
     """Lock a run folder against other processes.
 
-    The lock ends with the process. Systems without ``fcntl`` have no locks.
+    The lock ends with the process. If the system has no locks, this only warns.
 
     Raises:
         RunError: if another process holds the lock.
     """
-    try:
-        import fcntl
-    except ImportError:
-        yield
-        return
     folder.mkdir(parents=True, exist_ok=True)
     with open(folder / _LOCK_FILE, "w") as file:
         try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            risk = "Do not start the same run twice at the same time."
+            locks.lock(file, wait=False, risk=risk)
         except BlockingIOError:
             raise RunError(
                 f"another process is working in {folder}. Wait until it has ended, or "

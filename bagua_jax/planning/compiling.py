@@ -14,8 +14,9 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -275,16 +276,8 @@ def compile_lowered(
         for name, value in constants._asdict().items():
             least = 1e-9 if name == "nic_speed_gbps" else 0
             require_within("planning.compile", name, value, least)
-    program = _SOURCE_LOCATION.sub("unknown", lowered.as_text(debug_info=True))
-    request = {
-        "topology": cluster.topology(),
-        "options": (_FORCE_NCCL_OPTIONS if cluster.has_timeline else {})
-        | dict(options or {}),
-        "flags": _xla_flags(cluster, constants),
-        "versions": _versions(cluster),
-    }
-    digest = hashlib.sha256(json.dumps([_CACHE_FORMAT, request, program]).encode())
-    path = _cache_folder() / f"{digest.hexdigest()[:40]}.json.gz"
+    request, program, key = _describe(lowered, cluster, constants, options)
+    path = _cache_folder() / f"{key}.json.gz"
     entry = _read_cache_entry(path)
     result = entry or _run(request, program)
     if entry is None:
@@ -298,6 +291,39 @@ def compile_lowered(
         schedule=None if schedule is None else Schedule.of_json(schedule),
         from_cache=entry is not None,
     )
+
+
+def _optimized_hlo(lowered: jax.stages.Lowered, cluster: Cluster) -> str:
+    """Return the HLO of :func:`compile_lowered` for GPUs, several times as fast.
+
+    The compiler is stopped before it generates machine code. Results are cached.
+    """
+    request, program, key = _describe(lowered, cluster, None, None)
+    path = _cache_folder() / f"{key}.hlo.gz"
+    with contextlib.suppress(OSError, EOFError, zlib.error):
+        return gzip.decompress(path.read_bytes()).decode()
+    hlo = _run_until_optimized(request, program) or _run(request, program)["hlo"]
+    _write_atomically(path, hlo.encode())
+    return hlo
+
+
+def _describe(
+    lowered: jax.stages.Lowered,
+    cluster: Cluster,
+    constants: Constants | None,
+    options: Mapping[str, Any] | None,
+) -> tuple[dict[str, Any], str, str]:
+    """Return the request and the program for the compiler, and their cache key."""
+    program = _SOURCE_LOCATION.sub("unknown", lowered.as_text(debug_info=True))
+    request = {
+        "topology": cluster.topology(),
+        "options": (_FORCE_NCCL_OPTIONS if cluster.has_timeline else {})
+        | dict(options or {}),
+        "flags": _xla_flags(cluster, constants),
+        "versions": _versions(cluster),
+    }
+    digest = hashlib.sha256(json.dumps([_CACHE_FORMAT, request, program]).encode())
+    return request, program, digest.hexdigest()[:40]
 
 
 # Since jax 0.12 XLA replaces small all-reduces by its own kernels, which its link model
@@ -354,13 +380,38 @@ def _versions(cluster: Cluster) -> dict[str, str]:
 # --- compiling in a separate process ------------------------------------------------
 
 
-def _run(request: Mapping[str, Any], program: str) -> dict[str, Any]:
-    """Compile in a new process, because XLA reads its flags only once."""
+@contextlib.contextmanager
+def _workspace(request: Mapping[str, Any], program: str) -> Iterator[Path]:
+    """Make a temporary folder with the inputs of ``child.py``."""
     with tempfile.TemporaryDirectory(prefix="bagua-jax-plan-") as name:
         folder = Path(name)
         (folder / "request.json").write_text(json.dumps(request), "utf-8")
         (folder / "program.mlir").write_text(program, "utf-8")
-        flags = request["flags"]
+        yield folder
+
+
+def _run_until_optimized(request: Mapping[str, Any], program: str) -> str | None:
+    """Return the HLO that XLA dumps before code generation; None if there is none."""
+    with _workspace(request, program) as folder:
+        flags = [flag for flag in request["flags"] if flag != _DUMP_FLAG]
+        command = _child_command(str(folder), [*flags, f"--xla_dump_to={folder}"])
+        quiet = subprocess.DEVNULL
+        with subprocess.Popen(**command, stdout=quiet, stderr=quiet) as child:
+            try:  # XLA writes its report on memory after the HLO
+                while not (reports := [*folder.glob("*-memory-usage-report.txt")]):
+                    if child.poll() is not None:
+                        return None
+                    time.sleep(0.05)
+            finally:
+                child.kill()
+        dump = Path(str(reports[0]).replace("-memory-usage-report", ""))
+        return dump.read_text("utf-8") if dump.exists() else None
+
+
+def _run(request: Mapping[str, Any], program: str) -> dict[str, Any]:
+    """Compile in a new process, because XLA reads its flags only once."""
+    with _workspace(request, program) as folder:
+        name, flags = str(folder), request["flags"]
         if _DUMP_FLAG in flags:
             flags = [*flags, f"--xla_dump_to={folder}"]
         cache, kernels, speed = _kernel_cache_path(request), folder / "kernels", ()
@@ -411,7 +462,7 @@ def _name_of(flag: str) -> str:
     return flag.partition("=")[0]
 
 
-def _run_child(folder: str, flags: Sequence[str]) -> subprocess.CompletedProcess[str]:
+def _child_command(folder: str, flags: Sequence[str]) -> dict[str, Any]:
     environment = os.environ | {
         "JAX_PLATFORMS": "cpu",  # do not use this machine's accelerators
         "XLA_FLAGS": " ".join(flags),
@@ -420,9 +471,13 @@ def _run_child(folder: str, flags: Sequence[str]) -> subprocess.CompletedProcess
         "ALLOW_MULTIPLE_LIBTPU_LOAD": "1",
         "TF_CPP_MIN_LOG_LEVEL": "2",
     }
+    script = str(Path(__file__).with_name("child.py"))
+    return {"args": [sys.executable, "-P", script, folder], "env": environment}
+
+
+def _run_child(folder: str, flags: Sequence[str]) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-P", str(Path(__file__).with_name("child.py")), folder],
-        env=environment,
+        **_child_command(folder, flags),
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,

@@ -41,7 +41,12 @@ from bagua_jax.experiments._commands import (
 )
 from bagua_jax.experiments._commands import list as list_
 from bagua_jax.experiments._commands.base import FAILED, USAGE, OnConfig, complain
-from bagua_jax.experiments.config import ExperimentConfig, OptimizerConfig, claims
+from bagua_jax.experiments.config import (
+    ExperimentConfig,
+    OptimizerConfig,
+    _flags,
+    claims,
+)
 from bagua_jax.experiments.config.messages import (
     ConfigError,
     RunError,
@@ -194,6 +199,7 @@ def _parse_with_config(where: str, argv: list[str]) -> Any:
     argv = _move_config_first(argv)
     given = argv[:1] and argv[0] in on_config and argv[1:2] not in (["-h"], ["--help"])
     if given:
+        argv = _flags.rename_compute(argv) if argv[0] in ("run", "tune") else argv
         if len(argv) < 2 or argv[1].startswith("-"):
             raise ConfigError(
                 "CONFIG: is missing. It comes before all flags: "

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import tyro
 
 from bagua_jax.experiments._commands import base
-from bagua_jax.experiments.config import require_ranges
+from bagua_jax.experiments.config import _flags, require_ranges
 from bagua_jax.experiments.config.messages import ConfigError, quote, unknown
 
 if TYPE_CHECKING:
@@ -28,10 +28,14 @@ class CompareCommand:
         runs: Folders of runs or of experiments, such as runs/demo. Learning curves of
             other programs are read from CSV files and folders of TensorBoard events.
         against: Horizontal axes of the figure.
-        network: Also predict the training time on a network: 10gbit to 400gbit, ib100
-            to ib400, wan, geo, or a file; see docs/planning.md. Unless the file says
-            otherwise, each worker is a node.
+        network: Also predict the training time on a network: a preset such as 10gbit,
+            whose rate is per node, or a file; see docs/planning.md.
         compute: Compute time of a step on the predicted machine, in seconds.
+        cluster: NODESxGPUS such as 4x8: the nodes of the runs' workers. By default as
+            in the runs (per_node) or the network's file; otherwise each worker is a
+            node.
+        parameters: Scale the messages of a small model to this many parameters, such
+            as 350e6.
         metric: Metric to compare, such as accuracy. The default is the task's first
             metric.
         until: Show the cost of reaching this value of the metric, instead of the best
@@ -53,6 +57,8 @@ class CompareCommand:
     )
     network: str = ""
     compute: float = 0.0
+    cluster: str = ""
+    parameters: str = ""
     metric: str = ""
     until: float | None = None
     figure: Path | None = None
@@ -87,7 +93,7 @@ def main(command: CompareCommand) -> int:
 def _compare_task_runs(
     command: CompareCommand, task: str, runs: "Sequence[Finished]", path: Path
 ) -> None:
-    from bagua_jax.experiments._reports import aligned, ranking, seeds
+    from bagua_jax.experiments._reports import aligned, clock, ranking, seeds, traffic
 
     common = [
         key.removeprefix("eval/")
@@ -106,6 +112,10 @@ def _compare_task_runs(
     metric = f"eval/{command.metric or common[0]}"
     # Put gradient_allreduce first, so that it is drawn in black.
     runs = sorted(runs, key=lambda run: run.label != "gradient_allreduce")
+    cluster = _flags.parse_cluster(command.cluster)[:2] if command.cluster else None
+    size = _flags.parse_parameters(command.parameters) if command.parameters else 0
+    runs = traffic.on_same_nodes(runs, cluster, command.network)
+    runs = traffic.for_parameters(runs, size) if size else runs
     shown = aligned.align(runs, command.network, command.compute)
     known = [axis for axis in aligned.AXES if any(axis in own.axes[0] for own in shown)]
     if not {*command.against} & {*known}:
@@ -122,10 +132,7 @@ def _compare_task_runs(
     if command.until is None:
         caption += " --until sets another target."
     if any("predicted" in axes for own in shown for axes in own.axes):
-        caption += (
-            f" predicted s: communication on {command.network}, plus "
-            f"{command.compute:g} s per step (--compute)."
-        )
+        caption += f" {clock.caption(command.network, command.compute, size)}"
     console.print(caption, style="dim")
     best = ranking.best_of_each({own.name: own.runs for own in shown}, metric)
     if len(shown) > max(8, len(best)) and best and not command.every:

@@ -24,10 +24,11 @@ class RunCommand(base.OnConfig):
         overwrite: Start the runs again, and move their old folders to the folder
             runs/EXPERIMENT/replaced.
         check: Check the config and all flags, list the run folders, and stop.
-        clock: Also predict the training time on a network, as NETWORK:SECONDS with the
-            compute time of a step, such as 10gbit:0.01 or lab.yaml:0.01. For random
-            compute times write NETWORK:A+B: A seconds plus an exponentially distributed
-            time with mean B.
+        network: Also predict the training time on a network: a preset such as 10gbit,
+            whose rate is per node, or a file.
+        gradient_seconds: Also --compute. Compute time of a step on the predicted
+            machine: A seconds, or A+B to add an exponential time with mean B.
+        clock: Both flags in one, as NETWORK:A+B.
         figures: Draw the curves as PNG and SVG files, after the HTML report is written.
     """
 
@@ -35,16 +36,19 @@ class RunCommand(base.OnConfig):
     check: bool = False
     clock: str = ""
     figures: bool = True
+    network: str = ""
+    gradient_seconds: str = ""
 
 
 def main(command: RunCommand) -> int:
     """Train the algorithms, write the report, and check the config's claims."""
     config = command.experiment
     timed = None
-    if command.clock:
+    if command.clock or command.network or command.gradient_seconds:
         from bagua_jax.experiments._reports import clock
 
-        timed = clock.parse(command.clock, config.workers)
+        flags = command.clock, command.network, command.gradient_seconds
+        timed = clock.from_flags(*flags, config.workers)
     if command.check:
         return _check_and_list_runs(config)
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import numpy as np
 from rich.text import Text
 
-from bagua_jax.experiments._reports import page, ranking
+from bagua_jax.experiments._reports import ranking, traffic
 from bagua_jax.experiments._reports.clock import Clock
 from bagua_jax.experiments._reports.curves import cumulative, seconds, trailing_median
 from bagua_jax.experiments._reports.figures import (
@@ -80,7 +80,7 @@ def _available_axes(run: Finished, between: str, compute: float) -> dict[str, Ax
     if "epochs" in run.summary:
         each = run.summary["epochs"] / run.summary["steps"]
         axes["epochs"] = lambda steps: each * steps
-    if sent := page.sent(run.summary):
+    if sent := traffic.sent(run):
         axes["bytes"] = lambda steps: cumulative(steps, sent)
     if run.timing:
         axes["seconds"] = lambda steps: seconds(run.timing, steps)
@@ -176,6 +176,7 @@ def table(
         rows.append([Text(own.name + top.mark(own.name), "bold"), *seeds, end, *costs])
     words = metric.removeprefix("eval/").replace("_", " ")
     short_names = {"seconds": "measured s", "predicted": "predicted s"}
+    short_names["bytes"] = traffic.header(runs)
     headers = ["run", *["seeds"] * several, f"final {words}"]
     headers += [short_names.get(axis, axis) for axis in axes]
     note = (
@@ -189,7 +190,7 @@ def table(
         note += f" *: the best final {words}. {ranking.TIE}"
         note += " Single runs are not ranked against means." * bool(top.unranked)
     optional = ["epochs", "measured s", "steps", "seeds"]
-    optional += ["bytes"] * ("predicted" in axes)
+    optional += [short_names["bytes"]] * ("predicted" in axes)
     return Table(headers, rows, optional=optional), note
 
 
@@ -248,6 +249,7 @@ def draw(
             on = f" on {between}" if axis == "predicted" else ""
             panel.set_xlabel(AXES[axis] + on)
             if axis == "bytes":
+                panel.set_xlabel(traffic.axis([own.runs[0] for own in aligned]))
                 scale_bytes(panel)
             elif axis not in ("steps", "epochs"):
                 scale_seconds(panel)

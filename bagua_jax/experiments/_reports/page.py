@@ -15,7 +15,8 @@ import numpy as np
 
 import bagua_jax
 from bagua_jax import network, wire
-from bagua_jax.experiments._reports import ranking
+from bagua_jax.experiments._reports import ranking, traffic
+from bagua_jax.experiments._reports.clock import Clock
 from bagua_jax.experiments._reports.curves import (
     cumulative,
     ended_above,
@@ -33,7 +34,6 @@ from bagua_jax.experiments._reports.seeds import (
     used_settings,
     written,
 )
-from bagua_jax.experiments.config.networks import network_between
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 
 _MAIN_METRICS = ("accuracy", "distance_to_optimum", "loss")
@@ -55,6 +55,7 @@ def write(runs: Sequence[Finished], path: Path, between: str = "") -> None:
         ConfigError: if there is no such network.
     """
     most = max((late for run in runs for late in _staleness_counts(run)), default=0)
+    runs = traffic.on_same_nodes(runs, network=between)
     tasks, shown = by_task(runs), []
     parts = dict.fromkeys(["summary", "table", "settings", "environment"], "")
     for task, members in tasks.items():
@@ -122,7 +123,8 @@ def _chart_data(run: Finished, name: str, most: int, between: str) -> dict[str, 
         "rose": ended_above(run),
         "workers": run.settings.get("workers", 1),
         "simulated": run.settings["where"] == "simulate",
-        "sent": sent(run.summary),
+        "sent": traffic.sent(run),
+        "bytes": traffic.axis([run]),
         "networks": _seconds_by_network(run, between),
         "loss": {
             "step": steps.tolist(),
@@ -182,14 +184,7 @@ def _rounded(values: Iterable[float]) -> list[float]:
     return [float(f"{value:.5g}") for value in values]
 
 
-def sent(summary: Mapping[str, Any]) -> dict[str, float] | None:
-    """Return the bytes that a worker sends, for :func:`curves.cumulative`."""
-    facts = summary["wire"]
-    return facts and {
-        "steady": facts["bytes_per_worker"],
-        "warmup": facts["warmup_bytes_per_worker"],
-        "warmup_steps": facts["warmup_steps"],
-    }
+sent = traffic.of_worker  # a released name
 
 
 def _seconds_by_network(run: Finished, between: str) -> dict[str, dict[str, float]]:
@@ -203,7 +198,7 @@ def _seconds_by_network(run: Finished, between: str) -> dict[str, dict[str, floa
     )
     found = {}
     for name in dict.fromkeys([*filter(None, [between]), *network.PRESETS]):
-        net = network_between(name, run.run)
+        net = Clock(name, network.ShiftedExponential(0, 0)).network_for(facts, run.run)
         found[name] = {
             "steady": network.communication_time(steady, net).seconds,
             "warmup": network.communication_time(warmup, net).seconds,
@@ -364,7 +359,7 @@ def _final_row(run: Mapping[str, Any]) -> dict[str, float | str | None]:
         found["median staleness, steps"] = run["median staleness"]
     return found | {
         "steps": summary["steps"],
-        "bytes sent per step": sent and sent["steady"],
+        f"{run['bytes']} per step": sent and sent["steady"],
         "steps/s, measured": summary.get("time/steps_per_s"),
     }
 

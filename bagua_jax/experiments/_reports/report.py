@@ -9,7 +9,7 @@ from rich.console import Console
 from rich.text import Text
 
 from bagua_jax.experiments._reports import clock as clocks
-from bagua_jax.experiments._reports import page
+from bagua_jax.experiments._reports import page, traffic
 from bagua_jax.experiments._reports.clock import Clock
 from bagua_jax.experiments._reports.comparison import Comparison, LeftOut, Result
 from bagua_jax.experiments._reports.curves import (
@@ -183,6 +183,7 @@ def _format_metric(metric: str, value: float) -> str:
     return f"{100 * value:.1f}%" if "accuracy" in metric else f"{value:.3g}"
 
 
+_BETWEEN = "bytes between nodes /step"
 _TRAIN_LOSS_HEADERS = ("training loss", "train loss")  # in wide and narrow tables
 
 
@@ -205,6 +206,12 @@ def _table(results: Sequence[Result], width: int) -> Table:
         short = {"messages /step": "msgs /step", "consensus distance²": "cons. dist.²"}
         short["workers' training loss"] = "train loss"
         columns = {short.get(name, name): show for name, show in columns.items()}
+    if traffic.has_nodes([result.found for result in results]):
+        sent = {r.found.summary["label"]: traffic.sent(r.found) for r in results}
+        columns = {
+            _BETWEEN if k == "bytes /step" else k: show for k, show in columns.items()
+        }
+        columns[_BETWEEN] = lambda s: human_bytes((sent[s["label"]] or {})["steady"])
     # Columns whose headers have these endings are also shown for diverged runs.
     always_valid = ("/step", "/s")
     rows = []
@@ -247,7 +254,9 @@ def _caption(config: ExperimentConfig, metric: str) -> str:
         "highest value, if they differ. training loss: each worker's model on its "
         "own batches, mean over workers and the last 10 steps. bytes, messages: what a "
         f"worker {sent} per step after any warm-up, counted in the compiled program. "
-        "consensus distance²: mean over workers of |x_i - mean|². steps/s: on this "
+        + "bytes between nodes: those of a whole node. "
+        * (config.per_node > 1)
+        + "consensus distance²: mean over workers of |x_i - mean|². steps/s: on this "
         "machine, whose cores all workers share."
     )
 
@@ -279,6 +288,8 @@ def _draw_figures(
         "bytes": f"bytes that a worker {sent}",
         "seconds": "virtual seconds",
     }
+    if traffic.has_nodes([result.found for result in results]):
+        axes["bytes"] = f"bytes that a node {sent} to other nodes"
     title, found = f"{config.experiment}: {title}", []
     for axis, name in axes.items():
         curves = [
@@ -308,7 +319,7 @@ def _make_curve(
         bounded = np.logical_and.accumulate(np.abs(losses) <= 10 * np.abs(losses[:1]))
         losses, steps = losses[bounded], steps[bounded]
     if axis == "bytes":
-        sent = page.sent(summary)
+        sent = traffic.sent(result.found)
         # Runs without counted traffic are not plotted against bytes.
         assert sent
         steps, at = (cumulative(x, sent) for x in (steps, at))

@@ -10,7 +10,7 @@ from rich.console import Console
 from rich.text import Text
 
 from bagua_jax._internal import formats
-from bagua_jax.experiments._reports import page, ranking
+from bagua_jax.experiments._reports import page, ranking, traffic
 from bagua_jax.experiments._reports.curves import trailing_median
 from bagua_jax.experiments._reports.figures import (
     band,
@@ -230,11 +230,11 @@ def _settings_table(
     metric = found[0].metric
     headers = [_short(field) for field in fields]
     rows = []
-    for own in found:
+    placed = traffic.on_same_nodes([own.runs[0] for own in found])
+    for own, sent in zip(found, map(traffic.sent, placed), strict=True):
         label = Text(own.label + _rank_marker(own, chosen), "bold")
         values = (own.values.get(field, "") for field in fields)
         cells = [f"{v:g}" if isinstance(v, float) else str(v) for v in values]
-        sent = own.runs[0].summary["wire"]
         rows.append(
             [
                 label,
@@ -243,10 +243,11 @@ def _settings_table(
                 _format_metric(metric, *own.over_seeds(own.metric))
                 or _diverged_note(own),
                 _format_metric("", *own.over_seeds("train/loss_last_10")),
-                human_bytes(sent["bytes_per_worker"]) if sent else "not counted",
+                human_bytes(sent["steady"]) if sent else "not counted",
             ]
         )
-    numbers = ["seeds", _metric_name(metric), "training loss", "bytes /step"]
+    numbers = ["seeds", _metric_name(metric), "training loss"]
+    numbers.append(f"{traffic.header(placed)} /step")
     return Table(
         ["algorithm", *headers, *numbers], rows, optional=["training loss", "seeds"]
     )

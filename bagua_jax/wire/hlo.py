@@ -65,7 +65,48 @@ def count(
         per worker: 300 bytes sent in 1 messages
     """
     text = compiled.as_text() if hasattr(compiled, "as_text") else str(compiled)
-    module = _parse_module(text or "")
+    weights = Weights("wire.count", branch_shares, trip_counts)
+    found = _weighted_collectives(_parse_module(text or ""), weights)
+    weights.require_known_names()
+    return WireCount(found)
+
+
+class Origin(NamedTuple):
+    """The name scopes and the Python stack of an instruction."""
+
+    path: str
+    frame: int  # row of the table StackFrames; 0 if there is none
+
+
+def with_origins(
+    text: str, weights: Weights
+) -> list[tuple[Collective, tuple[Origin, ...]]]:
+    """List the collectives of a program, each with the origin of each of its arrays.
+
+    XLA combines collectives, names the result ``common/(first:second)``, and keeps only
+    the first one's stack. The others get the stacks of the operands' instructions.
+    """
+    module = _parse_module(text)
+    places = {name: ops for ops in module.computations.values() for name in ops}
+
+    def origins(c: Collective) -> tuple[Origin, ...]:
+        ops = places[c.name]
+        op = ops[c.name]
+        common, _, joined = op.path.partition("/(")
+        members = joined.removesuffix(")").split(":")
+        if not len(members) == len(op.operands) == c.operands > 1:
+            return (op.origin,) * c.operands
+        frames = [op.origin.frame]
+        for source in map(ops.__getitem__, op.operands[1:]):
+            while not source.path and source.operands and source.operands[0] in ops:
+                source = ops[source.operands[0]]  # copies and casts that XLA added
+            frames.append(source.origin.frame)
+        return tuple(map(Origin, [f"{common}/{x}" for x in members], frames))
+
+    return [(c, origins(c)) for c in _weighted_collectives(module, weights)]
+
+
+def _weighted_collectives(module: _Module, weights: Weights) -> tuple[Collective, ...]:
     # TPU splits an asynchronous collective into several instructions. Map the name of
     # each instruction to a key that identifies its collective.
     chains = {
@@ -74,7 +115,6 @@ def count(
         for name, op in ops.items()
         if (chain := re.search(r'[{,]chain_id="([^"]*)"', op.tail))
     }
-    weights = Weights("wire.count", branch_shares, trip_counts)
 
     @cache
     def visit(computation: str) -> tuple[Collective, ...]:
@@ -112,9 +152,7 @@ def count(
         started.update(chains[c.name] for c in kept if c.name in chains)
         return [c._replace(asynchronous=True) if c.name in chains else c for c in kept]
 
-    found = visit(module.entry)
-    weights.require_known_names()
-    return WireCount(found)
+    return visit(module.entry)
 
 
 # --- collectives ---
@@ -221,6 +259,11 @@ class _Instruction(NamedTuple):
     def path(self) -> str:
         name = re.search(r'op_name="((?:[^"\\]|\\.)*)"', self.tail)
         return name[1] if name else ""
+
+    @property
+    def origin(self) -> Origin:
+        frame = re.search(r"\bstack_frame_id=(\d+)", self.tail)
+        return Origin(self.path, int(frame[1]) if frame else 0)
 
     @property
     def operands(self) -> list[str]:

@@ -346,3 +346,19 @@ def _dtype_and_size(kind: Any, path: str) -> tuple[str, int]:
     name = _HLO_DTYPES.get(name) or re.sub(r"^i(?=\d)", "s", name)
     name = re.sub(r"^ui(?=\d)", "u", name).lower()
     return name, math.prod(kind.shape)
+
+
+def coarsest_rounding(lowered: Any) -> float:
+    """Return the machine epsilon of the narrowest floats that a lowered program uses.
+
+    Floats of 8 bits count as bfloat16, because sums of their products are not narrower.
+
+    >>> coarsest_rounding("tensor<8xf32>"), coarsest_rounding("tensor<8xbf16>")
+    (1.1920928955078125e-07, 0.0078125)
+    """
+    text = lowered if isinstance(lowered, str) else lowered.as_text()
+    mantissas = {"f64": 52, "f32": 23, "tf32": 10, "f16": 10, "bf16": 7, "f8": 7}
+    types = set(re.findall(r"(?:[<x]|_type = )(b?f16|t?f32|f64|f8)[>,E]", text))
+    reduced = re.findall(r"reduce_precision .*format = e\d+m(\d+)", text)
+    bits = [mantissas[name] for name in types] + [*map(int, reduced)]
+    return 2.0 ** -max(min(bits, default=52), 7)

@@ -1,0 +1,198 @@
+"""Check that a changed training step sends less, and find the lines that do not."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+from bagua_jax.wire._stacks import Frame, stacks
+from bagua_jax.wire.base import Collective, WireCount, num_bytes
+from bagua_jax.wire.hlo import Origin, with_origins
+from bagua_jax.wire.weights import Shares, Weights
+
+_SCOPE = "bagua_exchange"  # the name scope of `exchange=`
+_PAYLOADS = ("u8", "u16")  # compressors pack their messages into these dtypes
+_LARGE = 0.01  # smallest share of a step's bytes that is listed
+
+
+class Uncompressed(NamedTuple):
+    """The collectives of one kind that one line causes outside of the exchange."""
+
+    bytes_sent: float  # per worker and step
+    kind: str  # such as "all-reduce"
+    arrays: tuple[tuple[str, int], ...]  # dtype and elements, the largest first
+    line: str  # "file:line (function)" in the user's code; "" if it is unknown
+    code: str  # the text of that line
+    inside: str  # the innermost line, if it is in an installed package; else ""
+    path: str  # name scopes and primitive of the largest array
+
+    def __str__(self) -> str:
+        """Return the bytes and arrays, and below them the source lines."""
+        (dtype, elements), more = self.arrays[0], len(self.arrays) - 1
+        arrays = f"{dtype}[{elements}]" + f" and {more} more" * bool(more)
+        lines = [f"{self.bytes_sent:,.0f} bytes: {self.kind} of {arrays}"]
+        if self.line:
+            lines.append(f"at {self.line}" + f": {self.code}" * bool(self.code))
+        if self.inside:
+            lines.append(f"inside {self.inside}")
+        if len(lines) == 1:
+            lines.append(
+                f"at {self.path}"
+                if self.path
+                else "no line: XLA probably reshards an argument or a result of the "
+                "step. Check in_shardings and out_shardings."
+            )
+        return "\n  ".join(lines)
+
+
+class Audit(NamedTuple):
+    """The result of :func:`bagua_jax.audit`. Bytes are per worker and step."""
+
+    plain_bytes: float
+    new_bytes: float
+    plain_memory: int | None  # temporary bytes per device; None if it is unknown
+    new_memory: int | None
+    uncompressed_bytes: float  # the part of `new_bytes` outside of the exchange
+    largest: tuple[Uncompressed, ...]  # the lines with most of `uncompressed_bytes`
+
+    def __str__(self) -> str:
+        """Return the report."""
+        lines = [f"bytes per worker: {_both(self.plain_bytes, self.new_bytes)}"]
+        if self.new_bytes > (1 + _LARGE) * self.plain_bytes:
+            lines[0] += ". The new step sends more."
+        if self.plain_memory is not None and self.new_memory is not None:
+            memory = _both(self.plain_memory, self.new_memory)
+            lines.append(f"temporary memory: {memory}")
+        if self.new_bytes:
+            share = self.uncompressed_bytes / self.new_bytes
+            lines.append(
+                f"uncompressed, outside of the exchange: {self.uncompressed_bytes:,.0f}"
+                f" bytes ({share:.0%})"
+            )
+        lines += [f"  {row}" for x in self.largest for row in str(x).splitlines()]
+        return "\n".join(lines)
+
+    __repr__ = __str__
+
+
+def audit(
+    plain_compiled: Any,
+    new_compiled: Any,
+    top: int = 3,
+    *,
+    branch_shares: Mapping[str, Shares] | None = None,
+    trip_counts: Mapping[str, int] | None = None,
+) -> Audit:
+    """Compare bytes and memory of two steps, and name what is still uncompressed.
+
+    Bytes are counted as by :func:`bagua_jax.wire.count`; nothing runs. Collectives of
+    the new step that are not part of the exchange are added up by the line that causes
+    them: the innermost line outside of installed packages, such as your call of a flax
+    layer. A line with less than 1 % of the step's bytes is not listed.
+
+    A program from JAX's compilation cache has the line numbers of the day when it was
+    compiled. Turn the cache off if you have moved lines since then.
+
+    Args:
+        plain_compiled: the step without this library, as
+            ``jax.jit(step).lower(*args).compile()``. A lowered step is compiled; the
+            text of the optimized HLO gives no memory.
+        new_compiled: the changed step, in the same form.
+        top: the largest number of lines to list.
+        branch_shares: as in :func:`bagua_jax.wire.count`, for both steps.
+        trip_counts: as in :func:`bagua_jax.wire.count`, for both steps.
+
+    Returns:
+        A report to print, with the fields ``plain_bytes``, ``new_bytes``,
+        ``plain_memory``, ``new_memory``, ``uncompressed_bytes`` and ``largest``.
+
+    Raises:
+        TypeError: if a step is not a program.
+        ValueError: if ``top`` is negative, or as in :func:`bagua_jax.wire.count`.
+
+    Example (a step that compresses nothing):
+        >>> import jax, jax.numpy as jnp
+        >>> x = jax.device_put(jnp.ones((8, 100)), jax.NamedSharding(
+        ...     jax.make_mesh((4,), ("data",)), jax.P("data")))
+        >>> step = jax.jit(lambda x: x.sum(0)).lower(x).compile()
+        >>> report = audit(step, step)
+        >>> report.new_bytes, report.uncompressed_bytes, report.largest[0].kind
+        (600.0, 600.0, 'all-reduce')
+    """
+    if top < 0:
+        raise ValueError(f"audit: top must be at least 0; got {top}.")
+    weights = Weights("audit", branch_shares, trip_counts)
+    plain_text, plain_memory = _read(plain_compiled)
+    new_text, new_memory = _read(new_compiled)
+    plain, new = (with_origins(text, weights) for text in (plain_text, new_text))
+    weights.require_known_names()
+    plain_bytes, new_bytes = (
+        WireCount(tuple(c for c, _ in found)).bytes_per_worker for found in (plain, new)
+    )
+    by_line = defaultdict(list)
+    for part in _outside_of_exchange(new, new_text):
+        by_line[part.kind, part.line or part.path, part.inside].append(part)
+    lines = sorted(map(_added_up, by_line.values()), reverse=True)
+    large = [x for x in lines if x.bytes_sent >= _LARGE * new_bytes]
+    total = math.fsum(x.bytes_sent for x in lines)
+    return Audit(
+        plain_bytes, new_bytes, plain_memory, new_memory, total, tuple(large[:top])
+    )
+
+
+def _read(step: Any) -> tuple[str, int | None]:
+    """Return the optimized HLO of a step, and its temporary memory."""
+    if isinstance(step, str):
+        return step, None
+    step = step.compile() if hasattr(step, "compile") else step
+    step = getattr(step, "compiled", step)  # the wrappers of Equinox and NNX
+    if not hasattr(step, "as_text"):
+        raise TypeError(
+            f"audit: each step must be a compiled program; got a {type(step).__name__}."
+            " Pass jax.jit(step).lower(*args).compile()."
+        )
+    analysis = step.memory_analysis()
+    return step.as_text() or "", analysis.temp_size_in_bytes if analysis else None
+
+
+def _outside_of_exchange(
+    found: list[tuple[Collective, tuple[Origin, ...]]], text: str
+) -> Iterator[Uncompressed]:
+    """Yield each array that is sent outside of the exchange."""
+    stack = stacks(text)
+    for c, origins in found:
+        for array, origin in zip(c.arrays, origins, strict=True):
+            frames = stack(origin.frame)
+            exchanged = (
+                _SCOPE in origin.path
+                or array[0] in _PAYLOADS
+                or any(x.is_in("primitives") or x.is_in("algorithms") for x in frames)
+            )
+            sent = c.weight * c.bytes_sent * num_bytes(*array)
+            if sent and not exchanged:
+                place = _place(frames)
+                sent /= c.operand_bytes
+                yield Uncompressed(sent, c.kind, (array,), *place, origin.path)
+
+
+def _place(frames: list[Frame]) -> tuple[str, str, str]:
+    """Return the user's line, its text, and the innermost line if that is another."""
+    users = next((x for x in frames if x.is_users), None)
+    innermost = next((x for x in frames if not x.is_in()), None)
+    inside = "" if innermost == users else str(innermost)
+    return (str(users), users.code, inside) if users else ("", "", inside)
+
+
+def _added_up(parts: list[Uncompressed]) -> Uncompressed:
+    parts = sorted(parts, reverse=True)
+    return parts[0]._replace(
+        bytes_sent=math.fsum(x.bytes_sent for x in parts),
+        arrays=tuple(x.arrays[0] for x in parts),
+    )
+
+
+def _both(plain: float, new: float) -> str:
+    ratio = f" ({new / plain:.2f}x)" if plain else ""
+    return f"plain {plain:,.0f}, new {new:,.0f}{ratio}"

@@ -1,0 +1,131 @@
+"""`audit` counts two steps, and names the user's lines behind uncompressed bytes."""
+
+import inspect
+
+import jax
+import jax.numpy as jnp
+import optax
+import pytest
+from flax import linen
+from jax.sharding import AxisType, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+import bagua_jax
+from bagua_jax.algorithms import bytegrad, powersgd
+
+MESH = jax.make_mesh((4,), ("data",), (AxisType.Auto,), devices=jax.devices()[:4])
+WORKERS = bagua_jax.Workers.on(MESH, "data")
+
+
+@pytest.fixture(autouse=True)
+def with_lines():
+    """Keep stacks, which other tests drop, and do not take them from the cache."""
+    flags = {
+        "jax_traceback_in_locations_limit": 100,
+        "jax_compilation_cache_include_metadata_in_key": True,
+    }
+    old = {name: getattr(jax.config, name) for name in flags}
+    for name, value in flags.items():
+        jax.config.update(name, value)
+    yield
+    for name, value in old.items():
+        jax.config.update(name, value)
+
+
+def shaped(*shape, spec=P()):  # noqa: B008
+    return jax.ShapeDtypeStruct(shape, "float32", sharding=NamedSharding(MESH, spec))
+
+
+ROWS = shaped(8, 64, spec=P("data"))
+PARAMS = {"small": shaped(64, 32), "large": shaped(32, 256), "loop": shaped(32, 32)}
+
+
+def dense(kernel, x):
+    layer = linen.Dense(kernel.shape[1], use_bias=False)
+    return layer.apply({"params": {"kernel": kernel}}, x)  # in flax
+
+
+def loss_fn(p, x):
+    x = jnp.tanh(x @ p["small"])
+    x, _ = jax.lax.scan(lambda x, _: (jnp.tanh(x @ p["loop"]), None), x, length=3)
+    return jnp.mean(dense(p["large"], x) ** 2)
+
+
+def line_of(function, text):
+    lines, first = inspect.getsourcelines(function)
+    return first + next(i for i, line in enumerate(lines) if text in line)
+
+
+def plain():
+    return jax.jit(jax.value_and_grad(loss_fn)).lower(PARAMS, ROWS)
+
+
+def test_each_array_of_a_combined_all_reduce_gets_the_users_own_line():
+    report = bagua_jax.audit(plain(), plain().compile(), top=5)
+    # An all-reduce over 4 workers sends 1.5 x 4 bytes per element.
+    sizes = [6 * 32 * 256, 3 * 6 * 32 * 32, 6 * 64 * 32]
+    assert [x.bytes_sent for x in report.largest] == sizes  # without the loss
+    assert report.plain_bytes == report.uncompressed_bytes == sum(sizes) + 6
+    places = (dense, "# in flax"), (loss_fn, '"loop"'), (loss_fn, '"small"')
+    for found, (function, text) in zip(report.largest, places, strict=True):
+        assert f"test_audit.py:{line_of(function, text)} (" in found.line
+        assert text in found.code and found.code in str(report)
+    inside = [x.inside.partition(":")[0] for x in report.largest]
+    assert inside == ["flax/linen/linear.py", "", ""]
+    assert len(bagua_jax.audit(plain(), plain(), top=1).largest) == 1
+
+
+@pytest.mark.parametrize("exchange", [bytegrad, powersgd])
+def test_the_exchange_is_not_listed(exchange):
+    tx = exchange(axis_name="data")
+
+    def step(p, x):
+        def one(p, x):
+            grads = jax.grad(loss_fn)(bagua_jax.worker_local(p, "data"), x)
+            return tx.update(grads, tx.init(p))[0]
+
+        mean = jax.shard_map(one, mesh=MESH, in_specs=(P(), P("data")), out_specs=P())
+        exact = jax.grad(lambda w: jnp.sum(jnp.sin(x @ w)))(p["small"])
+        return mean(p, x), optax.tree.norm(exact)
+
+    new = jax.jit(step).lower(PARAMS, ROWS).compile()
+    report = bagua_jax.audit(plain(), new)
+    assert report.new_bytes == bagua_jax.wire.count(new).bytes_per_worker
+    assert report.new_memory == new.memory_analysis().temp_size_in_bytes
+    [found] = report.largest
+    assert found.bytes_sent == report.uncompressed_bytes == 6 * 64 * 32
+    assert found.code.startswith("exact = ")
+
+
+def test_a_step_that_sends_more_says_so_and_a_resharded_result_is_explained():
+    keep, gather = (
+        jax.jit(lambda x: x, out_shardings=NamedSharding(MESH, spec)).lower(ROWS)
+        for spec in (P("data"), P())
+    )
+    text = str(bagua_jax.audit(keep, gather))
+    assert "plain 0, new 1,536. The new step sends more." in text
+    assert "all-gather of f32[128]" in text and "in_shardings" in text
+    texts = [x.compile().as_text() for x in (gather, keep)]
+    assert (
+        str(bagua_jax.audit(*texts)) == "bytes per worker: plain 1,536, new 0 (0.00x)"
+    )
+
+
+def test_shares_of_branches_may_name_a_conditional_of_one_step_only():
+    def step(x, due):
+        return jax.lax.cond(due, lambda: x.sum(0), lambda: jnp.zeros(64))
+
+    new = jax.jit(step).lower(ROWS, True).compile()
+    with pytest.raises(
+        ValueError, match=r"audit: .* branch_shares=\{'jit\(step\)/cond'"
+    ):
+        bagua_jax.audit(plain(), new)
+    shares = {"jit(step)/cond": (0.75, 0.25)}
+    assert bagua_jax.audit(plain(), new, branch_shares=shares).new_bytes == 6 * 64 / 4
+
+
+def test_wrong_arguments_are_refused():
+    with pytest.raises(TypeError, match=r"audit: .* \w+\. Pass jax.jit\(step\).lower"):
+        bagua_jax.audit(jax.jit(loss_fn), plain())
+    with pytest.raises(ValueError, match="top must be at least 0; got -1"):
+        bagua_jax.audit(plain(), plain(), top=-1)

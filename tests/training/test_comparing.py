@@ -1,9 +1,12 @@
 """`compare` explains why a data-parallel step differs from the plain step."""
 
+import functools
+import re
 import warnings
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 import pytest
 from jax.sharding import AxisType, NamedSharding
@@ -120,4 +123,140 @@ def test_compare_checks_every_output_of_a_step(results, verdict):
         return lambda state, batch: ({"t": temperature}, loss, accuracy)
 
     steps = step(1.0, 3.0, 0.5), step(*results)
-    assert bagua_jax.compare(*steps, {"t": 1.0}, jnp.ones(8)).startswith(verdict)
+    assert bagua_jax.compare(*steps, {"t": 0.75}, jnp.ones(8)).startswith(verdict)
+
+
+# --- no false "equal", and no false "different" ---
+
+RNG = np.random.default_rng(0)
+PARAMS = {name: RNG.standard_normal((32, 32), np.float32) / 6 for name in "qkv"}
+PARAMS["key_bias"] = np.zeros((1, 1, 32), np.float32)
+ROWS = RNG.standard_normal((16, 8, 32), np.float32)
+CASTS = {
+    "float32": lambda x: x,
+    "tf32": lambda x: jax.lax.reduce_precision(x, 8, 10),
+    "bfloat16": lambda x: x.astype(jnp.bfloat16),
+}
+WARM_UP = optax.linear_schedule(0.0, 1e-3, 100)
+
+
+@functools.cache
+def gradients(cast):
+    """Return two correct gradient functions of attention that round differently.
+
+    The gradient of the key bias is zero but for rounding.
+    """
+
+    def loss_fn(p, x):
+        def dot(a, b):
+            return (CASTS[cast](a) @ CASTS[cast](b)).astype(jnp.float32)
+
+        k = dot(x, p["k"]) + p["key_bias"]
+        scores = jax.nn.softmax(dot(dot(x, p["q"]), k.swapaxes(1, 2)) / 6)
+        return jnp.mean(jnp.sum((dot(scores, dot(x, p["v"])) - x) ** 2, -1))
+
+    def in_parts(p, x):
+        take = jax.vmap(jax.value_and_grad(loss_fn), (None, 0))
+        return jax.tree.map(lambda x: x.mean(0), take(p, x.reshape(4, 4, 8, 32)))
+
+    return jax.jit(jax.value_and_grad(loss_fn)), jax.jit(in_parts)
+
+
+def verdict(tx, spoil=lambda g: g, cast="float32", returns="state"):
+    """Compare with a step that spoils its gradients, and nests its state deeper."""
+
+    def make(take, tx, spoil):
+        @jax.jit
+        def update(state, grads):
+            updates, opt_state = tx.update(grads, state[1], state[0])
+            return optax.apply_updates(state[0], updates), opt_state
+
+        def step(state, x):
+            loss, grads = take(state[0], x)
+            grads = jax.tree.map(spoil, grads)
+            new = update(state, grads)
+            results = {"state": new, "params": new[0], "grads": grads, "loss": ()}
+            return results[returns], loss
+
+        return step, (PARAMS, tx.init(PARAMS))
+
+    plain, a = make(gradients(cast)[0], tx, lambda g: g)
+    new, b = make(gradients(cast)[1], optax.chain(optax.identity(), tx), spoil)
+    return bagua_jax.compare(plain, new, (a, b), ROWS)
+
+
+@pytest.mark.parametrize("cast", CASTS)
+@pytest.mark.parametrize("tx", [optax.sgd(0.1), optax.adam(1e-3)], ids=["sgd", "adam"])
+def test_rounding_is_equal_and_a_wrong_gradient_is_not_in_any_precision(cast, tx):
+    assert verdict(tx, cast=cast).startswith("equal")
+    factor = 1.3 if cast == "bfloat16" else 1.05
+    said = verdict(tx, lambda g: factor * g, cast)
+    assert said.startswith("different") and "the gradients are wrong" in said, said
+
+
+@pytest.mark.parametrize(
+    ("tx", "spoil", "returns", "expected"),
+    [
+        (optax.sgd(0.1), np.nan, "state", "different: .* not finite in the new step"),
+        (optax.sgd(0.1), np.inf, "state", "different: .* not finite in the new step"),
+        (optax.adamw(WARM_UP), -7, "state", r"different: .*\.mu.* is -7 times"),
+        (optax.adam(1e-3), 4, "state", r"different: .*\.mu.* is 4 times"),
+        (optax.sgd(1e-6), -1, "state", "different: .* the gradients are wrong"),
+        (optax.sgd(WARM_UP), 2, "grads", "different: .* is 2 times"),
+        (optax.sgd(WARM_UP), -7, "state", "undecided: .* nothing moved"),
+        (optax.sgd(1e-12), -1, "state", "(undecided|different): "),
+        (optax.sgd(0.1), -7, "loss", "undecided: .* no array in common"),
+        (optax.adam(1e-3), 4, "params", "equal: .* size of the gradients was not"),
+        (optax.adamw(WARM_UP), 1, "state", r"equal: .* \d of 12 arrays did not move"),
+    ],
+)
+def test_compare_is_not_equal_in_silence(tx, spoil, returns, expected):
+    said = verdict(tx, lambda g: spoil * g, returns=returns)
+    assert re.match(expected, said), said
+
+
+def test_one_wrong_row_of_a_gradient_is_found():
+    said = verdict(optax.adam(1e-3), lambda g: g.at[-1].set(0))
+    assert said.startswith("different") and "of its change" in said, said
+
+
+def test_a_plain_step_that_is_not_finite_decides_nothing_but_infinities_may_agree():
+    def step(state, batch):
+        return {"w": state["w"] + 1, "best": state["best"]}, batch.sum()
+
+    state = {"w": jnp.ones(3), "best": jnp.full(2, jnp.inf)}
+    assert bagua_jax.compare(step, step, state, jnp.ones(8)).startswith("equal")
+    said = bagua_jax.compare(step, step, state, jnp.full(8, jnp.nan))
+    assert said == "undecided: the loss is not finite in the plain step."
+
+
+def test_steps_may_donate_and_the_bytes_follow_the_verdict():
+    plain, _, two_lines, batch = steps(LOSSES["mean"][0])
+    plain, new = (jax.jit(f, donate_argnums=0) for f in (plain, two_lines))
+    start = jnp.ones(6) / 6
+    lines = bagua_jax.compare(plain, new, start, batch).splitlines()
+    assert lines[0].startswith("equal") and not start.is_deleted()
+    assert lines[1] == "bytes per worker: plain 42, new 42 (1.00x)"  # 7 floats x 1.5
+    on_host = lambda p, x: jax.tree.map(np.asarray, new(p, x))  # noqa: E731
+    lines = bagua_jax.compare(plain, on_host, start, batch).splitlines()
+    assert lines[0].startswith("equal") and "not counted" in lines[1]
+
+
+@pytest.mark.parametrize(("factor", "expected"), [(1, "equal"), (4, "different")])
+def test_nnx_objects_that_are_updated_in_place_are_compared(factor, expected):
+    nnx = pytest.importorskip("flax.nnx", exc_type=ImportError)
+    model = nnx.Linear(32, 4, use_bias=False, rngs=nnx.Rngs(0))
+    optimizer = nnx.Optimizer(model, optax.adam(1e-3), wrt=nnx.Param)
+
+    def make(factor):
+        @nnx.jit
+        def step(state, x):
+            loss, grads = nnx.value_and_grad(lambda m: jnp.mean(m(x) ** 2))(state[0])
+            state[1].update(state[0], jax.tree.map(lambda g: factor * g, grads))
+            return loss
+
+        return step
+
+    said = bagua_jax.compare(make(1), make(factor), (model, optimizer), ROWS)
+    assert said.startswith(expected) and "not counted" not in said, said
+    assert optimizer.step[...] == 0

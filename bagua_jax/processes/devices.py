@@ -1,49 +1,24 @@
 """Find the devices that JAX will use in this process, before JAX starts."""
 
-import ctypes
 import os
-from importlib import metadata
 from typing import Any
 
 import jax
 
+from bagua_jax._internal import accelerators
+from bagua_jax._internal.accelerators import visible_gpus
+
 __all__ = ["are_cpus", "evenly", "own_gpus", "visible_gpus"]
 
-_GPU_ENV = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
+# With one of these variables, each process of a host may see other GPUs.
+_LIMITED_BY = (*accelerators.GPU_LISTS, "NVIDIA_VISIBLE_DEVICES", "SLURM_LOCALID")
 
 
 def are_cpus() -> bool:
     """Return whether JAX will use CPUs: it is configured to, or has no GPU or TPU."""
     if platforms := jax.config.values["jax_platforms"]:  # JAX sets this on TPUs
         return platforms.split(",")[0] == "cpu"
-    return not (_has_gpu_plugin() and visible_gpus() != 0)
-
-
-def _has_gpu_plugin() -> bool:
-    """Return whether JAX's plugin for NVIDIA or AMD GPUs is installed."""
-    found = metadata.entry_points(group="jax_plugins")
-    return any("cuda" in each.name or "rocm" in each.name for each in found)
-
-
-def visible_gpus() -> int | None:
-    """Return the number of GPUs that this process may use; ``None`` if unknown.
-
-    It asks NVIDIA's driver, because a job's limits may not be in the environment.
-    """
-    try:
-        driver = ctypes.CDLL("libcuda.so.1")
-        count = ctypes.c_int()
-        if driver.cuInit(0) == 0 and driver.cuDeviceGetCount(ctypes.byref(count)) == 0:
-            return count.value
-        return 0
-    except OSError:  # no NVIDIA driver
-        pass
-    for name in _GPU_ENV:
-        if name in os.environ:
-            listed = os.environ[name].split(",")
-            ends = [k for k, each in enumerate(listed) if each.strip() in ("", "-1")]
-            return min(ends, default=len(listed))
-    return None
+    return not (accelerators.has_gpu_plugin() and visible_gpus() != 0)
 
 
 def own_gpus(count: int, local: int) -> list[int] | None:
@@ -59,12 +34,21 @@ def own_gpus(count: int, local: int) -> list[int] | None:
     Returns:
         JAX's ``local_device_ids``; ``None`` lets JAX use all visible GPUs, or those in
         ``JAX_LOCAL_DEVICE_IDS``.
+
+    Raises:
+        ValueError: if it would get a GPU of another process.
     """
-    if os.environ.get("JAX_LOCAL_DEVICE_IDS"):
+    if os.environ.get(accelerators.LOCAL_IDS):
         return None
     visible = visible_gpus()
     first = local * count
     if visible is not None and first + count > visible:
+        if visible and local and not os.environ.keys() & _LIMITED_BY:
+            raise ValueError(
+                f"processes: {local + 1} processes on this host need {first + count} "
+                f"GPUs, and there are {visible}. Start fewer processes per host, set "
+                f"{accelerators.LOCAL_IDS} in each, or set JAX_PLATFORMS=cpu."
+            )
         first = 0  # only its own GPUs are visible
         count = min(count, visible)
     return list(range(first, first + count)) or None

@@ -142,12 +142,21 @@ def start(
         coordinator_bind_address=_bind_address(place),
         num_processes=count,
         process_id=place.process.index,
-        local_device_ids=devices.own_gpus(local_workers, place.local),
+        local_device_ids=_own_gpus(local_workers, place.local),
         # Disable JAX's own detection, because it interprets SLURM's variables
         # differently.
         cluster_detection_method="deactivate",
     )
     return place.process
+
+
+def _own_gpus(count: int, local: int) -> list[int] | None:
+    try:
+        return devices.own_gpus(count, local)
+    except ValueError:
+        if devices.are_cpus():
+            return None
+        raise
 
 
 def _bind_address(place: launchers.Place) -> str | None:
@@ -268,7 +277,7 @@ def _with_detected_options(options: dict[str, Any]) -> dict[str, Any]:
         given = {**dict(zip(names, found, strict=True)), **given}
     if "local_device_ids" not in given:
         local = launchers.local_number(known_to_jax=is_complete)
-        own = None if local is None else devices.own_gpus(1, local)
+        own = None if local is None else _own_gpus(1, local)
         given["local_device_ids"] = own
     return {**given, "cluster_detection_method": "deactivate"}
 

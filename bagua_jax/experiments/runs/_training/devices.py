@@ -12,6 +12,7 @@ import jax
 import platformdirs
 
 from bagua_jax import processes
+from bagua_jax._internal import accelerators
 from bagua_jax.elastic import _compile_cache
 from bagua_jax.experiments.config import ExperimentConfig
 from bagua_jax.experiments.config.messages import ConfigError, RunError
@@ -93,6 +94,37 @@ def facts_of(config: ExperimentConfig) -> dict[str, Any]:
         "config." + jax.tree_util.keystr(path, simple=True, separator="."): leaf
         for path, leaf in leaves
     }
+
+
+def stay_on_cpus() -> None:
+    """Leave all GPUs and TPUs to the processes that this one starts."""
+    jax.config.update("jax_platforms", "cpu")  # children would inherit a variable
+
+
+def divide(
+    command: str, count: int, each: int = 1, *, are_joined: bool = False
+) -> list[dict[str, str]]:
+    """Return the variables that give each child process its GPUs or TPU chips.
+
+    Args:
+        command: name of the command, in messages.
+        count: number of processes.
+        each: devices per process.
+        are_joined: whether they are one program of ``jax.distributed``.
+
+    Raises:
+        ConfigError: if there are too many processes for the devices.
+    """
+
+    def say(message: str) -> None:
+        print(f"bagua-jax: {command}: {message}", file=sys.stderr, flush=True)
+
+    try:
+        if are_joined:
+            return accelerators.for_one_program(count, each)
+        return accelerators.for_separate_programs(count, each, say)
+    except ValueError as error:
+        raise ConfigError(f"{command}: {error}") from None
 
 
 def prepare_host_devices(config: ExperimentConfig) -> None:

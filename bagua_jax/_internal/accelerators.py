@@ -1,0 +1,251 @@
+"""Divide a host's GPUs or TPU chips among the processes that a command starts.
+
+By default every process of JAX opens all GPUs, and takes 75 % of the memory of the
+first. Nothing here imports jax, so a supervisor takes no device itself. This module was
+tried only with mocks of the driver and of the list of PCI devices.
+"""
+
+import contextlib
+import ctypes
+import math
+import os
+from collections.abc import Callable
+from importlib import metadata
+from importlib.util import find_spec
+from pathlib import Path
+
+from bagua_jax._internal.children import free_addresses
+
+Environment = dict[str, str]
+
+GPU_LISTS = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
+"""Variables that limit the GPUs of a process."""
+LOCAL_IDS = "JAX_LOCAL_DEVICE_IDS"
+"""The visible GPUs that a process of ``jax.distributed`` uses, by index."""
+
+_FRACTIONS = ("XLA_PYTHON_CLIENT_MEM_FRACTION", "XLA_CLIENT_MEM_FRACTION")
+_USUAL_FRACTION = 0.75
+# Each process also needs memory outside of its share, for its CUDA context.
+_MOST_PER_GPU = 8
+_ON_CPUS = "or set JAX_PLATFORMS=cpu to use CPUs"
+
+_PCI = Path("/sys/bus/pci/devices")
+_GOOGLE = 0x1AE0
+_TPU_MODELS = {0x27, 0x56, 0x5E, 0x62, 0x63, 0x6F, 0x76}
+# (chips of the host, chips per process): the grid of processes, and of one's chips.
+# JAX runs its own tests of several processes with these layouts.
+_TPU_LAYOUTS = {
+    (4, 1): ("2,2,1", "1,1,1"),
+    (4, 2): ("2,1,1", "1,2,1"),
+    (8, 1): ("4,2,1", "1,1,1"),
+}
+
+
+# --- the devices of this host ---
+
+
+def has_gpu_plugin() -> bool:
+    """Return whether JAX's plugin for NVIDIA or AMD GPUs is installed."""
+    found = metadata.entry_points(group="jax_plugins")
+    return any("cuda" in each.name or "rocm" in each.name for each in found)
+
+
+def visible_gpus() -> int | None:
+    """Return the number of GPUs that this process may use; ``None`` if unknown.
+
+    It asks NVIDIA's driver, because a job's limits may not be in the environment.
+    """
+    try:
+        driver = ctypes.CDLL("libcuda.so.1")
+        count = ctypes.c_int()
+        if driver.cuInit(0) == 0 and driver.cuDeviceGetCount(ctypes.byref(count)) == 0:
+            return count.value
+        return 0
+    except OSError:  # no NVIDIA driver
+        pass
+    for name in GPU_LISTS:
+        if name in os.environ:
+            listed = os.environ[name].split(",")
+            ends = [k for k, each in enumerate(listed) if each.strip() in ("", "-1")]
+            return min(ends, default=len(listed))
+    return None
+
+
+def kind() -> str:
+    """Return the devices that a child process will use: "gpu", "tpu" or "cpu"."""
+    chosen = os.environ.get("JAX_PLATFORMS", "").partition(",")[0]
+    if chosen in ("", "tpu") and _tpu_chips():
+        return "tpu"
+    may_use_gpus = chosen in ("cuda", "rocm", "gpu") or not chosen and has_gpu_plugin()
+    return "gpu" if may_use_gpus and visible_gpus() != 0 else "cpu"
+
+
+def _tpu_chips() -> list[str]:
+    """Return the numbers of the TPU chips that this process may use."""
+    count = 0
+    for device in _PCI.glob("*") if find_spec("libtpu") else ():
+        with contextlib.suppress(OSError, ValueError):
+            ids = [int((device / x).read_text(), 16) for x in ("vendor", "device")]
+            count += ids[0] == _GOOGLE and ids[1] in _TPU_MODELS
+    return (_listed("TPU_VISIBLE_CHIPS") or [*map(str, range(count))])[:count]
+
+
+def _listed(variable: str) -> list[str]:
+    return [x.strip() for x in os.environ.get(variable, "").split(",") if x.strip()]
+
+
+# --- dividing them ---
+
+
+def gpu_seats(each: int) -> list[Environment] | None:
+    """Return variables for as many processes of ``jax.distributed`` as have GPUs.
+
+    All GPUs stay visible, so that NCCL can use the links between them.
+
+    Args:
+        each: GPUs per process.
+
+    Returns:
+        ``None`` if the number of GPUs is not known.
+    """
+    if (visible := visible_gpus()) is None:
+        return None
+    ids = _listed(LOCAL_IDS) or [*map(str, range(visible))]
+    return [{LOCAL_IDS: group} for group in _groups(ids, each)]
+
+
+def for_one_program(count: int, each: int) -> list[Environment]:
+    """Give own devices to the processes of one program of ``jax.distributed``.
+
+    Args:
+        count: the number of processes on this host.
+        each: devices per process.
+
+    Returns:
+        The environment variables of each process.
+
+    Raises:
+        ValueError: if there are too few devices; NCCL cannot share a GPU.
+    """
+    found = kind()
+    if found == "tpu" and count > 1:
+        return _tpu_slice(count, each)
+    seats = gpu_seats(each) or []
+    if len(seats) >= count:
+        return seats[:count]
+    if found != "gpu" or visible_gpus() is None:
+        return [{}] * count
+    gpus = len(_listed(LOCAL_IDS)) or visible_gpus()
+    raise ValueError(
+        f"{count * each} workers that run collectives need a GPU each, and this host "
+        f"offers {gpus}. Use at most {gpus} on this host, simulate them with "
+        f"`bagua-jax run --where simulate`, {_ON_CPUS}."
+    )
+
+
+def for_separate_programs(
+    count: int, each: int, say: Callable[[str], None]
+) -> list[Environment]:
+    """Give own devices, or shares of GPUs, to processes that run no common collective.
+
+    Args:
+        count: the number of processes on this host.
+        each: devices per process.
+        say: prints how GPUs are shared.
+
+    Returns:
+        The environment variables of each process.
+
+    Raises:
+        ValueError: if there are too many processes for the devices.
+    """
+    found = kind()
+    if found == "tpu" and count > 1:
+        return _tpu_chip_each(count, each)
+    variable = next((name for name in GPU_LISTS if name in os.environ), GPU_LISTS[0])
+    visible = visible_gpus() or 0
+    groups = _groups((_listed(variable) or [*map(str, range(visible))])[:visible], each)
+    if len(groups) >= count:
+        return [{variable: group} for group in groups[:count]]
+    if found != "gpu" or not visible:
+        return [{}] * count
+    if not groups:
+        raise ValueError(
+            f"each process needs {each} GPUs, and this host offers {visible}. Use "
+            f"fewer workers or --where simulate, {_ON_CPUS}."
+        )
+    memory = _memory_share(count, len(groups), say)
+    return [{variable: groups[k % len(groups)]} | memory for k in range(count)]
+
+
+def _groups(ids: list[str], each: int) -> list[str]:
+    return [",".join(ids[k * each : (k + 1) * each]) for k in range(len(ids) // each)]
+
+
+def _memory_share(count: int, groups: int, say: Callable[[str], None]) -> Environment:
+    """Limit the memory of processes that share GPUs, unless the user has done so."""
+    sharing = math.ceil(count / groups)
+    text = f"{sharing} processes share a GPU"
+    if os.environ.get("XLA_PYTHON_CLIENT_PREALLOCATE") in ("false", "False", "0"):
+        say(f"up to {text}, and take memory as they need it.")
+        return {}
+    given = next((name for name in _FRACTIONS if os.environ.get(name)), "")
+    share = float(os.environ[given]) if given else _USUAL_FRACTION / sharing
+    if given and share * sharing > 1:
+        raise ValueError(
+            f"{text}, and {given} gives each {share:.0%} of its memory. Lower or unset "
+            f"that variable, or start at most {groups} processes."
+        )
+    if not given and sharing > _MOST_PER_GPU:
+        raise ValueError(
+            f"{count} processes are too many: {sharing} would share a GPU. Start at "
+            f"most {groups * _MOST_PER_GPU}, set {_FRACTIONS[0]} to the share of each, "
+            f"{_ON_CPUS}."
+        )
+    say(f"up to {text}; each gets {share:.1%} of its memory.")
+    return {} if given else {_FRACTIONS[0]: f"{share:.4f}"}
+
+
+def _tpu_chip_each(count: int, each: int) -> list[Environment]:
+    chips = _tpu_chips()
+    if each > 1 or count > len(chips):
+        raise ValueError(
+            f"each process gets one TPU chip; this host has {len(chips)}, and {count} "
+            f"processes need {count * each}. Start at most {len(chips)} processes with "
+            f"one device each, {_ON_CPUS}."
+        )
+    return [
+        _tpu_process(chip, ("1,1,1", "1,1,1"), [address], 0)
+        for chip, address in zip(chips, free_addresses(count), strict=False)
+    ]
+
+
+def _tpu_slice(count: int, each: int) -> list[Environment]:
+    chips = _tpu_chips()
+    layout = _TPU_LAYOUTS.get((len(chips), each))
+    if layout is None or count * each != len(chips):
+        counts = [1, *(n // k for n, k in _TPU_LAYOUTS if n == len(chips))]
+        raise ValueError(
+            f"the {len(chips)} TPU chips of this host cannot be divided among {count} "
+            f"processes of {count * each} workers. Use {len(chips)} workers in "
+            f"{' or '.join(map(str, sorted(counts)))} processes, {_ON_CPUS}."
+        )
+    addresses = free_addresses(count)
+    return [
+        _tpu_process(group, layout, addresses, k)
+        for k, group in enumerate(_groups(chips, each))
+    ]
+
+
+def _tpu_process(
+    chips: str, layout: tuple[str, str], addresses: list[str], index: int
+) -> Environment:
+    return {
+        "TPU_VISIBLE_CHIPS": chips,
+        "TPU_PROCESS_BOUNDS": layout[0],
+        "TPU_CHIPS_PER_PROCESS_BOUNDS": layout[1],
+        "TPU_PROCESS_ADDRESSES": ",".join(addresses),
+        "TPU_PROCESS_PORT": addresses[index].rpartition(":")[2],
+        "CLOUD_TPU_TASK_ID": str(index),
+        "ALLOW_MULTIPLE_LIBTPU_LOAD": "1",
+    }

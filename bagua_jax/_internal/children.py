@@ -4,9 +4,36 @@ import contextlib
 import os
 import signal
 import socket
+import time
 
 CRASHED = 3
 """Exit status of a failure that a restart may fix."""
+_MAX_BACKOFF_S = 60.0
+_LONGEST_TICK_S = 0.5
+_read_at, _awake_s = time.monotonic(), 0.0
+
+
+def clock() -> float:
+    """Return the seconds for which this supervisor has been watching its children.
+
+    Call it several times per second. A longer pause counts as half a second, because
+    the supervisor was then suspended (Ctrl-Z, ``docker pause``, ``scontrol suspend``),
+    and could not have heard its children.
+    """
+    global _read_at, _awake_s
+    before, _read_at = _read_at, time.monotonic()
+    _awake_s += min(_read_at - before, _LONGEST_TICK_S)
+    return _awake_s
+
+
+def backoff_s(first_s: float, stalls: int) -> float:
+    """Return the wait before a restart, after ``stalls`` restarts without a new step.
+
+    Example:
+        >>> [backoff_s(1.0, stalls) for stalls in (0, 1, 2, 9999)], backoff_s(90.0, 1)
+        ([1.0, 2.0, 4.0, 60.0], 90.0)
+    """
+    return max(first_s, min(first_s * 2.0 ** min(stalls, 64), _MAX_BACKOFF_S))
 
 
 def free_addresses(count: int, host: str = "127.0.0.1") -> list[str]:

@@ -12,6 +12,7 @@ import secrets
 import time
 from dataclasses import dataclass, field
 
+from bagua_jax._internal.children import clock
 from bagua_jax.elastic._hosts import Message
 from bagua_jax.processes import _sockets
 
@@ -59,7 +60,7 @@ class Listener:
             except (ValueError, TypeError):  # another program with the same secret
                 continue
             peer = self._peers.setdefault(host, _Peer())
-            peer.heard = time.monotonic()
+            peer.heard = clock()
             if number == peer.number + 1:
                 found += [(host, event) for event in events]
                 peer.reply = json.dumps([number, peer.orders]).encode()
@@ -70,7 +71,7 @@ class Listener:
 
     def silence(self, host: str) -> float:
         """Return the seconds since a launcher's last request."""
-        return time.monotonic() - self._peers[host].heard
+        return clock() - self._peers[host].heard
 
     def close(self) -> None:
         """Close the socket."""
@@ -99,12 +100,12 @@ class Link:
         self._socket = _sockets.connect(self._context, where, secret, _MAX_SIZE)
         self._name, self.answered = secrets.token_hex(8), 0
         self._unsent_events: list[Message] = []
-        self._request, self._send_at, self._reply_at = b"", 0.0, time.monotonic()
+        self._request, self._send_at, self._reply_at = b"", 0.0, clock()
 
     def exchange(self, events: list[Message]) -> list[Message]:
         """Send events as soon as possible, and return new orders, without waiting."""
         self._unsent_events += events
-        found, now = [], time.monotonic()
+        found, now = [], clock()
         while self._socket.poll(0):
             number, orders = json.loads(self._socket.recv())
             if number == self.answered + 1:
@@ -122,7 +123,7 @@ class Link:
 
     def silence(self) -> float:
         """Return the seconds since the last reply."""
-        return time.monotonic() - self._reply_at
+        return clock() - self._reply_at
 
     def close(self) -> None:
         """Tell the supervisor that this host leaves; wait up to 1 s for its reply."""

@@ -9,6 +9,7 @@ import re
 import shutil
 import socket
 import subprocess
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,6 +20,8 @@ from bagua_jax.elastic import _copy_files
 
 LINE = "BAGUA_JAX_ELASTIC"
 """Environment variable of a worker: socket to the launcher, and folder of copies."""
+ERRORS = "errors.log"
+"""File next to the logs, with the traceback of each error that ended a world."""
 Message = dict[str, Any]
 _LOG_NOISE = re.compile(r"\[Gloo\]|connected peer ranks|coordination_service\w*\.cc")
 _MAX_OUTPUT_BYTES = 2**16  # bytes of a log in one event
@@ -31,6 +34,7 @@ class _Process:
     line: socket.socket
     log: Path
     shown: int | None = None  # log bytes shown so far; None unless it has rank 0
+    seat: int | None = None  # index of its GPUs, while it is a member
     received: bytes = field(default=b"", repr=False)
     unsent: bytes = field(default=b"", repr=False)
 
@@ -69,9 +73,17 @@ class Host:
         words: command line that starts a worker.
         logs: existing folder for a log of each worker.
         env: environment of the workers.
+        seats: for each worker that can train here, the variables that select its GPUs.
     """
 
-    def __init__(self, words: Sequence[str], logs: Path, env: Mapping[str, str]):
+    def __init__(
+        self,
+        words: Sequence[str],
+        logs: Path,
+        env: Mapping[str, str],
+        seats: Sequence[Mapping[str, str]] = (),
+    ):
+        self.seats = seats
         self._command, self._log_folder, self._env = words, logs, env
         self._folder = _copy_files.make_folder()
         self._processes: dict[int, _Process] = {}
@@ -87,6 +99,8 @@ class Host:
             process.kill()
         elif process:
             told = order["tell"]
+            if "world" in told and self.seats:
+                told = told | {"env": self._take_seat(process, told["members"])}
             process.unsent += json.dumps(told).encode() + b"\n"
             if told.get("rank"):
                 process.shown = None
@@ -98,7 +112,10 @@ class Host:
         events, self._pending_events = self._pending_events, []
         for name, process in [*self._processes.items()]:
             status = process.popen.poll()
-            events += [{"worker": name, "said": said} for said in process.exchange()]
+            for said in process.exchange():
+                if text := said.pop("traceback", ""):
+                    self._log_error(name, text)
+                events.append({"worker": name, "said": said})
             while text := process.output():
                 events.append({"output": "".join(_filter_log(text))})
             if status is not None:
@@ -123,6 +140,23 @@ class Host:
             process.popen.wait()
             process.line.close()
         shutil.rmtree(self._folder, ignore_errors=True)
+
+    def _take_seat(
+        self, process: _Process, members: list[Message]
+    ) -> Mapping[str, str]:
+        """Let a survivor keep its GPUs, and give a newcomer free ones."""
+        names = {member["worker"] for member in members}
+        for name in self._processes.keys() - names:
+            self._processes[name].seat = None
+        if process.seat is None:
+            taken = {each.seat for each in self._processes.values()}
+            process.seat = next(k for k in range(len(self.seats)) if k not in taken)
+        return self.seats[process.seat]
+
+    def _log_error(self, name: int, text: str) -> None:
+        when = time.strftime("%Y-%m-%d %H:%M:%S")
+        with contextlib.suppress(OSError), open(self._log_folder / ERRORS, "ab") as log:
+            log.write(f"{when} worker {name}:\n{text}\n".encode(errors="replace"))
 
     def _start_worker(self, name: int) -> None:
         ours, theirs = socket.socketpair()

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
-from bagua_jax._internal.children import CRASHED, describe_exit
+from bagua_jax._internal.children import CRASHED, backoff_s, describe_exit
 
 ROOM = 3
 """Number of state copies that a worker may hold before it waits for the others.
@@ -23,10 +23,11 @@ COST = 0.01
 """Fraction of the training time that copying the state may take."""
 HERE = ""
 """Name of the supervisor's own host."""
-_MAX_FAILURES = 5
-"""The run ends after this many worlds in a row fail with no progress and no death."""
-_NETWORK_WORDS = ("gloo", "nccl", "connection", "socket", "unavailable", "deadline")
-"""Words in the error message of a collective that has lost a peer."""
+GIVE_UP_AFTER = 5
+"""Default number of attempts in a row that may gain no step.
+
+It is more than one, because machines are often lost in quick succession.
+"""
 
 
 class Limits(NamedTuple):
@@ -104,7 +105,9 @@ class _Worker:
     heard: float  # when its last message arrived
     moved: float  # when it last made progress
     error: str = ""  # the error with which it left its world
+    has_lost_connection: bool = False  # that error is not the program's own
     steps: int = 0  # steps begun since it last compiled
+    busy_s: float = 0.0  # seconds of the long work that it has announced
     killed: bool = False
     is_stuck: bool = False  # it failed to leave a world that has ended
 
@@ -113,6 +116,33 @@ class _Worker:
 class _Host:
     size: int  # processes that it runs
     starts: int  # processes that it may still start
+    seats: int | None  # processes that can train at once, if its GPUs limit them
+
+
+@dataclass
+class _Attempts:
+    """Spaces the attempts to recover from failures, and ends them if they gain nothing.
+
+    An attempt is a new world, or a new process.
+    """
+
+    give_up_after: int
+    backoff_s: float
+    furthest: int = -1  # the highest step that any worker has begun
+    stalls: int = -1  # attempts in a row without a new step; -1 after a new step
+    next_at: float = -math.inf  # time of the next attempt
+
+    def reach(self, step: int) -> None:
+        if step > self.furthest:
+            self.furthest, self.stalls = step, -1
+
+    def fail(self, now: float) -> None:
+        self.stalls += 1
+        self.next_at = now + backoff_s(self.backoff_s, self.stalls)
+
+    @property
+    def are_over(self) -> bool:
+        return self.stalls >= max(self.give_up_after, 1)
 
 
 @dataclass
@@ -122,7 +152,6 @@ class _CurrentWorld:
     number: int = 0
     members: tuple[int, ...] = ()
     formed: float = 0.0
-    first: int = 0  # step at which it began
     copied: int = -1  # step of its newest copy that all members have made
     # The time that a copy takes, divided by the time of a step, for each worker.
     cost: dict[int, float] = field(default_factory=dict)
@@ -213,6 +242,11 @@ class Membership:
             that gloo aborts, or that cannot leave their world, are always replaced.
         limits: how long to wait.
         here: workers on the supervisor's host, if other hosts may join.
+        seats: how many of them can train at once, if the host's GPUs limit that.
+        give_up_after: restarts or new worlds in a row that may gain no step. After
+            that, only worlds with fewer members are tried.
+        backoff: seconds before a dead process is replaced; they double after each
+            attempt that gained no step.
 
     Attributes:
         host_of: the host of each worker that was ever started.
@@ -228,6 +262,9 @@ class Membership:
         restarts: int = 0,
         limits: Limits = Limits(),  # noqa: B008  (immutable)
         here: int | None = None,
+        seats: int | None = None,
+        give_up_after: int = GIVE_UP_AFTER,
+        backoff: float = 0.0,
     ):
         self.least, self.most, self.spares = least, most, spares
         self.limits = limits
@@ -238,8 +275,9 @@ class Membership:
         self.host_of: dict[int, str] = {}
         self._hosts: dict[str, _Host] = {}
         self._accepts_hosts = here is not None
-        self.add_host(HERE, (here or most) + spares, restarts)
-        self._failed_worlds = 0
+        self.add_host(HERE, (here or most) + spares, restarts, seats)
+        self._attempts = _Attempts(give_up_after, backoff)
+        self._failed_start = False  # a process has died before it was in a world
         self._copy_interval = 1  # steps between two copies
         self._startup_wait_s = math.inf  # seconds to wait for a worker that starts
         self._idle_since: float | None = None  # when the last worker stopped training
@@ -249,9 +287,11 @@ class Membership:
 
     # --- events ---
 
-    def add_host(self, host: str, processes: int, restarts: int) -> None:
-        """Record that a host offers processes, and restarts for them."""
-        self._hosts[host] = _Host(processes, processes + restarts)
+    def add_host(
+        self, host: str, processes: int, restarts: int, seats: int | None = None
+    ) -> None:
+        """Record a host's processes, their restarts, and how many can train at once."""
+        self._hosts[host] = _Host(processes, processes + restarts, seats)
 
     def lose_host(self, host: str) -> list[Order]:
         """Record that a host is gone, with its workers and copies."""
@@ -264,9 +304,11 @@ class Membership:
         """Process a worker's message.
 
         ``{"ready": error}``: it waits for a world; ``error`` is "" if it left its last
-        world without an error.
+        world without an error. ``"network": True`` is added if a lost connection can
+        have caused the error.
         ``{"step": n}``: it begins the step after n; with ``None``, it begins work
         that may take as long as compiling.
+        ``{"busy": s}``: it begins work that may take s seconds; 0 ends that work.
         ``{"cost": c}``: a copy takes as long as c steps.
         ``{"done": True}``: it has taken all steps.
         Anything else: it is alive.
@@ -277,16 +319,21 @@ class Membership:
         worker.heard = now
         if "ready" in message:
             worker.phase, worker.error, worker.moved = "ready", message["ready"], now
+            worker.has_lost_connection = message.get("network", False)
         if worker.phase != "training":
             return
         if "step" in message:
             worker.steps = 0 if message["step"] is None else worker.steps + 1
             worker.moved = now
+            if message["step"] is not None:
+                self._attempts.reach(message["step"])
             if worker.steps > 1 and not self.world.has_stepped:
                 self.world.has_stepped, self._startup_wait_s = (
                     True,
                     now - self.world.formed,
                 )
+        elif "busy" in message:
+            worker.moved, worker.busy_s = now, message["busy"]
         elif "cost" in message:
             self.world.cost[name] = message["cost"]
         elif "done" in message:
@@ -315,6 +362,8 @@ class Membership:
                 self._hosts[self.host_of[name]].starts += 1
             else:
                 world.has_death = True
+        elif worker.moved >= self._attempts.next_at:  # count each attempt once
+            self._failed_start = True
         return []
 
     # --- decisions ---
@@ -340,13 +389,19 @@ class Membership:
                 else Kill(name, "was a spare")
                 for name in self.workers
             ]
-        orders = [*self._start_workers(now), *self._kill_stalled(busy, now)]
+        orders = self._kill_stalled(busy, now)
         failed = {n: w for n, w in members.items() if w.error and not world.has_death}
         if failed:
             orders += self._triage_errors(failed, now)
-        if world.broken and world.told is None:
+        has_broken = world.broken and world.told is None
+        if has_broken:
             world.told = now
             orders += [Tell(name, {"leave": world.broken}) for name in busy]
+        if has_broken or self._failed_start:
+            self._attempts.fail(now)
+            self._failed_start = False
+        if now >= self._attempts.next_at:
+            orders += self._start_workers(now)
         if busy or failed:
             self._idle_since = None
             return orders + self._coordinate_copies(busy, newest)
@@ -358,17 +413,25 @@ class Membership:
         self._is_ending = True
         return [End(status, why)]
 
+    def _vacancies(self) -> list[str]:
+        """Return the host of each process that is yet to be started."""
+        running = Counter(self.host_of[name] for name in self.workers)
+        return [
+            name
+            for name, host in self._hosts.items()
+            for _ in range(min(host.size - running[name], host.starts))
+            if not self._attempts.are_over
+        ]
+
     def _start_workers(self, now: float) -> list[Order]:
         """Start processes: all at first, and later replacements for dead ones."""
         orders: list[Order] = []
-        running = Counter(self.host_of[name] for name in self.workers)
-        for host_name, host in self._hosts.items():
-            for _ in range(min(host.size - running[host_name], host.starts)):
-                name = len(self.host_of)
-                self.workers[name] = _Worker("starting", now, now)
-                self.host_of[name] = host_name
-                host.starts -= 1
-                orders.append(Start(name))
+        for host in self._vacancies():
+            name = len(self.host_of)
+            self.workers[name] = _Worker("starting", now, now)
+            self.host_of[name] = host
+            self._hosts[host].starts -= 1
+            orders.append(Start(name))
         return orders
 
     def _kill_stalled(self, busy: Mapping[int, _Worker], now: float) -> list[Order]:
@@ -383,16 +446,23 @@ class Membership:
             if worker.phase == "starting":
                 if now - worker.moved > limits.start:
                     reasons[name] = f"has not started within {limits.start:g} s"
+                    reasons[name] += " (--start-within)"
             elif now - worker.heard > limits.silence:
                 reasons[name] = f"has not answered for {limits.silence:g} s"
+                reasons[name] += " (--silent-after)"
         if world.told is not None and now - world.told > limits.leave:
             for name in [name for name in busy if name not in reasons]:
                 reasons[name] = f"has not left its world within {limits.leave:g} s"
+                reasons[name] += " (--leave-within)"
                 busy[name].is_stuck = True
         is_warm = all(w.steps > 1 for w in busy.values() if w.phase == "training")
         limit = limits.step if is_warm else limits.start
-        if busy and now - max(w.moved for w in busy.values()) > limit:
-            world.broken = world.broken or f"nobody has moved for {limit:g} s"
+        if busy and now > max(w.moved + max(w.busy_s, limit) for w in busy.values()):
+            flag = "--stuck-after" if is_warm else "--start-within"
+            world.broken = world.broken or (
+                f"nobody has moved for {limit:g} s (raise {flag}, or put long work "
+                "into `with world.busy():`)"
+            )
         orders: list[Order] = []
         for name, why in reasons.items():
             if not self.workers[name].killed:
@@ -404,11 +474,7 @@ class Membership:
         """Classify errors: a lost connection, or a program error that ends the run."""
         if now - min(w.moved for w in failed.values()) < self.limits.explain:
             return []  # the death of another worker may still explain them
-        at_fault = {
-            name: worker
-            for name, worker in failed.items()
-            if not any(word in worker.error.lower() for word in _NETWORK_WORDS)
-        }
+        at_fault = {n: w for n, w in failed.items() if not w.has_lost_connection}
         if not at_fault:
             error = next(iter(failed.values())).error.splitlines()[0]
             self.world.broken = (
@@ -439,8 +505,9 @@ class Membership:
         if world.copied < world.agreed:
             return orders
         change: dict[str, Any] = {}
-        waiting = [w for w in self.workers.values() if w.phase == "ready"]
-        if len(world.members) < self.most and waiting:
+        waiting = [name for name, w in self.workers.items() if w.phase == "ready"]
+        size = len(self._seated([*world.members, *waiting])[: self.most])
+        if size > len(world.members):
             change = {"join": True}
         elif len(world.cost) == len(world.members):
             min_interval = max(1, math.ceil(max(world.cost.values()) / COST))
@@ -456,28 +523,29 @@ class Membership:
         """Form a world of the ready workers, unless it is worth waiting for more."""
         living = {n: w for n, w in self.workers.items() if not w.killed}
         ready = [name for name, worker in living.items() if worker.phase == "ready"]
+        last, attempts = self.world, self._attempts
+        ready = self._seated(sorted(ready, key=lambda name: name not in last.members))
+        if attempts.are_over and not self.least <= len(ready) < len(last.members):
+            return self._give_up()
+        if attempts.stalls > 0 and now < attempts.next_at:
+            return []
         starting = any(w.phase == "starting" for w in self.workers.values())
+        starting = starting or bool(self._vacancies())
         assert self._idle_since is not None
         if len(ready) < self.most and starting:
             if len(ready) < self.least or now - self._idle_since < self._startup_wait_s:
                 return []
         if len(ready) < self.least:
-            if len(self.workers) > len(ready):  # killed workers will be replaced
+            if len(self.workers) > len(living):  # killed workers will be replaced
                 return []
             if self._accepts_hosts and now - self._idle_since < self.limits.start:
                 return []  # another host may still join
             reason = f"{len(ready)} workers are left, and {self.least} are needed"
             return self._abort(self._failure_status, reason)
-        last, first = self.world, newest[1] if newest else 0
-        made_no_progress = last.broken and not last.has_death and first <= last.first
-        self._failed_worlds = self._failed_worlds + 1 if made_no_progress else 0
-        if self._failed_worlds >= _MAX_FAILURES:
-            why = f"{_MAX_FAILURES} worlds in a row made no progress: {last.broken}"
-            return self._abort(CRASHED, why)
         before = self._past_members.get(newest[0], ()) if newest else ()
         members, number = self._assign_ranks(before, ready), last.number + 1
         self._past_members = {number: members} | ({newest[0]: before} if newest else {})
-        self.world = _CurrentWorld(number, members, formed=now, first=first)
+        self.world = _CurrentWorld(number, members, formed=now)
         self._idle_since = None
         for name in members:
             self.workers[name] = _Worker("training", now, now)
@@ -485,6 +553,26 @@ class Membership:
         moved = bool(old) and old != new and len({*old, *new}) > 1
         why = last.broken or ("a worker joins" if last.number else "")
         return [World(number, members, newest, self._copy_interval, moved, why)]
+
+    def _give_up(self) -> list[Order]:
+        stalls, last = self._attempts.stalls, self.world
+        attempts = "1 attempt" if stalls == 1 else f"{stalls} attempts in a row"
+        why = last.broken or "a process died while it started"
+        status = self._failure_status if last.has_death or not last.broken else CRASHED
+        return self._abort(
+            status, f"{attempts} made no progress (--give-up-after): {why}"
+        )
+
+    def _seated(self, names: list[int]) -> list[int]:
+        """Return the first workers of each host, as many as can train there."""
+        seated, taken = [], Counter[str]()
+        for name in names:
+            host = self.host_of[name]
+            taken[host] += 1
+            seats = self._hosts[host].seats
+            if seats is None or taken[host] <= seats:
+                seated.append(name)
+        return seated
 
     def _assign_ranks(
         self, before: tuple[int, ...], ready: list[int]

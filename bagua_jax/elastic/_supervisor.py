@@ -7,6 +7,7 @@ follow its orders.
 
 import contextlib
 import json
+import math
 import os
 import secrets
 import socket
@@ -19,9 +20,9 @@ from typing import TYPE_CHECKING, Any
 os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "2")  # hide a log line per connection
 from jaxlib import _jax  # pyright: ignore[reportAttributeAccessIssue]
 
-from bagua_jax._internal.children import CRASHED, describe_exit, free_addresses
+from bagua_jax._internal.children import CRASHED, clock, describe_exit, free_addresses
 from bagua_jax.elastic import _copy_files
-from bagua_jax.elastic._hosts import Host, Message
+from bagua_jax.elastic._hosts import ERRORS, Host, Message
 from bagua_jax.elastic._membership import (
     HERE,
     End,
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
 EVENTS = "events.jsonl"
 """File next to the logs, with a line per start, exit, host change and world."""
 _POLL_INTERVAL_S = 0.02
+_LONGEST_SILENCE_S = 7 * 86_400
 _USAGE_ERROR = 2  # exit status
 
 
@@ -72,10 +74,14 @@ class _Supervisor:
         self.service: Any = None
         self._last_members: tuple[int, ...] = ()  # members of the last world
         self.status: int | None = None
+        self.errors = logs / ERRORS
+        self.has_errors = False
+        # Whether the program begins from a checkpoint; None until it has said so.
+        self.restores: bool | None = None
 
     def tick(self) -> None:
         """Process all events, and carry out the resulting orders."""
-        now = time.monotonic()
+        now = clock()
         for event in self.host.events():
             self.handle_event(HERE, event, now)
         if self.facts:  # other hosts' workers are checked against these facts
@@ -89,7 +95,8 @@ class _Supervisor:
         for host, event in self.listener.events():
             if "hello" in event and self.status is None:
                 self.host_names[host] = event["hello"]
-                self.membership.add_host(host, event["processes"], event["restarts"])
+                size = event["processes"], event["restarts"], event.get("seats")
+                self.membership.add_host(host, *size)
                 self.say(f"host {event['hello']} joins")
                 self.record("host joined", host=event["hello"])
             elif host in self.host_names:
@@ -104,6 +111,8 @@ class _Supervisor:
         if "said" in event:
             if "facts" in event["said"]:
                 self.check_facts(host, name, event["said"]["facts"])
+            self.restores = event["said"].get("restores", self.restores)
+            self.has_errors |= bool(event["said"].get("ready"))
             self.membership.heard(name, event["said"], now)
         elif "output" in event:
             print(event["output"], end="", flush=True)
@@ -135,6 +144,10 @@ class _Supervisor:
                 self.status = order.status
                 if order.why:
                     self.say(f"ends: {order.why}")
+                if order.why and self.has_errors:
+                    self.say(
+                        f"each host has the tracebacks of its workers in {self.errors}"
+                    )
 
     def send(self, name: int, **order: Any) -> None:
         host = self.membership.host_of[name]
@@ -190,8 +203,10 @@ class _Supervisor:
             self.service.shutdown()
         (address,), count = free_addresses(1, self.address), len(world.members)
         # Our timeout must expire before JAX's heartbeat timeout, because JAX can end a
-        # worker in a way that looks like a bug.
-        silence = round(min(3 * self.membership.limits.silence, 86_400))
+        # worker in a way that looks like a bug. Only GPUs need JAX's, to cancel
+        # collectives, and it does not allow for a launcher that was suspended.
+        seconds = 3 * self.membership.limits.silence if self.host.seats else math.inf
+        silence = round(min(seconds, _LONGEST_SILENCE_S))
         self.service = _jax.get_distributed_runtime_service(
             address,
             count,
@@ -241,16 +256,33 @@ class _Supervisor:
             print(event["tail"], end="", file=sys.stderr, flush=True)
             self.say(f"worker {name} {cause}. Its log is {event['log']}")
 
+    def report_loss(self) -> None:
+        """Say which steps are lost, because the copies end with their launcher."""
+        if self.membership.is_done or self.restores is None:
+            return
+        if self.restores:
+            self.say(
+                "steps after the last checkpoint are lost; the same command continues "
+                "from that checkpoint, if there is one."
+            )
+        elif self.newest and self.newest.step:
+            self.say(
+                f"all steps ({self.newest.step} or more) are lost: the state was only "
+                "in memory, and the same command begins at step 0. To continue "
+                "instead, save checkpoints and pass restore= to world.begin."
+            )
+
     def close(self) -> None:
         """Stop the workers of all hosts."""
         self.host.close()
+        self.report_loss()
         self.status = CRASHED if self.status is None else self.status
         why = f"the first launcher has ended with exit status {self.status}"
         for host in self.host_names.keys() - {HERE}:
             assert self.listener
             self.listener.send(host, {"end": self.status, "why": why})
         while len(self.host_names) > 1:  # until other hosts have left or timed out
-            self.poll_hosts(time.monotonic())
+            self.poll_hosts(clock())
             time.sleep(_POLL_INTERVAL_S)
         if self.service:
             self.service.shutdown()
@@ -266,6 +298,7 @@ def supervise(
     look: Callable[[], None] = lambda: None,
     listener: "Listener | None" = None,
     address: str = "127.0.0.1",
+    seats: Sequence[Mapping[str, str]] = (),
 ) -> int:
     """Run a program in several processes, which continue when one of them dies.
 
@@ -281,6 +314,8 @@ def supervise(
         look: a callback that runs many times per second.
         listener: admits the launchers of other hosts.
         address: IP address of this host that all workers can reach.
+        seats: for each worker that can train on this host at once, the environment
+            variables that select its GPUs; empty on CPUs.
 
     Returns:
         0, or the exit status of the failure that ended the program.
@@ -288,7 +323,7 @@ def supervise(
     Raises:
         KeyboardInterrupt: on Ctrl-C. As in every other case, all workers are stopped.
     """
-    host = Host(words, logs, _worker_environment(logs, env))
+    host = Host(words, logs, _worker_environment(logs, env), seats)
     supervisor = _Supervisor(host, membership, logs, say, listener, address)
     with contextlib.closing(supervisor):
         while supervisor.status is None:
@@ -308,6 +343,7 @@ def follow(
     limits: Limits,
     env: Mapping[str, str] | None = None,
     say: Callable[[str], None] = _say,
+    seats: Sequence[Mapping[str, str]] = (),
 ) -> int:
     """Run workers on this host for the supervisor of another host.
 
@@ -320,13 +356,15 @@ def follow(
         limits: how long to wait for the supervisor.
         env: defaults for the environment of the workers.
         say: prints a line about each event.
+        seats: as in :func:`supervise`.
 
     Returns:
         The exit status that the supervisor sends, or 3 if it does not answer.
     """
-    size = {"processes": processes, "restarts": restarts}
+    size = {"processes": processes, "restarts": restarts, "seats": len(seats) or None}
     link.exchange([{"hello": socket.gethostname(), **size}])
-    with contextlib.closing(Host(words, logs, _worker_environment(logs, env))) as host:
+    host = Host(words, logs, _worker_environment(logs, env), seats)
+    with contextlib.closing(host):
         while True:
             for order in link.exchange(host.events()):
                 if "end" in order:

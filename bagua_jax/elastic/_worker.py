@@ -35,7 +35,7 @@ from jax.sharding import PartitionSpec as P
 from bagua_jax import processes, saving
 from bagua_jax._internal import heap
 from bagua_jax._internal.children import CRASHED, free_addresses
-from bagua_jax.elastic import _compile_cache
+from bagua_jax.elastic import _compile_cache, _errors
 from bagua_jax.elastic._copies import Copies, Copy, distribute
 from bagua_jax.elastic._copy_files import Mark
 from bagua_jax.elastic._hosts import LINE
@@ -76,6 +76,7 @@ class World:
         self._copies: Copies | None = None
         self._ahead_args: tuple[Loop, Callable[[int], tuple[Any, ...]]] | None = None
         self._step_timer = _StepTimer()
+        self._busy_s = 0.0  # seconds of the long work that is announced
         self._copy_durations: deque[float] = deque(maxlen=4)  # in seconds
 
     def begin(
@@ -115,6 +116,8 @@ class World:
             self.step, state = restore() or (0, loop.init(*init_args))
         if line:
             entry = line.entry
+            defaults: Any = World.begin.__kwdefaults__
+            line.tell(restores=restore is not defaults["restore"])
             line.pace = Pace(self.step, entry.every)
             self._copies = Copies(line.folder, entry.world, loop.workers, entry.peers)
             self._copy_state(state)
@@ -161,6 +164,42 @@ class World:
                 self._step_timer.pause()
                 self._copy_state(state)
                 self._step_timer.resume()
+
+    @contextlib.contextmanager
+    def busy(self, seconds: float = math.inf) -> Iterator[None]:
+        """Announce work that may take longer than a step, such as an evaluation.
+
+        Without this, the launcher ends a world in which nobody has begun a step for
+        ``--stuck-after`` seconds. It is enough if one process announces the work, while
+        the others wait for it.
+
+        Args:
+            seconds: the work counts as hung after this time, but not before
+                ``--stuck-after``.
+
+        Raises:
+            ValueError: if ``seconds`` is not positive.
+
+        Example:
+            >>> def train(world):
+            ...     with world.busy():
+            ...         return "evaluated"
+            >>> run(train)
+            'evaluated'
+        """
+        if not seconds > 0:
+            raise ValueError(f"World.busy: seconds must be positive, got {seconds}.")
+        line, outer_s = self._supervisor, self._busy_s
+        if line is None:
+            yield
+            return
+        self._busy_s = max(outer_s, float(seconds))
+        line.tell(busy=self._busy_s)
+        try:
+            yield
+        finally:
+            self._busy_s = outer_s
+            line.tell(busy=outer_s)
 
     def _copy_state(self, state: Any) -> None:
         assert self._supervisor and self._copies
@@ -279,9 +318,12 @@ def serve(
     while True:
         line.next_world()
         error, text, result, backend = "", "", None, None
+        is_from_network, watched = False, None
         _compile_cache.enter(line.entry.world)
         try:
             line.peers = _join_world(line.entry, workers)
+            if len(line.entry.members) == 1 or (line.peers and devices.are_cpus()):
+                watched = line.peers
             backend = weakref.ref(jax.extend.backend.get_backend())
             line.report(None)
             result = work(line)
@@ -294,6 +336,8 @@ def serve(
             # Keep only text, because a traceback refers to frames, which hold arrays.
             error = f"{type(caught).__name__}: {caught}"[:1000]
             text = traceback.format_exc()
+            is_from_network = _errors.is_from_network(caught, watched)
+            line.tell(traceback=text)  # at once, because gloo may abort this process
         result = None
         is_in_use = _compile_cache.is_busy()
         _tear_down_backend()
@@ -303,7 +347,7 @@ def serve(
                 "freed. Keep arrays, meshes and loops inside the training function.",
                 file=sys.stderr,
             )
-        line.tell(ready=error)
+        line.tell(ready=error, network=is_from_network)
         if error and line.is_at_fault():
             print(text, flush=True)
             os._exit(1)
@@ -326,6 +370,7 @@ class Entry(NamedTuple):
         most: the maximum number of members.
         silence: seconds after which JAX considers a silent member dead.
         causes: why earlier workers ended, by their number; only for rank 0.
+        env: environment variables that select this process's GPUs.
     """
 
     launch: str
@@ -341,6 +386,7 @@ class Entry(NamedTuple):
     most: int
     silence: int
     causes: dict[str, str]
+    env: Mapping[str, str] = {}
 
 
 class Line(threading.Thread):
@@ -383,7 +429,7 @@ class Line(threading.Thread):
             with self._message_arrived:
                 if "leave" in message:
                     self._must_leave = True
-                    _close_connections(self.peers)
+                    _errors.close(self.peers)
                 if "world" in message:
                     self._must_leave = False
                     first = message["origin"][1] if message["origin"] else 0
@@ -466,25 +512,29 @@ def _join_world(entry: Entry, workers: int | None) -> set[tuple[int, Any]]:
     """Join the other members; return the connections of the collectives."""
     count = len(entry.members)
     local_workers = math.ceil((workers or count) / count)
+    os.environ.update(entry.env)
     options: dict[str, Any] = {}
     if entry.rank == 0:  # JAX starts its own service, which is not used
         (options["coordinator_bind_address"],) = free_addresses(1)
     if devices.are_cpus():
         jax.config.update("jax_num_cpu_devices", local_workers)
         coordinator.gloo_listens_on(addresses.towards(entry.address))
+        gpus = None
+    else:
+        gpus = devices.own_gpus(local_workers, entry.peers.index(entry.rank))
     joining.bypass_proxy(entry.address)
     jax.distributed.initialize(
         entry.address,
         count,
         entry.rank,
-        local_device_ids=devices.own_gpus(local_workers, entry.peers.index(entry.rank)),
+        local_device_ids=gpus,
         cluster_detection_method="deactivate",
         heartbeat_timeout_seconds=entry.silence,
         shutdown_timeout_seconds=5,
         **options,
     )
     groups = jax.devices(), devices.evenly(workers or count)
-    before = _tcp_connections()
+    before = _errors.connections()
     # Connect now and not after compiling, because connecting to a dead process takes
     # a long time to fail.
     with _without_stdout():  # gloo announces every connection
@@ -497,7 +547,7 @@ def _join_world(entry: Entry, workers: int | None) -> set[tuple[int, Any]]:
             x = jax.make_array_from_callback(ones.shape, rows, ones.__getitem__)
             total = jax.jit(jax.numpy.sum, out_shardings=NamedSharding(mesh, P()))
             jax.block_until_ready(total(x))
-    return _tcp_connections() - before
+    return _errors.connections() - before
 
 
 @contextlib.contextmanager
@@ -523,24 +573,3 @@ def _tear_down_backend() -> None:
     jax.extend.backend.clear_backends()
     gc.collect()
     heap.trim()
-
-
-def _tcp_connections() -> set[tuple[int, Any]]:
-    """Find this process's TCP connections, by descriptor and peer (Linux only)."""
-    found = set()
-    folder = Path("/proc/self/fd")
-    for name in os.listdir(folder) if folder.exists() else []:
-        with contextlib.suppress(OSError):
-            if os.readlink(folder / name).startswith("socket:"):
-                with socket.socket(fileno=os.dup(int(name))) as connection:
-                    is_ip = connection.family in (socket.AF_INET, socket.AF_INET6)
-                    if is_ip and connection.type == socket.SOCK_STREAM:
-                        found.add((int(name), connection.getpeername()))
-    return found
-
-
-def _close_connections(peers: set[tuple[int, Any]]) -> None:
-    """Close connections, so that a collective that waits on one fails at once."""
-    for fd, _ in _tcp_connections() & peers:
-        with contextlib.suppress(OSError), socket.socket(fileno=os.dup(fd)) as end:
-            end.shutdown(socket.SHUT_RDWR)

@@ -1,7 +1,8 @@
 """An elastic program controlled through files: python program.py ALGORITHM [STEPS].
 
 It trains until a file ``stop`` exists. The files ``cut.PID``, ``hang.PID`` and
-``fail.PID`` make that process close its connections, hang or raise an error. ``hold``
+``fail.PID`` make that process close its connections, hang or raise an error, and
+``busy.PID`` makes it work for as long as the file ``work`` exists. ``hold``
 keeps all processes from starting, and ``save`` requests a checkpoint.
 """
 
@@ -18,7 +19,7 @@ import optax
 
 import bagua_jax
 from bagua_jax import Workers, algorithms, elastic, processes, saving
-from bagua_jax.elastic import _worker
+from bagua_jax.elastic import _errors
 
 name, steps = sys.argv[1], int(*sys.argv[2:] or [10**9])
 BATCH = 24  # the global batch size
@@ -75,7 +76,8 @@ def train(world):
         Path(f"held.{os.getpid()}").touch()
         time.sleep(0.05)
     ahead = lambda count: (np.zeros((1, BATCH // count, 50), np.float32),)  # noqa: E731
-    state = world.begin(loop, key, restore=restore, ahead=ahead)
+    options = {} if Path("no_restore").exists() else {"restore": restore}
+    state = world.begin(loop, key, ahead=ahead, **options)
     number = world._supervisor.entry.world if world._supervisor else 0
     if name == "marked" and number == 2:
         marks = np.full((1, 300_000), 10.0**world.rank, np.float32)
@@ -83,11 +85,16 @@ def train(world):
     first = world.step
     for k in world.steps(steps):
         if asked("cut"):
-            _worker._close_connections(world._supervisor.peers)
+            _errors.close(world._supervisor.peers)
         if asked("hang"):
             time.sleep(3600)
         if asked("fail"):
-            raise KeyError("a bug")
+            raise KeyError("connection_id")
+        if asked("busy"):
+            with world.busy():
+                Path("work").touch()
+                while Path("work").exists():
+                    time.sleep(0.05)
         state, _ = loop.step(state, batch(k))
         world.keep(state)
         if len(sys.argv) > 2:

@@ -235,6 +235,8 @@ def test_ten_broken_connections_kill_no_process_and_leak_nothing(launch):
     # add 30 threads each time the workers regroup.
     assert (growth < (16, 4, 80)).all(), used
     assert len(os.listdir(run.copies)) == 1
+    (errors,) = run.folder.glob("runs/*/processes/errors.log")
+    assert errors.read_text().count("Traceback") >= 11 and "Traceback" not in run.text
     assert len([*run.copies.glob("*/*-of-*")]) <= 10
     run.result()
 
@@ -255,7 +257,38 @@ def test_a_checkpoint_outlives_the_launcher_and_a_bug_stops_all_workers(launch):
     assert world["first"] == int(saved.parent.name)
     run.ask(f"fail.{pids(world)[1]}")
     run.end(1)
-    assert "Traceback" in run.text and "KeyError: 'a bug'" in run.text
+    assert "Traceback" in run.text and "KeyError: 'connection_id'" in run.text
+    assert (
+        len(run.events("world")) == 2 and "continues from that checkpoint" in run.text
+    )
+
+
+@pytest.mark.slow
+def test_a_suspension_and_announced_work_end_no_world_and_ctrl_c_says_what_is_lost(
+    launch,
+):
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)  # is inherited
+    run = launch("--elastic 2:2 --silent-after 8 --stuck-after 10", *PROGRAM, "exact")
+    signal.signal(signal.SIGINT, before)
+    run.ask("no_restore")
+    members = pids(run.training(2))
+    for pid in (run.process.pid, *members):
+        kill(pid, signal.SIGSTOP)
+    time.sleep(11)
+    for pid in (run.process.pid, *members):  # the launcher wakes first
+        kill(pid, signal.SIGCONT)
+        time.sleep(0.5)
+    run.ask(f"busy.{members[0]}")
+    run.wait((run.folder / "work").exists)
+    time.sleep(12)
+    (run.folder / "work").unlink()
+    (run.folder / "world.1.0").unlink()
+    run.wait((run.folder / "world.1.0").exists)
+    assert len(run.events("world")) == 1, run.text
+    run.process.send_signal(signal.SIGINT)
+    run.end(1)
+    assert re.search(r"all steps \(\d+ or more\) are lost.*begins at step 0", run.text)
+    assert "command continues" not in run.text
 
 
 # --- several hosts ---

@@ -3,6 +3,7 @@
 A world is the group of workers that train together until the membership changes.
 """
 
+import math
 import random
 import signal
 from dataclasses import dataclass, field
@@ -52,6 +53,7 @@ class Fleet:
         self.ends: list[tuple[int, int]] = []  # process exits, seen at the next tick
         self.copies: dict[tuple[int, int], set[int]] = {}
         self.worlds: dict[int, World] = {}
+        self.started: list[float] = []  # when each process was started
         self.membership = Membership(limits=LIMITS, **options)
 
     def newest(self):
@@ -77,13 +79,14 @@ class Fleet:
     def say(self, name: int, **message) -> None:
         self.membership.heard(name, message, self.now)
 
-    def out(self, name: int, error: str = "") -> None:
+    def out(self, name: int, error: str = "", network: bool = False) -> None:
         fake = self.fakes[name]
         fake.phase, fake.world = "ready", None
-        self.say(name, ready=error)
+        self.say(name, ready=error, network=network)
 
     def obey(self, order) -> None:
         if isinstance(order, Start):
+            self.started.append(self.now)
             self.fakes[order.name] = Fake(self.now + self.random.uniform(0.5, 5))
         elif isinstance(order, Kill):
             self.end(order.name)
@@ -154,7 +157,7 @@ class Fleet:
         others = [self.fakes.get(n) for n in fake.world.members]
         if any(x is None or x.world is not fake.world for x in others):
             if self.random.random() < 0.3:
-                self.out(name, "gloo: connection closed by peer")
+                self.out(name, "gloo: connection closed by peer", network=True)
             return
         absent = ("compiling", "stuck")
         if any(x and (x.step < fake.step or x.phase in absent) for x in others):
@@ -228,7 +231,7 @@ def test_a_program_error_stops_all_workers_and_is_reported():
     fleet = Fleet(3, least=1, most=3, restarts=5)
     while not fleet.copies:
         fleet.tick()
-    fleet.out(1, "ZeroDivisionError: division by zero")
+    fleet.out(1, "KeyError: 'connection_id'")
     fleet.run()
     assert fleet.status == 1 and "worker 1" in fleet.why
     assert len(fleet.worlds) == 1
@@ -238,7 +241,7 @@ def test_a_connection_error_does_not_end_the_run():
     fleet = Fleet(4, least=3, most=3)
     while not fleet.copies:
         fleet.tick()
-    fleet.out(1, "XlaRuntimeError: Gloo context: connection reset")
+    fleet.out(1, "XlaRuntimeError: Gloo context: connection reset", network=True)
     fleet.run()
     assert fleet.status == 0
     assert [world.members for world in fleet.worlds.values()] == [(0, 1, 2)] * 2
@@ -283,13 +286,87 @@ def test_an_abort_does_not_hide_the_bug_that_caused_it():
     assert fleet.status == 1 and len(fleet.worlds) == 1
 
 
-def test_an_error_that_only_mentions_a_connection_is_not_retried_forever():
-    fleet = Fleet(9, least=1, most=1)
+@pytest.mark.parametrize(("options", "worlds"), [({}, 6), ({"give_up_after": 2}, 3)])
+def test_a_connection_that_always_breaks_is_not_retried_forever(options, worlds):
+    fleet = Fleet(9, least=1, most=1, **options)
     while fleet.status is None and fleet.now < 2000:
         fleet.tick()
         if fleet.fakes[0].world:
-            fleet.out(0, "ConnectionError: no data set")
-    assert fleet.status == CRASHED and "no data set" in fleet.why
+            fleet.out(0, "UNAVAILABLE: no route", network=True)
+    assert fleet.status == CRASHED and len(fleet.worlds) == worlds
+    assert "--give-up-after" in fleet.why and "no route" in fleet.why
+
+
+def die_at(fleet: Fleet, steps: list[int]) -> list[float]:
+    """Kill a worker at each of these steps; return the waits for its replacements."""
+    deaths = []
+    while fleet.status is None and fleet.now < 2000:
+        fleet.tick()
+        for name, fake in [*fleet.fakes.items()]:
+            if steps and fake.world and fake.step >= steps[0]:
+                del steps[0]
+                fleet.end(name)
+                deaths.append(fleet.now)
+                break
+    starts = fleet.started[fleet.membership.most :]
+    return [start - death for start, death in zip(starts, deaths, strict=False)]
+
+
+@pytest.mark.parametrize(("limit", "waits"), [(0, [2]), (1, [2]), (3, [2, 4, 8])])
+def test_restarts_without_a_new_step_wait_longer_and_are_given_up(limit, waits):
+    fleet = Fleet(11, least=1, most=1, restarts=9, give_up_after=limit, backoff=2)
+    assert die_at(fleet, [5] * 9) == pytest.approx(waits, abs=2.5 * TICK)
+    assert fleet.status == 137 and "--give-up-after" in fleet.why
+
+
+def test_a_new_step_resets_the_wait_and_the_count_of_restarts():
+    fleet = Fleet(12, least=1, most=1, restarts=9, give_up_after=2, backoff=2)
+    waits = die_at(fleet, [5, 5, 20, 20, 40])
+    assert fleet.status == 0 and waits == pytest.approx([2, 4, 2, 4, 2], abs=2.5 * TICK)
+
+
+def test_survivors_go_on_after_restarts_were_given_up():
+    fleet = Fleet(13, least=1, most=4, give_up_after=1)
+    die_at(fleet, [5, 5, 5])
+    assert fleet.status == 0
+    assert [len(world.members) for world in fleet.worlds.values()] == [4, 3, 2, 1]
+
+
+def test_processes_that_die_while_they_start_are_given_up():
+    fleet = Fleet(14, least=2, most=2, restarts=99, give_up_after=2, backoff=1)
+    while fleet.status is None and fleet.now < 2000:
+        fleet.tick()
+        for name in [*fleet.fakes]:
+            fleet.end(name)
+    assert fleet.status == 137 and len(fleet.started) == 3 * 2
+
+
+@pytest.mark.parametrize(
+    ("announced_s", "takes_s", "worlds"),
+    [(math.inf, 900, 1), (30, 25, 1), (1, 8, 1), (30, 35, 2), (0, 15, 2)],
+)
+def test_only_announced_work_may_take_longer_than_a_step(announced_s, takes_s, worlds):
+    fleet = under_way(Fleet(15, least=2, most=2))
+    while fleet.fakes[1].phase != "step":
+        fleet.tick()
+    fleet.say(1, busy=announced_s)
+    fleet.fakes[1].until = fleet.now + takes_s
+    fleet.run(fleet.now + takes_s)
+    fleet.say(1, busy=0)
+    fleet.run()
+    assert fleet.status == 0 and len(fleet.worlds) == worlds
+    if worlds > 1:
+        why = fleet.worlds[2].why
+        assert "--stuck-after" in why and "world.busy()" in why
+
+
+def test_a_host_trains_with_no_more_workers_than_it_has_gpus_for():
+    fleet = Fleet(16, least=2, most=4, here=2, spares=1, seats=2)
+    fleet.membership.add_host("b", 2, 0, seats=2)
+    under_way(fleet).lose("b")
+    fleet.run()
+    assert fleet.status == 0
+    assert [len(world.members) for world in fleet.worlds.values()] == [4, 2]
 
 
 def test_too_few_workers_wait_for_a_host_and_same_host_spares_are_preferred():
@@ -348,7 +425,7 @@ def test_all_steps_are_taken_despite_random_failures(seed, most, spares, happeni
         elif what == "sticks" and fleet.fakes[name].world:
             fleet.fakes[name].phase = "stuck"
         elif fleet.fakes[name].world:
-            fleet.out(name, "connection lost")
+            fleet.out(name, "connection lost", network=True)
     fleet.run()
     if "made no progress" in fleet.why:
         assert len(happening) >= 5

@@ -3,6 +3,7 @@
 import signal
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
@@ -33,6 +34,18 @@ def test_a_group_is_killed_with_its_children_and_may_be_killed_again():
         assert child.communicate(timeout=60)[0] == b""
     assert child.returncode == -signal.SIGKILL
     children.kill_group(child.pid)
+
+
+def test_the_clock_does_not_count_a_suspension(monkeypatch):
+    now = [children._read_at]
+    with monkeypatch.context() as patch:
+        patch.setattr(children, "time", SimpleNamespace(monotonic=lambda: now[0]))
+        patch.setattr(children, "_read_at", now[0])
+        begun = children.clock()
+        for seconds in [0.1] * 10 + [3600] + [0.1] * 10:
+            now[0] += seconds
+            passed = children.clock() - begun
+    assert passed == pytest.approx(2.5)
 
 
 def test_supervisors_do_not_import_jax():

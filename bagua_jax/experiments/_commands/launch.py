@@ -1,18 +1,21 @@
 """``bagua-jax launch``: start a run in several processes, and supervise them."""
 
 import contextlib
+import math
 import os
 import shutil
 import sys
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any
 
 import tyro
 
+from bagua_jax._internal import accelerators
 from bagua_jax._internal.children import free_addresses
 from bagua_jax.elastic import _copy_files, _hosts
-from bagua_jax.elastic._membership import Limits, Membership
+from bagua_jax.elastic._membership import GIVE_UP_AFTER, Limits, Membership
 from bagua_jax.experiments._commands import base, run
 from bagua_jax.experiments._commands.calibrate import CalibrateCommand
 from bagua_jax.experiments._commands.terminal import interruptible
@@ -59,7 +62,9 @@ class LaunchCommand:
     processes: Annotated[int, tyro.conf.arg(aliases=["-n"])] = 0
     elastic: str = ""
     spares: int = 0
-    policy: Annotated[supervise.Policy, tyro.conf.arg(name="")] = supervise.Policy()
+    policy: Annotated[supervise.Policy, tyro.conf.arg(name="")] = supervise.Policy(
+        give_up_after=None
+    )
     words: tyro.conf.Suppress[tuple[str, ...]] = ()
     command: tyro.conf.Suppress[Any] = None
     listen: str = ""
@@ -103,6 +108,7 @@ def main(command: LaunchCommand) -> int:
             f"launch: {workers} workers cannot be divided equally among {n} processes. "
             "Choose a divisor of the number of workers."
         )
+    seats = _divide_devices(n, workers // n)
     interruptible()
     require_writable(folder)
     words = [*_CLI_COMMAND, *command.words]
@@ -116,7 +122,7 @@ def main(command: LaunchCommand) -> int:
             host = given.rpartition(":")[0].strip("[]") or "127.0.0.1"
             (address,) = free_addresses(1, host)
         env = {_COORDINATOR_VARIABLE: address, supervise.ATTEMPT: f"{attempt} {copies}"}
-        return [supervise.Program(words, env)] * n
+        return [supervise.Program(words, env | seat) for seat in seats]
 
     try:
         (status,) = supervise.supervise(
@@ -134,6 +140,27 @@ def main(command: LaunchCommand) -> int:
     return status
 
 
+def _divide_devices(count: int, each: int) -> list[dict[str, str]]:
+    try:
+        return accelerators.for_one_program(count, each)
+    except ValueError as error:
+        raise ConfigError(f"launch: {error}") from None
+
+
+def _elastic_seats(count: int, each: int) -> list[dict[str, str]]:
+    """Select the devices of each process that can train on this host; none on CPUs."""
+    found = accelerators.kind()
+    if found == "tpu" and count > 1:
+        raise ConfigError(
+            f"launch: an elastic run has one process per host on TPUs; got {count}. "
+            "Use -n 1 with --listen and --join, or --restarts without --elastic."
+        )
+    if found != "gpu":
+        return [{}] * (found == "tpu")
+    _divide_devices(count, each)  # refuses too many
+    return accelerators.gpu_seats(each) or []
+
+
 def _launch_elastic(command: LaunchCommand) -> int:
     """Start this host's processes of an elastic run."""
     least, most = _parse_elastic_range(command)
@@ -141,7 +168,7 @@ def _launch_elastic(command: LaunchCommand) -> int:
         script = next((x for x in command.words if x.endswith(".py")), "program")
         words, workers, top = command.words, most, Path("runs") / Path(script).stem
     elif _hosts.LINE in os.environ:
-        return _run_elastic_process(command.command, resizes=least < most)
+        return _run_elastic_process(command.command)
     else:
         config = command.command.experiment
         words = [
@@ -158,9 +185,30 @@ def _launch_elastic(command: LaunchCommand) -> int:
             f"launch: {most} processes need at least {most} workers; the config has "
             f"{workers}. Lower the maximum of --elastic, or raise --workers."
         )
+    if command.command is not None and least < most and accelerators.kind() != "cpu":
+        raise ConfigError(
+            "launch: every worker of a config needs its own GPU, so the number of "
+            "processes must be fixed, as in --elastic 4:4 --spares 1."
+        )
+    here = command.processes if command.listen or command.join else most
+    seats = _elastic_seats(min(here, most), math.ceil(workers / most))
+    try:
+        return _supervise_elastic(command, words, workers, top / "processes", seats)
+    except KeyboardInterrupt:  # the supervisor has said what is lost
+        _notify("interrupted." + " Other hosts go on." * bool(command.join))
+        return base.FAILED
+
+
+def _supervise_elastic(
+    command: LaunchCommand,
+    words: Sequence[str],
+    workers: int,
+    folder: Path,
+    seats: list[dict[str, str]],
+) -> int:
     from bagua_jax.elastic import _supervisor
 
-    policy, folder = command.policy, top / "processes"
+    policy = command.policy
     limits = Limits(
         command.silent_after,
         policy.stuck_after,
@@ -169,6 +217,7 @@ def _launch_elastic(command: LaunchCommand) -> int:
     )
     # Fix the number of XLA's threads (NPROC), because it affects the rounding of sums.
     options: dict[str, Any] = {"env": {"NPROC": str(2 * workers)}, "say": _notify}
+    options["seats"] = seats
     with supervise.exit_on_sigterm(), contextlib.ExitStack() as stack:
         if command.listen or command.join:
             options |= _open_socket(command, stack)
@@ -183,13 +232,16 @@ def _launch_elastic(command: LaunchCommand) -> int:
                 limits=limits,
                 **options,
             )
+        given = policy.give_up_after
         membership = Membership(
-            least,
-            most,
+            *_parse_elastic_range(command),
             spares=command.spares,
             restarts=policy.restarts,
             limits=limits,
             here=command.processes if command.listen else None,
+            seats=len(seats) or None,
+            give_up_after=GIVE_UP_AFTER if given is None else given,
+            backoff=policy.backoff,
         )
         return _supervisor.supervise(words, membership, folder, **options)
 
@@ -245,17 +297,10 @@ def _open_socket(command: LaunchCommand, stack: contextlib.ExitStack) -> dict[st
     return {"listener": end, "address": addresses.resolve(host)}
 
 
-def _run_elastic_process(command: run.RunCommand, *, resizes: bool) -> int:
+def _run_elastic_process(command: run.RunCommand) -> int:
     """Run a config as one process of an elastic run."""
     from bagua_jax.elastic import _worker
     from bagua_jax.experiments.runs._training import devices, program, recovery
-    from bagua_jax.processes.devices import are_cpus
-
-    if resizes and not are_cpus():
-        raise ConfigError(
-            "launch: every worker of a config needs its own GPU, so the number of "
-            "processes must be fixed, as in --elastic 4:4 --spares 1."
-        )
 
     def work(line: _worker.Line) -> int:
         try:

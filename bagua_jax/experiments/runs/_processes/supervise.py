@@ -24,7 +24,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from bagua_jax._internal.children import CRASHED, describe_exit, kill_group
+from bagua_jax._internal.children import (
+    CRASHED,
+    backoff_s,
+    clock,
+    describe_exit,
+    kill_group,
+)
 from bagua_jax._internal.children import free_addresses as free_addresses
 from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.experiments.config import require_ranges
@@ -40,8 +46,6 @@ _POLL_SECONDS = 0.05
 _SHORT_PHASES = ("step", "evaluating", "saving")
 _WAITING_PHASE = "waiting"
 """Phase of a finished process that waits for the others, without a timeout."""
-_MAX_BACKOFF = 60.0
-"""Maximum number of seconds before a restart."""
 _heartbeat_listeners: list[Callable[[int | None], None]] = []
 
 
@@ -122,7 +126,7 @@ class Policy:
     Attributes:
         restarts: Maximum number of restarts after a process has died or hung.
         give_up_after: Number of consecutive restarts without a new step after which no
-            more are tried.
+            more are tried. By default 1, or 5 in an elastic run.
         backoff: Seconds to wait before a restart. They double after each restart that
             gained no step.
         stuck_after: Seconds after which a step, an evaluation or a checkpoint counts as
@@ -132,7 +136,7 @@ class Policy:
     """
 
     restarts: int = 0
-    give_up_after: int = 1
+    give_up_after: int | None = 1
     backoff: float = 1.0
     stuck_after: float = 60.0
     start_within: float = 600.0
@@ -164,7 +168,7 @@ class _Process:
     phase: str = "starting"
     label: str = ""
     step: int = 0
-    since: float = field(default_factory=time.monotonic)
+    since: float = field(default_factory=clock)
     rest: bytes = b""  # start of an incomplete heartbeat
 
     def listen(self) -> None:
@@ -174,7 +178,7 @@ class _Process:
                 *lines, self.rest = (self.rest + received).split(b"\n")
                 if lines:
                     self.phase, self.label, step = lines[-1].decode().split("\t")
-                    self.step, self.since = int(step), time.monotonic()
+                    self.step, self.since = int(step), clock()
         if not self.shown:
             return
         with open(self.log, "rb") as file:
@@ -211,7 +215,7 @@ class _Team:
             process.popen.wait()
             process.listen()  # read its last messages
             os.close(process.pipe)
-            self.ended = time.monotonic()
+            self.ended = clock()
 
 
 class _Failure(NamedTuple):
@@ -279,13 +283,13 @@ def supervise(
             if restarts:
                 say(f"giving up after {restarts} restarts.")
             return False
-        if team.stalls and team.stalls >= policy.give_up_after:
-            say("giving up: no new step since the previous failure.")
+        if team.stalls >= (policy.give_up_after or 1):
+            say("giving up: no new step since the previous failure (--give-up-after).")
             return False
         restarts += 1
-        wait = min(policy.backoff * 2**team.stalls, _MAX_BACKOFF)
+        wait = backoff_s(policy.backoff, team.stalls)
         say(f"restart {restarts} of at most {policy.restarts} in {wait:g} s")
-        team.start_at = time.monotonic() + wait
+        team.start_at = clock() + wait
         return True
 
     with exit_on_sigterm(), contextlib.ExitStack() as stack:
@@ -296,7 +300,7 @@ def supervise(
                 if team.status is not None:
                     continue
                 if not team.processes:
-                    if time.monotonic() >= team.start_at:
+                    if clock() >= team.start_at:
                         _start_team(team, count, folder, log, shown)
                     continue
                 outcome = _poll_team(team, groups, policy)
@@ -404,21 +408,21 @@ def _detect_hang(
     """If a process has hung, find the one that the others wait for."""
     living = [p for p in team.processes if p.popen.poll() is None]
     for process in living:
-        since, limit = process.since, policy.start_within
+        since, limit, flag = process.since, policy.start_within, "--start-within"
         if process.phase in _SHORT_PHASES:
-            limit = policy.stuck_after
+            limit, flag = policy.stuck_after, "--stuck-after"
         # A waiting process times out only if no other process makes progress either.
         elif process.phase == _WAITING_PHASE:
             since = max(p.since for each in groups for p in each.processes)
             since = max(since, *(each.ended for each in groups))
-        if time.monotonic() - since > limit:
+        if clock() - since > limit:
             culprit = min(living, key=lambda p: p.since)
             for p in living:  # write stack traces to the logs
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(p.popen.pid, signal.SIGUSR1)
             time.sleep(0.5)
-            waited = time.monotonic() - culprit.since
-            reason = f"has made no progress for {waited:.0f} s"
+            waited = clock() - culprit.since
+            reason = f"has made no progress for {waited:.0f} s ({flag})"
             return _Failure(culprit, reason, 128 + signal.SIGALRM)
     return None
 

@@ -103,6 +103,11 @@ class Recovery:
             self._record_world(folder, step)
         return step, state, marks
 
+    def report(self, step: int | None) -> None:
+        """Report a step to the supervisor, counted over all runs of the command."""
+        assert self.line
+        self.line.report(step and self._steps_before + step)
+
     def votes(self) -> tuple[float, float]:
         """Return the two numbers that :meth:`keep` needs from every process.
 
@@ -203,8 +208,9 @@ def in_world(line: Line) -> Iterator[None]:
     """Make runs in this context use the elastic supervisor and its state copies."""
     global _elastic_recovery
     _elastic_recovery = Recovery(line.folder, line.entry.world, line.entry.launch, line)
+    line.tell(restores=True)
     try:
-        with supervise.beating(line.report):
+        with supervise.beating(_elastic_recovery.report):
             yield
     finally:
         _elastic_recovery = None

@@ -1,0 +1,60 @@
+"""Errors are told apart by their type and the state of connections, not by words."""
+
+import socket
+import sys
+
+import jax
+import pytest
+from jax.errors import JaxRuntimeError
+
+from bagua_jax import elastic
+from bagua_jax.elastic import _errors
+
+GLOO = "UNKNOWN: Gloo all-reduce failed: Connection closed by peer"
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        KeyError("connection_id"),
+        ConnectionError("the data set is unavailable"),
+        TimeoutError("deadline of the socket"),
+        RuntimeError(GLOO),
+        ValueError("nccl is not a valid name"),
+        JaxRuntimeError("RESOURCE_EXHAUSTED: out of memory in a buffer of NCCL"),
+    ],
+)
+def test_an_error_of_the_program_is_never_blamed_on_the_network(error):
+    assert not _errors.is_from_network(error, None)
+
+
+@pytest.mark.parametrize("kind", [JaxRuntimeError, ValueError])
+def test_an_error_of_xla_is_found_behind_one_of_the_program(kind):
+    error = KeyError("step")
+    error.__cause__, cause = (kind(GLOO),) * 2
+    cause.__context__ = error  # a cycle
+    assert _errors.is_from_network(error, None)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_a_failed_callback_is_the_programs_error_while_all_connections_hold():
+    def fail(x):
+        raise OSError("UNAVAILABLE: gloo lost its connection")
+
+    with pytest.raises((JaxRuntimeError, ValueError)) as raised:
+        jax.jit(lambda x: jax.pure_callback(fail, x, x))(1.0).block_until_ready()
+    before = _errors.connections()
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        with socket.create_connection(server.getsockname()) as ours:
+            peers = {(ours.fileno(), server.getsockname())}
+            assert peers <= _errors.connections() - before
+            assert not _errors.is_from_network(raised.value, peers)
+            server.accept()[0].close()
+            assert ours.recv(1) == b""
+            assert _errors.is_from_network(raised.value, peers)
+
+
+@pytest.mark.parametrize("seconds", [0, -1, float("nan")])
+def test_announced_work_needs_a_positive_time(seconds):
+    with pytest.raises(ValueError, match="must be positive"):
+        elastic.run(lambda world: world.busy(seconds).__enter__())

@@ -36,6 +36,9 @@ _SECRET_VARIABLE = "BAGUA_JAX_SECRET"
 _PROGRESS_SECONDS = 0.5  # seconds between two checks of a run's progress
 # XLA threads per process. The number is fixed because it affects the rounding of sums.
 _XLA_THREADS = "2"
+# Flags that affect the results of a run.
+_DECISIVE = ("compressor", "interval", "pace", "seconds", "staleness_bound")
+_DECISIVE += ("quorum", "grace")
 
 
 @dataclass(frozen=True)
@@ -113,6 +116,10 @@ def main(command: AsyncCommand) -> int:
     config = command.experiment
     if command.worker is not None:
         return _run_worker(command)
+
+    from bagua_jax.experiments.runs._training import devices
+
+    devices.stay_on_cpus()
 
     from bagua_jax.experiments import tasks
     from bagua_jax.experiments.config import catalog
@@ -268,12 +275,10 @@ def _make_setting(command: AsyncCommand, addresses: tuple[str, ...] = ()):
     )
 
 
-def _result_affecting_flags(command: AsyncCommand) -> dict[str, Any]:
-    """Return ``--exchange``, and the non-default flags that affect a run's results."""
-    decisive = ("exchange", "compressor", "interval", "pace", "seconds")
-    decisive += ("staleness_bound", "quorum", "grace")
+def _chosen(command: AsyncCommand, names: Sequence[str]) -> dict[str, Any]:
+    """Return ``--exchange``, and those of the named flags that are not the default."""
     defaults = {f.name: f.default for f in dataclasses.fields(command)}
-    chosen = {name: getattr(command, name) for name in decisive}
+    chosen = {name: getattr(command, name) for name in ("exchange", *names)}
     return {k: v for k, v in chosen.items() if k == "exchange" or v != defaults[k]}
 
 
@@ -384,6 +389,16 @@ def _check_and_join_peers(command: AsyncCommand, worker: int) -> None:
 # --- all workers ---
 
 
+def _worker_flags(command: AsyncCommand) -> list[str]:
+    """Return the flags that the supervisor passes on to its workers."""
+    names = *_DECISIVE, "timeout", "store"
+    words = []
+    for name, value in _chosen(command, names).items():
+        values = value if isinstance(value, tuple) else (value,)
+        words += [f"--{name.replace('_', '-')}", *map(str, values)]
+    return words
+
+
 def _run_workers(
     command: AsyncCommand, run: Run, folder: Path, console, resume: bool
 ) -> None:
@@ -393,22 +408,15 @@ def _run_workers(
         RunError: if a worker failed permanently, and the config does not allow dropping
             it.
     """
+    from bagua_jax.experiments.runs._training import devices
     from bagua_jax.experiments.runs._training.progress import progress
 
     n, rounds = run.workers, command.exchange == "rounds"
+    seats = devices.divide("async", n, are_joined=rounds)
     # Workers read this file. Write it again, because the folder may have been moved.
     write_config(folder, run)
     words = [sys.executable, "-m", "bagua_jax.experiments", "async"]
-    words += [str(folder / "config.yaml"), "--exchange", command.exchange]
-    words += ["--interval", str(command.interval), "--timeout", str(command.timeout)]
-    words += ["--compressor", command.compressor] if command.compressor else []
-    words += ["--pace", *map(str, command.pace)] if command.pace else []
-    words += ["--seconds", str(command.seconds)] if command.seconds else []
-    if command.staleness_bound:
-        words += ["--staleness-bound", str(command.staleness_bound)]
-    words += ["--quorum", str(command.quorum)] if command.quorum else []
-    words += ["--grace", str(command.grace)] if command.grace else []
-    words += ["--store", command.store] if command.store else []
+    words += [str(folder / "config.yaml"), *_worker_flags(command)]
     # Delete the compilation cache of earlier commands: damage in it would go unnoticed.
     shutil.rmtree(folder / "compiled", ignore_errors=True)
     # Make a new secret, except with --store: a hub already has a secret, which the
@@ -418,7 +426,8 @@ def _run_workers(
     def program(worker: int, addresses: Sequence[str], resumes: bool):
         own = ["--worker", str(worker)]
         own += [] if command.exchange == "islands" else ["--addresses", *addresses]
-        return supervise.Program([*words, *own, *["--resume"] * resumes], secret)
+        own += ["--resume"] * resumes
+        return supervise.Program([*words, *own], secret | seats[worker])
 
     def all_programs(attempt: int) -> list[supervise.Program]:
         addresses = free_addresses(n)
@@ -492,7 +501,7 @@ def _save_report(command: AsyncCommand, run, task, data, folder: Path, console) 
         **{k: v for k, v in last.items() if k != "step"},
         "wire": None,  # traffic depends on which workers meet, and when
         "time/steps_per_s": last["step"] / last["seconds"],
-        "async": _result_affecting_flags(command),
+        "async": _chosen(command, _DECISIVE),
     }
     summary["staleness"] = [{str(k): v for k, v in own.items()} for own in staleness]
     summary["waited_s"] = runs.waited(run, folder)

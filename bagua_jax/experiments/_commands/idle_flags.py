@@ -1,0 +1,135 @@
+"""Name the flags of a command line that have no effect.
+
+They cause a warning and not an error, because released versions accepted them.
+"""
+
+import re
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+_Rules = Iterator[tuple[str, str]]
+"""Flags without their dashes, separated by spaces, and why they have no effect."""
+
+_RESTARTS = "restarts give-up-after backoff stuck-after start-within"
+_TRAINING = (
+    "where overlap sharding eval-every checkpoint-every check-replicas-every "
+    "keep-checkpoints track resume-from start-from"
+)
+
+
+def describe(argv: Sequence[str], command: Any) -> list[str]:
+    """Return a sentence for each flag that was given and has no effect.
+
+    Args:
+        argv: the name of a subcommand, and its arguments.
+        command: the parsed flags.
+    """
+    given = {}
+    for word in argv[1 : argv.index("--") if "--" in argv else None]:
+        if found := re.match(r"-n(?=\d|=|$)|--(?:no-)?([\w.-]+)", word):
+            given[(found[1] or "processes").replace("_", "-")] = found[0]
+    rules = _RULES.get(argv[0])
+    return [
+        f"{given.pop(flag)} has no effect {why}."
+        for flags, why in (rules(command) if rules else ())
+        for flag in flags.split()
+        if flag in given
+    ]
+
+
+def _launch(command: Any) -> _Rules:
+    if not command.elastic:
+        yield "silent-after leave-within", "without --elastic; see --stuck-after"
+        if not command.policy.restarts:
+            yield "give-up-after backoff", "without --restarts"
+    elif command.join:
+        yield (
+            "give-up-after backoff stuck-after leave-within",
+            "with --join; give it to the first host",
+        )
+    elif not command.listen and not command.elastic.endswith(f":{command.processes}"):
+        yield "processes", "on a single host, which starts the maximum of --elastic"
+
+
+def _async(command: Any) -> _Rules:
+    yield (
+        "where placement overlap check-replicas-every keep-checkpoints track",
+        "on asynchronous workers; it is for `bagua-jax run`",
+    )
+    if command.worker is not None:
+        yield f"replay overwrite {_RESTARTS}", "with --worker, which only trains"
+    elif not command.policy.restarts:
+        yield "give-up-after backoff", "with --restarts 0"
+    if command.exchange == "islands":
+        yield "interval", "on islands; set local_steps of the algorithm"
+    if command.exchange == "pairs" and len(command.experiment.algorithms) > 1:
+        yield "algorithms", "on pairs, which make one run and average their models"
+    if command.exchange == "rounds" and command.timeout < 60:
+        yield "timeout", "on rounds, which wait for at least 60 s; see --stuck-after"
+
+
+def _sweep(command: Any) -> _Rules:
+    if command.part:
+        yield "launcher processes", "with --part, which runs in this process"
+    elif command.launcher == "here":
+        yield "processes", "without --launcher processes or slurm"
+    is_random = re.search(
+        r"(uniform|log)\s*\(", f"{command.grid}{command.experiment.sweep}"
+    )
+    if not is_random and command.draws != type(command).draws:
+        yield "draws", "without uniform(...) or log(...) in the grid"
+
+
+def _wire(command: Any) -> _Rules:
+    yield _TRAINING, "on a step that is only compiled"
+    yield "output", "here; --json names the file to write"
+    if command.target != "cpu":
+        yield "workers per-node", "with a cluster, which has a worker on each device"
+
+
+def _plan(command: Any) -> _Rules:
+    yield _TRAINING, "on a step that is only compiled"
+    yield "workers per-node", "here; --cluster has a worker on each device"
+    if re.match(r"1x|\D", command.cluster):
+        yield "network ports", "on one node or a TPU slice, which have their own links"
+
+
+def _tune(command: Any) -> _Rules:
+    yield "track", "on trials, which are not tracked"
+    if command.target is None:
+        yield "seeds", "without --target"
+    if command.measure:
+        yield "gradient-seconds", "with --measure"
+    if command.cluster:
+        yield "workers", "with --cluster"
+
+
+def _compare(command: Any) -> _Rules:
+    if not command.network:
+        yield "compute", "without --network"
+
+
+def _doctor(command: Any) -> _Rules:
+    if not (command.listen or command.connect):
+        yield "port wait", "without --listen or --connect"
+
+
+def _notebooks(command: Any) -> _Rules:
+    if not command.name:
+        yield "open", "without the name of a notebook"
+
+
+_RULES: dict[str, Callable[[Any], _Rules]] = {
+    rules.__name__[1:]: rules
+    for rules in (
+        _launch,
+        _async,
+        _sweep,
+        _wire,
+        _plan,
+        _tune,
+        _compare,
+        _doctor,
+        _notebooks,
+    )
+}

@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, primitives, topologies
-from bagua_jax._internal import checks, precision
+from bagua_jax._internal import checks, differences, precision
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.primitives import AxisName
 from bagua_jax.topologies import MixingStep, Topology, needs
@@ -142,13 +142,13 @@ def worker_copy(params: Any, axis_name: AxisName) -> Any:
 
 def adapt(params: Any, updates: Any, axis_name: AxisName) -> Any:
     """Return ``params + updates`` in float32 or wider, typed as worker-local."""
-    x = optax.tree.add(precision.wide(params), precision.wide(updates))
-    return primitives.worker_local(x, axis_name)
+    return primitives.worker_local(differences.add(params, updates), axis_name)
 
 
 def updates_to(x: Any, params: Any, updates: Any) -> Any:
     """Return updates from ``params`` to ``x``, in the dtypes of ``updates``."""
-    return optax.tree.cast_like(optax.tree.sub(x, params), updates)
+    moves = optax.tree.cast_like(optax.tree.sub(x, params), updates)
+    return differences.remember(moves, x, params)
 
 
 # --- local steps and averages ---

@@ -1,0 +1,1 @@
+"""Local steps around an unchanged training step; see :mod:`.entry`."""

@@ -1,0 +1,124 @@
+"""Find a global batch size that is built into the step.
+
+A worker gets a part of the batch. A step that divides a sum by a configured batch size,
+or reshapes to it, then computes something else without an error. Such a constant stays
+the same when the step is traced again with more rows, and that is how it is found.
+"""
+
+import math
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from bagua_jax._internal import jaxprs, warning
+from bagua_jax.training._local import marks
+from bagua_jax.training._local.batches import Input
+
+# The result of these primitives is a sum if an input is one.
+_KEEP_SUMS = {"add", "add_any", "sub", "neg", "transpose", "convert_element_type"}
+_KEEP_SUMS |= {"reshape", "squeeze", "sharding_constraint", "reshard", "pvary"}
+_KEEP_SUMS |= {"psum", "psum_invariant", "mul"}
+
+
+class _Sum(NamedTuple):
+    terms: int
+
+
+class _Use(NamedTuple):
+    """A use of a constant that equals the global batch size."""
+
+    line: str
+    verb: str
+    constant: int
+
+
+def warn_if_built_in(jaxpr: Any, inputs: list[Input], trace_whole: Callable[[], Any]):
+    """Warn if a step uses the size of the global batch as a constant.
+
+    Args:
+        jaxpr: the step, traced with one worker's rows.
+        inputs: the step's inputs.
+        trace_whole: traces the step with all rows; called only if there is a suspicion.
+    """
+    sizes = set()  # of rows, and of tokens
+    for x in [x for x in inputs if x.cut and x.own.shape != x.whole.shape]:
+        d, shape = (x.cut or [0])[0], x.whole.shape
+        for first in {0, d}:
+            sizes |= {math.prod(shape[first:k]) for k in range(d + 1, len(shape) + 1)}
+    own = _uses(jaxpr, sizes)
+    if all(amounts == {use.constant} for use, amounts in own.items()):  # true means
+        return
+    try:
+        whole = _uses(trace_whole(), sizes)
+    except Exception:  # the step accepts only one worker's rows, so it is made for them
+        return
+    for use in [use for use in own if whole.get(use, own[use]) != own[use]]:
+        warning.warn(
+            f"local_training: {use.line} {use.verb} {use.constant}, a constant that "
+            "fits the global batch, but each worker runs the step on its own rows. Set "
+            "the batch size in the step to that of one worker, or read it from the "
+            "batch's shape."
+        )
+
+
+def _uses(closed: Any, sizes: set[int]) -> dict[_Use, set[int]]:
+    """Return the uses of these sizes, and the numbers of elements that each acts on."""
+    found: dict[_Use, set[int]] = {}
+
+    def walk(closed, values, caller):
+        jaxpr = getattr(closed, "jaxpr", closed)
+        if len(values) != len(jaxpr.invars):
+            values = [None] * len(jaxpr.invars)
+
+        def equation(eqn, values):
+            name, inner = eqn.primitive.name, jaxprs.called(eqn)
+            if inner:
+                line = marks.line(eqn) or caller
+                outputs = [walk(jaxpr, values, line) for jaxpr in inner][-1]
+                if len(outputs) == len(eqn.outvars):
+                    return outputs
+            if (use := _use(eqn, values, sizes)) is not None:
+                verb, constant, amount = use
+                key = _Use(marks.line(eqn) or caller, verb, constant)
+                found.setdefault(key, set()).add(amount)
+            return [_value(name, eqn, values)] * len(eqn.outvars)
+
+        def literal(x):
+            return float(x) if np.ndim(x) == 0 and not np.iscomplexobj(x) else None
+
+        constants = [None] * len(jaxpr.constvars)
+        return jaxprs.evaluate(jaxpr, constants, values, equation, literal)
+
+    walk(closed, [], "the step")
+    return found
+
+
+def _use(eqn: Any, values: Sequence[Any], sizes: set[int]) -> tuple | None:
+    """Return the verb, the constant and the number of elements of a use of a size."""
+    name = eqn.primitive.name
+    if name == "reshape":
+        old, new = eqn.invars[0].aval.shape, eqn.outvars[0].aval.shape
+        if len(new) > 1 and new[0] in sizes and new[0] not in old:
+            return "reshapes an array to the length", new[0], math.prod(old)
+    if name in ("div", "mul"):
+        for total, number in (values, values[::-1])[: 1 if name == "div" else 2]:
+            if isinstance(total, _Sum) and isinstance(number, float) and number:
+                divisor = abs(number if name == "div" else 1 / number)
+                for size in [
+                    s for s in sizes if math.isclose(s, divisor, rel_tol=1e-6)
+                ]:
+                    return "divides a sum by", size, total.terms
+    return None
+
+
+def _value(name: str, eqn: Any, values: Sequence[Any]) -> _Sum | float | None:
+    """Return what is known of an equation's result: that it is a sum, or a number."""
+    if name in ("reduce_sum", "dot_general"):
+        axes = eqn.params.get("axes")
+        axes = eqn.params["dimension_numbers"][0][0] if axes is None else axes
+        return _Sum(math.prod(eqn.invars[0].aval.shape[d] for d in axes))
+    if name in ("convert_element_type", "broadcast_in_dim", "pvary"):
+        return values[0]
+    sums = [value for value in values if isinstance(value, _Sum)]
+    return max(sums) if sums and name in _KEEP_SUMS else None

@@ -1,0 +1,91 @@
+"""Call the user's step, and find the new state in its result."""
+
+import inspect
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from bagua_jax.training._local import trees
+
+
+class Result(NamedTuple):
+    """The result of a step, without the new state."""
+
+    structure: Any  # of the result, if the state and the other parts are leaves
+    place: int  # of the state among these leaves
+    others: trees.Form
+
+    def rebuild(self, state: Any, arrays: Sequence[Any]) -> Any:
+        """Return the result with this state, and with these other arrays."""
+        parts = self.others.unflatten(arrays)
+        parts.insert(self.place, state)
+        return self.structure.unflatten(parts)
+
+
+def call(step: Callable[..., Any], state: Any, args: tuple, kwargs: dict) -> Any:
+    """Call a step. If it takes the parts of a tuple one by one, unpack the state.
+
+    The parts are then put together again in the result, so that it contains the state.
+    """
+    if not _takes_parts(step, state, args, kwargs):
+        return step(state, *args, **kwargs)
+    result = step(*state, *args, **kwargs)
+    if type(result) is not tuple or _is_like(result, state):
+        return result
+    for k in range(len(result)):
+        if _is_like(parts := result[k : k + len(state)], state):
+            return (*result[:k], parts, *result[k + len(state) :])
+    return result
+
+
+def _takes_parts(step: Any, state: Any, args: tuple, kwargs: dict) -> bool:
+    """Return whether the signature has room for the parts, but not for the tuple."""
+
+    def fits(*first):
+        try:
+            inspect.signature(step).bind(*first, *args, **kwargs)
+        except (TypeError, ValueError):
+            return False
+        return True
+
+    return type(state) is tuple and fits(*state) and not fits(state)
+
+
+def _is_like(x: Any, state: Any) -> bool:
+    if jax.tree.structure(x) != jax.tree.structure(state):
+        return False
+    pairs = zip(jax.tree.leaves(x), jax.tree.leaves(state), strict=True)
+    return all(np.shape(a) == np.shape(b) for a, b in pairs)
+
+
+def find(result: Any, state: Any) -> tuple[Any, list, Result] | None:
+    """Find the first part of a result that has the structure and shapes of the state.
+
+    Returns:
+        That part, the other arrays, and the rest of the result; or ``None``.
+    """
+    parts, structure = jax.tree.flatten(result, is_leaf=lambda x: _is_like(x, state))
+    for place, part in enumerate(parts):
+        if _is_like(part, state):
+            others, form = trees.flatten(parts[:place] + parts[place + 1 :])
+            return part, others, Result(structure, place, form)
+    return None
+
+
+def missing_state(result: Any, state: Any) -> ValueError:
+    """Describe a result in which :func:`find` finds nothing."""
+
+    def describe(tree):
+        text = str(jax.tree.map(np.shape, tree))
+        return text if len(text) < 300 else f"{text[:300]}..."
+
+    return ValueError(
+        "local_training: the step must return the new state, with the structure and "
+        f"shapes of the state that it gets, {describe(state)}; got {describe(result)}. "
+        "For a step such as (params, opt_state, batch) -> (params, opt_state, loss), "
+        "call state, loss = step((params, opt_state), batch). If a leaf has one row "
+        "for each row of the batch, return it next to the state, and pass it as an "
+        "input."
+    )

@@ -1,0 +1,160 @@
+"""Change the workers' state between steps: its values, or the number of workers."""
+
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.sharding import PartitionSpec as P
+
+from bagua_jax import processes, resizing
+from bagua_jax.training._local import exchange, placing, trees
+from bagua_jax.training._local.layout import Arrays, Layout, LocalState, mean
+
+
+def replace(
+    layout: Layout, state: LocalState, change: Callable[[Any], Any]
+) -> LocalState:
+    """Apply a function to each worker's ordinary state; see ``LocalStep.replace``."""
+    arrays = layout.unwrap(state)
+    with placing.context(layout.workers.mesh):
+        own, shared = _changes(layout, arrays.each, change)
+    each = list(arrays.each)
+    for k, x in (own | shared).items():
+        like = layout.types.each[k]
+        if k in shared:
+            x = placing.put(x, layout.inner[k])
+        with placing.context(layout.workers.mesh):
+            each[k] = _filled(x, like.shape, like.dtype, like.sharding)
+    new = arrays._replace(each=each)
+    if set(shared) & set(layout.params.indices):  # the algorithm's copies are outdated
+        indices = [layout.params.indices[j] for j in layout.exchange.narrow]
+        pairs = zip(indices, new.remainder, strict=True)
+        with placing.context(layout.workers.mesh):
+            new = new._replace(
+                remainder=[0 * r if k in shared else r for k, r in pairs]
+            )
+        means = layout.average(new)
+        for k in set(shared) & set(layout.params.indices):
+            means[k] = shared[k]  # exactly, without the rounding of a mean
+        fresh = layout.start(means)
+        new = fresh._replace(each=layout.with_params(each, layout.pick(fresh.each)))
+    return layout.wrap(new)
+
+
+@jax.jit(static_argnums=(1, 2, 3))
+def _filled(x: Any, shape: tuple[int, ...], dtype: Any, sharding: Any) -> jax.Array:
+    """Copy an array, or broadcast it to all workers."""
+    x = jnp.broadcast_to(jnp.array(x, dtype), shape)
+    return x if sharding is None else jax.lax.with_sharding_constraint(x, sharding)
+
+
+def _changes(
+    layout: Layout, each: list, change: Callable[[Any], Any]
+) -> tuple[dict, dict]:
+    """Return the changed arrays by index: those [n, ...], and those for all workers."""
+    ordinary, shared = layout.ordinary, {}
+
+    def on_worker(old):
+        state = ordinary.unflatten(old)
+        result = change(state)
+        result = state if result is None else result
+        _require_same_shapes(layout, ordinary.view.tree(result))
+        own = {}
+        for k, x in enumerate(ordinary.flatten(result)):
+            if x is not old[k]:
+                (own if isinstance(x, jax.core.Tracer) else shared)[k] = x
+        return own
+
+    own = jax.vmap(on_worker, ([0 if yes else None for yes in layout.stacked],))(each)
+    for k in [k for k in own if not layout.stacked[k]]:
+        raise ValueError(
+            f"replace: state{ordinary.form.names()[k]} is stored once for all workers, "
+            "so its new value must not depend on leaves that differ between them. "
+            "Compute it from step.average(state)."
+        )
+    return own, shared
+
+
+def _require_same_shapes(layout: Layout, tree: Any) -> None:
+    form = layout.ordinary.form
+    if jax.tree.structure(tree) != form.structure:
+        raise ValueError(
+            "replace: the function must return the whole state in its structure, as in "
+            f"lambda s: s.replace(params=restored); got {type(tree).__name__}."
+        )
+    for k, x in enumerate(form.pick(jax.tree.leaves(tree))):
+        if np.shape(x) != (shape := layout.ordinary.types[k].shape):
+            raise ValueError(
+                f"replace: state{form.names()[k]} must keep the shape {shape} that it "
+                f"has on one worker, got {np.shape(x)}."
+            )
+
+
+def abstract(layout: Layout, n: int) -> LocalState:
+    """Return the types of a state of n workers, with shardings on the present ones."""
+    workers = layout.workers
+    if n == workers.shape[0]:
+        return layout.wrap(layout.types)
+    axes = set(getattr(workers.mesh, "axis_names", ()))
+    axes -= {workers.axes[0]} if n % workers.shape[0] else set()
+
+    def place(t):
+        return placing.put(
+            t, placing.named(workers.mesh, placing.only(placing.spec_of(t), axes))
+        )
+
+    return layout.wrap(jax.tree.map(place, layout.for_number(n).types))
+
+
+def resize(layout: Layout, saved: LocalState, like: LocalState) -> LocalState:
+    """Convert a state of any number of workers; see ``LocalStep.resize``."""
+    old, fresh = layout.arrays(saved), layout.unwrap(like)
+    nodes, n = len(layout.pick(old.each)[0]), layout.workers.shape[0]
+    if nodes == n:
+        return layout.wrap(layout.unwrap(saved))
+    algorithm, peers = layout.exchange, layout.exchange.peers
+    devices = peers.num_workers // n  # rows of a node in the algorithm's state
+
+    def exchanged(arrays):
+        exact = algorithm.exact(layout.pick(arrays.each), arrays.remainder)
+        params = [np.repeat(x, devices, 0) for x in exact]
+        return layout.params.structure.unflatten(params), algorithm.state(
+            arrays.exchange
+        )
+
+    specs = [peers.spec] * len(layout.params.indices)
+    specs += [
+        peers.spec if s.spec[:1] == peers.spec[:] else P() for s in algorithm.slots
+    ]
+    old, fresh = jax.tree.map(_fetch, (old, fresh))
+    with placing.context(None):
+        params, state = resizing.resize(
+            exchanged(old),
+            specs,
+            exchanged(fresh),
+            workers=peers.num_workers,
+            nodes=nodes,
+        )
+        params, remainder = algorithm.rounded(
+            [x[::devices] for x in jax.tree.leaves(params)]
+        )
+        each = [
+            jnp.broadcast_to(mean(x), (n, *x.shape[1:])) if yes else x
+            for x, yes in zip(old.each, layout.stacked, strict=True)
+        ]
+        new = Arrays(
+            layout.with_params(each, params), exchange.stored(state), remainder
+        )
+    return layout.wrap(layout.put(new))
+
+
+def _fetch(x: Any) -> Any:
+    """Copy a whole array to this process."""
+    if not isinstance(x, jax.Array):
+        return np.asarray(x)
+    if trees.is_key(x):
+        kind = jax.random.key_impl(x)
+        return jax.random.wrap_key_data(_fetch(jax.random.key_data(x)), impl=kind)
+    return np.asarray(x if x.is_fully_addressable else processes.fetch(x))

@@ -1,0 +1,120 @@
+"""Local steps and gossip around a whole, unchanged training step."""
+
+from typing import Any, Literal
+
+import optax
+
+from bagua_jax._internal import checks
+from bagua_jax.training._local import keras_fit
+from bagua_jax.training._local.step import LocalStep
+from bagua_jax.training.workers import Workers
+
+
+def local_training(
+    train_step: Any,
+    algorithm: optax.GradientTransformation,
+    workers: Workers,
+    *,
+    params: Any = None,
+    metrics: Literal["each", "mean"] = "each",
+    noise: Literal["own", "all", "equal"] = "own",
+    batch_axes: Any = None,
+    donate: bool = True,
+) -> LocalStep:
+    r"""Let each worker run a training step on its own state and its own rows.
+
+    .. math::
+        s_i \leftarrow \mathrm{train\_step}(s_i, b_i),\qquad
+        x_i \leftarrow \mathrm{algorithm}(x_1, \dots, x_n)
+
+    s_i is the state of worker i, x_i its parameters, and b_i its 1/n of the batch.
+    Masks, statistics, clipping and the optimizer are therefore local to a worker. **A
+    batch size that is built into the step must be that of one worker.**
+
+    Args:
+        train_step: ``(state, *inputs)``, jitted or not. The first part of its result
+            that is like the state is the new state. A step that takes the state as
+            several arguments, such as ``(model, optimizer, batch)``, gets them from one
+            tuple. It may change NNX objects in place; the new step then returns
+            ``(state, result)``. Or a Keras model: its ``fit`` then takes local steps.
+        algorithm: a weight-side transform alone, such as ``diloco(...)``, without the
+            optimizer. Its ``local_steps`` count calls.
+        workers: ``Workers.on(mesh, axis)`` or ``Workers.simulate(n)``. Other mesh axes
+            stay inside each worker, with their shardings. In a hierarchy, a node is one
+            worker.
+        params: state -> the leaves to exchange, such as ``lambda s: s.params``; or a
+            type of NNX variables, such as ``nnx.Param``. Only a Keras model has a
+            default: its trainable variables.
+        metrics: with ``"each"``, other outputs that differ between workers are [n,
+            ...], and nothing is sent. ``"mean"`` averages them in every step.
+        noise: with ``"own"``, each worker has its own random draws if their key changes
+            from step to step; with ``"all"`` always; with ``"equal"`` never.
+        batch_axes: the dimension along which inputs are divided. An integer applies to
+            all inputs except scalars. A tuple has an integer, ``None`` (not divided) or
+            a tree of them for each input. By default, an input is divided along the
+            dimension that is sharded over the workers' axis.
+        donate: whether a step may overwrite the workers' state that it gets.
+
+    Returns:
+        The step. ``step(state, *inputs)`` accepts an ordinary state at first, and
+        returns the state of all workers in its place. ``step.average(state)`` is an
+        ordinary state again. It also has ``init``, ``replace``, ``abstract``,
+        ``resize``, ``lower`` and ``draws``. For a Keras model, ``step.state`` is the
+        workers' state.
+
+    Raises:
+        TypeError: if an argument has the wrong type, or ``params`` is missing.
+        ValueError: in the first call, if the algorithm needs gradients, if no input is
+            divided, or if the step does not return the state.
+
+    Warns:
+        UserWarning: if the step seems to use the global batch size, if a random draw is
+            equal on all workers, or if the state is sharded over the workers' axis.
+        RuntimeWarning: if a worker computes parameters that are not finite. It keeps
+            their old values, so the other workers are not affected.
+
+    Communication:
+        That of ``algorithm``; each device exchanges its own shard.
+
+    Example:
+        >>> import jax, jax.numpy as jnp
+        >>> from bagua_jax.algorithms import local_sgd
+        >>> def train_step(w, batch):
+        ...     loss, grad = jax.value_and_grad(lambda w: jnp.mean((w - batch) ** 2))(w)
+        ...     return w - 0.25 * grad, loss
+        >>> algorithm = local_sgd(axis_name="workers", local_steps=2)
+        >>> step = local_training(train_step, algorithm, Workers.simulate(2),
+        ...                       params=lambda w: w, batch_axes=0)
+        >>> state, loss = step(jnp.zeros(()), jnp.array([2.0, 2.0, 6.0, 6.0]))
+        >>> state["each"].tolist(), loss.tolist(), float(step.average(state))
+        ([1.0, 3.0], [4.0, 36.0], 2.0)
+    """
+    caller = "local_training"
+    checks.require_choice(caller, "metrics", metrics, ("each", "mean"))
+    checks.require_choice(caller, "noise", noise, ("own", "all", "equal"))
+    is_keras = keras_fit.is_model(train_step)
+    if not callable(train_step):
+        raise _wrong_type("train_step", "a function (state, *inputs)", train_step)
+    if not isinstance(algorithm, optax.GradientTransformation):
+        example = "a transform such as diloco(axis_name='data', local_steps=30)"
+        raise _wrong_type("algorithm", example, algorithm)
+    if not isinstance(workers, Workers):
+        raise _wrong_type("workers", "like bagua_jax.Workers.on(mesh, 'data')", workers)
+    if not callable(params) and not (is_keras and params is None):
+        raise _wrong_type("params", "a function such as lambda s: s.params", params)
+    return (keras_fit.LocalFit if is_keras else LocalStep)(
+        train_step,
+        algorithm,
+        workers,
+        params=params,
+        metrics=metrics,
+        noise=noise,
+        batch_axes=batch_axes,
+        donate=donate,
+    )
+
+
+def _wrong_type(name: str, wanted: str, value: Any) -> TypeError:
+    return TypeError(
+        f"local_training: {name} must be {wanted}, got {type(value).__name__}."
+    )

@@ -1,0 +1,243 @@
+"""Run the algorithm on each device's shard of the workers' parameters."""
+
+import contextlib
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax import lax
+from jax.sharding import Mesh
+from jax.sharding import PartitionSpec as P
+
+from bagua_jax import primitives
+from bagua_jax._internal import differences, precision
+from bagua_jax.training._local import algorithm_checks, trees
+from bagua_jax.training._per_worker import mapping, meshes
+from bagua_jax.training.workers import Workers
+
+
+class Slot(NamedTuple):
+    """The layout of an array outside of the algorithm."""
+
+    spec: P
+    leading: int  # number of added dimensions: one for workers, one for shards
+
+
+class Exchange:
+    """An algorithm for parameters [n, ...], which may be sharded inside each worker.
+
+    Attributes:
+        peers: the workers as the algorithm sees them. In a hierarchy these are the
+            nodes, or all devices if the algorithm names both axes.
+        slots: the layout of each array of the algorithm's state.
+        narrow: the indices of the parameters that are narrower than float32.
+    """
+
+    def __init__(
+        self,
+        algorithm: optax.GradientTransformation,
+        params: Any,
+        specs: Sequence[P],
+        workers: Workers,
+    ):
+        """Infer the layout of the algorithm's state.
+
+        Args:
+            algorithm: a weight-side transform.
+            params: one worker's parameters, as ``jax.ShapeDtypeStruct``.
+            specs: for each leaf, its spec over the devices of a worker.
+            workers: the workers.
+        """
+        self._algorithm = optax.with_extra_args_support(algorithm)
+        self._types, self._structure = jax.tree.flatten(params)
+        self._inner = list(specs)
+        self.narrow = [k for k, t in enumerate(self._types) if t.dtype.itemsize < 4]
+        self.peers = algorithm_checks.peers(self._algorithm, params, specs, workers)
+        self._params = [Slot(P(self.peers.axis_name, *spec), 1) for spec in specs]
+        self.slots: list[Slot] = []
+        self._infer_slots()
+
+    def init(self, params: Sequence[jax.Array]) -> tuple[list, list]:
+        """Return the arrays of the algorithm's state, and the remainders."""
+
+        def start(params):
+            return stored(self._algorithm.init(self._tree(precision.wide(params))))
+
+        state = self._on_shards(start, [self._params], self.slots)(
+            self._to_peers(params)
+        )
+        return state, [jnp.zeros(params[k].shape, jnp.float32) for k in self.narrow]
+
+    def update(self, old: list, new: list, state: list, remainders: list) -> tuple:
+        """Exchange parameters that a local step changed from ``old`` to ``new``.
+
+        Returns:
+            The parameters, the state and the remainders.
+        """
+
+        def step(before, after, state):
+            before, after, state = (
+                self._tree(before),
+                self._tree(after),
+                self.state(state),
+            )
+            with differences.simplified():
+                moves = differences.remember(
+                    optax.tree.sub(after, before), after, before
+                )
+                updates, state = self._algorithm.update(moves, state, before)
+                return jax.tree.leaves(differences.add(before, updates)), stored(state)
+
+        slots = [self._params, self._params, self.slots]
+        before, after = (self._to_peers(self.exact(x, remainders)) for x in (old, new))
+        exact, state = self._on_shards(step, slots, slots[1:])(before, after, state)
+        params, remainders = self.rounded(self._from_peers(exact))
+        return params, state, remainders
+
+    def exact(self, params: Sequence[Any], remainders: Sequence[Any]) -> list:
+        """Add the remainders to their parameters."""
+        params = list(params)
+        for k, remainder in zip(self.narrow, remainders, strict=True):
+            params[k] = params[k].astype(jnp.float32) + remainder
+        return params
+
+    def rounded(self, exact: Sequence[jax.Array]) -> tuple[list, list]:
+        """Undo :meth:`exact`: return parameters in their own dtypes, and remainders."""
+        params, remainders = list(exact), []
+        for k in self.narrow:  # XLA may skip the rounding of a cast there and back
+            near = lax.reduce_precision(
+                exact[k], 8, jnp.finfo(self._types[k].dtype).nmant
+            )
+            params[k] = near.astype(self._types[k].dtype)
+            remainders.append(exact[k] - near)
+        return params, remainders
+
+    def state(self, arrays: Sequence[Any]) -> Any:
+        """Return the algorithm's state; its keys are stored as integers."""
+        return self.structure.unflatten(
+            x if kind is None else jax.random.wrap_key_data(x, impl=kind)
+            for x, kind in zip(arrays, self._key_kinds, strict=True)
+        )
+
+    def _tree(self, params: Sequence[Any]) -> Any:
+        return self._structure.unflatten(params)
+
+    def _infer_slots(self) -> None:
+        """Read from JAX's types over which mesh axes each leaf of the state varies."""
+
+        def probe(params):
+            params = self._tree([x[0] for x in params])
+            state = self._algorithm.init(params)
+            algorithm_checks.require_weight_side_state(state, self.peers)
+            while True:
+                before = jax.tree.map(primitives.varying_axes, state)
+                updates, state = self._algorithm.update(params, state, params)
+                if jax.tree.map(primitives.varying_axes, state) == before:
+                    break
+            algorithm_checks.require_own_updates(updates, self.peers)
+            leaves, self.structure = jax.tree.flatten_with_path(state)
+            models = list(
+                zip(jax.tree.leaves_with_path(params), self._inner, strict=True)
+            )
+            self.slots = [self._slot(path, x, models) for path, x in leaves]
+            self._key_kinds = [
+                jax.random.key_impl(x) if trees.is_key(x) else None for _, x in leaves
+            ]
+
+        mesh = self.peers.mesh
+        mesh = mesh or meshes.abstract_mesh(self.peers.shape, self.peers.axes)
+        mesh = mesh.abstract_mesh if isinstance(mesh, Mesh) else mesh
+        specs = [slot.spec for slot in self._params]
+        mapped = jax.shard_map(probe, mesh=mesh, in_specs=(specs,), out_specs=None)
+        n = self.peers.num_workers
+        stacks = [
+            jax.ShapeDtypeStruct((n, *t.shape), precision.wide_dtype(t))
+            for t in self._types
+        ]
+        with meshes.tracing_on(mesh), self._on_nodes():
+            traced = jax.make_jaxpr(mapped)(stacks)
+        algorithm_checks.require_axes(traced.jaxpr, mesh.axis_names, self.peers)
+
+    def _slot(self, path: tuple, x: jax.Array, models: list) -> Slot:
+        axes = primitives.varying_axes(x)
+        shards = tuple(sorted(axes - set(self.peers.axes)))
+        leading = [self.peers.axis_name] if axes & set(self.peers.axes) else []
+        for (tail, p), spec in models if shards else ():
+            is_like = path[len(path) - len(tail) :] == tail and x.shape == p.shape
+            if is_like and primitives.varying_axes(p) - set(self.peers.axes) == set(
+                shards
+            ):
+                return Slot(P(*leading, *spec), len(leading))  # such as the outer model
+        leading += [shards] if shards else []  # such as the state of a compressor
+        return Slot(P(*leading), len(leading))
+
+    def _on_shards(
+        self, fn: Callable[..., Any], inputs: list, outputs: Any
+    ) -> Callable:
+        """Map a function of lists of arrays over all devices, given their slots."""
+
+        def each(f, slots, *arrays):
+            return jax.tree.map(
+                f, slots, *arrays, is_leaf=lambda s: isinstance(s, Slot)
+            )
+
+        outputs = outputs if outputs is self.slots else tuple(outputs)
+        in_specs, out_specs = each(lambda slot: slot.spec, (tuple(inputs), outputs))
+
+        def simulated(*args):
+            return mapping.run(
+                self.peers, fn, args, jax.tree.leaves(in_specs), out_specs
+            )
+
+        def on_device(*args):
+            args = each(
+                lambda s, x: x.reshape(x.shape[s.leading :]), tuple(inputs), args
+            )
+            with self._on_nodes():
+                out = fn(*args)
+            return each(
+                lambda s, x: x.reshape((1,) * s.leading + x.shape), outputs, out
+            )
+
+        if self.peers.mesh is None:
+            return simulated
+        return jax.shard_map(on_device, in_specs=in_specs, out_specs=out_specs)
+
+    def _on_nodes(self) -> contextlib.AbstractContextManager:
+        if not isinstance(self.peers.mesh, Mesh):
+            return contextlib.nullcontext()
+        firsts = meshes.device_groups(self.peers.mesh, self.peers.axes)[:, 0]
+        return primitives.on_nodes([device.process_index for device in firsts])
+
+    def _to_peers(self, params: Sequence[jax.Array]) -> list:
+        """Give each device of a node its own row, if the algorithm names both axes."""
+        if len(self.peers.axes) == 1:
+            return list(params)
+        if self.peers.mesh is None:
+            return [jnp.repeat(x, self.peers.shape[1], 0) for x in params]
+        return self._relabel(params, self.peers.axes[0], self.peers.axes)
+
+    def _from_peers(self, params: Sequence[jax.Array]) -> list:
+        """Undo :meth:`_to_peers`. Algorithms keep the devices of a node equal."""
+        if len(self.peers.axes) == 1:
+            return list(params)
+        if self.peers.mesh is None:
+            return [x[:: self.peers.shape[1]] for x in params]
+        return self._relabel(params, self.peers.axes, self.peers.axes[0])
+
+    def _relabel(self, params: Sequence[jax.Array], old: Any, new: Any) -> list:
+        """Change the axes of the first dimension; each device keeps its data."""
+        in_specs, out_specs = (
+            [P(a, *spec) for spec in self._inner] for a in (old, new)
+        )
+        return jax.shard_map(
+            lambda x: x, in_specs=(in_specs,), out_specs=out_specs, check_vma=False
+        )(list(params))
+
+
+def stored(state: Any) -> list[jax.Array]:
+    """Return a state's arrays, with keys as integers, which any format can save."""
+    leaves = map(jnp.asarray, jax.tree.leaves(state))
+    return [jax.random.key_data(x) if trees.is_key(x) else x for x in leaves]

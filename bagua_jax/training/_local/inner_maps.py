@@ -1,0 +1,173 @@
+"""Run a ``shard_map`` of the step inside one worker.
+
+The step's ``shard_map`` may name mesh axes that a worker does not have, such as the
+workers' own axis. Each of them becomes a ``vmap`` of the same size, so the body sees
+the same shapes, and its collectives stay inside the worker.
+"""
+
+import functools
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.sharding import PartitionSpec as P
+
+from bagua_jax._internal import jaxprs
+from bagua_jax.primitives import collectives
+from bagua_jax.training._local import placing
+
+_SUMS = ("psum", "psum_invariant")
+_GATHERS = ("all_gather", "all_gather_invariant")
+_Cut = tuple[int, int] | None  # the dimension and the blocks for `placing.split`
+
+
+class _Vmap(NamedTuple):
+    """The replacement of a mesh axis."""
+
+    name: str
+    size: int
+    inputs: list[_Cut]
+    outputs: list[_Cut]
+
+    def split(self, xs: Sequence[Any]) -> list:
+        pairs = zip(map(jnp.asarray, xs), self.inputs, strict=True)
+        return [placing.split(x, *cut, self.size) if cut else x for x, cut in pairs]
+
+    def call(self, body: Callable[[list], list], xs: list) -> list:
+        axes = ([0 if cut else None for cut in self.inputs],)
+        outputs = jax.vmap(body, axes, axis_name=self.name, axis_size=self.size)(xs)
+        return [
+            x if cut else x[0] for x, cut in zip(outputs, self.outputs, strict=True)
+        ]
+
+    def join(self, xs: Sequence[Any]) -> list:
+        pairs = zip(xs, self.outputs, strict=True)
+        return [placing.join(x, *cut) if cut else x for x, cut in pairs]
+
+
+def run(eqn: Any, body: Callable[..., list], index: jax.Array, xs: list) -> list:
+    """Run a ``shard_map`` equation.
+
+    Args:
+        eqn: the equation.
+        body: ``(index, vmaps, inputs) -> outputs`` of one shard. ``vmaps`` has the name
+            of the ``vmap`` for each axis that is replaced.
+        index: the worker's index, which is passed to ``body``.
+        xs: the equation's inputs.
+    """
+    here, sizes = jax.sharding.get_abstract_mesh(), dict(eqn.params["mesh"].shape)
+    axes = [axis for axis in sizes if axis in eqn.params["newly_manual_axes"]]
+    kept = {a for a in axes if a in here.auto_axes and here.shape[a] == sizes[a]}
+    specs = [*eqn.params["in_specs"], *eqn.params["out_specs"]]
+    specs, vmaps = [placing.only(spec, axes) for spec in specs], {}
+    is_free = _rows_may_be_reordered(eqn, specs, sizes)
+    for axis in [axis for axis in axes if axis not in kept]:
+        cuts = [_cut(spec, axis, sizes, is_free) for spec in specs]
+        name = f"{axis} inside a worker"
+        vmaps[axis] = _Vmap(name, sizes[axis], cuts[: len(xs)], cuts[len(xs) :])
+        xs = vmaps[axis].split(xs)
+        specs = [
+            P(None, *placing.only(spec, set(axes) - set(vmaps))) if cut else spec
+            for spec, cut in zip(specs, cuts, strict=True)
+        ]
+
+    def on_device(index, xs):
+        mapped = functools.partial(body, index, {a: v.name for a, v in vmaps.items()})
+        for vmap in vmaps.values():
+            mapped = functools.partial(vmap.call, mapped)
+        return mapped(xs)
+
+    mapped: Any = on_device
+    if kept:
+        mapped = jax.shard_map(
+            on_device,
+            in_specs=(P(), specs[: len(xs)]),
+            out_specs=specs[len(xs) :],
+            axis_names=kept,
+            check_vma=False,  # the first trace has checked the body
+        )
+    outputs = mapped(index, list(map(jnp.asarray, xs)))
+    for vmap in reversed(vmaps.values()):
+        outputs = vmap.join(outputs)
+    return outputs
+
+
+def _cut(spec: P, axis: str, sizes: Mapping[str, int], is_free: bool) -> _Cut:
+    """Find the part of a dimension that belongs to an axis."""
+    if (d := placing.dimension_of(spec, axis)) is None:
+        return None
+    if is_free:  # each device keeps the rows that it has
+        return d, math.prod(sizes[a] for a in placing.axes_in(spec[d]) if a != axis)
+    return d, placing.blocks_before(spec[d], axis, sizes)
+
+
+def _rows_may_be_reordered(eqn: Any, specs: list[P], sizes: Mapping[str, int]) -> bool:
+    """Return whether the result is the same if shards trade their rows.
+
+    It is if all arrays use the same group of axes, and sums are over the whole group.
+    """
+    entries = {placing.axes_in(entry) for spec in specs for entry in spec}
+    entries = {tuple(a for a in entry if sizes[a] > 1) for entry in entries}
+    for group in [set(entry) for entry in entries if len(entry) > 1]:
+        if sum(bool(group & set(entry)) for entry in entries) > 1:
+            return False
+        for name, axes in _collectives_in(eqn):
+            if group & set(axes) and not (name in _SUMS and group <= set(axes)):
+                return False
+    return True
+
+
+def _collectives_in(eqn: Any) -> Iterator[tuple[str, tuple]]:
+    for inner in (e for jaxpr in jaxprs.called(eqn) for e in jaxpr.eqns):
+        if inner.primitive.name != "pvary":
+            yield inner.primitive.name, _axes_of(inner)
+        yield from _collectives_in(inner)
+
+
+def _axes_of(eqn: Any) -> tuple:
+    """Return the named axes of an equation."""
+    axes = eqn.params.get("axis_name", eqn.params.get("axes"))
+    axes = axes if isinstance(axes, tuple | list) else (axes,)
+    return tuple(axis for axis in axes if isinstance(axis, str))
+
+
+def collective(eqn: Any, xs: list, vmaps: Mapping[str, str]) -> list | None:
+    """Run a collective of the step; return ``None`` if it can run as it was traced.
+
+    Raises:
+        ValueError: if JAX cannot run it over a ``vmap`` and another axis at once.
+    """
+    name, params = eqn.primitive.name, dict(eqn.params)
+    if name == "pvary":  # types of varying values are not checked in here
+        return xs
+    axes = tuple(vmaps.get(axis, axis) for axis in _axes_of(eqn))
+    inner = tuple(axis for axis in axes if axis in vmaps.values())
+    if name in _SUMS and not params.get("axis_index_groups"):
+        outer = tuple(axis for axis in axes if axis not in inner)
+        # Sum inside each device first, so that less is sent.
+        return [collectives.total(collectives.total(x, inner), outer) for x in xs]
+    if not inner:
+        return None
+    is_tiled = name in (*_GATHERS, "reduce_scatter") and params["tiled"]
+    if params.get("axis_index_groups") or not (
+        len(axes) == 1 or is_tiled or name in ("pmax", "pmin")
+    ):
+        raise ValueError(
+            f"local_training: a shard_map in the step calls {name} over "
+            f"{_axes_of(eqn)}, which cannot run inside one worker. Add an axis for the "
+            "workers to the mesh, which the step does not name, and shard the batch "
+            "over it, too."
+        )
+    if name == "ppermute":
+        return [collectives.permute(x, axes[0], params["perm"]) for x in xs]
+    if is_tiled:  # one axis at a time
+        for axis in reversed(axes) if name in _GATHERS else axes:
+            params |= {"axis_name": (axis,), "axis_size": jax.lax.axis_size(axis)}
+            xs = [eqn.primitive.bind(*xs, **params)]
+        return xs
+    key = "axis_name" if "axis_name" in params else "axes"
+    params[key] = axes[0] if isinstance(params[key], str) else axes
+    outputs = eqn.primitive.bind(*xs, **params)
+    return outputs if eqn.primitive.multiple_results else [outputs]

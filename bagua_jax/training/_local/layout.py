@@ -1,0 +1,255 @@
+"""The state of all workers: its layout, and conversions from and to ordinary states."""
+
+import dataclasses
+import functools
+import math
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple, TypedDict
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax.sharding import PartitionSpec as P
+
+from bagua_jax._internal import precision, warning
+from bagua_jax._internal.selecting import Selection
+from bagua_jax.training._local import placing, trees
+from bagua_jax.training._local.exchange import Exchange
+from bagua_jax.training._local.tracing import Ordinary
+from bagua_jax.training._per_worker import meshes
+from bagua_jax.training.workers import Workers
+
+
+class LocalState(TypedDict):
+    """The state of all workers; a plain ``dict``."""
+
+    each: Any  # the trainer's state; leaves that can differ are [n, ...]
+    exchange: Any  # the algorithm's state, with its keys as integers
+    remainder: list  # float32 [n, ...]: the rounding error of each narrower parameter
+
+
+def is_local_state(state: Any) -> bool:
+    """Return whether a state is that of all workers, and not an ordinary one."""
+    keys = set(state) if isinstance(state, dict) else set()
+    return {"each"} <= keys <= {"each", "exchange", "remainder"} and len(keys) > 1
+
+
+class Arrays(NamedTuple):
+    """The arrays of a :class:`LocalState`."""
+
+    each: list
+    exchange: list
+    remainder: list
+
+
+class Layout:
+    """Where the arrays of the workers' state are.
+
+    Attributes:
+        ordinary: the trainer's state.
+        stacked: for each of its arrays, whether each worker has its own.
+        params: which of its arrays are exchanged.
+        exchange: the algorithm.
+        inner: the sharding of each of its arrays, without the workers' axis.
+        types: shapes, dtypes and shardings of the workers' state.
+    """
+
+    def __init__(
+        self,
+        ordinary: Ordinary,
+        stacked: Sequence[bool],
+        params: Selection,
+        algorithm: optax.GradientTransformation,
+        workers: Workers,
+    ):
+        self.ordinary, self.stacked, self.params = ordinary, list(stacked), params
+        self.workers, self._algorithm = workers, algorithm
+        axis, sizes = workers.axes[0], dict(getattr(workers.mesh, "shape", {}))
+        # Axes of size 1 are left out, because they would only make more buckets.
+        inside = {a for a, size in sizes.items() if a != axis and size > 1}
+        inner = [placing.only(placing.spec_of(t), inside) for t in ordinary.types]
+        inner = [spec if any(spec) else P() for spec in inner]
+        plain = [jax.ShapeDtypeStruct(t.shape, t.dtype) for t in ordinary.types]
+        self.exchange = Exchange(
+            algorithm, params.get(plain), self.pick(inner), workers
+        )
+        each = [
+            P(axis, *s) if yes else s for s, yes in zip(inner, stacked, strict=True)
+        ]
+        specs = Arrays(
+            each,
+            [slot.spec for slot in self.exchange.slots],
+            [self.pick(each)[k] for k in self.exchange.narrow],
+        )
+        self.inner = [placing.named(workers.mesh, spec) for spec in inner]
+        self.shardings = jax.tree.map(
+            functools.partial(placing.named, workers.mesh), specs
+        )
+        self._start = self._jit(self._broadcast, self.shardings)
+        self._mean = self._jit(self._average, self.inner)
+        with placing.context(workers.mesh):
+            types = self._start.eval_shape(list(map(placing.put, plain, self.inner)))
+        self.types = self.put(types)
+
+    def pick(self, each: Sequence[Any]) -> list:
+        """Of one item for each array of the trainer's state, return the parameters'."""
+        return [each[k] for k in self.params.indices]
+
+    def with_params(self, each: Sequence[Any], params: Sequence[Any]) -> list:
+        """Undo :meth:`pick`."""
+        return self.params.set(list(each), params)
+
+    def for_number(self, n: int) -> "Layout":
+        """Return the layout for n workers without devices."""
+        workers, mesh = self.workers, self.workers.mesh
+        if mesh is not None:
+            sizes = dict(mesh.shape) | {workers.axes[0]: n}
+            mesh = meshes.abstract_mesh(tuple(sizes.values()), tuple(sizes))
+        others = dataclasses.replace(
+            workers, shape=(n, *workers.shape[1:]), mesh=mesh, home=None
+        )
+        with meshes.tracing_on(meshes.abstract_mesh((), ())):
+            return Layout(
+                self.ordinary, self.stacked, self.params, self._algorithm, others
+            )
+
+    # --- between the dict and its arrays ---
+
+    def wrap(self, arrays: Arrays) -> LocalState:
+        """Return the state with these arrays, on the user's mesh."""
+        each, exchange, remainder = self.to_home(arrays)
+        return {
+            "each": self.ordinary.form.unflatten(each),
+            "exchange": self.exchange.structure.unflatten(exchange),
+            "remainder": remainder,
+        }
+
+    def to_home(self, tree: Any) -> Any:
+        """Move arrays to the user's mesh, if that has explicit axes."""
+        home = self.workers.home
+        if home is None or home == self.workers.mesh:
+            return tree
+        return jax.tree.map(
+            lambda x: placing.put(x, placing.named(home, x.sharding.spec)), tree
+        )
+
+    def arrays(self, state: LocalState) -> Arrays:
+        """Return the arrays of a state as they are.
+
+        Raises:
+            ValueError: if it has another number of them.
+        """
+        arrays = Arrays(
+            trees.flatten(state["each"])[0],
+            *(jax.tree.leaves(state.get(key)) for key in Arrays._fields[1:]),
+        )
+        for key, found, wanted in zip(Arrays._fields, arrays, self.types, strict=True):
+            if len(found) != len(wanted):
+                raise ValueError(
+                    f"local_training: state[{key!r}] must have {len(wanted)} arrays, "
+                    f"got {len(found)}. For another model, optimizer or algorithm, "
+                    "start with step.init(ordinary_state, *inputs)."
+                )
+        return arrays
+
+    def unwrap(self, state: LocalState) -> Arrays:
+        """Return the arrays of a state, on the workers' devices.
+
+        Raises:
+            ValueError: if their shapes are not those of this layout.
+        """
+        arrays = self.arrays(state)
+        for key, found, wanted in zip(Arrays._fields, arrays, self.types, strict=True):
+            for k, (x, t) in enumerate(zip(found, wanted, strict=True)):
+                if np.shape(x) != t.shape:
+                    name = (
+                        self.ordinary.form.names()[k]
+                        if key == "each"
+                        else f", leaf {k},"
+                    )
+                    raise ValueError(
+                        f"local_training: state[{key!r}]{name} must have the shape "
+                        f"{t.shape}, got {np.shape(x)}. Convert the state of another "
+                        "number of workers with step.resize(state, like)."
+                    )
+        return self.put(arrays)
+
+    def put(self, arrays: Arrays) -> Arrays:
+        """Move arrays to the workers' devices."""
+        pairs = zip(arrays, self.shardings, strict=True)
+        return Arrays(*(list(map(placing.put, *pair)) for pair in pairs))
+
+    # --- between the workers' state and an ordinary one ---
+
+    def start(self, arrays: Sequence[Any]) -> Arrays:
+        """Give each worker a copy of the arrays of an ordinary state."""
+        with placing.context(self.workers.mesh):
+            return self._start(list(map(placing.put, arrays, self.inner)))
+
+    def average(self, arrays: Arrays) -> list:
+        """Return the arrays of the workers' mean state, in the trainer's shardings."""
+        with placing.context(self.workers.mesh):
+            means = self._mean(arrays)
+        return [
+            self.to_home(x) if t.sharding is None else placing.put(x, t.sharding)
+            for x, t in zip(means, self.ordinary.types, strict=True)
+        ]
+
+    def _broadcast(self, arrays: Sequence[Any]) -> Arrays:
+        n = self.workers.shape[0]
+        each = [
+            jnp.broadcast_to(jnp.array(x, t.dtype), (n,) * yes + t.shape)
+            for x, t, yes in zip(arrays, self.ordinary.types, self.stacked, strict=True)
+        ]
+        return Arrays(each, *self.exchange.init(self.pick(each)))
+
+    def _average(self, arrays: Arrays) -> list:
+        exact = self.exchange.exact(self.pick(arrays.each), arrays.remainder)
+        each = self.with_params(arrays.each, exact)
+        return [
+            jnp.array(mean(x) if yes else x, t.dtype)
+            for x, t, yes in zip(each, self.ordinary.types, self.stacked, strict=True)
+        ]
+
+    def _jit(self, fn: Callable[..., Any], shardings: Any) -> Any:
+        return jax.jit(
+            fn, out_shardings=None if self.workers.mesh is None else shardings
+        )
+
+
+def mean(x: jax.Array) -> jax.Array:
+    """Average [n, ...] over the workers.
+
+    Integers are rounded. Keys are those of the first worker, and so are arrays of
+    uint32, which are usually keys.
+    """
+    if trees.is_key(x) or x.dtype == jnp.uint32:
+        return x[0]
+    if jnp.issubdtype(x.dtype, jnp.inexact):
+        return jnp.mean(x, 0, dtype=precision.wide_dtype(x)).astype(x.dtype)
+    wide = x.astype(jnp.promote_types(x.dtype, jnp.int32))
+    offset = jnp.mean(wide - wide[:1], 0)  # because float32 would round large counts
+    return (wide[0] + jnp.round(offset).astype(wide.dtype)).astype(x.dtype)
+
+
+def check_placement(ordinary: Ordinary, workers: Workers) -> None:
+    """Refuse a state on the host, and warn if devices need more memory than before."""
+    axis, n, extra = workers.axes[0], workers.shape[0], 0
+    for k, t in enumerate(ordinary.types):
+        if getattr(t.sharding, "memory_kind", None) == "pinned_host":
+            raise ValueError(
+                "local_training: the state must be on the devices, but "
+                f"state{ordinary.form.names()[k]} is offloaded to the host. Turn "
+                "offloading off."
+            )
+        if t.sharding and placing.dimension_of(placing.spec_of(t), axis) is not None:
+            extra += (
+                (n - 1) * math.prod(t.sharding.shard_shape(t.shape)) * t.dtype.itemsize
+            )
+    if extra and workers.mesh is not None:
+        warning.warn(
+            f"local_training: parts of the state are sharded over {axis!r}, but each "
+            f"worker needs all of them, so each device holds {extra:,} bytes more. To "
+            "shard the state inside each worker, give the mesh a second axis for that."
+        )

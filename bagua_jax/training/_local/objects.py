@@ -1,0 +1,45 @@
+"""States that hold objects of ``flax.nnx``, which a step changes in place."""
+
+import sys
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import jax
+
+
+class View(NamedTuple):
+    """Converts between a state as the user has it, and a tree of arrays."""
+
+    graph: Any  # of `nnx.split`; None if the state holds no objects
+
+    def tree(self, state: Any) -> Any:
+        """Return the tree of a state."""
+        return state if self.graph is None else _nnx().state(state)
+
+    def state(self, tree: Any) -> Any:
+        """Return the state of a tree, with new objects."""
+        return tree if self.graph is None else _nnx().merge(self.graph, tree, copy=True)
+
+
+def view_of(state: Any) -> View:
+    """Return the view for states like this one."""
+    return View(_nnx().graphdef(state) if has_objects(state) else None)
+
+
+def has_objects(tree: Any) -> bool:
+    """Return whether a tree holds a module, an optimizer or another object of NNX."""
+    kind = getattr(_nnx(), "Pytree", ())
+    parts = jax.tree.leaves(tree, is_leaf=lambda x: isinstance(x, kind))
+    return any(isinstance(part, kind) for part in parts)
+
+
+def selector(params: Any) -> Callable[[Any], Any]:
+    """Turn a type of variables, such as ``nnx.Param``, into a selecting function."""
+    if isinstance(params, type) and issubclass(params, getattr(_nnx(), "Variable", ())):
+        return lambda state: _nnx().state(state, params)
+    return params
+
+
+def _nnx() -> Any:
+    """Return ``flax.nnx`` if it is imported; otherwise no state has its objects."""
+    return sys.modules.get("flax.nnx")

@@ -1,0 +1,102 @@
+"""Specs of arrays, and moves of arrays to the workers' mesh."""
+
+import contextlib
+import math
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.sharding import AbstractMesh, Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from bagua_jax import resizing
+from bagua_jax.training._per_worker import meshes
+
+
+def axes_in(entry: Any) -> tuple[str, ...]:
+    """Return the mesh axes in one entry of a spec."""
+    if entry is None or entry is P.UNCONSTRAINED:
+        return ()
+    return (entry,) if isinstance(entry, str) else tuple(entry)
+
+
+def only(spec: P, axes: Collection[str]) -> P:
+    """Remove all other mesh axes from a spec."""
+
+    def keep(entry):
+        if entry is P.UNCONSTRAINED:
+            return entry
+        return tuple(axis for axis in axes_in(entry) if axis in axes) or None
+
+    return P(*map(keep, spec))
+
+
+def dimension_of(spec: P, axis: str) -> int | None:
+    """Return the dimension that a spec shards over an axis."""
+    return next((d for d, entry in enumerate(spec) if axis in axes_in(entry)), None)
+
+
+def blocks_before(entry: Any, axis: str, sizes: Mapping[str, int]) -> int:
+    """Count the blocks into which the axes before ``axis`` cut a dimension."""
+    axes = axes_in(entry)
+    return math.prod(sizes[a] for a in axes[: axes.index(axis)])
+
+
+def spec_of(x: Any) -> P:
+    """Return the spec of an array; ``P()`` if it is not on a mesh."""
+    sharding = getattr(x, "sharding", None)
+    return sharding.spec if isinstance(sharding, NamedSharding) else P()
+
+
+def named(mesh: Any, spec: P) -> NamedSharding | None:
+    """Return a sharding, or ``None`` for simulated workers, who have no mesh."""
+    return None if mesh is None else NamedSharding(mesh, spec)
+
+
+def split(x: jax.Array, d: int, blocks: int, n: int) -> jax.Array:
+    """Return [n, ...]: dimension d is blocks x n x rest, and n moves to the front."""
+    before, after, rest = x.shape[:d], x.shape[d + 1 :], x.shape[d] // (blocks * n)
+    x = jnp.moveaxis(x.reshape(*before, blocks, n, rest, *after), d + 1, 0)
+    return x.reshape(n, *before, blocks * rest, *after)
+
+
+def join(x: jax.Array, d: int, blocks: int) -> jax.Array:
+    """Undo :func:`split`."""
+    n, before, size, after = (
+        len(x),
+        x.shape[1 : d + 1],
+        x.shape[d + 1],
+        x.shape[d + 2 :],
+    )
+    x = jnp.moveaxis(x.reshape(n, *before, blocks, size // blocks, *after), 0, d + 1)
+    return x.reshape(*before, n * size, *after)
+
+
+def context(mesh: Any) -> contextlib.AbstractContextManager:
+    """Trace and run on the workers' mesh, whichever mesh the caller has set."""
+    if isinstance(mesh, AbstractMesh):
+        return meshes.tracing_on(mesh)
+    return jax.set_mesh(mesh)
+
+
+def put(x: Any, sharding: Any) -> Any:
+    """Give an array a sharding; with ``None``, take it off any mesh.
+
+    An array that is in this process only must be equal in all processes. That is not
+    checked, because a check would make the workers wait for each other.
+    """
+    now = getattr(x, "sharding", None)
+    if isinstance(x, jax.ShapeDtypeStruct):
+        return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding)
+    if sharding is None:
+        is_on_mesh = isinstance(now, NamedSharding)
+        return jax.device_put(x, jax.local_devices()[0]) if is_on_mesh else x
+    if now == sharding:
+        return x
+    if not isinstance(sharding.mesh, Mesh):
+        return put(jax.ShapeDtypeStruct(jnp.shape(x), jnp.result_type(x)), sharding)
+    if sharding.is_fully_addressable or not getattr(x, "is_fully_addressable", True):
+        return jax.device_put(x, sharding)
+    x = jnp.asarray(x)
+    return resizing.spread(x, jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding))

@@ -1,0 +1,115 @@
+"""The compiled program: each worker's step, then the algorithm."""
+
+from collections.abc import Sequence
+
+import jax
+import jax.numpy as jnp
+from jax.sharding import PartitionSpec as P
+
+from bagua_jax._internal import precision
+from bagua_jax.training._local import marks, not_finite, placing, trees
+from bagua_jax.training._local.batches import Input
+from bagua_jax.training._local.layout import Arrays, Layout
+from bagua_jax.training._local.tracing import Traced
+from bagua_jax.training._local.worker import Worker
+from bagua_jax.training._per_worker import convolutions
+
+
+class Program:
+    """A step of all workers, for inputs of certain types.
+
+    Attributes:
+        jitted: ``(arrays, inputs) -> (arrays, other outputs, failed)``. ``failed`` is
+            [n] bool, as in :func:`.not_finite.undo`.
+        inputs: the inputs that it takes.
+        result: puts the outputs together.
+    """
+
+    def __init__(
+        self,
+        layout: Layout,
+        traced: Traced,
+        inputs: list[Input],
+        flow: marks.Flow,
+        found: marks.Found,
+        *,
+        averages_metrics: bool,
+        donate: bool,
+    ):
+        self.inputs, self.result = inputs, traced.result
+        self._layout, self._jaxpr, self._flow = layout, traced.jaxpr, flow
+        self._found, self._averages_metrics = found, averages_metrics
+        workers, shardings = layout.workers, None
+        if workers.mesh is not None:
+            flags = placing.named(workers.mesh, P(workers.axes[0]))
+            shardings = layout.shardings, None, flags
+
+        def local_training(arrays, inputs):  # the name of the program in profiles
+            return self._run(arrays, inputs)
+
+        self.jitted = jax.jit(
+            local_training, donate_argnums=(0,) * donate, out_shardings=shardings
+        )
+
+    def _run(self, arrays: Arrays, inputs: list) -> tuple[Arrays, list, jax.Array]:
+        layout, old, size = self._layout, arrays.each, len(arrays.each)
+        inputs = [
+            placing.split(x, *given.cut, layout.workers.shape[0]) if given.cut else x
+            for x, given in zip(inputs, self.inputs, strict=True)
+        ]
+        outputs = self._on_each_worker([*old, *inputs])
+        new = [jnp.asarray(x, y.dtype) for x, y in zip(outputs, old, strict=False)]
+        new, failed = not_finite.undo(old, new, layout.stacked, layout.params.indices)
+        params, *rest = layout.exchange.update(
+            layout.pick(old), layout.pick(new), arrays.exchange, arrays.remainder
+        )
+        others = outputs[size : size + len(self.result.others.names())]
+        if self._averages_metrics:
+            pairs = zip(others, _differs(self._found.outputs[size:]), strict=False)
+            others = [_mean_metric(x) if yes else x for x, yes in pairs]
+        return Arrays(layout.with_params(new, params), *rest), others, failed
+
+    def _on_each_worker(self, args: list) -> list:
+        """Run the step; arrays that differ between workers are [n, ...]."""
+        workers, found = self._layout.workers, self._found
+        takes, gives = [True, *_differs(found.inputs)], _differs(found.outputs)
+        args = [jnp.arange(workers.shape[0]), *args]
+
+        def run(index, *args):
+            worker = Worker(self._flow, index, is_vmapped=workers.mesh is None)
+            return list(map(jnp.asarray, worker.run(self._jaxpr, args, found.inputs)))
+
+        if workers.mesh is None:
+            in_axes, out_axes = (
+                [0 if yes else None for yes in f] for f in (takes, gives)
+            )
+            mapped = jax.vmap(run, tuple(in_axes), out_axes)
+            return convolutions.looped(mapped, workers.shape[0])(*args)
+
+        # Not vmap: XLA partitions some batched operations wrongly, or with collectives.
+        def on_devices(*args):
+            args = [x[0] if yes else x for x, yes in zip(args, takes, strict=True)]
+            return [
+                x[None] if yes else x for x, yes in zip(run(*args), gives, strict=True)
+            ]
+
+        axis, sizes = workers.axes[0], workers.mesh.shape
+        is_one_device = all(size == 1 for a, size in sizes.items() if a != axis)
+        in_specs, out_specs = (
+            [P(axis) if yes else P() for yes in f] for f in (takes, gives)
+        )
+        return jax.shard_map(
+            on_devices,
+            in_specs=tuple(in_specs),
+            out_specs=out_specs,
+            axis_names=set(sizes) if is_one_device else {axis},
+            check_vma=False,  # the marks say which outputs are equal on all workers
+        )(*args)
+
+
+def _differs(found: Sequence[int]) -> list[bool]:
+    return [bool(mark & marks.DIFFERS) for mark in found]
+
+
+def _mean_metric(x: jax.Array) -> jax.Array:
+    return x[0] if trees.is_key(x) else jnp.mean(x, 0, dtype=precision.wide_dtype(x))

@@ -1,0 +1,286 @@
+"""The step that :func:`bagua_jax.local_training` returns."""
+
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import optax
+from jax.sharding import Mesh
+
+from bagua_jax._internal import checks, selecting, warning
+from bagua_jax.training._local import (
+    batch_size,
+    batches,
+    changing,
+    marks,
+    not_finite,
+    objects,
+    placing,
+    tracing,
+    trees,
+)
+from bagua_jax.training._local.layout import (
+    Layout,
+    LocalState,
+    check_placement,
+    is_local_state,
+)
+from bagua_jax.training._local.program import Program
+from bagua_jax.training.workers import Workers
+
+
+class LocalStep:
+    """A training step of all workers; see :func:`bagua_jax.local_training`.
+
+    Its state is a ``dict``. ``"each"`` has the structure of the trainer's state, and
+    its leaves that can differ between workers are [n, ...]. ``"exchange"`` is the state
+    of the algorithm. ``"remainder"`` holds the rounding errors of parameters that are
+    narrower than float32.
+
+    Attributes:
+        workers: the workers.
+        draws: after ``init``, the source lines of random draws: under ``"own"`` those
+            that differ between workers, and under ``"equal"`` the others.
+    """
+
+    def __init__(
+        self,
+        train_step: Callable[..., Any],
+        algorithm: optax.GradientTransformation,
+        workers: Workers,
+        *,
+        params: Any,
+        metrics: str,
+        noise: str,
+        batch_axes: Any,
+        donate: bool,
+    ):
+        self.workers = workers
+        self.draws: dict[str, set[str]] = {"own": set(), "equal": set()}
+        self._train_step, self._algorithm, self._params = train_step, algorithm, params
+        self._metrics, self._batch_axes, self._donate = metrics, batch_axes, donate
+        self._noise = noise if workers.shape[0] > 1 else "equal"
+        self._given: tracing.Ordinary | None = None  # the last state that `init` got
+        self._known_layout: Layout | None = None
+        self._programs: dict[Any, Program] = {}
+        self._watch = not_finite.Watch()
+
+    def init(self, state: Any, /, *inputs: Any, **named: Any) -> LocalState:
+        """Give each worker a copy of an ordinary state. Nothing is communicated.
+
+        Args:
+            state: the trainer's state; it stays valid. If it holds a
+                ``jax.ShapeDtypeStruct``, the result is that of :meth:`abstract`.
+            *inputs: the step's other arguments; only their types and shardings are
+                read.
+            **named: those that are passed by name.
+
+        Returns:
+            The state of all workers. Each device gets only its shard of it.
+        """
+        if is_local_state(state):
+            raise ValueError(
+                "local_training: init needs the trainer's ordinary state, got the "
+                "state of all workers. Pass step.average(state)."
+            )
+        _require_outside_jit((state, inputs, named))
+        arrays, ordinary = tracing.describe(state)
+        if ordinary != self._given:
+            check_placement(ordinary, self.workers)
+            self._given, self._known_layout, self._programs = ordinary, None, {}
+        self._program(inputs, named)
+        if any(isinstance(x, jax.ShapeDtypeStruct) for x in arrays):
+            return self.abstract()
+        return self._layout.wrap(self._layout.start(arrays))
+
+    def __call__(self, state: Any, /, *inputs: Any, **named: Any) -> Any:
+        """Run a step. An ordinary state is first converted by :meth:`init`.
+
+        Returns:
+            The result of the training step, with the workers' state in the place of the
+            new state.
+        """
+        program, args = self._prepare(state, inputs, named)
+        mesh = self.workers.mesh
+        with placing.context(mesh):
+            arrays, others, failed = program.jitted(*args)
+        if isinstance(mesh, Mesh) and mesh.devices.flat[0].platform == "cpu":
+            jax.block_until_ready(arrays)  # two steps in flight can deadlock (jax 0.10)
+        self._watch.add(failed)
+        layout = self._layout
+        return program.result.rebuild(layout.wrap(arrays), layout.to_home(others))
+
+    def lower(self, state: Any, /, *inputs: Any, **named: Any) -> jax.stages.Lowered:
+        """Lower a step as ``jax.jit(...).lower`` does, for ``wire.count``."""
+        program, args = self._prepare(state, inputs, named)
+        with placing.context(self.workers.mesh):
+            return program.jitted.lower(*args)
+
+    def average(self, state: LocalState) -> Any:
+        """Return the workers' mean as an ordinary state, in the trainer's shardings.
+
+        Integers are rounded, and keys are those of the first worker. NNX objects are
+        new ones. The workers' state does not change.
+
+        Communication:
+            One all-reduce of all leaves that differ. Every process must call it.
+        """
+        _require_local_state("average", state)
+        self._watch.report(wait=True)
+        layout = self._layout
+        return layout.ordinary.unflatten(layout.average(layout.unwrap(state)))
+
+    def replace(self, state: LocalState, change: Callable[[Any], Any]) -> LocalState:
+        """Change each worker's ordinary state between steps.
+
+        Args:
+            state: the state of all workers. Use only the result afterwards.
+            change: a function from one worker's state to the changed state, such as
+                ``lambda s: s.replace(params=restored)``. It is traced as by
+                ``jax.vmap``. It may instead change NNX objects in place.
+
+        Returns:
+            The new state. If a parameter gets a value that is not computed from the
+            worker's own state, the other parameters are averaged and the algorithm
+            starts again, so that it does not pull the model back.
+
+        Raises:
+            ValueError: if a shape or the structure changes, or if a leaf that is stored
+                once would differ between workers.
+        """
+        _require_local_state("replace", state)
+        if not callable(change) or objects.has_objects(change):
+            raise TypeError(
+                "replace: change must be a function of a state, got "
+                f"{type(change).__name__}. To replace all of it, pass lambda _: "
+                "new_state."
+            )
+        return changing.replace(self._layout, state, change)
+
+    def abstract(self, num_workers: int | None = None) -> LocalState:
+        """Return shapes, dtypes and shardings of a state, to restore a checkpoint into.
+
+        Args:
+            num_workers: the number of workers (in a hierarchy, of nodes) that saved it.
+                ``None`` means the present number.
+        """
+        n = self.workers.shape[0] if num_workers is None else num_workers
+        checks.require_at_least("abstract", "num_workers", n, 1, "It counts workers.")
+        return changing.abstract(self._layout, n)
+
+    def resize(self, saved: LocalState, like: LocalState) -> LocalState:
+        """Convert the state of another number of workers.
+
+        Each new worker starts from the mean of the old ones. The algorithm's state,
+        such as the outer momentum and the place in the round, is converted as by
+        :func:`bagua_jax.resize`.
+
+        Args:
+            saved: the state of the old workers.
+            like: a state of the present workers from :meth:`init`.
+
+        Communication:
+            Each process reads the whole state, and every process must call it.
+        """
+        _require_local_state("resize", saved)
+        _require_local_state("resize", like)
+        return changing.resize(self._layout, saved, like)
+
+    @property
+    def _layout(self) -> Layout:
+        if self._known_layout is None:
+            raise ValueError(
+                "local_training: the step has not seen the trainer's state yet. Call "
+                "step.init(ordinary_state, *inputs) first, also before a restore; both "
+                "may hold jax.ShapeDtypeStruct instead of arrays."
+            )
+        return self._known_layout
+
+    def _prepare(self, state: Any, inputs: tuple, named: dict) -> tuple[Program, tuple]:
+        """Return the program for a call, and its arguments on the workers' devices."""
+        if not is_local_state(state):
+            state = self.init(state, *inputs, **named)
+        _require_outside_jit((inputs, named))
+        arrays = self._layout.unwrap(state)
+        program, given = self._program(inputs, named)
+        shardings = [x.sharding for x in program.inputs]
+        return program, (arrays, list(map(placing.put, given, shardings)))
+
+    def _program(self, inputs: tuple, named: dict) -> tuple[Program, list]:
+        arrays, form = trees.flatten((inputs, named), constant=bool)
+        types = tuple(map(trees.type_of, arrays))
+        if (form, types) not in self._programs:
+            self._programs[form, types] = self._compile(form, list(types))
+        return self._programs[form, types], arrays
+
+    def _compile(self, form: trees.Form, types: list) -> Program:
+        """Trace the step for inputs of these types; the first fixes the layout."""
+        layout = self._known_layout
+        given: Any = self._given if layout is None else layout.ordinary
+        inputs = batches.divide(types, form, self._batch_axes, self.workers)
+        params = self._select(given) if layout is None else layout.params
+        traced, ordinary = tracing.trace_own_rows(self._train_step, given, form, inputs)
+        differs = [k in params.indices for k in range(len(ordinary.types))]
+        flow = marks.Flow(self._noise)
+        found = tracing.follow(
+            flow, traced.jaxpr, layout.stacked if layout else differs, inputs
+        )
+        stacked = [bool(mark & marks.DIFFERS) for mark in found.inputs[: len(differs)]]
+        if layout is None:
+            layout = Layout(ordinary, stacked, params, self._algorithm, self.workers)
+        elif (stacked, ordinary.types) != (layout.stacked, given.types):
+            raise ValueError(
+                "local_training: with these inputs more leaves of the state differ "
+                "between workers, or have other dtypes, than with the first inputs. "
+                "Start a new local_training with step.init(ordinary_state, "
+                "*these_inputs)."
+            )
+        self._report_draws(found.draws)
+        batch_size.warn_if_built_in(
+            traced.jaxpr,
+            inputs,
+            lambda: tracing.trace(self._train_step, ordinary, form, types).jaxpr,
+        )
+        self._known_layout = layout
+        options = {"averages_metrics": self._metrics == "mean", "donate": self._donate}
+        return Program(layout, traced, inputs, flow, found, **options)
+
+    def _select(self, ordinary: tracing.Ordinary) -> selecting.Selection:
+        """Find the parameters among the arrays of the state."""
+        select = objects.selector(self._params)
+
+        def of_arrays(arrays):
+            return select(ordinary.unflatten(arrays))
+
+        return selecting.select(of_arrays, ordinary.types, "local_training")
+
+    def _report_draws(self, draws: frozenset[marks.Draw]) -> None:
+        equal = {draw.line for draw in draws if not draw.is_own} - self.draws["equal"]
+        self.draws["own"] |= {draw.line for draw in draws if draw.is_own}
+        self.draws["equal"] |= equal
+        if equal and self._noise != "equal":
+            warning.warn(
+                "local_training: these random draws are equal on all workers: "
+                f"{', '.join(sorted(equal))}. A draw whose key is the same in every "
+                "step "
+                "is taken for a constant. If it is noise, such as dropout, pass "
+                'noise="all". If all draws should be equal, pass noise="equal".'
+            )
+
+
+def _require_local_state(caller: str, state: Any) -> None:
+    if not is_local_state(state):
+        raise TypeError(
+            f"{caller}: the state must be that of all workers, a dict with the keys "
+            f"each, exchange and remainder; got {type(state).__name__}. A step returns "
+            "it, and so does step.init."
+        )
+
+
+def _require_outside_jit(tree: Any) -> None:
+    if any(isinstance(x, jax.core.Tracer) for x in jax.tree.leaves(tree)):
+        raise ValueError(
+            "local_training: the step is compiled already, and cannot be called inside "
+            "jax.jit, lax.scan or another transformation. Call it in a Python loop, "
+            "and move other traced work into the function that it wraps."
+        )

@@ -1,0 +1,179 @@
+"""Run a traced step as one worker, on that worker's devices only.
+
+Three things change, and every other equation runs as it was traced: shardings lose the
+workers' axis, a ``shard_map`` runs all its shards inside the worker, and random draws
+fold in the worker's index. The step is differentiated already, so nothing here needs a
+rule for derivatives.
+"""
+
+import contextlib
+import dataclasses
+import functools
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+from jax import lax
+from jax.sharding import NamedSharding
+
+from bagua_jax._internal import jaxprs
+from bagua_jax.training._local import inner_maps, placing
+from bagua_jax.training._local.marks import DRAWS, Flow
+from bagua_jax.training._per_worker import meshes
+
+_WITHOUT_VMAP_RULE = ("ragged_dot_general", "custom_partitioning")
+
+
+@dataclasses.dataclass(frozen=True)
+class Worker:
+    """Evaluates jaxprs for one worker."""
+
+    flow: Flow
+    index: jax.Array  # [] int32
+    is_vmapped: bool
+    # Inside a shard_map of the step: the name of the vmap that replaces a mesh axis.
+    vmaps: Mapping[str, str] = dataclasses.field(default_factory=dict)
+
+    def run(self, closed: Any, args: Sequence[Any], marks: Sequence[int]) -> list:
+        """Return the outputs of a jaxpr, given its inputs and their marks."""
+        jaxpr, constants = (
+            getattr(closed, "jaxpr", closed),
+            getattr(closed, "consts", ()),
+        )
+
+        def equation(eqn, values):
+            found = self.flow.equation(eqn, [mark for _, mark in values])
+            with _as_traced_here(eqn):
+                outputs = self._equation(eqn, [x for x, _ in values], found.inputs)
+            return list(zip(outputs, found.outputs, strict=True))
+
+        def literal(x):  # made again, because its type names the mesh of the trace
+            return np.array(x, jax.typeof(x).dtype), 0
+
+        inputs = list(zip(args, marks, strict=True))
+        constants = [(x, 0) for x in constants]
+        return [
+            x for x, _ in jaxprs.evaluate(jaxpr, constants, inputs, equation, literal)
+        ]
+
+    def _equation(self, eqn: Any, xs: list, marks: Sequence[int]) -> Sequence[Any]:
+        name, params = eqn.primitive.name, dict(eqn.params)
+        if name in ("sharding_constraint", "reshard"):
+            return [_constrain(xs[0], params.get("sharding") or params["dst_sharding"])]
+        if name == "device_put" and any(map(_is_on_mesh, params["devices"])):
+            return list(map(_constrain, xs, params["devices"]))
+        if name in ("jit", "remat2", "scan", "while", "cond", "shard_map"):
+            return getattr(self, f"_{name}")(eqn, xs, marks)
+        if name in jaxprs.INLINED:
+            return self.run(jaxprs.callee(eqn), xs, marks)
+        if (outputs := inner_maps.collective(eqn, xs, self.vmaps)) is not None:
+            return outputs
+        if name in DRAWS and self.flow.is_own_draw(marks[0]):
+            xs = [self._own_keys(xs[0]), *xs[1:]]
+        for key in ("sharding", "out_sharding"):  # of a mesh with explicit axes
+            if _is_on_mesh(params.get(key)):
+                params[key] = None
+        params = eqn.primitive.get_bind_params(params)
+
+        def bind(*xs):
+            return eqn.primitive.bind(*xs, **params)
+
+        needs_loop = self.is_vmapped and name in _WITHOUT_VMAP_RULE
+        outputs = (jax.custom_batching.sequential_vmap(bind) if needs_loop else bind)(
+            *xs
+        )
+        return outputs if eqn.primitive.multiple_results else [outputs]
+
+    def _own_keys(self, keys: jax.Array) -> jax.Array:
+        if keys.ndim:
+            return jax.vmap(self._own_keys)(keys)
+        return jax.random.fold_in(keys, self.index)
+
+    def _jit(self, eqn: Any, xs: list, marks: Sequence[int]) -> list:
+        xs = list(map(_constrain, xs, eqn.params["in_shardings"]))
+        outputs = self.run(eqn.params["jaxpr"], xs, marks)
+        return list(map(_constrain, outputs, eqn.params["out_shardings"]))
+
+    def _remat2(self, eqn: Any, xs: list, marks: Sequence[int]) -> list:
+        if eqn.params["differentiated"] and eqn.params["prevent_cse"]:
+            xs = lax.optimization_barrier(xs)  # or XLA would keep the activations
+        return self.run(eqn.params["jaxpr"], xs, marks)
+
+    def _scan(self, eqn: Any, xs: list, marks: Sequence[int]) -> list:
+        first, count = jaxprs.loop_sizes(eqn)
+
+        def body(carry, x):
+            outputs = self.run(eqn.params["jaxpr"], [*xs[:first], *carry, *x], marks)
+            return outputs[:count], outputs[count:]
+
+        options = {key: eqn.params[key] for key in ("length", "reverse", "unroll")}
+        last = first + count
+        carry, stacked = lax.scan(body, xs[first:last], xs[last:], **options)
+        return [*carry, *stacked]
+
+    def _while(self, eqn: Any, xs: list, marks: Sequence[int]) -> list:
+        first = eqn.params["cond_nconsts"]
+        last = first + eqn.params["body_nconsts"]
+
+        def test(carry):
+            own = [*marks[:first], *marks[last:]]
+            return self.run(eqn.params["cond_jaxpr"], xs[:first] + carry, own)[0]
+
+        def body(carry):
+            return self.run(
+                eqn.params["body_jaxpr"], xs[first:last] + carry, marks[first:]
+            )
+
+        return lax.while_loop(test, body, xs[last:])
+
+    def _cond(self, eqn: Any, xs: list, marks: Sequence[int]) -> list:
+        branches = [
+            functools.partial(self.run, branch, xs[1:], marks[1:])
+            for branch in eqn.params["branches"]
+        ]
+        if not (platforms := eqn.params.get("branches_platforms")):
+            return lax.switch(xs[0], branches)
+        pairs = zip(branches, platforms, strict=True)
+        return lax.platform_dependent(
+            **{name: branch for branch, names in pairs for name in names or ["default"]}
+        )
+
+    def _shard_map(self, eqn: Any, xs: list, marks: Sequence[int]) -> list:
+        def body(index, vmaps, xs):
+            is_vmapped = self.is_vmapped or bool(vmaps)
+            inside = Worker(self.flow, index, is_vmapped, {**self.vmaps, **vmaps})
+            return inside.run(eqn.params["jaxpr"], xs, marks)
+
+        return inner_maps.run(eqn, body, self.index, xs)
+
+
+@contextlib.contextmanager
+def _as_traced_here(eqn: Any) -> Iterator[None]:
+    """Restore the names and options of an equation's trace, but not its mesh."""
+    mesh = jax.sharding.get_abstract_mesh()
+    with jax.named_scope(str(eqn.source_info.name_stack)), eqn.ctx.manager:
+        with meshes.tracing_on(mesh):
+            yield
+
+
+def _is_on_mesh(sharding: Any) -> bool:
+    return isinstance(sharding, NamedSharding)
+
+
+def _constrain(x: Any, sharding: Any) -> Any:
+    """Apply a sharding of the step to the axes inside a worker."""
+    if not _is_on_mesh(sharding):
+        return x
+    if sharding.memory_kind == "pinned_host":
+        raise ValueError(
+            "local_training: the step must keep its arrays on the devices, but it "
+            f"moves one of shape {x.shape} to the host by a sharding. Turn offloading "
+            "off."
+        )
+    axes = jax.sharding.get_abstract_mesh().auto_axes
+    return (
+        lax.with_sharding_constraint(x, placing.only(sharding.spec, axes))
+        if axes
+        else x
+    )

@@ -7,6 +7,8 @@ import traceback
 from collections.abc import Iterable
 from typing import Any
 
+from bagua_jax._internal.own_code import is_own_file
+
 __all__ = [
     "AGAIN",
     "UNWRITABLE",
@@ -120,8 +122,9 @@ def unknown(field: str, value: Any, valid: Iterable[str], what: str) -> ConfigEr
 
 
 def describe_exception(error: BaseException) -> str:
-    """Describe an exception and its origin in one line."""
+    """Describe an exception in one line, with the last line of the user's own code."""
     frames = traceback.extract_tb(error.__traceback__)
+    frames = [frame for frame in frames if is_own_file(frame.filename)] or frames
     at = f" ({frames[-1].filename}, line {frames[-1].lineno})" if frames else ""
     message = str(error).strip().partition("\n")[0]
     return f"{type(error).__name__}: {message}{at}"

@@ -191,7 +191,8 @@ class Trials:
             params = jax.device_get(train.judged_params(state))
             if catalog.entry(run.algorithm.name).own_params:
                 params = jax.tree.map(lambda x: x.mean(0), params)
-            loss = float(evaluate(params, data.test)["loss"])
+            own = train.mean_of_workers(jax.device_get(program.model_state(state)))
+            loss = float(evaluate(params, data.test, own)["loss"])
             if not math.isfinite(loss):
                 break
             steps.append(end)

@@ -29,8 +29,12 @@ any module that Python can import from the working directory::
         return Task("a line", init, loss, data, evaluate)
 
 and a config names it: ``task: my_package.my_module:my_task``.
+
+:func:`from_model` makes a task from a flax or Equinox model and two arrays. A table
+needs no code: ``task: flowers.csv``.
 """
 
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -43,6 +47,9 @@ from bagua_jax.experiments.config.messages import (
     quote,
 )
 from bagua_jax.experiments.config.strict_yaml import read_call_text
+from bagua_jax.experiments.tasks import _checks, _files_read
+from bagua_jax.experiments.tasks._models import from_model
+from bagua_jax.experiments.tasks._table import table
 from bagua_jax.experiments.tasks.base import Task
 from bagua_jax.experiments.tasks.counterexamples import (
     hostile_workers,
@@ -68,6 +75,7 @@ __all__ = [
     "breast_cancer",
     "data_of",
     "digits",
+    "from_model",
     "hostile_workers",
     "kjv",
     "kjv_gpt",
@@ -78,6 +86,7 @@ __all__ = [
     "mnist5k",
     "quadratic",
     "sign_counterexamples",
+    "table",
     "top1_counterexample",
     "try_out",
     "verses",
@@ -92,6 +101,7 @@ TASKS = {
     "kjv_gpt_1b": kjv_gpt_1b,
     "language": language,
     "verses": verses,
+    "table": table,
     "quadratic": quadratic,
     "logistic": logistic,
     "breast_cancer": breast_cancer,
@@ -102,6 +112,8 @@ TASKS = {
 }
 """Built-in tasks by name."""
 
+_TABLE_SUFFIXES = (".csv", ".tsv", ".txt")
+
 
 def load(name: str) -> Task:
     """Find a task.
@@ -109,15 +121,19 @@ def load(name: str) -> Task:
     Args:
         name: a key of ``TASKS``, or ``package.module:attribute`` for a custom task. The
             working directory is searched last. Arguments of the function may follow in
-            parentheses: ``language(text=books/*.txt, layers=4)``.
+            parentheses: ``language(text=books/*.txt, layers=4)``. The path of a CSV
+            or TSV file stands for ``table(path=...)``.
 
     Raises:
         ConfigError: if the task does not exist or does not take the arguments.
     """
     call = read_call_text(name) if name.endswith(")") else None
     bare, given = (name, {}) if call is None else (call.pop("name"), call)
+    if name.lower().endswith(_TABLE_SUFFIXES):
+        bare, given = "table", {"path": name}
     try:
-        found = names.find(bare, TASKS, "task", "task")
+        with _files_read.loading(f"import {bare.partition(':')[0]}"):
+            found = names.find(bare, TASKS, "task", "task")
     except ConfigError as error:
         more = "For your own data and model, see docs/own_task.md."
         raise ConfigError(f"{error} {more}") from error.__cause__
@@ -127,7 +143,8 @@ def load(name: str) -> Task:
         )
     given = names.bind(bare, names.signature(found), given, "task") if given else {}
     try:
-        task = found(**given) if callable(found) else found
+        with _files_read.loading(name):
+            task = found(**given) if callable(found) else found
     except ConfigError:
         raise
     except Exception as error:
@@ -139,6 +156,8 @@ def load(name: str) -> Task:
             f"task: {quote(name)} must be a Task or a function that returns one, got "
             f"{type(task).__name__}."
         )
+    if names.is_own(bare):
+        _checks.warn_of_statistics(task)
     return task
 
 
@@ -157,14 +176,21 @@ def data_of(task: Task, seed: int, workers: int) -> Data:
     """Load the data of a task.
 
     Raises:
-        RunError: if the task's function fails.
+        RunError: if the task's function fails, if its arrays differ in length, or if
+            the loss takes a negative label for another class.
+
+    Warns:
+        UserWarning: if the data have a NaN, or negative labels.
     """
     try:
-        return task.data(seed, workers)
+        with _files_read.making_data(task, seed, workers):
+            data = task.data(seed, workers)
     except Exception as error:
         raise RunError(
             f"the task's data failed: {describe_exception(error)}."
         ) from error
+    _checks.check_data(task, data)
+    return data
 
 
 def try_out(task: Task, shards: Shards, test: Any) -> list[str]:
@@ -183,20 +209,22 @@ def try_out(task: Task, shards: Shards, test: Any) -> list[str]:
     """
     batch = jax.tree.map(lambda x: x[0], shards.batch(0, slice(1)))
 
-    def traced(name: str, *args: Any) -> Any:
+    def traced(name: str, function: Callable[..., Any], *args: Any) -> Any:
         try:
-            return jax.eval_shape(getattr(task, name), *args)
+            return jax.eval_shape(function, *args)
         except Exception as error:
             raise RunError(
                 f"the task's {name} failed: {describe_exception(error)}."
+                f"{_checks.advice(error, name)}"
             ) from error
 
-    params = traced("init", jax.random.key(0))
-    traced("loss", params, batch)
+    key = jax.random.key(0)
+    params, state = traced("init", task.params_and_state, key)
+    traced("loss", task.loss_and_state, params, batch, state, key)
     if task.weight is not None:
-        traced("weight", batch)
+        traced("weight", task.weight, batch)
     try:
         task.stacks()
     except ValueError as error:
         raise RunError(str(error)) from None
-    return list(traced("evaluate", params, test))
+    return list(traced("evaluate", task.metrics, params, test, state))

@@ -31,15 +31,52 @@ class Task(NamedTuple):
         layers: the key, or keys, below which the leaves of all layers are stacked,
             ``[L, ...]``; ``()`` if there are none. If ``None``, the key is ``"layers"``
             if :func:`bagua_jax.stacking.find_layers` finds a stack there.
+        takes_key: whether ``loss`` gets the argument ``key``, a PRNG key that differs
+            between workers, steps and micro-batches; for dropout.
+        init_state: ``key -> state``, a tree of arrays that are not trained, such as
+            batch statistics. ``loss`` then gets the argument ``state`` and returns
+            ``(loss, new state)``, and ``evaluate`` gets ``state``, too. Each worker
+            keeps its own state and never sends it; their mean is evaluated.
     """
 
     title: str
     init: Callable[[jax.Array], Any]
-    loss: Callable[[Any, Any], jax.Array]
+    loss: Callable[..., Any]
     data: Callable[[int, int], Data]
-    evaluate: Callable[[Any, Any], dict[str, jax.Array]]
+    evaluate: Callable[..., dict[str, jax.Array]]
     weight: Callable[[Any], jax.Array] | None = None
     layers: str | tuple[str, ...] | None = None
+    takes_key: bool = False
+    init_state: Callable[[jax.Array], Any] | None = None
+
+    def params_and_state(self, key: jax.Array) -> tuple[Any, Any]:
+        """Return the initial parameters, and the initial state or ``None``."""
+        return self.init(key), self.init_state(key) if self.init_state else None
+
+    def loss_and_state(
+        self, params: Any, batch: Any, state: Any, key: jax.Array | None
+    ) -> tuple[jax.Array, Any]:
+        """Call ``loss`` with the arguments that it takes; the state may be ``None``.
+
+        Raises:
+            TypeError: if the task has a state, and ``loss`` does not return it.
+        """
+        given = {"key": key} if self.takes_key else {}
+        if self.init_state is None:
+            return self.loss(params, batch, **given), None
+        found = self.loss(params, batch, state=state, **given)
+        is_pair = isinstance(found, tuple) and len(found) == 2
+        if not is_pair or jax.tree.structure(found[1]) != jax.tree.structure(state):
+            raise TypeError(
+                "a task with init_state must return (loss, new state), with a state "
+                f"like {jax.tree.structure(state)}; got {jax.tree.structure(found)}"
+            )
+        return found
+
+    def metrics(self, params: Any, test: Any, state: Any) -> dict[str, jax.Array]:
+        """Call ``evaluate``, with the state if the task has one."""
+        given = {} if self.init_state is None else {"state": state}
+        return self.evaluate(params, test, **given)
 
     def stacks(self) -> tuple[str, ...]:
         """Return the keys below which the leaves of layers are stacked.

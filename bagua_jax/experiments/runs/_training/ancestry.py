@@ -88,7 +88,7 @@ def inherit(run: Run, task: Task, like: TrainState) -> tuple[Ancestor, TrainStat
     integrity.write_document(
         run.folder / _ANCESTRY_FILE, {"ancestors": [*earlier, own]}, run.key
     )
-    return ancestor, TrainState(*placed)
+    return ancestor, like._make(placed)
 
 
 def _resize_state(ancestor: Ancestor, run: Run, task: Task, like: TrainState) -> Any:
@@ -106,8 +106,9 @@ def started(ancestor: Ancestor, run: Run, task: Task) -> TrainState:
     """Initialize a run from another run's parameters; their algorithms may differ.
 
     If both runs use an optimizer of the same name, its state is kept, except for the
-    step of its schedule. Every worker gets the mean over the ancestor's workers. The
-    state of the algorithm, such as residuals or an outer momentum, is reset.
+    step of its schedule. The model state, such as batch statistics, is kept, too. Every
+    worker gets the mean over the ancestor's workers. The state of the algorithm,
+    such as residuals or an outer momentum, is reset.
 
     Returns:
         The train state of simulated workers.
@@ -139,6 +140,12 @@ def started(ancestor: Ancestor, run: Run, task: Task) -> TrainState:
             is_number = not is_schedule(x) and jnp.issubdtype(x.dtype, jnp.number)
             if is_number and old_path + keystr(path) in ancestor.arrays:
                 moments[new_path + keystr(path)] = mean(old_path + keystr(path), x)
+
+    if task.init_state is not None:
+        own = jax.eval_shape(task.init_state, jax.random.key(0))
+        for path, x in jax.tree.leaves_with_path(own):
+            name = f".task.model{keystr(path)}"
+            moments[name] = mean(name, x)
 
     def keep_moment(path, new):
         old = moments.get(keystr(path))

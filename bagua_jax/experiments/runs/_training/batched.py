@@ -8,6 +8,7 @@ get faster, and expensive ones a little slower (``python -m benchmarks.shared_ru
 
 import contextlib
 import copy
+import dataclasses
 import json
 import math
 from collections.abc import Callable, Iterator, Sequence
@@ -20,6 +21,7 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax import Workers
 from bagua_jax.experiments.config import Run, catalog
+from bagua_jax.experiments.runs._training.gradients import gradient, is_stateful
 from bagua_jax.experiments.runs._training.program import (
     Program,
     TrainState,
@@ -39,7 +41,7 @@ than it saves by tracing only once."""
 _MAX_WORKERS = 1_024
 """Maximum number of workers, summed over all runs that are batched together."""
 
-_ArgumentKey = tuple[str, str]  # ("algorithm" or "optimizer", argument name)
+_ArgumentKey = tuple[str, str]  # ("run", "algorithm" or "optimizer", argument name)
 
 
 def _traceable_arguments(run: Run) -> dict[_ArgumentKey, int | float]:
@@ -90,7 +92,9 @@ def flops(run: Run, task: Task) -> float:
         lambda x: jax.ShapeDtypeStruct((run.batch_size, *x.shape[1:]), x.dtype),
         data_of(task, run.seed, run.workers).train,
     )
-    cost = jax.jit(jax.grad(task.loss)).lower(params, batch).cost_analysis() or {}
+    one_batch = dataclasses.replace(run, accumulate=1, compute="float32")
+    step = jax.jit(gradient(one_batch, task, jax.value_and_grad))
+    cost = step.lower(params, batch).cost_analysis() or {}
     return run.workers * run.accumulate * cost.get("flops", 0.0)
 
 
@@ -131,6 +135,9 @@ def build(
             traced here, for example to check its range.
     """
     run, listed = runs[0], [_traceable_arguments(run) for run in runs]
+    if is_stateful(task):  # its key and its model state depend on the seed
+        for own, each in zip(listed, runs, strict=True):
+            own["run", "seed"] = each.seed
     differ = [k for k in listed[0] if len({own[k] for own in listed}) > 1]
     dtypes = [np.int32 if name == "seed" else np.float32 for _, name in differ]
     numbers = [
@@ -190,7 +197,7 @@ def with_inputs(run: Run, numbers: dict[_ArgumentKey, Any]) -> Run:
         if part == "algorithm":
             arguments[name] = value
         else:
-            object.__setattr__(run.optimizer, name, value)
+            object.__setattr__(run if part == "run" else run.optimizer, name, value)
     return run
 
 

@@ -1,5 +1,6 @@
 """The training step of a run, to execute or to compile ahead of time."""
 
+import functools
 import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, cast
@@ -14,7 +15,6 @@ from bagua_jax import (
     Workers,
     buckets,
     diagnostics,
-    primitives,
     skip_not_finite,
     value_and_grad,
     wire,
@@ -25,6 +25,8 @@ from bagua_jax.compressors import numerics
 from bagua_jax.experimental import programs
 from bagua_jax.experiments.config import Run, catalog
 from bagua_jax.experiments.config.messages import ConfigError
+from bagua_jax.experiments.runs._training import gradients
+from bagua_jax.experiments.runs._training.gradients import gradient as gradient
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.primitives import AxisName
 from bagua_jax.training.guards import SkipNotFiniteState
@@ -44,6 +46,19 @@ class TrainState(NamedTuple):
     opt_state: optax.OptState  # worker-local leaves have a worker axis
 
 
+class StatefulTrainState(NamedTuple):
+    """A :class:`TrainState` of a task with a random key or a model state."""
+
+    params: optax.Params
+    opt_state: optax.OptState
+    task: gradients.TaskState  # its model state has a worker axis
+
+
+def model_state(state: Any) -> Any:
+    """Return the workers' model states, such as batch statistics; or ``None``."""
+    return state.task.model if isinstance(state, StatefulTrainState) else None
+
+
 class Program(NamedTuple):
     """The compiled program of a run, or of several runs at once.
 
@@ -60,7 +75,7 @@ class Program(NamedTuple):
         text: optimized HLO of the step with one device per worker; ``None`` if there
             are too few devices to compile it.
         stacked: whether each worker has its own parameters.
-        own: ``None`` for one run. For R runs (see :mod:`.shared`) a tree that says
+        own: ``None`` for one run. For R runs (see :mod:`.batched`) a tree that says
             which leaves of the state have a leading axis of runs; leaves of the batch
             are then [R, n, B, ...], and reports are [n, R, 3].
     """
@@ -94,80 +109,9 @@ class Program(NamedTuple):
         return jax.tree.map(lambda is_own, x: x[run] if is_own else x, self.own, state)
 
 
-def gradient(
-    run: Run,
-    task: Task,
-    take: Callable[[Callable[..., jax.Array]], Callable[..., Any]],
-    axis_name: AxisName | None = None,
-) -> Callable[[Any, Any], tuple[jax.Array, Any]]:
-    """Make the function that computes a worker's loss and gradient for one step.
-
-    Args:
-        run: provides the dtype and the number of accumulated batches.
-        task: the task to train. If it has a ``weight``, means are weighted by it.
-        take: ``jax.value_and_grad``, or ``bagua_jax.value_and_grad`` with the axis.
-        axis_name: axis of the workers over which the results will be averaged, or
-            ``None`` for a single worker.
-
-    Returns:
-        ``(params, batch) -> loss, gradient``, both averaged over the batch. The batch
-        has ``run.accumulate * run.batch_size`` samples.
-    """
-    loss = task.loss if run.compute == "float32" else _in_bfloat16(task.loss)
-    loss_and_grad, weight = take(loss), getattr(task, "weight", None)
-    if run.accumulate == 1 and (weight is None or axis_name is None):
-        return loss_and_grad
-
-    def weights_and_divisor(parts):
-        """Return each micro-batch's weight, and the divisor of the weighted sum."""
-        if weight is None:
-            return None, run.accumulate
-        weights = jax.vmap(weight)(parts).astype(jnp.float32)
-        count = weights.sum()
-        if axis_name is not None:  # divide by the workers' mean total weight
-            _, total = primitives.sample_weight_and_total(count, axis_name, "weight")
-            count = total / primitives.axis_size(axis_name)
-        return weights, jnp.where(count == 0, 1, count)
-
-    def accumulated(params, batch):
-        parts = jax.tree.map(
-            lambda x: x.reshape(run.accumulate, run.batch_size, *x.shape[1:]), batch
-        )
-        weights, count = weights_and_divisor(parts)
-
-        def weighted(part, weight):
-            means = loss_and_grad(params, part)
-            if weight is None:
-                return means
-            # Use where(), because a micro-batch with weight 0 may give NaN.
-            scale = lambda x: jnp.where(weight > 0, x * weight, 0)  # noqa: E731
-            return jax.tree.map(lambda x: scale(x).astype(x.dtype), means)
-
-        like = jax.eval_shape(weighted, *jax.tree.map(lambda x: x[0], (parts, weights)))
-        zeros = jax.tree.map(lambda t: jnp.zeros(t.shape, t.dtype), like)
-
-        def add(total, part):
-            return jax.tree.map(jnp.add, total, weighted(*part)), None
-
-        carry = replication.vary_like(zeros, like)
-        total, _ = jax.lax.scan(add, carry, (parts, weights))
-        return jax.tree.map(lambda x: (x / count).astype(x.dtype), total)
-
-    return accumulated
-
-
-def _in_bfloat16(loss: Callable[..., jax.Array]) -> Callable[..., jax.Array]:
-    def narrow(tree):
-        return jax.tree.map(
-            lambda x: x.astype(jnp.bfloat16) if x.dtype == jnp.float32 else x, tree
-        )
-
-    return lambda params, batch: loss(narrow(params), narrow(batch)).astype(jnp.float32)
-
-
 def functions(
     run: Run, task: Task, axis_name: AxisName
-) -> tuple[Callable[..., TrainState], Callable[..., tuple[TrainState, jax.Array]]]:
+) -> tuple[Callable[..., Any], Callable[..., tuple[Any, jax.Array]]]:
     """Make the functions that initialize a worker and take one step.
 
     Args:
@@ -200,12 +144,18 @@ def functions(
     def init(params):
         if stacked:
             params = worker_local(params, axis_name)
-        return TrainState(params, tx.init(params))
+        own = gradients.initial_state(task, run.seed)
+        if own is None:
+            return TrainState(params, tx.init(params))
+        own = own._replace(model=worker_local(own.model, axis_name))
+        return StatefulTrainState(params, tx.init(params), own)
 
     def step(state, batch):
-        differentiate = lambda loss: value_and_grad(loss, axis_name)  # noqa: E731
-        loss_and_grad = gradient(run, task, differentiate, axis_name)
-        loss, grads = loss_and_grad(state.params, batch)
+        differentiate = functools.partial(value_and_grad, axis_name=axis_name)
+        compute = gradients.stateful_gradient(run, task, differentiate, axis_name)
+        before = state.task if gradients.is_stateful(task) else None
+        worker = None if before is None else replication.axis_index(axis_name)
+        loss, grads, after = compute(state.params, batch, before, worker)
         is_finite, in_a_row = jnp.ones([], bool), jnp.zeros([], jnp.int32)
         if skips:
             # A NaN or infinite loss can have a finite gradient. Set the gradient to
@@ -219,7 +169,7 @@ def functions(
             grads,
             state.opt_state,
             state.params,
-            gradient_fn=lambda params: loss_and_grad(params, batch)[1],
+            gradient_fn=lambda params: compute(params, batch, before, worker)[1],
         )
         if skips:
             in_a_row = cast(SkipNotFiniteState, opt_state).consecutive
@@ -227,7 +177,12 @@ def functions(
         report = jnp.stack(
             [jnp.asarray(x, jnp.float32) for x in (loss, is_finite, in_a_row)]
         )
-        return TrainState(params, opt_state), report
+        if before is None:
+            return TrainState(params, opt_state), report
+        if skips:  # the statistics of a skipped batch may not be finite
+            keep = functools.partial(jnp.where, in_a_row > 0)
+            after = after._replace(model=jax.tree.map(keep, before.model, after.model))
+        return StatefulTrainState(params, opt_state, after), report
 
     return init, step
 

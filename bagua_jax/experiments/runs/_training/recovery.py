@@ -27,7 +27,7 @@ from bagua_jax.experiments.runs._files.integrity import Mark
 from bagua_jax.experiments.runs._processes import supervise
 
 _WORLDS_FILE = "worlds.json"
-_LAUNCH_FILE = ".launch"  # names the last launch that overwrote a run's folder
+_LAUNCH_FILE = ".launch"  # names the last launch that trained a run
 _elastic_recovery: "Recovery | None" = None
 
 
@@ -65,14 +65,18 @@ class Recovery:
         self._copy_seconds, self._has_copied = 0.0, False
 
         def enter() -> dict[str, Any] | None:
-            note = folder.path / _LAUNCH_FILE
-            is_ours = note.exists() and note.read_text() == self._launch
+            is_ours = self.has_opened(folder)
             summary = folder.enter(stack, overwrite=overwrite and not is_ours)
-            if overwrite and not is_ours:
-                note.write_text(self._launch)
+            if summary is None and not is_ours:
+                (folder.path / _LAUNCH_FILE).write_text(self._launch)
             return summary
 
         return processes.from_first(enter, RunError)
+
+    def has_opened(self, folder: RunFolder) -> bool:
+        """Return whether an earlier attempt or world of this command trained a run."""
+        note = folder.path / _LAUNCH_FILE
+        return note.exists() and note.read_text() == self._launch
 
     def restore(
         self, folder: RunFolder, step: int, state: Any, marks: dict[str, Mark]

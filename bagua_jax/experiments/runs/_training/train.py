@@ -31,15 +31,17 @@ from bagua_jax.experiments.runs._files.folders import (
     TIMING,
     RunFolder,
     as_begun,
+    find,
 )
 from bagua_jax.experiments.runs._files.integrity import Journal, Mark
 from bagua_jax.experiments.runs._processes import machine, supervise
 from bagua_jax.experiments.runs._processes.supervise import beat
-from bagua_jax.experiments.runs._training import ancestry, batched, recovery
+from bagua_jax.experiments.runs._training import ancestry, batched, recovery, sources
 from bagua_jax.experiments.runs._training.program import (
     Program,
     TrainState,
     build,
+    model_state,
     wire_facts,
 )
 from bagua_jax.experiments.runs._training.progress import progress
@@ -74,7 +76,13 @@ class Crashed(Stopped):
 
 
 def execute(
-    run: Run, task: Task, data: Data, console: Console, *, overwrite: bool = False
+    run: Run,
+    task: Task,
+    data: Data,
+    console: Console,
+    *,
+    overwrite: bool = False,
+    reuse: bool = False,
 ) -> dict[str, Any]:
     """Train a run in its folder, or read the result if it has finished before.
 
@@ -84,6 +92,8 @@ def execute(
         data: data of the task.
         console: shows progress and messages.
         overwrite: start again, and move the earlier run to the ``replaced`` folder.
+        reuse: keep the earlier run although the user's code or data have changed.
+            Otherwise such a run is overwritten.
 
     Returns:
         The summary.
@@ -97,12 +107,7 @@ def execute(
     copies = recovery.current()
     try:
         with contextlib.ExitStack() as stack:
-            if copies:
-                finished = copies.open(folder, stack, overwrite=overwrite)
-            else:
-                finished = processes.from_first(
-                    lambda: folder.enter(stack, overwrite=overwrite), RunError
-                )
+            finished = _open(folder, task, stack, overwrite=overwrite, reuse=reuse)
             if finished is not None:
                 console.print(
                     f"{run.label}: finished before, in {folder.path} (--overwrite "
@@ -138,6 +143,34 @@ def execute(
         raise kind(f"{describe_exception(error)}. {where}") from error
 
 
+def _open(
+    folder: RunFolder,
+    task: Task,
+    stack: contextlib.ExitStack,
+    *,
+    overwrite: bool,
+    reuse: bool,
+) -> dict[str, Any] | None:
+    """Lock and open the folder of a run; return its summary if it has finished."""
+    copies = recovery.current()
+
+    def is_outdated() -> bool:
+        # After a failure, a launch continues what it has begun.
+        keep = reuse or bool(copies and copies.has_opened(folder))
+        return sources.is_outdated(find(folder.run), task, folder.say, reuse=keep)
+
+    overwrite = overwrite or processes.from_first(is_outdated, RunError)
+    if copies:
+        summary = copies.open(folder, stack, overwrite=overwrite)
+    else:
+        summary = processes.from_first(
+            lambda: folder.enter(stack, overwrite=overwrite), RunError
+        )
+    if processes.is_first():
+        sources.record(folder.run, task)
+    return summary
+
+
 def execute_together(
     runs: Sequence[Run], task: Task, console: Console
 ) -> list[dict[str, Any] | RunError]:
@@ -147,7 +180,7 @@ def execute_together(
     continues a run that the other has started.
 
     Args:
-        runs: unfinished runs with the same :func:`.shared.kind`.
+        runs: unfinished runs with the same :func:`.batched.kind`.
         task: the task to train.
         console: shows progress.
 
@@ -163,8 +196,8 @@ def execute_together(
         members = []
         for run in runs:
             folder = RunFolder(run, Console(quiet=True))
-            folder.enter(stack, overwrite=False)
             data = data_of(task, run.seed, run.workers)
+            _open(folder, task, stack, overwrite=False, reuse=True)
             members.append(Member(folder.run, data, folder))
         train(members, task, console)
         found: list[dict[str, Any] | RunError] = []
@@ -247,11 +280,12 @@ class Member:
     def digest(
         self,
         program: Program,
-        judge: Callable[[Any, Any], dict],
+        judge: Callable[..., dict],
         step: int,
         table: np.ndarray,
         model: Any,
         stretch: Mapping[str, Any],
+        state: Any = None,
     ) -> dict[str, Any]:
         """Record the results of a group of steps, and end the run if it has diverged.
 
@@ -262,6 +296,7 @@ class Member:
             table: loss, finite flag and skip count of each worker, [steps, workers, 3].
             model: parameters to evaluate, or ``None``.
             stretch: the number of steps in the group, and the seconds they took.
+            state: the workers' model states, if the task has one.
 
         Returns:
             The last record, or an empty dict if the run has ended.
@@ -283,7 +318,7 @@ class Member:
                     self._first_loss = record.get("train/loss")
             if model is not None:
                 beat("evaluating", self.run.label, step)
-                records[-1] |= evaluate(program, judge, model, self.data.test)
+                records[-1] |= evaluate(program, judge, model, self.data.test, state)
         except Diverged as error:
             if not may_diverge:
                 self.end = error
@@ -338,102 +373,152 @@ def train(members: Sequence[Member], task: Task, console: Console) -> None:
     task = as_begun(task, run.folder)
     label = run.label if len(members) == 1 else f"{run.label}, {len(members)} runs"
     beat("compiling", run.label)
-    if run.where == "simulate":
-        workers = Workers.simulate(run.shape)
-    else:
-        used = evenly(run.workers)
-        placed = [used[i] for i in run.places]
-        if run.where == "processes" and len(used) < jax.device_count():
-            placed = placed or used
-        workers = Workers.devices(run.shape, devices=placed or None)
-
-    def feed(step: int) -> list[Any]:
-        return [member.shards.batch(step, workers.own) for member in members]
-
     with console.status(f"{label}: compiling"):
-        if len(members) > 1:
-            runs = [member.run for member in members]
-            program = batched.build(runs, task, workers, feed(0))
-        else:
-            program = build(run, task, workers, feed(0)[0])
-    judge = compile_judge(task)
-    on_cpu = jax.default_backend() == "cpu"
-    copies = recovery.current()
-
-    restored = [
-        member.restore(task, program.part(program.state, i))
-        for i, member in enumerate(members)
-    ]
-    (start, *others), states = zip(*restored, strict=True)
-    if any(other != start for other in others):
-        raise RunError("the runs have checkpoints of different steps.")
-    state = program.join(states)
-
+        loop = _Loop(members, task)
+    start, state = loop.restore()
     with (
         contextlib.ExitStack() as files,
         progress(console, label, start, run.steps) as show,
         _defer_interrupt() as interrupted,
     ):
-        for i, member in enumerate(members):
+        loop.open(files, start, state)
+        loop.run_from(start, state, show, interrupted)
+
+
+def _make_workers(run: Run) -> Workers:
+    if run.where == "simulate":
+        return Workers.simulate(run.shape)
+    used = evenly(run.workers)
+    placed = [used[i] for i in run.places]
+    if run.where == "processes" and len(used) < jax.device_count():
+        placed = placed or used
+    return Workers.devices(run.shape, devices=placed or None)
+
+
+class _Loop:
+    """The compiled program of one run or several, and the phases of their training."""
+
+    def __init__(self, members: Sequence[Member], task: Task):
+        self.members, self.task, self.run = members, task, members[0].run
+        self.workers = _make_workers(self.run)
+        if len(members) > 1:
+            runs = [member.run for member in members]
+            self.program = batched.build(runs, task, self.workers, self._batches(0))
+        else:
+            self.program = build(self.run, task, self.workers, self._batches(0)[0])
+        self.judge, self.copies = compile_judge(task), recovery.current()
+
+    def _batches(self, step: int) -> list[Any]:
+        return [member.shards.batch(step, self.workers.own) for member in self.members]
+
+    def restore(self) -> tuple[int, TrainState]:
+        """Return the step and the state from which all runs continue."""
+        restored = [
+            member.restore(self.task, self.program.part(self.program.state, i))
+            for i, member in enumerate(self.members)
+        ]
+        (start, *others), states = zip(*restored, strict=True)
+        if any(other != start for other in others):
+            raise RunError("the runs have checkpoints of different steps.")
+        return start, self.program.join(states)
+
+    def open(self, files: contextlib.ExitStack, start: int, state: TrainState) -> None:
+        """Open the files of each run, and evaluate a new run's initial model."""
+        for i, member in enumerate(self.members):
             member.open(files)
             if start:
                 member.folder.say(f"continues after step {start}")
-            else:
-                params = judged_params(program.part(state, i))
-                found = evaluate(program, judge, params, member.data.test)
-                member.write([{"step": 0} | found])
+                continue
+            own, test = self.program.part(state, i), member.data.test
+            found = evaluate(
+                self.program, self.judge, judged_params(own), test, model_state(own)
+            )
+            member.write([{"step": 0} | found])
+
+    def run_from(
+        self,
+        start: int,
+        state: TrainState,
+        show: Callable[..., None],
+        interrupted: Callable[[], bool],
+    ) -> None:
+        """Take the remaining steps, and record them in groups."""
+        run = self.run
         pending, note, since, stride = [], "", time.perf_counter(), 8
         for step in range(start + 1, run.steps + 1):
-            beat("step", run.label, step)
-            state, reports = program.step(state, program.feed(feed(step - 1)))
-            # On CPU, wait for each step to finish: with more host devices than cores,
-            # two concurrent steps deadlock.
-            if on_cpu:
-                jax.block_until_ready((state, reports))
+            state, reports = self._step(step, state)
             pending.append(reports)
-            if run.where != "simulate" and step % run.check_replicas_every == 0:
-                _require_equal_replicas(step, program, state)
             last = step == run.steps
             evaluated = last or step % run.eval_every == 0
             stop = interrupted()
             saved = last or stop or step % run.checkpoint_every == 0
             if not evaluated and not saved and len(pending) < stride:
                 continue
-
-            votes = copies.votes() if copies else (0.0, 0.0)
-            table, agreed = _gather(workers, pending, since, votes)
-            seconds = agreed[0]
-            # Divide the measured time equally among the runs that share the program.
-            stretch = {"steps": len(pending), "seconds": seconds / len(members)}
-            newest: dict[str, Any] = {}
-            for i, member in enumerate(members):
-                if member.end:
-                    continue
-                own = program.part(state, i) if evaluated or saved else state
-                model = judged_params(own) if evaluated else None
-                record = member.digest(
-                    program, judge, step, table[:, :, i], model, stretch
-                )
-                if not member.end:
-                    newest = record
-                    if saved:
-                        member.save(step, own)
-                    if copies and not last:
-                        marks = member.marks
-                        copies.keep(member.folder, workers, step, state, marks, agreed)
+            votes = self.copies.votes() if self.copies else (0.0, 0.0)
+            table, agreed = _gather(self.workers, pending, since, votes)
+            newest = self._record(step, state, table, agreed, evaluated, saved)
             if not newest:
                 return
             note = _format_first_metric(newest) if evaluated else note
-            loss = newest.get("train/loss", math.nan)
-            show(step, loss, len(pending) / seconds, note)
+            steps_per_s = len(pending) / agreed[0]
+            show(step, newest.get("train/loss", math.nan), steps_per_s, note)
             if stop and not last:
                 raise KeyboardInterrupt
-            wanted = _WRITE_EVERY_S * len(members) * len(pending) / seconds
+            wanted = _WRITE_EVERY_S * len(self.members) * steps_per_s
             stride = max(1, min(_MAX_PENDING, round(wanted)))
             pending, since = [], time.perf_counter()
-        for member in members:
+        for member in self.members:
             if not member.end:
-                member.finish(program, diverged=False)
+                member.finish(self.program, diverged=False)
+
+    def _step(self, step: int, state: TrainState) -> tuple[TrainState, jax.Array]:
+        run, program = self.run, self.program
+        beat("step", run.label, step)
+        state, reports = program.step(state, program.feed(self._batches(step - 1)))
+        # On CPU, wait for each step to finish: with more host devices than cores, two
+        # concurrent steps deadlock.
+        if jax.default_backend() == "cpu":
+            jax.block_until_ready((state, reports))
+        if run.where != "simulate" and step % run.check_replicas_every == 0:
+            _require_equal_replicas(step, program, state)
+        return state, reports
+
+    def _record(
+        self,
+        step: int,
+        state: TrainState,
+        table: np.ndarray,
+        agreed: tuple[float, float, float],
+        evaluated: bool,
+        saved: bool,
+    ) -> dict[str, Any]:
+        """Record, evaluate and save the group of steps that :func:`_gather` returned.
+
+        Returns:
+            The last record of a run that continues; empty if all runs have ended.
+        """
+        # Divide the measured time equally among the runs that share the program.
+        stretch = {"steps": len(table), "seconds": agreed[0] / len(self.members)}
+        newest: dict[str, Any] = {}
+        for i, member in enumerate(self.members):
+            if member.end:
+                continue
+            own = self.program.part(state, i) if evaluated or saved else state
+            params = judged_params(own) if evaluated else None
+            reports, model = table[:, :, i], model_state(own)
+            record = member.digest(
+                self.program, self.judge, step, reports, params, stretch, model
+            )
+            if member.end:
+                continue
+            newest = record
+            if saved:
+                member.save(step, own)
+            if self.copies and step < self.run.steps:
+                self.copies.keep(
+                    member.folder, self.workers, step, state, member.marks, agreed
+                )
+        return newest
 
 
 @contextlib.contextmanager
@@ -469,18 +554,18 @@ def _defer_interrupt() -> Iterator[Callable[[], bool]]:
 
 
 @functools.lru_cache(maxsize=4)
-def compile_judge(task: Task) -> Callable[[Any, Any], dict]:
+def compile_judge(task: Task) -> Callable[..., dict]:
     """Compile a task's ``evaluate``, and keep the order of its metrics."""
     names: list[str] = []
 
     @jax.jit
-    def metric_values(params, test):
-        found = task.evaluate(params, test)
+    def metric_values(params, test, state):
+        found = task.metrics(params, test, state)
         names[:] = found  # jit would sort the keys of a returned dict
         return list(found.values())
 
-    def judge(params, test):
-        return dict(zip(names, metric_values(params, test), strict=True))
+    def judge(params, test, state=None):
+        return dict(zip(names, metric_values(params, test, state), strict=True))
 
     return judge
 
@@ -499,7 +584,11 @@ def judged_params(state: TrainState) -> Any:
 
 
 def evaluate(
-    program: Program, judge: Callable[[Any, Any], dict], params: Any, test: Any
+    program: Program,
+    judge: Callable[..., dict],
+    params: Any,
+    test: Any,
+    state: Any = None,
 ) -> dict[str, float]:
     """Evaluate a model on the test data.
 
@@ -508,6 +597,8 @@ def evaluate(
         judge: the task's ``evaluate``, compiled.
         params: parameters, with a leading worker axis if each worker has its own model.
         test: test data of the task.
+        state: the model states, with a leading worker axis, if the task has one. The
+            average model is evaluated with their mean.
 
     Returns:
         ``eval/<name>`` for each metric of the task. If workers have their own
@@ -519,16 +610,16 @@ def evaluate(
         Diverged: if a metric is not finite.
         RunError: if the task returns no metric.
     """
-    params = processes.fetch(params)
+    params, state = processes.fetch((params, state))
+
+    def judged(params, state):
+        return judge(params, test) if state is None else judge(params, test, state)
+
     if not program.stacked:
-        return _to_eval_metrics(judge(params, test))
-    mean = jax.tree.map(lambda x: x.mean(0, dtype=np.float64).astype(x.dtype), params)
-    metrics = _to_eval_metrics(judge(mean, test))
-    leaves, structure = jax.tree.flatten(params)
-    each = [
-        judge(jax.tree.unflatten(structure, own), test)
-        for own in zip(*leaves, strict=True)
-    ]
+        return _to_eval_metrics(judged(params, mean_of_workers(state)))
+    metrics = _to_eval_metrics(judged(*mean_of_workers((params, state))))
+    leaves, structure = jax.tree.flatten((params, state))
+    each = [judged(*structure.unflatten(own)) for own in zip(*leaves, strict=True)]
     for name in each[0]:
         values = [float(worker[name]) for worker in each]
         metrics[f"eval/{name}_worker_min"] = min(values)
@@ -538,6 +629,11 @@ def evaluate(
     )
     metrics["consensus/distance_sq"] = float(sum(jax.tree.leaves(squares)))
     return metrics
+
+
+def mean_of_workers(tree: Any) -> Any:
+    """Average NumPy arrays over their leading axis, and keep their dtypes."""
+    return jax.tree.map(lambda x: x.mean(0, dtype=np.float64).astype(x.dtype), tree)
 
 
 def _to_eval_metrics(numbers: dict[str, Any]) -> dict[str, float]:

@@ -1,0 +1,26 @@
+"""Tell the user's own files from those of Python, of libraries and of this package."""
+
+import functools
+import os
+import sys
+import sysconfig
+
+
+@functools.cache
+def _installed_folders() -> tuple[str, ...]:
+    paths = sysconfig.get_paths()
+    folders = [paths["stdlib"], paths["scripts"]]
+    folders += [os.path.dirname(os.path.dirname(__file__))]
+    folders += [p for p in sys.path if p.endswith(("site-packages", "dist-packages"))]
+    return tuple(os.path.join(os.path.realpath(folder), "") for folder in folders)
+
+
+def is_own_file(path: str) -> bool:
+    """Return whether a file exists outside of installed packages and of bagua_jax.
+
+    >>> is_own_file(os.__file__), is_own_file(__file__), is_own_file("<string>")
+    (False, False, False)
+    """
+    if not os.path.isfile(path):
+        return False
+    return not os.path.realpath(path).startswith(_installed_folders())

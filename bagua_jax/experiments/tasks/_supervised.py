@@ -1,0 +1,75 @@
+"""Tasks that predict targets from inputs: their loss, metrics and test split."""
+
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from bagua_jax.experiments.tasks.data import Data, generator, stratified_split
+
+Loss = Callable[[Any, Any], jax.Array]
+
+_QUANTILES = 10  # groups of continuous targets, for `sharding: label`
+
+
+def are_classes(y: Any) -> bool:
+    """Return whether targets are class indices."""
+    return hasattr(y, "dtype") and jnp.issubdtype(y.dtype, jnp.integer)
+
+
+def default_loss(outputs: jax.Array, y: jax.Array) -> jax.Array:
+    """Return the cross-entropy for integer targets, else the mean squared error."""
+    if are_classes(y):
+        return optax.softmax_cross_entropy_with_integer_labels(outputs, y).mean()
+    if outputs.size != y.size:
+        raise ValueError(
+            f"the model's outputs have the shape {outputs.shape}, and the targets "
+            f"{y.shape}. Classes must be integers: y.astype(int)"
+        )
+    return jnp.mean((outputs.reshape(y.shape) - y) ** 2)
+
+
+def metrics(outputs: Any, y: Any, loss: Loss) -> dict[str, jax.Array]:
+    """Return the loss, after the accuracy if the outputs are logits of classes."""
+    found = {"loss": jnp.mean(loss(outputs, y))}
+    shape = getattr(outputs, "shape", ())
+    if are_classes(y) and shape[:-1] == y.shape and shape[-1] > 1:
+        right = jnp.argmax(outputs, -1) == y
+        return {"accuracy": jnp.mean(right.astype(jnp.float32))} | found
+    return found
+
+
+def groups(y: Any) -> np.ndarray:
+    """Return ``Data.labels``: the class or decile of each target, or else zeros."""
+    first = jax.tree.leaves(y)[0]
+    if first is not y or y.size != len(y):
+        return np.zeros(len(first), np.int32)
+    if are_classes(y):
+        return np.unique(y.ravel(), return_inverse=True)[1]
+    ranks = np.argsort(np.argsort(y.ravel(), kind="stable"))
+    return ranks * min(_QUANTILES, 1 + len(y) // 20) // len(y)
+
+
+def split(x: Any, y: Any, test_share: float, seed: int) -> Data:
+    """Split samples so that training and test set have equal shares of each group.
+
+    Raises:
+        ValueError: if one of the sets is empty.
+    """
+    labels = groups(y)
+    train, test = stratified_split(labels, test_share, seed)
+    if not len(test):  # every class is too small to give a test sample
+        order = generator(seed, "split").permutation(len(labels))
+        test, train = np.split(order, [round(test_share * len(labels))])
+    if not len(test) or not len(train):
+        raise ValueError(
+            f"{len(labels)} samples are too few for a test share of {test_share:g}"
+        )
+
+    def part(rows: np.ndarray) -> dict[str, Any]:
+        return jax.tree.map(lambda array: array[rows], {"x": x, "y": y})
+
+    return Data(part(train), labels[train], part(test))

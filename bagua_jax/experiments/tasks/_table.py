@@ -1,0 +1,289 @@
+"""A table as a task: predict one column of a CSV or TSV file from the others."""
+
+import collections
+import re
+from pathlib import Path
+from typing import Literal, NamedTuple
+
+import jax
+import numpy as np
+
+from bagua_jax._internal import tabular
+from bagua_jax.experiments.config.messages import ConfigError, quote, unknown
+from bagua_jax.experiments.tasks import _supervised, networks
+from bagua_jax.experiments.tasks.base import Task, normal_init
+
+_MAX_CATEGORIES = 1_000
+_MAX_CERTAIN_CLASSES = 30  # more distinct integers may be classes or a quantity
+_MISSING = re.compile(
+    r"|[-?\u2013\u2014]|na|n/a|nan|null|#[a-z/0]+[!?]?", re.IGNORECASE
+)
+_NUMBER = re.compile(r"[-+]?[.,]?\d[\d.,'\u2019\s]*([eE][-+]?\d+)?")
+
+
+class Samples(NamedTuple):
+    """The numbers of a table.
+
+    Attributes:
+        x: [N, features] float64; a column of text has one feature per category.
+        y: [N] classes from 0, or floats for a regression.
+        label: name of the predicted column.
+        classes: names of the classes; empty for a regression.
+    """
+
+    x: np.ndarray
+    y: np.ndarray
+    label: str
+    classes: list[str]
+
+
+def table(
+    path: str = "",
+    label: str | int = "",
+    ignore: str | tuple[str, ...] = (),
+    predict: Literal["auto", "classes", "numbers"] = "auto",
+    hidden: int = 64,
+    layers: int = 1,
+) -> Task:
+    """Predict one column of your CSV or TSV file from the others, with a perceptron.
+
+    ``task: flowers.csv`` is short for ``task: table(path=flowers.csv)``. Each row is a
+    sample. Columns of numbers are standardized, and columns of text become one feature
+    per category. The run's seed sets 20 % of the rows aside for the evaluation. The
+    loss of a regression is the squared error divided by the variance of the labels.
+
+    Args:
+        path: the file.
+        label: name of the column to predict, or its number from 1; by default the last.
+        ignore: columns to leave out, such as [id, date].
+        predict: whether the labels are classes or numbers. With auto, text and up to 30
+            distinct integers are classes, and fractions are numbers.
+        hidden: units of each hidden layer.
+        layers: number of hidden layers; 0 gives a linear model.
+
+    Raises:
+        ConfigError: if the file cannot be read; the message names line and column.
+    """
+    if not path:
+        raise ConfigError("task: table needs a file, as in table(path=flowers.csv).")
+    if hidden < 1 or not 0 <= layers <= 100:
+        raise ConfigError(
+            "task: table needs hidden >= 1 and 0 to 100 layers; got "
+            f"hidden={hidden}, layers={layers}."
+        )
+    try:
+        samples = read_samples(path, label, ignore, predict)
+    except OSError as error:
+        raise ConfigError(f"task: {path} cannot be read: {error.strerror}.") from None
+    except ValueError as error:
+        raise ConfigError(f"task: {error}") from None
+    sizes = [samples.x.shape[1], *[hidden] * layers, len(samples.classes) or 1]
+    shapes = networks.shapes_of(
+        **{
+            f"Dense_{i}": {"kernel": (sizes[i], size), "bias": (size,)}
+            for i, size in enumerate(sizes[1:])
+        }
+    )
+
+    def outputs(params, x):
+        for i in range(layers):
+            x = jax.nn.relu(networks.dense(params[f"Dense_{i}"], x))
+        return networks.dense(params[f"Dense_{layers}"], x)
+
+    def loss(params, batch):
+        return _supervised.default_loss(outputs(params, batch["x"]), batch["y"])
+
+    def evaluate(params, test):
+        found = outputs(params, test["x"])
+        return _supervised.metrics(found, test["y"], _supervised.default_loss)
+
+    def data(seed, workers):
+        del workers
+        found = _supervised.split(samples.x, samples.y, 0.2, seed)
+        for name in "x" if samples.classes else "xy":
+            mean, scale = found.train[name].mean(0), found.train[name].std(0)
+            scale = np.where(scale > 1e-12 * np.abs(mean), scale, 1)
+            for part in (found.train, found.test):
+                part[name] = ((part[name] - mean) / scale).astype(np.float32)
+        return found
+
+    kind = f"{len(samples.classes)} classes" if samples.classes else "regression"
+    title = (
+        f"{Path(path).name}: {samples.label} ({kind}) from {sizes[0]:,} features of "
+        f"{len(samples.y):,} rows"
+    )
+    return Task(
+        title, lambda key: normal_init(key, shapes, gain=2), loss, data, evaluate
+    )
+
+
+class _Column(NamedTuple):
+    name: str
+    cells: list[str]
+    is_text: bool
+
+
+def read_samples(
+    path: str,
+    label: str | int = "",
+    ignore: str | tuple[str, ...] = (),
+    predict: str = "auto",
+) -> Samples:
+    """Read a table with one sample per row; the arguments are those of :func:`table`.
+
+    Raises:
+        ValueError: if a cell or a column cannot be used; the message names it.
+        OSError: if the file cannot be read.
+    """
+    columns, lines = _read_columns(path)
+    names = [column.name for column in columns]
+    target = _find_column(label, names, "label") if label != "" else len(names) - 1
+    left_out = ignore if isinstance(ignore, tuple | list) else [ignore]
+    left_out = {_find_column(name, names, "ignore") for name in left_out} | {target}
+    used = [column for i, column in enumerate(columns) if i not in left_out]
+    if not used:
+        raise ValueError(f"{path}: needs a column of features next to the labels.")
+    used.append(columns[target])
+
+    def place(row: int, column: _Column) -> str:
+        return f"{path}, line {lines[row]}, column {quote(column.name)}"
+
+    for column in used:
+        if column.is_text and (column is not used[-1] or "+" in column.cells):
+            continue  # "?" or "-" is a category
+        for row, cell in enumerate(column.cells):
+            if _MISSING.fullmatch(cell):
+                raise ValueError(
+                    f"{place(row, column)}: has no value ({quote(cell)}). Fill the "
+                    "cell, or delete the row."
+                )
+    numeric = [column for column in used if not column.is_text]
+    values = np.empty((len(lines), 0))
+    if numeric:  # read all at once: one column may settle the decimal sign of another
+        rows = [*zip(*(column.cells for column in numeric), strict=True)]
+        values, _ = tabular.numbers(rows, lambda i, j: place(i, numeric[j]))
+    for i, j in np.argwhere(~np.isfinite(values))[:1]:
+        raise ValueError(f"{place(i, numeric[j])}: {values[i, j]} is not finite.")
+    arrays = iter(values.T)
+    features = [
+        _one_hot(column, path) if column.is_text else next(arrays)[:, None]
+        for column in used[:-1]
+    ]
+    y, classes = _read_labels(used[-1], next(arrays, None), predict, path)
+    return Samples(np.concatenate(features, 1), y, used[-1].name, classes)
+
+
+def _read_columns(path: str) -> tuple[list[_Column], list[int]]:
+    """Return the columns of a file without an index column, and each row's line."""
+    rows = tabular.read_rows(tabular.read_text(path), path)
+    cells, lines = rows.cells, rows.lines
+    if len(cells) < 5:
+        raise ValueError(f"{path}: needs at least 5 rows; got {len(cells)}.")
+    columns = [*map(list, zip(*cells, strict=True))]
+    is_text = [_is_text(column[1:]) for column in columns]
+    if _has_header(columns, is_text):
+        names, lines = cells[0], lines[1:]
+        columns = [column[1:] for column in columns]
+        if not names[-1] and names[0] and all(columns[-1]):
+            names = ["", *names[:-1]]  # R leaves out the name of its row names
+        elif not names[-1]:
+            line = next(at for at, x in zip(lines, columns[-1], strict=True) if x)
+            raise ValueError(f"{path}, line {line}: has more cells than the header.")
+    else:  # np.savetxt writes the header as a comment
+        found = re.split(r"\s*[,;\t]\s*|\s+", rows.title.rpartition("\n")[2].strip())
+        names = found if len(found) == len(columns) else []
+        names = names or [str(i + 1) for i in range(len(columns))]
+    kept = [
+        _Column(name or str(i + 1), column, is_text[i])
+        for i, (name, column) in enumerate(zip(names, columns, strict=True))
+        if any(column) and not _is_index(name, column)
+    ]
+    return kept, lines
+
+
+def _is_text(cells: list[str]) -> bool:
+    """Return whether most cells with a value are not numbers."""
+    given = [cell for cell in cells[:1000] if not _MISSING.fullmatch(cell)]
+    return 2 * sum(not _NUMBER.fullmatch(cell) for cell in given) > len(given)
+
+
+def _has_header(columns: list[list[str]], is_text: list[bool]) -> bool:
+    """Return whether the first row names the columns."""
+    top = [column[0] for column in columns]
+    count = [str(i) for i in range(len(top))]
+    if top in (count, ["", *count[:-1]]):  # pandas numbers columns without names
+        return True
+    numeric = [cell for cell, text in zip(top, is_text, strict=True) if not text]
+    if not numeric:
+        return not any(column[0] in column[1:] for column in columns)
+    return any(
+        not _NUMBER.fullmatch(cell) and not _MISSING.fullmatch(cell) for cell in numeric
+    )
+
+
+def _is_index(name: str, cells: list[str]) -> bool:
+    """Return whether a column holds the row names that pandas and R write."""
+    return name in ("", "Unnamed: 0") and len({*cells}) == len(cells)
+
+
+def _find_column(name: str | int, names: list[str], argument: str) -> int:
+    folded = [each.casefold() for each in names]
+    for known, wanted in ((names, str(name)), (folded, str(name).casefold())):
+        if known.count(wanted) > 1:
+            raise ValueError(
+                f"{argument}: several columns have the name {quote(name)}. Give the "
+                "number of the column instead."
+            )
+        if wanted in known:
+            return known.index(wanted)
+    if isinstance(name, int) and 1 <= name <= len(names):
+        return name - 1
+    raise unknown(argument, name, names, "column")
+
+
+def _categories(column: _Column, path: str, cure: str) -> tuple[np.ndarray, list[str]]:
+    """Number the distinct texts of a column, whatever their letter case."""
+    folded = [" ".join(cell.casefold().split()) for cell in column.cells]
+    counts = collections.Counter(folded)
+    if len(counts) > min(_MAX_CATEGORIES, max(2, len(folded) // 2)):
+        raise ValueError(
+            f"{path}, column {quote(column.name)}: has {len(counts):,} different texts "
+            f"in {len(folded):,} rows, such as {quote(column.cells[0])}. They are "
+            f"neither plain numbers nor categories. {cure}"
+        )
+    names, indices = np.unique(folded, return_inverse=True)
+    return indices.astype(np.int32), names.tolist()
+
+
+def _one_hot(column: _Column, path: str) -> np.ndarray:
+    cure = f"Leave the column out: table(path={path}, ignore=[{column.name}])."
+    indices, names = _categories(column, path, cure)
+    return np.eye(len(names))[indices]
+
+
+def _read_labels(
+    column: _Column, values: np.ndarray | None, predict: str, path: str
+) -> tuple[np.ndarray, list[str]]:
+    """Return classes from 0 and their names; or numbers, and no names."""
+    where = f"{path}, column {quote(column.name)}"
+    choose = f"Name the column to predict: table(path={path}, label=NAME)."
+    if values is None:
+        if predict == "numbers":
+            raise ValueError(f"{where}: {quote(column.cells[0])} is not a number.")
+        y, classes = _categories(column, path, choose)
+    else:
+        distinct, y = np.unique(values, return_inverse=True)
+        is_whole = bool((distinct == distinct.round()).all())
+        if predict == "auto" and is_whole and len(distinct) > _MAX_CERTAIN_CLASSES:
+            raise ValueError(
+                f"{where}: its {len(distinct):,} different integers may be classes or "
+                f"a quantity. Write table(path={path}, predict=classes), or "
+                "predict=numbers."
+            )
+        is_quantity = predict == "numbers" or (predict == "auto" and not is_whole)
+        if is_quantity and len(distinct) > 1:
+            return values, []
+        classes = [f"{value:g}" for value in distinct]
+    if len(classes) < 2:
+        raise ValueError(f"{where}: all rows have the label {classes[0]}. {choose}")
+    return y.astype(np.int32), classes

@@ -1,0 +1,313 @@
+"""Tasks with a random key and a model state, and tasks made from a model."""
+
+import dataclasses
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from flax import linen as nn
+
+from bagua_jax import Workers
+from bagua_jax.experiments import config, tasks
+from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments.config.messages import RunError, describe_exception
+from bagua_jax.experiments.runs._files import checkpoint
+from bagua_jax.experiments.runs._training import program
+from bagua_jax.experiments.tasks import Data, Task, from_model
+
+eqx = pytest.importorskip("equinox")
+
+RNG = np.random.default_rng(0)
+Y = RNG.integers(3, size=240)
+X = 5 + 2 * np.eye(3, 6)[Y] + 0.5 * RNG.normal(size=(240, 6))
+
+
+def tracker() -> Task:
+    """A running mean of the inputs as state, and a random number as the gradient."""
+
+    def loss(params, batch, key, state):
+        new = {"mean": 0.5 * state["mean"] + batch.mean(), "calls": state["calls"] + 1}
+        return params[0] * jax.random.uniform(key) + 0 * batch.mean(), new
+
+    def data(seed, workers):
+        return Data(np.arange(64, dtype=np.float32), np.arange(64) // 16, None)
+
+    return Task(
+        "tracker",
+        lambda key: jnp.zeros(1),
+        loss,
+        data,
+        lambda params, test, state: {"mean": state["mean"], "x": params[0]},
+        takes_key=True,
+        init_state=lambda key: {"mean": jax.random.uniform(key), "calls": jnp.int32(0)},
+    )
+
+
+@pytest.fixture
+def tracked(lab, monkeypatch):
+    monkeypatch.setitem(tasks.TASKS, "tracker", tracker)
+    return lambda *flags, **changes: lab.run(
+        *flags, **{"task": "tracker", "batch_size": 4} | changes
+    )
+
+
+def steps_of(task, batches, *, on_devices=False, **fields):
+    """Return the states before and after each step of local SGD, which never mixes."""
+    n = batches.shape[1]
+    raw = {"experiment": "x", "task": "quadratic", "workers": n, "steps": 1000}
+    raw |= {"algorithms": [{"name": "local_sgd", "local_steps": 100}]}
+    raw |= {"optimizer": {"learning_rate": 1.0}, "batch_size": 4}
+    (run,) = catalog.resolve(config.parse_experiment(raw | fields))
+    workers = Workers.devices(n) if on_devices else Workers.simulate(n)
+    init, step = program.functions(run, task, workers.axis_name)
+    params = task.init(jax.random.key(0))
+    step = workers.spmd(step, in_specs=(workers.specs(init, params), workers.spec))
+    states = [workers.spmd(init)(params)]
+    for batch in batches:
+        states.append(jax.block_until_ready(step(states[-1], batch))[0])
+    return jax.device_get(states)
+
+
+@pytest.mark.parametrize(
+    ("n", "accumulate", "on_devices"), [(1, 1, False), (3, 2, False), (2, 2, True)]
+)
+def test_each_worker_keeps_its_state_and_draws_its_own_keys(n, accumulate, on_devices):
+    batches = RNG.normal(size=(3, n, 4 * accumulate)).astype(np.float32)
+    states = steps_of(tracker(), batches, on_devices=on_devices, accumulate=accumulate)
+    expected = states[0].task.model["mean"]
+    for part in batches.reshape(3, n, accumulate, 4).swapaxes(1, 2).reshape(-1, n, 4):
+        expected = 0.5 * expected + part.mean(1)
+    np.testing.assert_allclose(states[-1].task.model["mean"], expected, atol=1e-6)
+    assert states[-1].task.model["calls"].tolist() == [3 * accumulate] * n
+    draws = -np.diff([state.params for state in states], axis=0)
+    assert len(np.unique(draws.round(5))) == 3 * n
+    assert 0 < draws.min() < draws.max() < 1
+
+
+def test_a_skipped_step_leaves_the_model_state_as_it_was():
+    batches = np.ones((2, 2, 4), np.float32)
+    batches[0, 1, 0] = np.nan
+    before, skipped, after = steps_of(
+        tracker(), batches, on_nan="skip", compute="bfloat16"
+    )
+    np.testing.assert_equal(skipped.task.model, before.task.model)
+    assert after.task.model["calls"].tolist() == [1, 1]
+    assert after.task.model["mean"].dtype == np.float32
+
+
+@pytest.mark.slow
+def test_a_run_evaluates_the_mean_state_sends_none_of_it_and_resumes(lab, tracked):
+    assert tracked()[0] == 0
+    _, arrays = checkpoint.newest(lab.folder() / "checkpoints")
+    means = arrays[".task.model['mean']"]
+    assert len({*means.tolist()}) == 4
+    assert lab.summary()["eval/mean"] == pytest.approx(means.mean())
+    assert lab.summary()["wire"]["bytes_per_worker"] == 2 * 3 / 4 * 4  # one float
+    whole = lab.metrics()
+    (lab.folder() / "summary.json").unlink()
+    (lab.folder() / "checkpoints" / "12").rename(lab.root / "12")
+    assert "continues after step 8" in tracked()[1]
+    assert lab.metrics() == whole
+    for field in ("resume_from", "start_from"):
+        more = {field: str(lab.folder()), "workers": 2, "output": field}
+        assert tracked(where="simulate", **more)[0] == 0
+        first = lab.lines(output=field)[0]
+        assert first["eval/mean"] == pytest.approx(means.mean())
+
+
+@pytest.mark.slow
+def test_runs_that_share_a_program_draw_the_keys_of_their_own_seed(lab, tracked):
+    assert tracked(where="simulate", seed=1, output="alone")[0] == 0
+    path = lab.config(task="tracker", batch_size=4, where="simulate")
+    flags = "--grid", "seed=0,1", "--output", str(lab.root / "runs")
+    status, out, _ = lab.main("sweep", path, *flags)
+    assert status == 0 and "programs" not in out
+    from bagua_jax.experiments import load
+
+    first, second = (run.metrics[-1] for run in load(lab.root / "runs"))
+    assert second == pytest.approx(lab.lines(output="alone")[-1], rel=1e-5)
+    assert abs(first["eval/x"] - second["eval/x"]) > 1e-3
+
+
+# --- from_model ---
+
+
+class Linen(nn.Module):
+    @nn.compact
+    def __call__(self, x, train):
+        x = nn.BatchNorm(use_running_average=not train, momentum=0.5)(x)
+        return nn.Dense(3)(nn.Dropout(0.5, deterministic=not train)(x))
+
+
+class LinenWithField(nn.Module):
+    deterministic: bool = False
+
+    @nn.compact
+    def __call__(self, x):
+        x = nn.BatchNorm(self.deterministic, momentum=0.5)(x)
+        return nn.Dense(3)(nn.Dropout(0.5, deterministic=self.deterministic)(x))
+
+
+def make_nnx(key):
+    nnx = pytest.importorskip("flax.nnx", exc_type=ImportError)
+    rngs = nnx.Rngs(key)
+    norm = nnx.BatchNorm(6, momentum=0.5, rngs=rngs)
+    return nnx.Sequential(
+        norm, nnx.Dropout(0.5, rngs=rngs), nnx.Linear(6, 3, rngs=rngs)
+    )
+
+
+def make_equinox(key):
+    norm = eqx.nn.BatchNorm(6, "rows", momentum=0.5, mode="batch")
+    return eqx.nn.Sequential([norm, eqx.nn.Dropout(0.5), eqx.nn.Linear(6, 3, key=key)])
+
+
+MODELS = {
+    "linen": Linen,
+    "linen field": LinenWithField,
+    "nnx": lambda: make_nnx,
+    "nnx module": lambda: make_nnx(0),
+    "equinox": lambda: make_equinox,
+    "equinox with state": lambda: eqx.nn.make_with_state(make_equinox),
+}
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_a_model_has_dropout_and_statistics_only_in_training(name):
+    task = from_model(MODELS[name](), X, Y)
+    data = tasks.data_of(task, 0, 1)
+    params, state = jax.jit(task.params_and_state)(jax.random.key(0))
+    assert sum(x.size for x in jax.tree.leaves(params)) == 2 * 6 + 6 * 3 + 3
+    loss = jax.jit(lambda key: task.loss_and_state(params, data.train, state, key))
+    (first, new), (again, _), (other, _) = (loss(jax.random.key(i)) for i in (1, 1, 2))
+    assert first == again != other
+    half = 0.5 * data.train["x"].mean(0)
+    vectors = [x for x in jax.tree.leaves(new) if x.shape == (6,)]
+    assert any(np.allclose(x, half, rtol=1e-4) for x in vectors)
+    # Without dropout and batch statistics, a sample's loss does not depend on others.
+    judge = jax.jit(lambda test: task.metrics(params, test, new)["loss"])
+    halves = [jax.tree.map(lambda x, i=i: x[:20][i::2], data.test) for i in (0, 1)]
+    whole = judge(jax.tree.map(lambda x: x[:20], data.test))
+    assert whole == pytest.approx(np.mean([*map(judge, halves)]), rel=1e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["linen", "nnx", "equinox"])
+def test_a_model_of_each_library_learns_on_devices(name, lab, monkeypatch):
+    monkeypatch.setitem(tasks.TASKS, "model", lambda: from_model(MODELS[name](), X, Y))
+    status, _, err = lab.run(
+        task="model", steps=30, sharding="iid", checkpoint_every=30
+    )
+    assert status == 0, err
+    assert lab.summary()["eval/accuracy"] > 0.9
+    if name == "equinox":  # its statistics are a collective, which must stay local
+        on_devices = lab.summary()
+        more = {"steps": 30, "sharding": "iid", "where": "simulate", "output": "other"}
+        assert lab.run(task="model", **more)[0] == 0
+        loss = lab.summary(output="other")["eval/loss"]
+        assert on_devices["eval/loss"] == pytest.approx(loss, rel=1e-4)
+        assert on_devices["wire"]["bytes_per_worker"] == 2 * 3 / 4 * 33 * 4
+
+
+def test_equinox_layers_compute_what_they_do_under_a_named_axis():
+    task, key = (
+        from_model(make_equinox, X, Y, loss=lambda y, _: y**2),
+        jax.random.key(0),
+    )
+    batch = {"x": np.float32(X[:9]), "y": Y[:9]}
+    params, state = task.params_and_state(key)
+    ours = jax.jit(jax.value_and_grad(task.loss, has_aux=True))
+    (loss, new), grads = ours(params, batch, key, state)
+
+    @eqx.filter_jit
+    @eqx.filter_value_and_grad(has_aux=True)
+    def plain(model, state):
+        one = lambda x, key: model(x, state, key=key)  # noqa: E731
+        mapped = jax.vmap(one, out_axes=(0, None), axis_name="rows")
+        y, new = mapped(batch["x"], jax.random.split(key, 9))
+        return jnp.mean(y**2), new
+
+    expected, model = plain(*eqx.nn.make_with_state(make_equinox)(key))
+    found = loss, *new["state"].values(), grads["layers/0/weight"]
+    wanted = *jax.tree.leaves(expected), model.layers[0].weight
+    for x, y in zip(found, wanted, strict=True):
+        np.testing.assert_allclose(x, y, rtol=1e-4)
+
+
+def test_a_regression_has_the_squared_error_without_broadcasting():
+    y = X.sum(1)
+    task = from_model(nn.Dense(1), X[:200], y[:200], test=(X[200:], y[200:]))
+    params = {"kernel": np.ones((6, 1)), "bias": np.ones(1)}
+    assert task.init_state is None
+    assert task.evaluate(params, task.data(0, 1).test) == {
+        "loss": pytest.approx(1, 1e-4)
+    }
+
+
+@pytest.mark.parametrize(
+    ("x", "y", "message"),
+    [
+        (X, Y - 1, "classes must be from 0 to 2; y has -1 to 1"),
+        (X, Y + 1, "classes must be from 0 to 2; y has 1 to 3"),
+        (X, Y[1:], "equally many samples"),
+        (X, Y.astype(str), "must be numbers"),
+        (np.where(X == X[7, 2], np.nan, X), Y, r"x has nan at index \[7, 2\]"),
+    ],
+)
+def test_data_that_do_not_fit_the_model_are_refused(x, y, message):
+    with pytest.raises(ValueError, match=message):
+        from_model(nn.Dense(3), x, y)
+
+
+# --- mistakes in a task of the user ---
+
+
+def linear(y, loss, x=X) -> Task:
+    data = Data((x.astype(np.float32), y), y, None)
+    init = lambda key: jnp.zeros((6, 2))  # noqa: E731
+    return Task("t", init, lambda p, b: loss(b[0] @ p, b[1]), lambda *_: data, dict)
+
+
+def test_negative_labels_are_refused_only_if_the_loss_takes_them_for_another_class():
+    import optax
+
+    signs = 2 * (Y > 0) - 1
+    entropy = optax.softmax_cross_entropy_with_integer_labels
+    with pytest.raises(RunError, match=r"label -1 .* cannot tell it from the label 1"):
+        tasks.data_of(linear(signs, lambda *a: entropy(*a).mean()), 0, 1)
+    hinge = linear(signs, lambda scores, y: jnp.maximum(0, 1 - y * scores[:, 0]).mean())
+    with pytest.warns(UserWarning, match="the label -1"):
+        tasks.data_of(hinge, 0, 1)
+
+
+def test_a_nan_in_the_data_is_named():
+    with pytest.warns(UserWarning, match=r"train\[0\] has nan at index \[7, 2\]"):
+        tasks.data_of(linear(Y, None, np.where(X == X[7, 2], np.nan, X)), 0, 1)
+
+
+def plain_linen(train: bool = True) -> Task:
+    model = Linen()
+    return Task(
+        "t",
+        lambda key: model.init(key, X[:2], False),
+        lambda variables, x: model.apply(variables, x, train).mean(),
+        lambda seed, workers: Data(X, Y, X),
+        lambda variables, x: {"loss": 0.0},
+    )
+
+
+def test_statistics_among_the_parameters_are_named_with_the_line_and_the_cure():
+    with pytest.warns(UserWarning, match=r"batch statistics, such as \['batch_stats'"):
+        task = tasks.load(f"{__name__}:plain_linen")
+    shards = tasks.Shards.deal(task.data(0, 1), 1, "iid", 4, 0)
+    with pytest.raises(RunError, match=r"test_model_tasks.py, line \d+\).*init_state"):
+        tasks.try_out(task, shards, X)
+
+
+def test_an_error_inside_a_library_names_the_callers_line():
+    with pytest.raises(TypeError) as caught:
+        dataclasses.asdict(1)
+    assert f"({__file__}, line {caught.tb.tb_lineno})" in describe_exception(
+        caught.value
+    )

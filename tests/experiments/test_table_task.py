@@ -1,0 +1,102 @@
+"""A CSV or TSV file as a task."""
+
+import numpy as np
+import pytest
+
+from bagua_jax.experiments import tasks
+from bagua_jax.experiments.config.messages import ConfigError
+from bagua_jax.experiments.tasks._table import read_samples
+
+X = np.random.default_rng(0).normal(size=(60, 2)).round(2)
+Y = (X[:, 0] > 0).astype(int)
+X[:, 0] = (X[:, 0] + 2 * Y - 1).round(2)  # a margin between the classes
+ROWS = [f"{a},{b},{y}" for (a, b), y in zip(X, Y, strict=True)]
+CLEAN = "\n".join(["a,b,kind", *ROWS, ""])
+
+
+@pytest.fixture
+def file(tmp_path):
+    def write(text: str, encoding: str = "utf-8") -> str:
+        (tmp_path / "t.csv").write_bytes(text.encode(encoding))
+        return str(tmp_path / "t.csv")
+
+    return write
+
+
+def relabeled(zero: str, one: str) -> str:
+    return CLEAN.replace(",0\n", f",{zero}\n").replace(",1\n", f",{one}\n")
+
+
+FORMS = {
+    "clean": CLEAN,
+    "tabs": CLEAN.replace(",", "\t"),
+    "decimal commas": CLEAN.replace(",", ";").replace(".", ","),
+    "quotes": '"' + CLEAN.strip().replace(",", '","').replace("\n", '"\r\n"') + '"',
+    "title": f"Flowers of 2024,,\n,,\n{CLEAN}\n\nSource: the garden\n",
+    "savetxt": f"# {CLEAN}",
+    "no header": "\n".join(ROWS),
+    "pandas": "\n".join([",a,b,kind", *(f"{i},{r}" for i, r in enumerate(ROWS))]),
+    "R": "\n".join(['"a","b","kind"', *(f'"{i}",{r}' for i, r in enumerate(ROWS))]),
+    "text": relabeled("cat", "dog").replace("cat", "Cat ", 3),
+    "signs": relabeled("-1", "+1"),
+    "from one": relabeled("1.0", "2.0"),
+    "booleans": relabeled("FALSE", "TRUE"),
+}
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_every_form_of_a_table_gives_the_same_samples(form, file):
+    found = read_samples(file(FORMS[form], "utf-16" if form == "tabs" else "utf-8"))
+    np.testing.assert_array_equal(found.x, X)
+    np.testing.assert_array_equal(found.y, Y)
+    assert found.label == ("3" if form == "no header" else "kind")
+
+
+def test_continuous_labels_are_a_regression_and_text_columns_are_categories(file):
+    found = read_samples(file(relabeled("cat", "dog")), label="B")
+    assert found.classes == []
+    np.testing.assert_array_equal(found.y, X[:, 1])
+    np.testing.assert_array_equal(found.x, np.c_[X[:, 0], 1 - Y, Y])
+
+
+def with_row(row: str) -> str:
+    return "\n".join(["a,b,kind", row, *ROWS])
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        (with_row("1,nan,0"), "line 2, column 'b': has no value"),
+        (with_row("1,2"), "line 2, column 'kind': has no value"),
+        (with_row("1,inf,0"), "line 2, column 'b': inf is not finite"),
+        (with_row("1,big,0"), "line 2, column 'b': 'big' is not a number"),
+        (with_row("1,2,3,0"), "line 2: has more cells than the header"),
+        (relabeled("1", "1"), "all rows have the label 1"),
+        ("a,n\n" + "".join(f"0.5,{i}\n" for i in range(40)), "predict=classes"),
+        ("id,y\n" + "".join(f"r{i},{i % 2}\n" for i in range(9)), r"ignore=\[id\]"),
+    ],
+)
+def test_a_bad_cell_or_column_is_named(text, message, file):
+    with pytest.raises(ConfigError, match=message):
+        tasks.load(file(text))
+
+
+def test_the_cures_of_the_messages_work(file):
+    path = file("id,a,n\n" + "".join(f"r{i},0.5,{i}\n" for i in range(40)))
+    for predict, title in (("classes", "40 classes"), ("numbers", "regression")):
+        task = tasks.load(f"table(path={path}, ignore=[id], predict={predict})")
+        assert title in task.title
+        assert np.isfinite(tasks.data_of(task, 0, 1).test["x"]).all()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("label", ["kind", "a"])
+def test_a_table_is_learned(label, lab, file):
+    task = f"table(path={file(CLEAN)}, label={label}, hidden=8)"
+    changes = {"steps": 60, "batch_size": 4, "sharding": "iid", "checkpoint_every": 60}
+    sgd = {"learning_rate": 0.1}
+    assert lab.run(task=task, where="simulate", optimizer=sgd, **changes)[0] == 0
+    if label == "kind":
+        assert lab.summary()["eval/accuracy"] > 0.9
+    else:  # the class explains 90 % of the variance
+        assert lab.summary()["eval/loss"] < 0.4

@@ -16,9 +16,10 @@ class RunCommand(base.OnConfig):
     """Train the algorithms of a config and compare them.
 
     Each algorithm is one run, with a folder runs/EXPERIMENT/LABEL-HASH-sSEED. Finished
-    runs are not repeated, and interrupted runs continue. Every field of the config is
-    also a flag, and the config gives its default: `bagua-jax run CONFIG --help` shows
-    them. Without CONFIG the defaults below are those of the config `demo`.
+    runs are not repeated, and interrupted runs continue, unless your own code or data
+    have changed. Every field of the config is also a flag, and the config gives its
+    default: `bagua-jax run CONFIG --help` shows them. Without CONFIG the defaults below
+    are those of the config `demo`.
 
     Attributes:
         overwrite: Start the runs again, and move their old folders to the folder
@@ -30,12 +31,14 @@ class RunCommand(base.OnConfig):
             machine: A seconds, or A+B to add an exponential time with mean B.
         clock: Both flags in one, as NETWORK:A+B.
         figures: Draw the curves as PNG and SVG files, after the HTML report is written.
+        reuse: Keep existing runs although your own code or data have changed.
     """
 
     overwrite: bool = False
     check: bool = False
     clock: str = ""
     figures: bool = True
+    reuse: bool = False
     network: str = ""
     gradient_seconds: str = ""
 
@@ -88,7 +91,14 @@ def main(command: RunCommand) -> int:
     for index, run in enumerate(runs):
         try:
             with series.at(index):
-                train.execute(run, task, data, console, overwrite=command.overwrite)
+                train.execute(
+                    run,
+                    task,
+                    data,
+                    console,
+                    overwrite=command.overwrite,
+                    reuse=command.reuse,
+                )
             finished.append(run)
         except train.Stopped:
             raise
@@ -99,7 +109,14 @@ def main(command: RunCommand) -> int:
     def write_report() -> bool:
         from bagua_jax.experiments._reports import comparison, curves, report
 
-        compared = comparison.gather(config, runs, finished, command.listed, stated)
+        compared = comparison.gather(
+            config,
+            runs,
+            finished,
+            command.listed,
+            stated,
+            None if command.reuse else task,
+        )
         report.write(
             config,
             task.title,

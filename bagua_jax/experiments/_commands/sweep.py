@@ -1,5 +1,6 @@
 """``bagua-jax sweep``: run a config with many values for some of its fields."""
 
+import collections
 import dataclasses
 import functools
 import os
@@ -8,7 +9,7 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
@@ -31,13 +32,16 @@ from bagua_jax.experiments.runs._processes import supervise
 if TYPE_CHECKING:
     from bagua_jax.experiments.tasks import Task
 
+    Load = Callable[[str], Task]
+
 
 @dataclass(frozen=True)
 class SweepCommand(base.OnConfig):
     """Run a config with every combination of some values, and compare the settings.
 
     The table shows mean and standard error over seeds, and the best setting of each
-    algorithm. Finished runs are not repeated. If a run fails, the others continue.
+    algorithm. Finished runs are not repeated, unless your own code or data have
+    changed. If a run fails, the others continue.
 
     Attributes:
         grid: Fields and their values, such as seed=0..4
@@ -52,6 +56,9 @@ class SweepCommand(base.OnConfig):
         part: Run only one part of the runs, such as 0/4 for the first of four, without
             a report.
         check: Check the config and the grid, list the runs, and stop.
+        overwrite: Start the runs again, and move their old folders to the folder
+            runs/EXPERIMENT/replaced.
+        reuse: Keep existing runs although your own code or data have changed.
     """
 
     grid: tuple[str, ...] = ()
@@ -60,6 +67,8 @@ class SweepCommand(base.OnConfig):
     processes: Annotated[int, tyro.conf.arg(aliases=["-n"])] = 2
     part: str = ""
     check: bool = False
+    overwrite: bool = False
+    reuse: bool = False
 
     def __post_init__(self):
         require_ranges(self, {"draws": (1, 10_000), "processes": (1, 4_096)})
@@ -116,17 +125,21 @@ def main(command: SweepCommand) -> int:
             console.print(f"{name}: {state}", soft_wrap=True)
         return 0
     require_writable(folder)
+    load = functools.cache(tasks.load)  # reuse task objects to compile only once
     if command.part:
-        return base.FAILED if _train_runs(runs[part::parts], console) else 0
+        own = _replace_old_runs(command, runs[part::parts], load, console)
+        return base.FAILED if _train_runs(own, load, console) else 0
 
     settings = f"{len(runs)} runs, {', '.join(f'{k}={v}' for k, v in grid.items())}"
     console.print(f"{config.experiment}: {settings}", soft_wrap=True)
+    runs = _replace_old_runs(command, runs, load, console)
     if command.launcher == "here":
-        failures = _train_runs(runs, console)
+        failures = _train_runs(runs, load, console)
     else:
         written = folder / "sweep.yaml"
         written.write_text(configs.dump(config), "utf-8")
         words = ["sweep", str(written), "--draws", str(command.draws)]
+        words += ["--reuse"] * command.reuse
         if command.launcher == "slurm":
             return _submit_slurm_job(words, command.processes, folder, console)
         _train_in_processes(words, command.processes, runs, folder, console)
@@ -214,13 +227,40 @@ def _display_names(runs: Sequence[Run]) -> dict[Path, str]:
     return found
 
 
-def _train_runs(runs: Sequence[Run], console) -> list[str]:
+def _replace_old_runs(
+    command: SweepCommand, runs: Sequence[Run], load: "Load", console
+) -> list[Run]:
+    """Move runs to ``replaced``: all with --overwrite, else those that are outdated."""
+    from bagua_jax.experiments.runs._training import sources
+
+    said, kept = collections.Counter(), []
+    for run in runs:
+        notes: list[str] = []
+        if command.overwrite and run.folder.exists():
+            notes.append("--overwrite starts the run again")
+        # Load the task only if necessary: this may be the login node of a cluster.
+        if notes or (
+            sources.stored(run)
+            and sources.is_outdated(
+                run, load(run.task), notes.append, reuse=command.reuse
+            )
+        ):
+            with folders.locked(run.folder):
+                folders.put_aside(run.folder)
+            notes[0] += f"; the old one is in {run.folder.parent / folders.REPLACED}"
+            run = folders.find(dataclasses.replace(run))  # forgets the old key
+        said.update((run.label, note) for note in notes)
+        kept.append(run)
+    for (label, note), count in said.items():
+        console.print(f"{label}, {count} of its runs: {note}", soft_wrap=True)
+    return kept
+
+
+def _train_runs(runs: Sequence[Run], load: "Load", console) -> list[str]:
     """Train runs, several at once if possible; return a line for each failure."""
-    from bagua_jax.experiments import tasks
     from bagua_jax.experiments.runs._training import batched
     from bagua_jax.experiments.runs._training.progress import duration
 
-    load = functools.lru_cache(tasks.load)  # reuse task objects to compile only once
     kinds: dict[str, list[Run]] = {}
     failures, finished = [], 0
     for run in runs:
@@ -230,6 +270,8 @@ def _train_runs(runs: Sequence[Run], console) -> list[str]:
             failures += [end] if isinstance(end, str) else []
         else:
             kinds.setdefault(batched.kind(run), []).append(run)
+    for run, *_ in [*kinds.values()][:1]:  # report mistakes in the task once
+        _try_out(run, load(run.task))
     begun, done, names = time.monotonic(), 0, _display_names(runs)
     for own in kinds.values():
         for ended in _train_batched(own, load(own[0].task), console):
@@ -252,10 +294,18 @@ def _train_runs(runs: Sequence[Run], console) -> list[str]:
     return failures
 
 
+def _try_out(run: Run, task: "Task") -> None:
+    from bagua_jax.experiments import tasks
+
+    data = tasks.data_of(task, run.seed, run.workers)
+    size = min(run.batch_size, len(data.labels))
+    tasks.try_out(task, tasks.Shards.deal(data, 1, "iid", size, run.seed), data.test)
+
+
 def _train_batched(
     runs: Sequence[Run], task: "Task", console
 ) -> Iterator[list[tuple[Run, dict[str, Any] | str]]]:
-    """Train runs that can be batched into one program (equal ``shared.kind``).
+    """Train runs that can be batched into one program (equal ``batched.kind``).
 
     Yield a list for each program, which pairs each run with its summary or with the
     reason why it failed. If a batch fails, it is split into groups of runs that differ
@@ -301,7 +351,7 @@ def _train_single(run: Run, task: "Task") -> dict[str, Any] | str:
 
     try:
         data = tasks.data_of(task, run.seed, run.workers)
-        return train.execute(run, task, data, Console(quiet=True))
+        return train.execute(run, task, data, Console(quiet=True), reuse=True)
     except (ConfigError, RunError) as error:
         return _failure_message(run, error)
 

@@ -21,7 +21,9 @@ from bagua_jax.experiments.config import (
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.runs import finished
 from bagua_jax.experiments.runs._files import folders
+from bagua_jax.experiments.runs._training import sources
 from bagua_jax.experiments.runs.finished import Finished
+from bagua_jax.experiments.tasks import Task
 
 
 class Result(NamedTuple):
@@ -80,6 +82,7 @@ def gather(
     done: Iterable[Run],
     listed: Sequence[AlgorithmConfig],
     stated: Sequence[claims.Claim] = (),
+    task: Task | None = None,
 ) -> Comparison:
     """Collect the runs of a command, and comparable ones of earlier commands.
 
@@ -89,6 +92,7 @@ def gather(
         done: the finished ones among them.
         listed: all algorithms of the config, also those that a flag left out.
         stated: claims of the config.
+        task: the task; with it, runs whose code or data have changed are left out.
 
     Raises:
         RunError: if a file of a run in ``done`` is damaged.
@@ -115,6 +119,9 @@ def gather(
             left_out.append(LeftOut(folder.name, f"it cannot be compared: {error}"))
             continue
         because = _describe_differences(found.run, expected)
+        if not because and task and (then := sources.stored(found.run)):
+            files = sources.differences(then, sources.current(found.run, task))
+            because = files and f"{files} changed after it began"
         same = [r for r in results if r.run.label == algorithm.label]
         if not because and same:
             because = "another run has the same label, and the config names neither"

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from bagua_jax.wire._stacks import Frame, stacks
 from bagua_jax.wire.base import Collective, WireCount, num_bytes
 from bagua_jax.wire.hlo import Origin, with_origins
-from bagua_jax.wire.weights import Shares, Weights
+from bagua_jax.wire.weights import Weights
 
 _SCOPE = "bagua_exchange"  # the name scope of `exchange=`
 _PAYLOADS = ("u8", "u16")  # compressors pack their messages into these dtypes
@@ -25,7 +25,7 @@ class Uncompressed(NamedTuple):
     arrays: tuple[tuple[str, int], ...]  # dtype and elements, the largest first
     line: str  # "file:line (function)" in the user's code; "" if it is unknown
     code: str  # the text of that line
-    inside: str  # the innermost line, if it is in an installed package; else ""
+    inside: str  # the line below it in an installed package, or ""
     path: str  # name scopes and primitive of the largest array
 
     def __str__(self) -> str:
@@ -56,6 +56,7 @@ class Audit(NamedTuple):
     new_memory: int | None
     uncompressed_bytes: float  # the part of `new_bytes` outside of the exchange
     largest: tuple[Uncompressed, ...]  # the lines with most of `uncompressed_bytes`
+    assumptions: tuple[str, ...]  # about branches and loops whose weights are unknown
 
     def __str__(self) -> str:
         """Return the report."""
@@ -72,25 +73,22 @@ class Audit(NamedTuple):
                 f" bytes ({share:.0%})"
             )
         lines += [f"  {row}" for x in self.largest for row in str(x).splitlines()]
+        lines += [f"assumed: {text}" for text in self.assumptions]
         return "\n".join(lines)
 
     __repr__ = __str__
 
 
-def audit(
-    plain_compiled: Any,
-    new_compiled: Any,
-    top: int = 3,
-    *,
-    branch_shares: Mapping[str, Shares] | None = None,
-    trip_counts: Mapping[str, int] | None = None,
-) -> Audit:
+def audit(plain_compiled: Any, new_compiled: Any, top: int = 3) -> Audit:
     """Compare bytes and memory of two steps, and name what is still uncompressed.
 
     Bytes are counted as by :func:`bagua_jax.wire.count`; nothing runs. Collectives of
     the new step that are not part of the exchange are added up by the line that causes
     them: the innermost line outside of installed packages, such as your call of a flax
     layer. A line with less than 1 % of the step's bytes is not listed.
+
+    If the program does not say how often a branch or a loop runs, the branch that sends
+    most is counted, and the loop once. The report lists these assumptions.
 
     A program from JAX's compilation cache has the line numbers of the day when it was
     compiled. Turn the cache off if you have moved lines since then.
@@ -101,16 +99,15 @@ def audit(
             text of the optimized HLO gives no memory.
         new_compiled: the changed step, in the same form.
         top: the largest number of lines to list.
-        branch_shares: as in :func:`bagua_jax.wire.count`, for both steps.
-        trip_counts: as in :func:`bagua_jax.wire.count`, for both steps.
 
     Returns:
         A report to print, with the fields ``plain_bytes``, ``new_bytes``,
-        ``plain_memory``, ``new_memory``, ``uncompressed_bytes`` and ``largest``.
+        ``plain_memory``, ``new_memory``, ``uncompressed_bytes``, ``largest`` and
+        ``assumptions``.
 
     Raises:
         TypeError: if a step is not a program.
-        ValueError: if ``top`` is negative, or as in :func:`bagua_jax.wire.count`.
+        ValueError: if ``top`` is negative, or if the text of a step is not understood.
 
     Example (a step that compresses nothing):
         >>> import jax, jax.numpy as jnp
@@ -123,11 +120,10 @@ def audit(
     """
     if top < 0:
         raise ValueError(f"audit: top must be at least 0; got {top}.")
-    weights = Weights("audit", branch_shares, trip_counts)
+    weights = _Assuming()
     plain_text, plain_memory = _read(plain_compiled)
     new_text, new_memory = _read(new_compiled)
     plain, new = (with_origins(text, weights) for text in (plain_text, new_text))
-    weights.require_known_names()
     plain_bytes, new_bytes = (
         WireCount(tuple(c for c, _ in found)).bytes_per_worker for found in (plain, new)
     )
@@ -138,8 +134,46 @@ def audit(
     large = [x for x in lines if x.bytes_sent >= _LARGE * new_bytes]
     total = math.fsum(x.bytes_sent for x in lines)
     return Audit(
-        plain_bytes, new_bytes, plain_memory, new_memory, total, tuple(large[:top])
+        plain_bytes,
+        new_bytes,
+        plain_memory,
+        new_memory,
+        total,
+        tuple(large[:top]),
+        tuple(dict.fromkeys(weights.assumptions)),
     )
+
+
+class _Assuming(Weights):
+    """Weights that assume, and record, what ``wire.count`` would ask its caller."""
+
+    def __init__(self):
+        super().__init__("audit", None, None)
+        self.assumptions: list[str] = []
+
+    def loop(
+        self,
+        body: Sequence[Collective],
+        condition: Sequence[Collective],
+        *,
+        name: str,
+        path: str,
+        known: int | None,
+    ) -> list[Collective]:
+        try:
+            return super().loop(body, condition, name=name, path=path, known=known)
+        except ValueError:
+            self.assumptions.append(f"the loop {path or name} runs once")
+            return super().loop(body, condition, name=name, path=path, known=1)
+
+    def branches(
+        self, parts: Sequence[Sequence[Collective]], *, name: str, path: str
+    ) -> list[Collective]:
+        try:
+            return super().branches(parts, name=name, path=path)
+        except ValueError:
+            self.assumptions.append(f"{path or name} takes the branch that sends most")
+            return [*max(parts, key=lambda x: WireCount(tuple(x)).bytes_per_worker)]
 
 
 def _read(step: Any) -> tuple[str, int | None]:
@@ -178,10 +212,12 @@ def _outside_of_exchange(
 
 
 def _place(frames: list[Frame]) -> tuple[str, str, str]:
-    """Return the user's line, its text, and the innermost line if that is another."""
+    """Return the user's line, its text, and the most useful line below it."""
     users = next((x for x in frames if x.is_users), None)
-    innermost = next((x for x in frames if not x.is_in()), None)
-    inside = "" if innermost == users else str(innermost)
+    below = frames[: frames.index(users)] if users else frames
+    # An installed trainer's model says more than the layer that it calls.
+    below = sorted((x for x in below if not x.is_in()), key=lambda x: x.is_generic)
+    inside = str(below[0]) if below else ""
     return (str(users), users.code, inside) if users else ("", "", inside)
 
 

@@ -11,6 +11,10 @@ from typing import NamedTuple
 
 _PACKAGE = Path(__file__).parents[1]
 _INSTALLED = ("site-packages", "dist-packages")
+_GENERIC = re.compile(
+    r"-packages/(aqt|equinox|flax|haiku|haliax|jax|jaxtyping|keras|optax|qwix)/"
+    r"|/contextlib.py$"
+)
 
 
 class Frame(NamedTuple):
@@ -34,6 +38,11 @@ class Frame(NamedTuple):
             or path.is_relative_to(sysconfig.get_path("stdlib"))
             or self.file.startswith("<frozen ")
         )
+
+    @property
+    def is_generic(self) -> bool:
+        """Whether the line is in a library of layers, and so part of every model."""
+        return bool(_GENERIC.search(Path(self.file).as_posix()))
 
     @property
     def code(self) -> str:

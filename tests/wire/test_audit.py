@@ -111,17 +111,18 @@ def test_a_step_that_sends_more_says_so_and_a_resharded_result_is_explained():
     )
 
 
-def test_shares_of_branches_may_name_a_conditional_of_one_step_only():
-    def step(x, due):
-        return jax.lax.cond(due, lambda: x.sum(0), lambda: jnp.zeros(64))
+def test_unknown_weights_of_branches_and_loops_are_assumed_aloud():
+    def step(x, due, trips):
+        logged = jax.lax.cond(due, lambda: x.sum(0), lambda: jnp.zeros(64))
+        return logged, jax.lax.fori_loop(0, trips, lambda _, x: x / x.sum(), x)
 
-    new = jax.jit(step).lower(ROWS, True).compile()
-    with pytest.raises(
-        ValueError, match=r"audit: .* branch_shares=\{'jit\(step\)/cond'"
-    ):
-        bagua_jax.audit(plain(), new)
-    shares = {"jit(step)/cond": (0.75, 0.25)}
-    assert bagua_jax.audit(plain(), new, branch_shares=shares).new_bytes == 6 * 64 / 4
+    new = jax.jit(step).lower(ROWS, True, 5).compile()
+    report = bagua_jax.audit(new, new)
+    assert report.plain_bytes == report.new_bytes == 6 * 64 + 6
+    assert sorted(str(report).splitlines()[-2:]) == [
+        "assumed: jit(step)/cond takes the branch that sends most",
+        "assumed: the loop jit(step)/while runs once",
+    ]
 
 
 def test_wrong_arguments_are_refused():

@@ -239,7 +239,7 @@ def _describe_bytes(plain: Any, new: Any) -> str:
     try:
         report = audit(plain, new)
     except ValueError as error:
-        return f"Bytes were not counted; use bagua_jax.audit. {error}"
+        return f"Bytes were not counted: {error}"
     return str(report) if report.plain_bytes or report.new_bytes else ""
 
 

@@ -2,7 +2,8 @@
 
 A renamed module, name, argument, value or flag is one row in the tables below. Python
 asks :func:`find_spec` about every import, so old names work in programs, in pickles and
-with ``python -m``.
+with ``python -m``. Every submodule is also an attribute of its package, imported on
+use, so programs do not depend on which modules a package happens to import.
 """
 
 from __future__ import annotations
@@ -29,12 +30,14 @@ __all__ = [
     "OldName",
     "find_spec",
     "moved_module",
+    "submodule",
     "takes_old_names",
     "translate",
     "translate_flags",
 ]
 
 MODULES: Mapping[str, str] = {
+    "addresses": "processes.addresses",
     "algorithms.averaging": "averaging",
     "algorithms.feedback": "error_feedback",
     "algorithms.memory": "error_feedback",
@@ -47,10 +50,13 @@ MODULES: Mapping[str, str] = {
     "asynchrony.status": "asynchrony._islands.status",
     "asynchrony.team": "asynchrony._islands.multihost",
     "asynchrony.transport": "processes._sockets",
+    "batch_axes": "training.batch_axes",
     "checks": "_internal.checks",
     "columns": "_internal.columns",
+    "comparing": "training.comparing",
     "compatibility": "compressors.compatibility",
     "coordinator": "processes.coordinator",
+    "devices": "processes.devices",
     "elastic.compiled": "elastic._compile_cache",
     "elastic.copies": "elastic._copies",
     "elastic.hosts": "elastic._hosts",
@@ -121,21 +127,29 @@ MODULES: Mapping[str, str] = {
     "experiments.wires": "experiments._costs.wire",
     "extras": "_internal.extras",
     "flattening": "training.flattening",
+    "formats": "_internal.formats",
     "fusion": "_internal.fusion",
+    "global_view": "training.global_view",
     "gradients": "training.gradients",
     "guards": "training.guards",
     "jaxprs": "_internal.jaxprs",
     "jitted": "training._data_parallel",
+    "launchers": "processes.launchers",
+    "layouts": "_internal.layouts",
     "loops": "training.loops",
     "loss_scale": "training.loss_scale",
     "marks": "_internal.cut_marks",
+    "mistakes": "training.mistakes",
     "parts": "experimental.programs",
     "precision": "_internal.precision",
     "products": "_internal.products",
     "renamed": "_internal.renamed",
     "replication": "_internal.replication",
+    "roll_call": "processes.roll_call",
     "schedules": "branches",
     "sharding": "training.sharding",
+    "spreading": "training.spreading",
+    "tabular": "_internal.tabular",
     "training.batch_axes": "training._global_batch.batch_axes",
     "training.comparing": "training._global_batch.compare",
     "training.convolutions": "training._per_worker.convolutions",
@@ -152,8 +166,11 @@ MODULES: Mapping[str, str] = {
     "training.worker_gradients": "training._global_batch.worker_gradients",
     "training.worker_values": "training._global_batch.tangents",
     "warning": "_internal.warning",
+    "weighing": "training.weighing",
+    "worker_gradients": "training.worker_gradients",
     "workers": "training.workers",
     "wrappers": "training.wrappers",
+    "yaml_numbers": "_internal.yaml_numbers",
 }
 """Maps old paths of modules and packages to new ones, relative to ``bagua_jax``."""
 
@@ -168,6 +185,10 @@ NAMES: Mapping[str, str] = {
     "algorithms.weights:private": "algorithms.weights:worker_copy",
     "algorithms.weights:require_static": "algorithms._former:require_static",
     "algorithms.weights:transform_late": "algorithms._former:transform_late",
+    "batch_axes:adds_rows": "training._global_batch.batch_axes:sums_rows",
+    "batch_axes:any_rows": "training._global_batch.batch_axes:longest_axis",
+    "batch_axes:meet": "training._global_batch.batch_axes:follow_product",
+    "batch_axes:size_of": "training._global_batch.batch_axes:guess_size",
     "branches:every": "branches:update_every",
     "branches:once": "branches:update_if",
     "branches:one_of": "branches:update_one_of",
@@ -288,8 +309,12 @@ NAMES: Mapping[str, str] = {
     "experiments.trees:pack": "saving:to_arrays",
     "experiments.trees:unpack": "saving:from_arrays",
     "experiments.wires:Row": "experiments._costs.wire:Sent",
+    "global_view:Copies": "training._global_batch.tangents:PerWorker",
+    "global_view:Plain": "training._global_batch.tangents:Global",
+    "loops:is_raw_key": "training._per_worker.specs:is_raw_key",
     "loops:refuse_growth": "training._per_worker.spmd_checks:check_not_restacked",
     "loops:remember_growth": "training._per_worker.spmd_checks:remember_stacked",
+    "loops:usual_specs": "training._per_worker.specs:batch_specs",
     "fusion:alike": "_internal.fusion:compile_separately",
     "fusion:apart": "_internal.fusion:no_fuse",
     "fusion:in_any_order": "_internal.fusion:unordered_buckets",
@@ -299,6 +324,7 @@ NAMES: Mapping[str, str] = {
     "fusion:opaque": "_internal.fusion:hide_constants",
     "fusion:zeros": "_internal.fusion:zeros_after",
     "network.base:require_at_least": "_former:require_at_least",
+    "network.matrices:question": "network.matrices:warn_if_milliseconds",
     "parts:Part": "_former:Part",
     "primitives:compressed_neighbours": "_former:compressed_neighbours",
     "primitives:gather_payloads": "_former:gather_payloads",
@@ -307,6 +333,7 @@ NAMES: Mapping[str, str] = {
     "primitives:worker_share": "primitives:sample_weight",
     "processes:Place": "processes:Process",
     "schedules:every": "_former:every",
+    "spreading:own_gradients": "training._global_batch.spread:wrap_gradients",
     "topologies.base:is_connected": "_former:is_connected",
 }
 """Maps old names of module attributes to new ones, both as ``module:name``."""
@@ -385,7 +412,8 @@ def _paths(module: str) -> list[str]:
 def _old_names(path: str) -> dict[str, str]:
     """Return the old attributes of a path, with their targets as ``module:name``.
 
-    A submodule that has moved is such an attribute, too. Its target has no name.
+    A submodule that has moved or has old names is such an attribute, too. Its target
+    has no name.
     """
     found = {}
     for old, new in MODULES.items():
@@ -396,6 +424,8 @@ def _old_names(path: str) -> dict[str, str]:
         module, _, name = old.partition(":")
         if module == path:
             found[name] = new
+        elif module.startswith(f"{path}."):
+            found.setdefault(module[len(path) + 1 :].partition(".")[0], f"{module}:")
     return found
 
 
@@ -417,11 +447,12 @@ def find_spec(name: str, path: Any = None, target: Any = None) -> ModuleSpec | N
         spec = util.spec_from_loader(name, _Redirect(real, names), origin=real.origin)
         spec.submodule_search_locations = real.submodule_search_locations
         return spec
-    if names:
-        for finder in sys.meta_path:
-            if getattr(finder, "__module__", None) != package:  # skip this finder
-                if spec := finder.find_spec(name, path, target):
-                    return _with_old_names(spec, names)
+    for finder in sys.meta_path:
+        if getattr(finder, "__module__", None) != package:  # skip this finder
+            if spec := finder.find_spec(name, path, target):
+                if spec.loader and (names or spec.submodule_search_locations):
+                    spec.loader = _WithOldNames(spec, names)
+                return spec
     return None
 
 
@@ -450,8 +481,16 @@ class _Redirect:
         if "__getattr__" in vars(module):
             importlib.reload(real)
         module.__doc__ = real.__doc__
+
+        def forward(name: str) -> Any:
+            if name == "__all__":  # for `import *`; old submodules would warn in vain
+                own = (each for each in vars(real) if not each.startswith("_"))
+                old = (k for k, new in self._names.items() if not new.endswith(":"))
+                return [*getattr(real, name, own), *(k for k in old if "." not in k)]
+            return getattr(real, name)
+
         vars(module)["__getattr__"] = _make_getattr(
-            module.__name__, self._names, lambda name: getattr(real, name)
+            module.__name__, self._names, forward
         )
 
     def get_code(self, name: str) -> Any:
@@ -463,23 +502,57 @@ class _Redirect:
         return loader.get_code(self._real.name)
 
 
-def _with_old_names(spec: ModuleSpec, names: Mapping[str, str]) -> ModuleSpec:
-    """Let a module look up missing attributes among its old names."""
-    loader: Any = spec.loader
-    execute = loader.exec_module
+class _WithOldNames:
+    """Loader that lets a module find old names, and a package its submodules."""
 
-    def raise_missing(name: str) -> Any:
-        raise AttributeError(f"module {spec.name!r} has no attribute {name!r}")
+    def __init__(self, spec: ModuleSpec, names: Mapping[str, str]):
+        self._loader: Any = spec.loader
+        self._spec, self._names = spec, names
 
-    def exec_module(module: ModuleType) -> None:
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        module.__loader__ = self._spec.loader = self._loader
         # Remove the hook of an earlier load, in case of a reload.
         vars(module).pop("__getattr__", None)
-        execute(module)
-        fallback = vars(module).get("__getattr__", raise_missing)
-        vars(module)["__getattr__"] = _make_getattr(spec.name, names, fallback)
+        self._loader.exec_module(module)
+        own = vars(module).get("__getattr__")
 
-    loader.exec_module = exec_module
-    return spec
+        def otherwise(name: str) -> Any:
+            try:
+                if own:
+                    return own(name)
+            except AttributeError:
+                if not _is_submodule(module.__name__, name):
+                    raise
+            return submodule(module.__name__, name)
+
+        vars(module)["__getattr__"] = _make_getattr(
+            module.__name__, self._names, otherwise
+        )
+
+
+def _is_submodule(package: str, name: str) -> bool:
+    """Return whether a package has a public submodule, by its old or new name."""
+    return (
+        name.isidentifier()
+        and not name.startswith("_")
+        and "__path__" in vars(sys.modules.get(package, sys))
+        and importlib.import_module("importlib.util").find_spec(f"{package}.{name}")
+        is not None
+    )
+
+
+def submodule(package: str, name: str) -> ModuleType:
+    """Import the submodule that an attribute of a package names.
+
+    Raises:
+        AttributeError: if there is none.
+    """
+    if not _is_submodule(package, name):
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+    return importlib.import_module(f"{package}.{name}")
 
 
 def _make_getattr(

@@ -29,8 +29,8 @@ experiments.tasks.text.Chapter(*): >-
 algorithms.*State(*): >-
   A call with the fields of an earlier version makes a state of that version, which
   saving.upgrade opens.
-primitives.worker_share(caller): >-
-  Errors name the function by its new name, sample_weight.
+"primitives.*share*(caller)": >-
+  Errors name these functions by their new names, which begin with sample_weight.
 "experiments.*predictions.*.*": >-
   These modules fill the table ROWS when they are imported. Programs read its rows by
   name, and every row has kept its name.

@@ -3,7 +3,9 @@
 ``python tests/compatibility/record.py COMMIT`` writes a folder next to this file:
 ``names.json`` holds the public names of that version, ``objects.pickle`` holds objects
 that programs may have stored, ``states.msgpack.xz`` the states of its algorithms,
-``runs.tar.xz`` its run folders, and ``pages/`` the programs that it showed to users.
+``runs.tar.xz`` its run folders, ``defaults.tar.xz`` runs whose defaults have changed
+since, and ``pages/`` the programs that it showed to users. The dependencies of that
+version must be installed, or on ``PYTHONPATH``.
 """
 
 import ast
@@ -255,7 +257,8 @@ def main(commit: str) -> None:
             ["git", "archive", commit], cwd=here.parents[1]
         )
         subprocess.run(["tar", "-x", "-C", checkout], input=archive, check=True)
-        own = os.environ | {"PYTHONPATH": f"{checkout}{os.pathsep}{checkout}/tests"}
+        paths = [checkout, f"{checkout}/tests", os.environ.get("PYTHONPATH", "")]
+        own = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, paths))}
         command = [sys.executable, __file__, "--into", folder]
         subprocess.run(command, cwd=checkout, env=own, check=True)
         for page in filter(Path.exists, (Path(checkout, page) for page in PAGES)):
@@ -270,5 +273,6 @@ if __name__ == "__main__":
         (folder / "objects.pickle").write_bytes(pickle.dumps(objects()))
         importlib.import_module("states").record(folder / "states.msgpack.xz")
         importlib.import_module("stored_runs").record(folder)
+        importlib.import_module("stored_runs").record_defaults(folder)
     else:
         main(sys.argv[1])

@@ -3,8 +3,10 @@
 ``record`` creates the run folders through the command line of the imported version.
 """
 
+import inspect
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -42,6 +44,49 @@ SHORT = ("--steps", "24", "--eval-every", "8", "--checkpoint-every", "4")
 """Flags of asynchronous runs."""
 PACE = ("--pace", "0.05", "0.05")
 PAIRS = ("--exchange", "pairs")
+
+DEFAULTS = "defaults.tar.xz"
+CHANGED_DEFAULTS = {
+    "diloco": ("plan", {"local_steps": 2, "compressor": "topk(0.005)"}),
+    "distributed_lion": ("ties", {"learning_rate": 0.01}),
+    "signum": ("ties", {"learning_rate": 0.01}),
+    "sparse_loco": ("sparse_vectors", {"local_steps": 2}),
+    "streaming_diloco": (
+        "plan",
+        {"local_steps": 2, "fragments": 2, "compressor": "topk(0.005)"},
+    ),
+}
+"""Algorithms with a new argument whose default is not what earlier versions did.
+
+Each has that argument, and options with which it matters.
+"""
+
+# A task with a matrix and a vector, for every version.
+_TASK = """\
+import jax.numpy as jnp, numpy as np
+from bagua_jax.experiments.tasks import Task
+try:
+    from bagua_jax.experiments.tasks import Data
+except ImportError:
+    from bagua_jax.experiments.data import Data
+
+def task():
+    def init(key):
+        return {"w": jnp.zeros((6, 10)), "b": jnp.zeros(10)}
+
+    def loss(params, batch):
+        return jnp.mean((batch["x"] @ params["w"] + params["b"] - batch["y"]) ** 2)
+
+    def data(seed, workers):
+        x = np.random.default_rng(seed).normal(size=(96, 16)).astype(np.float32)
+        part = lambda x: {"x": x[:, :6], "y": x[:, 6:] + x[:, :1] + 1}
+        return Data(part(x[:64]), labels=np.arange(64) % 2, test=part(x[64:]))
+
+    def evaluate(params, test):
+        return {"loss": loss(params, test)}
+
+    return Task("a plane", init, loss, data, evaluate)
+"""
 
 
 def record(folder: Path) -> None:
@@ -82,6 +127,42 @@ def record(folder: Path) -> None:
             archive.add(top / "runs", "runs", filter=_without_figures)
 
 
+def record_defaults(folder: Path) -> None:
+    """Store a finished run of each algorithm of this version in ``CHANGED_DEFAULTS``.
+
+    Only the checkpoint in the middle is kept: without its summary, the folder is that
+    of an interrupted run.
+
+    Args:
+        folder: where to write the archive, if there is such an algorithm.
+    """
+    from bagua_jax.algorithms import REGISTRY
+
+    algorithms = [
+        {"name": name, **options}
+        for name, (argument, options) in CHANGED_DEFAULTS.items()
+        if name in REGISTRY
+        and argument not in inspect.signature(REGISTRY[name].factory).parameters
+    ]
+    if not algorithms:
+        return
+    config = {"experiment": "defaults", "task": "plane:task", "workers": 2}
+    config |= {"steps": 12, "batch_size": 8, "eval_every": 6, "checkpoint_every": 6}
+    config |= {"optimizer": {"name": "sgd", "learning_rate": 0.05}}
+    with tempfile.TemporaryDirectory() as place:
+        top = Path(place)
+        text = yaml.safe_dump(config | {"algorithms": algorithms}, sort_keys=False)
+        (top / "config.yaml").write_text(text)
+        (top / "plane.py").write_text(_TASK)
+        _run(top, "run", "config.yaml")
+        for last in top.glob("runs/*/*/checkpoints/12"):
+            shutil.rmtree(last)
+        with tarfile.open(folder / DEFAULTS, "w:xz") as archive:
+            archive.add(top / "plane.py", "plane.py")
+            archive.add(top / "config.yaml", "config.yaml")
+            archive.add(top / "runs", "runs", filter=_without_figures)
+
+
 def _run(top: Path, *words: str, until: str = "") -> None:
     """Run a command. Kill it and its workers once files match the pattern ``until``."""
     command = [sys.executable, "-m", "bagua_jax.experiments", *words]
@@ -104,9 +185,9 @@ def _without_figures(info: tarfile.TarInfo) -> tarfile.TarInfo | None:
     return None if info.name.endswith(left_out) else info
 
 
-def unpack(version: Path, into: Path) -> Path:
+def unpack(version: Path, into: Path, name: str = ARCHIVE) -> Path:
     """Unpack the run folders of a version; return their folder."""
-    with tarfile.open(version / ARCHIVE) as archive:
+    with tarfile.open(version / name) as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # 3.11.4+
         archive.extractall(into)
     return into / "runs"

@@ -27,6 +27,7 @@ from bagua_jax.experiments._commands import (
     compare,
     doctor,
     hub,
+    idle_flags,
     launch,
     notebooks,
     plan,
@@ -118,6 +119,9 @@ def _exit_if_failed(status: int) -> None:
 def _run_command(argv: list[str]) -> int:
     try:
         command = parse(argv)
+        if not supervise.is_launched():  # otherwise the supervisor has said it
+            for sentence in idle_flags.describe(argv, command):
+                complain(f"warning: {sentence}", 0)
         return {flags: do for flags, do in COMMANDS.values()}[type(command)](command)
     except SystemExit as stop:  # tyro has shown help, or an error in the flags
         return stop.code if isinstance(stop.code, int) else USAGE

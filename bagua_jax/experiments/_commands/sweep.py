@@ -84,10 +84,12 @@ def main(command: SweepCommand) -> int:
             "simulate or devices."
         )
     part, parts = _parse_part(command.part)
-    if command.launcher == "here" or command.part:
-        from bagua_jax.experiments.runs._training import devices
+    from bagua_jax.experiments.runs._training import devices
 
+    if command.launcher == "here" or command.part:
         devices.prepare_host_devices(widest)
+    else:
+        devices.stay_on_cpus()
 
     from bagua_jax.experiments import tasks
     from bagua_jax.experiments._reports import sweep as tables
@@ -142,7 +144,9 @@ def main(command: SweepCommand) -> int:
         words += ["--reuse"] * command.reuse
         if command.launcher == "slurm":
             return _submit_slurm_job(words, command.processes, folder, console)
-        _train_in_processes(words, command.processes, runs, folder, console)
+        each = widest.workers if widest.where == "devices" else 1
+        seats = devices.divide("sweep", command.processes, each)
+        _train_in_processes(words, seats, runs, folder, console)
         failures = [
             f"{run.folder.name}: see its log.txt"
             for run in runs
@@ -361,15 +365,25 @@ def _failure_message(run: Run, error: Exception) -> str:
 
 
 def _train_in_processes(
-    words: Sequence[str], count: int, runs: Sequence[Run], folder: Path, console
+    words: Sequence[str],
+    seats: Sequence[dict[str, str]],
+    runs: Sequence[Run],
+    folder: Path,
+    console,
 ) -> None:
-    """Divide the runs among processes of this host, and wait for them."""
+    """Divide the runs among processes of this host, and wait for them.
+
+    ``seats`` has the variables that select the devices of each process.
+    """
+    count = len(seats)
     program = [sys.executable, "-m", "bagua_jax.experiments", *words]
     logs, shown = folder / "processes", -1
     require_writable(logs)
 
     def programs_of_part(number: int):
-        own = supervise.Program([*program, "--part", f"{number}/{count}"])
+        own = supervise.Program(
+            [*program, "--part", f"{number}/{count}"], seats[number]
+        )
         return lambda attempt: [own]
 
     def print_progress() -> None:

@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from bagua_jax.training._global_batch.compare import compare
     from bagua_jax.training._global_batch.spread import each_worker, spread
     from bagua_jax.training._global_batch.worker_gradients import Models, WorkerGradient
+    from bagua_jax.training._local.entry import local_training
     from bagua_jax.training.flattening import flattened
     from bagua_jax.training.gradients import nnx_value_and_grad, value_and_grad
     from bagua_jax.training.guards import skip_not_finite
@@ -79,6 +80,7 @@ __all__ = [
     "experimental",
     "flattened",
     "local",
+    "local_training",
     "network",
     "nnx_value_and_grad",
     "overlap",
@@ -117,6 +119,7 @@ _MODULE_OF = {
     "data_parallel": "training._data_parallel",
     "flattened": "training.flattening",
     "local": "training.wrappers",
+    "local_training": "training._local.entry",
     "nnx_value_and_grad": "training.gradients",
     "resize": "resizing",
     "sharded": "training.sharding",

@@ -34,3 +34,6 @@ algorithms.*State(*): >-
 "experiments.*predictions.*.*": >-
   These modules fill the table ROWS when they are imported. Programs read its rows by
   name, and every row has kept its name.
+"network.*(algorithm)": >-
+  The new default is still a ring on stated links. Presets of data centers take NCCL's
+  fastest algorithm, which corrects their predictions.

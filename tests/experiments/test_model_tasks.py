@@ -130,6 +130,30 @@ def test_runs_that_share_a_program_draw_the_keys_of_their_own_seed(lab, tracked)
     assert abs(first["eval/x"] - second["eval/x"]) > 1e-3
 
 
+@pytest.mark.slow
+def test_asynchronous_workers_keep_and_record_their_state(lab):
+    (lab.root / "own.py").write_text(
+        "import jax, jax.numpy as jnp, numpy as np\n"
+        "from bagua_jax.experiments.tasks import Data, Task\n"
+        "task = Task('t', lambda key: jnp.zeros(2),\n"
+        "  lambda p, b, key, state: (p[0] * jax.random.normal(key), state + b[0]),\n"
+        "  lambda seed, n: Data(np.repeat(np.float32([1, 3]), 16), np.arange(32), 0),\n"
+        "  lambda p, test, state: {'total': state},\n"
+        "  takes_key=True, init_state=lambda key: jnp.zeros(()))\n"
+    )
+    path = lab.config(task="own:task", workers=2, algorithms=["decentralized"])
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(lab.root)
+        patch.syspath_prepend(lab.root)
+        status, out, err = lab.main("async", path, "--exchange", "pairs", "--replay")
+    assert status == 0, err
+    from bagua_jax.experiments import load
+
+    (run,) = load(lab.root / "runs")
+    assert run.summary["eval/total"] == 12 * (1 + 3) / 2
+    assert "bit for bit" in out
+
+
 # --- from_model ---
 
 

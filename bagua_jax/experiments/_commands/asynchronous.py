@@ -163,7 +163,7 @@ def main(command: AsyncCommand) -> int:
         require_writable(folder)
         try:
             with locked(folder):
-                run, state = _open_run(command, run, folder, console)
+                run, state = _open_run(command, run, task, folder, console)
                 if state == "reported":
                     console.print(
                         f"finished before, in {folder} (--overwrite repeats it)"
@@ -183,20 +183,24 @@ _State = Literal["new", "interrupted", "finished", "reported"]
 
 
 def _open_run(
-    command: AsyncCommand, run: Run, folder: Path, console
+    command: AsyncCommand, run: Run, task, folder: Path, console
 ) -> tuple[Run, _State]:
     """Create or open the folder of a run; return the run and its state."""
+    from bagua_jax.experiments.runs._training import sources
 
     def say(message: str) -> None:
         console.print(f"{folder.name}: {message}", soft_wrap=True)
 
-    run = opened(run, overwrite=command.overwrite, folder=folder, say=say)
+    again = command.overwrite or sources.is_outdated(find(run, folder), task, say)
+    run = opened(run, overwrite=again, folder=folder, say=say)
     fault = _report_fault(run, folder)
     if fault is None:
         return run, "reported"
     if fault:
         say(f"{fault}; it is created again.")
-    return run, _recover_state(run, folder, console)
+    state = _recover_state(run, folder, console)
+    sources.record(run, task)
+    return run, state
 
 
 def _report_fault(run: Run, folder: Path) -> str | None:
@@ -233,8 +237,8 @@ def _recover_state(run: Run, folder: Path, console) -> _State:
     def say(message: str) -> None:
         console.print(f"{folder.name}: {message}", soft_wrap=True)
 
-    params = jax.eval_shape(tasks.load(run.task).init, jax.random.key(run.seed))
-    size = sum(math.prod(x.shape) for x in jax.tree.leaves(params))
+    model = jax.eval_shape(tasks.load(run.task).params_and_state, jax.random.key(0))
+    size = sum(math.prod(x.shape) for x in jax.tree.leaves(model))
     left, steps = [], []
     for worker in range(run.workers):
         left.append(runs.left(folder, worker, size, run.key))

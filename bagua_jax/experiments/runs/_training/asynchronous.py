@@ -52,7 +52,7 @@ from bagua_jax.experiments.runs._files.checkpoint import WorkerCheckpoint
 from bagua_jax.experiments.runs._files.folders import as_begun
 from bagua_jax.experiments.runs._files.integrity import Journal, Mark, Records
 from bagua_jax.experiments.runs._processes.supervise import beat
-from bagua_jax.experiments.runs._training.program import gradient
+from bagua_jax.experiments.runs._training import gradients
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.experiments.tasks.data import Data, Shards
 from bagua_jax.processes._sockets import require_zmq
@@ -178,19 +178,29 @@ class Trainer:
         start: int = 0,
     ):
         tx = catalog.clipped(catalog.optimizer(run, task.stacks()), run.clip_before)
-        loss_and_grad = gradient(run, task, jax.value_and_grad)
+        compute = gradients.stateful_gradient(run, task, jax.value_and_grad)
+        self._is_stateful = is_stateful = gradients.is_stateful(task)
 
         @jax.jit
         def step(params, state, batch):
-            loss, grads = loss_and_grad(params, batch)
+            state, own = state if is_stateful else (state, None)
+            loss, grads, own = compute(params, batch, own, worker)
             updates, state = tx.update(grads, state, params)
+            state = (state, own) if is_stateful else state
             return optax.apply_updates(params, updates), state, loss
 
         self.params = jax.jit(task.init)(jax.random.key(run.seed))
-        self.state = tx.init(self.params)
+        self.state: Any = tx.init(self.params)
+        if is_stateful:
+            self.state = self.state, gradients.initial_state(task, run.seed)
         self.steps, self._shards, self._worker = start, shards, worker
         args = self.params, self.state, self._current_batch()
         self._step = step.lower(*args).compile()
+
+    @property
+    def model_state(self) -> Any:
+        """This worker's model state, such as batch statistics; or ``None``."""
+        return self.state[1].model if self._is_stateful else None
 
     def _current_batch(self) -> Any:
         chosen = self._shards.indices(self.steps)[self._worker]
@@ -462,7 +472,10 @@ def work(
         state = replica.params, train.state
         checkpoint.save_worker(folder, worker, replica.steps, state, key, marks)
 
-    every, like = run.eval_every, recorded(params)
+    def model(params: Any) -> Any:
+        return recorded(params), train.model_state
+
+    every, like = run.eval_every, model(params)
     with Recorder(folder, worker, every, like, key, saved) as recorder:
         if recorder.mended:
             print(f"{recorder.mended}; it is repaired.", flush=True)
@@ -490,13 +503,13 @@ def work(
             while replica.steps < run.steps and time.monotonic() < until:
                 beat("step", folder.name, replica.steps + 1)
                 loss = replica.step(paced(train, pace))
-                recorder.step(replica.steps, float(loss), recorded(replica.params))
+                recorder.step(replica.steps, float(loss), model(replica.params))
                 if replica.steps % run.checkpoint_every == 0:
                     beat("saving", folder.name, replica.steps)
                     recorder.save(save, replica.steps)
             recorder.stop(replica.steps, replica.waited_s)
             beat("waiting", folder.name, replica.steps)
-        recorder.now(replica.steps, recorded(replica.params))
+        recorder.now(replica.steps, model(replica.params))
     if isinstance(mixing, asynchrony.Island):
         return {"steps": replica.steps, "late": mixing.lost}
     return {"steps": replica.steps, "refused": dict(getattr(mixing, "refused", {}))}
@@ -688,9 +701,10 @@ def averaged(
         the first start, ``train/loss`` of the newest records, ``eval/...`` of the
         averaged model and ``consensus/distance_sq``.
     """
-    initial = jax.jit(task.init)(jax.random.key(run.seed))
+    initial = jax.jit(task.params_and_state)(jax.random.key(run.seed))
     vector, unravel = ravel_pytree(initial)
-    evaluate = jax.jit(task.evaluate)
+    size = ravel_pytree(initial[0])[0].size  # the model state follows the parameters
+    evaluate = jax.jit(task.metrics)
     n = run.workers
     found = _read_all_worker_files(run, folder, vector.size)
     begun = min(line["seconds"] for own in found for line in own.steps.records[:1])
@@ -703,14 +717,15 @@ def averaged(
         models = np.stack([record.model for record in newest]).astype(np.float64)
         mean = models.mean(0)
         losses = [record.loss for record in newest if record.loss is not None]
-        evaluation = evaluate(unravel(jnp.asarray(mean, jnp.float32)), data.test)
+        params, state = unravel(jnp.asarray(mean, jnp.float32))
+        evaluation = evaluate(params, data.test, state)
         yield {
             "step": round(sum(record.steps for record in newest) / n),
             "seconds": now - begun,
             "steps/max": max(record.steps for record in newest),
             **({"train/loss": sum(losses) / len(losses)} if losses else {}),
             **{f"eval/{name}": float(value) for name, value in evaluation.items()},
-            "consensus/distance_sq": float(np.sum((models - mean) ** 2) / n),
+            "consensus/distance_sq": float(np.sum((models - mean)[:, :size] ** 2) / n),
         }
 
 
@@ -788,13 +803,14 @@ def replay(run: Run, task: Task, data: Data, setting: Setting, folder: Path) -> 
             params, _pair_compressor(setting), run.seed
         )
         mix = arithmetic.replayed()
-    size = ravel_pytree(params)[0].size
+    size = ravel_pytree((params, trainers[0].model_state))[0].size
     found = _read_all_worker_files(run, folder, size)
     ends = {worker: _model_records(own)[-1] for worker, own in enumerate(found)}
     steps = {worker: end.steps for worker, end in ends.items()}
     asynchrony.replay(events, replicas, lambda w, x: trainers[w](x)[0], mix, steps)
+    models = [(replicas[w].params, trainers[w].model_state) for w in range(n)]
     return max(
-        float(np.max(np.abs(ravel_pytree(replicas[w].params)[0] - ends[w].model)))
+        float(np.max(np.abs(ravel_pytree(models[w])[0] - ends[w].model)))
         for w in range(n)
     )
 

@@ -56,6 +56,8 @@ _LETTERS = r"[A-Za-z\u00b5\u03bc/]+"
 _CELL = re.compile(
     r"([-+]?(?:\d[\d.,'\u2019\s]*|[.,]\d+)(?:[eE][-+]?\d+)?)\s*(" + _LETTERS + ")?"
 )
+# A row may begin with an error of a spreadsheet, such as #DIV/0! or #N/A.
+_COMMENT = re.compile(r"\s*#(?!([A-Z]+(/0)?[!?]|N/A|NV|#{3,})\s*[,;\t|])")
 _MAX_CHARS = 60  # maximum length of a number with its unit
 
 
@@ -160,8 +162,8 @@ def read_rows(text: str, path: str | Path) -> Rows:
     chosen = ""
     if found := re.fullmatch(r"sep=(.)", lines[0].strip('"')):  # Excel writes this line
         chosen, lines[0] = found[1], ""
-    notes = [line.lstrip("# ") for line in lines if line.lstrip().startswith("#")]
-    lines = ["" if line.lstrip().startswith("#") else line for line in lines]
+    notes = [line.lstrip("# ") for line in lines if _COMMENT.match(line)]
+    lines = ["" if _COMMENT.match(line) else line for line in lines]
     separator = chosen or _find_separator([line for line in lines if line.strip()][:50])
     if separator == " ":
         split = [(i, line.split()) for i, line in enumerate(lines, 1)]

@@ -66,6 +66,7 @@ def with_row(row: str) -> str:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
+        (with_row("#DIV/0!,1,0"), "line 2, column 'a': has no value"),
         (with_row("1,nan,0"), "line 2, column 'b': has no value"),
         (with_row("1,2"), "line 2, column 'kind': has no value"),
         (with_row("1,inf,0"), "line 2, column 'b': inf is not finite"),

@@ -60,6 +60,7 @@ if TYPE_CHECKING:
     from bagua_jax.training.sharding import sharded
     from bagua_jax.training.workers import Workers
     from bagua_jax.training.wrappers import accumulate, local, varying
+    from bagua_jax.wire._audit import audit
 
 __all__ = [
     "Models",
@@ -68,6 +69,7 @@ __all__ = [
     "accumulate",
     "algorithms",
     "asynchrony",
+    "audit",
     "branches",
     "buckets",
     "compare",
@@ -113,6 +115,7 @@ _MODULE_OF = {
     "spread": "training._global_batch.spread",
     "Workers": "training.workers",
     "accumulate": "training.wrappers",
+    "audit": "wire._audit",
     "compare": "training._global_batch.compare",
     "dynamic_loss_scale": "training.loss_scale",
     "scale_gradient": "training.loss_scale",

@@ -151,6 +151,15 @@ def add_contents(app: object, name: str, source: list[str]) -> None:
         source[0] += "\n".join(["", "```{toctree}", ":hidden:", *lines, "```", ""])
 
 
+def add_protocol(app: object, name: str, source: list[str]) -> None:
+    """Append the protocol of islands, which a private module describes, to the API."""
+    if name == "docs/api":
+        source[0] += (
+            "\n## The protocol of islands\n\n```{eval-rst}\n"
+            ".. automodule:: bagua_jax.asynchrony._islands.versions\n```\n"
+        )
+
+
 def finish(app: object, error: Exception | None) -> None:
     """Make the README the index, and unpack MathJax so that formulas work offline."""
     if error is None and app.builder.name == "html":
@@ -163,4 +172,5 @@ def setup(app: object) -> None:
     """Register the hooks that generate pages and finish the site."""
     app.connect("builder-inited", write_commands)
     app.connect("source-read", add_contents)
+    app.connect("source-read", add_protocol)
     app.connect("build-finished", finish)

@@ -1,0 +1,195 @@
+"""Compressed scatters and gathers of arrays that are sharded over the workers.
+
+A *block* is an array [a_1, ..., a_k, R]: one dimension for each axis of the workers
+that shards it (its *owners*), and a vector. Messages over the axes ``far`` are
+compressed. Those over ``near``, inside a node, are exact. A list of blocks shares one
+message per hop.
+"""
+
+import functools
+import math
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+
+from bagua_jax._internal.replication import axis_size
+from bagua_jax.compressors import Compressor, identity
+from bagua_jax.primitives import collectives
+from bagua_jax.primitives.payloads import narrow, pack, row_of, unpack, wide_dtype
+from bagua_jax.primitives.shards import pad
+
+_Axes = tuple[str, ...]
+_EXACT = identity()
+
+
+def scatter_sum(
+    blocks: Sequence[jax.Array],
+    owners: Sequence[_Axes],
+    compressor: Compressor,
+    far: _Axes,
+    near: _Axes,
+) -> list[jax.Array]:
+    """Sum blocks over the workers; each worker gets the vector that it owns.
+
+    Args:
+        blocks: this worker's terms.
+        owners: the axes that shard each block, in the order of ``far + near``.
+        compressor: a stateless compressor.
+        far: axes of the workers, each longer than 1.
+        near: at most one more such axis.
+
+    Returns:
+        A vector [R] for each block, in float32 or wider.
+
+    Communication:
+        A reduce-scatter over ``near``, and an all-to-all of codes over ``far``. The
+        sums of blocks that some axes do not shard are then gathered over these axes, as
+        in :func:`gather`.
+    """
+    axes = (*far, *near)
+    others = [tuple(a for a in axes if a not in own) for own in owners]
+    tables = []
+    for block, own, other in zip(blocks, owners, others, strict=True):
+        length = -(-block.shape[-1] // axis_size(other)) * axis_size(other)
+        padded = functools.partial(pad, length=length, padding=compressor.facts.padding)
+        table = jax.vmap(padded)(block.reshape(-1, block.shape[-1]))
+        table = table.reshape(*map(axis_size, (*own, *other)), -1)
+        table = table.transpose(*map((*own, *other).index, axes), len(axes))
+        tables.append(table.reshape(axis_size(far), axis_size(near), -1))
+    if near:
+        scatter = functools.partial(lax.psum_scatter, scatter_dimension=1, tiled=True)
+        tables = _exact_hop(lambda x: scatter(x, near), tables)
+    tables = [table[:, 0] for table in tables]
+    arrived = tables
+    if far:
+        axis: Any = far[0] if len(far) == 1 else far
+        swap = functools.partial(_all_to_all, axis=axis)
+        arrived = _compressed_hop(swap, tables, compressor, lax.axis_index(axis))
+    sums = [rows.astype(wide_dtype(rows)).sum(0) for rows in arrived]
+    whole = gather(sums, others, compressor, far, [b.dtype for b in blocks])
+    return [
+        x.reshape(-1)[: block.shape[-1]].astype(wide_dtype(x)) if other else total
+        for x, block, other, total in zip(whole, blocks, others, sums, strict=True)
+    ]
+
+
+def gather(
+    vectors: Sequence[jax.Array],
+    owners: Sequence[_Axes],
+    compressor: Compressor,
+    far: _Axes,
+    dtypes: Sequence[Any],
+) -> list[jax.Array]:
+    """Gather the vectors of their owners. All get the same values, the owner included.
+
+    Args:
+        vectors: this worker's vectors [R].
+        owners: for each vector the axes to gather over, those of ``far`` first.
+        compressor: a stateless compressor.
+        far: the axes over which messages are compressed.
+        dtypes: the dtype of each result.
+
+    Returns:
+        A block for each vector.
+
+    Communication:
+        An all-gather of codes over ``far``, and an exact one over the other axis.
+    """
+    rows = [narrow(x, dtype)[None] for x, dtype in zip(vectors, dtypes, strict=True)]
+    keys = [tuple(a for a in own if a in far) for own in owners]
+    for axes, at in _groups(keys).items():
+        if axes:
+            collect = functools.partial(lax.all_gather, axis_name=axes, tiled=True)
+            found = _compressed_hop(collect, [rows[i] for i in at], compressor)
+            for i, x in zip(at, found, strict=True):
+                rows[i] = narrow(x, dtypes[i])
+    keys = [tuple(a for a in own if a not in far) for own in owners]
+    for axes, at in _groups(keys).items():
+        if axes:
+            collect = functools.partial(lax.all_gather, axis_name=axes, axis=1)
+            for i, x in zip(
+                at, _exact_hop(collect, [rows[i] for i in at]), strict=True
+            ):
+                rows[i] = x
+    pairs = zip(rows, owners, strict=True)
+    return [x.reshape(*map(axis_size, own), x.shape[-1]) for x, own in pairs]
+
+
+def _all_to_all(message: jax.Array, axis: Any) -> jax.Array:
+    if isinstance(axis, str):
+        return collectives.all_to_all(message, axis)
+    return lax.all_to_all(message, axis, 0, 0, tiled=True)
+
+
+def _groups(keys: Sequence[Hashable]) -> dict[Any, list[int]]:
+    found: dict[Any, list[int]] = {}
+    for i, key in enumerate(keys):
+        found.setdefault(key, []).append(i)
+    return found
+
+
+def _exact_hop(
+    collective: Callable[[jax.Array], jax.Array], arrays: list[jax.Array]
+) -> list[jax.Array]:
+    """Send arrays that differ only in their last axis, as one message per dtype."""
+    arrays = list(arrays)
+    for at in _groups([x.dtype for x in arrays]).values():
+        message = collective(jnp.concatenate([arrays[i] for i in at], -1))
+        ends = np.cumsum([arrays[i].shape[-1] for i in at])[:-1]
+        for i, x in zip(at, jnp.split(message, ends, -1), strict=True):
+            arrays[i] = x
+    return arrays
+
+
+def _compressed_hop(
+    collective: Callable[[jax.Array], jax.Array],
+    tables: list[jax.Array],
+    compressor: Compressor,
+    salt: Any = 0,
+) -> list[jax.Array]:
+    """Encode each row of some matrices, send all as one message, and decode them."""
+
+    def choose(table):
+        """Send short rows as they are, if their codes would be as long."""
+        like = jax.ShapeDtypeStruct(table.shape[1:], wide_dtype(table))
+        plain = math.prod(like.shape) * table.dtype.itemsize
+        return compressor if compressor.facts.payload_bytes(like) < plain else _EXACT
+
+    chosen = list(zip(map(choose, tables), tables, strict=True))
+    payloads = [_encode(codec, table, salt) for codec, table in chosen]
+    arrived = unpack(collective(pack(payloads)), jax.eval_shape(row_of, payloads))
+    return [
+        _decode(codec, payload, table.shape[1], wide_dtype(table))
+        for (codec, table), payload in zip(chosen, arrived, strict=True)
+    ]
+
+
+@functools.partial(jax.jit, static_argnums=0, inline=True)
+def _encode(compressor: Compressor, table: jax.Array, salt: Any) -> Any:
+    """Encode each row, with random rounding that is seeded by the row's own bits.
+
+    A backward pass has no key. And equal rows get equal codes, so the backward pass
+    sees the weights of the forward pass.
+    """
+
+    def encode(row):
+        if compressor is not _EXACT:
+            row = row.astype(wide_dtype(row))
+        bits = lax.bitcast_convert_type(row.astype(jnp.float32), jnp.uint32)
+        seed = jnp.stack([bits.sum(dtype=jnp.uint32), jnp.uint32(salt)])
+        key = jax.random.wrap_key_data(seed, impl="threefry2x32")
+        return compressor.compress(jax.random.fold_in(key, 0), row, ())[0]
+
+    return jax.vmap(encode)(table)
+
+
+@functools.partial(jax.jit, static_argnums=(0, 2, 3), inline=True)
+def _decode(
+    compressor: Compressor, payloads: Any, length: int, dtype: Any
+) -> jax.Array:
+    like = jax.ShapeDtypeStruct((length,), dtype)
+    return jax.vmap(lambda payload: compressor.decompress(payload, like))(payloads)

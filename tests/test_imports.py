@@ -275,6 +275,7 @@ INTERNALS = {
         "experimental._grouping",
         "experimental._operations",
         "experimental.programs",
+        "training._exchange",
         "training._global_batch.batch_axes",
         "training._global_batch.custom_backward",
         "training._global_batch.interpreter",
@@ -285,7 +286,11 @@ INTERNALS = {
         "training._per_worker.mistakes",
         "training._per_worker.sample_weights",
     },
-    r"jax\.(extend\.mlir|interpreters).*": {"wire.stablehlo", "planning.child"},
+    r"jax\.(extend\.mlir|interpreters).*": {
+        "wire.stablehlo",
+        "planning.child",
+        "training._exchange",
+    },
     r"'.*(HloModule|op_name).*": {"wire.hlo", "planning.schedule"},
     r"(jax\._src|jaxlib).*": {
         "processes.coordinator",
@@ -324,6 +329,7 @@ def test_private_apis_are_used_only_by_the_listed_modules():
         found = {
             m for m, names in touched.items() if any(map(pattern.fullmatch, names))
         }
+        found = {re.sub(r"(?<=\._exchange)\..*", "", m) for m in found}  # one subject
         assert found == {f"bagua_jax.{m}" for m in modules}, internal
         assert [m for m in modules if f"`{m}`" not in page] == []
 

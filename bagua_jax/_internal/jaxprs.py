@@ -26,6 +26,7 @@ __all__ = [
     "callee",
     "evaluate",
     "exchanges",
+    "in_batches",
     "loop_sizes",
     "outlives",
     "pointless_collective",
@@ -158,6 +159,52 @@ def replacing(
         return jax.tree.structure(shapes).unflatten(jaxpr_as_fun(rewrite(traced))())
 
     return function if jax.config.values["jax_disable_jit"] else run
+
+
+def in_batches(
+    function: Callable[..., Any],
+    is_deferred: Callable[[Any], bool],
+    run_together: Callable[[list[Any], list[list[Any]]], Sequence[Any]],
+) -> Callable[..., Any]:
+    """Return a copy of ``function`` that runs some of its equations together.
+
+    A deferred equation waits until nothing else can run. Effects keep their order.
+
+    Args:
+        function: a function of arrays.
+        is_deferred: chooses equations with one output, outside of loops and calls.
+        run_together: gets equations and the inputs of each, and returns their outputs.
+    """
+
+    def run(*args):
+        closed, shapes = jax.make_jaxpr(function, return_shape=True)(*args)
+        jaxpr, waiting = closed.jaxpr, closed.jaxpr.eqns
+        env = dict(zip(jaxpr.constvars, closed.consts, strict=True))
+        env.update(zip(jaxpr.invars, jax.tree.leaves(args), strict=True))
+
+        def read(atoms):
+            return [a.val if isinstance(a, Literal) else env[a] for a in atoms]
+
+        while waiting:
+            deferred, later, is_effect_waiting = [], [], False
+            for eqn in waiting:
+                is_ready = all(isinstance(v, Literal) or v in env for v in eqn.invars)
+                if not is_ready or (eqn.effects and is_effect_waiting):
+                    later.append(eqn)
+                    is_effect_waiting |= bool(eqn.effects)
+                elif is_deferred(eqn):
+                    deferred.append(eqn)
+                else:
+                    with source_info_util.user_context(eqn.source_info.traceback):
+                        outs = apply(eqn, *read(eqn.invars))
+                    env.update(zip(eqn.outvars, outs, strict=True))
+            if deferred:
+                outs = run_together(deferred, [read(eqn.invars) for eqn in deferred])
+                env.update(zip((e.outvars[0] for e in deferred), outs, strict=True))
+            waiting = later
+        return jax.tree.structure(shapes).unflatten(read(jaxpr.outvars))
+
+    return run
 
 
 def loop_sizes(equation: Any) -> tuple[int, int]:

@@ -69,6 +69,10 @@ class Workers:
     axis_name: AxisName
     mesh: Mesh | AbstractMesh | None = None
     home: Mesh | None = None
+    # The user's mesh and its axes, if `on` has joined them into the one of the workers.
+    _joined: tuple[Mesh, tuple[str, ...]] | None = dataclasses.field(
+        default=None, repr=False
+    )
 
     @classmethod
     def simulate(
@@ -160,8 +164,8 @@ class Workers:
                 f"{tuple(sizes)}."
             )
         if isinstance(joined, str):
-            mesh = meshes.join_axes(mesh, names, joined)
-            return cls((mesh.shape[joined],), joined, mesh)
+            one = meshes.join_axes(mesh, names, joined)
+            return cls((one.shape[joined],), joined, one, _joined=(mesh, names))
         if joined is _NOT_PASSED and len(names) == 2 and names != ("node", "local"):
             warning.warn(
                 f"Workers.on: the two axes {names} are read as a hierarchy: nodes, and "

@@ -1,0 +1,143 @@
+"""Warn when the arguments of a step are not sharded as the exchange assumed.
+
+With automatic axes, shardings are unknown while a step is traced. They are known when
+it is lowered. So arrays pass through a primitive that compiles to nothing, and whose
+lowering reads the shardings of those that are arguments of the step. Arrays that the
+step has computed, or that an inner ``jit`` or ``scan`` gets, are not checked.
+"""
+
+import re
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from jax.core import Tracer
+from jax.extend.core import Primitive
+from jax.extend.mlir import ir
+from jax.interpreters import ad, batching, mlir
+from jax.sharding import PartitionSpec as P
+
+from bagua_jax._internal import warning
+from bagua_jax.training._exchange.grid import Grid, Layout, Rows
+
+_Judge = Callable[[int, Layout], str | None]
+
+_expect_p = Primitive("expect_shardings")
+_expect_p.multiple_results = True
+_expect_p.def_impl(lambda *xs, check: xs)
+_expect_p.def_abstract_eval(lambda *xs, check: xs)
+ad.primitive_jvps[_expect_p] = lambda xs, tangents, check: (xs, tangents)
+batching.fancy_primitive_batchers[_expect_p] = lambda _, xs, dims, check: (xs, dims)
+
+
+def _lower(ctx: Any, *xs: Any, check: Callable[[list[Any]], None]) -> Sequence[Any]:
+    check(list(map(_spec_of_argument, xs)))
+    return xs
+
+
+mlir.register_lowering(_expect_p, _lower, cacheable=False)
+
+
+def _spec_of_argument(x: Any) -> P | None:
+    """Read the spec of a function's argument; ``None`` for other values."""
+    if not isinstance(x, ir.BlockArgument):
+        return None
+    attributes = x.owner.owner.attributes  # of the block's function, or loop
+    if "arg_attrs" not in attributes:
+        return None
+    text = str(attributes["arg_attrs"][x.arg_number])
+    # Such as #sdy.sharding<@mesh, [{}, {"data"}]>. A "?" leaves a dimension open.
+    found = re.search(r"#sdy\.sharding<.*?, \[(\{.*?\})\]", text)
+    if not found or "?" in found[1]:
+        return None
+    dims = re.findall(r"\{(.*?)\}", found[1])
+    return P(*(tuple(re.findall(r'"(.*?)"', dim)) or None for dim in dims))
+
+
+def _expect(grid: Grid, arrays: Sequence[Any], judge: _Judge) -> list[Any]:
+    """Return the arrays, and warn with the first text that ``judge`` returns."""
+
+    def check(indices, specs):
+        known = ((i, s) for i, s in zip(indices, specs, strict=True) if s is not None)
+        texts = (judge(i, grid.layout(spec)) for i, spec in known)
+        if text := next(filter(None, texts), None):
+            warning.warn(text)
+
+    arrays = list(arrays)
+    if grid.mesh is None or grid.n == 1:
+        return arrays
+    traced = [i for i, x in enumerate(arrays) if isinstance(x, Tracer)]
+    others = [i for i in range(len(arrays)) if i not in traced]
+    check(others, [_concrete_spec(arrays[i]) for i in others])
+    if traced:
+        xs = [arrays[i] for i in traced]
+        xs = _expect_p.bind(*xs, check=lambda specs: check(traced, specs))
+        for i, x in zip(traced, xs, strict=True):
+            arrays[i] = x
+    return arrays
+
+
+def _concrete_spec(x: Any) -> P | None:
+    return getattr(getattr(x, "sharding", None), "spec", None)
+
+
+def _written(layout: Layout) -> str:
+    entries = (axes[0] if len(axes) == 1 else axes or None for axes in layout)
+    return f"P({', '.join(map(repr, entries))})"
+
+
+def expect_rows(
+    grid: Grid, arrays: Sequence[Any], rows: Sequence[Rows | None], caller: str
+) -> list[Any]:
+    """Warn if an array is divided among the workers in another way than ``rows``."""
+    at = [i for i, own in enumerate(rows) if own]
+
+    def judge(i, layout):
+        found, assumed = grid.rows(P(*layout)), rows[at[i]]
+        if found is None or assumed is None or found == assumed:
+            return None
+        return (
+            f"{caller}: the rows of the batch were taken to be axis {assumed.axis} of "
+            f"an array of the shape {arrays[at[i]].shape}, but it is sharded as "
+            f"{_written(layout)}. XLA has to move activations between the workers, "
+            "which may cost more bytes than the exchange saves. Name the batch: "
+            f"batch=(x, ...), batch_spec={_written(layout)}."
+        )
+
+    checked = dict(zip(at, _expect(grid, [arrays[i] for i in at], judge), strict=True))
+    return [checked.get(i, x) for i, x in enumerate(arrays)]
+
+
+def expect_layouts(
+    grid: Grid,
+    params: Sequence[Any],
+    names: Sequence[str],
+    complain: Callable[[int, Layout], str | None],
+    caller: str,
+) -> list[Any]:
+    """Warn with the text that ``complain`` returns for the layout of a parameter."""
+
+    def judge(i, layout):
+        text = complain(i, layout)
+        where = (
+            f"the parameter {names[i] or 'array'!r} is sharded as {_written(layout)}"
+        )
+        return text and f"{caller}: {where}. {text}"
+
+    return _expect(grid, params, judge)
+
+
+def expect_stacked(grid: Grid, state: dict[str, Any], caller: str) -> dict[str, Any]:
+    """Warn if the state of an exchange does not have row k on worker k."""
+    names = list(state)
+
+    def judge(i, layout):
+        if layout[:1] == grid.layout(P(grid.axes)):
+            return None
+        return (
+            f"{caller}: the state {names[i]!r} is sharded as {_written(layout)}, so "
+            "devices hold the state of other workers, and gather it on every step. "
+            f"Shard all of it as {_written((grid.axes,))}, also in the in_shardings "
+            "and out_shardings of the step and when you restore it."
+        )
+
+    return dict(zip(names, _expect(grid, [*state.values()], judge), strict=True))

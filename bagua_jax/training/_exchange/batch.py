@@ -1,0 +1,244 @@
+"""Find the inputs of a traced gradient that hold the rows of the batch.
+
+Named arrays come first, then shardings that can be read while tracing. Under ``jit``
+with automatic axes there are none. The rows are then the first axis of the inputs,
+unless the program shows that an axis is something else. No length is compared: two
+axes are the same one only if an operation pairs their elements.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax.core import Tracer
+
+from bagua_jax._internal import jaxprs
+from bagua_jax.training._exchange import dimensions
+from bagua_jax.training._exchange.grid import Grid, Rows
+
+
+class Batch(NamedTuple):
+    """The rows of each constant of a jaxpr; ``None`` for those outside of the batch.
+
+    Attributes:
+        rows: one entry per constant.
+        is_assumed: whether the rows were neither named nor read from shardings.
+    """
+
+    rows: list[Rows | None]
+    is_assumed: bool = False
+
+
+def find(grid: Grid, closed: Any, batch: Any, spec: Any, caller: str) -> Batch:
+    """Find the batch among the constants of a jaxpr whose inputs are the parameters.
+
+    Args:
+        grid: the workers.
+        closed: the closed jaxpr.
+        batch: the arrays of the batch, their number of rows, or ``None``.
+        spec: their ``PartitionSpec``, a prefix tree of specs, or ``None``.
+        caller: named in errors.
+
+    Raises:
+        ValueError: if the workers cannot divide a named array, or if the program reads
+            none of the named arrays.
+    """
+    consts = closed.consts
+    if batch is not None and not isinstance(batch, int):
+        named = _named(grid, batch, spec, caller)
+        rows = [named.get(id(x)) for x in consts]
+        if not any(rows):
+            raise ValueError(
+                f"{caller}: the loss reads none of the arrays in batch=. Pass the very "
+                "arrays that it gets or closes over, as JAX arrays, and not copies."
+            )
+        return Batch(rows)
+    first = Rows(0) if spec is None else _rows_of_spec(grid, spec, caller)
+    if batch is not None:
+        has_rows = lambda x: jnp.shape(x)[first.axis :][:1] == (batch,)  # noqa: E731
+        return Batch([first if has_rows(x) else None for x in consts], spec is None)
+    shardings = [
+        (jax.typeof(x) if isinstance(x, Tracer) else x) if _is_array(x) else None
+        for x in consts
+    ]
+    read = [grid.rows(getattr(x, "sharding", None)) for x in shardings]
+    is_known = grid.is_explicit or not any(isinstance(x, Tracer) for x in consts)
+    if is_known and any(read):
+        return Batch(read)
+    assumed = _assume(closed, first, grid.n, may_be_scanned=spec is None)
+    return Batch([a or b for a, b in zip(read, assumed, strict=True)], spec is None)
+
+
+def _is_array(x: Any) -> bool:
+    return hasattr(x, "shape") and hasattr(x, "dtype")
+
+
+def _rows_of_spec(grid: Grid, spec: Any, caller: str) -> Rows:
+    if (rows := grid.rows(spec)) is None:
+        raise ValueError(
+            f"{caller}: without batch=, batch_spec must be one PartitionSpec that "
+            f"names the workers' axes {grid.axes}; got {spec}. For a tree of specs, "
+            "also pass the arrays: batch=(x, y)."
+        )
+    return rows
+
+
+def _named(grid: Grid, batch: Any, spec: Any, caller: str) -> dict[int, Rows | None]:
+    """Return the rows of the named arrays, by the identity of each array."""
+    is_leaf = lambda x: x is None or isinstance(x, jax.P | jax.NamedSharding)  # noqa: E731
+    found = {}
+
+    def name(spec, arrays):
+        for x in filter(lambda x: _is_array(x) and x.ndim, jax.tree.leaves(arrays)):
+            typed = grid.rows(jax.typeof(x).sharding) if grid.is_explicit else Rows(0)
+            rows = found[id(x)] = typed if spec is None else grid.rows(spec)
+            length = x.shape[rows.axis] if rows and rows.axis < x.ndim else None
+            if rows and (length is None or length % (rows.blocks * grid.n)):
+                raise ValueError(
+                    f"{caller}: {grid.n} workers must divide axis {rows.axis} of each "
+                    f"array in batch=, and one has the shape {x.shape}. Leave out "
+                    "arrays without rows, or say where the rows are: "
+                    f"batch_spec=P(None, {grid.workers.axis_name!r})."
+                )
+
+    jax.tree.map(name, spec, batch, is_leaf=is_leaf)
+    return found
+
+
+# --- the default: first axes, unless the program says otherwise ---
+
+
+class _Axis:
+    """One dimension of one array, in a union of those that operations pair."""
+
+    def __init__(self):
+        self._parent, self.is_scanned = self, False
+
+    @property
+    def root(self) -> "_Axis":
+        while self._parent is not self:
+            self._parent = self = self._parent._parent
+        return self
+
+    def unite(self, other: "_Axis") -> None:
+        other.root._parent = self.root
+
+
+_Axes = Sequence[_Axis]
+
+
+def _fresh(var: Any) -> _Axes:
+    return [_Axis() for _ in dimensions.shape_of(var)]
+
+
+def _unite(first: Sequence[_Axes], second: Sequence[_Axes]) -> None:
+    for a, b in zip(first, second, strict=True):
+        for x, y in zip(a, b, strict=True):
+            x.unite(y)
+
+
+class _Pairing:
+    """Walk through a jaxpr, and unite the axes whose elements are paired."""
+
+    def __init__(self):
+        self.sums: list[tuple[_Axis, _Axes]] = []  # a summed axis, and the result's
+
+    def run(self, jaxpr: Any, args: Sequence[_Axes], consts: Any = None) -> list[_Axes]:
+        jaxpr = getattr(jaxpr, "jaxpr", jaxpr)
+        consts = list(map(_fresh, jaxpr.constvars)) if consts is None else consts
+        literal = lambda x: [_Axis() for _ in jnp.shape(x)]  # noqa: E731
+        return jaxprs.evaluate(jaxpr, consts, args, self.equation, literal)
+
+    def equation(self, eqn: Any, ins: list[_Axes]) -> Sequence[_Axes]:
+        name, params = eqn.primitive.name, eqn.params
+        if name in (*jaxprs.INLINED, "shard_map"):
+            return self.run(jaxprs.callee(eqn), ins)
+        if name == "optimization_barrier":
+            return ins
+        if name == "cond":
+            first, *others = (self.run(each, ins[1:]) for each in params["branches"])
+            for other in others:
+                _unite(first, other)
+            return first
+        if name == "while":
+            outs = self.run(params["body_jaxpr"], ins[params["cond_nconsts"] :])
+            _unite(ins[len(ins) - len(outs) :], outs)
+            return outs
+        if name == "scan":
+            first, count = jaxprs.loop_sizes(eqn)
+            scanned = ins[first + count :]
+            steps = _Axis()
+            for axes in scanned:
+                axes[0].is_scanned = True
+            args = [*ins[: first + count], *(axes[1:] for axes in scanned)]
+            outs = self.run(params["jaxpr"], args)
+            _unite(ins[first : first + count], outs[:count])
+            return [*outs[:count], *([steps, *axes] for axes in outs[count:])]
+        outs = [self.output(eqn, ins, dimensions.shape_of(v)) for v in eqn.outvars]
+        for dims in dimensions.summed(eqn):
+            first, *others = (
+                axes[d] for axes, d in zip(ins, dims, strict=True) if d is not None
+            )
+            for other in others:
+                first.unite(other)
+            self.sums.append((first, outs[0]))
+        return outs
+
+    def output(self, eqn: Any, ins: list[_Axes], shape: tuple[int, ...]) -> _Axes:
+        found: dict[int, _Axis] = {}
+        for operand, axes in enumerate(ins):
+            old = dimensions.shape_of(eqn.invars[operand])
+            for dim, axis in enumerate(axes):
+                at = dimensions.follow(eqn, operand, dim, shape)
+                if at is None or old[dim] == 1:  # a broadcast pairs nothing
+                    continue
+                # Only an axis that keeps its length is the same one to a later scan.
+                is_whole = shape[at] == old[dim]
+                found.setdefault(at, axis if is_whole else _Axis()).unite(axis)
+        return [found.get(dim) or _Axis() for dim in range(len(shape))]
+
+
+def _assume(
+    closed: Any, first: Rows, n: int, may_be_scanned: bool
+) -> list[Rows | None]:
+    """Choose the constants whose axis ``first`` behaves like the rows of a batch."""
+    jaxpr, pairing = closed.jaxpr, _Pairing()
+    params, inputs = list(map(_fresh, jaxpr.invars)), list(map(_fresh, jaxpr.constvars))
+    pairing.run(jaxpr, params, inputs)
+
+    rows: dict[int, Rows] = {}
+    for i, (var, axes) in enumerate(zip(jaxpr.constvars, inputs, strict=True)):
+        own = first
+        if may_be_scanned and axes and axes[0].is_scanned:  # time, or micro-batches
+            own = Rows(1)
+        length = dimensions.shape_of(var)[own.axis :][:1]
+        if length and length[0] and length[0] % (own.blocks * n) == 0:
+            rows[i] = own
+    roots = {i: inputs[i][own.axis].root for i, own in rows.items()}
+
+    def narrow(is_likely: Callable[[_Axis], bool]) -> None:
+        """Keep the likely candidates, unless there are none."""
+        if any(map(is_likely, roots.values())):
+            for i in [i for i, root in roots.items() if not is_likely(root)]:
+                del roots[i]
+
+    of_weights = {axis.root for axes in params for axis in axes}
+    narrow(lambda root: root not in of_weights)
+    # Positions are the first axis of a table or a mask, but a later one of the batch.
+    later = {
+        axis.root
+        for i, own in rows.items()
+        for axis in inputs[i][own.axis + 1 :]
+        if axis.root is not inputs[i][own.axis].root
+    }
+    narrow(lambda root: root not in later)
+    # A gradient sums over the rows. Sums over a frozen model's axes still have rows.
+    left = set(roots.values())
+    last = {
+        axis.root
+        for axis, result in pairing.sums
+        if result and not left.intersection(a.root for a in result)
+    }
+    narrow(last.__contains__)
+    return [rows[i] if i in roots else None for i in range(len(inputs))]

@@ -1,0 +1,273 @@
+"""Send gradients and weights with a compressor, in the shardings of the parameters.
+
+Each device encodes the part of an array that it has. An all-to-all of the codes ends in
+the parameter's own sharding, so a sharded gradient is never whole on any device.
+"""
+
+import dataclasses
+import math
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+
+from bagua_jax._internal import jaxprs
+from bagua_jax.compressors import Compressor
+from bagua_jax.primitives import _sharded
+from bagua_jax.primitives.payloads import narrow
+from bagua_jax.training._exchange.grid import Grid, Layout, to_spec
+from bagua_jax.training._exchange.values import Terms
+from bagua_jax.training._exchange.weights import Weight
+
+SCOPE = "bagua_exchange"
+"""The name of the scope around our collectives, in profiles and in the HLO."""
+
+
+class _Blocks(NamedTuple):
+    """An array as [owners..., others..., R]: a dimension per mesh axis, and a vector.
+
+    Attributes:
+        shape: the shape of the array.
+        layout: its layout.
+        owners: the workers' axes in the layout.
+        others: its other axes.
+        factors: the shape with each dimension split into its axes and the remainder.
+        names: the axis of each factor; ``None`` for a remainder.
+        permutation: takes the factors to the order of the blocks.
+    """
+
+    shape: tuple[int, ...]
+    layout: Layout
+    owners: tuple[str, ...]
+    others: tuple[str, ...]
+    factors: tuple[int, ...]
+    names: tuple[str | None, ...]
+    permutation: tuple[int, ...]
+
+    @classmethod
+    def of(
+        cls, grid: Grid, shape: tuple[int, ...], layout: Layout, order: Any = None
+    ) -> "_Blocks":
+        """Describe an array; ``order`` sorts its dimensions inside the vector."""
+        layout = tuple(
+            () if length % grid.size(axes) else axes
+            for length, axes in zip(shape, layout, strict=True)
+        )
+        factors, names, rests = [], [], []
+        for length, axes in zip(shape, layout, strict=True):
+            factors += [*(grid.sizes[a] for a in axes), length // grid.size(axes)]
+            names += [*axes, None]
+            rests.append(len(names) - 1)
+        owners = tuple(a for a in grid.axes if a in names)
+        others = tuple(a for a in names if a and a not in owners)
+        if order is not None:
+            rests = [rests[dim] for dim in np.argsort(order, stable=True)]
+        permutation = (*map(names.index, (*owners, *others)), *rests)
+        return cls(shape, layout, owners, others, (*factors,), (*names,), permutation)
+
+    def layouts(self, is_whole: bool) -> tuple[Layout, Layout, Layout]:
+        """Return the layouts of the array, its factors and its blocks.
+
+        With ``is_whole``, each worker has all of the array.
+        """
+        kept = self.others if is_whole else (*self.owners, *self.others)
+        keep = lambda axes: tuple(a for a in axes if a in kept)  # noqa: E731
+        blocks = (*self.owners, *self.others, None)
+        return (
+            tuple(map(keep, self.layout)),
+            tuple(keep([name]) for name in self.names),
+            tuple(keep([name]) for name in blocks),
+        )
+
+    def cut(self, grid: Grid, x: jax.Array, is_stack: bool) -> jax.Array:
+        """Rearrange the array, or a stack [n, ...] of whole arrays, into blocks."""
+        _, factors, blocks = self.layouts(is_stack)
+        n, axes = ((grid.n,), (grid.axes,)) if is_stack else ((), ())
+        x = _reshape(grid, x, (*n, *self.factors), (*axes, *factors))
+        x = x.transpose(*range(len(n)), *(len(n) + d for d in self.permutation))
+        count = len(n) + len(blocks) - 1
+        shape = (*x.shape[:count], math.prod(x.shape[count:]))
+        return _reshape(grid, x, shape, (*axes, *blocks))
+
+    def join(self, grid: Grid, x: jax.Array, is_whole: bool) -> jax.Array:
+        """Rearrange blocks into the array."""
+        array, factors, _ = self.layouts(is_whole)
+        moved = [(self.factors[d], factors[d]) for d in self.permutation]
+        x = _reshape(grid, x, tuple(s for s, _ in moved), tuple(a for _, a in moved))
+        x = x.transpose(np.argsort(self.permutation).tolist())
+        return _reshape(grid, x, self.shape, array)
+
+
+def _reshape(grid: Grid, x: Any, shape: tuple[int, ...], layout: Layout) -> jax.Array:
+    if grid.mesh is None or not grid.explicit():
+        return lax.reshape(x, shape)
+    sharding = grid.sharding(layout)
+    return jax.reshard(lax.reshape(x, shape, out_sharding=sharding), sharding)
+
+
+@dataclasses.dataclass(frozen=True)
+class Codecs:
+    """The compressors of one gradient call.
+
+    Attributes:
+        grid: the workers.
+        gradients: the compressor of gradients, or ``None``.
+        weights: the compressor of weights, or ``None``.
+        deferred: the weight behind the name of each gather that waits to be packed.
+    """
+
+    grid: Grid
+    gradients: Compressor | None = None
+    weights: Compressor | None = None
+    deferred: dict[str, Weight] = dataclasses.field(default_factory=dict)
+
+    def _long(self, axes: tuple[str, ...]) -> tuple[str, ...]:
+        return tuple(axis for axis in axes if self.grid.sizes[axis] > 1)
+
+    def scatter(
+        self, terms: Sequence[Terms], layouts: Sequence[Any], likes: Sequence[Any]
+    ) -> list[jax.Array]:
+        """Add up the terms of some arrays, with one message.
+
+        Args:
+            terms: the terms of each array.
+            layouts: the layout of each result.
+            likes: arrays with the types of the results.
+        """
+        if not terms:
+            return []
+        assert self.gradients is not None
+        grid, compressor = self.grid, self.gradients
+        forms = [
+            _Blocks.of(grid, jnp.shape(like), layout)
+            for like, layout in zip(likes, layouts, strict=True)
+        ]
+
+        def on_worker(blocks):
+            owners, far, near = [f.owners for f in forms], grid.far, grid.near
+            blocks = [
+                x.reshape(*x.shape[1 : 1 + len(own)], -1)
+                for x, own in zip(blocks, owners, strict=True)
+            ]
+            return _sharded.scatter_sum(
+                blocks, owners, compressor, self._long(far), self._long(near)
+            )
+
+        with jax.named_scope(SCOPE):
+            stacks = [
+                form.cut(grid, t.as_sent(), True)
+                for form, t in zip(forms, terms, strict=True)
+            ]
+            ins = [(grid.axes, *form.layouts(True)[2]) for form in forms]
+            outs = [form.layouts(False)[2] for form in forms]
+            sums = _on_workers(grid, on_worker, stacks, ins, outs)
+            return [
+                t.with_rest(narrow(form.join(grid, x, False), like.dtype), like)
+                for x, form, t, like in zip(sums, forms, terms, likes, strict=True)
+            ]
+
+    def gather(self, x: jax.Array, weight: Weight, is_packed: bool) -> jax.Array:
+        """Give each worker a whole weight, at once or in :meth:`packing_gathers`."""
+        if not is_packed:
+            return self._gather([x], [weight])[0]
+        placeholder = lambda x: self.grid.whole(x)  # noqa: E731
+        placeholder.__name__ = f"{SCOPE}_gather_{len(self.deferred)}"
+        self.deferred[placeholder.__name__] = weight
+        return jax.jit(placeholder)(x)
+
+    def _gather(self, xs: Sequence[Any], weights: Sequence[Weight]) -> list[jax.Array]:
+        assert self.weights is not None
+        grid, compressor = self.grid, self.weights
+        forms = [
+            _Blocks.of(grid, x.shape, weight.layout, weight.order)
+            for x, weight in zip(xs, weights, strict=True)
+        ]
+
+        def on_worker(shards):
+            vectors, dtypes = [x.reshape(-1) for x in shards], [x.dtype for x in shards]
+            owners = [form.owners for form in forms]
+            blocks = _sharded.gather(vectors, owners, compressor, grid.far, dtypes)
+            return [
+                x.reshape(*x.shape[:-1], *[1] * len(form.others), -1)
+                for x, form in zip(blocks, forms, strict=True)
+            ]
+
+        with jax.named_scope(SCOPE):
+            shards = [f.cut(grid, x, False) for f, x in zip(forms, xs, strict=True)]
+            ins = [form.layouts(False)[2] for form in forms]
+            outs = [form.layouts(True)[2] for form in forms]
+            whole = _on_workers(grid, on_worker, shards, ins, outs)
+            return [f.join(grid, x, True) for f, x in zip(forms, whole, strict=True)]
+
+    def packing_gathers(self, body: Callable[..., Any]) -> Callable[..., Any]:
+        """Let the deferred gathers of a layer share as few messages as possible."""
+        if self.weights is None:
+            return body
+
+        def weight_of(eqn):
+            return self.deferred.get(eqn.params.get("name"))
+
+        def gather(eqns, xs):
+            return self._gather([x for (x,) in xs], list(map(weight_of, eqns)))
+
+        return jaxprs.in_batches(body, lambda eqn: bool(weight_of(eqn)), gather)
+
+
+def _on_workers(
+    grid: Grid,
+    fn: Callable[[list[jax.Array]], list[jax.Array]],
+    arrays: list[jax.Array],
+    ins: list[Layout],
+    outs: list[Layout],
+) -> list[jax.Array]:
+    """Run a function on each device's part of some blocks, or simulate that.
+
+    Results may lack their leading dimensions of length 1.
+    """
+
+    def on_worker(arrays):
+        pairs = zip(fn(arrays), outs, strict=True)
+        return [x.reshape((1,) * (len(out) - x.ndim) + x.shape) for x, out in pairs]
+
+    if grid.mesh is not None:
+        in_specs, out_specs = list(map(to_spec, ins)), list(map(to_spec, outs))
+        return jax.shard_map(
+            on_worker,
+            mesh=grid.mesh,
+            in_specs=(in_specs,),
+            out_specs=out_specs,
+            check_vma=False,
+        )(arrays)
+
+    def simulated():
+        own = list(arrays)
+        for i, layout in enumerate(ins):
+            for dim, axes in filter(lambda pair: pair[1], enumerate(layout)):
+                index = lax.axis_index(axes)
+                own[i] = lax.dynamic_index_in_dim(own[i], index, dim)
+        return on_worker(own)
+
+    for axis in reversed(grid.axes):
+        size = grid.sizes[axis]
+        simulated = jax.vmap(simulated, axis_name=axis, axis_size=size)
+
+    def assemble(x, layout):
+        """Take each block from its owner: [*workers, ...] -> blocks."""
+        owners = sum(layout, ())
+        x = x[tuple(slice(None) if axis in owners else 0 for axis in grid.axes)]
+        return x.reshape(*x.shape[: len(owners)], *x.shape[2 * len(owners) :])
+
+    return list(map(assemble, simulated(), outs))
+
+
+def messages(sizes: Sequence[int], limit: int) -> list[slice]:
+    """Cut a list into consecutive groups, each ending when it has ``limit`` bytes."""
+    ends, total = [0], 0
+    for i, size in enumerate(sizes, 1):
+        total += size
+        if total >= limit or i == len(sizes):
+            ends, total = [*ends, i], 0
+    return list(map(slice, ends, ends[1:]))

@@ -1,0 +1,189 @@
+"""The workers' axes, as the shardings of a user's program name them."""
+
+import dataclasses
+import math
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from bagua_jax.training.workers import Workers
+
+Layout = tuple[tuple[str, ...], ...]
+"""For each dimension of an array, the mesh axes that shard it, outermost first."""
+
+
+class Rows(NamedTuple):
+    """The place of the batch's rows in an array.
+
+    Attributes:
+        axis: the dimension that is divided among the workers.
+        blocks: that dimension consists of this many blocks, and each block is divided
+            among the workers. It is 2 for ``P(("fsdp", "data"))`` with 2 along "fsdp".
+    """
+
+    axis: int
+    blocks: int = 1
+
+
+def to_spec(layout: Layout) -> P:
+    """Write a layout as a ``PartitionSpec``."""
+    return P(*(axes or None for axes in layout))
+
+
+@dataclasses.dataclass(frozen=True)
+class Grid:
+    """The workers on the mesh of the user's program.
+
+    Attributes:
+        workers: the workers.
+        mesh: the mesh that the user's shardings refer to; ``None`` in simulation.
+        far: the axes over which messages are compressed: all axes of the workers, or
+            the axis of the nodes in a hierarchy.
+        near: the axis inside a node, if there is a hierarchy.
+    """
+
+    workers: Workers
+    mesh: Mesh | AbstractMesh | None
+    far: tuple[str, ...]
+    near: tuple[str, ...]
+
+    @classmethod
+    def of(cls, workers: Workers) -> "Grid":
+        """Describe workers."""
+        if workers._joined is not None:
+            return cls(workers, *workers._joined, ())
+        mesh = workers.home if workers._is_explicit() else workers.mesh
+        return cls(workers, mesh, workers.axes[:1], workers.axes[1:])
+
+    @property
+    def n(self) -> int:
+        """Number of workers."""
+        return self.workers.num_workers
+
+    @property
+    def axes(self) -> tuple[str, ...]:
+        """All axes of the workers, outermost first."""
+        return (*self.far, *self.near)
+
+    @property
+    def sizes(self) -> Mapping[str, int]:
+        """The size of each axis of the mesh."""
+        if self.mesh is None:
+            return dict(zip(self.axes, self.workers.shape, strict=True))
+        return self.mesh.shape
+
+    @property
+    def is_explicit(self) -> bool:
+        """Whether the types of arrays say how they are sharded over the workers."""
+        if self.mesh is None:
+            return False
+        types = dict(zip(self.mesh.axis_names, self.mesh.axis_types or (), strict=True))
+        return types[self.axes[0]] == AxisType.Explicit
+
+    def size(self, axes: tuple[str, ...]) -> int:
+        """Return the number of devices along some axes."""
+        return math.prod(self.sizes[axis] for axis in axes)
+
+    def layout(self, sharding: Any, ndim: int = 0) -> Layout:
+        """Read a sharding or a spec, without axes of size 1 and those of other meshes.
+
+        Anything else, such as ``None``, is read as replicated.
+        """
+        spec = getattr(sharding, "spec", sharding)
+        found = []
+        for entry in spec.partitions if isinstance(spec, P) else ():
+            axes = entry if isinstance(entry, tuple) else (entry,)
+            found.append(tuple(a for a in axes if self.sizes.get(a, 1) > 1))
+        return (*found, *[()] * (ndim - len(found)))
+
+    def has_workers(self, layout: Layout) -> bool:
+        """Return whether a layout shards an array over an axis of the workers."""
+        return any(axis in self.axes for axes in layout for axis in axes)
+
+    def without_workers(self, layout: Layout) -> Layout:
+        """Return the layout of an array that each worker has in full."""
+        return tuple(tuple(a for a in axes if a not in self.axes) for axes in layout)
+
+    def rows(self, sharding: Any) -> Rows | None:
+        """Return where a sharding or a spec divides an array among the workers."""
+        for dim, axes in enumerate(self.layout(sharding)):
+            for at, axis in enumerate(axes):
+                if axis in self.axes:
+                    return Rows(dim, self.size(axes[:at]))
+        return None
+
+    def typed_layout(self, x: Any) -> Layout:
+        """Return the layout in the type of an array; only explicit axes are in it."""
+        return self.layout(jax.typeof(x).sharding, jnp.ndim(x))
+
+    def sharding(self, layout: Layout) -> NamedSharding:
+        """Return the sharding of a type: a layout without its automatic axes."""
+        assert self.mesh is not None
+        layout = tuple(
+            tuple(a for a in axes if a in self.explicit()) for axes in layout
+        )
+        return NamedSharding(self.mesh, to_spec(layout))
+
+    def place(self, parts: jax.Array) -> jax.Array:
+        """Put row k of an array [n, ...] on worker k; other axes stay as they are."""
+        if self.mesh is None:
+            return parts
+        if self.is_explicit:
+            inner = self.without_workers(self.typed_layout(parts)[1:])
+            return jax.reshard(parts, self.sharding((self.axes, *inner)))
+        spec = P(self.axes, *[P.UNCONSTRAINED] * (parts.ndim - 1))
+        return lax.with_sharding_constraint(parts, NamedSharding(self.mesh, spec))
+
+    def whole(self, x: Any) -> Any:
+        """Give each worker a whole array, if its type divides it among the workers."""
+        layout = self.typed_layout(x) if self.is_explicit else ()
+        if not self.has_workers(layout):
+            return x
+        return jax.reshard(x, self.sharding(self.without_workers(layout)))
+
+    def stack(self, x: Any) -> jax.Array:
+        """Give each worker a copy: [...] -> [n, ...]."""
+        return self.place(jnp.broadcast_to(self.whole(x), (self.n, *jnp.shape(x))))
+
+    def split(self, x: Any, rows: Rows) -> jax.Array:
+        """Divide the rows, without moving one: [.., B, ..] -> [n, .., B / n, ..]."""
+        x, axis = jnp.asarray(x), rows.axis
+        if self.is_explicit:
+            inner = self.without_workers(self.typed_layout(x))
+            own = (*inner[:axis], (*inner[axis], *self.axes), *inner[axis + 1 :])
+            return self.on_devices(lambda x: x[None], own, (self.axes, *inner))(x)
+        before, after = x.shape[:axis], x.shape[axis + 1 :]
+        length = x.shape[axis] // self.n
+        x = x.reshape(*before, rows.blocks, self.n, length // rows.blocks, *after)
+        x = jnp.moveaxis(x, axis + 1, 0)
+        return self.place(x.reshape(self.n, *before, length, *after))
+
+    def on_devices(self, fn: Any, layout: Layout, out: Layout) -> Any:
+        """Run a function of one array on each device, with explicit axes."""
+        specs = {"in_specs": to_spec(layout), "out_specs": to_spec(out)}
+        mapped = jax.shard_map(fn, mesh=self.mesh, **specs, axis_names=self.explicit())
+        return lambda x: mapped(jax.reshard(x, self.sharding(layout)))
+
+    def explicit(self) -> frozenset[str]:
+        """Return the explicit axes of the mesh."""
+        assert self.mesh is not None
+        types = zip(self.mesh.axis_names, self.mesh.axis_types or (), strict=True)
+        return frozenset(name for name, kind in types if kind == AxisType.Explicit)
+
+    def each(self, fn: Any, *stacks: jax.Array) -> jax.Array:
+        """Run a function on each worker's row of arrays [n, ...], without ``vmap``."""
+        if self.mesh is None:
+            return jnp.stack([fn(*rows) for rows in zip(*stacks, strict=True)])
+        return jax.shard_map(
+            lambda *rows: fn(*(row[0] for row in rows))[None],
+            mesh=self.mesh,
+            in_specs=P(self.axes),
+            out_specs=P(self.axes),
+            axis_names=set(self.axes),
+            check_vma=False,
+        )(*map(self.place, stacks))

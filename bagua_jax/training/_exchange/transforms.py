@@ -1,0 +1,347 @@
+"""Exchange gradients with an algorithm, and keep its state outside of the optimizer."""
+
+import sys
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax.sharding import NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from bagua_jax import primitives, processes, resizing
+from bagua_jax.compressors import Compressor, numerics
+from bagua_jax.entries import REGISTRY
+from bagua_jax.training import loops
+from bagua_jax.training._exchange import arguments, trees
+from bagua_jax.training._exchange.codecs import SCOPE
+from bagua_jax.training._exchange.grid import Grid
+from bagua_jax.training._exchange.values import Terms
+from bagua_jax.training.workers import Workers
+
+_NODES = "nodes"  # the entry that holds the number of nodes of a hierarchy
+
+
+def exchange_state(
+    exchange: optax.GradientTransformation | Compressor,
+    workers: Workers,
+    params: Any,
+    *,
+    saved: Mapping[str, Any] | None = None,
+) -> dict[str, jax.Array]:
+    """Make the state of an exchange: its error feedback, counters and keys.
+
+    Pass it as ``state=`` to :func:`bagua_jax.value_and_grad` or
+    :func:`bagua_jax.exchanged`, and save it with your checkpoints.
+
+    Args:
+        exchange: an algorithm that averages gradients, or a compressor.
+        workers: the workers.
+        params: the parameters that are differentiated, or their shapes. Of a
+            ``flax.nnx`` module these are its ``nnx.Param``; for others pass
+            ``nnx.state(model, filter)``.
+        saved: a state of the same exchange and parameters, as arrays of any kind, from
+            any number of workers. :func:`bagua_jax.resize` converts it if that number
+            differs.
+
+    Returns:
+        A flat dict, empty if the exchange keeps nothing. Each array has the shape
+        [n, ...], counters and keys included, so the spec ``workers.spec`` fits all.
+
+    Raises:
+        ValueError: if the algorithm does not average gradients, or if ``saved`` belongs
+            to another exchange or to other parameters.
+
+    Communication:
+        None. To convert ``saved``, each process reads all of it.
+
+    Example:
+        >>> from bagua_jax.algorithms import bytegrad
+        >>> exchange = bytegrad(axis_name="workers", error_feedback="worker")
+        >>> params = {"w": jnp.zeros(5)}
+        >>> state = exchange_state(exchange, Workers.simulate(4), params)
+        >>> {name: x.shape for name, x in state.items()}
+        {'error/worker/w': (4, 5)}
+        >>> two = exchange_state(exchange, Workers.simulate(2), params, saved=state)
+        >>> two["error/worker/w"].shape
+        (2, 5)
+    """
+    caller = "exchange_state"
+    if isinstance(exchange, Compressor):
+        return {}
+    grid, params = Grid.of(workers), trees.trained(trees.without_variables(params))
+    shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, _wide(x)), params)
+    plan = _Plan.of(exchange, workers, shapes, caller)
+    if not plan.names:
+        return {}
+
+    def init():
+        return exchange.init(
+            jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), shapes)
+        )
+
+    def stacked():
+        specs = jax.tree.map(lambda _: workers.spec, plan.types)
+        return plan.to_dict(workers.program(init, P(), specs)())
+
+    is_concrete = isinstance(grid.mesh, jax.sharding.Mesh)
+    sharding = NamedSharding(grid.mesh, P(grid.axes)) if is_concrete else None  # type: ignore[arg-type]
+    state = jax.jit(stacked, out_shardings=sharding)()
+    if grid.near:
+        state[_NODES] = np.full(grid.n, workers.shape[0], np.int32)
+    if saved is not None:
+        state = _continued(plan, workers, params, saved, state)
+    return {name: _put(x, sharding) for name, x in state.items()}
+
+
+def _put(x: Any, sharding: NamedSharding | None) -> jax.Array:
+    if sharding is None:
+        return jnp.asarray(x)
+    if isinstance(x, jax.core.Tracer) or getattr(x, "sharding", None) == sharding:
+        return x
+    whole = _fetch(x)
+    return jax.make_array_from_callback(whole.shape, sharding, lambda at: whole[at])
+
+
+def _fetch(x: Any) -> np.ndarray:
+    is_distributed = isinstance(x, jax.Array) and not x.is_fully_addressable
+    return np.asarray(processes.fetch(x) if is_distributed else x)
+
+
+def _wide(x: Any) -> Any:
+    return jnp.promote_types(x.dtype, jnp.float32)
+
+
+def _is_key(x: Any) -> bool:
+    return jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
+
+
+class _Plan(NamedTuple):
+    """How the state of an algorithm maps to the flat dict that users keep.
+
+    Attributes:
+        types: the state on one worker: shapes and dtypes.
+        specs: for each leaf, ``P()`` if it is equal on all workers.
+    """
+
+    types: Any
+    specs: Any
+
+    @classmethod
+    def of(cls, exchange: Any, workers: Workers, shapes: Any, caller: str) -> "_Plan":
+        """Trace an algorithm, and refuse it unless it averages gradients."""
+        if not all(callable(getattr(exchange, k, None)) for k in ("init", "update")):
+            raise TypeError(
+                f"{caller}: exchange must be an algorithm, such as bytegrad(axis_name="
+                f"{workers.axis_name!r}), or a compressor, such as blockwise(8); got "
+                f"{exchange!r}. If it is the function itself, call it."
+            )
+
+        def init(params):
+            state = exchange.init(params)
+            _require_gradient_side(state, caller)
+            return state
+
+        def step(state, grads, params):
+            return exchange.update(grads, state, params)[::-1]
+
+        n = workers.num_workers
+        stacks = jax.tree.map(
+            lambda x: jax.ShapeDtypeStruct((n, *x.shape), x.dtype), shapes
+        )
+        found = loops._infer_state(
+            workers,
+            init,
+            step,
+            (shapes,),
+            (stacks, shapes),
+            (workers.spec, P()),
+            caller,
+        )
+        if workers.spec in loops.spec_leaves(found.traced.specs[1]):
+            raise ValueError(
+                f"{caller}: exchange must give all workers the same gradient, and the "
+                f"results of this transform differ between them. {_OTHER_DOOR}"
+            )
+        return cls(found.types, found.specs)
+
+    @property
+    def names(self) -> dict[int, str]:
+        """The name of each leaf by its index. Checkpoints refuse empty arrays."""
+        pairs = zip(trees.names(self.types), jax.tree.leaves(self.types), strict=True)
+        return {i: name or "state" for i, (name, x) in enumerate(pairs) if x.size}
+
+    def to_dict(self, stacked: Any) -> dict[str, Any]:
+        """Flatten a state whose leaves all have a row per worker."""
+        leaves = jax.tree.leaves(stacked)
+        raw = lambda x: jax.random.key_data(x) if _is_key(x) else x  # noqa: E731
+        return {name: raw(leaves[i]) for i, name in self.names.items()}
+
+    def from_dict(
+        self, state: Mapping[str, Any], n: int, first: Any, error: str
+    ) -> Any:
+        """Rebuild the state; ``first`` takes one row of a leaf with equal rows."""
+        types, structure = jax.tree.flatten(self.types)
+        specs, names, leaves = loops.spec_leaves(self.specs), self.names, []
+        for i, (like, spec) in enumerate(zip(types, specs, strict=True)):
+            shape = like.shape if spec == P() else (n, *like.shape)
+            if i not in names:
+                leaves.append(jnp.zeros(shape, like.dtype))
+                continue
+            raw = jax.eval_shape(jax.random.key_data, like) if _is_key(like) else like
+            x = state.get(names[i])
+            if x is None or x.shape != (n, *raw.shape):
+                found = "is missing" if x is None else f"has the shape {x.shape}"
+                wanted = f"{names[i]!r} of the shape {(n, *raw.shape)}"
+                raise ValueError(error.format(f"{wanted}, which {found}"))
+            x = (first(x) if spec == P() else x).astype(raw.dtype)
+            if _is_key(like):
+                x = jax.random.wrap_key_data(x, dtype=like.dtype)
+            leaves.append(x)
+        return structure.unflatten(leaves)
+
+
+_OTHER_DOOR = (
+    "For local steps and gossip, wrap the whole step instead: "
+    "bagua_jax.local_training(train_step, algorithm, workers, params=...)."
+)
+
+
+def _require_gradient_side(state: Any, caller: str) -> None:
+    """Refuse the algorithms whose state shows that they do not return a gradient."""
+    modules = {type(node).__module__ for node in trees.nodes(state)}
+    placements: dict[str, set[str]] = {}
+    for entry in REGISTRY.values():
+        placements.setdefault(entry.factory.__module__, set()).add(entry.placement)
+    for module in sorted(modules & placements.keys()):
+        name = module.rpartition(".")[2]
+        if placements[module] == {"optimizer"}:
+            raise ValueError(
+                f"{caller}: exchange must return a gradient, and {name} is an "
+                "optimizer that returns an update. Use it as your optimizer, with tx "
+                "= bagua_jax.spread(optimizer, workers), and leave out exchange=."
+            )
+        if not placements[module] & {"gradient", "optimizer"}:
+            raise ValueError(
+                f"{caller}: exchange must give all workers the same gradient, and "
+                f"{name} lets their models differ. {_OTHER_DOOR}"
+            )
+
+
+def _continued(
+    plan: _Plan, workers: Workers, params: Any, saved: Mapping[str, Any], fresh: Any
+) -> dict[str, Any]:
+    """Convert a saved state to the workers of a fresh one."""
+    saved = {name: _fetch(_read(x)) for name, x in saved.items()}
+    count = max((len(x) for x in saved.values() if x.ndim), default=0)
+    nodes = int(saved[_NODES][0]) if _NODES in saved else None
+    error = (
+        "exchange_state: saved must have {}. Pass the state of the same exchange and "
+        "the same parameters, or start without it."
+    )
+    old = plan.from_dict(saved, count, lambda x: x[0], error)
+    shape = (count,) if nodes is None else (nodes, count // nodes)
+    if shape == workers.shape:
+        return {name: saved[name].astype(x.dtype) for name, x in fresh.items()}
+    n = workers.num_workers
+    new = plan.from_dict(
+        {k: _fetch(x) for k, x in fresh.items()}, n, lambda x: x[0], ""
+    )
+    axes = P("workers") if nodes is None else P(("node", "local"))
+    specs = jax.tree.map(lambda spec: spec if spec == P() else axes, plan.specs)
+    model = jax.tree.map(
+        lambda x: _fetch(x) if isinstance(x, jax.Array) else np.zeros(x.shape, x.dtype),
+        params,
+    )
+    specs = jax.tree.map(lambda _: P(), model), specs
+    _, new = resizing.resize((model, old), specs, (model, new), workers=n, nodes=nodes)
+    stack = lambda x, s: jnp.broadcast_to(x, (n, *x.shape)) if s == P() else x  # noqa: E731
+    return fresh | plan.to_dict(jax.tree.map(stack, new, plan.specs))
+
+
+def _is_cell(x: Any) -> bool:
+    """Return whether x is a ``jax.Ref`` or an ``nnx.Variable``."""
+    variable = getattr(sys.modules.get("flax.nnx"), "Variable", ())
+    return isinstance(x, variable) or isinstance(jax.typeof(x), jax.ref.AbstractRef)
+
+
+def _read(x: Any) -> Any:
+    return x[...] if _is_cell(x) else x
+
+
+def is_in_place(state: Any) -> bool:
+    """Return whether the leaves of a state are cells, which the call writes to."""
+    return any(_is_cell(state[name]) for name in state)
+
+
+def average(
+    grid: Grid, exchange: Any, state: Any, params: Any, terms: Any, caller: str
+) -> tuple[Any, dict[str, Any]]:
+    """Add up the terms of the gradients with an algorithm.
+
+    Args:
+        grid: the workers.
+        exchange: the algorithm.
+        state: its state, as :func:`exchange_state` makes it; or ``None``.
+        params: the parameters; ``None`` for those whose gradient is not exchanged.
+        terms: a list with the :class:`.values.Terms` of each leaf of ``params``.
+        caller: named in messages.
+
+    Returns:
+        The sum of the parts of each leaf, and the new state. Cells are written, too.
+    """
+    workers, structure = grid.workers, jax.tree.structure(params)
+    params = jax.tree.map(lambda x: grid.whole(x).astype(_wide(x)), params)
+    plan = _Plan.of(exchange, workers, jax.tree.map(loops.shape_of, params), caller)
+    cells = {name: state[name] for name in state or ()}
+    held = {name: _read(x) for name, x in cells.items()}
+    held = arguments.expect_stacked(grid, held, caller)
+    error = (
+        f"{caller}: this exchange keeps state, and needs {{}}. Pass "
+        "state=bagua_jax.exchange_state(exchange, workers, params), with saved= if it "
+        "comes from another number of workers. Or use a compressor as the exchange, "
+        "such as blockwise(8, 128, keep_zero=True), which keeps no state."
+    )
+    old = plan.from_dict(held, grid.n, lambda x: _own_row(grid, x), error)
+
+    def as_gradient(t: Terms) -> jax.Array:
+        # n times a part may overflow float16. State is kept in float32 or wider.
+        parts = t.as_sent()
+        is_narrow = parts.dtype == jnp.bfloat16 and not plan.names
+        return grid.n * parts.astype(parts.dtype if is_narrow else _wide(parts))
+
+    def step(old, grads, params):
+        means, new = exchange.update(grads, old, params)
+        if not plan.names:
+            return new, means
+        # A trainer that skips an overflow cannot undo this state, so keep the old one.
+        flags = list(map(numerics.all_finite, jax.tree.leaves((grads, means))))
+        is_finite = primitives.all_true(flags, axis_name=workers.axis_name)
+        new = jax.tree.map(lambda a, b: jnp.where(is_finite, a, b), new, old)
+        return new, jax.tree.map(lambda x: jnp.where(is_finite, x, jnp.nan), means)
+
+    stacks = jax.tree.map(lambda _: workers.spec, plan.types)
+    out_specs = stacks, jax.tree.map(lambda _: P(), params)
+    program = workers.program(step, (plan.specs, workers.spec, P()), out_specs)
+    with jax.named_scope(SCOPE):
+        new, means = program(old, structure.unflatten(map(as_gradient, terms)), params)
+    new = {name: grid.place(x) for name, x in plan.to_dict(new).items()}
+    for name in filter(lambda name: _is_cell(cells[name]), new):
+        cells[name][...] = new[name]
+    return jax.tree.leaves(means), held | new
+
+
+def _own_row(grid: Grid, rows: jax.Array) -> jax.Array:
+    """Let each worker use its own row of equal rows, so that nothing is sent."""
+    if grid.mesh is None:
+        return rows[0]
+    return jax.shard_map(
+        lambda rows: rows[0],
+        mesh=grid.mesh,
+        in_specs=P(grid.axes),
+        out_specs=P(),
+        axis_names=set(grid.axes),
+        check_vma=False,
+    )(grid.place(rows))

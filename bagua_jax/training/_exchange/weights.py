@@ -1,0 +1,129 @@
+"""Follow the shardings of parameters through a jaxpr, and those of their gradients.
+
+With automatic axes no type has a sharding. A parameter's layout is followed forward to
+the place where it is gathered, and its gradient's layout backward to the loop in which
+it is computed.
+"""
+
+import collections
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+from jax.extend.core import Literal
+
+from bagua_jax._internal import jaxprs
+from bagua_jax.training._exchange import dimensions
+from bagua_jax.training._exchange.dimensions import shape_of
+from bagua_jax.training._exchange.grid import Layout
+
+PLACEMENTS = {"sharding_constraint", "reshard", "device_put", "layout_constraint"}
+"""Primitives that only say where an array is stored."""
+
+COPIES = {*PLACEMENTS, "convert_element_type", "copy", "name", "reduce_precision"}
+"""Primitives whose output is their input, up to rounding."""
+
+_VIEWS = {*COPIES, "stop_gradient", "transpose", "squeeze", "reshape"}
+_VIEWS |= {"slice", "dynamic_slice", "gather", "split", "unstack", "broadcast_in_dim"}
+_SUMS = {"add", "add_any", "sub", "neg", "mul", "div", "select_n"}
+_UPDATES = {"scatter-add", "dynamic_update_slice"}
+
+
+class Weight(NamedTuple):
+    """A parameter that is sharded over the workers, or a view of it.
+
+    Attributes:
+        layout: the mesh axes of each dimension.
+        order: the position of each dimension in the parameter. Views are encoded in
+            this order, so that a transposed view is rounded to the same values.
+        is_layer: whether it is one of several slices of the parameter.
+    """
+
+    layout: Layout
+    order: tuple[int, ...]
+    is_layer: bool = False
+
+    def sliced(self) -> "Weight | None":
+        """Describe one step of a ``scan`` over the first dimension."""
+        if self.layout[0]:
+            return None
+        return Weight(self.layout[1:], self.order[1:], True)
+
+    def stacked(self) -> "Weight":
+        """Describe the results of a ``scan``."""
+        return Weight(((), *self.layout), (-1, *self.order))
+
+
+def follow(eqn: Any, weights: Sequence[Weight | None], out: Any) -> Weight | None:
+    """Describe an output of a cast, a scaling, a transpose, a reshape or a slice."""
+    name, shape = eqn.primitive.name, shape_of(out)
+    arrays = [i for i, v in enumerate(eqn.invars) if shape_of(v)]
+    if name in ("mul", "div") and len(arrays) == 1:
+        return weights[arrays[0]]
+    if name not in _VIEWS or (weight := weights[0]) is None:
+        return None
+    old = shape_of(eqn.invars[0])
+    if np.prod(shape) > np.prod(old):
+        return None
+    layout, order = [()] * len(shape), [-1] * len(shape)
+    for dim, axes in enumerate(weight.layout):
+        at = dimensions.follow(eqn, 0, dim, shape) if old[dim] > 1 else None
+        if at is not None:
+            layout[at], order[at] = axes, weight.order[dim]
+        if axes and (at is None or shape[at] % old[dim]):  # a shard is cut or split
+            return None
+    is_layer = weight.is_layer or bool(np.prod(shape) < np.prod(old))
+    return Weight(tuple(layout), tuple(order), is_layer)
+
+
+def destinations(jaxpr: Any, layouts: Sequence[Layout | None]) -> dict[Any, Layout]:
+    """Find the values that only end up in a gradient, with that gradient's layout.
+
+    Args:
+        jaxpr: an open jaxpr.
+        layouts: for each output its layout; ``None`` if it is no gradient.
+    """
+    reads = [*jaxpr.outvars, *(v for eqn in jaxpr.eqns for v in eqn.invars)]
+    uses = collections.Counter(v for v in reads if not isinstance(v, Literal))
+    found: dict[Any, Layout] = {}
+
+    def note(variables, layouts):
+        for v, layout in zip(variables, layouts, strict=False):
+            if layout is not None and not isinstance(v, Literal) and uses[v] == 1:
+                found[v] = layout
+
+    note(jaxpr.outvars, layouts)
+    for eqn in reversed(jaxpr.eqns):
+        name, outs = eqn.primitive.name, [found.get(v) for v in eqn.outvars]
+        if all(layout is None for layout in outs):
+            continue
+        if name in jaxprs.INLINED:
+            inner = jaxprs.body_of(eqn)[0]
+            note(eqn.invars, map(destinations(inner, outs).get, inner.invars))
+        elif name in COPIES or name == "optimization_barrier":
+            note(eqn.invars, outs)
+        elif name in ("transpose", "reshape") and (layout := outs[0]) is not None:
+            old, shape = shape_of(eqn.invars[0]), shape_of(eqn.outvars[0])
+            at = [dimensions.follow(eqn, 0, dim, shape) for dim in range(len(old))]
+            own = [
+                () if d is None or length == 1 else layout[d]
+                for d, length in zip(at, old, strict=True)
+            ]
+            if sum(map(len, own)) == sum(map(len, layout)):
+                note(eqn.invars, [tuple(own)])
+        elif name in _SUMS | _UPDATES:
+            shape = shape_of(eqn.outvars[0])
+            same = [v for v in eqn.invars if shape_of(v) == shape]
+            note(same, [outs[0]] * len(same))
+    return found
+
+
+def layout_of_update(eqn: Any, layout: Layout) -> tuple[int, Layout] | None:
+    """Return index and layout of the operand that is written into a larger array."""
+    if eqn.primitive.name not in _UPDATES:
+        return None
+    if eqn.primitive.name == "dynamic_update_slice":
+        return 1, layout
+    shape, ndim = shape_of(eqn.outvars[0]), len(shape_of(eqn.invars[2]))
+    at = [dimensions.follow(eqn, 2, dim, shape) for dim in range(ndim)]
+    return 2, tuple(() if d is None else layout[d] for d in at)

@@ -49,6 +49,8 @@ if TYPE_CHECKING:
     from bagua_jax.resizing import resize
     from bagua_jax.stacking import stacked
     from bagua_jax.training._data_parallel import data_parallel
+    from bagua_jax.training._exchange.door import exchanged
+    from bagua_jax.training._exchange.transforms import exchange_state
     from bagua_jax.training._global_batch.compare import compare
     from bagua_jax.training._global_batch.spread import each_worker, spread
     from bagua_jax.training._global_batch.worker_gradients import Models, WorkerGradient
@@ -79,6 +81,8 @@ __all__ = [
     "dynamic_loss_scale",
     "each_worker",
     "elastic",
+    "exchange_state",
+    "exchanged",
     "experimental",
     "flattened",
     "local",
@@ -111,6 +115,8 @@ __all__ = [
 _MODULE_OF = {
     "Models": "training._global_batch.worker_gradients",
     "WorkerGradient": "training._global_batch.worker_gradients",
+    "exchange_state": "training._exchange.transforms",
+    "exchanged": "training._exchange.door",
     "each_worker": "training._global_batch.spread",
     "spread": "training._global_batch.spread",
     "Workers": "training.workers",

@@ -13,7 +13,6 @@ from bagua_jax._internal.arguments import (
     require_share,
 )
 from bagua_jax._internal.fusion import zeros_after
-from bagua_jax.compressors._sparse import Scatter
 from bagua_jax.compressors.base import Compressor, CompressorFacts, stateless
 from bagua_jax.compressors.numerics import (
     as_rows,
@@ -41,9 +40,7 @@ class SparsePayload(NamedTuple):
     indices: jax.Array  # [rows * k] uint8, uint16 or uint32, position in the row
 
 
-def largest_of_rows(
-    rows: jax.Array, k: int, maxima: jax.Array | None = None
-) -> SparsePayload:
+def largest_of_rows(rows: jax.Array, k: int) -> SparsePayload:
     """Select the k elements of largest magnitude in each row.
 
     Ties go to the lower index; a NaN counts as infinite. See
@@ -52,9 +49,8 @@ def largest_of_rows(
     Args:
         rows: [rows, width].
         k: 1 .. width.
-        maxima: as for ``largest_places``.
     """
-    indices = largest_places(rows, k, maxima)
+    indices = largest_places(rows, k)
     values = jnp.take_along_axis(rows, indices, axis=-1)
     narrow = indices.astype(index_dtype(rows.shape[1]))
     return SparsePayload(values.reshape(-1), narrow.reshape(-1))
@@ -180,12 +176,22 @@ def _topk_compressor(name: str, ratio: float, block: int | None) -> Compressor:
             payload = payload._replace(indices=pack(payload.indices, width))
         return payload, state
 
-    def entries(payload, like):
+    def unpack_indices(payload, like):
         rows, width, k = shape(like)
         if is_packed(width):
             indices = unpack(payload.indices, width, rows * k)
             payload = payload._replace(indices=indices)
-        return places_of_sparse(payload, rows, width), payload.values
+        return payload, rows, width
+
+    def decompress(payload, like):
+        full = rows_of_sparse(*unpack_indices(payload, like)).reshape(-1)
+        return full[: math.prod(like.shape)].astype(like.dtype)
+
+    def add(total, payload):
+        # The last row may exceed the vector; its padding is dropped.
+        return total.at[places_of_sparse(*unpack_indices(payload, total))].add(
+            payload.values.astype(total.dtype), mode="drop", unique_indices=True
+        )
 
     def payload_bytes(like):
         rows, width, k = shape(like)
@@ -208,8 +214,7 @@ def _topk_compressor(name: str, ratio: float, block: int | None) -> Compressor:
         source="derived; sharp",
         attained=attained,
     )
-    decompress = Scatter(entries)
-    return Compressor(stateless, compress, decompress, facts, decompress.add)
+    return Compressor(stateless, compress, decompress, facts, add)
 
 
 def threshold(value: float = 1e-3, capacity_ratio: float = 0.05) -> Compressor:

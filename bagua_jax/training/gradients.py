@@ -1,21 +1,20 @@
 """``value_and_grad`` for losses of the global batch, and of one worker's batch."""
 
-import itertools
 import operator
-import sys
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
+import optax
 
 from bagua_jax import primitives
-from bagua_jax._internal import extras, warning
-from bagua_jax.compressors import numerics
+from bagua_jax._internal import extras
+from bagua_jax.compressors import Compressor, numerics
 from bagua_jax.primitives import AxisName
-from bagua_jax.training._global_batch import interpreter
-from bagua_jax.training._global_batch.spread import wrap_gradients
-from bagua_jax.training._global_batch.worker_gradients import Models, are_arrays
+from bagua_jax.training._exchange import door, signatures
+from bagua_jax.training._global_batch import separate
 from bagua_jax.training._per_worker import mistakes, sample_weights
 from bagua_jax.training.workers import Workers
 
@@ -26,18 +25,26 @@ def value_and_grad(
     fun: Callable[..., Any],
     axis_name: AxisName | Workers,
     *,
-    argnums: int | Sequence[int] = 0,
+    argnums: int | Sequence[int] | Any = 0,
     has_aux: bool = False,
     weight: Callable[..., Any] | jax.typing.ArrayLike | None = None,
-    batch: int | None = None,
-) -> Callable[..., tuple[Any, Any]]:
-    r"""Differentiate a loss, and keep each worker's gradient separate.
+    batch: Any = None,
+    exchange: optax.GradientTransformation | Compressor | None = None,
+    state: Any = None,
+    batch_spec: Any = None,
+    shardings: Any = None,
+    gather_weights: Compressor | None = None,
+) -> Callable[..., Any]:
+    r"""Differentiate a loss, and exchange the workers' gradients with fewer bytes.
 
-    **In a step on the global batch** (under your own ``jax.jit``, ``nnx.jit`` or
-    ``eqx.filter_jit``) pass the workers. ``fun`` is your loss of the whole batch, with
-    masks, dropout, batch statistics or anything else. The value and the mean of the
-    workers' gradients equal the results of ``jax.value_and_grad``. Pass the gradients
-    to the optimizer chain of :func:`bagua_jax.spread`.
+    **In your training step** (under ``jax.jit``, ``nnx.jit`` or ``eqx.filter_jit``)
+    pass the workers and an ``exchange``. ``fun`` is your loss of the whole batch, with
+    masks, dropout, batch statistics or anything else. The gradients are ordinary arrays
+    in the shardings of the parameters, so clipping, norms and the optimizer stay as
+    they are. With an exact exchange they equal those of ``jax.value_and_grad``.
+
+    **Without an exchange**, each worker's gradient stays separate, for the optimizer
+    chain of :func:`bagua_jax.spread`.
 
     **In a per-worker program** (``data_parallel``, ``jax.shard_map``, ``jax.vmap``,
     ``jax.pmap``) pass the name of the workers' axis. ``fun`` is then the loss of this
@@ -60,7 +67,8 @@ def value_and_grad(
         fun: the loss, ``fun(*args, **kwargs)``: a scalar, or ``(scalar, aux)``.
         axis_name: the :class:`bagua_jax.Workers`, in a step on the global batch; or the
             name of the workers' axis, or axes.
-        argnums: which positional arguments to differentiate.
+        argnums: which positional arguments to differentiate. With workers it may be an
+            ``nnx.DiffState``.
         has_aux: whether ``fun`` returns ``(scalar, aux)``.
         weight: this worker's number of samples or tokens, a scalar >= 0, or a function
             of ``fun``'s arguments that returns it. ``fun`` must then return the mean
@@ -68,32 +76,55 @@ def value_and_grad(
             samples. On a worker with weight 0, NaNs and infinities in the loss and the
             gradient are replaced by zero. Do not pass it in a step on the global batch,
             because there the loss itself divides by the right count.
-        batch: number of rows B of the global batch, if it cannot be inferred from the
-            arguments. Each worker has B / n consecutive rows.
+        batch: the arrays of the batch themselves, arguments of ``fun`` or closed over;
+            or their number of rows. By default they are the arrays whose types divide
+            them among the workers. With automatic axes, they are the arrays whose first
+            axis the gradient sums over. Sharding constraints in the loss always count.
+            A wrong choice costs bytes, but never changes the exact mean.
+        exchange: an algorithm that averages gradients, such as ``bytegrad``; it runs
+            once, after the backward pass. Or a stateless compressor, such as
+            ``blockwise(8, 128, keep_zero=True)``; it follows the shardings of the
+            parameters, and sends the layers of a ``lax.scan`` one by one.
+        state: the result of :func:`bagua_jax.exchange_state`, if the algorithm keeps
+            state. If its values are arrays, the new state is a third result. If they
+            are ``jax.Ref`` or ``nnx.Variable``, they are updated in place. After a
+            gradient that is not finite, the state is the old one.
+        batch_spec: the ``PartitionSpec`` of the batch, or a prefix tree of specs for
+            ``batch``. The default is ``workers.spec``: rows come first.
+        shardings: the shardings or specs of the differentiated parameters, as a tree or
+            a prefix. A compressor needs them if parameters are sharded and the mesh has
+            automatic axes.
+        gather_weights: a stateless compressor for the gathers of parameters that are
+            sharded over the workers (FSDP). Loss and gradient are those at the rounded
+            weights. Vectors and lookups in embeddings stay exact.
 
     Returns:
         A function of ``fun``'s arguments that returns the value, or ``(value, aux)``,
-        and the gradient. With workers: the value for the global batch, and a tree of
-        :class:`bagua_jax.WorkerGradient`. With an axis name: this worker's own value
-        and gradient, multiplied by :math:`c_i` if there are weights;
-        :func:`bagua_jax.accumulate` in the same function then weights micro-batches by
-        :math:`\sum_k w_k`.
+        and the gradient. With workers, the value is that of the global batch; without
+        ``exchange`` the gradient is a tree of :class:`bagua_jax.WorkerGradient`. With
+        an axis name: this worker's own value and gradient, multiplied by :math:`c_i` if
+        there are weights; :func:`bagua_jax.accumulate` in the same function then
+        weights micro-batches by :math:`\sum_k w_k`.
 
     Raises:
         NameError: when called, if the axis is not mapped there.
-        ValueError: when called, if ``weight`` does not return a scalar, or if an
-            argument to differentiate holds a ``flax.nnx`` module: use
-            :func:`nnx_value_and_grad`.
+        ValueError: when called, if ``exchange`` lets the workers' models differ (use
+            :func:`bagua_jax.local_training`), is an optimizer, or lacks its state; if
+            the workers cannot divide the batch; if ``weight`` does not return a scalar;
+            or if, with an axis name, an argument to differentiate holds a ``flax.nnx``
+            module: use :func:`nnx_value_and_grad`.
 
     Warns:
-        UserWarning: if an operation mixes the rows of different workers with
-            parameters, so that its part of the gradient is equal on all workers; or if
-            the batch cannot be split among the workers, so that all have the same
-            gradient.
+        UserWarning: if XLA has to sum a gradient without compression; and if the batch,
+            the parameters or the state are arguments of the step, and are not sharded
+            as the exchange assumed. :func:`bagua_jax.audit` counts what a step sends.
 
     Communication:
-        None; with ``weight``, one all-reduce of a number. The gradient of a loss that
-        ends in ``pmean`` or ``psum`` needs one more all-reduce of a number.
+        That of ``exchange``. A compressor sends one all-to-all of codes per layer or
+        bucket, and gathers the sums of replicated parameters. With the axes
+        ``("node", "local")``, only the hop between nodes is compressed. Without
+        ``exchange`` nothing is sent; with ``weight``, one all-reduce of a number. The
+        gradient of a loss that ends in ``pmean`` or ``psum`` needs one more.
 
     Differences from the one-device program:
         JAX's types cannot reveal a wrong divisor: dividing this worker's sum by the
@@ -103,6 +134,16 @@ def value_and_grad(
         ``max(count, 1)``.
 
     Example:
+        >>> from bagua_jax.algorithms import bytegrad
+        >>> loss = lambda p, x: jnp.mean((p - x) ** 2)
+        >>> exchange = bytegrad(axis_name="workers")
+        >>> take = value_and_grad(loss, Workers.simulate(2), exchange=exchange)
+        >>> value, grad = take(jnp.float32(0), jnp.array([1.0, 3.0]))
+        >>> float(value), round(float(grad), 5)
+        (5.0, -4.0)
+
+        In a program of one worker:
+
         >>> loss = lambda p, x: jax.lax.pmean(jnp.mean((p - x) ** 2), "workers")
         >>> step = lambda x: value_and_grad(loss, "workers")(jnp.float32(0), x)
         >>> value, grads = jax.vmap(step, axis_name="workers")(jnp.array([1.0, 3.0]))
@@ -121,19 +162,34 @@ def value_and_grad(
         (5.0, -4.0)
     """
     caller = "value_and_grad"
-    differentiated = (argnums,) if isinstance(argnums, int) else tuple(argnums)
-    if isinstance(axis_name, Workers):
+    options = {"state": state, "shardings": shardings, "gather_weights": gather_weights}
+    given = [name for name, value in options.items() if value is not None]
+    if exchange is None and given:
+        raise ValueError(
+            f"{caller}: {given[0]}= belongs to an exchange, and there is none. Pass "
+            "exchange=, too; compressors.identity() is exact."
+        )
+    if isinstance(axis_name, Workers) or exchange is not None:
         if weight is not None:
             raise ValueError(
                 f"{caller}: weight is for per-worker programs. Leave it out here: the "
                 "loss of a global batch itself divides by its samples or tokens."
             )
-        if batch is not None and (batch < 1 or batch % axis_name.num_workers):
-            raise ValueError(
-                f"{caller}: batch must be a multiple of the {axis_name.num_workers} "
-                f"workers, got {batch}."
-            )
-        return _global_value_and_grad(fun, axis_name, argnums, has_aux, batch)
+        if isinstance(batch, int | np.integer) and isinstance(axis_name, Workers):
+            batch = int(batch)
+            if batch < 1 or batch % axis_name.num_workers:
+                raise ValueError(
+                    f"{caller}: batch must be a multiple of the "
+                    f"{axis_name.num_workers} workers, got {batch}."
+                )
+        if exchange is None:
+            assert isinstance(axis_name, Workers)
+            take = separate.gradients(axis_name, batch, batch_spec)
+        else:
+            settings = state, batch, batch_spec, shardings, gather_weights
+            take = door.gradients(axis_name, exchange, *settings, caller)
+        return signatures.like_value_and_grad(take, fun, argnums, has_aux)
+    differentiated = (argnums,) if isinstance(argnums, int) else tuple(argnums)
 
     def wrapped(*args: Any, **kwargs: Any) -> tuple[Any, Any]:
         primitives.axis_size(axis_name, caller)
@@ -168,144 +224,6 @@ def value_and_grad(
         return ((loss, aux) if has_aux else loss), grads
 
     return wrapped
-
-
-def _global_value_and_grad(
-    fun: Callable[..., Any],
-    workers: Workers,
-    argnums: int | Sequence[int],
-    has_aux: bool,
-    batch: int | None,
-) -> Callable[..., tuple[Any, Any]]:
-    """Differentiate a loss of the global batch, and keep each worker's part."""
-    n = workers.num_workers
-
-    def wrapped(*args, **kwargs):
-        if any(map(_is_nnx, jax.tree.leaves((args, kwargs), is_leaf=_is_nnx))):
-            return _differentiate_nnx(
-                differentiate, fun, args, kwargs, argnums, has_aux
-            )
-        chosen = (argnums,) if isinstance(argnums, int) else argnums
-        rest = [x for k, x in enumerate(args) if k not in chosen]
-        value, grads = differentiate(fun, args, kwargs, tuple(chosen), has_aux, rest)
-        return value, grads[0] if isinstance(argnums, int) else grads
-
-    def differentiate(fun, args, kwargs, argnums, has_aux, rest):
-        """Differentiate a function of arrays; ``rest`` holds arrays of the batch."""
-        params = tuple(args[k] for k in argnums)
-        per_worker = isinstance(params[0], Models)
-        if per_worker:
-            params = tuple(models.each for models in params)
-        leaves, structure = jax.tree.flatten(params)
-        is_array = are_arrays(params)
-        is_trained = [
-            a and jnp.issubdtype(jnp.result_type(x), jnp.inexact)
-            for x, a in zip(leaves, is_array, strict=True)
-        ]
-        # Arrays that are not trained are equal on all workers, so use worker 0's.
-        if per_worker:
-            kinds = zip(leaves, is_array, is_trained, strict=True)
-            leaves = [x[0] if a and not t else x for x, a, t in kinds]
-
-        def loss_fn(trained):
-            own = iter(trained)
-            pairs = zip(leaves, is_trained, strict=True)
-            new = structure.unflatten([next(own) if t else x for x, t in pairs])
-            new_args = list(args)
-            for k, x in zip(argnums, new, strict=True):
-                new_args[k] = x
-            out = fun(*new_args, **kwargs)
-            return out if has_aux else (out, None)
-
-        trained = [x for x, t in zip(leaves, is_trained, strict=True) if t]
-        rest = jax.tree.leaves((rest, kwargs))
-        held = {id(x) for x in rest}
-        others = [x for x in jax.tree.leaves(args) if id(x) not in held]
-        parts_of = interpreter.parts_of_models if per_worker else interpreter.parts
-        loss, aux, parts, message = parts_of(
-            loss_fn, trained, n, batch, others, workers.place
-        )
-        if message:
-            warning.warn(f"value_and_grad: {message}")
-        own = iter(wrap_gradients([n * x for x in parts]))
-        grads = structure.unflatten([next(own) if t else None for t in is_trained])
-        if per_worker:
-            grads = tuple(map(Models.of, grads))
-        return ((loss, aux) if has_aux else loss), grads
-
-    return wrapped
-
-
-def _is_nnx(x: Any) -> bool:
-    """Return whether x is a ``flax.nnx`` object that is updated in place."""
-    nnx = sys.modules.get("flax.nnx")
-    kinds = (
-        getattr(nnx, name, ()) for name in ("Pytree", "Module", "Rngs", "Optimizer")
-    )
-    return nnx is not None and isinstance(x, tuple(k for k in kinds if k))
-
-
-def _split_nnx_objects(args: tuple, kwargs: dict[str, Any], *kinds: Any) -> tuple:
-    """Split the ``flax.nnx`` objects in the arguments of a call from their state.
-
-    Args:
-        args: positional arguments.
-        kwargs: keyword arguments.
-        *kinds: filters of ``flax.nnx``; the last one must be the catch-all ``...``.
-
-    Returns:
-        The objects; a state for each filter; all other leaves; and a function of such
-        states and leaves that returns copies of the objects, and the arguments with
-        these copies.
-    """
-    from flax import nnx
-
-    leaves, structure = jax.tree.flatten((args, kwargs), is_leaf=_is_nnx)
-    is_object = list(map(_is_nnx, leaves))
-    objects = tuple(itertools.compress(leaves, is_object))
-    others = [x for x, found in zip(leaves, is_object, strict=True) if not found]
-    graph, *states = nnx.split(objects, *kinds)
-
-    def merged(states, others):
-        copies = nnx.merge(graph, *states, copy=True)
-        new, rest = iter(copies), iter(others)
-        call = structure.unflatten(
-            [next(new if found else rest) for found in is_object]
-        )
-        return copies, *call
-
-    return objects, states, others, merged
-
-
-def _differentiate_nnx(differentiate, fun, args, kwargs, argnums, has_aux):
-    """Differentiate a loss that mutates ``flax.nnx`` objects; keep its changes."""
-    from flax import nnx
-
-    if not isinstance(argnums, int):
-        raise ValueError(
-            "value_and_grad: argnums must be one number if an argument is a flax.nnx "
-            f"object, got {argnums}. Combine the modules into one."
-        )
-    model = args[argnums]
-    objects = filter(_is_nnx, jax.tree.leaves((args, kwargs), is_leaf=_is_nnx))
-    at = next((k for k, x in enumerate(objects) if x is model), None)
-    kinds = (lambda path, x: path[0] == at and isinstance(x, nnx.Param), ...)
-    objects, (own, rest), others, merged = _split_nnx_objects(args, kwargs, *kinds)
-
-    def pure(params, rest, others):
-        states = (own if at is None else params, rest)
-        copies, args, kwargs = merged(states, others)
-        if at is None:  # the parameters are a tree; the objects are e.g. nnx.Rngs
-            args = (*args[:argnums], params, *args[argnums + 1 :])
-        out = fun(*args, **kwargs)
-        out, aux = out if has_aux else (out, None)
-        return out, (aux, nnx.split(copies, *kinds)[2])
-
-    params = model if at is None else own
-    call = (params, rest, others)
-    (loss, (aux, rest)), (grads,) = differentiate(pure, call, {}, (0,), True, others)
-    nnx.update(objects, rest)
-    return ((loss, aux) if has_aux else loss), grads if at is None else grads[at]
 
 
 def nnx_value_and_grad(
@@ -390,7 +308,7 @@ def nnx_value_and_grad(
                 f"{caller}: the first argument must be a flax.nnx.Module, got "
                 f"{type(model).__name__}. For trees use bagua_jax.value_and_grad."
             )
-        objects, (params, keys, rest), others, merge = _split_nnx_objects(
+        objects, (params, keys, rest), others, merge = signatures.split_nnx_objects(
             (model, *args), kwargs, *kinds
         )
         index = primitives.axis_index(axis_name, caller)

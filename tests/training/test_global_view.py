@@ -40,7 +40,7 @@ PARAMS = {
 LOSSES = {}
 TOGETHER = {
     "rows_as_parameters",
-    "custom_rule_with_made_gradients",
+    "experts_with_capacity",
     "contracted_batch",
     "differential_equation",
 }

@@ -174,7 +174,7 @@ def test_unsupported_operations_on_gradients_explain_the_fix():
     with pytest.raises(TypeError, match="each_worker"):
         jax.jit(lambda: gradient)()
     clip = optax.clip_by_global_norm(1.0)
-    with pytest.raises(TypeError, match="clip gradients, chain .* after the alg"):
+    with pytest.raises(TypeError, match="to clip gradients .* exchange=algorithm"):
         clip.update(gradient, clip.init(gradient.value))
 
 

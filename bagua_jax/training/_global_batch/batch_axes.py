@@ -129,6 +129,12 @@ def _random_shapes(jaxpr: Any) -> Iterator[tuple[int, ...]]:
             yield from _random_shapes(inner)
 
 
+def draws(eqn: Any) -> bool:
+    """Return whether an equation draws random numbers, or calls one that does."""
+    inner = (any(map(draws, jaxpr.eqns)) for jaxpr in jaxprs.called(eqn))
+    return eqn.primitive.name in _GENERATORS[:2] or any(inner)
+
+
 def _certainty(axis: Axis) -> int:
     return -3 if axis is None else axis
 

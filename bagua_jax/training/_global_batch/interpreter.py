@@ -1,20 +1,12 @@
-"""Each worker's part of the gradient of a loss that is written for the global batch.
+"""Evaluate a loss of the global batch with a separate model per worker (``Models``).
 
-Under ``jax.jit`` over sharded arrays a loss is a function of the global batch. XLA sums
-its gradient over the devices, so an optax transform never sees the workers' parts.
-:func:`parts` separates them:
+The jaxpr of the loss runs with parameters ``[n, ...]``: where a parameter meets the
+batch, each worker's rows use the worker's own. If an operation mixes the rows of
+different workers with parameters, it gets the mean of the models.
 
-1. ``jax.linearize`` runs the loss and returns its derivative, a program that is linear
-   in the tangents of the parameters.
-2. That program is evaluated with one tangent per worker, ``[n, ...]``: where a tangent
-   meets the batch, each worker's rows use the worker's own tangent.
-3. Transposing that program, with a cotangent of 1, gives each worker's part of the
-   gradient.
-
-If all tangents are equal, step 2 returns the same as the original program. Therefore
-the parts add up to the gradient of any loss. If an operation mixes the rows of
-different workers with parameters, it gets the mean of the tangents, and that part of
-the gradient is divided equally among the workers.
+:func:`parts` does the same to the derivative of a loss of one model, with a tangent per
+worker. Only programs written for earlier versions call it: for one model,
+:mod:`bagua_jax.training._exchange.interpreter` runs the gradient itself.
 """
 
 import functools
@@ -103,9 +95,44 @@ def parts_of_models(
     ``fun`` takes one model, and ``models`` is a tree of arrays [n, ...]. Each worker's
     rows of the batch go through the worker's model.
     """
+
+    def make(closed):
+        return _Interpreter(n, batch or _guess_batch(closed, others, n), others, place)
+
+    *results, program = _run_models(fun, models, make)
+    return *results, program.warning()
+
+
+def of_models(
+    fun: Callable[[Any], tuple[jax.Array, Any]],
+    models: Any,
+    n: int,
+    find_rows: Callable[[Any], list[int | None]],
+    place: Callable[[jax.Array], jax.Array],
+) -> tuple[jax.Array, Any, Any, list[str]]:
+    """Do the same as :func:`parts_of_models`, without a guess of the batch's arrays.
+
+    ``find_rows`` returns the batch axis of each constant of the loss's closed jaxpr.
+    The last result names the operations that ran on the mean of the models.
+    """
+
+    def make(closed):
+        found = zip(closed.consts, find_rows(closed), strict=True)
+        named = [(x, axis) for x, axis in found if axis is not None]
+        # Noise and broadcast parameters are recognized by the number of rows.
+        lengths = [jnp.shape(x)[axis] for x, axis in named]
+        batch = lengths[0] if lengths else _guess_batch(closed, closed.consts, n)
+        return _Interpreter(n, batch, (), place, {id(x): axis for x, axis in named})
+
+    *results, program = _run_models(fun, models, make)
+    return *results, program.averaged
+
+
+def _run_models(fun: Any, models: Any, make: Any) -> tuple[jax.Array, Any, Any, Any]:
+    """Return loss, aux, gradients, and the interpreter that ``make`` has made."""
     one = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), models)
     closed, shapes = jax.make_jaxpr(fun, return_shape=True)(one)
-    program = _Interpreter(n, batch or _guess_batch(closed, others, n), others, place)
+    program = make(closed)
 
     def loss_fn(models):
         args = [PerWorker(x) for x in jax.tree.leaves(models)]
@@ -113,7 +140,7 @@ def parts_of_models(
         return jax.tree.unflatten(jax.tree.structure(shapes), map(_worker_mean, outs))
 
     (loss, aux), gradients = jax.value_and_grad(loss_fn, has_aux=True)(models)
-    return loss, aux, jax.tree.map(place, gradients), program.warning()
+    return loss, aux, jax.tree.map(program.place, gradients), program
 
 
 def _guess_batch(closed: Any, others: Sequence[Any], n: int) -> int | None:
@@ -131,8 +158,10 @@ class _Interpreter:
         batch: int | None,
         others: Sequence[Any],
         place: Callable[[Any], Any],
+        named: dict[int, int] | None = None,
     ):
         self.n, self.batch, self.place = n, batch, place
+        self.named = named  # the batch axis of each array of the batch, by identity
         self.others = {id(x) for x in others}
         self.averaged: list[str] = []  # operations that got the mean of the tangents
         self.is_divided = False  # whether any operation ran on each worker's rows
@@ -156,7 +185,7 @@ class _Interpreter:
         return (
             f"{self.averaged[0]}{others}: this operation mixes the rows of different "
             "workers with parameters, so that its part of the gradient is equal on all "
-            "workers. Their mean is exact."
+            "workers."
         )
 
     def partial_eval(
@@ -195,6 +224,8 @@ class _Interpreter:
             None if id(x) in self.others else batch_axes.of_array(x, self.batch)
             for x in consts
         ]
+        if self.named is not None:
+            axes = [self.named.get(id(x)) for x in consts]
         return dict(zip(jaxpr.constvars, map(Global, consts, axes), strict=True))
 
     @staticmethod
@@ -224,6 +255,9 @@ class _Interpreter:
         """Run an operation of the global program unchanged."""
         axes = batch_axes.follow(eqn, [v.axis for v in ins], self.batch)
         outs = jaxprs.apply(eqn, *(v.x for v in ins))
+        if self.named is not None and all(v.axis is None for v in ins):
+            # Positions are no rows, even if there are as many; noise may be.
+            axes = axes if batch_axes.draws(eqn) else [None] * len(axes)
         return [Global(x, axis) for x, axis in zip(outs, axes, strict=True)]
 
     # --- operations with tangents ---
@@ -311,6 +345,8 @@ class _Interpreter:
                 if v.axis == PARAMS and jnp.ndim(v.x):
                     sizes = ", ".join(str(list(shape_of(w))) for w in ins)
                     self.averaged.append(f"{eqn.primitive.name} of {sizes}")
+            elif is_elementwise and has_rows(v.axis) and v.axis != k:
+                self.averaged.append(f"{eqn.primitive.name} of {list(shape)}")
             values.append(v)
         if is_elementwise:
             return [Global(x, k) for x in jaxprs.apply(eqn, *(v.x for v in values))]

@@ -2,14 +2,17 @@
 
 import operator
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 
+from bagua_jax._internal import warning
 from bagua_jax.training import loops
+from bagua_jax.training._exchange.grid import Grid
+from bagua_jax.training._global_batch import placing
 from bagua_jax.training.workers import Workers
 
 
@@ -19,11 +22,26 @@ class _HintInRepr(type):
     def __repr__(cls) -> str:
         return (
             "bagua_jax.WorkerGradient (`g.value` is the gradient of the loss, an "
-            "ordinary array; `g` allows sums and multiples; to clip gradients, chain "
-            "optax's transform after the algorithm; for other operations, or a sum in "
-            "a loop, decorate the step with @bagua_jax.each_worker(workers); it cannot "
-            "leave a jitted function, so put gradient and update in one jax.jit)"
+            "ordinary array; `g` allows sums and multiples, and cannot leave a jitted "
+            "function; to clip gradients or use them in other ways, get ordinary "
+            "arrays from bagua_jax.value_and_grad(loss_fn, workers, "
+            "exchange=algorithm), and keep your plain optimizer; for a sum in a loop "
+            "with bagua_jax.spread, decorate the step with "
+            "@bagua_jax.each_worker(workers))"
         )
+
+
+class _Uses:
+    """Warns once if the gradients of one call are both read and exchanged."""
+
+    def __init__(self, message: str):
+        self._message, self._seen = message, set()
+
+    def note(self, use: str) -> None:
+        self._seen.add(use)
+        if len(self._seen) > 1 and self._message:
+            message, self._message = self._message, ""
+            warning.warn(message)
 
 
 class WorkerGradient(metaclass=_HintInRepr):
@@ -31,13 +49,13 @@ class WorkerGradient(metaclass=_HintInRepr):
 
     It has the shape of the parameter. Sums and multiples of it keep the workers'
     gradients separate. All other operations use ``value``, so
-    ``optax.tree.norm(grads)`` is the norm of the gradient.
+    ``optax.tree.norm(grads)`` is the norm of the gradient, and costs an all-reduce.
 
     Args:
         workers: [n, ...], the gradient of each worker.
 
     Attributes:
-        workers: [n, ...], the gradient of each worker.
+        workers: [n, ...], the gradient of each worker; float32 for float16 parameters.
         value: the gradient of the loss: the mean over the workers.
 
     Example:
@@ -46,16 +64,29 @@ class WorkerGradient(metaclass=_HintInRepr):
         ([3.0, 7.0], 4.0)
     """
 
-    __slots__ = ("workers",)
+    __slots__ = ("_dtype", "_uses", "workers")
     __hash__ = None  # type: ignore[assignment]
 
     def __init__(self, workers: jax.Array):
-        self.workers = workers
+        self.workers, self._dtype, self._uses = workers, None, ()
+
+    def _derived(self, workers: jax.Array, *others: Any) -> "WorkerGradient":
+        """Wrap a sum or a multiple of this gradient and of other operands."""
+        new, gradients = WorkerGradient(workers), []
+        for x in (self, *others):
+            gradients += [x] * isinstance(x, WorkerGradient)
+        new._uses = tuple({uses for x in gradients for uses in x._uses})
+        if others and any(x._dtype is not None for x in gradients):
+            types = (x.dtype if isinstance(x, WorkerGradient) else x for x in others)
+            new._dtype = jnp.result_type(self.dtype, *types)
+        return new
 
     @property
     def value(self) -> jax.Array:
         """The gradient of the loss; reading it costs an all-reduce."""
-        return loops.average(self.workers)
+        for uses in self._uses:
+            uses.note("read")
+        return loops.average(self.workers).astype(self.dtype)
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -75,14 +106,16 @@ class WorkerGradient(metaclass=_HintInRepr):
     @property
     def dtype(self) -> Any:
         """Type of the elements."""
-        return self.workers.dtype
+        return self.workers.dtype if self._dtype is None else self._dtype
 
     def astype(self, dtype: Any) -> "WorkerGradient":
         """Cast the gradient of each worker."""
-        return WorkerGradient(self.workers.astype(dtype))
+        if dtype == self.dtype:
+            return self
+        return self._derived(self.workers.astype(dtype))
 
     def __neg__(self) -> "WorkerGradient":
-        return WorkerGradient(-self.workers)
+        return self._derived(-self.workers, self)
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):
@@ -93,6 +126,25 @@ class WorkerGradient(metaclass=_HintInRepr):
         return f"WorkerGradient({self.dtype}{list(self.shape)})"
 
 
+def watch(stacks: list[Any], dtypes: list[Any], message: str) -> list[WorkerGradient]:
+    """Wrap the gradients [n, ...] of one call, for parameters of some dtypes.
+
+    ``message`` is the warning for a step that both reads and exchanges them.
+    """
+    uses, found = _Uses(message), list(map(WorkerGradient, stacks))
+    for gradient, dtype in zip(found, dtypes, strict=True):
+        gradient._uses = (uses,)
+        gradient._dtype = None if dtype == gradient.dtype else dtype
+    return found
+
+
+def take_for_exchange(gradient: WorkerGradient) -> jax.Array:
+    """Return the workers' gradients [n, ...], for an algorithm."""
+    for uses in gradient._uses:
+        uses.note("exchanged")
+    return gradient.workers
+
+
 _NUMERIC_TYPES = (jax.Array, np.ndarray, np.generic, int, float, complex)
 
 
@@ -100,14 +152,15 @@ def _linear_op(operation: Callable[[Any, Any], Any], is_sum: bool, is_swapped: b
     """Make an operator that keeps workers separate if it is linear in the gradient."""
 
     def apply(self: WorkerGradient, other: Any) -> Any:
+        array = other
         if isinstance(other, WorkerGradient):
             if not is_sum:
                 return operation(self.value, other.value)
-            other = other.workers
+            array = other.workers
         elif not isinstance(other, _NUMERIC_TYPES) or np.ndim(other) > self.ndim:
             return NotImplemented
-        pair = (other, self.workers) if is_swapped else (self.workers, other)
-        return WorkerGradient(operation(*pair))
+        pair = (array, self.workers) if is_swapped else (self.workers, array)
+        return self._derived(operation(*pair), other)
 
     return apply
 
@@ -158,9 +211,11 @@ def are_arrays(params: Any) -> list[bool]:
 class Models:
     """One model per worker, for algorithms that let the workers' models differ.
 
-    Gossip and local steps need it in a training step on the global batch: each worker's
-    rows go through its own model. It is a pytree, so ``optax.apply_updates``,
-    ``jax.jit`` and checkpoints accept it.
+    With :func:`bagua_jax.spread`, gossip and local steps need it: each worker's rows go
+    through its own model. The loss stays that of the global batch, so masked means and
+    batch statistics tie the workers together; :func:`bagua_jax.local_training` does
+    not. It is a pytree, so ``optax.apply_updates``, ``jax.jit`` and checkpoints accept
+    it. A norm of the tree counts all n models: take that of ``mean()``.
 
     Args:
         params: the initial model of all workers.
@@ -179,11 +234,9 @@ class Models:
     each: Any
 
     def __init__(self, params: Any, workers: Workers):
-        shape = (workers.num_workers,)
-        copies = lambda p: jnp.broadcast_to(p, shape + jnp.shape(p))  # noqa: E731
-        leaves, structure = jax.tree.flatten(params)
+        grid, (leaves, structure) = Grid.of(workers), jax.tree.flatten(params)
         self.each = structure.unflatten(
-            workers.place(copies(p)) if is_array else p
+            placing.copies(grid, p) if is_array else p
             for p, is_array in zip(leaves, are_arrays(params), strict=True)
         )
 
@@ -196,11 +249,11 @@ class Models:
 
     def mean(self) -> Any:
         """Average the models, to evaluate or export the result."""
-        leaves, structure = jax.tree.flatten(self.each)
-        return structure.unflatten(
-            loops.average(x) if is_array else x
-            for x, is_array in zip(leaves, are_arrays(self.each), strict=True)
-        )
+        return reduce_models(self, loops.average)
+
+    def __contains__(self, key: Any) -> bool:
+        # flax's TrainState asks whether the parameters have a certain collection.
+        return isinstance(self.each, Mapping) and key in self.each
 
     def tree_flatten_with_keys(self) -> tuple[tuple[Any, ...], None]:
         """Return the children with their keys, for ``jax.tree``."""
@@ -210,3 +263,12 @@ class Models:
     def tree_unflatten(cls, _: None, children: tuple[Any, ...]) -> "Models":
         """Undo ``tree_flatten_with_keys``."""
         return cls.of(*children)
+
+
+def reduce_models(models: Models, reduce: Callable[[jax.Array], jax.Array]) -> Any:
+    """Make one model, by a function of each array [n, ...]."""
+    leaves, structure = jax.tree.flatten(models.each)
+    return structure.unflatten(
+        reduce(x) if is_array else x
+        for x, is_array in zip(leaves, are_arrays(models.each), strict=True)
+    )

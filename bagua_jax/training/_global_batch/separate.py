@@ -1,0 +1,204 @@
+"""``value_and_grad`` without an exchange: each worker's gradient stays separate."""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from bagua_jax._internal import warning
+from bagua_jax.training._exchange import batch as batches
+from bagua_jax.training._exchange import gradient, signatures, trees
+from bagua_jax.training._exchange.codecs import Codecs
+from bagua_jax.training._exchange.grid import Grid, Layout
+from bagua_jax.training._exchange.values import Value, union
+from bagua_jax.training._global_batch import interpreter
+from bagua_jax.training._global_batch.each_worker import is_inside, wrap_gradients
+from bagua_jax.training._global_batch.worker_gradients import (
+    Models,
+    WorkerGradient,
+    reduce_models,
+    watch,
+)
+from bagua_jax.training.workers import Workers
+
+_CALLER = "value_and_grad"
+_EXCHANGE = "bagua_jax.value_and_grad(loss_fn, workers, exchange=...)"
+_LOCAL_TRAINING = (
+    "bagua_jax.local_training(train_step, algorithm, workers, params=...) runs your "
+    "whole step on each worker's own model and rows."
+)
+
+
+def gradients(workers: Workers, batch: Any, batch_spec: Any) -> signatures.Take:
+    """Return the function that differentiates a loss, with a gradient per worker."""
+    grid = Grid.of(workers)
+
+    def take(loss_fn, params, others):
+        # Parameters plus a gradient, as in SAM, mean the gradient of the loss.
+        is_gradient = lambda x: isinstance(x, WorkerGradient)  # noqa: E731
+        params = jax.tree.map(lambda x: x.value if is_gradient(x) else x, params)
+        has_models = any(isinstance(x, Models) for x in trees.nodes(params))
+        of = _of_models if has_models else _of_one_model
+        return of(grid, loss_fn, params, others, batch, batch_spec)
+
+    return take
+
+
+def _call(loss_fn: Any, params: Any, others: Any, *batch: Any) -> gradient.Call:
+    def on_arrays(arrays, others):
+        return loss_fn(trees.with_trained(params, arrays), others)
+
+    grad_fn = jax.value_and_grad(on_arrays, has_aux=True)
+    return gradient.Call(grad_fn, trees.trained(params), (others,), {}, *batch, _CALLER)
+
+
+def _as_gradients(grid: Grid, stacks: list[Any], dtypes: list[Any], cure: str) -> Any:
+    """Wrap arrays [n, ...] in the type that the surrounding step works with."""
+    if is_inside():
+        return wrap_gradients(
+            [x.astype(t) for x, t in zip(stacks, dtypes, strict=True)]
+        )
+    is_sent = grid.mesh is not None and grid.n > 1
+    message = (
+        f"{_CALLER}: the step reads the gradient of the loss (its norm, or .value), "
+        "and also passes the workers' gradients to bagua_jax.spread. Reading it is an "
+        f"all-reduce in full precision, on top of the algorithm's messages. {cure}"
+    )
+    return watch(stacks, dtypes, message if is_sent else "")
+
+
+# --- one model ---
+
+
+def _of_one_model(
+    grid: Grid, loss_fn: Any, params: Any, others: Any, *batch: Any
+) -> Any:
+    call = _call(loss_fn, params, others, *batch)
+    names = trees.names(call.params)
+
+    def complain(i: int, layout: Layout) -> str | None:
+        if not grid.has_workers(layout):
+            return None
+        return (
+            "With bagua_jax.spread each worker needs whole parameters and a whole "
+            "state of the optimizer, so XLA gathers them, and the step may send more "
+            "than the plain one. For FSDP use bagua_jax.value_and_grad(loss_fn, "
+            "workers, exchange=codec, gather_weights=codec, "
+            "shardings=param_shardings), with codec = blockwise(8, 128, "
+            "keep_zero=True) and your plain optimizer."
+        )
+
+    found = gradient.evaluate(call, Codecs(grid), [()] * len(names), complain)
+    pairs = zip(names, found.leaves, strict=True)
+    equal = [name for name, v in pairs if v.is_data and not v.terms]
+    if not any(v.terms for v in found.leaves):
+        warning.warn(
+            f"{_CALLER}: all {grid.n} workers have the same gradient. The gradient is "
+            "correct, but there is nothing to exchange. Either the loss has no batch "
+            "that the workers can divide (its length must be a multiple of their "
+            "number), or an operation mixes the rows of different workers before they "
+            "meet the parameters."
+        )
+    elif equal:
+        warning.warn(
+            f"{_CALLER}: the gradients of {', '.join(equal[:5])} are equal on all "
+            "workers, because an operation mixes the rows of different workers, or "
+            "uses their sum in a way that is not linear. They are correct, but XLA "
+            f"sums them before the algorithm sends them again. {_EXCHANGE} sends them "
+            "once."
+        )
+    stacks = [_each_gradient(grid, v) for v in found.leaves]
+    dtypes = [jnp.result_type(v.x) for v in found.leaves]
+    cure = f"{_EXCHANGE} returns ordinary arrays, whose norm costs nothing."
+    return found.value, found.structure.unflatten(
+        _as_gradients(grid, stacks, dtypes, cure)
+    )
+
+
+def _each_gradient(grid: Grid, v: Value) -> jax.Array:
+    """Return arrays [n, ...] whose mean is the gradient."""
+    if v.terms is None:
+        return grid.stack(v.x)
+    stack = _times(grid.n, v.terms.parts)
+    return grid.place(stack if v.rest is None else stack + grid.whole(v.rest)[None])
+
+
+def _times(n: int, parts: jax.Array) -> jax.Array:
+    """Multiply by n; in float32 if the product could overflow float16."""
+    return n * (parts.astype(jnp.float32) if parts.dtype == jnp.float16 else parts)
+
+
+# --- a model for each worker ---
+
+
+def _is_models(x: Any) -> bool:
+    return isinstance(x, Models)
+
+
+def _of_models(grid: Grid, loss_fn: Any, params: Any, others: Any, *batch: Any) -> Any:
+    """Differentiate by ``Models``. Other arguments may be ``Models``, too."""
+    leaves, structure = jax.tree.flatten((params, others), is_leaf=_is_models)
+    stacked = [x.each for x in leaves if _is_models(x)]
+    # Arrays that are not trained are equal on all workers, so use worker 0's.
+    is_float = lambda x: jnp.issubdtype(jnp.result_type(x), jnp.inexact)  # noqa: E731
+    first = reduce_models(Models.of(stacked), lambda x: x if is_float(x) else x[0])
+
+    def loss_of(models):
+        own = iter(trees.with_trained(first, models))
+        return loss_fn(
+            *structure.unflatten(next(own) if _is_models(x) else x for x in leaves)
+        )
+
+    models = trees.trained(stacked)
+    one = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), models)
+    named, spec = batch
+
+    def find_rows(closed):
+        found = batches.find(grid, closed, named, spec, _CALLER).rows
+        return [rows and rows.axis for rows in found]
+
+    loss, aux, parts, averaged = interpreter.of_models(
+        loss_of, models, grid.n, find_rows, grid.place
+    )
+    if grid.n > 1:
+        _warn_unless_local(grid, loss_of, one, averaged, batch)
+    parts, tree = jax.tree.flatten(parts)
+    stacks, dtypes = [_times(grid.n, x) for x in parts], [x.dtype for x in parts]
+    own = iter(tree.unflatten(_as_gradients(grid, stacks, dtypes, _LOCAL_TRAINING)))
+    grads = jax.tree.map(lambda _: Models.of(next(own)), params, is_leaf=_is_models)
+    return (loss, aux), grads
+
+
+def _warn_unless_local(
+    grid: Grid, loss_of: Any, one: Any, averaged: list[str], batch: tuple
+) -> None:
+    """Say if the gradient of a worker is not that of its own model and rows alone."""
+    if averaged:
+        warning.warn(
+            f"{_CALLER}: with Models, "
+            f"{averaged[0]}{' and others' * (len(averaged) > 1)} runs on the mean of "
+            "the workers' models, not on each worker's own. So the gradients are not "
+            f"those of local steps, and every step communicates. {_LOCAL_TRAINING}"
+        )
+        return
+    crossings = []
+
+    def inspect(model):
+        call = _call(lambda model, _: loss_of(model), model, None, *batch)
+        layouts = [()] * len(jax.tree.leaves(model))
+        found = gradient.evaluate(call, Codecs(grid), layouts, lambda *_: None)
+        needs = union((v.terms or v).needs for v in found.leaves)
+        crossings.extend(found.crossings.describe(needs))
+        if not found.crossings.has_sum:
+            crossings.append("a batch that the workers cannot divide")
+
+    jax.eval_shape(inspect, one)
+    if crossings:
+        warning.warn(
+            f"{_CALLER}: with Models, each worker's gradient depends on the rows of "
+            "the others, through "
+            f"{crossings[0]}{' and others' * (len(crossings) > 1)}. Masked means, "
+            "batch statistics and concatenated batches do that. So every step waits "
+            "for all workers, and its gradients are not those of local steps. "
+            f"{_LOCAL_TRAINING}"
+        )

@@ -1,12 +1,15 @@
 """A hub serves a folder to programs on other hosts, over ZeroMQ.
 
-The hub knows nothing about models, and its memory holds only unfinished uploads, so it
-may be killed and restarted at any time. Connections are encrypted, and both sides prove
-that they know the secret (:mod:`bagua_jax.processes._sockets`).
+The hub knows nothing about models, and its memory holds only unfinished transfers, so
+it may be killed and restarted at any time. Connections are encrypted, and both sides
+prove that they know the secret (:mod:`bagua_jax.processes._sockets`).
 
 A request is ``[number, verb, name, arguments, data]``, and its reply is ``[number,
 status, data]``. Blobs longer than ``PART`` are sent in parts, several at once. Every
 request is safe to repeat, so a client sends it again if the reply is lost.
+
+A list that is longer than ``PART`` is sent in pages. A client asks for that with a
+``+`` before the number. Hubs of earlier versions ignore it, and send the list whole.
 """
 
 import contextlib
@@ -23,6 +26,8 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from bagua_jax._internal import durable
+from bagua_jax.asynchrony._google import GoogleBucket
 from bagua_jax.asynchrony.s3 import S3
 from bagua_jax.asynchrony.stores import (
     Folder,
@@ -37,8 +42,10 @@ from bagua_jax.asynchrony.stores import (
 )
 from bagua_jax.processes._sockets import (
     Server,
+    UnknownHost,
     connect,
     endpoint,
+    greets,
     require_secret,
     require_zmq,
 )
@@ -63,7 +70,12 @@ _MORE = 2  # ZMQ_SNDMORE
 _UNKNOWN_VERB = "KeyError: b'news'"
 _DROPS_PER_REQUEST = 1000  # names in one request
 _IDLE_UPLOAD_S = 600.0  # an upload that is idle for this long is deleted
+_SYNC_EVERY = 1 << 25  # bytes; one sync of a whole upload would block all clients
 _LONGEST_WAIT_S = 60.0
+_LARGEST_REQUEST = PART + 4096  # bytes; also the largest reply that old clients read
+_LARGEST_REPLY = 1 << 30  # bytes of an old hub's list
+_PAGED = b"pages"  # status of a reply whose data are "ID SIZE STATUS"
+_IDLE_LIST_S = 60.0  # a long list whose pages nobody reads for this long is forgotten
 _YES, _NO, _NONE = b"yes", b"no", b"none"
 _AGAIN, _FAILED, _REFUSED = b"again", b"failed", b"refused"
 
@@ -74,6 +86,7 @@ class _Upload(NamedTuple):
     path: Path
     size: int  # bytes received so far
     at: float  # when the last part arrived
+    failure: OSError | None = None  # why its file was deleted
 
 
 class _Waiting(NamedTuple):
@@ -134,14 +147,15 @@ class Hub:
     """
 
     def __init__(self, folder: str | os.PathLike[str], address: str, secret: bytes):
-        self._server = Server(address, secret, PART + 4096, _CONNECTIONS, "Hub")
+        self._server = Server(address, secret, _LARGEST_REQUEST, _CONNECTIONS, "Hub")
         self._folder, self.strangers = Folder(folder), self._server.door.closed
         self._uploads: dict[str, _Upload] = {}
+        self._long_lists: dict[str, tuple[bytes, float]] = {}  # data, and last use
         self._waiting: dict[tuple[bytes, bytes], _Waiting] = {}
         # Cache of each directory's blob names; cleared for each request.
         self._lists: dict[str, list[str]] = {}
         verbs = self._put, self._part, self._finish, self._get, self._names, self._drop
-        verbs += self._news, self._drop_all
+        verbs += self._news, self._drop_all, self._page
         self._verbs: dict[bytes, Callable[..., Any]] = {
             act.__name__[1:].encode(): act for act in verbs
         }
@@ -172,7 +186,7 @@ class Hub:
                     client, number, *question = _receive(socket)
                     asked = client.bytes, number.bytes
                     if answer := self._answer(asked, question):
-                        _send(socket, *asked, *answer)
+                        self._reply(asked, *answer)
                     if question and question[0].bytes in (b"put", b"finish", b"news"):
                         look_at = 0.0
                 if time.monotonic() > look_at:
@@ -197,6 +211,21 @@ class Hub:
         except (ValueError, TypeError, KeyError, OSError) as error:
             return _REFUSED, f"{type(error).__name__}: {error}".encode()
 
+    def _reply(self, asked: tuple[bytes, bytes], status: bytes, data: bytes) -> None:
+        """Send a reply; keep a long list, so that the client can read it in pages."""
+        now = time.monotonic()
+        for key, (_, used_at) in [*self._long_lists.items()]:
+            if used_at < now - _IDLE_LIST_S:
+                del self._long_lists[key]
+        if len(data) > PART and asked[1].startswith(b"+"):
+            key = secrets.token_hex(8)
+            self._long_lists[key] = data, now
+            status, data = _PAGED, b"%s %d %s" % (key.encode(), len(data), status)
+        elif len(data) > _LARGEST_REQUEST:  # the client would drop it, and ask forever
+            status = _REFUSED
+            data = b"this list is too long for the client's bagua-jax. Upgrade it."
+        _send(self._server.socket, *asked, status, data)
+
     def _list(self, place: str) -> list[str]:
         if place not in self._lists:
             self._lists[place] = self._folder.names(place)
@@ -215,7 +244,7 @@ class Hub:
             with contextlib.suppress(OSError):
                 found = self._list(waiting.place)
                 if _digest(found) != waiting.known or time.monotonic() > waiting.until:
-                    _send(self._server.socket, *asked, *waiting.answer(found))
+                    self._reply(asked, *waiting.answer(found))
                     del self._waiting[asked]
 
     def _small_blobs(self, place: str, names: Iterable[str]) -> dict[str, bytes]:
@@ -241,9 +270,18 @@ class Hub:
         for old in [k for k, v in self._uploads.items() if v.at < now - _IDLE_UPLOAD_S]:
             self._uploads.pop(old).path.unlink(missing_ok=True)
         found = self._uploads.get(name) or _Upload(self._folder.unfinished(), 0, now)
-        with open(found.path, "r+b" if found.size else "wb") as file:
-            file.seek(start)
-            size = file.write(data.buffer)
+        if found.failure:
+            raise OSError(*found.failure.args)
+        try:
+            with open(found.path, "r+b" if found.size else "wb") as file:
+                file.seek(start)
+                size = file.write(data.buffer)
+                if (start + size) % _SYNC_EVERY == 0:
+                    durable.flush(file)
+        except OSError as error:  # free the room, because the client starts again
+            found.path.unlink(missing_ok=True)
+            self._uploads[name] = found._replace(at=now, failure=OSError(*error.args))
+            raise
         self._uploads[name] = _Upload(found.path, found.size + size, now)
         return _YES, b""
 
@@ -294,6 +332,14 @@ class Hub:
 
         return self._reply_on_change(asked, place, _digest(sorted(has)), wait_s, answer)
 
+    def _page(self, asked, key: str, start: int, data: Any):
+        if key not in self._long_lists:
+            raise Unreachable("it was restarted while it sent a list")
+        whole, _ = self._long_lists.pop(key)
+        if start + PART < len(whole):
+            self._long_lists[key] = whole, time.monotonic()
+        return _YES, whole[start : start + PART]
+
     def _drop(self, asked, name: str, data: Any):
         self._folder.drop(name)
         return _YES, b""
@@ -306,7 +352,8 @@ class Hub:
 class Remote:
     """A store for programs on other hosts: the folder that a hub serves.
 
-    It makes only outgoing connections, one for each thread that sends requests.
+    It makes only outgoing connections, one for each thread that sends requests. After
+    a failure it resolves the hub's name again, so the hub may return on another host.
 
     Args:
         address: ``host:port`` of the hub.
@@ -315,7 +362,8 @@ class Remote:
 
     Raises:
         ImportError: if pyzmq is not installed.
-        ValueError: if the address or the secret is unusable.
+        ValueError: if the address or the secret is unusable. The methods raise it if a
+            hub that has never answered refuses the secret for a second request.
 
     Attributes:
         close: closes all connections; garbage collection also calls it.
@@ -325,6 +373,8 @@ class Remote:
         zmq = require_zmq("Remote")
         require_secret(secret, "Remote")
         self._where, self._secret = endpoint(address, "Remote"), secret
+        self._address, self._has_failed = address, False
+        self._was_admitted = self._was_refused = False
         self._timeout_s, self._context = timeout_s, zmq.Context()
         self._idle: list[Any] = []  # connections that no thread uses now
         self.close = weakref.finalize(self, _close, self._context, self._idle)
@@ -365,7 +415,7 @@ class Remote:
         """List a directory; see :class:`~bagua_jax.asynchrony.stores.Store`."""
         wait_s = 0.0 if known is None else min(wait_s, _LONGEST_WAIT_S)
         arguments = _digest(known or ()), wait_s
-        [(_, found)] = self._ask([("names", place, arguments, b"")], wait_s)
+        _, found = self._ask_for_list(("names", place, arguments, b""), wait_s)
         return found.decode().split()
 
     def drop(self, name: str) -> None:
@@ -380,6 +430,10 @@ class Remote:
         write: Write | None = None,
     ) -> News:
         """Write and list in one round trip; see :func:`~.stores.news`."""
+        if len(json.dumps(list(known))) > PART - _SMALL:  # too many for one request
+            is_written = write is not None and put_if_allowed(self, place, write)
+            known = sorted({*known, write.name}) if write and is_written else known
+            return News(self.names(place, known, wait_s), {}, is_written)
         if write and len(write.data) > PART:
             is_written = put_if_allowed(self, place, write)
             known = [*known, write.name] if is_written else known
@@ -388,7 +442,7 @@ class Remote:
         wait_s = min(wait_s, _LONGEST_WAIT_S)
         arguments = list(known), wait_s, [name, *how]
         try:
-            [(status, found)] = self._ask([("news", place, arguments, data)], wait_s)
+            status, found = self._ask_for_list(("news", place, arguments, data), wait_s)
         except ValueError as error:
             if _UNKNOWN_VERB not in str(error):
                 raise
@@ -407,6 +461,16 @@ class Remote:
             for at in range(0, len(names), _DROPS_PER_REQUEST)
         )
         self._ask([("drop_all", "", (group,), b"") for group in groups])
+
+    def _ask_for_list(self, question: tuple, wait_s: float) -> tuple[bytes, bytes]:
+        """Send one request, and return the status and all pages of its reply."""
+        [(status, data)] = self._ask([question], wait_s)
+        if status != _PAGED:
+            return status, data
+        key, size, status = data.split()
+        starts = range(0, int(size), PART)
+        pages = self._ask([("page", key.decode(), (at,), b"") for at in starts])
+        return status, b"".join(page for _, page in pages)
 
     def _ask(
         self,
@@ -431,11 +495,15 @@ class Remote:
         try:
             client = self._idle.pop()
         except IndexError:
-            client = connect(self._context, self._where, self._secret, PART + 4096)
+            client = self._connect()
         try:
             answers = self._exchange(client, questions, self._timeout_s + wait_s, keep)
         except BaseException:
             client.close()  # otherwise the next request would get late replies
+            self._has_failed = True
+            with contextlib.suppress(IndexError):  # they may lead to a former address
+                while True:
+                    self._idle.pop().close()
             raise
         self._idle.append(client)
         for status, data in answers:
@@ -444,6 +512,27 @@ class Remote:
             if status == _REFUSED:
                 raise ValueError(f"the hub at {self._where} refused: {data.decode()}")
         return answers
+
+    def _connect(self) -> Any:
+        if self._has_failed:
+            try:
+                self._where = endpoint(self._address, "Remote")
+            except UnknownHost as error:
+                raise Unreachable(f"{self._address} has no address now") from error
+            self._has_failed = False
+        return connect(self._context, self._where, self._secret, _LARGEST_REPLY)
+
+    def _require_right_secret(self) -> None:
+        """Raise if a hub was there before and after a handshake that failed."""
+        was_refused = self._was_refused
+        self._was_refused = not self._was_admitted and greets(
+            self._where, self._timeout_s
+        )
+        if was_refused and self._was_refused:
+            raise ValueError(
+                f"Remote: the hub at {self._address} refuses this secret. Set {SECRET} "
+                "to the value that the hub was started with."
+            ) from None
 
     def _exchange(
         self, client: Any, questions: Sequence[tuple], timeout_s: float, keep: Callable
@@ -458,15 +547,17 @@ class Remote:
             while len(answers) < len(questions):
                 while sent < min(len(questions), len(answers) + _IN_FLIGHT):
                     verb, name, arguments, data = questions[sent]
-                    words = b"%d" % sent, verb.encode(), name.encode()
+                    words = b"+%d" % sent, verb.encode(), name.encode()
                     _send(client, *words, json.dumps(arguments).encode(), data)
-                    sent += 1
+                    # ZeroMQ takes a message only after the handshake.
+                    sent, self._was_admitted = sent + 1, True
                 number, status, data = _receive(client)
                 if int(number.bytes) != len(answers):
                     raise Unreachable(f"the connection to {self._where} was cut")
                 is_error = status.bytes in (_FAILED, _REFUSED)
                 answers.append((status.bytes, (bytes if is_error else keep)(data)))
         except zmq.Again:
+            self._require_right_secret()
             raise Unreachable(
                 f"no answer from {self._where} within {timeout_s:g} s. Is the hub "
                 "running, and does it use the same secret?"
@@ -486,8 +577,8 @@ def open_store(
     """Return the store at a path, an address or a URL.
 
     Args:
-        where: a directory, ``host:port`` of a hub, ``s3://BUCKET/PREFIX``, or a store,
-            which is returned.
+        where: a directory, ``host:port`` of a hub, ``s3://BUCKET/PREFIX``,
+            ``gs://BUCKET/PREFIX``, or a store, which is returned.
         secret: the hub's secret; by default it is read from the environment variable
             ``BAGUA_JAX_SECRET``, in hexadecimal digits.
 
@@ -503,10 +594,12 @@ def open_store(
         return where
     if os.fspath(where).startswith("s3://"):
         return S3(os.fspath(where))
+    if os.fspath(where).startswith("gs://"):
+        return GoogleBucket(os.fspath(where))
     if "://" in os.fspath(where):  # do not mistake a URL for a local folder
         raise ValueError(
-            "open_store: a store must be a folder, HOST:PORT of a hub, or "
-            f"s3://BUCKET/PREFIX; got {where!r}."
+            "open_store: a store must be a folder, HOST:PORT of a hub, "
+            f"gs://BUCKET/PREFIX or s3://BUCKET/PREFIX; got {where!r}."
         )
     if not _ADDRESS.fullmatch(os.fspath(where)):
         return Folder(where)

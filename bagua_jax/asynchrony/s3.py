@@ -1,28 +1,45 @@
-"""A store in a bucket of S3, or of an S3-compatible server."""
+"""A store in a bucket of S3, or of an S3-compatible server.
 
+A blob that is too large for one PUT is stored as objects ``.parts/NAME.DIGEST.K``,
+where NAME and DIGEST are hashes of its name and data. Its own object is written last,
+and names the parts. Unlike a multipart upload, this leaves the decision of who wrote
+first to a conditional PUT, which the store has tried on this server.
+"""
+
+import base64
 import contextlib
+import hashlib
+import io
+import os
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 from bagua_jax._internal import extras
-from bagua_jax.asynchrony.stores import Unreachable, checked, until_changed
+from bagua_jax.asynchrony._buckets import AT_ONCE, TEMPORARY, Bucket, at_once
+from bagua_jax.asynchrony.stores import Unreachable
 
 __all__ = ["S3"]
 
-# Shortest and longest pause between two requests that list blobs. The pauses are long
-# because providers charge for each such request.
-_POLL_INTERVALS_S = 0.05, 1.0
-_RETRYABLE = {408, 409, 429, 500, 502, 503, 504, 507}  # 409: concurrent writes
-_PRECONDITION_FAILED = 412
-_PROBE = "written_once"
+_LARGEST_PUT = 5 * 10**9  # bytes; a server that refuses them lowers the limit
+_PART_BYTES = 2**20, 2**26  # the smallest limit that is tried, and the usual part
+_PARTS_AT_ONCE = 4
+_PARTS = ".parts/"  # no blob can have this name
+_IN_PARTS = b"This blob is in parts, which bagua-jax 0.3 cannot read: "
+_PRECONDITION_FAILED, _TOO_LARGE = 412, 413
+# S3 sends these errors with status 400.
+_STATUS_OF_CODE = {
+    "RequestTimeout": 408,
+    "BadDigest": 408,
+    "EntityTooLarge": _TOO_LARGE,
+}
 
 
-class S3:
+class S3(Bucket):
     """A store in an S3 bucket. ``If-None-Match`` decides which write came first.
 
-    A blob is written in one request, so it is limited to 5 GB on Amazon S3. If a
-    learner's message is larger, split the model with the island's ``fragments``
-    argument.
+    A blob above 5 GB, or above a lower limit of the server, is stored in parts. Each
+    write carries ``Content-MD5``; the newer checksums, which many compatible servers
+    refuse, are sent only if ``AWS_REQUEST_CHECKSUM_CALCULATION`` asks for them.
 
     Args:
         url: ``s3://BUCKET/PREFIX``. The bucket must exist.
@@ -37,90 +54,122 @@ class S3:
     """
 
     def __init__(self, url: str, client: Any = None):
-        self._bucket, _, prefix = url.removeprefix("s3://").partition("/")
-        if not url.startswith("s3://") or not self._bucket:
-            raise ValueError(f"S3: url must be s3://BUCKET/PREFIX, got {url!r}.")
-        self._url, self._prefix = url, f"{prefix.strip('/')}/".lstrip("/")
-        self._is_probed = False
+        super().__init__(url, "s3", "If-None-Match")
+        self._largest = _LARGEST_PUT
         try:
             import boto3
             from botocore.config import Config
         except ModuleNotFoundError as error:
             raise ImportError(extras.missing(error, "S3")) from None
-        config = Config(connect_timeout=5, read_timeout=30, retries={"max_attempts": 1})
+        checksums = {
+            name: os.environ.get(f"AWS_{name.upper()}", "when_required")
+            for name in ("request_checksum_calculation", "response_checksum_validation")
+        }
         with self._translate_errors():
+            config = Config(
+                connect_timeout=5,
+                read_timeout=30,
+                retries={"max_attempts": 1},
+                max_pool_connections=2 * AT_ONCE,
+                **checksums,
+            )
             self._client: Any = client or boto3.Session().client("s3", config=config)
 
-    def put(self, name: str, data: bytes, once: bool = False) -> bool:
-        """Write a blob; see :class:`~bagua_jax.asynchrony.stores.Store`."""
-        with self._translate_errors():
-            if not once:
-                self._client.put_object(**self._location(name), Body=data)
-                return True
-            self._require_conditional_writes()
-            return self._put_new(name, data) or self.get(name) == data
-
-    def get(self, name: str) -> bytes | None:
-        """Read a blob; see :class:`~bagua_jax.asynchrony.stores.Store`."""
-        with self._translate_errors():
+    def _write(self, key: str, data: bytes, once: bool) -> bool:
+        while True:
+            in_parts = len(data) > self._largest or data[: len(_IN_PARTS)] == _IN_PARTS
+            size = min(self._largest, _PART_BYTES[1]) if in_parts else len(data)
             try:
-                return self._client.get_object(**self._location(name))["Body"].read()
-            except self._client.exceptions.NoSuchKey:
-                return None
+                if in_parts:
+                    return self._write_parts(key, data, once, size)
+                return self._put(key, data, once)
+            except self._client.exceptions.ClientError as error:
+                if _http_status(error) != _TOO_LARGE or size <= _PART_BYTES[0]:
+                    raise
+                self._largest = max(size // 2, _PART_BYTES[0])
 
-    def names(
-        self, place: str, known: Sequence[str] | None = None, wait_s: float = 0.0
-    ) -> list[str]:
-        """List blob names; see :class:`~bagua_jax.asynchrony.stores.Store`."""
-        prefix = f"{self._prefix}{checked(place)}/" if place else self._prefix
+    def _write_parts(self, key: str, data: bytes, once: bool, size: int) -> bool:
+        if once and key in self._list(key):  # spare the upload
+            return False
+        digest, starts = f"{_hash(data)}-{size}", range(0, len(data), size)
+        parts = self._part_keys(key, digest, len(starts))
+        at_once(
+            lambda k: self._put(parts[k], data[k * size : (k + 1) * size], False),
+            range(len(parts)),
+            _PARTS_AT_ONCE,
+        )
+        index = _IN_PARTS + f"{digest} {len(parts)}".encode()
+        if self._put(key, index, once) or self._get(key) == index:
+            return True
+        for part in parts:  # another program was first
+            self._client.delete_object(Bucket=self._bucket, Key=part)
+        return False
 
-        def list_names() -> list[str]:
-            pages = self._client.get_paginator("list_objects_v2").paginate(
-                Bucket=self._bucket, Prefix=prefix, Delimiter="/"
-            )
-            keys = (x["Key"] for page in pages for x in page.get("Contents", ()))
-            return sorted(key.removeprefix(prefix) for key in keys if key != prefix)
+    def _read(self, key: str) -> bytes | None:
+        found = self._get(key)
+        if found is None or not found.startswith(_IN_PARTS):
+            return found
+        digest, count = found.removeprefix(_IN_PARTS).decode().split()
+        parts, whole = self._part_keys(key, digest, int(count)), io.BytesIO()
+        for first in range(0, len(parts), _PARTS_AT_ONCE):
+            for data in at_once(self._get, parts[first : first + _PARTS_AT_ONCE]):
+                if data is None:  # the blob was deleted meanwhile
+                    return None
+                whole.write(data)
+        return whole.getvalue()
 
-        with self._translate_errors():
-            return until_changed(list_names, known, wait_s, _POLL_INTERVALS_S)
+    def _list(self, prefix: str) -> list[str]:
+        pages = self._client.get_paginator("list_objects_v2").paginate(
+            Bucket=self._bucket, Prefix=prefix, Delimiter="/"
+        )
+        return [each["Key"] for page in pages for each in page.get("Contents", ())]
 
-    def drop(self, name: str) -> None:
-        """Delete a blob; see :class:`~bagua_jax.asynchrony.stores.Store`."""
-        with self._translate_errors():
-            self._client.delete_object(**self._location(name))
+    def _delete(self, keys: Sequence[str]) -> None:
+        owners = tuple(map(self._parts_of, keys))
+        parts = [x for x in self._list(self._prefix + _PARTS) if x.startswith(owners)]
+        for key in (*keys, *parts):
+            self._client.delete_object(Bucket=self._bucket, Key=key)
 
-    def _location(self, name: str) -> dict[str, str]:
-        return {"Bucket": self._bucket, "Key": self._prefix + checked(name)}
+    def _parts_of(self, key: str) -> str:
+        """Return the prefix of a blob's parts; it is the same in a copy of the run."""
+        return (
+            f"{self._prefix}{_PARTS}{_hash(key.removeprefix(self._prefix).encode())}."
+        )
 
-    def _put_new(self, name: str, data: bytes) -> bool:
+    def _part_keys(self, key: str, digest: str, count: int) -> list[str]:
+        return [f"{self._parts_of(key)}{digest}.{k}" for k in range(count)]
+
+    def _put(self, key: str, data: bytes, once: bool) -> bool:
+        md5 = hashlib.md5(data, usedforsecurity=False).digest()
         try:
-            self._client.put_object(**self._location(name), Body=data, IfNoneMatch="*")
+            self._client.put_object(
+                Bucket=self._bucket,
+                Key=key,
+                Body=data,
+                ContentMD5=base64.b64encode(md5).decode(),
+                **({"IfNoneMatch": "*"} if once else {}),
+            )
         except self._client.exceptions.ClientError as error:
             if _http_status(error) != _PRECONDITION_FAILED:
                 raise
             return False
         return True
 
-    def _require_conditional_writes(self) -> None:
-        """Reject a server that ignores If-None-Match: learners would diverge."""
-        if not self._is_probed and all(self._put_new(_PROBE, b"yes") for _ in range(2)):
-            raise ValueError(
-                f"S3: the server of {self._url} ignores If-None-Match, so it cannot "
-                "decide which learner wrote a record first. Use a server with "
-                "conditional writes, or `bagua-jax hub`."
-            )
-        self._is_probed = True
+    def _get(self, key: str) -> bytes | None:
+        try:
+            return self._client.get_object(Bucket=self._bucket, Key=key)["Body"].read()
+        except self._client.exceptions.NoSuchKey:
+            return None
 
     @contextlib.contextmanager
     def _translate_errors(self) -> Iterator[None]:
-        """Raise ``Unreachable`` for temporary errors, and ``ValueError`` for others."""
         from botocore import exceptions as exc
 
         network = exc.ConnectionError, exc.HTTPClientError, exc.IncompleteReadError
         try:
             yield
         except (exc.ClientError, exc.BotoCoreError) as error:
-            if isinstance(error, network) or _http_status(error) in _RETRYABLE:
+            if isinstance(error, network) or _http_status(error) in TEMPORARY:
                 raise Unreachable(f"{self._url}: {error}") from error
             raise ValueError(
                 f"S3: cannot use {self._url}: {str(error).rstrip('.')}. Check the "
@@ -128,8 +177,11 @@ class S3:
             ) from error
 
 
+def _hash(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()[:32]
+
+
 def _http_status(error: Exception) -> int | None:
     response = getattr(error, "response", {})
-    if response.get("Error", {}).get("Code") == "RequestTimeout":  # S3 sends it as 400
-        return 408
-    return response.get("ResponseMetadata", {}).get("HTTPStatusCode")
+    status = response.get("ResponseMetadata", {}).get("HTTPStatusCode")
+    return _STATUS_OF_CODE.get(response.get("Error", {}).get("Code"), status)

@@ -25,6 +25,10 @@ _MIN_SECRET_BYTES = 16
 _ENVELOPE = 256  # upper bound on the bytes that CURVE adds to a message
 
 
+class UnknownHost(ValueError):
+    """A host's name has no address, perhaps only for now."""
+
+
 def require_zmq(caller: str = "PairGossip") -> Any:
     """Import pyzmq, or say how to get it."""
     try:
@@ -74,7 +78,7 @@ or set BAGUA_JAX_NETWORK=closed if a firewall closes it to others.
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][4][0]
         ip = ipaddress.ip_address(found)
     except (ValueError, OSError) as error:
-        raise ValueError(
+        raise (UnknownHost if isinstance(error, OSError) else ValueError)(
             f"{caller}: invalid address {address!r} ({error}). Write it as host:port, "
             "such as 10.0.0.3:5555."
         ) from None
@@ -176,6 +180,18 @@ def connect(context: Any, where: str, secret: bytes, largest: int) -> Any:
     client.curve_secretkey = private
     client.connect(where)
     return client
+
+
+def greets(where: str, timeout_s: float) -> bool:
+    """Return whether a :class:`Server` listens at an endpoint, whatever its secret."""
+    parts, signature = urlsplit(where), b"\xff" + bytes(8) + b"\x7f"  # ZMTP's greeting
+    with contextlib.suppress(OSError):
+        with socket.create_connection(
+            (parts.hostname, parts.port or 0), timeout_s
+        ) as end:
+            end.sendall(signature)
+            return end.recv(1) == signature[:1]
+    return False
 
 
 def _make_locked_folder() -> tuple[str, IO[str]]:

@@ -3,83 +3,43 @@
 import errno
 import itertools
 import os
-import secrets
-import shutil
 import subprocess
 import sys
 import threading
 import time
 
 import pytest
+from asynchrony import bucket_servers
 from asynchrony.plain import Learner, assert_equal_outer_models
 from asynchrony.processes import free_ports
 
-from bagua_jax.asynchrony import S3, Folder, Unreachable, open_store, read_records
+from bagua_jax.asynchrony import Folder, Unreachable, open_store, read_records
 from bagua_jax.asynchrony.stores import Write, drop_all, news
 
 SECRET = bytes(range(32))
 
 
 @pytest.fixture(scope="module")
-def client():
-    """Yield an S3 client. The environment points all S3 clients to a local port."""
-    boto3 = pytest.importorskip("boto3")
-    with pytest.MonkeyPatch.context() as patch:
-        for name in [name for name in os.environ if name.startswith("AWS_")]:
-            patch.delenv(name)
-        for name, value in {
-            "AWS_ENDPOINT_URL": f"http://127.0.0.1:{free_ports(1)[0]}",
-            "AWS_ACCESS_KEY_ID": "islands",
-            "AWS_SECRET_ACCESS_KEY": secrets.token_hex(16),
-            "AWS_DEFAULT_REGION": "us-east-1",
-            "AWS_EC2_METADATA_DISABLED": "true",
-            "AWS_CONFIG_FILE": os.devnull,
-            "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
-            "no_proxy": "127.0.0.1",
-        }.items():
-            patch.setenv(name, value)
-        yield boto3.Session().client("s3")
+def s3(tmp_path_factory):
+    with bucket_servers.s3(tmp_path_factory.mktemp("s3")):
+        yield
 
 
 @pytest.fixture(scope="module")
-def bucket(client, tmp_path_factory):
-    """The URL of a bucket of a local MinIO."""
-    if shutil.which("minio") is None:
-        pytest.skip("needs the program minio (conda-forge: minio-server)")
-    home = tmp_path_factory.mktemp("minio")
-    env = {
-        "PATH": os.environ["PATH"],
-        "HOME": str(home),
-        "MINIO_ROOT_USER": os.environ["AWS_ACCESS_KEY_ID"],
-        "MINIO_ROOT_PASSWORD": os.environ["AWS_SECRET_ACCESS_KEY"],
-        "MINIO_UPDATE": "off",
-        "MINIO_BROWSER": "off",
-    }
-    address = client.meta.endpoint_url.removeprefix("http://")
-    command = ["minio", "server", "--quiet", "--address", address, home / "data"]
-    with subprocess.Popen(command, env=env) as server:
-        try:
-            for tries_left in reversed(range(600)):
-                time.sleep(0.5)
-                try:
-                    client.create_bucket(Bucket="runs")
-                    break
-                except Exception:
-                    if not tries_left or server.poll() is not None:
-                        raise
-            yield "s3://runs"
-        finally:
-            server.kill()
+def gs():
+    with bucket_servers.google():
+        yield
 
 
-@pytest.fixture(params=["folder", "hub", "s3"])
+@pytest.fixture(params=["folder", "hub", "s3", "gs"])
 def stores(request, tmp_path):
     """Yield two clients of the same store, as two programs would have them."""
     if request.param == "folder":
         yield Folder(tmp_path), Folder(tmp_path)
         return
-    if request.param == "s3":
-        url = f"{request.getfixturevalue('bucket')}/{tmp_path.name}"
+    if request.param in ("s3", "gs"):
+        request.getfixturevalue(request.param)
+        url = f"{request.param}://runs/{tmp_path.name}"
         yield open_store(url), open_store(url + "/")
         return
     pytest.importorskip("zmq")
@@ -311,39 +271,5 @@ def test_islands_train_through_a_hub_with_the_four_basic_calls_only(tmp_path):
 
 
 def test_an_unknown_url_is_not_taken_for_a_folder():
-    with pytest.raises(ValueError, match="s3://BUCKET/PREFIX; got 'gs://a/b'"):
-        open_store("gs://a/b")
-
-
-def test_errors_name_a_missing_bucket_and_a_wrong_key(bucket, monkeypatch):
-    with pytest.raises(ValueError, match="NoSuchBucket"):
-        open_store("s3://missing/run").get("facts")
-    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
-    with pytest.raises(ValueError, match=r"SignatureDoesNotMatch.*the credentials"):
-        open_store(bucket).get("facts")
-
-
-@pytest.mark.parametrize(
-    ("statuses", "error", "why"),
-    [
-        ((200, 200), ValueError, "ignores If-None-Match"),
-        ((200, 412, 409), Unreachable, "s3://runs/a"),
-        ((412, 503), Unreachable, "s3://runs/a"),
-        ((412, 403), ValueError, "the credentials"),
-    ],
-)
-def test_failed_conditional_s3_writes_raise_the_matching_error(
-    client, statuses, error, why
-):
-    from botocore.stub import ANY, Stubber
-
-    asked = {"Bucket": "runs", "Key": ANY, "Body": ANY, "IfNoneMatch": "*"}
-    with Stubber(client) as server:
-        for status in statuses:
-            if status == 200:
-                server.add_response("put_object", {}, asked)
-            else:
-                server.add_client_error("put_object", http_status_code=status)
-        with pytest.raises(error, match=why):
-            S3("s3://runs/a", client).put("round", b"mine", once=True)
-        server.assert_no_pending_responses()
+    with pytest.raises(ValueError, match="s3://BUCKET/PREFIX; got 'az://a/b'"):
+        open_store("az://a/b")

@@ -8,6 +8,7 @@ import os
 import secrets
 import shutil
 import sys
+import threading
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -68,8 +69,9 @@ class AsyncCommand(base.OnConfig):
     grace: float = 0.0
     """Seconds that islands wait for more moves after the quorum is reached."""
     store: Annotated[str, tyro.conf.arg(metavar="FOLDER|HOST:PORT")] = ""
-    """Storage that islands share: a folder, or the address of a `bagua-jax hub`. By
-    default it is in the run's folder."""
+    """Storage that islands share: a folder, the address of a `bagua-jax hub`, or a
+    bucket such as s3://BUCKET/PREFIX or gs://BUCKET/PREFIX. By default it is in the
+    run's folder."""
     compressor: str = ""
     """Compressor for pairs, such as minmax_uint8. By default full precision is used."""
     interval: float = 0.0
@@ -363,7 +365,7 @@ def _read_secret() -> bytes:
 
 
 def _check_and_join_peers(command: AsyncCommand, worker: int) -> None:
-    """Reject invalid addresses and secrets; with rounds, join the other processes."""
+    """Reject invalid addresses, secrets and stores; with rounds, join the others."""
     from bagua_jax import processes
     from bagua_jax.experiments.runs._training import devices
     from bagua_jax.processes import addresses
@@ -373,6 +375,11 @@ def _check_and_join_peers(command: AsyncCommand, worker: int) -> None:
         endpoint(address)  # rejects a public address
     if command.exchange == "pairs":
         require_secret(_read_secret())
+    if command.exchange == "islands" and command.store:
+        from bagua_jax.asynchrony import open_store, stores
+
+        store = open_store(command.store)
+        stores.patiently(lambda: store.names(""), threading.Event())
     if command.exchange != "rounds":
         return
     import jax

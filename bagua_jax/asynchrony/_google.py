@@ -1,0 +1,101 @@
+"""A store in a bucket of Google Cloud Storage."""
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from http.client import HTTPException
+from typing import Any
+
+from bagua_jax._internal import extras
+from bagua_jax.asynchrony._buckets import AT_ONCE, TEMPORARY, Bucket
+from bagua_jax.asynchrony.stores import Unreachable
+
+# Seconds to connect and to wait for data. The caller retries, and says that it does.
+_ONE_TRY: Any = {"timeout": (5, 30), "retry": None}
+
+
+class GoogleBucket(Bucket):
+    """A store in a bucket of Google's. A match of generation 0 decides who wrote first.
+
+    Google's client finds the credentials: those of the virtual machine, of
+    ``gcloud auth application-default login``, or in ``GOOGLE_APPLICATION_CREDENTIALS``.
+    With ``STORAGE_EMULATOR_HOST`` it uses that server, and no credentials.
+
+    Args:
+        url: ``gs://BUCKET/PREFIX``. The bucket must exist.
+
+    Raises:
+        ImportError: if google-cloud-storage is not installed.
+        ValueError: if the URL has no bucket, or there are no credentials. The methods
+            raise it if the server refuses a request, or ignores ``ifGenerationMatch``.
+    """
+
+    def __init__(self, url: str):
+        super().__init__(url, "gs", "ifGenerationMatch")
+        try:
+            from google.cloud.storage import Client
+        except ModuleNotFoundError as error:
+            error.name = "google"  # other packages may have installed a part of it
+            raise ImportError(extras.missing(error, "A gs:// store")) from None
+        with self._translate_errors():
+            client: Any = Client(project=None)
+        for adapter in client._http.adapters.values():  # it keeps 10 connections
+            adapter.init_poolmanager(1, 2 * AT_ONCE)
+        self._objects = client.bucket(self._bucket)
+
+    def _write(self, key: str, data: bytes, once: bool) -> bool:
+        from google.api_core.exceptions import PreconditionFailed
+
+        try:
+            self._objects.blob(key).upload_from_string(
+                bytes(data),
+                "application/octet-stream",
+                if_generation_match=0 if once else None,
+                **_ONE_TRY,
+            )
+        except PreconditionFailed:
+            if not once:
+                raise
+            return False
+        return True
+
+    def _read(self, key: str) -> bytes | None:
+        from google.api_core.exceptions import NotFound
+
+        with contextlib.suppress(NotFound):
+            return self._objects.blob(key).download_as_bytes(**_ONE_TRY)
+        return None
+
+    def _list(self, prefix: str) -> list[str]:
+        found = self._objects.list_blobs(
+            prefix=prefix, delimiter="/", fields="items(name),nextPageToken", **_ONE_TRY
+        )
+        return [blob.name for blob in found]
+
+    def _delete(self, keys: Sequence[str]) -> None:
+        from google.api_core.exceptions import NotFound
+
+        for key in keys:
+            with contextlib.suppress(NotFound):
+                self._objects.delete_blob(key, **_ONE_TRY)
+
+    @contextlib.contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        from google.api_core.exceptions import GoogleAPIError
+        from google.auth import exceptions as auth
+        from google.cloud.storage.exceptions import DataCorruption
+
+        # The errors of the package requests are OSErrors.
+        network = OSError, HTTPException, auth.TransportError, DataCorruption
+        try:
+            yield
+        except (*network, GoogleAPIError, auth.GoogleAuthError) as error:
+            if (
+                isinstance(error, network)
+                or getattr(error, "code", None) in TEMPORARY
+                or getattr(error, "retryable", False)
+            ):
+                raise Unreachable(f"{self._url}: {error}") from error
+            raise ValueError(
+                f"GoogleBucket: cannot use {self._url}: {str(error).rstrip('.')}. "
+                "Check the bucket, and that the credentials may read, write and list."
+            ) from error

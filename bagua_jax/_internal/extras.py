@@ -23,6 +23,7 @@ EXTRAS: Mapping[str, tuple[str, ...]] = {
     "testing": ("chex", "pytest"),
     "async": ("zmq",),
     "s3": ("boto3", "botocore"),
+    "gcs": ("google",),
     "mpi": ("mpi4py",),
     "text": ("tokenizers",),
 }

@@ -10,6 +10,8 @@ from jax import lax
 
 from bagua_jax._internal.fusion import zeros_after
 from bagua_jax.compressors import numerics
+from bagua_jax.compressors._sparse import add_entries
+from bagua_jax.compressors.packing import index_dtype
 
 __all__ = [
     "REGISTRY",
@@ -38,6 +40,8 @@ class Rows(NamedTuple):
         like: shape [d] and dtype of a row.
         source: arrays from which rows are decoded.
         decode: (source, index of a worker) -> its row.
+        entries: for sparse messages, (source, index of a worker) -> the distinct places
+            and the values of the entries that it sent. Places from d on are padding.
 
     Example:
         >>> rows = Rows.of(jnp.array([[1.0, 2.0], [3.0, 6.0]]))
@@ -51,6 +55,7 @@ class Rows(NamedTuple):
     like: jax.ShapeDtypeStruct
     source: Any
     decode: Callable[[Any, Any], jax.Array]
+    entries: Callable[[Any, Any], tuple[jax.Array, jax.Array]] | None = None
 
     @classmethod
     def of(cls, rows: "jax.Array | Rows") -> "Rows":
@@ -61,24 +66,64 @@ class Rows(NamedTuple):
         like = jax.ShapeDtypeStruct(rows.shape[1:], rows.dtype)
         return cls(rows.shape[0], like, rows, lambda rows, k: rows[k])
 
-    def each(self, fn: Callable[[jax.Array], jax.Array]) -> jax.Array:
-        """Apply a function to each row in turn, and stack the results: [n, ...]."""
-        return lax.map(
-            lambda k: fn(self.decode(self.source, k)), jnp.arange(self.number)
-        )
+    def each(
+        self, fn: Callable[[jax.Array], jax.Array], *, sparse: bool = False
+    ) -> jax.Array:
+        """Apply a function to each row in turn, and stack the results: [n, ...].
 
-    def sum(self, fn: Callable[[Any, jax.Array], Any]) -> Any:
-        """Add up ``fn(index, row)``, a tree of arrays, over the workers."""
+        With ``sparse``, fn may get only the entries that were sent, in any order.
+        """
 
-        def add(k, total):
-            return jax.tree.map(jnp.add, total, fn(k, self.decode(self.source, k)))
+        def run(read):
+            return lax.map(lambda k: fn(read(k)[1]), jnp.arange(self.number))
 
-        after = jax.tree.leaves(self.source)[0]
-        start = jax.tree.map(
-            lambda x: zeros_after(x.shape, x.dtype, after),
-            jax.eval_shape(fn, 0, self.like),
-        )
-        return lax.fori_loop(0, self.number, add, start)
+        return self._reading(run, sparse)
+
+    def sum(self, fn: Callable[[Any, jax.Array], Any], *, sparse: bool = False) -> Any:
+        """Add up ``fn(index, row)``, a tree of arrays, over the workers.
+
+        With ``sparse``, fn must be elementwise and keep zeros, because it may get only
+        the entries that were sent.
+        """
+
+        def run(read):
+            def add(k, total):
+                places, values = read(k)
+                terms = fn(k, values)
+                if places is None:
+                    return jax.tree.map(jnp.add, total, terms)
+                return jax.tree.map(
+                    lambda t, x: add_entries(t, places, x), total, terms
+                )
+
+            after = jax.tree.leaves(self.source)[0]
+            start = jax.tree.map(
+                lambda x: zeros_after(x.shape, x.dtype, after),
+                jax.eval_shape(fn, 0, self.like),
+            )
+            return lax.fori_loop(0, self.number, add, start)
+
+        return self._reading(run, sparse)
+
+    def _reading(self, run: Callable[..., Any], sparse: bool) -> Any:
+        """Call ``run`` with a function: index -> (places or None for all, values).
+
+        CPUs read whole rows, so that their sums round as in stored runs.
+        """
+        entries = self.entries
+
+        def whole(k):
+            return None, self.decode(self.source, k)
+
+        if entries is None or not sparse:
+            return run(whole)
+
+        def sent(k):
+            places, values = entries(self.source, k)
+            values = jnp.where(places < self.like.shape[0], values, 0)
+            return places, values.astype(self.like.dtype)
+
+        return lax.platform_dependent(cpu=lambda: run(whole), default=lambda: run(sent))
 
     def by_element(self, fn: Callable[[jax.Array], jax.Array]) -> jax.Array:
         """Reduce over the workers with ``fn``, one block of columns at a time.
@@ -268,15 +313,16 @@ def median_norm_clip(senders: bool = False) -> Aggregator:
 
     def combine(rows):
         rows = Rows.of(rows)
-        length = rows.each(numerics.length)
+        length = rows.each(numerics.length, sparse=True)
         middle = jnp.sort(length)[(rows.number - 1) // 2]
         share = jnp.where(length > middle, middle / length, 1)
         if not senders:
-            return rows.sum(lambda k, row: share[k] * row) / rows.number
+            return rows.sum(lambda k, row: share[k] * row, sparse=True) / rows.number
+        counter = index_dtype(rows.number + 1)
         total, sent = rows.sum(
-            lambda k, row: (share[k] * row, (row != 0).astype(row.dtype))
+            lambda k, row: (share[k] * row, (row != 0).astype(counter)), sparse=True
         )
-        return total / jnp.maximum(sent, 1)
+        return total / jnp.maximum(sent, 1).astype(total.dtype)
 
     return Aggregator(
         combine, f"median_norm_clip(senders={senders})", lambda n: (n - 1) // 2

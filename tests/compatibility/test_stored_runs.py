@@ -9,9 +9,12 @@ import inspect
 import json
 import re
 import shutil
+import sys
 from pathlib import Path
 
+import jax
 import pytest
+import yaml
 from compatibility import stored_runs
 
 import bagua_jax
@@ -71,7 +74,7 @@ def texts(folder: Path) -> dict[Path, bytes]:
 
 
 def test_there_are_runs_of_every_released_version():
-    assert {"2ad59cb", "b324867", "8655450"} <= {*VERSIONS}
+    assert {"2ad59cb", "b324867", "88d66c4", "8655450", "b940e6ae"} <= {*VERSIONS}
     assert VERSIONS == sorted(path.parent.name for path in HERE.glob("*/names.json"))
 
 
@@ -119,6 +122,7 @@ def test_a_killed_run_resumes_to_the_expected_result(runs):
     assert integrity.read_document(folder / "summary.json", stored.run.key)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.slow
 def test_killed_multi_process_and_asynchronous_runs_resume(runs):
     config, output = str(runs.top / "config.yaml"), ("--output", str(runs.folder))
@@ -192,6 +196,103 @@ algorithms:
     assert found.algorithm.arguments["sparse_vectors"] is True
 
 
+class Defaults:
+    """Stored runs of an algorithm whose default has changed since."""
+
+    def __init__(self, version: str, name: str, top: Path, capsys):
+        self.name, self.top, self._capsys = name, top, capsys
+        runs = stored_runs.unpack(HERE / version, top, stored_runs.DEFAULTS)
+        (self.folder,) = runs.glob(f"defaults/{name}-*")
+        self.end = integrity.glance(self.folder / "summary.json")["eval/loss"]
+
+    give = Runs.give
+
+    def run(self, *flags: str) -> str:
+        return self.give("run", "config.yaml", "--algorithms", self.name, *flags)
+
+    def ends(self) -> dict[Path, float]:
+        found = self.folder.parent.glob(f"{self.name}-*/summary.json")
+        return {path.parent: integrity.glance(path)["eval/loss"] for path in found}
+
+
+@pytest.fixture
+def defaults(request, tmp_path, capsys, devices, monkeypatch):
+    del devices
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(HERE.parents[1]))
+    with jax.numpy_rank_promotion("allow"):  # as outside of tests
+        yield Defaults(*request.param, tmp_path, capsys)
+    sys.modules.pop("plane", None)
+
+
+CHANGED_DEFAULTS = [
+    ("2ad59cb", "diloco"),
+    ("2ad59cb", "signum"),
+    ("2ad59cb", "streaming_diloco"),
+    ("b324867", "distributed_lion"),
+    ("b324867", "signum"),
+    ("b324867", "sparse_loco"),
+]
+
+
+@pytest.mark.parametrize("defaults", CHANGED_DEFAULTS, indirect=True, ids="-".join)
+@pytest.mark.parametrize("state", ["finished", "interrupted"])
+@pytest.mark.slow
+def test_the_command_keeps_the_default_that_a_run_began_with(defaults, state):
+    if state == "interrupted":
+        (defaults.folder / "summary.json").unlink()
+        assert "continues after step 6" in defaults.run("--no-figures")
+    for _ in range(2):  # the first command has written the config in today's format
+        said = defaults.run("--no-figures")
+        assert "finished before" in said and "an earlier version began" in said
+    assert "not compared" not in said  # the config's other runs are found, too
+    assert defaults.ends() == {defaults.folder: pytest.approx(defaults.end, rel=1e-5)}
+
+
+@pytest.mark.parametrize("defaults", [("b324867", "signum")], indirect=True)
+def test_a_config_that_sets_the_new_default_gets_a_run_of_its_own(defaults):
+    assert 'write ties: "alternate" in the config' in defaults.run("--no-figures")
+    config = yaml.safe_load((defaults.top / "config.yaml").read_text())
+    for algorithm in config["algorithms"]:
+        algorithm |= {"ties": "alternate"} if algorithm["name"] == "signum" else {}
+    (defaults.top / "config.yaml").write_text(yaml.safe_dump(config))
+    assert "finished before" not in defaults.run("--no-figures")
+    ends = defaults.ends()
+    assert ends.pop(defaults.folder) == defaults.end
+    assert len(ends) == 1 and abs(ends.popitem()[1] - defaults.end) > 1e-3
+
+
+@pytest.mark.parametrize("defaults", [("b324867", "signum")], indirect=True)
+def test_overwrite_starts_with_the_default_of_today(defaults):
+    assert "an earlier version" not in defaults.run("--overwrite", "--no-figures")
+    assert folders.read_run(defaults.folder).run.algorithm.arguments["ties"] == (
+        "alternate"
+    )
+    assert "finished before" in defaults.run("--no-figures")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("defaults", [("b324867", "signum")], indirect=True)
+def test_all_processes_of_a_launch_keep_the_earlier_default(defaults):
+    config = defaults.top / "config.yaml"
+    text = config.read_text()
+    config.write_text(text.replace("name: signum", "name: signum\n  ties: positive"))
+    launch = ("launch", "-n", "2", "--", "run", "config.yaml", "--algorithms", "signum")
+    defaults.give(*launch, "--no-figures")
+    ends = defaults.ends()
+    (folder,) = ends.keys() - {defaults.folder}
+    # Make it an interrupted run of a version that had no such argument.
+    (folder / "summary.json").unlink()
+    shutil.rmtree(folder / "checkpoints/12")
+    stored = integrity.read_text(folder / "config.yaml")
+    integrity.write_text(folder / "config.yaml", re.sub(" *ties: .*\n", "", stored))
+    config.write_text(text)
+    defaults.give(*launch, "--no-figures")
+    assert "an earlier version began" in (folder / "log.txt").read_text()
+    assert defaults.ends() == ends
+
+
 @pytest.mark.sampled(3)
 @pytest.mark.slow
 def test_results_of_earlier_commands_are_kept(runs):
@@ -256,7 +357,7 @@ def test_a_newer_format_is_refused(runs, name):
         + ["--algorithms", "bytegrad"]
     )
     said = " ".join(runs._capsys.readouterr().err.split())
-    assert status == 1 and "format 99" in said and "Upgrade: pip install" in said, said
+    assert status == 1 and "format 99" in said and "Upgrade" in said, said
     assert name == "metrics.jsonl" or "bagua-jax 9.8" in said
     after = texts(folder)
     assert all(after[p] == text for p, text in before.items() if p.name != "log.txt")

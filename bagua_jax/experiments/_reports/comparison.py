@@ -115,6 +115,7 @@ def gather(
                 continue
             algorithm = found.run.algorithm
             expected = catalog.written_out(now.get(algorithm.label, algorithm), config)
+            expected = folders.find(expected, folder)  # with the defaults that it had
         except (ConfigError, RunError) as error:
             left_out.append(LeftOut(folder.name, f"it cannot be compared: {error}"))
             continue

@@ -32,6 +32,7 @@ from bagua_jax.experiments.config import (
     quote,
     unknown,
 )
+from bagua_jax.experiments.config._arguments import Arguments
 from bagua_jax.primitives import AxisName
 from bagua_jax.topologies import Topology
 
@@ -372,7 +373,7 @@ def _resolve_algorithm(
             resolved[name] = list(default) if isinstance(default, tuple) else default
         elif (written := parameter.default.facts.name).split("(")[0] in _COMPRESSORS:
             resolved[name] = written
-    return dataclasses.replace(algorithm, arguments=resolved)
+    return dataclasses.replace(algorithm, arguments=Arguments(resolved, given))
 
 
 def parameters(name: str) -> dict[str, inspect.Parameter]:

@@ -37,7 +37,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import bagua_jax  # loads `processes` on first use, so --help needs no jax
 from bagua_jax._internal import formats, locks, warning
 from bagua_jax.experiments import config as configs
-from bagua_jax.experiments.config import Run
+from bagua_jax.experiments.config import Run, _arguments
 from bagua_jax.experiments.config.messages import AGAIN, ConfigError, RunError
 from bagua_jax.experiments.runs._files import integrity
 from bagua_jax.experiments.runs._files.integrity import (
@@ -109,8 +109,13 @@ class Stored(NamedTuple):
 
 def write_config(folder: Path, run: Run) -> None:
     """Write the config of a run, with the key that identifies the run's records."""
+    text = configs.dump(run)
+    if earlier := _arguments.of(run.algorithm.arguments).earlier:
+        from bagua_jax.experiments.runs._files import format_1
+
+        text += f"{format_1.EARLIER_DEFAULTS}{' '.join(earlier)}\n"
     stamp = f"# bagua-jax {formats.stamp()['version']}, format {formats.FORMAT}"
-    text = f"{configs.dump(run)}{stamp}, run {run.key}\n"
+    text += f"{stamp}, run {run.key}\n"
     (folder / COPIES).mkdir(exist_ok=True)
     for place in (folder / COPIES / CONFIG, folder / CONFIG):
         integrity.write_text(place, text)
@@ -187,7 +192,7 @@ def find(run: Run, folder: Path | None = None) -> Run:
     Two configs describe the same run if they are equal after all arguments are filled
     in, with the names of this version. So a run is found even if a later version added
     or renamed arguments of its algorithm. If a default has changed, the run continues
-    with the old default.
+    with the old default, unless its config sets that argument.
 
     Args:
         run: the run.
@@ -211,14 +216,37 @@ def find(run: Run, folder: Path | None = None) -> Run:
         found = _try_read_run(place, accepted)
         if found is None or _newest_saved_step(place) <= progress:
             continue
-        if run.identity in (found.run.identity, found.asked.identity):
+        if _is_stored_as(run, found):
             best, progress = found.run, _newest_saved_step(place)
         if progress == math.inf:
             break
-    if best.identity != run.identity:
-        algorithm = dataclasses.replace(best.algorithm, label=run.algorithm.label)
-        run = dataclasses.replace(run, algorithm=algorithm)
+    run = _with_defaults(run, _earlier_defaults(best))
     return run.stored_in(best.folder, best.key)
+
+
+def _is_stored_as(run: Run, found: Stored) -> bool:
+    """Return whether a stored run is the given one, perhaps with earlier defaults."""
+    given = _arguments.of(run.algorithm.arguments).given
+    return run.identity == found.run.identity or (
+        run.identity == found.asked.identity
+        and given.isdisjoint(_earlier_defaults(found.run))
+    )
+
+
+def _earlier_defaults(run: Run) -> dict[str, Any]:
+    """Return the arguments of a run that have the default of an earlier version."""
+    arguments = _arguments.of(run.algorithm.arguments)
+    return {name: arguments[name] for name in arguments.earlier}
+
+
+def _with_defaults(run: Run, earlier: Mapping[str, Any]) -> Run:
+    """Return a run with the defaults that an earlier version gave it."""
+    if not earlier:
+        return run
+    values = {**run.algorithm.arguments, **earlier}
+    arguments = _arguments.Arguments(values, earlier=earlier)
+    algorithm = dataclasses.replace(run.algorithm, arguments=arguments)
+    return dataclasses.replace(run, algorithm=algorithm)
 
 
 def is_named_after(run: Run, folder: Path) -> bool:
@@ -306,7 +334,7 @@ def opened(
         say: prints a message.
 
     Returns:
-        The run, with the folder and key on disk.
+        The run, with the folder and key on disk, and the defaults that it began with.
 
     Raises:
         RunError: if the folder holds another run, or a config that this version does
@@ -335,9 +363,19 @@ def opened(
             write_json(folder / "environment.json", facts)
         write_config(folder, run)
         return run
-    if found.run.identity != run.identity:
+    if not _is_stored_as(run, found):
         raise RunError(f"{folder / CONFIG} belongs to another run. {AGAIN}")
-    run = run.stored_in(folder, found.run.key)
+    earlier = _earlier_defaults(found.run)
+    run = _with_defaults(run, earlier).stored_in(folder, found.run.key)
+    if earlier:
+        then, now = (
+            ", ".join(f"{k}: {json.dumps(x.algorithm.arguments[k])}" for k in earlier)
+            for x in (found.run, found.asked)
+        )
+        say(
+            f"an earlier version began this run, so it keeps {then}. For a run with "
+            f"today's default, write {now} in the config."
+        )
     if found.number == 1:
         format_1.seal(run, folder)
     if found.fault:
@@ -434,16 +472,22 @@ class RunFolder:
     Args:
         run: the run.
         console: prints the messages that also go to the log.
+        afresh: whether the run will start again, and so takes no defaults from a stored
+            run.
 
     Attributes:
         run: the run, with its folder and key on disk.
         path: path of the folder.
     """
 
-    def __init__(self, run: Run, console: "Console"):
-        path = bagua_jax.processes.from_first(lambda: str(find(run).folder))
+    def __init__(self, run: Run, console: "Console", *, afresh: bool = False):
+        def look() -> tuple[str, dict[str, Any]]:
+            found = find(run)
+            return str(found.folder), {} if afresh else _earlier_defaults(found)
+
+        path, earlier = bagua_jax.processes.from_first(look)
         self.path, self._console = Path(path), console
-        self.run = run.stored_in(self.path, run.key)
+        self.run = _with_defaults(run, earlier).stored_in(self.path, run.key)
 
     def enter(
         self, stack: contextlib.ExitStack, *, overwrite: bool

@@ -8,6 +8,7 @@ memory, without changing its files.
 
 import dataclasses
 import math
+import re
 import warnings
 import zipfile
 import zlib
@@ -20,9 +21,11 @@ import jax
 import numpy as np
 
 from bagua_jax.averaging import choose_plan
+from bagua_jax.compressors.compatibility import has_no_scale
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments.config import AlgorithmConfig, Run, catalog
+from bagua_jax.experiments.config._arguments import Arguments
 from bagua_jax.experiments.config.messages import AGAIN, ConfigError, RunError
 from bagua_jax.experiments.runs._files import checkpoint, integrity
 from bagua_jax.experiments.runs._files.integrity import (
@@ -36,6 +39,9 @@ from bagua_jax.experiments.runs._files.integrity import (
 
 _CONVERSION_MARKER = "# bagua-jax: checksums are being added\n"
 """Last line of a config while its folder is being converted."""
+
+EARLIER_DEFAULTS = "# defaults of an earlier version: "
+"""Begins the line of a config that lists such arguments, once they are written out."""
 
 
 def is_older(folder: Path) -> bool:
@@ -66,9 +72,8 @@ def today(path: Path) -> tuple[Run, Run, Run]:
     config = configs.load(path)
     raw = configs.only_run(config, path)
 
-    def read(legacy: Mapping[str, Any]) -> Run:
+    def read(arguments: Mapping[str, Any]) -> Run:
         try:
-            arguments = {**legacy, **raw.algorithm.arguments}
             algorithm = dataclasses.replace(raw.algorithm, arguments=arguments)
             own = None if not catalog.uses_optimizer(algorithm) else raw.optimizer
             algorithm = dataclasses.replace(algorithm, optimizer=own)
@@ -76,27 +81,39 @@ def today(path: Path) -> tuple[Run, Run, Run]:
         except ConfigError:
             return raw
 
+    written = raw.algorithm.arguments
+    line = re.search(f"^{EARLIER_DEFAULTS}(.*)$", path.read_text("utf-8"), re.MULTILINE)
     with warnings.catch_warnings():  # old files may use old names
         warnings.simplefilter("ignore", DeprecationWarning)
         legacy = _legacy_defaults(raw.algorithm)
-        run = read(legacy)
-        return run, read({}) if legacy else run, raw
+        run = read({**legacy, **written})
+        earlier = {*legacy} - {*written} | {*(line[1].split() if line else ())}
+        if not earlier or run is raw:
+            return run, run, raw
+        asked = read({k: v for k, v in written.items() if k not in earlier})
+    arguments = Arguments(run.algorithm.arguments, earlier=earlier)
+    algorithm = dataclasses.replace(run.algorithm, arguments=arguments)
+    return dataclasses.replace(run, algorithm=algorithm), asked, raw
 
 
 def _legacy_defaults(algorithm: AlgorithmConfig) -> Mapping[str, Any]:
     """Return values for new arguments whose defaults differ from the old behavior.
 
     In earlier versions, DiLoCo with a compressor always used a ScatterReduce with error
-    feedback at both ends, and SparseLoCo treated vectors like matrices.
+    feedback at both ends, SparseLoCo treated vectors like matrices, and tied votes
+    were always +1.
     """
     own = algorithm.arguments
     if algorithm.name == "sparse_loco":
         return {"sparse_vectors": True}
+    if algorithm.name in ("signum", "distributed_lion"):
+        return {"ties": "positive"}
     is_diloco = algorithm.name in ("diloco", "streaming_diloco")
     if not is_diloco or not own.get("compressor") or "error_feedback" in own:
         return {}
     codec = catalog.compressor(own["compressor"])
-    if choose_plan(codec) == "scatter_reduce" and not codec.facts.unbiased:
+    may_lack_feedback = codec.facts.unbiased or has_no_scale(codec)
+    if choose_plan(codec) == "scatter_reduce" and not may_lack_feedback:
         return {}
     return {"plan": "scatter_reduce", "error_feedback": "both"}
 

@@ -102,7 +102,7 @@ def execute(
         RunError: if the run fails in every process.
         Stopped: if one of several processes fails.
     """
-    folder = RunFolder(run, console)
+    folder = RunFolder(run, console, afresh=overwrite)
     several = processes.count() > 1
     copies = recovery.current()
     try:

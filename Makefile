@@ -3,6 +3,7 @@
 #   make demo       train with BAGUA's algorithms on small data, and compare them
 #   make published  reproduce published effects in miniature; fail if a claim does not hold
 #   make notebooks  run the studies in full: experiments/studies.md and its figures
+#   make tables     write the tables of algorithms, of config fields and of `bagua-jax list`
 #   make docs       build the documentation site: docs/_build/index.html
 #   make test       lint, then run the tests and doctests; SLOW=yes adds slow ones, as in CI
 #   make test-all   the same with slow tests, and with every case of every sweep
@@ -28,7 +29,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 
-.PHONY: help demo published notebooks docs test test-all check fast newest contracts planned lint \
+.PHONY: help demo published notebooks tables docs test test-all check fast newest contracts planned lint \
     format clean
 
 help:
@@ -60,7 +61,7 @@ fast: $(DEV)
 
 # Uses a separate environment with the newest jax. It is skipped if there is no newer Python,
 # or no binary packages for it: some take an hour to compile. XLA's compilers for GPUs are
-# 5 GB.
+# 5 GB. The extras hold jax back for flax.nnx, which these tests do not need.
 newest: export PIP_ONLY_BINARY = jaxlib,matplotlib,numpy,scikit-learn,scipy,tensorstore
 newest:
 	@python=$$(.ci/find-python python3.16 python3.15 python3.14 python3.13 python3.12) \
@@ -68,6 +69,7 @@ newest:
 	export VENV=.venv-newest PYTHON="$$python"; \
 	$(MAKE) "$$VENV/.installed-dev" \
 	    || { echo "make newest: skipped, $$python cannot have all packages."; exit 0; }; \
+	"$$VENV/bin/python" -m pip install --quiet --upgrade --no-warn-conflicts jax || exit 1; \
 	$(MAKE) contracts demo || exit 1; \
 	$(MAKE) "$$VENV/.installed-plan" \
 	    || { echo "make newest: no plan, $$python cannot have XLA's compilers."; exit 0; }; \
@@ -85,6 +87,11 @@ contracts: $(DEV)
 
 notebooks: $(DEV)
 	$(BIN)/python -m bagua_jax.experiments.studies
+
+tables: $(DEV)
+	@set -e; for table in survey lists fields; do \
+	    $(BIN)/python -m bagua_jax.experiments._catalog.$$table; \
+	done
 
 docs: $(DOCS)
 	$(BIN)/sphinx-build -W --keep-going -q -c docs . docs/_build

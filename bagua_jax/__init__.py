@@ -23,6 +23,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
+    from bagua_jax import aggregators as aggregators
     from bagua_jax import (
         algorithms,
         asynchrony,
@@ -45,6 +46,12 @@ if TYPE_CHECKING:
         virtual,
         wire,
     )
+    from bagua_jax import averaging as averaging
+    from bagua_jax import entries as entries
+    from bagua_jax import error_feedback as error_feedback
+    from bagua_jax import resizing as resizing
+    from bagua_jax import saving as saving
+    from bagua_jax import traffic as traffic
     from bagua_jax._internal.replication import worker_key, worker_local
     from bagua_jax.resizing import resize
     from bagua_jax.stacking import stacked
@@ -162,10 +169,7 @@ sys.meta_path.insert(0, _OldNameFinder)
 def __getattr__(name: str) -> "Any":
     """Import names lazily, so that ``--help`` does not have to import jax."""
     if name not in __all__:
-        renamed = importlib.import_module(_FINDER_MODULES[1])
-        if name in renamed.MODULES:
-            return renamed.moved_module(name)
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return importlib.import_module(_FINDER_MODULES[1]).submodule(__name__, name)
     module = importlib.import_module(f"{__name__}.{_MODULE_OF.get(name, name)}")
     return getattr(module, name) if name in _MODULE_OF else module
 

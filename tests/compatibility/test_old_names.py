@@ -1,6 +1,8 @@
 """Old names work with every kind of import, and warn with the current name."""
 
+import fnmatch
 import importlib
+import json
 import pickle
 import pkgutil
 import subprocess
@@ -10,6 +12,8 @@ from pathlib import Path
 
 import jax.numpy as jnp
 import pytest
+import yaml
+from compatibility import imports
 from table import ORACLES
 
 import bagua_jax
@@ -58,6 +62,24 @@ def test_imports_of_old_paths_warn_at_the_importing_line():
         "<string>:7: OldName: bagua_jax.schedules is called bagua_jax.branches; "
         "the old name still works."
     ) in warned
+
+
+@pytest.mark.parametrize("form", imports.FORMS)
+def test_every_released_module_works_with_every_form_of_import(form):
+    found = json.loads(python(imports.__file__, form)[0])
+    allowed = yaml.safe_load((FOLDER / "differences.yaml").read_text("utf-8"))
+    for pattern in allowed:  # these patterns allow single names, and no modules
+        for name in fnmatch.filter(found, f"bagua_jax.{pattern}"):
+            if found[name] == "is gone":
+                del found[name]
+    assert found == {}
+
+
+@ignored
+def test_a_star_import_of_an_old_path_has_its_old_and_its_unchanged_names():
+    scope = {}
+    exec("from bagua_jax.experiments.train import *", scope)
+    assert {"Stopped", "TrainState", "evaluate"} <= scope.keys()
 
 
 def test_python_m_runs_a_module_by_its_old_path():

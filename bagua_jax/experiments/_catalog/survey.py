@@ -320,7 +320,7 @@ def costs(results: Path = _RESULTS) -> dict[str, Costs]:
 _PAGE = """\
 # All algorithms
 
-*Written by `python -m bagua_jax.experiments._catalog.survey`; do not edit it.*
+*Written by `make tables`; do not edit it.*
 
 {families}
 

@@ -112,7 +112,7 @@ def test_ci_pins_the_oldest_jax_that_pyproject_supports():
     (bound,) = (d for d in project["dependencies"] if re.match("jax\\b", d))
     extras = [e for also in project["optional-dependencies"].values() for e in also]
     bounds = {re.sub(r"\[.*\]", "", e) for e in extras if re.match("jax\\b", e)}
-    assert bounds == {bound}
+    assert {each for each in bounds if ">" in each} == {bound}  # flax needs a "<"
     oldest = (ROOT / ".ci" / "oldest.txt").read_text().splitlines()[1:]
     assert oldest == [f"{name}=={bound.split('=')[1]}" for name in ("jax", "jaxlib")]
 

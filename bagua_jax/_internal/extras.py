@@ -1,15 +1,21 @@
 """Optional dependencies (extras). The core needs only jax, optax and numpy."""
 
+import importlib.metadata
+import re
 from collections.abc import Mapping
 
-__all__ = ["EXTRAS", "missing"]
+__all__ = ["EXTRAS", "install", "missing"]
 
 EXTRAS: Mapping[str, tuple[str, ...]] = {
-    # Listed first, so that a missing platformdirs suggests this smaller extra.
+    # The first extra that has a module is suggested, so smaller ones come first.
     "plan": ("platformdirs",),
+    "flax": ("flax",),
+    "pandas": ("pandas",),
     "experiments": (
         "docstring_parser",
+        "flax",
         "matplotlib",
+        "pandas",
         "platformdirs",
         "rich",
         "scipy",
@@ -17,8 +23,6 @@ EXTRAS: Mapping[str, tuple[str, ...]] = {
         "tyro",
         "yaml",
     ),
-    "flax": ("flax",),
-    "pandas": ("pandas",),
     "notebooks": ("ipywidgets", "jupyterlab", "jupytext"),
     "testing": ("chex", "pytest"),
     "async": ("zmq",),
@@ -28,6 +32,26 @@ EXTRAS: Mapping[str, tuple[str, ...]] = {
     "text": ("tokenizers",),
 }
 """The import names of the modules that each extra installs."""
+
+
+def install(extra: str) -> str:
+    """Return the instruction that installs an extra.
+
+    The name bagua-jax is not ours on PyPI, so the command never asks pip for it. It
+    lists the requirements of the extra, or installs from a clone if they are unknown.
+
+    Example:
+        >>> install("async")  # doctest: +ELLIPSIS
+        'Install the extra bagua-jax[async]: pip install "...'
+    """
+    try:
+        declared = importlib.metadata.requires("bagua-jax") or []
+    except importlib.metadata.PackageNotFoundError:
+        declared = []
+    found = (re.fullmatch(rf"(.+?) *; *extra == .{extra}.", each) for each in declared)
+    words = " ".join(f'"{match[1]}"' for match in found if match)
+    words = words or f'".[{extra}]" in a clone of bagua_jax'
+    return f"Install the extra bagua-jax[{extra}]: pip install {words}"
 
 
 def missing(error: ImportError, who: str) -> str:
@@ -41,16 +65,13 @@ def missing(error: ImportError, who: str) -> str:
         A message that names the extra; empty if no extra installs the module.
 
     Example:
-        >>> missing(ModuleNotFoundError(name="zmq"), "PairGossip")
-        "PairGossip needs zmq, which is not installed: pip install 'bagua-jax[async]'."
+        >>> missing(ModuleNotFoundError(name="zmq"), "PairGossip")[:63]
+        'PairGossip needs zmq, which is not installed. Install the extra'
         >>> missing(ModuleNotFoundError(name="antigravity2"), "PairGossip")
         ''
     """
     module = (error.name or "").partition(".")[0]
     for extra, modules in EXTRAS.items():
         if module in modules:
-            return (
-                f"{who} needs {module}, which is not installed: "
-                f"pip install 'bagua-jax[{extra}]'."
-            )
+            return f"{who} needs {module}, which is not installed. {install(extra)}"
     return ""

@@ -50,5 +50,6 @@ def newer(found: Mapping[str, Any]) -> str:
     writer = f"bagua-jax {found.get('version', 'of a later version')}"
     return (
         f"was written by {writer} in format {number}, and this version, {__version__}, "
-        f"reads formats up to {FORMAT}. Upgrade: pip install --upgrade bagua-jax"
+        f"reads formats up to {FORMAT}. Upgrade: pip install . in a newer clone of "
+        "bagua_jax"
     )

@@ -371,8 +371,8 @@ def _versions(cluster: Cluster) -> dict[str, str]:
     if not found.keys() & {*_PLUGINS[cluster.platform]}:
         raise MissingCompiler(
             f"planning.compile: compiling for {cluster.text} needs "
-            f"{_PLUGINS[cluster.platform][0]}, which is not installed: "
-            "pip install 'bagua-jax[plan]' (5 GB of disk; no GPU or TPU is needed)."
+            f"{_PLUGINS[cluster.platform][0]}, which is not installed (5 GB of disk; "
+            f"no GPU or TPU is needed). {extras.install('plan')}"
         )
     return found
 

@@ -6,6 +6,7 @@ import socket
 from collections.abc import Callable
 from typing import NamedTuple
 
+from bagua_jax._internal import extras
 from bagua_jax.processes import addresses, coordinator
 
 __all__ = ["PROCESS", "Place", "Process", "find", "local_number"]
@@ -134,8 +135,8 @@ def _detect_mpi() -> Place | None:
     except ImportError as error:
         raise ValueError(
             "processes.start: mpiexec started this process, but mpi4py, which finds "
-            f"the other processes, cannot be imported: {error}. pip install "
-            "'bagua-jax[mpi]', or start with `bagua-jax launch`."
+            f"the other processes, cannot be imported: {error}. Start with "
+            f"`bagua-jax launch`, or add mpi4py. {extras.install('mpi')}"
         ) from None
     world = MPI.COMM_WORLD
     names = world.allgather(socket.gethostname())

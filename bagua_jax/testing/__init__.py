@@ -7,8 +7,7 @@ A test needs three lines::
     def test_mine():
         testing.check_algorithm(my_algorithm, "gradient")
 
-The checks of algorithms and compressors need chex: ``pip install
-'bagua-jax[testing]'``.
+The checks of algorithms and compressors need chex, from the extra ``testing``.
 """
 
 from bagua_jax.testing.algorithms import (

@@ -200,7 +200,7 @@ def test_a_missing_compiler_is_reported_once(lab, monkeypatch):
     algorithms = ["gradient_allreduce", "bytegrad"]
     status, _, err = plan(lab, "--cluster", "2x4:h100", algorithms=algorithms)
     assert status == 1
-    assert err.count("pip install 'bagua-jax[plan]'") == 1
+    assert err.count("Install the extra bagua-jax[plan]") == 1
 
 
 @pytest.mark.plan

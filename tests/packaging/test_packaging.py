@@ -254,7 +254,9 @@ def test_the_core_alone_runs_the_first_example(wheel: Path, tmp_path: Path):
     version = run(command, "--version", cwd=tmp_path)
     assert version == f"bagua-jax {bagua_jax.__version__}\n"
     refused = refusal(command, "list", cwd=tmp_path)
-    assert "pip install 'bagua-jax[experiments]'" in refused
+    assert "Install the extra bagua-jax[experiments]: pip install" in refused
+    for requirement in project()["optional-dependencies"]["experiments"]:
+        assert f' "{requirement}"' in refused
     assert refused.count("\n") == 1
 
 
@@ -271,7 +273,7 @@ def test_the_experiments_extra_provides_the_command_line(wheel: Path, tmp_path: 
         command, "async", "quadratic", "--exchange", "pairs", cwd=tmp_path
     )
     assert "PairGossip needs zmq, which is not installed" in refused
-    assert "pip install 'bagua-jax[async]'" in refused
+    assert 'bagua-jax[async]: pip install "pyzmq>=26"' in refused
 
 
 def test_messages_name_the_extra_that_provides_a_module():
@@ -286,6 +288,33 @@ def test_messages_name_the_extra_that_provides_a_module():
         assert set().union(*brought.values()) >= set(modules), extra
         unnamed = [name for name, own in brought.items() if not own & {*modules}]
         assert not unnamed, f"{extra} brings {unnamed}, which extras.EXTRAS misses"
+
+
+def test_extras_keep_what_they_brought_and_limit_jax_for_flax():
+    optional = project()["optional-dependencies"]
+    for extra in ("flax", "pandas"):
+        assert set(optional[extra]) <= set(optional["experiments"])
+    (jax,) = (x for x in map(Requirement, optional["flax"]) if x.name == "jax")
+    assert "0.12.1" in jax.specifier and "0.12.2" not in jax.specifier
+
+
+def test_a_clone_is_suggested_if_the_package_is_not_installed(monkeypatch):
+    def requires(name):
+        raise importlib.metadata.PackageNotFoundError(name)
+
+    monkeypatch.setattr(importlib.metadata, "requires", requires)
+    assert 'pip install ".[s3]" in a clone' in extras.install("s3")
+
+
+def test_no_text_asks_pip_for_our_name():
+    """The name is not ours on PyPI. With ``@ URL``, pip does not look there."""
+    command = re.compile(r"pip install[\s\"'`]+(-[\w-]+[\s\"']+)*bagua.jax(?!\S* @)")
+    assert command.search("pip install --upgrade bagua-jax")
+    assert command.search('pip install "\n    "\'bagua-jax[mpi]')
+    files = [*ROOT.glob("*.md")]
+    for folder in ("bagua_jax", "benchmarks", "docs", "experiments"):
+        files += [x for x in (ROOT / folder).rglob("*") if x.suffix in (".py", ".md")]
+    assert [x for x in files if command.search(x.read_text("utf-8"))] == []
 
 
 def test_every_package_that_a_module_needs_is_declared():

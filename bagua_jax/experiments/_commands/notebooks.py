@@ -8,6 +8,7 @@ from pathlib import Path
 
 import tyro
 
+from bagua_jax._internal import extras
 from bagua_jax.experiments._commands import base
 
 _KERNEL = {"name": "python3", "display_name": "Python 3", "language": "python"}
@@ -59,8 +60,10 @@ def main(command: NotebooksCommand) -> int:
         return 0
     if importlib.util.find_spec("jupyterlab") is None:
         console.print(
-            "Open it in Jupyter or in your editor. JupyterLab, and sliders for its "
-            "figures, come with `pip install 'bagua-jax[notebooks]'`."
+            "Open it in Jupyter or in your editor. JupyterLab and the sliders of its "
+            f"figures are not installed. {extras.install('notebooks')}",
+            markup=False,
+            soft_wrap=True,
         )
         return 0
     # Replace this process, so that Ctrl-C reaches Jupyter, which asks before it ends.

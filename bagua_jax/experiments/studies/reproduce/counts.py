@@ -206,7 +206,7 @@ def measure(program: Program, params: Any, nodes: int, per_node: int) -> Sent:
 def measure_planned(program: Program, params: Any, cluster: str) -> Sent:
     """Compile an exchange for a cluster of GPUs, and count its traffic.
 
-    Needs ``pip install 'bagua-jax[plan]'``.
+    Needs the extra ``bagua-jax[plan]``.
 
     Args:
         program: the exchange.

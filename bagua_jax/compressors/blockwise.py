@@ -62,11 +62,20 @@ def _even_values(
     return half + half
 
 
-def _anchor(low: jax.Array, high: jax.Array, top: int) -> tuple[jax.Array, jax.Array]:
-    """Return the level nearest to zero, and its code, in the grid that keeps zero.
+class _Anchored(NamedTuple):
+    """The grid that keeps zero; each field is [blocks, 1] float32."""
 
-    The code is computed in integers, so that sender and receiver find the same one on
-    any hardware.
+    anchor: jax.Array  # the level nearest to zero
+    code: jax.Array  # of the anchor
+    down: jax.Array  # step between the levels below the anchor
+    up: jax.Array  # step between those above
+
+
+def _anchored(low: jax.Array, high: jax.Array, top: int) -> _Anchored:
+    """Make the grid with codes 0 .. top from low to high.
+
+    The anchor's code is computed in integers, so that sender and receiver find the same
+    one on any hardware.
     """
     anchor = jnp.clip(0, low, high)
     sides = anchor - low, high - anchor
@@ -74,31 +83,32 @@ def _anchor(low: jax.Array, high: jax.Array, top: int) -> tuple[jax.Array, jax.A
     below, above = ((over_power(s, power) * 2**20).astype(jnp.int32) for s in sides)
     code = -(-(top - 1) * below // jnp.maximum(below + above, 1))
     code = jnp.where(sides[1] >= _TINY, jnp.maximum(code, 1), top)
-    return anchor, jnp.where(sides[0] >= _TINY, code, 0).astype(jnp.float32)
+    code = jnp.where(sides[0] >= _TINY, code, 0).astype(jnp.float32)
+    steps = (
+        s / jnp.maximum(n, 1) for s, n in zip(sides, (code, top - code), strict=True)
+    )
+    return _Anchored(anchor, code, *(jnp.where(s < _TINY, _TINY, s) for s in steps))
 
 
 def _anchored_codes(
     rows: jax.Array, low: jax.Array, high: jax.Array, top: int, rounded: _Round
 ) -> jax.Array:
-    """Return codes 0 .. top, as floats, for levels on both sides of the anchor."""
-    anchor, middle = _anchor(low, high, top)
-    is_below = rows < anchor
-    reach = jnp.where(is_below, low - anchor, high - anchor)
-    share = jnp.where(jnp.abs(reach) >= _TINY, (rows - anchor) / reach, 0)
-    steps = rounded(jnp.minimum(share, 1) * jnp.where(is_below, middle, top - middle))
-    return middle + jnp.where(is_below, -steps, steps)
+    """Return codes 0 .. top, as floats, in the grid that keeps zero."""
+    anchor, code, down, up = _anchored(low, high, top)
+    steps = rounded((rows - anchor) / jnp.where(rows < anchor, down, up))
+    return jnp.clip(code + steps, 0, top)
 
 
 def _anchored_values(
     codes: jax.Array, low: jax.Array, high: jax.Array, top: int
 ) -> jax.Array:
-    """Invert :func:`_anchored_codes`."""
-    anchor, middle = _anchor(low, high, top)
-    is_below = codes < middle
-    share = (codes - middle) / jnp.where(
-        is_below, -middle, jnp.maximum(top - middle, 1)
-    )
-    return anchor * (1 - share) + jnp.where(is_below, low, high) * share
+    """Invert :func:`_anchored_codes`.
+
+    With one more number for each block, XLA's GPU compiler would write the result to
+    memory instead of computing it inside the optimizer's kernel.
+    """
+    anchor, code, down, up = _anchored(low, high, top)
+    return anchor + (codes - code) * jnp.where(codes < code, down, up)
 
 
 def blockwise(
@@ -158,6 +168,7 @@ def blockwise(
         most r / (1 + r), so it is always a contraction; with stochastic rounding it is
         at most (sqrt(1 + 4 r) - 1) / 2. The error of an element is at most
         1 / (2^b - 2) of the largest magnitude, or twice that.
+        No step is below 2^-126.
 
     References:
         Block quantisation as in CGX (Markov et al., 2021, arXiv 2111.08617). ZeRO++
@@ -222,8 +233,9 @@ def blockwise(
         count = math.prod(like.shape)
         codes = as_rows(unpack(payload.codes, max_code + 1, count), block)
         low, high = payload.ranges[:, :1], payload.ranges[:, 1:]
+        finite = is_finite(low) & is_finite(high)
+        low, high = (jnp.where(finite, end, jnp.nan) for end in (low, high))
         rows = to_values(codes.astype(jnp.float32), low, high, max_code)
-        rows = jnp.where(is_finite(low) & is_finite(high), rows, jnp.nan)
         return joined(saturate(rows, like.dtype), count)
 
     def payload_bytes(like):

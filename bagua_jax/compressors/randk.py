@@ -9,7 +9,7 @@ import numpy as np
 from jax import lax
 
 from bagua_jax._internal.arguments import require_choice, require_share
-from bagua_jax._internal.fusion import zeros_after
+from bagua_jax.compressors._sparse import Scatter
 from bagua_jax.compressors.base import (
     Compressor,
     CompressorFacts,
@@ -107,17 +107,10 @@ def randk(
         values = x[_indices_from_seed(seed, x.shape[0], k)]
         return RandKPayload(poisoned(values, x), seed), state
 
-    def decompress(payload, like):
-        zeros = zeros_after((math.prod(like.shape),), jnp.float32, payload.values)
-        return saturate(add(zeros, payload), like.dtype)
-
-    def add(total, payload):
-        d = total.shape[0]
-        indices = _indices_from_seed(payload.seed, d, kept(ratio, d))
-        values = saturate(payload.values * (factor(d) if scaled else 1.0), total.dtype)
-        return total.at[indices].add(
-            values, mode="promise_in_bounds", unique_indices=True
-        )
+    def entries(payload, like):
+        d = math.prod(like.shape)
+        values = saturate(payload.values * (factor(d) if scaled else 1.0), like.dtype)
+        return _indices_from_seed(payload.seed, d, kept(ratio, d)), values
 
     facts = CompressorFacts(
         name=name,
@@ -131,7 +124,8 @@ def randk(
         source="exact for every x",
         attained=np.ones,
     )
-    return Compressor(stateless, compress, decompress, facts, add)
+    decompress = Scatter(entries)
+    return Compressor(stateless, compress, decompress, facts, decompress.add)
 
 
 def _draw_seed(key: jax.Array, shared: bool) -> jax.Array:

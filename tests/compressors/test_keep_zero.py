@@ -24,7 +24,7 @@ def blocks() -> np.ndarray:
     x[50:55] *= np.where(x[50:55] < 0, 1e-12, 1)
     x[55:60] *= np.where(x[55:60] > 0, 1e-12, 1)
     x[60:65] *= 3.4e38 / np.abs(x[60:65]).max(axis=1, keepdims=True)
-    x[65:70] *= 1e-30
+    x[65:70] *= 1e-33
     x[rng.random(x.shape) < 1 / 3] = 0
     x[70], x[71], x[72], x[73] = 0, -7.3, x[72] + 100, x[73] - 100
     return np.float32(x)
@@ -40,7 +40,8 @@ def test_elements_go_to_a_neighbouring_level_and_zero_stays(bits, rounding):
     found = np.float64(decode(encode(x))).reshape(x.shape)
     assert (found[x == 0] == 0).all() and (np.sign(found) * np.sign(x) >= 0).all()
     for row, got in zip(np.float64(x), found, strict=True):
-        assert (got.min(), got.max()) == (row.min(), row.max())
+        ends = got.min(), got.max()
+        np.testing.assert_allclose(ends, (row.min(), row.max()), rtol=2e-7)
         grid = variances.levels_with_zero(row.min(), row.max(), bits)
         slack = 1e-6 * np.abs(row)
         assert (np.abs(got[:, None] - grid).min(1) <= 1e-6 * np.abs(got)).all()

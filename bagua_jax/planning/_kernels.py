@@ -26,7 +26,7 @@ _NO_KERNEL = frozenset(
     "add-dependency after-all bitcast constant get-tuple-element opt-barrier parameter "
     "partition-id replica-id tuple AllocateBuffer ConcatBitcast".split()
 )
-_COLLECTIVES = ("all-", "collective-", "ragged-", "reduce-scatter", "send", "recv")
+COLLECTIVES = ("all-", "collective-", "ragged-", "reduce-scatter", "send", "recv")
 _CONTROL = {  # opcode -> attributes that name the computations that it runs
     "while": ("body",),
     "conditional": ("branch_computations", "false_computation", "true_computation"),
@@ -83,7 +83,7 @@ def kernels(
         ...   ROOT %half = bf16[100]{0} convert(%x)
         ... }'''
         >>> [(kernel.kind, kernel.bytes) for kernel in kernels(text)]
-        [('convert', 600.0)]
+        [('convert', 600)]
     """
     module = _parse_module(hlo)
 
@@ -121,7 +121,7 @@ def _kernel(op: _Instruction, computation: str, module: _Module) -> list[Kernel]
     target = re.search(r'custom_call_target="([^"]*)"', op.tail)
     kind = target[1] if target else op.opcode
     is_end = op.opcode.endswith(("-done", "-update"))
-    if kind in _NO_KERNEL or is_end or op.opcode.startswith(_COLLECTIVES):
+    if kind in _NO_KERNEL or is_end or op.opcode.startswith(COLLECTIVES):
         return []
     if op.opcode == "fusion":
         body = module.computations[op.computations("calls")[0]]
@@ -140,7 +140,11 @@ def _kernel(op: _Instruction, computation: str, module: _Module) -> list[Kernel]
         if inner.opcode == "scatter"
         for name in _updates(inner)
     )
-    return [Kernel(op.name, kind, op.path, op.shape, _fusion_bytes(body), scattered)]
+    moved = _fusion_bytes(body)
+    if kind.startswith("__cu") and len(results := _arrays(op.shape)) > 1:
+        dtype, count = results[-1]  # NVIDIA's libraries return their workspace last
+        moved -= count if dtype in ("s8", "u8") else 0
+    return [Kernel(op.name, kind, op.path, op.shape, moved, scattered)]
 
 
 def _fusion_bytes(body: dict[str, _Instruction]) -> float:

@@ -10,6 +10,9 @@ from typing import NamedTuple
 import numpy as np
 
 from bagua_jax._internal.columns import columns
+from bagua_jax.planning._kernels import COLLECTIVES, kernels
+from bagua_jax.planning._pricing import priced
+from bagua_jax.planning.clusters import GPUS
 from bagua_jax.planning.compiling import Compiled, Constants
 from bagua_jax.planning.schedule import Computation, Instruction, Schedule
 from bagua_jax.wire import scoped_shares, scoped_trips
@@ -64,11 +67,13 @@ class Timeline(NamedTuple):
         busy: time in which instructions run, including starts and ends of collectives.
         exposed: time in which the device only waits for collectives.
         library_calls: number of calls of cuDNN and other libraries. The model assumes
-            10 us for each.
+            10 us for each, or the time of its memory traffic if that is longer.
         collectives: the collectives in order. A collective in a loop or branch is
             listed once, with its weight.
         constants: the constants of the link model; ``None`` for XLA's defaults.
         cluster: description of the cluster.
+        sorts: number of sorts. Each is priced as one pass over its arrays, which is a
+            lower bound.
     """
 
     end: float
@@ -78,6 +83,7 @@ class Timeline(NamedTuple):
     collectives: tuple[ScheduledCollective, ...]
     constants: Constants | None
     cluster: str
+    sorts: float = 0.0
 
     @property
     def launches(self) -> float:
@@ -103,6 +109,8 @@ class Timeline(NamedTuple):
         model = f"links: {self.constants}" if self.constants else "XLA's default links"
         if self.library_calls:
             model += f"; {self.library_calls:.4g} library calls, 10 us assumed for each"
+        if self.sorts:
+            model += f"; {self.sorts:.4g} sorts, one pass assumed for each"
         return columns(rows, "<>>>>>><") + (
             f"\npredicted by XLA's cost model: {self.end:,.1f} us per step, of which "
             f"{self.exposed:,.1f} waiting for collectives, {self.busy:,.1f} in "
@@ -132,6 +140,10 @@ def timeline(
     shares, the longest branch is used. A collective in flight across a loop or branch
     is timed as if the loop took no time.
 
+    No kernel takes less time than its bytes need at the bandwidth of the GPU's memory.
+    A scatter costs its bytes and a sector of memory for each element, instead of XLA's
+    pass over the whole target.
+
     Args:
         compiled: a result of :func:`bagua_jax.planning.compile`, for a GPU cluster.
         branch_shares: as in :func:`bagua_jax.wire.count`.
@@ -151,9 +163,14 @@ def timeline(
             "planning.timeline: the program must have a predicted schedule, but for "
             f"{compiled.cluster.text} it has none, because {why}."
         )
-    parts = _TimeAccumulator(schedule, branch_shares or {}, trip_counts or {})
-    total = parts.total(schedule.computations[0].name)
-    return Timeline(*total, compiled.constants, str(compiled.cluster))
+    found = {k.name: k for k in kernels(compiled.hlo, "all")} if compiled.hlo else {}
+    schedule = priced(schedule, found, GPUS[compiled.cluster.chip]["memory_bandwidth"])
+    sorts = {name for name, kernel in found.items() if "sort" in kernel.kind.lower()}
+    parts = _TimeAccumulator(schedule, branch_shares or {}, trip_counts or {}, sorts)
+    total = parts.total(schedule.computations[0].name)._asdict()
+    return Timeline(
+        **total, constants=compiled.constants, cluster=str(compiled.cluster)
+    )
 
 
 class _Times(NamedTuple):
@@ -162,6 +179,7 @@ class _Times(NamedTuple):
     exposed: float
     library_calls: float
     collectives: tuple[ScheduledCollective, ...]
+    sorts: float = 0.0
 
 
 def _weighted_sum(parts: Sequence[tuple[float, _Times]]) -> _Times:
@@ -174,19 +192,21 @@ def _weighted_sum(parts: Sequence[tuple[float, _Times]]) -> _Times:
         collectives=tuple(
             c._replace(weight=c.weight * f) for f, t in parts for c in t.collectives
         ),
+        sorts=math.fsum(f * t.sorts for f, t in parts),
     )
 
 
 class _TimeAccumulator:
     """Sums the times of computations, including loops and branches."""
 
-    def __init__(self, schedule: Schedule, shares: Mapping, trips: Mapping):
+    def __init__(self, schedule: Schedule, shares: Mapping, trips: Mapping, sorts: set):
         self.computations = {c.name: c for c in schedule.computations}
-        self.shares, self.trips = shares, trips
+        self.shares, self.trips, self.sorts = shares, trips, sorts
 
     def total(self, name: str) -> _Times:
         computation = self.computations[name]
-        parts = [(1.0, _times_without_calls(computation))]
+        sorts = sum(i.name in self.sorts for i in computation.instructions)
+        parts = [(1.0, _times_without_calls(computation)._replace(sorts=sorts))]
         for i in computation.instructions:
             called = [self.total(call) for call in i.calls]
             if i.opcode == "while":  # count only the body, not the loop condition
@@ -229,7 +249,7 @@ def _times_without_calls(computation: Computation) -> _Times:
     order = computation.instructions
     calls = float(sum(i.opcode == "custom-call" for i in order))
     if not computation.scheduled:
-        costs = [_FIXED_COST_US.get(i.opcode, i.cost) for i in order]
+        costs = [max(_FIXED_COST_US.get(i.opcode, -1), i.cost) for i in order]
         costs = [cost for cost in costs if cost >= 0]
         return _Times(sum(max(c, 1.0) for c in costs), sum(costs), 0.0, calls, ())
     position = {i.name: k for k, i in enumerate(order)}
@@ -238,7 +258,7 @@ def _times_without_calls(computation: Computation) -> _Times:
     in_flight = np.zeros(len(order), bool)
     collectives = []
     for b, done in enumerate(order):
-        if not done.opcode.endswith("-done") or not done.opcode.startswith(_ASYNC_OPS):
+        if not done.opcode.endswith("-done") or not done.opcode.startswith(COLLECTIVES):
             continue
         a = position[done.operands[0]]
         start = order[a]
@@ -267,4 +287,3 @@ def _times_without_calls(computation: Computation) -> _Times:
 
 
 _FIXED_COST_US = {"copy": 0.0, "custom-call": 10.0}  # XLA reports no cost for these
-_ASYNC_OPS = ("all-", "collective-", "ragged-all-", "reduce-scatter", "send", "recv")

@@ -1,0 +1,90 @@
+"""Correct the times in XLA's schedule by the bytes that each kernel moves.
+
+XLA's model has no estimate for sorts and Triton kernels, and prices a scatter as a pass
+over its whole target, however few elements it writes.
+"""
+
+import itertools
+from collections.abc import Iterator, Mapping, Sequence
+
+from bagua_jax.planning._kernels import COLLECTIVES, Kernel
+from bagua_jax.planning.schedule import Computation, Instruction, Schedule
+
+_SECTOR_BYTES = 32  # a GPU reads and writes its memory in pieces of this size
+
+
+def priced(
+    schedule: Schedule, kernels: Mapping[str, Kernel], bandwidth: float
+) -> Schedule:
+    """Return a schedule in which no kernel is faster than its memory traffic.
+
+    Args:
+        schedule: XLA's; the order of its instructions is kept.
+        kernels: the program's kernels, by name.
+        bandwidth: of the GPU's memory, in bytes per second.
+    """
+
+    def price(name: str, estimate: float) -> float:
+        if (kernel := kernels.get(name)) is None:
+            return estimate
+        least = 1e6 * kernel.bytes / bandwidth
+        if kernel.scattered:  # each element reads and writes a sector
+            sectors = 1e6 * 2 * _SECTOR_BYTES * kernel.scattered / bandwidth
+            estimate = min(estimate, least + sectors)
+        return max(estimate, least)
+
+    def correct(computation: Computation) -> Computation:
+        order = [
+            i._replace(cost=price(i.name, i.cost)) for i in computation.instructions
+        ]
+        if computation.scheduled:
+            order = _retimed(order, [price(i.name, i.end - i.start) for i in order])
+        return computation._replace(instructions=tuple(order))
+
+    return Schedule(tuple(map(correct, schedule.computations)))
+
+
+def _retimed(
+    order: Sequence[Instruction], lengths: Sequence[float]
+) -> list[Instruction]:
+    """Give instructions new lengths, and move the later ones.
+
+    While collectives are in flight, longer kernels first use up the time that the
+    device waited. With shorter kernels it waits longer, until the collectives are done.
+    """
+    ends = [0.0, *(i.end for i in order)]
+    gaps = [i.start - end for i, end in zip(order, ends, strict=False)]
+    for first, last in _flights(order):
+        inside = range(first + 1, last)
+        busy = sum(lengths[k] for k in inside)
+        grown = busy - sum(order[k].end - order[k].start for k in inside)
+        waited = sum(gaps[first + 1 : last + 1])
+        if grown >= 0:
+            wait = max(waited - grown, 0.0)
+        else:
+            latency = sum(max(i.cost, 0) for i in order[first:last] if _is(i, "-start"))
+            wait = max(waited, min(latency - lengths[first] - busy, waited - grown))
+        for k in range(first + 1, last + 1):
+            gaps[k] *= min(wait / waited, 1.0) if waited > 0 else 1.0
+        gaps[last] += max(wait - waited, 0.0)
+    ends = itertools.accumulate(map(sum, zip(gaps, lengths, strict=True)))
+    return [
+        i._replace(start=end - length, end=end)
+        for i, end, length in zip(order, ends, lengths, strict=True)
+    ]
+
+
+def _flights(order: Sequence[Instruction]) -> Iterator[tuple[int, int]]:
+    """Yield the first and last position of each stretch with collectives in flight."""
+    first, in_flight = 0, 0
+    for position, i in enumerate(order):
+        if _is(i, "-start"):
+            first, in_flight = first if in_flight else position, in_flight + 1
+        elif _is(i, "-done") and in_flight:
+            in_flight -= 1
+            if not in_flight:
+                yield first, position
+
+
+def _is(i: Instruction, end: str) -> bool:
+    return i.opcode.startswith(COLLECTIVES) and i.opcode.endswith(end)

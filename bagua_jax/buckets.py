@@ -15,7 +15,6 @@ from bagua_jax._internal.fusion import (
     delay_until,
     hide_constants,
     materialize,
-    no_fuse,
 )
 from bagua_jax._internal.replication import AxisName
 
@@ -101,7 +100,7 @@ class Layout(NamedTuple):
             return mark(jnp.concatenate(parts))
         # XLA's CPU compiler makes fewer kernels if it joins arrays that are already in
         # memory.
-        return mark(no_fuse(jnp.concatenate(materialize(parts))))
+        return mark(materialize(jnp.concatenate(materialize(parts))))
 
     def unpack(self, vectors: Sequence[Any]) -> Any:
         """Split the vectors into leaves: the exact inverse of :meth:`pack`.
@@ -199,7 +198,7 @@ def _split_vector(vector: jax.Array, sizes: Sequence[int]) -> Sequence[jax.Array
     """
     if sum(sizes) >= _LARGE_PART_SIZE * len(sizes):
         return [*lax.split(vector, sizes)]
-    vector = no_fuse(vector)
+    vector = materialize(vector)
     if sum(sizes) > np.iinfo(np.int32).max:
         return [*lax.split(vector, sizes)]
     starts = hide_constants(np.cumsum([0, *sizes[:-1]]))

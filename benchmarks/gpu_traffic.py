@@ -65,6 +65,8 @@ def decoder(width: int, layers: int) -> dict[str, Any]:
 MODELS = {
     "1b": decoder(2048, 24),
     "100m": decoder(1024, 6),
+    "unstacked": {f"layer{k}": decoder(1024, 1)["layers"] for k in range(2)},
+    "odd": {"embed": (50257, 1600), "layers": {"up": (3, 1001, 4099)}},
     "leaf": {"layers": {"up": (8, 2048, 8192)}},
 }
 

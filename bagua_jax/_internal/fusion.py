@@ -26,6 +26,7 @@ __all__ = [
     "delay_until",
     "hide_constants",
     "in_place",
+    "keep_apart",
     "materialize",
     "no_fuse",
     "unordered_buckets",
@@ -90,6 +91,21 @@ def materialize(x: Any) -> Any:
 
 
 @traced_once
+def keep_apart(x: Any) -> Any:
+    """Compute arrays into memory before their consumers run; on accelerators only.
+
+    XLA's GPU compiler then computes arrays with common inputs in one kernel. Otherwise
+    it may move each into its consumer, and read the inputs once for each.
+
+    Args:
+        x: any arrays.
+    """
+    return lax.platform_dependent(
+        x, cpu=lambda x: x, default=lambda x: jax.tree.map(lax.optimization_barrier, x)
+    )
+
+
+@traced_once
 def delay_until(x: Any, after: Any) -> Any:
     """Delay computing ``x`` until ``after`` is available, on CPU.
 
@@ -108,9 +124,7 @@ def delay_until(x: Any, after: Any) -> Any:
         is_ready = _call_not_inlined(_true_after, after)
         return jax.tree.map(lambda x: jnp.where(is_ready, x, jnp.zeros_like(x)), x)
 
-    return lax.platform_dependent(
-        x, after, cpu=wait, default=lambda x, after: lax.optimization_barrier(x)
-    )
+    return lax.platform_dependent(x, after, cpu=wait, default=lambda x, after: x)
 
 
 def compile_separately(fn: Callable[..., Any], *args: Any) -> Any:

@@ -1,12 +1,18 @@
 """Matrix products in full precision."""
 
+import functools
+
 import jax
 import jax.numpy as jnp
 from jax import lax
 
-from bagua_jax._internal.fusion import no_fuse
+from bagua_jax._internal.fusion import materialize
 
-__all__ = ["matmul", "transposed_matmul"]
+__all__ = ["low_rank_product", "matmul", "transposed_matmul"]
+
+# An H100 computes about 10 multiply-adds in float32 while it moves a byte, and writing
+# and reading the product moves 12 bytes per element. This rank is far below that limit.
+_MAX_SUMMED_RANK = 8
 
 
 def matmul(a: jax.Array, b: jax.Array) -> jax.Array:
@@ -22,6 +28,37 @@ def matmul(a: jax.Array, b: jax.Array) -> jax.Array:
         [..., m, r].
     """
     return jnp.matmul(a, b, precision=lax.Precision.HIGHEST)
+
+
+def low_rank_product(left: jax.Array, right: jax.Array) -> jax.Array:
+    r"""Return :math:`L R^\top` for factors of few columns.
+
+    On accelerators it is a sum of outer products, which XLA computes inside the kernels
+    that read it. The result of a matrix product would be written to memory.
+
+    Args:
+        left: [..., m, r].
+        right: [..., n, r].
+
+    Returns:
+        [..., m, n].
+
+    Example:
+        >>> low_rank_product(jnp.ones((1, 2)), jnp.ones((3, 2))).tolist()
+        [[2.0, 2.0, 2.0]]
+    """
+    rank = left.shape[-1]
+
+    def product(left, right):
+        return matmul(left, right.mT)
+
+    def outer_products(left, right):
+        terms = (left[..., :, None, k] * right[..., None, :, k] for k in range(rank))
+        return functools.reduce(jnp.add, terms)
+
+    if rank > _MAX_SUMMED_RANK:
+        return product(left, right)
+    return lax.platform_dependent(left, right, cpu=product, default=outer_products)
 
 
 def transposed_matmul(a: jax.Array, b: jax.Array) -> jax.Array:
@@ -45,4 +82,4 @@ def transposed_matmul(a: jax.Array, b: jax.Array) -> jax.Array:
     # B has many columns, so transposing A costs less than the product.
     if 8 * b.shape[-1] > a.shape[-1]:
         return matmul(a.mT, b)
-    return no_fuse(matmul(b.mT, a)).mT
+    return materialize(matmul(b.mT, a)).mT

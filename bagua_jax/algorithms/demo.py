@@ -5,24 +5,17 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
-from jax import lax
 
-from bagua_jax import branches, buckets, primitives
+from bagua_jax import branches, buckets
 from bagua_jax._internal import checks, precision
-from bagua_jax._internal.fusion import zeros_after
 from bagua_jax._internal.layouts import older_fields
 from bagua_jax.algorithms import gradients, rates
+from bagua_jax.algorithms._cosine_exchange import cosine_averaging
 from bagua_jax.algorithms.moments import decayed, descend
 from bagua_jax.algorithms.signum import signs as sign_codes
-from bagua_jax.averaging import Averaging, averaging
-from bagua_jax.compressors import Compressor, SparsePayload, identity
-from bagua_jax.compressors.dct import block_dct, join_blocks, split_blocks
+from bagua_jax.averaging import averaging
+from bagua_jax.compressors import Compressor, identity
 from bagua_jax.compressors.numerics import is_finite
-from bagua_jax.compressors.topk import (
-    largest_of_rows,
-    places_of_sparse,
-    rows_of_sparse,
-)
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName, Errors
 
@@ -149,7 +142,7 @@ def demo(
     checks.require_options(caller, weight_decay=weight_decay)
     if compressor is None:
         code = sign_codes() if signs else identity()
-        exchange = _dct_averaging(topk, chunk, code, axis_name, bucket_bytes)
+        exchange = cosine_averaging(topk, chunk, code, axis_name, bucket_bytes)
     elif signs:
         raise ValueError(
             f"{caller}: signs=True is for cosine coefficients, which a compressor "
@@ -189,75 +182,3 @@ def demo(
         return updates, DeMoState(count, state.key, new_errors.worker, codec)
 
     return gradients.transform(caller, init, step, axis_name, bucket_bytes)
-
-
-def _dct_averaging(
-    topk: int, chunk: int, code: Compressor, axis_name: AxisName, bucket_bytes: int
-) -> Averaging:
-    """Average the largest cosine coefficients over the workers that sent them."""
-
-    def init(tree):
-        return primitives.worker_local(Errors(worker=tree), axis_name), ()
-
-    def exchange(sides, gradient, momentum):
-        """Exchange one bucket; both vectors consist of blocks of shape ``sides``."""
-        if gradient.size == 0:
-            return primitives.c_fp_s(gradient, axis_name=axis_name), momentum
-        node = primitives.node_shard(gradient, axis_name, "demo")
-        blocks = node.gather(node.value).reshape(-1, *sides)
-        rows = momentum.reshape(len(blocks), -1)
-        rows += block_dct(blocks, chunk).reshape(rows.shape)
-        largest = largest_of_rows(rows, min(topk, rows.shape[1]))
-        mean = _mean_over_senders(largest, code, axis_name, *rows.shape)
-        unsent = rows - rows_of_sparse(largest, *rows.shape)
-        mean = block_dct(mean.reshape(blocks.shape), chunk, inverse=True)
-        return mean.reshape(-1), unsent.reshape(-1)
-
-    def average(tree, errors, codec, key, exchanges):
-        blocks, momenta = (
-            jax.tree.map(lambda x: split_blocks(x, chunk), each)
-            for each in (tree, errors.worker)
-        )
-        sides = [x.shape[1:] for x in jax.tree.leaves(blocks)]
-        plan = buckets.plan(blocks, bucket_bytes, axis_name, kinds=sides)
-
-        def exchange_bucket(bucket, *vectors):
-            return exchange(sides[plan.buckets[bucket][0]], *vectors)
-
-        def unpack_blocks(vectors):
-            return jax.tree.map(
-                lambda x, b: join_blocks(b, x.shape, chunk), tree, plan.unpack(vectors)
-            )
-
-        means, unsent = zip(*plan.each(exchange_bucket, blocks, momenta), strict=True)
-        return unpack_blocks(means), Errors(unpack_blocks(unsent)), codec
-
-    return Averaging(init, average)
-
-
-def _mean_over_senders(
-    own: SparsePayload, code: Compressor, axis_name: AxisName, rows: int, width: int
-) -> jax.Array:
-    """Average each coefficient over the workers that send it: [rows, width].
-
-    The workers' messages are added one after the other. A single scatter of all of them
-    would add in no fixed order, so replicas would drift apart.
-    """
-    coded, _ = code.compress(None, own.values, ())
-    messages, unpack = primitives.gather_messages(
-        own._replace(values=coded), axis_name=axis_name
-    )
-
-    def add_sender(sender, carry):
-        sent = unpack(messages, sender)
-        values = code.decompress(sent.values, own.values)
-        places = places_of_sparse(sent, rows, width)
-        total, count = (
-            array.at[places].add(x, mode="promise_in_bounds", unique_indices=True)
-            for array, x in zip(carry, (values, 1), strict=True)
-        )
-        return total, count
-
-    start = zeros_after((rows * width,), own.values.dtype, messages)
-    total, count = lax.fori_loop(0, len(messages), add_sender, (start, start))
-    return (total / jnp.maximum(count, 1)).reshape(rows, width)

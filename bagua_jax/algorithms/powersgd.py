@@ -9,7 +9,7 @@ import optax
 
 from bagua_jax import branches, primitives
 from bagua_jax._internal import checks, precision, warning
-from bagua_jax._internal.products import matmul, transposed_matmul
+from bagua_jax._internal.products import low_rank_product, matmul, transposed_matmul
 from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.algorithms import gradients
 from bagua_jax.averaging import mean_together
@@ -206,7 +206,7 @@ def powersgd(
 
             new_bases, new_errors = list(bases), list(errors)
             for g, group in enumerate(groups.values()):
-                estimate = matmul(lefts[g], rights[g].mT)
+                estimate = low_rank_product(lefts[g], rights[g])
                 length = numerics.length(rights[g], axis=1)
                 unit = rights[g] / jnp.where(length == 0, 1, length)
                 basis = jnp.where(length == 0, old[g], unit)

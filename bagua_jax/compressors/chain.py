@@ -6,6 +6,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
+from bagua_jax.compressors._sparse import Scatter
 from bagua_jax.compressors.base import Compressor, CompressorFacts, Payload
 from bagua_jax.compressors.blockwise import blockwise
 from bagua_jax.compressors.topk import topk
@@ -150,4 +151,7 @@ def chain(
         quantizer=quantizer,
     )
     adds = None if sparsifier.add is None else add
+    if isinstance(scatter := sparsifier.decompress, Scatter):
+        entries = Scatter(lambda p, like: scatter.entries(dequantize(p, like), like))
+        return Compressor(init, compress, entries, facts, adds)
     return Compressor(init, compress, decompress, facts, adds)

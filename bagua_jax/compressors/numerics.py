@@ -124,12 +124,23 @@ def extrema(x: jax.Array) -> tuple[jax.Array, jax.Array]:
         [[[-3.0], [nan]], [[1.0], [nan]]]
     """
     x, bits, infinity = magnitude_bits(x)
-    low, high, top = lax.reduce(
-        (x, x, bits),
-        (x.dtype.type(np.inf), x.dtype.type(-np.inf), infinity * 0),
-        _min_max_max_reducer,
-        (x.ndim - 1,),
-    )
+
+    def together(x, bits):
+        start = x.dtype.type(np.inf), x.dtype.type(-np.inf), infinity * 0
+        return (*lax.reduce((x, x, bits), start, _min_max_max_reducer, (x.ndim - 1,)),)
+
+    def separately(x, bits):  # a GPU then also computes x in the same kernel
+        sign = 8 * x.dtype.itemsize - 1
+
+        def ordered(bits):  # integers in the order of the floats; its own inverse
+            return bits ^ (bits >> sign & np.iinfo(bits.dtype).max)
+
+        keys = ordered(lax.bitcast_convert_type(x, bits.dtype))
+        low, high = keys.min(-1), keys.max(-1)
+        floats = (lax.bitcast_convert_type(ordered(k), x.dtype) for k in (low, high))
+        return *floats, jnp.maximum(~low, high)
+
+    low, high, top = lax.platform_dependent(x, bits, cpu=together, default=separately)
     low, high = (jnp.where(top < infinity, v, jnp.nan) for v in (low, high))
     return low[..., None], high[..., None]
 
@@ -303,7 +314,9 @@ def divide(x: jax.Array, by: jax.Array) -> jax.Array:
         >>> quotient.tolist() == [float(np.float32(7) / np.float32(3))] * 4
         True
     """
-    return x / lax.optimization_barrier(jnp.broadcast_to(by, x.shape))
+    # To XLA this divisor differs between elements. A barrier around the broadcast would
+    # hide it, too, but a GPU would write that array to memory.
+    return x / jnp.where(x == x, by, x)
 
 
 def over_power(x: jax.Array, power: jax.Array) -> jax.Array:

@@ -18,6 +18,7 @@ __all__ = ["draw_places", "largest_places"]
 # _count_and_select.
 _TOP_K_MAX_LENGTH = 2**17
 _TOP_K_MAX_K = 512  # largest k for which lax.top_k is as fast as _count_and_select
+_MIN_GROUPED_LENGTH = 512  # accelerators sort shorter rows whole
 _DIGIT_BITS = 2  # bits that one pass of the radix select finds
 _WORD_BITS = 32
 # Words per leaf in the tree of bit counts that `_find_words` builds. Using more than
@@ -30,12 +31,14 @@ _FEISTEL_ROUNDS = 8  # with 6 or fewer, short permutations are not uniform
 
 
 @traced_once
-def largest_places(x: jax.Array, k: int) -> jax.Array:
+def largest_places(x: jax.Array, k: int, maxima: jax.Array | None = None) -> jax.Array:
     """Return the positions of the k elements of largest magnitude in each row.
 
     Args:
         x: [..., d] floating.
         k: 1 .. d.
+        maxima: the :func:`group_maxima` of x, at least k for each row, if the caller
+            has a cheaper way to them.
 
     Returns:
         [..., k] int32. Ties go to the lower position; NaN and infinity
@@ -47,14 +50,65 @@ def largest_places(x: jax.Array, k: int) -> jax.Array:
         >>> largest_places(jnp.array([0.0, -3.0, jnp.nan, 2.0]), 2).tolist()
         [2, 1]
     """
-    if k > _TOP_K_MAX_K or x.shape[-1] > _TOP_K_MAX_LENGTH:
-        return jnp.vectorize(
-            functools.partial(_count_and_select, k=k), signature="(d)->(k)"
-        )(x)
+    is_long = k > _TOP_K_MAX_K or x.shape[-1] > _TOP_K_MAX_LENGTH
+
+    def on_cpu(x):
+        if not is_long:
+            return _top_k(_abs_as_int(x), k)[1]
+        select = functools.partial(_count_and_select, k=k)
+        return jnp.vectorize(select, signature="(d)->(k)")(x)
+
+    def by_sorts(x):  # a few kernels; counting takes hundreds
+        sizes, places = _top_k_of_groups(x, k, maxima)
+        if not is_long:
+            return places
+        is_last = (sizes == sizes[..., -1:]).astype(jnp.uint32)
+        order = jnp.sort(is_last << 31 | places.astype(jnp.uint32), stable=False)
+        return (order & np.uint32(2**31 - 1)).astype(jnp.int32)
+
+    return lax.platform_dependent(x, cpu=on_cpu, default=by_sorts)
+
+
+def _top_k(sizes: jax.Array, k: int) -> tuple[jax.Array, jax.Array]:
+    """Return the k largest results of :func:`_abs_as_int`, and their positions."""
     # Pass floats without NaN to top_k. With integers, XLA:CPU would sort the whole row,
     # which takes ten times as long.
-    kind = jnp.promote_types(x.dtype, jnp.float32)
-    return lax.top_k(lax.bitcast_convert_type(_abs_as_int(x), kind), k)[1]
+    kind = np.dtype(f"float{8 * sizes.dtype.itemsize}")
+    largest, places = lax.top_k(lax.bitcast_convert_type(sizes, kind), k)
+    return lax.bitcast_convert_type(largest, sizes.dtype), places
+
+
+def group_width(d: int, k: int) -> int:
+    """Return a power of two near sqrt(d / k): as many groups as candidates."""
+    return 2 ** ((d // k).bit_length() // 2)
+
+
+def group_maxima(x: jax.Array, width: int) -> jax.Array:
+    """Rank groups of neighbours by their largest magnitude: [..., d / width] ints."""
+    return _abs_as_int(x.reshape(*x.shape[:-1], -1, width)).max(-1)
+
+
+def _top_k_of_groups(
+    x: jax.Array, k: int, maxima: jax.Array | None
+) -> tuple[jax.Array, jax.Array]:
+    """Do :func:`_top_k` of the magnitudes by two short sorts instead of a long one.
+
+    The k largest elements are in the k groups of neighbours with the largest maxima.
+    """
+    *batch, d = x.shape
+    width = group_width(d, k) if maxima is None else d // maxima.shape[-1]
+    if width < 4 or d < _MIN_GROUPED_LENGTH:
+        return _top_k(_abs_as_int(x), k)
+    # Padding is never selected, because ties go to the lower position. The groups are
+    # sorted to keep that rule among the candidates.
+    x = jnp.pad(x, [(0, 0)] * len(batch) + [(0, -d % width)])
+    maxima = group_maxima(x, width) if maxima is None else maxima
+    chosen = jnp.sort(_top_k(maxima, k)[1], stable=False)
+    groups = x.reshape(*batch, -1, width)
+    take = functools.partial(jnp.take_along_axis, mode="promise_in_bounds")
+    candidates = take(groups, chosen[..., None], -2).reshape(*batch, -1)
+    sizes, among = _top_k(_abs_as_int(candidates), k)
+    return sizes, take(chosen, among // width, -1) * width + among % width
 
 
 def _abs_as_int(x: jax.Array) -> jax.Array:
@@ -84,7 +138,7 @@ def _kth_largest(x: jax.Array, k: int) -> jax.Array:
     The k largest elements of a matrix are in the k rows with the largest maxima. So one
     pass over all elements finds the row maxima, and the search reads only those k rows.
     """
-    width = min(2 ** ((len(x) // k).bit_length() // 2), 32)  # about sqrt(d / k)
+    width = min(group_width(len(x), k), 32)
     if len(x) > _TOP_K_MAX_LENGTH and width >= 8:
         end = len(x) - len(x) % width
         rows = _count_and_select(_abs_as_int(x[:end]).reshape(-1, width).max(1), k)

@@ -13,6 +13,7 @@ from bagua_jax._internal.arguments import (
     require_share,
 )
 from bagua_jax._internal.fusion import zeros_after
+from bagua_jax.compressors._sparse import Scatter
 from bagua_jax.compressors.base import Compressor, CompressorFacts, stateless
 from bagua_jax.compressors.numerics import (
     as_rows,
@@ -40,7 +41,9 @@ class SparsePayload(NamedTuple):
     indices: jax.Array  # [rows * k] uint8, uint16 or uint32, position in the row
 
 
-def largest_of_rows(rows: jax.Array, k: int) -> SparsePayload:
+def largest_of_rows(
+    rows: jax.Array, k: int, maxima: jax.Array | None = None
+) -> SparsePayload:
     """Select the k elements of largest magnitude in each row.
 
     Ties go to the lower index; a NaN counts as infinite. See
@@ -49,8 +52,9 @@ def largest_of_rows(rows: jax.Array, k: int) -> SparsePayload:
     Args:
         rows: [rows, width].
         k: 1 .. width.
+        maxima: as for ``largest_places``.
     """
-    indices = largest_places(rows, k)
+    indices = largest_places(rows, k, maxima)
     values = jnp.take_along_axis(rows, indices, axis=-1)
     narrow = indices.astype(index_dtype(rows.shape[1]))
     return SparsePayload(values.reshape(-1), narrow.reshape(-1))
@@ -176,22 +180,12 @@ def _topk_compressor(name: str, ratio: float, block: int | None) -> Compressor:
             payload = payload._replace(indices=pack(payload.indices, width))
         return payload, state
 
-    def unpack_indices(payload, like):
+    def entries(payload, like):
         rows, width, k = shape(like)
         if is_packed(width):
             indices = unpack(payload.indices, width, rows * k)
             payload = payload._replace(indices=indices)
-        return payload, rows, width
-
-    def decompress(payload, like):
-        full = rows_of_sparse(*unpack_indices(payload, like)).reshape(-1)
-        return full[: math.prod(like.shape)].astype(like.dtype)
-
-    def add(total, payload):
-        # The last row may exceed the vector; its padding is dropped.
-        return total.at[places_of_sparse(*unpack_indices(payload, total))].add(
-            payload.values.astype(total.dtype), mode="drop", unique_indices=True
-        )
+        return places_of_sparse(payload, rows, width), payload.values
 
     def payload_bytes(like):
         rows, width, k = shape(like)
@@ -214,7 +208,8 @@ def _topk_compressor(name: str, ratio: float, block: int | None) -> Compressor:
         source="derived; sharp",
         attained=attained,
     )
-    return Compressor(stateless, compress, decompress, facts, add)
+    decompress = Scatter(entries)
+    return Compressor(stateless, compress, decompress, facts, decompress.add)
 
 
 def threshold(value: float = 1e-3, capacity_ratio: float = 0.05) -> Compressor:

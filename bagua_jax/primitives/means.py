@@ -20,6 +20,7 @@ from bagua_jax._internal.replication import (
 )
 from bagua_jax.buckets import Layout
 from bagua_jax.compressors import Compressor
+from bagua_jax.compressors._sparse import residual
 from bagua_jax.primitives import collectives
 from bagua_jax.primitives.payloads import (
     gathered_mean,
@@ -254,7 +255,7 @@ def _compressed_mean(x, compressor, error, axis_name, key, state, caller, averag
         corrected = corrected + shard.take(error)
     payload, state = compressor.compress(key, corrected, state)
     if error is not None:
-        error = shard.put(corrected - compressor.decompress(payload, corrected))
+        error = shard.put(residual(compressor, corrected, payload))
     mean = average(payload, corrected)
     return narrow(shard.gather(mean), x.dtype), error, state
 

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from bagua_jax._internal.fusion import no_fuse, zeros_after
+from bagua_jax._internal.fusion import materialize, zeros_after
 from bagua_jax._internal.replication import AxisName, axis_names, axis_size, peer_axis
 from bagua_jax.compressors import Compressor, Payload
 from bagua_jax.primitives.collectives import all_gather
@@ -90,7 +90,7 @@ def gather_messages(
 
     def unpack_one(messages, sender):
         return row_of(
-            unpack(no_fuse(lax.dynamic_slice_in_dim(messages, sender, 1)), like)
+            unpack(materialize(lax.dynamic_slice_in_dim(messages, sender, 1)), like)
         )
 
     return _all_gather_message(pack(as_row(payload))[0], axis_name), unpack_one

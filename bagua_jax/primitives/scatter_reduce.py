@@ -14,7 +14,7 @@ from jax import lax
 from bagua_jax import resizing
 from bagua_jax._internal import warning
 from bagua_jax._internal.cut_marks import mark
-from bagua_jax._internal.fusion import materialize, zeros_after
+from bagua_jax._internal.fusion import keep_apart, materialize, zeros_after
 from bagua_jax._internal.replication import (
     AxisName,
     axis_names,
@@ -179,6 +179,7 @@ def _scatter_reduce(x, compressor, errors, axis_name, key):
     if errors.worker is not None:
         unsent = corrected.reshape(n, length) - decode(payload)
         errors = errors._replace(worker=materialize(unsent).reshape(-1)[:total])
+        payload = keep_apart(payload)
 
     message = pack(payload)
     if len(axis_names(axis_name)) == 1:
@@ -198,6 +199,7 @@ def _scatter_reduce(x, compressor, errors, axis_name, key):
         else:
             unsent = put_part(unsent, index, total, n)
         errors = errors._replace(owner=unsent)
+        payload = keep_apart(payload)
 
     decoded = mark(decode(_gather_parts(payload, like, axis_name)))
     return decoded.reshape(-1, n * length)[:, :total], errors

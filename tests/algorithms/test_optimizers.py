@@ -1,6 +1,5 @@
 """Special cases and invariants of the optimizers that communicate."""
 
-import functools
 import importlib
 
 import jax
@@ -16,7 +15,8 @@ from stepping import AXIS, per_worker
 import bagua_jax
 from bagua_jax import algorithms as alg
 from bagua_jax import topologies
-from bagua_jax.compressors import SparsePayload, dct, identity, randk
+from bagua_jax.algorithms._cosine_exchange import _mean_over_senders
+from bagua_jax.compressors import dct, identity, randk
 
 N, LR = 4, 0.03
 axis = {"axis_name": AXIS}
@@ -222,15 +222,14 @@ class TestDeMo:
             total[r, place] += values[i, r * k + j]
             count[r, place] += 1
         assert count.min() == 0 and count.max() > 1
-        payload = SparsePayload(values, chosen.reshape(n, -1).astype(np.uint8))
-        module = importlib.import_module("bagua_jax.algorithms.demo")
-
-        @functools.partial(jax.vmap, axis_name=AXIS)
-        def mean(own):
-            return module._mean_over_senders(own, identity(), AXIS, rows, width)
-
-        for found in mean(jax.tree.map(jnp.asarray, payload)):
-            np.testing.assert_allclose(found, total / np.maximum(count, 1), atol=1e-6)
+        first = width * np.arange(rows)[:, None]
+        places = jnp.asarray(chosen.reshape(n, rows, k) + first).reshape(n, -1)
+        values, expected = jnp.asarray(values), (total / np.maximum(count, 1)).ravel()
+        for sparse in (False, True):
+            found = _mean_over_senders(
+                lambda i: (places[i], values[i]), values, rows * width, sparse
+            )
+            np.testing.assert_allclose(found, expected, atol=1e-6)
 
     @pytest.mark.parametrize("names", [AXIS, ("node", "local")])
     def test_sending_whole_blocks_gives_the_sign_of_the_mean_gradient(self, names):

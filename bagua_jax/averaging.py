@@ -42,6 +42,7 @@ from bagua_jax import buckets, primitives
 from bagua_jax._internal import checks, precision
 from bagua_jax.aggregators import Aggregator, Rows
 from bagua_jax.compressors import Compressor, compatibility, identity
+from bagua_jax.compressors._sparse import Scatter, residual
 from bagua_jax.compressors.compatibility import Plan, is_stateful
 from bagua_jax.compressors.compatibility import choose_plan as choose_plan
 from bagua_jax.error_feedback import ErrorFeedback, Memory, OwnParts, init_errors
@@ -260,7 +261,7 @@ class _Exchange:
             corrected = corrected + error
         payload, codec = self.compressor.compress(key, corrected, codec)
         if error is not None:
-            error = corrected - self.compressor.decompress(payload, corrected)
+            error = residual(self.compressor, corrected, payload)
         return payload, error, codec
 
     # --- inside a compiled step, where the axis is mapped ---
@@ -312,10 +313,13 @@ class _Exchange:
         messages, unpack = primitives.gather_messages(payload, axis_name=peers)
         like = jax.ShapeDtypeStruct(shard.value.shape, precision.wide_dtype(x))
 
-        def decode(messages, sender):
-            return self.compressor.decompress(unpack(messages, sender), like)
+        def of_sender(read):
+            return lambda messages, sender: read(unpack(messages, sender), like)
 
-        rows = Rows(messages.shape[0], like, messages, decode)
+        decompress = self.compressor.decompress
+        rows = Rows(messages.shape[0], like, messages, of_sender(decompress))
+        if isinstance(decompress, Scatter):
+            rows = rows._replace(entries=of_sender(decompress.entries))
         combined = shard.gather(aggregator.combine(rows)).astype(x.dtype)
         return combined, None if error is None else shard.put(own)
 

@@ -451,7 +451,8 @@ def find_spec(name: str, path: Any = None, target: Any = None) -> ModuleSpec | N
         if getattr(finder, "__module__", None) != package:  # skip this finder
             if spec := finder.find_spec(name, path, target):
                 if spec.loader and (names or spec.submodule_search_locations):
-                    spec.loader = _WithOldNames(spec, names)
+                    loader: Any = _WithOldNames(spec, names)
+                    spec.loader = loader
                 return spec
     return None
 

@@ -21,6 +21,7 @@ FOLDER = Path(__file__).parent
 STORED = {
     file.parent.name: states.read(file) for file in FOLDER.glob("*/states.msgpack.xz")
 }
+LAST = "b940e6ae"
 CHANGED = (
     "demo",
     "diloco",
@@ -60,8 +61,19 @@ def test_upgrade_keeps_the_values_of_states_whose_layout_is_unchanged(version):
 @pytest.mark.parametrize("name", [*CHANGED, "slowmo", "quasi_global_momentum"])
 @pytest.mark.slow
 def test_training_from_an_upgraded_state_matches_the_old_version(name):
-    run = STORED["2ad59cb"][name]
-    loop = loop_of(name)
+    assert_continues_as_it_did(name, "2ad59cb")
+
+
+@pytest.mark.parametrize("name", STORED[LAST])
+@pytest.mark.sampled(10)
+@pytest.mark.slow
+def test_training_from_a_state_of_the_last_release_matches_that_release(name):
+    assert_continues_as_it_did(name, LAST)
+
+
+def assert_continues_as_it_did(name: str, version: str) -> None:
+    run = STORED[version][name]
+    loop = loop_of(name, version)
     state = saving.upgrade(run.state, loop.init())
     for _ in range(states.STEPS):
         state = loop.step(state, checks.targets(states.WORKERS.num_workers))

@@ -311,6 +311,13 @@ MUTATIONS = {
         "    for name, value in given.items():\n        if False:\n",
         "tests/experiments/test_config.py",
     ),
+    "a guard on every fall": Mutation(
+        "the guard for restarts also acts on step decay",
+        "bagua_jax/_internal/restarts.py",
+        "(now > before) &",
+        "(now != before) &",
+        f"{_ALGORITHMS}/test_rates.py -k published",
+    ),
     "swapped old names": Mutation(
         "two old names of SlowMo are swapped",
         "bagua_jax/_internal/renamed.py",
@@ -326,10 +333,10 @@ MUTATIONS = {
         "tests/asynchrony/test_messages.py",
     ),
     "an import that points up": Mutation(
-        "a task imports from the tables",
+        "a task imports from the reports",
         "bagua_jax/experiments/tasks/base.py",
         "from bagua_jax.experiments.tasks.data import Data\n",
-        "from bagua_jax.experiments._reports import table\n"
+        "from bagua_jax.experiments._reports import terminal\n"
         "from bagua_jax.experiments.tasks.data import Data\n",
         "tests/test_imports.py -k rooms",
     ),

@@ -24,6 +24,9 @@ __all__ = [
     "body_of",
     "called",
     "callee",
+    "can_run_varying",
+    "describe",
+    "eval_varying",
     "evaluate",
     "exchanges",
     "in_batches",
@@ -195,7 +198,7 @@ def in_batches(
                 elif is_deferred(eqn):
                     deferred.append(eqn)
                 else:
-                    with source_info_util.user_context(eqn.source_info.traceback):
+                    with _at_line_of(eqn):
                         outs = apply(eqn, *read(eqn.invars))
                     env.update(zip(eqn.outvars, outs, strict=True))
             if deferred:
@@ -258,6 +261,22 @@ def body_of(equation: Any) -> tuple[Any, Sequence[Any]]:
     return getattr(inner, "jaxpr", inner), getattr(inner, "consts", ())
 
 
+def _at_line_of(equation: Any) -> Any:
+    """Give new operations the stack of an equation, below that of the current call.
+
+    The stack of an equation ends where the trace of its jaxpr began.
+    """
+    own, outer = equation.source_info.traceback, source_info_util.current().traceback
+    return source_info_util.user_context(own + outer if own and outer else own or outer)
+
+
+def describe(equation: Any) -> Callable[[], str]:
+    """Return a function that names the current equation of :func:`evaluate` by line."""
+    source = source_info_util.current()
+    words = lambda: (equation.primitive.name, source_info_util.summarize(source))  # noqa: E731
+    return lambda: " at ".join(filter(None, words()))
+
+
 def evaluate(
     jaxpr: Any,
     consts: Sequence[Any],
@@ -283,7 +302,7 @@ def evaluate(
         return [literal(a.val) if isinstance(a, Literal) else env[a] for a in atoms]
 
     for eqn in jaxpr.eqns:
-        with source_info_util.user_context(eqn.source_info.traceback):
+        with _at_line_of(eqn):
             env.update(zip(eqn.outvars, equation(eqn, read(eqn.invars)), strict=True))
     return read(jaxpr.outvars)
 
@@ -354,11 +373,24 @@ def run_varying(function: Callable[..., Any], args: Any, axes: Sequence[str]) ->
         jax.ShapeDtypeStruct(x.shape, x.dtype, weak_type=x.weak_type) for x in arrays
     ]
     traced, shapes = jax.make_jaxpr(call_with_arrays, return_shape=True)(*untyped)
-    results = _eval_varying(traced, arrays, tuple(axes))
+    results = eval_varying(traced, arrays, tuple(axes))
     return jax.tree.unflatten(jax.tree.structure(shapes), results)
 
 
-def _eval_varying(closed: Any, arguments: Sequence[Any], axes: tuple[str, ...]) -> list:
+def can_run_varying(jaxpr: Any, axes: Sequence[str]) -> bool:
+    """Return whether :func:`eval_varying` keeps a jaxpr's values and derivatives."""
+    return not exchanges(jaxpr, axes) and not _has_custom_backward(jaxpr)
+
+
+def _has_custom_backward(jaxpr: Any) -> bool:
+    return any(
+        eqn.primitive.name.startswith("custom_vjp")
+        or any(map(_has_custom_backward, called(eqn)))
+        for eqn in jaxpr.eqns
+    )
+
+
+def eval_varying(closed: Any, arguments: Sequence[Any], axes: tuple[str, ...]) -> list:
     """Run a jaxpr equation by equation; all inputs and results vary over the axes."""
 
     def varying(xs):
@@ -367,15 +399,18 @@ def _eval_varying(closed: Any, arguments: Sequence[Any], axes: tuple[str, ...]) 
     def equation(eqn, inputs):
         return _run_equation(eqn, varying(inputs), axes)
 
-    return varying(evaluate(closed.jaxpr, closed.consts, arguments, equation))
+    jaxpr, consts = getattr(closed, "jaxpr", closed), getattr(closed, "consts", ())
+    return varying(evaluate(jaxpr, consts, arguments, equation))
 
 
 def _run_equation(eqn: Any, inputs: list[Any], axes: tuple[str, ...]) -> Sequence[Any]:
     name, params = eqn.primitive.name, eqn.params
 
     def inner(closed):
-        return lambda *arguments: _eval_varying(closed, arguments, axes)
+        return lambda *arguments: eval_varying(closed, arguments, axes)
 
+    if name == "pvary":  # the inputs vary over `axes` already
+        return replication.worker_local(inputs, tuple(params["axes"]))
     if name == "cond":
         return lax.switch(inputs[0], [*map(inner, params["branches"])], *inputs[1:])
     if name == "while":
@@ -400,7 +435,7 @@ def _run_equation(eqn: Any, inputs: list[Any], axes: tuple[str, ...]) -> Sequenc
         return [*carry, *stacked]
     if name in INLINED:
         body = params.get("call_jaxpr", params.get("jaxpr"))
-        return inner(body if hasattr(body, "jaxpr") else ClosedJaxpr(body, ()))(*inputs)
+        return inner(body)(*inputs)
     with as_traced(eqn) as bind:
         results = bind(*inputs)
     return results if eqn.primitive.multiple_results else [results]

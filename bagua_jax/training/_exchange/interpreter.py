@@ -21,7 +21,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
-from jax.extend import source_info_util
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -42,23 +41,19 @@ class Crossings:
 
     def __init__(self):
         self._bits: dict[Any, int] = {}
-        self._equations: list[Any] = []
+        self._names: list[Callable[[], str]] = []
         self.has_sum = False  # whether any sum over rows was found
 
     def bit(self, path: tuple[int, ...], eqn: Any) -> int:
         """Return the bit of an equation. Later equations have higher bits."""
         if (key := (path, id(eqn))) not in self._bits:
-            self._bits[key] = 1 << len(self._equations)
-            self._equations.append(eqn)
+            self._bits[key] = 1 << len(self._names)
+            self._names.append(jaxprs.describe(eqn))
         return self._bits[key]
 
     def describe(self, mask: int) -> list[str]:
         """Name some crossings, each with its source line."""
-        return [
-            f"{eqn.primitive.name} at {source_info_util.summarize(eqn.source_info)}"
-            for at, eqn in enumerate(self._equations)
-            if mask >> at & 1
-        ]
+        return [name() for at, name in enumerate(self._names) if mask >> at & 1]
 
 
 @dataclasses.dataclass(frozen=True)

@@ -3,8 +3,6 @@
 from collections.abc import Sequence
 from typing import Any
 
-from jax.extend import source_info_util
-
 from bagua_jax._internal import jaxprs
 from bagua_jax.training._exchange import sums
 
@@ -59,7 +57,7 @@ def first_nonlinear(closed: Any, source: str, target: str) -> str | None:
             return [worst([ins[0], *same]) for same in zip(*outs, strict=True)]
         mark, marked = worst(ins), [i for i, m in enumerate(ins) if m]
         if mark is True and not set(marked) <= set(sums.linear_operands(eqn, marked)):
-            mark = f"{name} at {source_info_util.summarize(eqn.source_info)}"
+            mark = jaxprs.describe(eqn)()
         return [mark] * len(eqn.outvars)
 
     run(closed, [False] * len(closed.jaxpr.invars))

@@ -18,6 +18,7 @@ from bagua_jax.training._exchange.values import union
 from bagua_jax.training.sharding import ShardedState
 from bagua_jax.training.workers import Workers
 
+_NEGLIGIBLE = 4096  # bytes of sums that XLA needs anyway, such as gains of batch norms
 _MESSAGES = 8  # sharded gradients outside of a scan leave in at least this many parts
 
 
@@ -234,8 +235,8 @@ def _complain(
         if any(isinstance(node, ShardedState) for node in trees.nodes(state)):
             return None
     return (
-        "An algorithm exchanges whole gradients, so each device holds and sends all of "
-        "them. A compressor follows the shardings: exchange=blockwise(8, 128, "
+        "An algorithm compresses whole gradients, so each device holds and sends all "
+        "of them. A compressor follows the shardings: exchange=blockwise(8, 128, "
         "keep_zero=True), shardings=param_shardings."
     )
 
@@ -269,7 +270,7 @@ def _choose(
         elif v.is_data:
             left.append(i)
     sizes = [jnp.asarray(v.x).nbytes for v in leaves]
-    if 100 * sum(sizes[i] for i in shared) > sum(sizes):
+    if not at or sum(sizes[i] for i in shared) > max(sum(sizes) / 100, _NEGLIGIBLE):
         left += shared
     if left:
         left.sort(key=lambda i: -sizes[i])

@@ -85,9 +85,8 @@ class Sums:
         for key in ("out_sharding", "sharding"):
             if isinstance(asked := params.get(key), NamedSharding):
                 layout = self.grid.layout(asked, len(shape_of(eqn.outvars[0])))
-                params[key] = asked.update(
-                    spec=to_spec(self.grid.without_workers(layout))
-                )
+                spec = to_spec(self.grid.without_workers(layout))
+                params[key] = None if asked.mesh.empty else asked.update(spec=spec)
         return eqn.replace(params=params)
 
     def of_sum(self, eqn: Any, ins: list[Value]) -> list[Terms] | None:

@@ -77,18 +77,18 @@ def exchange_state(
     if not plan.names:
         return {}
 
-    def init():
+    def init(_):
         return exchange.init(
             jax.tree.map(lambda x: jnp.zeros(x.shape, x.dtype), shapes)
         )
 
-    def stacked():
+    def stacked(traced):  # without a traced argument the program would compile itself
         specs = jax.tree.map(lambda _: workers.spec, plan.types)
-        return plan.to_dict(workers.program(init, P(), specs)())
+        return plan.to_dict(workers.program(init, P(), specs)(traced))
 
     is_concrete = isinstance(grid.mesh, jax.sharding.Mesh)
     sharding = NamedSharding(grid.mesh, P(grid.axes)) if is_concrete else None  # type: ignore[arg-type]
-    state = jax.jit(stacked, out_shardings=sharding)()
+    state = jax.jit(stacked, out_shardings=sharding)(0)
     if grid.near:
         state[_NODES] = np.full(grid.n, workers.shape[0], np.int32)
     if saved is not None:

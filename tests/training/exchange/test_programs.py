@@ -1,0 +1,374 @@
+"""In any program the exact mean is that of jax.grad, and 8 bits send a quarter."""
+
+import functools
+import warnings
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from exchanging import (
+    DENSE,
+    compile_step,
+    distance,
+    draw,
+    mesh_of,
+    mse,
+    net,
+    put,
+    sent,
+)
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from jax import lax
+from jax.sharding import AxisType
+from jax.sharding import PartitionSpec as P
+from training.test_global_view import OPERATIONS, PARAMS, B, X
+
+import bagua_jax
+from bagua_jax import Workers
+from bagua_jax.algorithms import bytegrad, gradient_allreduce
+from bagua_jax.compressors import identity
+
+LINE = functools.cache(lambda: mesh_of(data=4))
+ROWS = draw(4, 16, 64)
+EXACT, BYTES = gradient_allreduce(axis_name="data"), bytegrad(axis_name="data")
+
+
+def attention(p, batch):
+    """Positions are as many as rows, and tables of them are arguments, too."""
+    x, table, causal = batch
+    h = x + table
+    scores = jnp.einsum("btd,bsd->bts", h @ p["query"], h)
+    return mse(p, h + jax.nn.softmax(jnp.where(causal, scores, -1e9)) @ h)
+
+
+def tied(p, tokens):
+    h = p["token"][tokens] + p["position"][jnp.arange(tokens.shape[1])]
+    logits = jax.nn.log_softmax(jnp.tanh(h) @ p["token"].T)
+    return -jnp.take_along_axis(logits, tokens[..., None], -1).mean()
+
+
+def preferences(p, batch):
+    better, worse = jnp.split(net(p, jnp.concatenate(batch)), 2)
+    return -jnp.mean(jax.nn.log_sigmoid(better - worse))
+
+
+def class_token(p, x):
+    tokens = jnp.concatenate([jnp.tile(p["token"], (len(x), 1, 1)), x], axis=1)
+    return mse(p, jnp.tanh(tokens).mean(1))
+
+
+def teacher(p, batch):
+    x, frozen = batch
+    return jnp.mean((net(p, x) - net(frozen, x)) ** 2)
+
+
+def recurrent(p, xs):
+    step = lambda h, x: (jnp.tanh(net(p, h) + x), None)  # noqa: E731
+    return jnp.mean(lax.scan(step, jnp.zeros_like(xs[0]), xs)[0] ** 2)
+
+
+def mapped(block, check):
+    def loss_fn(p, x):
+        specs = {"in_specs": (P(), P("data")), "out_specs": P("data")}
+        out = jax.shard_map(block, mesh=LINE(), **specs, check_vma=check)(p, x)
+        return jnp.mean((out - 1) ** 2)
+
+    return loss_fn
+
+
+def scanned_block(p, x):
+    return lax.scan(lambda h, _: (h + net(p, h), None), x, None, 2)[0]
+
+
+def experts(p, x):
+    choice = jnp.argmax(x[:, :4], 1)
+    return lax.ragged_dot(x[jnp.argsort(choice)], p, jnp.bincount(choice, length=4))
+
+
+def batch_norm(p, x):
+    numbers = ("NHWC", "HWIO", "NHWC")
+    h = lax.conv_general_dilated(x, p["k"], (1, 1), "SAME", dimension_numbers=numbers)
+    h = (h - h.mean((0, 1, 2))) * (p["gain"] / h.std((0, 1, 2)))
+    return mse(p, h.max((1, 2)))
+
+
+def weight_norm(p, x):
+    return mse(p | {"up": p["up"] / jnp.linalg.norm(p["up"], axis=0)}, x)
+
+
+def micro_batches(loop):
+    def grad_fn(p, xs):
+        def add(total, x):
+            return jax.tree.map(jnp.add, total, jax.value_and_grad(mse)(p, x))
+
+        start = 0.0, jax.tree.map(jnp.zeros_like, p)
+        if loop == "scan":
+            return lax.scan(lambda total, x: (add(total, x), None), start, xs)[0]
+        count = lax.optimization_barrier(len(xs))
+        return lax.fori_loop(0, count, lambda i, total: add(total, xs[i]), start)
+
+    grad_fn.is_gradient = True
+    return grad_fn
+
+
+def drawn(p, _):
+    x = jax.random.normal(jax.random.key(0), (16, 64))
+    return mse(p, lax.with_sharding_constraint(x, jax.NamedSharding(LINE(), P("data"))))
+
+
+ROW, SECOND = P("data"), P(None, "data")
+CASES = {  # the loss, its parameters, its batch, the batch's specs, and options
+    "plain": (mse, DENSE, ROWS, ROW, {}),
+    "positions as many as rows": (
+        attention,
+        DENSE | {"query": draw(5, 64, 64)},
+        (draw(6, 16, 16, 64), draw(7, 16, 64), np.tri(16, dtype=bool)),
+        (ROW, P(), P()),
+        {},
+    ),
+    "tied embedding": (
+        tied,
+        {"token": draw(8, 256, 64), "position": draw(9, 32, 64)},
+        np.random.default_rng(0).integers(0, 256, (16, 16), np.int32),
+        ROW,
+        {},
+    ),
+    "time first": (mse, DENSE, draw(6, 8, 16, 64), SECOND, {"batch_spec": SECOND}),
+    "scan over time": (recurrent, DENSE, draw(6, 4, 16, 64), SECOND, {}),
+    "concatenated": (preferences, DENSE, [ROWS[:4], ROWS[4:8]], ROW, {}),
+    "two batches": (
+        lambda p, b: mse(p, b[0]) + mse(p, b[1]),
+        DENSE,
+        [ROWS, draw(6, 44, 64)],
+        ROW,
+        {},
+    ),
+    "class token": (
+        class_token,
+        DENSE | {"token": draw(5, 1, 1, 64)},
+        draw(6, 8, 4, 64),
+        ROW,
+        {},
+    ),
+    "teacher": (teacher, DENSE, (ROWS, jax.tree.map(np.sin, DENSE)), (ROW, P()), {}),
+    "drawn inside": (drawn, DENSE, (), ROW, {}),
+    "shard_map": (mapped(net, True), DENSE, ROWS, ROW, {}),
+    "scan in shard_map": (mapped(scanned_block, True), DENSE, ROWS, ROW, {}),
+    "experts in shard_map": (
+        mapped(experts, False),
+        draw(5, 4, 64, 256),
+        ROWS,
+        ROW,
+        {},
+    ),
+    "batch norm": (
+        batch_norm,
+        DENSE | {"k": draw(5, 3, 3, 8, 64), "gain": 1 + draw(7, 64)},
+        draw(6, 16, 4, 4, 8),
+        ROW,
+        {},
+    ),
+    "weight norm": (weight_norm, DENSE, ROWS, ROW, {}),
+    "weight decay": (
+        lambda p, x: mse(p, x) + 1e-3 * jnp.sum(p["up"] ** 2),
+        DENSE,
+        ROWS,
+        ROW,
+        {},
+    ),
+    "cond": (
+        lambda p, x: lax.cond(x.sum() > 0, mse, lambda p, x: 2 * mse(p, x), p, x),
+        DENSE,
+        ROWS,
+        ROW,
+        {},
+    ),
+    "gradient penalty": (
+        lambda p, x: jnp.mean(jax.grad(lambda x: net(p, x).sum())(x) ** 2),
+        DENSE,
+        ROWS,
+        ROW,
+        {},
+    ),
+    "micro-batches": (micro_batches("scan"), DENSE, draw(6, 4, 16, 64), SECOND, {}),
+    "while_loop": (
+        micro_batches("while"),
+        DENSE,
+        draw(6, 3, 16, 64),
+        SECOND,
+        {"batch_spec": SECOND},
+    ),
+}
+
+
+def steps(name, *exchanges):
+    """Compile a case, plain and with each exchange."""
+    function, params, batch, spec, options = CASES[name]
+    is_gradient = getattr(function, "is_gradient", False)
+    plain = function if is_gradient else jax.value_and_grad(function)
+    workers = Workers.on(LINE(), "data")
+    takes = [
+        bagua_jax.exchanged(plain, workers, exchange=x, **options) for x in exchanges
+    ]
+    args = put(LINE(), params), put(LINE(), batch, spec)
+    return args, [compile_step(take, *args) for take in (plain, *takes)]
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_the_exact_mean_is_the_gradient_and_8_bits_send_a_quarter(name):
+    args, (plain, exact, small) = steps(name, EXACT, BYTES)
+    assert distance(exact(*args), plain(*args)) < 1e-5
+    assert sent(exact) <= 1.001 * sent(plain)
+    assert 0 < distance(small(*args)[1], plain(*args)[1]) < 0.08
+    whole = 1.5 * sum(x.nbytes for x in jax.tree.leaves(args[0]))  # one all-reduce
+    assert sent(small) <= 0.27 * min(whole, sent(plain))
+
+
+def test_weights_of_ragged_dot_are_compressed_outside_of_shard_map():
+    params, x = put(LINE(), draw(5, 4, 64, 256)), put(LINE(), draw(6, 512, 64), ROW)
+    loss_fn = lambda p, x: jnp.mean((experts(p, x) - 1) ** 2)  # noqa: E731
+    workers = Workers.on(LINE(), "data")
+    plain = compile_step(jax.value_and_grad(loss_fn), params, x)
+    exact, small = (
+        compile_step(bagua_jax.value_and_grad(loss_fn, workers, exchange=e), params, x)
+        for e in (EXACT, BYTES)
+    )
+    assert distance(exact(params, x), plain(params, x)) < 1e-5
+    assert sent(exact) - sent(small) > 0.74 * 1.5 * params.nbytes
+
+
+@pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
+def test_the_workers_axis_may_be_the_second_of_a_dimension(kind):
+    mesh, spec = mesh_of(kind, data=2, fsdp=2), P(("fsdp", "data"))
+    args = put(mesh, DENSE), put(mesh, ROWS, spec)
+    options = {"batch_spec": spec} if kind == AxisType.Auto else {}
+    workers = Workers.on(mesh, "data")
+    take = bagua_jax.value_and_grad(mse, workers, exchange=BYTES, **options)
+    with jax.set_mesh(mesh):
+        plain, small = (compile_step(f, *args) for f in (jax.value_and_grad(mse), take))
+    assert distance(small(*args), plain(*args)) < 0.05
+    size = sum(x.nbytes for x in DENSE.values())
+    assert sent(small) < (1 + 0.26) * size  # exact inside a worker, 8 bits between two
+
+
+def test_a_wrong_batch_axis_warns_with_a_cure_and_changes_no_number():
+    args = put(LINE(), DENSE), put(LINE(), draw(6, 8, 16, 64), SECOND)
+    take = bagua_jax.value_and_grad(mse, Workers.on(LINE(), "data"), exchange=EXACT)
+    with pytest.warns(UserWarning, match=r"batch_spec=P\(None, 'data', None\)") as said:
+        found = jax.jit(take)(*args)
+    assert said[0].filename == __file__
+    assert distance(found, jax.jit(jax.value_and_grad(mse))(*args)) < 1e-5
+
+
+def test_closed_over_arrays_and_those_of_numpy_can_be_named():
+    workers, x = Workers.simulate(4, "data"), draw(6, 3, 16, 64)
+    right = jax.value_and_grad(mse)(DENSE, x)
+    options = {"exchange": identity(), "batch_spec": SECOND}
+    found = bagua_jax.value_and_grad(mse, workers, batch=x, **options)(DENSE, x)
+    assert distance(found, right) < 1e-5
+
+    @jax.jit
+    def step(x):
+        loss_fn = lambda p: mse(p, x)  # noqa: E731
+        return bagua_jax.value_and_grad(loss_fn, workers, batch=x, **options)(DENSE)
+
+    assert distance(step(x), right) < 1e-5
+
+
+@jax.custom_vjp
+def clipped(w):
+    return w
+
+
+clipped.defvjp(lambda w: (w, None), lambda _, g: (jnp.clip(g, -1e-4, 1e-4),))
+
+
+def clip_by_norm(p, x):
+    loss, grads = jax.value_and_grad(mse)(p, x)
+    norm = jnp.sqrt(sum(jnp.sum(g**2) for g in grads.values()))
+    return loss, jax.tree.map(lambda g: g / norm, grads)
+
+
+@pytest.mark.parametrize(
+    ("grad_fn", "named", "share"),
+    [
+        (
+            jax.value_and_grad(lambda p, x: mse(p | {"up": clipped(p["up"])}, x)),
+            r"compression: up \(65,536 bytes\); 65,536 of 131,072",
+            0.63,
+        ),
+        (clip_by_norm, r"down \(65,536 bytes\), up \(65,536 bytes\)", 1.0),
+    ],
+)
+def test_a_sum_that_xla_needs_is_named_and_not_sent_twice(grad_fn, named, share):
+    args = put(LINE(), DENSE), put(LINE(), ROWS, ROW)
+    take = bagua_jax.exchanged(grad_fn, Workers.on(LINE(), "data"), exchange=BYTES)
+    with pytest.warns(UserWarning, match=named):
+        small = compile_step(take, *args)
+    plain = compile_step(grad_fn, *args)
+    assert sent(small) <= share * sent(plain)
+    np.testing.assert_allclose(small(*args)[1]["up"], plain(*args)[1]["up"], atol=1e-7)
+
+
+@pytest.mark.parametrize("exchange", [EXACT, identity()], ids=["algorithm", "codec"])
+def test_float16_does_not_overflow_by_the_number_of_workers(exchange):
+    table, tokens = jnp.zeros((32, 4), jnp.float16), jnp.arange(32)
+    loss_fn = lambda p, x: 2.0**14 * jnp.sum(p[x].astype(jnp.float32))  # noqa: E731
+    workers = Workers.simulate(4, "data")
+    _, grad = bagua_jax.value_and_grad(loss_fn, workers, exchange=exchange)(
+        table, tokens
+    )
+    assert grad.dtype == jnp.float16 and (grad == 2.0**14).all()
+
+
+@pytest.mark.parametrize("exchange", [EXACT, identity()], ids=["algorithm", "codec"])
+def test_bfloat16_gradients_of_float32_parameters_travel_as_bfloat16(exchange):
+    def loss_fn(p, x):
+        narrow = jax.tree.map(lambda a: a.astype(jnp.bfloat16), (p, x))
+        return mse(*narrow).astype(jnp.float32)
+
+    args = put(LINE(), DENSE), put(LINE(), ROWS, ROW)
+    workers = Workers.on(LINE(), "data")
+    step = jax.jit(bagua_jax.value_and_grad(loss_fn, workers, exchange=exchange))
+    # CPUs widen bfloat16, so count what the program asks for.
+    asked = bagua_jax.wire.intended(step.lower(*args)).bytes_per_worker
+    assert asked == 1.5 * 2 * sum(x.size for x in DENSE.values())
+    assert step(*args)[1]["up"].dtype == jnp.float32
+    assert distance(step(*args), jax.jit(jax.value_and_grad(loss_fn))(*args)) < 0.01
+
+
+@settings(max_examples=25)
+@given(
+    st.lists(st.sampled_from(sorted(OPERATIONS)), min_size=2, max_size=7),
+    st.sampled_from(["simulated", "devices", "sharded", "wrong axis", "one"]),
+    st.sampled_from([lambda f: f, jax.checkpoint, jax.jit]),
+)
+@pytest.mark.slow
+def test_the_exact_mean_of_a_random_program_equals_jax_grad(names, where, wrap):
+    def loss_fn(p, x):
+        h, w, b = x, p["w"] / 3, p["b"]
+        for name in names:
+            h, w, b = wrap(OPERATIONS[name])(h, w, b)
+        return jnp.mean(h**2) + 0.1 * jnp.sum(b * w[0])
+
+    params, x = {k: PARAMS[k] for k in ("w", "b")}, X
+    right = jax.jit(jax.value_and_grad(loss_fn))(params, x)
+    workers, options = Workers.simulate({"one": 1}.get(where, B), "data"), {}
+    if where not in ("simulated", "one"):
+        mesh, spec = mesh_of(data=2), ROW if where == "sharded" else P()
+        params, x = put(mesh, params, spec), put(mesh, x, ROW)
+        workers = Workers.on(mesh, "data")
+    if where == "sharded":
+        options = {
+            "exchange": identity(),
+            "gather_weights": identity(),
+            "shardings": ROW,
+        }
+    if where == "wrong axis":
+        options = {"batch_spec": SECOND}
+    take = bagua_jax.value_and_grad(loss_fn, workers, **{"exchange": EXACT} | options)
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", ".*XLA sums these gradients")
+        assert distance(jax.jit(take)(params, x), right) < 1e-4

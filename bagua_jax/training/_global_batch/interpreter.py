@@ -19,6 +19,7 @@ from jax import lax
 from jax.extend.core import Literal
 
 from bagua_jax._internal import jaxprs
+from bagua_jax.training._exchange.grid import Grid
 from bagua_jax.training._global_batch import batch_axes, custom_backward
 from bagua_jax.training._global_batch.batch_axes import LOST, PARAMS, has_rows
 from bagua_jax.training._global_batch.tangents import (
@@ -106,9 +107,8 @@ def parts_of_models(
 def of_models(
     fun: Callable[[Any], tuple[jax.Array, Any]],
     models: Any,
-    n: int,
+    grid: Grid,
     find_rows: Callable[[Any], list[int | None]],
-    place: Callable[[jax.Array], jax.Array],
 ) -> tuple[jax.Array, Any, Any, list[str]]:
     """Do the same as :func:`parts_of_models`, without a guess of the batch's arrays.
 
@@ -121,8 +121,9 @@ def of_models(
         named = [(x, axis) for x, axis in found if axis is not None]
         # Noise and broadcast parameters are recognized by the number of rows.
         lengths = [jnp.shape(x)[axis] for x, axis in named]
-        batch = lengths[0] if lengths else _guess_batch(closed, closed.consts, n)
-        return _Interpreter(n, batch, (), place, {id(x): axis for x, axis in named})
+        batch = lengths[0] if lengths else _guess_batch(closed, closed.consts, grid.n)
+        axes = {id(x): axis for x, axis in named}
+        return _Interpreter(grid.n, batch, (), grid.place, axes, grid)
 
     *results, program = _run_models(fun, models, make)
     return *results, program.averaged
@@ -159,8 +160,9 @@ class _Interpreter:
         others: Sequence[Any],
         place: Callable[[Any], Any],
         named: dict[int, int] | None = None,
+        grid: Grid | None = None,
     ):
-        self.n, self.batch, self.place = n, batch, place
+        self.n, self.batch, self.place, self.grid = n, batch, place, grid
         self.named = named  # the batch axis of each array of the batch, by identity
         self.others = {id(x) for x in others}
         self.averaged: list[str] = []  # operations that got the mean of the tangents
@@ -273,6 +275,8 @@ class _Interpreter:
             return self._run_scan(eqn, ins)
         if name == "cond":
             return self._run_cond(eqn, ins)
+        if name == "shard_map" and (outs := self._run_shard_map(eqn, ins)):
+            return outs
         if name == "custom_lin":
             return custom_backward.run(self, eqn, ins)
         first = ins[0]
@@ -380,6 +384,39 @@ class _Interpreter:
 
         options = {k: eqn.params[k] for k in ("prevent_cse", "policy")}
         return with_arrays(jax.checkpoint(body, **options)(*(v.x for v in ins)), found)
+
+    def _run_shard_map(self, eqn: Any, ins: list[Value]) -> list[Value] | None:
+        """Give each worker its own parameters in a ``shard_map`` over the rows.
+
+        Returns:
+            ``None`` if the workers communicate in it, or it has a custom backward pass.
+        """
+        params, grid = eqn.params, self.grid
+        manual = params.get("newly_manual_axes", params.get("manual_axes"))
+        if grid is None or not set(grid.axes) <= set(manual):
+            return None
+        is_own = [isinstance(v, PerWorker) for v in ins]
+        specs = list(zip(is_own, params["in_specs"], strict=True))
+        rows = list(map(grid.rows, params["out_specs"]))
+        if any(own and grid.rows(spec) for own, spec in specs) or not all(rows):
+            return None
+        if not jaxprs.can_run_varying(params["jaxpr"], grid.axes):
+            return None
+
+        def body(*xs):
+            xs = [x[0] if own else x for x, own in zip(xs, is_own, strict=True)]
+            return jaxprs.eval_varying(params["jaxpr"], xs, grid.axes)
+
+        self.is_divided = True
+        outs = jax.shard_map(
+            body,
+            mesh=params["mesh"],
+            in_specs=tuple(jax.P(grid.axes, *s) if own else s for own, s in specs),
+            out_specs=list(params["out_specs"]),
+            axis_names=manual,
+            check_vma=params["check_vma"],
+        )(*(v.materialize() if isinstance(v, PerWorker) else v.x for v in ins))
+        return [Global(x, own and own.axis) for x, own in zip(outs, rows, strict=True)]
 
     def _run_cond(self, eqn: Any, ins: list[Value]) -> list[Value]:
         index, *operands = ins

@@ -17,6 +17,7 @@ from bagua_jax.training._global_batch.worker_gradients import (
     Models,
     WorkerGradient,
     reduce_models,
+    refuse_objects,
     watch,
 )
 from bagua_jax.training.workers import Workers
@@ -137,6 +138,7 @@ def _is_models(x: Any) -> bool:
 
 def _of_models(grid: Grid, loss_fn: Any, params: Any, others: Any, *batch: Any) -> Any:
     """Differentiate by ``Models``. Other arguments may be ``Models``, too."""
+    refuse_objects(params, _CALLER)
     leaves, structure = jax.tree.flatten((params, others), is_leaf=_is_models)
     stacked = [x.each for x in leaves if _is_models(x)]
     # Arrays that are not trained are equal on all workers, so use worker 0's.
@@ -157,9 +159,7 @@ def _of_models(grid: Grid, loss_fn: Any, params: Any, others: Any, *batch: Any) 
         found = batches.find(grid, closed, named, spec, _CALLER).rows
         return [rows and rows.axis for rows in found]
 
-    loss, aux, parts, averaged = interpreter.of_models(
-        loss_of, models, grid.n, find_rows, grid.place
-    )
+    loss, aux, parts, averaged = interpreter.of_models(loss_of, models, grid, find_rows)
     if grid.n > 1:
         _warn_unless_local(grid, loss_of, one, averaged, batch)
     parts, tree = jax.tree.flatten(parts)

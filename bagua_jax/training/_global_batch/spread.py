@@ -1,6 +1,6 @@
 """Run an optimizer chain for each worker, in a training step on the global batch."""
 
-import contextlib
+import traceback
 from typing import Any
 
 import jax
@@ -22,6 +22,7 @@ from bagua_jax.training._global_batch.each_worker import (
 from bagua_jax.training._global_batch.worker_gradients import (
     Models,
     WorkerGradient,
+    refuse_objects,
     take_for_exchange,
 )
 from bagua_jax.training.workers import Workers
@@ -123,14 +124,18 @@ def spread(
         """Find the specs of the state, before the extra arguments are known."""
         key = _key(one, spec)
         for extra in ({"value": jnp.float32(0)}, {}):
-            with contextlib.suppress(TypeError):  # the chain takes other arguments
+            try:
                 if key not in cache:
                     cache[key] = infer(one, spec, extra, {})
+            except (TypeError, ValueError) as error:
+                if _is_ours(error):  # otherwise the chain takes other arguments
+                    raise
         return cache[key] if key in cache else workers.specs(tx.init, one)
 
     def init(params):
         one, spec = params, P()
         if isinstance(params, Models):
+            refuse_objects(params, "spread")
             one, spec = params.mean(), workers.spec
         specs = state_specs(jax.tree.map(loops.shape_of, one), spec)
         state = placing.init(grid, workers.program(tx.init, P(), specs), one, specs)
@@ -185,6 +190,13 @@ def spread(
         return Models.of(new) if has_models else new, state
 
     return optax.GradientTransformationExtraArgs(init, update)  # type: ignore[arg-type]
+
+
+def _is_ours(error: Exception) -> bool:
+    """Return whether this package has raised a ``ValueError``."""
+    *_, (frame, _) = traceback.walk_tb(error.__traceback__)
+    is_here = frame.f_globals.get("__name__", "").startswith("bagua_jax.")
+    return is_here and isinstance(error, ValueError)
 
 
 def _key(one: Any, spec: P) -> tuple:

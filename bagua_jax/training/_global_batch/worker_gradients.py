@@ -12,6 +12,7 @@ import numpy as np
 from bagua_jax._internal import warning
 from bagua_jax.training import loops
 from bagua_jax.training._exchange.grid import Grid
+from bagua_jax.training._exchange.signatures import is_nnx
 from bagua_jax.training._global_batch import placing
 from bagua_jax.training.workers import Workers
 
@@ -263,6 +264,16 @@ class Models:
     def tree_unflatten(cls, _: None, children: tuple[Any, ...]) -> "Models":
         """Undo ``tree_flatten_with_keys``."""
         return cls.of(*children)
+
+
+def refuse_objects(models: Any, caller: str) -> None:
+    """Raise if ``Models`` hold objects of ``flax.nnx``, whose changes would be lost."""
+    if any(map(is_nnx, jax.tree.leaves(models, is_leaf=is_nnx))):
+        raise ValueError(
+            f"{caller}: Models cannot hold a module of flax.nnx, which is updated in "
+            "place. Keep your plain module and optimizer, and wrap the step: "
+            "bagua_jax.local_training(train_step, algorithm, workers, params=...)."
+        )
 
 
 def reduce_models(models: Models, reduce: Callable[[jax.Array], jax.Array]) -> Any:

@@ -5,9 +5,10 @@ communicate less. To use one in a jitted step over sharded arrays::
 
     workers = bagua_jax.Workers.on(mesh, "data")  # the mesh axis of the batch
     exchange = bagua_jax.algorithms.bytegrad(axis_name="data")
-    tx = bagua_jax.spread(optax.chain(exchange, tx), workers)
-    loss, grads = bagua_jax.value_and_grad(loss_fn, workers)(params, batch)
+    take = bagua_jax.value_and_grad(loss_fn, workers, exchange=exchange)
+    loss, grads = take(params, batch)
 
+For local steps and gossip, wrap the whole step in :func:`local_training`.
 ``Workers.simulate`` runs many workers on one device, ``wire.count`` counts the bytes of
 a step, and ``theory.predict`` predicts convergence. ``bagua-jax --help`` lists the
 commands for experiments.

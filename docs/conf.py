@@ -52,7 +52,8 @@ mathjax_path = "mathjax.js"
 SIDEBAR = {
     "Start": "install tutorials/first_transform tutorials/first_comparison "
     "tutorials/first_study",
-    "Train": "choose adopt model_state own_task sweeps errors own_algorithm",
+    "Train": "choose adopt local_training trainers per_worker model_state own_task "
+    "sweeps errors own_algorithm",
     "Scale": "processes elastic asynchrony islands overlap wire planning",
     "Reference": "algorithms compressors configs commands api glossary upgrading",
     "Results": "network_lab ../experiments/README",

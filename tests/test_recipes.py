@@ -37,14 +37,19 @@ def run(program: str) -> np.ndarray:
     return np.array(found["losses"])
 
 
-def with_memory(name: str) -> str | None:
-    """Return the program with error feedback instead of the exact mean."""
+def with_8_bits(name: str) -> str | None:
+    """Return the program with 8 bits, and error feedback if it keeps the state."""
     program = text_of(name)
+    if "identity()" in program:
+        program = program.replace("identity()", "blockwise(8, 128, keep_zero=True)")
+        return program.replace("import identity", "import blockwise")
     exact = 'gradient_allreduce(axis_name="data")'
     if exact not in program:
         return None
+    has_state = "exchange=" not in program or "state=" in program
+    feedback = "both" if has_state else "none"
     program = program.replace(
-        exact, 'bytegrad(axis_name="data", error_feedback="both")'
+        exact, f'bytegrad(axis_name="data", error_feedback="{feedback}")'
     )
     program = program.replace("import gradient_allreduce", "import bytegrad")
     for old, new in CURES.get(name, []):
@@ -60,8 +65,9 @@ def test_the_recipes_page_is_up_to_date_and_lists_every_program():
     for name in files:
         imported = re.findall(r"^(?:import|from) (\w+)", text_of(name), re.MULTILINE)
         assert not files & {*imported}, name
-    written = PAGE["PAGE"].read_text(encoding="utf-8")
-    assert written == PAGE["page"](), "run `python docs/recipes`"
+    for file in PAGE["PAGES"]:
+        written = (FOLDER.parent / file).read_text(encoding="utf-8")
+        assert written == PAGE["page"](file), "run `python docs/recipes`"
 
 
 @pytest.mark.parametrize("name", [x for x in PAGE["ORDER"] if x != "gpt2"])
@@ -85,7 +91,7 @@ def test_recipe_matches_the_plain_program(name, monkeypatch):
     rtol = 2e-3 if name == "mixed_precision" else 1e-5
     np.testing.assert_allclose(run(program), expected, rtol=rtol)
 
-    if quantized := with_memory(name):
+    if quantized := with_8_bits(name):
         # A slightly different policy collects different rewards.
         rtol = 0.15 if name == "reinforcement" else 0.02
         np.testing.assert_allclose(run(quantized), expected, rtol=rtol)

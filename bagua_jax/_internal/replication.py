@@ -85,9 +85,10 @@ def axis_size(axis_name: AxisName, caller: str = "axis_size") -> int:
                 f"{caller}: no mapped axis is named {axis!r} here. Call `update` "
                 f"inside jax.shard_map over a mesh with the axis {axis!r} "
                 f"(Workers.spmd does it), or under jax.vmap(..., axis_name={axis!r}). "
-                "In a train step of the global batch under jax.jit, run the chain with "
-                "bagua_jax.spread(tx, workers), and take gradients with "
-                "bagua_jax.value_and_grad(loss_fn, workers), where workers = "
+                "In a train step of the global batch under jax.jit, pass the algorithm "
+                "to bagua_jax.value_and_grad(loss_fn, workers, exchange=...) or to "
+                "bagua_jax.local_training; if it is an optimizer, use "
+                "bagua_jax.spread(tx, workers). Here workers = "
                 f"bagua_jax.Workers.on(mesh, {axis!r})."
             ) from None
     return size

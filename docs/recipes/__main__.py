@@ -1,4 +1,4 @@
-"""Write the table of programs in docs/adopt.md: `python docs/recipes`.
+"""Write the tables of programs in the manual: `python docs/recipes`.
 
 Comments in each program describe the plain version, which does not use this library. `#
 was: ...` is the plain version of the next line, `# gone: ...` is a line that only the
@@ -10,30 +10,16 @@ import re
 from pathlib import Path
 
 HERE = Path(__file__).parent
-PAGE = HERE.parent / "adopt.md"
 _START = "| your loop | changed lines | notes |\n|---|---|---|\n"
-ORDER = (
-    "jit",
-    "nnx",
-    "equinox_module",
-    "linen",
-    "scan",
-    "micro_batches",
-    "accumulation",
-    "diffusion",
-    "reinforcement",
-    "gpt2",
-    "mixed_precision",
-    "explicit_mesh",
-    "fsdp",
-    "lora",
-    "experts",
-    "two_processes",
-    "checkpoints",
-    "evaluation",
-    "shard_map",
-    "pmap",
-)
+PAGES = {
+    "adopt.md": (
+        "jit nnx equinox_module linen scan micro_batches diffusion reinforcement gpt2 "
+        "mixed_precision explicit_mesh fsdp lora experts two_processes checkpoints "
+        "evaluation"
+    ).split(),
+    "per_worker.md": ["accumulation", "shard_map", "pmap"],
+}
+ORDER = [name for names in PAGES.values() for name in names]
 
 
 def plain(program: str) -> str:
@@ -56,15 +42,15 @@ def count(program: str) -> int:
     return len(re.findall(changed, program, re.MULTILINE))
 
 
-def page() -> str:
-    """Return the page with a new table of the programs."""
+def page(file: str) -> str:
+    """Return a page with a new table of the programs."""
     table = ""
-    for name in ORDER:
+    for name in PAGES[file]:
         program = (HERE / f"{name}.py").read_text(encoding="utf-8")
         title, *text = (ast.get_docstring(ast.parse(program)) or "").splitlines()
         cells = title.rstrip("."), str(count(program)), " ".join(text).strip()
         table += f"| [{cells[0]}](recipes/{name}.py) | {cells[1]} | {cells[2]} |\n"
-    before, start, rest = PAGE.read_text(encoding="utf-8").partition(_START)
+    before, start, rest = (HERE.parent / file).read_text("utf-8").partition(_START)
     return before + start + table + rest[rest.index("\n\n") + 1 :]
 
 
@@ -75,4 +61,5 @@ def _body(program: str) -> list[str]:
 
 
 if __name__ == "__main__":
-    PAGE.write_text(page(), encoding="utf-8")
+    for file in PAGES:
+        (HERE.parent / file).write_text(page(file), encoding="utf-8")

@@ -1,6 +1,6 @@
-"""Your own checkpoints.
+"""Error feedback, and your own checkpoints.
 
-The state is a tree of arrays, and `tx.init` gives the structure to restore into.
+The [state of the exchange](#algorithms-with-state) is a dict of arrays next to yours.
 """
 
 import tempfile
@@ -11,13 +11,13 @@ import numpy as np
 import optax
 import orbax.checkpoint as ocp
 
-from bagua_jax import Workers, spread, value_and_grad  # new
+from bagua_jax import Workers, exchange_state, value_and_grad  # new
 from bagua_jax.algorithms import gradient_allreduce  # new
 
 mesh = jax.make_mesh((4,), ("data",))
 tx = optax.sgd(0.1)
 workers = Workers.on(mesh, "data")  # new
-tx = spread(optax.chain(gradient_allreduce(axis_name="data"), tx), workers)  # new
+exact = gradient_allreduce(axis_name="data")  # new
 
 
 def loss_fn(params, x, y):
@@ -26,16 +26,18 @@ def loss_fn(params, x, y):
 
 @jax.jit
 def train_step(state, x, y):
-    params, opt_state = state
+    params, opt_state, kept = state
+    take = value_and_grad(loss_fn, workers, exchange=exact, state=kept)  # new
     # was: loss, grads = jax.value_and_grad(loss_fn)(params, x, y)
-    loss, grads = value_and_grad(loss_fn, workers)(params, x, y)
+    loss, grads, kept = take(params, x, y)
     updates, opt_state = tx.update(grads, opt_state, params)
-    return (optax.apply_updates(params, updates), opt_state), loss
+    return (optax.apply_updates(params, updates), opt_state, kept), loss
 
 
 rng = np.random.default_rng(0)
 params = {"in": jnp.float32(rng.normal(size=(8, 32)) / 3), "out": jnp.zeros(32)}
-state = params, tx.init(params)
+# was: state = params, tx.init(params), {}
+state = params, tx.init(params), exchange_state(exact, workers, params)
 losses = []
 checkpointer = ocp.StandardCheckpointer()
 with tempfile.TemporaryDirectory() as folder:

@@ -11,13 +11,13 @@ import optax
 from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax import Workers, spread, value_and_grad  # new
+from bagua_jax import Workers, value_and_grad  # new
 from bagua_jax.algorithms import gradient_allreduce  # new
 
 mesh = jax.make_mesh((4,), ("data",), axis_types=(AxisType.Auto,))
 tx = optax.sgd(0.1, momentum=0.9)
 workers = Workers.on(mesh, "data")  # new
-tx = spread(optax.chain(gradient_allreduce(axis_name="data"), tx), workers)  # new
+exact = gradient_allreduce(axis_name="data")  # new
 
 
 def loss_fn(model, x, y):
@@ -27,7 +27,7 @@ def loss_fn(model, x, y):
 @eqx.filter_jit
 def train_step(model, opt_state, x, y):
     # was: loss, grads = eqx.filter_value_and_grad(loss_fn)(model, x, y)
-    loss, grads = value_and_grad(loss_fn, workers)(model, x, y)
+    loss, grads = value_and_grad(loss_fn, workers, exchange=exact)(model, x, y)
     params = eqx.filter(model, eqx.is_inexact_array)
     updates, opt_state = tx.update(grads, opt_state, params)
     return eqx.apply_updates(model, updates), opt_state, loss

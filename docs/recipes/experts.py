@@ -1,6 +1,6 @@
 """A mixture of experts with an axis of its own.
 
-XLA sends tokens over "expert". Gradients are exchanged over "data".
+XLA sends tokens over "expert". Each device exchanges its own experts over "data".
 """
 
 import jax
@@ -10,13 +10,14 @@ import optax
 from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax import Workers, spread, value_and_grad  # new
-from bagua_jax.algorithms import gradient_allreduce  # new
+from bagua_jax import Workers, value_and_grad  # new
+from bagua_jax.compressors import identity  # new
 
 mesh = jax.make_mesh((2, 2), ("data", "expert"), axis_types=(AxisType.Auto,) * 2)
+specs = {"gate": P(), "in": P("expert"), "out": P("expert")}
 tx = optax.sgd(0.1, momentum=0.9)
 workers = Workers.on(mesh, "data")  # new
-tx = spread(optax.chain(gradient_allreduce(axis_name="data"), tx), workers)  # new
+options = dict(exchange=identity(), shardings=specs)  # new
 
 
 def loss_fn(params, x, y):
@@ -30,7 +31,7 @@ def loss_fn(params, x, y):
 def train_step(state, x, y):
     params, opt_state = state
     # was: loss, grads = jax.value_and_grad(loss_fn)(params, x, y)
-    loss, grads = value_and_grad(loss_fn, workers)(params, x, y)
+    loss, grads = value_and_grad(loss_fn, workers, **options)(params, x, y)
     updates, opt_state = tx.update(grads, opt_state, params)
     return (optax.apply_updates(params, updates), opt_state), loss
 
@@ -38,7 +39,6 @@ def train_step(state, x, y):
 rng = np.random.default_rng(0)
 draw = lambda *shape: jnp.float32(rng.normal(size=shape) / 3)
 params = {"gate": draw(8, 4), "in": draw(4, 8, 32), "out": jnp.zeros((4, 32))}
-specs = {"gate": P(), "in": P("expert"), "out": P("expert")}
 params = jax.device_put(params, {k: NamedSharding(mesh, s) for k, s in specs.items()})
 state = params, tx.init(params)
 losses = []

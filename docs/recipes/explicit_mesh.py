@@ -10,13 +10,13 @@ import numpy as np
 import optax
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax import Workers, spread, value_and_grad  # new
+from bagua_jax import Workers, value_and_grad  # new
 from bagua_jax.algorithms import gradient_allreduce  # new
 
 mesh = jax.make_mesh((2, 4), ("model", "data"))  # axes are explicit by default
 tx = optax.sgd(0.1, momentum=0.9)
 workers = Workers.on(mesh, "data")  # new
-tx = spread(optax.chain(gradient_allreduce(axis_name="data"), tx), workers)  # new
+exact = gradient_allreduce(axis_name="data")  # new
 
 
 def loss_fn(params, x, y):
@@ -27,7 +27,7 @@ def loss_fn(params, x, y):
 def train_step(state, x, y):
     params, opt_state = state
     # was: loss, grads = jax.value_and_grad(loss_fn)(params, x, y)
-    loss, grads = value_and_grad(loss_fn, workers)(params, x, y)
+    loss, grads = value_and_grad(loss_fn, workers, exchange=exact)(params, x, y)
     updates, opt_state = tx.update(grads, opt_state, params)
     return (optax.apply_updates(params, updates), opt_state), loss
 

@@ -17,14 +17,14 @@ from jax.sharding import PartitionSpec as P
 from safetensors.numpy import load_file
 from tokenizers import Tokenizer
 
-from bagua_jax import Workers, spread, value_and_grad  # new
+from bagua_jax import Workers, value_and_grad  # new
 from bagua_jax.algorithms import gradient_allreduce  # new
 
 MODEL, LAYERS, HEADS, LENGTH, BATCH = "distilbert/distilgpt2", 6, 12, 64, 8
 mesh = jax.make_mesh((4,), ("data",), axis_types=(AxisType.Auto,))
 tx = optax.adam(1e-5)
 workers = Workers.on(mesh, "data")  # new
-tx = spread(optax.chain(gradient_allreduce(axis_name="data"), tx), workers)  # new
+exact = gradient_allreduce(axis_name="data")  # new
 
 
 def loss_fn(w, tokens, key):
@@ -51,7 +51,7 @@ def loss_fn(w, tokens, key):
 @jax.jit
 def train_step(params, opt_state, tokens, key):
     # was: loss, grads = jax.value_and_grad(loss_fn)(params, tokens, key)
-    loss, grads = value_and_grad(loss_fn, workers)(params, tokens, key)
+    loss, grads = value_and_grad(loss_fn, workers, exchange=exact)(params, tokens, key)
     updates, opt_state = tx.update(grads, opt_state, params)
     return optax.apply_updates(params, updates), opt_state, loss
 
@@ -62,9 +62,10 @@ if hasattr(tokenizer, "compile"):  # tokenizers 1.0
 text = Path(sys.argv[1]).read_text(encoding="utf-8")
 tokens = np.array(tokenizer.encode(text).ids, np.int32)
 weights = load_file(hf_hub_download(MODEL, "model.safetensors"))
-names = [f"h.{i}." for i in range(LAYERS)] + ["wte", "wpe", "ln_f"]
+names = (*(f"h.{i}." for i in range(LAYERS)), "wte", "wpe", "ln_f")
 params = {k.removeprefix("transformer."): jnp.asarray(w) for k, w in weights.items()}
-params = {k: w for k, w in params.items() if k.startswith(tuple(names))}
+is_mask = lambda k: k.endswith((".attn.bias", ".attn.masked_bias"))  # no parameters
+params = {k: w for k, w in params.items() if k.startswith(names) and not is_mask(k)}
 opt_state, losses = tx.init(params), []
 for t in range(10):
     at = np.random.default_rng(t).integers(0, len(tokens) - LENGTH, BATCH)

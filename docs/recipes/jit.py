@@ -1,8 +1,6 @@
 """`jax.jit` over sharded arrays.
 
-Keep your loss function: it still sees the global batch, with masks and dropout. Pass
-`None` for the optimizer's state in `in_shardings` and `out_shardings`, because parts of
-it differ between workers.
+Keep your loss function: it still sees the global batch, with masks and dropout.
 """
 
 import jax
@@ -12,13 +10,13 @@ import optax
 from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax import Workers, spread, value_and_grad  # new
+from bagua_jax import Workers, value_and_grad  # new
 from bagua_jax.algorithms import gradient_allreduce  # new
 
 mesh = jax.make_mesh((4,), ("data",), axis_types=(AxisType.Auto,))
 tx = optax.sgd(0.1, momentum=0.9)
 workers = Workers.on(mesh, "data")  # new
-tx = spread(optax.chain(gradient_allreduce(axis_name="data"), tx), workers)  # new
+exact = gradient_allreduce(axis_name="data")  # new
 
 
 def loss_fn(params, x, y, key):
@@ -32,7 +30,7 @@ def loss_fn(params, x, y, key):
 def train_step(state, x, y, key):
     params, opt_state = state
     # was: loss, grads = jax.value_and_grad(loss_fn)(params, x, y, key)
-    loss, grads = value_and_grad(loss_fn, workers)(params, x, y, key)
+    loss, grads = value_and_grad(loss_fn, workers, exchange=exact)(params, x, y, key)
     updates, opt_state = tx.update(grads, opt_state, params)
     return (optax.apply_updates(params, updates), opt_state), loss
 

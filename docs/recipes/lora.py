@@ -8,13 +8,13 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from bagua_jax import Workers, spread, value_and_grad  # new
+from bagua_jax import Workers, value_and_grad  # new
 from bagua_jax.algorithms import gradient_allreduce  # new
 
 mesh = jax.make_mesh((4,), ("data",))
 tx = optax.sgd(0.1, momentum=0.9)
 workers = Workers.on(mesh, "data")  # new
-tx = spread(optax.chain(gradient_allreduce(axis_name="data"), tx), workers)  # new
+exact = gradient_allreduce(axis_name="data")  # new
 
 
 def loss_fn(adapters, frozen, x, y):
@@ -25,8 +25,9 @@ def loss_fn(adapters, frozen, x, y):
 @jax.jit
 def train_step(state, x, y):
     frozen, adapters, opt_state = state
-    # was: loss, grads = jax.value_and_grad(loss_fn)(adapters, frozen, x, y)
-    loss, grads = value_and_grad(loss_fn, workers)(adapters, frozen, x, y)
+    # was: take = jax.value_and_grad(loss_fn)
+    take = value_and_grad(loss_fn, workers, exchange=exact)
+    loss, grads = take(adapters, frozen, x, y)
     updates, opt_state = tx.update(grads, opt_state, adapters)
     return (frozen, optax.apply_updates(adapters, updates), opt_state), loss
 

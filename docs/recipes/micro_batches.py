@@ -1,7 +1,7 @@
 """A step that adds up gradients itself.
 
-Put `@each_worker(workers)` above the step, below `jax.jit`. The step adds up the
-gradients of its micro-batches, and exchanges only their total.
+`exchanged` wraps the function that adds up the micro-batches, and exchanges only their
+total.
 """
 
 import jax
@@ -11,34 +11,35 @@ import optax
 from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax import Workers, each_worker, spread, value_and_grad  # new
+from bagua_jax import Workers, exchanged  # new
 from bagua_jax.algorithms import gradient_allreduce  # new
 
 mesh = jax.make_mesh((4,), ("data",), axis_types=(AxisType.Auto,))
 tx = optax.sgd(0.1, momentum=0.9)
 workers = Workers.on(mesh, "data")  # new
-tx = spread(optax.chain(gradient_allreduce(axis_name="data"), tx), workers)  # new
+exact = gradient_allreduce(axis_name="data")  # new
 
 
 def loss_fn(params, x, y):
     return jnp.mean((jnp.tanh(x @ params["in"]) @ params["out"] - y) ** 2)
 
 
-@jax.jit
-@each_worker(workers)  # new
-def train_step(state, xs, ys):
-    params, opt_state = state
-
+def accumulated(params, xs, ys):
     def add(total, batch):
-        # was: loss, grads = jax.value_and_grad(loss_fn)(params, *batch)
-        loss, grads = value_and_grad(loss_fn, workers)(params, *batch)
+        loss, grads = jax.value_and_grad(loss_fn)(params, *batch)
         return jax.tree.map(jnp.add, total, grads), loss
 
-    zeros = jax.tree.map(jnp.zeros_like, params)
-    total, losses = jax.lax.scan(add, zeros, (xs, ys))
-    grads = jax.tree.map(lambda g: g / len(xs), total)
+    total, losses = jax.lax.scan(add, jax.tree.map(jnp.zeros_like, params), (xs, ys))
+    return losses.mean(), jax.tree.map(lambda g: g / len(xs), total)
+
+
+@jax.jit
+def train_step(state, xs, ys):
+    params, opt_state = state
+    # was: loss, grads = accumulated(params, xs, ys)
+    loss, grads = exchanged(accumulated, workers, exchange=exact)(params, xs, ys)
     updates, opt_state = tx.update(grads, opt_state, params)
-    return (optax.apply_updates(params, updates), opt_state), losses.mean()
+    return (optax.apply_updates(params, updates), opt_state), loss
 
 
 rng = np.random.default_rng(0)

@@ -1,7 +1,6 @@
 """Mixed precision with loss scaling.
 
-Use `skip_not_finite` instead of `optax.apply_if_finite`, or
-[`dynamic_loss_scale`](errors.md#float16), which also finds the scale.
+An overflow on one worker reaches all, so `optax.apply_if_finite` works as before.
 """
 
 import jax
@@ -9,14 +8,13 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from bagua_jax import Workers, skip_not_finite, spread, value_and_grad  # new
+from bagua_jax import Workers, value_and_grad  # new
 from bagua_jax.algorithms import gradient_allreduce  # new
 
 mesh = jax.make_mesh((4,), ("data",))
 workers = Workers.on(mesh, "data")  # new
-tx = optax.chain(gradient_allreduce(axis_name="data"), optax.sgd(0.1))  # new
-# was: tx = optax.apply_if_finite(optax.sgd(0.1), 5)
-tx = spread(skip_not_finite(tx, "data", 5), workers)
+exact = gradient_allreduce(axis_name="data")  # new
+tx = optax.apply_if_finite(optax.sgd(0.1), 5)
 SCALE = 2.0**10
 
 
@@ -30,7 +28,7 @@ def loss_fn(params, x, y):
 def train_step(state, x, y):
     params, opt_state = state
     # was: loss, grads = jax.value_and_grad(loss_fn)(params, x, y)
-    loss, grads = value_and_grad(loss_fn, workers)(params, x, y)
+    loss, grads = value_and_grad(loss_fn, workers, exchange=exact)(params, x, y)
     grads = jax.tree.map(lambda g: g / SCALE, grads)
     updates, opt_state = tx.update(grads, opt_state, params)
     return (optax.apply_updates(params, updates), opt_state), loss / SCALE

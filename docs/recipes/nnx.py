@@ -11,13 +11,13 @@ from flax import nnx
 from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax import Workers, spread, value_and_grad  # new
+from bagua_jax import Workers, value_and_grad  # new
 from bagua_jax.algorithms import gradient_allreduce  # new
 
 mesh = jax.make_mesh((4,), ("data",), axis_types=(AxisType.Auto,))
 tx = optax.sgd(0.1)
 workers = Workers.on(mesh, "data")  # new
-tx = spread(optax.chain(gradient_allreduce(axis_name="data"), tx), workers)  # new
+exact = gradient_allreduce(axis_name="data")  # new
 
 
 class Net(nnx.Module):
@@ -38,7 +38,7 @@ def loss_fn(model, x, y):
 @nnx.jit
 def train_step(model, optimizer, x, y):
     # was: loss, grads = nnx.value_and_grad(loss_fn)(model, x, y)
-    loss, grads = value_and_grad(loss_fn, workers)(model, x, y)
+    loss, grads = value_and_grad(loss_fn, workers, exchange=exact)(model, x, y)
     optimizer.update(model, grads)
     return loss
 

@@ -313,8 +313,19 @@ class Workers:
         """
         if self.mesh is None or jax.process_count() == 1:
             return np.asarray(x)
-        shards = sorted(x.addressable_shards, key=lambda s: s.index[0].start or 0)
-        return np.concatenate([np.asarray(shard.data) for shard in shards])
+        own = self.own
+        rows = np.empty((len(own), *x.shape[1:]), x.dtype)
+        filled = np.zeros(rows.shape, bool)
+        for shard in x.addressable_shards:  # a worker's devices may share a row
+            held = np.arange(len(x))[shard.index[0]]
+            at = (np.flatnonzero(np.isin(own, held)), *shard.index[1:])
+            rows[at], filled[at] = np.asarray(shard.data)[np.isin(held, own)], True
+        if not filled.all():
+            raise ValueError(
+                f"Workers.rows: this process must hold the whole rows {own.tolist()}, "
+                f"got an array with {x.sharding}. Use bagua_jax.processes.fetch(x)."
+            )
+        return rows
 
     def specs(
         self, fn: Callable[..., Any], *args: Any, in_specs: Any = _REPLICATED

@@ -74,7 +74,9 @@ def resize(
         state: the state of n workers, as it is outside the per-worker program: a tuple
             of the parameters, the optimizer's state, and everything else that the loop
             carries.
-        specs: the specs of its leaves, such as ``loop.specs``.
+        specs: the specs of its leaves, such as ``loop.specs``. With ``None``, a leaf
+            has one row per worker if its first dimension is m in ``like``, but not in
+            ``state``. Use that for a state of :func:`bagua_jax.spread`.
         like: a state of m workers, such as the new loop's ``init(...)``. The result has
             its shapes, and its values for parts that are reset.
         workers: m; in a hierarchy, the total over all nodes.
@@ -134,6 +136,8 @@ def resize(
             f"{type(like).__name__}. Put them into one tuple."
         )
     placed_like, like = like, jax.tree.map(_fetch_if_distributed, like)
+    if specs is None:
+        specs = _specs_by_shapes(state, like, workers, nodes)
     params, *rest = _wrap_leaves(state, specs, nodes, frozenset(gone))
     common_model = next((m for m in map(_find_model_rule, rest) if m is not None), None)
     model = params if common_model is None else common_model(params)
@@ -314,6 +318,19 @@ def spread(x: Any, like: Any) -> Any:
         return jax.random.wrap_key_data(data, impl=jax.random.key_impl(x))
     whole = np.asarray(x)
     return jax.make_array_from_callback(x.shape, sharding, lambda at: whole[at])
+
+
+def _specs_by_shapes(state: Any, like: Any, workers: int, nodes: int | None) -> Any:
+    """Find the leaves whose first dimension changes with the number of workers."""
+    new = {path: np.shape(x)[:1] for path, x in jax.tree.leaves_with_path(like)}
+    old = {path: np.shape(x)[:1] for path, x in jax.tree.leaves_with_path(state)}
+    lengths = {old[path] for path in old if new.get(path) == (workers,) != old[path]}
+    stacked = P("workers" if nodes is None else ("node", "local"))
+
+    def spec(path, _):
+        return stacked if old[path] in lengths and new.get(path) != old[path] else P()
+
+    return jax.tree.map_with_path(spec, state)
 
 
 def _wrap_leaves(

@@ -360,3 +360,35 @@ def test_a_custom_state_can_define_its_resize_rule():
     assert new.tolist() == [[2.0, 3.0]] * 3
     assert rest["mine"].momentum.tolist() == [[4.0, 6.0]] * 3
     assert rest["mine"].memory.tolist() == zeros.tolist()
+
+
+@pytest.mark.sampled(6)
+@every_algorithm
+def test_specs_can_be_read_from_the_shapes(row):
+    old, new = (training(Workers.simulate(n), row) for n in (4, 2))
+    state, like = (jax.eval_shape(loop.init) for loop in (old, new))
+    assert resizing._specs_by_shapes(state, like, 2, None) == old.specs
+
+
+def test_models_and_a_state_of_spread_go_on_with_other_workers():
+    def program(n):
+        workers = Workers.simulate(n, "data")
+        outer = alg.diloco(axis_name="data", local_steps=3)
+        tx = bagua_jax.spread(optax.chain(optax.sgd(0.1, 0.9), outer), workers)
+        take = bagua_jax.value_and_grad(lambda w, x: jnp.mean((w - x) ** 2), workers)
+
+        @jax.jit
+        def step(models, state):
+            updates, state = tx.update(take(models, jnp.arange(8.0))[1], state, models)
+            return optax.apply_updates(models, updates), state
+
+        models = bagua_jax.Models(jnp.zeros(()), workers)
+        return step, (models, tx.init(models))
+
+    (step, state), (new_step, fresh) = program(4), program(2)
+    for _ in range(4):
+        state = step(*state)
+    resized = bagua_jax.resize(state, None, fresh, workers=2)
+    # On a quadratic the mean model does not depend on the number of workers.
+    right = step(*step(*state))[0].mean()
+    assert new_step(*new_step(*resized))[0].mean() == pytest.approx(right, rel=1e-5)

@@ -69,8 +69,8 @@ class Workers:
     axis_name: AxisName
     mesh: Mesh | AbstractMesh | None = None
     home: Mesh | None = None
-    # The user's mesh and its axes, if `on` has joined them into the one of the workers.
-    _joined: tuple[Mesh, tuple[str, ...]] | None = dataclasses.field(
+    # The user's mesh and axes, if `on` has joined or split them for the workers.
+    _source: tuple[Mesh, tuple[str, ...]] | None = dataclasses.field(
         default=None, repr=False
     )
 
@@ -124,7 +124,12 @@ class Workers:
 
     @classmethod
     def on(
-        cls, mesh: Mesh, axis_name: AxisName, *, joined: str | None = _NOT_PASSED
+        cls,
+        mesh: Mesh,
+        axis_name: AxisName,
+        *,
+        joined: str | None = _NOT_PASSED,
+        nodes: int | None = None,
     ) -> "Workers":
         """Put the workers along an axis of your own mesh.
 
@@ -137,10 +142,14 @@ class Workers:
             joined: joins the two axes into one of this name, for a batch that is
                 sharded over both, such as ``P(("replica", "data"))``. The mesh must
                 have ``Auto`` axes. ``None`` confirms that two axes are a hierarchy.
+            nodes: splits one axis into the hierarchy ``("node", "local")``, for an axis
+                whose consecutive devices fill this many nodes. The mesh must have
+                ``Auto`` axes. For ``exchange=`` of :func:`bagua_jax.value_and_grad`.
 
         Raises:
-            ValueError: if an axis is not in the mesh, if axes cannot be joined, or if
-                several processes run on CPUs with JAX's compilation cache enabled.
+            ValueError: if an axis is not in the mesh, if axes cannot be joined or
+                split, or if several processes run on CPUs with JAX's compilation cache
+                enabled.
 
         Warns:
             UserWarning: if there are two axes, not named ``("node", "local")``, and
@@ -163,9 +172,13 @@ class Workers:
                 f"or two of them; got axis_name={axis_name!r} and a mesh with the axes "
                 f"{tuple(sizes)}."
             )
-        if isinstance(joined, str):
+        if isinstance(joined, str) and nodes is None:
             one = meshes.join_axes(mesh, names, joined)
-            return cls((one.shape[joined],), joined, one, _joined=(mesh, names))
+            return cls((one.shape[joined],), joined, one, _source=(mesh, names))
+        if nodes is not None:
+            two = meshes.split_axis(mesh, names, nodes)
+            shape = two.shape["node"], two.shape["local"]
+            return cls(shape, ("node", "local"), two, _source=(mesh, names))
         if joined is _NOT_PASSED and len(names) == 2 and names != ("node", "local"):
             warning.warn(
                 f"Workers.on: the two axes {names} are read as a hierarchy: nodes, and "

@@ -52,8 +52,11 @@ class _Blocks(NamedTuple):
         cls, grid: Grid, shape: tuple[int, ...], layout: Layout, order: Any = None
     ) -> "_Blocks":
         """Describe an array; ``order`` sorts its dimensions inside the vector."""
+        grid, layout = grid.with_nodes(layout)
         layout = tuple(
-            () if length % grid.size(axes) else axes
+            ()
+            if length % grid.size(axes)
+            else tuple(a for a in axes if grid.sizes[a] > 1)
             for length, axes in zip(shape, layout, strict=True)
         )
         factors, names, rests = [], [], []
@@ -124,9 +127,6 @@ class Codecs:
     weights: Compressor | None = None
     deferred: dict[str, Weight] = dataclasses.field(default_factory=dict)
 
-    def _long(self, axes: tuple[str, ...]) -> tuple[str, ...]:
-        return tuple(axis for axis in axes if self.grid.sizes[axis] > 1)
-
     def scatter(
         self, terms: Sequence[Terms], layouts: Sequence[Any], likes: Sequence[Any]
     ) -> list[jax.Array]:
@@ -140,21 +140,23 @@ class Codecs:
         if not terms:
             return []
         assert self.gradients is not None
-        grid, compressor = self.grid, self.gradients
+        grid, compressor = self.grid.with_nodes()[0], self.gradients
         forms = [
-            _Blocks.of(grid, jnp.shape(like), layout)
+            _Blocks.of(self.grid, jnp.shape(like), layout)
             for like, layout in zip(likes, layouts, strict=True)
         ]
 
         def on_worker(blocks):
-            owners, far, near = [f.owners for f in forms], grid.far, grid.near
+            owners = [form.owners for form in forms]
+            far, near = (
+                tuple(axis for axis in axes if grid.sizes[axis] > 1)
+                for axes in (grid.far, grid.near)
+            )
             blocks = [
                 x.reshape(*x.shape[1 : 1 + len(own)], -1)
                 for x, own in zip(blocks, owners, strict=True)
             ]
-            return _sharded.scatter_sum(
-                blocks, owners, compressor, self._long(far), self._long(near)
-            )
+            return _sharded.scatter_sum(blocks, owners, compressor, far, near)
 
         with jax.named_scope(SCOPE):
             stacks = [
@@ -180,9 +182,9 @@ class Codecs:
 
     def _gather(self, xs: Sequence[Any], weights: Sequence[Weight]) -> list[jax.Array]:
         assert self.weights is not None
-        grid, compressor = self.grid, self.weights
+        grid, compressor = self.grid.with_nodes()[0], self.weights
         forms = [
-            _Blocks.of(grid, x.shape, weight.layout, weight.order)
+            _Blocks.of(self.grid, x.shape, weight.layout, weight.order)
             for x, weight in zip(xs, weights, strict=True)
         ]
 

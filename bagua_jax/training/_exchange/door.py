@@ -15,6 +15,7 @@ from bagua_jax.training._exchange import codecs, gradient, signatures, transform
 from bagua_jax.training._exchange.gradient import Call, Gradient
 from bagua_jax.training._exchange.grid import Grid, Layout
 from bagua_jax.training._exchange.values import union
+from bagua_jax.training._per_worker import meshes
 from bagua_jax.training.sharding import ShardedState
 from bagua_jax.training.workers import Workers
 
@@ -119,6 +120,7 @@ def _make(
     grid, is_codec = Grid.of(workers), isinstance(exchange, Compressor)
     if is_codec:
         _check_compressor(exchange, "exchange", caller)
+        _check_nodes(grid, exchange, caller)
     if gather_weights is not None:
         _check_compressor(gather_weights, "gather_weights", caller)
 
@@ -175,6 +177,25 @@ def _check_compressor(compressor: Any, argument: str, caller: str) -> None:
         warning.warn(
             f"{caller}: {argument}={name} is biased, and nothing feeds its error back, "
             f"so training may stall. {cure}"
+        )
+
+
+def _check_nodes(grid: Grid, compressor: Compressor, caller: str) -> None:
+    """Warn if a flat exchange puts more through a network card than bfloat16 does."""
+    workers = grid.workers
+    if len(workers.shape) == 2 or not isinstance(workers.mesh, jax.sharding.Mesh):
+        return
+    devices = meshes.device_groups(workers.mesh, workers.axes)[:, 0]
+    nodes = len({device.process_index for device in devices})
+    like = jax.ShapeDtypeStruct((2**16,), jnp.float32)
+    share = compressor.facts.payload_bytes(like) / 2**17  # of bfloat16
+    is_torus = devices[0].platform == "tpu"  # its hosts have no card of their own
+    if nodes > 1 and share < 1 and share * grid.n > 1.1 * nodes and not is_torus:
+        warning.warn(
+            f"{caller}: the {grid.n} workers are in {nodes} processes. If these are "
+            "nodes, a flat exchange sends more between them than an all-reduce in "
+            "bfloat16, which sums inside each node first. Name the nodes: "
+            f"Workers.on(mesh, {workers.axis_name!r}, nodes={nodes})."
         )
 
 

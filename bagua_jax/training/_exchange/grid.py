@@ -55,10 +55,19 @@ class Grid:
     @classmethod
     def of(cls, workers: Workers) -> "Grid":
         """Describe workers."""
-        if workers._joined is not None:
-            return cls(workers, *workers._joined, ())
+        if workers._source is not None:
+            return cls(workers, *workers._source, ())
         mesh = workers.home if workers._is_explicit() else workers.mesh
         return cls(workers, mesh, workers.axes[:1], workers.axes[1:])
+
+    def with_nodes(self, layout: Layout = ()) -> tuple["Grid", Layout]:
+        """Return the grid and a layout with two axes, if the workers have split one."""
+        workers = self.workers
+        if len(workers.axes) <= len(self.axes):
+            return self, layout
+        split = lambda a: workers.axes if a in self.axes else (a,)  # noqa: E731
+        grid = Grid(workers, workers.mesh, workers.axes[:1], workers.axes[1:])
+        return grid, tuple(sum(map(split, axes), ()) for axes in layout)
 
     @property
     def n(self) -> int:

@@ -89,7 +89,7 @@ def exchange_state(
     is_concrete = isinstance(grid.mesh, jax.sharding.Mesh)
     sharding = NamedSharding(grid.mesh, P(grid.axes)) if is_concrete else None  # type: ignore[arg-type]
     state = jax.jit(stacked, out_shardings=sharding)(0)
-    if grid.near:
+    if len(workers.shape) == 2:
         state[_NODES] = np.full(grid.n, workers.shape[0], np.int32)
     if saved is not None:
         state = _continued(plan, workers, params, saved, state)

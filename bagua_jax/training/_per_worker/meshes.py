@@ -95,6 +95,28 @@ def join_axes(mesh: Mesh, names: tuple[str, ...], joined: str) -> Mesh:
     return Mesh(grid, new, axis_types=(AxisType.Auto,) * len(new))
 
 
+def split_axis(mesh: Mesh, names: tuple[str, ...], nodes: int) -> Mesh:
+    """Split one axis of a mesh into "node" and "local"; the order of devices stays."""
+    axes = tuple(mesh.axis_names)
+    at, size = axes.index(names[0]), mesh.shape[names[0]]
+    new = (*axes[:at], "node", "local", *axes[at + 1 :])
+    is_legal = len(names) == 1 and len(set(new)) == len(new)
+    if (
+        not is_legal
+        or nodes < 1
+        or size % nodes
+        or AxisType.Explicit in mesh.axis_types
+    ):
+        raise ValueError(
+            f"Workers.on: nodes={nodes} must divide one axis of a mesh with Auto axes, "
+            f'none of them named "node" or "local"; got {names} of {dict(mesh.shape)} '
+            f"with {mesh.axis_types}. Or make the mesh with two axes, and pass both."
+        )
+    sizes = mesh.devices.shape
+    grid = mesh.devices.reshape(*sizes[:at], nodes, -1, *sizes[at + 1 :])
+    return Mesh(grid, new, axis_types=(AxisType.Auto,) * len(new))
+
+
 def device_groups(mesh: Mesh, axes: tuple[str, ...]) -> np.ndarray:
     """Return the devices of each worker, [n, devices per worker].
 

@@ -2,6 +2,7 @@
 
 import functools
 import warnings
+from types import SimpleNamespace
 
 import jax
 import jax.numpy as jnp
@@ -28,6 +29,7 @@ import bagua_jax
 from bagua_jax import Workers, compressors, wire
 from bagua_jax.algorithms import bytegrad
 from bagua_jax.compressors import blockwise, compatibility, identity
+from bagua_jax.training._per_worker import meshes
 
 CODEC = blockwise(8, 128, keep_zero=True)
 FSDP = {"up": P(None, "data"), "down": P(None, None, "data")}
@@ -166,6 +168,41 @@ def test_in_a_hierarchy_only_the_hop_between_nodes_is_compressed(axes):
     codes = [c for c in wire.count(small).collectives if c.dtype == "u8"]
     bfloat16 = (hops if axes != "node" else 1 + 2 * 4) * 2 * size / 8
     assert sum(c.weight * c.bytes_sent for c in codes) < 0.54 * bfloat16
+
+
+@pytest.mark.slow
+def test_one_axis_that_spans_nodes_is_split():
+    mesh = mesh_of(data=8)
+    args = put(mesh, LAYERS, FSDP), put(mesh, X, P("data"))
+    workers = Workers.on(mesh, "data", nodes=2)
+    options = {"exchange": CODEC, "gather_weights": CODEC, "shardings": FSDP}
+    small = compile_step(bagua_jax.value_and_grad(deep(), workers, **options), *args)
+    assert distance(small(*args), jax.value_and_grad(deep())(LAYERS, X)) < 0.03
+    large = [c for c in wire.count(small).collectives if c.bytes_sent > 100]
+    assert {(c.dtype, c.group_size) for c in large} == {("u8", 2), ("f32", 4)}
+
+    exchange = bytegrad(axis_name=BOTH, error_feedback="both")
+    state = bagua_jax.exchange_state(exchange, workers, DENSE)
+    step = jax.jit(
+        lambda p, state, x: bagua_jax.value_and_grad(
+            mse, workers, exchange=exchange, state=state
+        )(p, x)
+    )
+    _, grads, state = step(put(mesh, DENSE), state, args[1])
+    assert distance(grads, jax.grad(mse)(DENSE, X)) < 0.03
+    assert all(x.addressable_shards[0].data.shape[0] == 1 for x in state.values())
+    with pytest.raises(ValueError, match="nodes=3 must divide one axis"):
+        Workers.on(mesh, "data", nodes=3)
+
+
+def test_a_flat_exchange_over_processes_of_many_devices_warns(monkeypatch):
+    """The devices are mocks: two processes with four each."""
+    workers = Workers.on(mesh_of(data=8), "data")
+    mocks = [[SimpleNamespace(process_index=k // 4, platform="gpu")] for k in range(8)]
+    monkeypatch.setattr(meshes, "device_groups", lambda *_: np.array(mocks))
+    with pytest.warns(UserWarning, match=r"Workers.on\(mesh, 'data', nodes=2\)"):
+        bagua_jax.value_and_grad(mse, workers, exchange=CODEC)
+    bagua_jax.value_and_grad(mse, workers, exchange=identity())
 
 
 def test_an_algorithm_takes_a_hierarchy():

@@ -106,8 +106,8 @@ def micro_batches(loop):
         start = 0.0, jax.tree.map(jnp.zeros_like, p)
         if loop == "scan":
             return lax.scan(lambda total, x: (add(total, x), None), start, xs)[0]
-        count = lax.optimization_barrier(len(xs))
-        return lax.fori_loop(0, count, lambda i, total: add(total, xs[i]), start)
+        step = lambda at: (at[0] + 1, add(at[1], xs[at[0]]))  # noqa: E731
+        return lax.while_loop(lambda at: at[0] < len(xs), step, (0, start))[1]
 
     grad_fn.is_gradient = True
     return grad_fn

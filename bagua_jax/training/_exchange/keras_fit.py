@@ -1,0 +1,146 @@
+"""Let ``fit`` of a Keras model exchange its gradients; Keras is never imported here.
+
+The model's own ``train_step`` keeps running. It differentiates the method
+``compute_loss_and_updates``, which gets a backward pass that returns the exchanged
+gradients. So loss scaling, clipping, metrics and callbacks stay those of Keras.
+"""
+
+import functools
+import inspect
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import numpy as np
+
+from bagua_jax import processes
+from bagua_jax.training._exchange.transforms import exchange_state
+from bagua_jax.training.workers import Workers
+
+_BATCH = "x", "y", "sample_weight"  # arguments of compute_loss_and_updates
+
+
+def adopt(
+    model: Any,
+    workers: Workers,
+    exchanged: Callable[..., Any],
+    *,
+    exchange: Any,
+    shardings: Any,
+    **options: Any,
+) -> Any:
+    """Change a model in place, and return it.
+
+    Args:
+        model: a built Keras model.
+        workers: the workers.
+        exchanged: :func:`bagua_jax.exchanged`.
+        exchange: an algorithm that averages gradients, or a compressor.
+        shardings: those of the trainable variables; by default their present ones.
+        **options: the other keywords of ``exchanged``.
+    """
+    _check(model, options.pop("state"), options.pop("batch"))
+    values = [v.value for v in model.trainable_variables]
+    shapes = [x.shape for x in values]
+    if shardings is None and workers.mesh is not None:
+        shardings = [getattr(x.sharding, "spec", jax.P()) for x in values]
+    kept = _Kept(exchange, workers, values)
+    options |= {"exchange": exchange, "shardings": shardings, "state": kept.cells}
+    compute = functools.partial(type(model).compute_loss_and_updates, model)
+
+    def train_step(state: Any, data: Any) -> Any:
+        if [x.shape for x in state[0]] != shapes:
+            raise ValueError(
+                "exchanged: the model's trainable variables have changed. Call "
+                "bagua_jax.exchanged(model, ...) again after freezing or adding layers."
+            )
+        calls = []
+
+        def compute_with_exchange(params: Any, *args: Any, **kwargs: Any) -> Any:
+            named = inspect.signature(compute).bind(params, *args, **kwargs).arguments
+            batch = [named[name] for name in _BATCH if name in named] or data
+
+            @jax.custom_vjp
+            def loss_fn(params):
+                return compute(params, *args, **kwargs)
+
+            def forward(params):
+                calls.append(True)
+                grad_fn = jax.value_and_grad(loss_fn.fun, has_aux=True)
+                return exchanged(grad_fn, workers, batch=batch, **options)(params)[:2]
+
+            def backward(grads, cotangents):
+                scale = lambda x: cotangents[0].astype(x.dtype) * x  # noqa: E731
+                return (jax.tree.map(scale, grads),)
+
+            loss_fn.defvjp(forward, backward)
+            return loss_fn(params)
+
+        model.compute_loss_and_updates = compute_with_exchange
+        try:
+            result = type(model).train_step(model, state, data)
+        finally:
+            del model.compute_loss_and_updates
+        if not calls:
+            raise ValueError(
+                f"exchanged: {type(model).__name__}.train_step must differentiate "
+                "self.compute_loss_and_updates, and it does not. Replace its "
+                "jax.value_and_grad by bagua_jax.value_and_grad(loss_fn, workers, "
+                "exchange=...) instead."
+            )
+        return result
+
+    model.train_step, model.train_function = train_step, None
+    # Keras saves every layer that is an attribute. This one is not tracked, so it is
+    # not part of `model.weights`, and models without it can load the files.
+    layer = sys.modules["keras"].layers.Layer(name="bagua_exchange")
+    layer.save_own_variables, layer.load_own_variables = kept.save, kept.load
+    object.__setattr__(model, "_bagua_exchange", layer)
+    return model
+
+
+class _Kept:
+    """The state of the exchange, in cells that the compiled step updates."""
+
+    def __init__(self, exchange: Any, workers: Workers, params: list[jax.Array]):
+        shapes = [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in params]
+        self._make = functools.partial(exchange_state, exchange, workers, shapes)
+        self.cells = {name: jax.new_ref(x) for name, x in self._make().items()}
+        # A slash would start a group in an HDF5 file.
+        self._names = {name.replace("/", "."): name for name in self.cells}
+
+    def save(self, store: Any) -> None:
+        for key, name in self._names.items():
+            store[key] = np.asarray(processes.fetch(self.cells[name][...]))
+
+    def load(self, store: Any) -> None:
+        """Restore the state; start it again if the file has none of this exchange."""
+        keys = set(store.keys()) & set(self._names)
+        saved = {self._names[key]: np.asarray(store[key]) for key in keys}
+        for name, x in self._make(saved=saved or None).items():
+            self.cells[name][...] = x
+
+
+def _check(model: Any, state: Any, batch: Any) -> None:
+    keras = sys.modules["keras"]
+    if (backend := keras.backend.backend()) != "jax":
+        raise ValueError(
+            f"exchanged: Keras must use its JAX backend, got {backend!r}. Set "
+            "KERAS_BACKEND=jax in the environment before keras is imported."
+        )
+    if getattr(keras.config, "is_nnx_enabled", bool)():
+        raise ValueError(
+            "exchanged: with KERAS_NNX_ENABLED, fit ignores a changed train_step. Run "
+            "Keras without it."
+        )
+    if not model.built or not model.trainable_variables:
+        raise ValueError(
+            "exchanged: the Keras model must be built and have trainable variables. "
+            "Call it on one batch first, or start it with keras.Input."
+        )
+    if state is not None or batch is not None:
+        raise ValueError(
+            "exchanged: a Keras model keeps the state of the exchange itself, and gets "
+            "its batch from fit. Leave out state= and batch=."
+        )

@@ -144,6 +144,11 @@ def audit(plain_compiled: Any, new_compiled: Any, top: int = 3) -> Audit:
     )
 
 
+def assumed_count(compiled: Any) -> WireCount:
+    """Count a step as :func:`audit` does, with its assumptions."""
+    return WireCount(tuple(c for c, _ in with_origins(_read(compiled)[0], _Assuming())))
+
+
 class _Assuming(Weights):
     """Weights that assume, and record, what ``wire.count`` would ask its caller."""
 

@@ -1,0 +1,1 @@
+"""Both ways into a trainer, in the published trainers: `make trainers`."""

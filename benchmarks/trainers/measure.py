@@ -1,0 +1,123 @@
+"""Measure the cases of one driver, inside its trainer's environment."""
+
+import functools
+import warnings
+from pathlib import Path
+
+import numpy as np
+import orbax.checkpoint as ocp
+
+import bagua_jax
+from bagua_jax import algorithms, compressors
+from bagua_jax.wire._audit import assumed_count
+from benchmarks.trainers import cases
+from benchmarks.trainers.cases import SAVED, STEPS, Exchange, Local, Run
+from benchmarks.trainers.edits import edited
+from benchmarks.trainers.oracle import Loop
+
+
+def exchange_row(case: Exchange, folder: Path) -> dict:
+    """Run a trainer unchanged, with the exact mean, and with 8 bits."""
+    codec = compressors.blockwise(8, 128, keep_zero=True)
+    exact, compressed = compressors.identity(), codec
+    if case.keeps_state:
+        exact = algorithms.gradient_allreduce(axis_name="data")
+        compressed = algorithms.compressed_mean(codec, axis_name="data")
+    plain = case.train(new(folder, "plain"), STEPS)
+    with edited(case.edits, {"bagua_jax": bagua_jax, "exchange": exact}):
+        same = case.train(new(folder, "exact"), STEPS)
+    with edited(case.edits, {"bagua_jax": bagua_jax, "exchange": compressed}):
+        run, facts = with_resume(case, folder)
+    report = bagua_jax.audit(plain.compiled, run.compiled)
+    return facts | {
+        "keeps_state": case.keeps_state,
+        "exact_error": distance(plain.losses, same.losses),
+        "compressed_error": distance(plain.losses, run.losses),
+        "exact_bytes": bagua_jax.audit(plain.compiled, same.compiled).new_bytes,
+        "plain_bytes": report.plain_bytes,
+        "bytes": report.new_bytes,
+        "plain_memory": report.plain_memory,
+        "memory": report.new_memory,
+        "plain_losses": plain.losses,
+        "audit": str(report).splitlines(),
+    }
+
+
+def local_row(case: Local, folder: Path) -> dict:
+    """Run a trainer with `local_training`, as a loop, and with its own DiLoCo."""
+    expected: list[float] = []
+    loop = functools.partial(Loop, workers=case.workers, losses=expected)
+    with edited([case.oracle], {"Loop": loop}):
+        plain = case.train(new(folder, "loop"), STEPS)
+    names = {"bagua_jax": bagua_jax, "diloco": diloco}
+    names |= {"save_workers": save_workers, "restore_workers": restore_workers}
+    with edited(case.edits, names):
+        run, facts = with_resume(case, folder)
+    nodes = np.arange(cases.DEVICES) // (cases.DEVICES // case.workers)
+    sent = assumed_count(run.compiled).collectives
+    always = [c for c in sent if "branch_shares" not in c.path]
+    report = bagua_jax.audit(plain.compiled, run.compiled)
+    rival = case.rival and case.rival(new(folder, "rival"), STEPS)
+    return facts | {
+        "workers": f"{case.workers} x {cases.DEVICES // case.workers}",
+        "loop_error": distance(expected, run.losses),
+        "rival_error": rival and distance(rival.losses, run.losses),
+        "plain_bytes": assumed_count(plain.compiled).bytes_between(nodes),
+        "bytes": sum(c.bytes_between(nodes) for c in sent),
+        "bytes_outside_exchanges": sum(c.bytes_between(nodes) for c in always),
+        "plain_memory": report.plain_memory,
+        "memory": report.new_memory,
+    }
+
+
+def with_resume(case: Exchange | Local, folder: Path) -> tuple[Run, dict]:
+    """Run all steps at once, and again with a stop in the middle."""
+    train = case.train
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        whole = train(new(folder, "whole"), STEPS)
+    first = train(new(folder, "resumed"), SAVED)
+    rest = train(folder / "resumed", STEPS)
+    ours = ("value_and_grad:", "exchanged:", "local_training:")
+    texts = {str(w.message) for w in caught if str(w.message).startswith(ours)}
+    return whole, {
+        "name": case.name,
+        "edits": sum(edit.counts for edit in case.edits),
+        "losses": whole.losses,
+        "resume_error": distance(whole.losses, first.losses + rest.losses),
+        "warnings": sorted(texts),
+    }
+
+
+def distance(expected: list[float], found: list[float]) -> float:
+    """Return the largest relative difference of the losses of all steps."""
+    if not len(expected) == len(found) == STEPS:
+        raise ValueError(f"distance: expected {STEPS} losses; got {expected}, {found}.")
+    return float(np.max(np.abs(np.divide(found, expected) - 1)))
+
+
+def new(folder: Path, name: str) -> Path:
+    (folder / name).mkdir(parents=True)
+    return folder / name
+
+
+def diloco(axis_name: str):
+    return algorithms.diloco(
+        axis_name=axis_name,
+        local_steps=cases.LOCAL_STEPS,
+        outer_learning_rate=cases.OUTER_RATE,
+        outer_momentum=cases.OUTER_MOMENTUM,
+    )
+
+
+def save_workers(folder: Path | str, state) -> None:
+    """Save the workers' state next to the trainer's checkpoints."""
+    with ocp.StandardCheckpointer() as saver:
+        saver.save(Path(folder).resolve() / "workers", state, force=True)
+
+
+def restore_workers(folder: Path | str, step):
+    """Return the workers' state; None if none was saved."""
+    path = Path(folder).resolve() / "workers"
+    with ocp.StandardCheckpointer() as saver:
+        return saver.restore(path, step.abstract()) if path.exists() else None

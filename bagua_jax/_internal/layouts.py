@@ -69,6 +69,15 @@ def older_fields(
     return declare
 
 
+def grown_from(earlier: Any, cls: T) -> T:
+    """Let a state class read the states of a class that has only some of its fields."""
+    layout = _OldLayout(tuple(earlier._fields), lambda old, like: {})
+    cls.older_layouts = (*getattr(earlier, "older_layouts", ()), layout)
+    special = {key: getattr(earlier._fields, key, ()) for key in ("earlier", "hidden")}
+    cls._fields = _FieldNames(cls._fields, **special)
+    return cls
+
+
 def hidden_fields(*names: str) -> Callable[[T], T]:
     """Return a class decorator that hides fields from ``optax.tree.get``.
 

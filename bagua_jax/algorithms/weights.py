@@ -2,7 +2,8 @@
 
 Such an algorithm is called *weight-side*. It consists of an ``init`` and a ``step`` for
 :func:`transform`, or for :func:`transform_updates` if it needs the model before the
-optimizer's step.
+optimizer's step. If parameters are narrower than float32, these functions add a field
+``remainder`` to the state, which keeps their rounding errors; ``step`` sees the sum.
 """
 
 import functools
@@ -14,7 +15,7 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, primitives, topologies
-from bagua_jax._internal import checks, differences, precision
+from bagua_jax._internal import checks, differences, precision, remainders
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.primitives import AxisName
 from bagua_jax.topologies import MixingStep, Topology, needs
@@ -101,12 +102,17 @@ def transform_updates(
 
     def init_fn(params):
         checks.require_floats(params, caller)
-        return init(params)
+        return remainders.start(init(params), params, axis_name)
 
     def update_fn(updates, state, params=None, **extra_args):
         checks.require_weights(updates, params, axis_name, caller)
         plan = buckets.plan(params, bucket_bytes, axis_name)
-        x, state = step(updates, state, params, plan)
+        x, state = remainders.update(
+            lambda state, params: step(updates, state, params, plan),
+            updates,
+            state,
+            params,
+        )
         return updates_to(x, params, updates), state
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)

@@ -119,7 +119,12 @@ def async_model_average(
 
         step = state.count - warmup_steps
         arrives = (step - staleness + 1) % local_steps == 0
-        x = jax.tree.map(lambda x, c: x + jnp.where(arrives, c, 0), x, state.correction)
+        x, correction = branches.update_every(
+            arrives,
+            local_steps,
+            lambda carry: (optax.tree.add(*carry), carry[1]),
+            (x, state.correction),
+        )
 
         def take_snapshot(carry):
             """Keep the correction for later; in the warm-up apply it now."""
@@ -137,7 +142,7 @@ def async_model_average(
             (step < 0) | ((step + 1) % local_steps == 0),
             local_steps,
             take_snapshot,
-            (x, state.correction),
+            (x, correction),
             has_warmup=warmup_steps > 0,
         )
         return x, AsyncModelAverageState(count, correction)

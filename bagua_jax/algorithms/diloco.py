@@ -1,6 +1,5 @@
 """DiLoCo: workers train locally; an outer optimizer applies their mean change."""
 
-import functools
 from typing import Any, Literal, NamedTuple
 
 import jax
@@ -197,30 +196,30 @@ def outer_steps(
     def step(theta_i, state, plan):
         count, key, *carry = state
 
-        def outer_step(theta, outer_state, error, codec):
+        def outer_step(theta_i, theta, outer_state, error, codec):
             mean, error, codec = exchange.average(
-                optax.tree.sub(theta, theta_i()),
+                optax.tree.sub(theta, theta_i),
                 error,
                 codec,
                 jax.random.fold_in(key, count),
                 count // local_steps,
             )
-            return *merge(theta, outer_state, mean, outer), error, codec
+            theta, outer_state = merge(theta, outer_state, mean, outer)
+            return theta, theta, outer_state, error, codec
 
-        theta, *rest = weights.every_h_steps(outer_step, count, local_steps, *carry)
-        theta_i = _select_if_due(count, local_steps, theta, theta_i())
-        return theta_i, DiLoCoState(count, key, theta, *rest)
+        theta_i, *carry = weights.every_h_steps(
+            outer_step, count, local_steps, theta_i, *carry
+        )
+        return theta_i, DiLoCoState(count, key, *carry)
 
     if warmup_steps and follows:
         step = _with_warmup(step, warmup_steps, local_steps, outer, axis_name)
 
-    def update(updates, state, params, plan):
-        # Pass a function, because a captured array would stay in memory in every step.
-        theta_i = functools.partial(weights.adapt, params, updates, axis_name)
+    def update(theta_i, state, plan):
         new, state = step(theta_i, state, plan)
         return new, state._replace(count=branches.increment(state.count))
 
-    return weights.transform_updates(
+    return weights.transform(
         caller, init, update, axis_name, warmup_steps=0 if follows else warmup_steps
     )
 
@@ -241,10 +240,10 @@ def _with_warmup(step, warmup_steps, local_steps, outer, axis_name):
         return branches.update_one_of(
             (state.count < warmup_steps).astype(jnp.int32),
             [
-                lambda carry: step(lambda: carry[0], carry[1], plan),
+                lambda carry: step(carry[0], carry[1], plan),
                 lambda carry: warm_up(carry[0], carry[1], plan),
             ],
-            (theta_i(), state),
+            (theta_i, state),
             shares=(1, 0),
         )
 

@@ -227,7 +227,7 @@ def streaming_diloco(
         own, structure = jax.tree.flatten(x)
         model, states = jax.tree.leaves(state.anchor), list(state.fragments)
 
-        def outer_step(p, model, fragment):
+        def outer_step(p, own, model, fragment):
             part, own_part = (
                 structure.unflatten(_take_fragment(leaves, p, owners))
                 for leaves in (model, own)
@@ -241,25 +241,25 @@ def streaming_diloco(
             )
             part, outer_state = merge(part, fragment.outer_state, mean, outer)
             model = _put_fragment(model, structure.flatten_up_to(part), p, owners)
-            return model, Fragment(outer_state, error, codec)
+            return own, model, Fragment(outer_state, error, codec)
 
         for p in range(1 + max(int(owner.max()) for owner in owners)):
             # Pass only the leaves that have a part in fragment p, because the others
             # would be copied too.
             touched = [
-                leaf if p in owner else None
-                for leaf, owner in zip(model, owners, strict=True)
+                [x if p in owner else None for x, owner in zip(xs, owners, strict=True)]
+                for xs in (own, model)
             ]
-            touched, states[p] = branches.update_every(
+            *touched, states[p] = branches.update_every(
                 (count - offsets[p]) % local_steps == 0,
                 local_steps,
                 lambda carry, p=p: outer_step(p, *carry),
-                (touched, states[p]),
+                (*touched, states[p]),
             )
-            model = [
-                old if new is None else new
-                for new, old in zip(touched, model, strict=True)
-            ]
+            own, model = (
+                [old if new is None else new for new, old in zip(*pair, strict=True)]
+                for pair in zip(touched, (own, model), strict=True)
+            )
 
         since = count - offsets - staleness
         # Whether each fragment is merged in this step.
@@ -270,8 +270,14 @@ def streaming_diloco(
             due = merges[owner].reshape(owner.shape + (1,) * (own.ndim - owner.ndim))
             return jnp.where(due, mixed, own)
 
-        x = structure.unflatten(map(mix, own, model, owners))
-        return x, StreamingDiLoCoState(
+        # In a branch, so that the other steps do not read the outer model.
+        own, model = branches.update_if(
+            merges.any(),
+            lambda carry: (list(map(mix, *carry, owners)), carry[1]),
+            (own, model),
+            shares=(1 - fragments / local_steps, fragments / local_steps),
+        )
+        return structure.unflatten(own), StreamingDiLoCoState(
             count, key, structure.unflatten(model), tuple(states)
         )
 

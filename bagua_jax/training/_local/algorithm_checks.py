@@ -1,6 +1,7 @@
 """Check that an algorithm exchanges models between the workers, and nothing else."""
 
 import dataclasses
+import math
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -8,10 +9,12 @@ import jax
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import entries, primitives
-from bagua_jax._internal import jaxprs, precision
+from bagua_jax._internal import jaxprs, precision, warning
 from bagua_jax.training._local import placing
 from bagua_jax.training._per_worker import mapping
 from bagua_jax.training.workers import Workers
+
+_MIN_BYTES_TO_WARN = 2**22
 
 
 def peers(algorithm: Any, params: Any, specs: Sequence[P], workers: Workers) -> Workers:
@@ -79,11 +82,35 @@ def require_own_updates(updates: Any, peers: Workers) -> None:
 def require_axes(jaxpr: Any, mesh_axes: Sequence[str], peers: Workers) -> None:
     """Raise unless a traced algorithm communicates over the workers' axes."""
     used = [axis for axis in mesh_axes if jaxprs.exchanges(jaxpr, [axis])]
-    if peers.shape[0] > 1 and not set(used) & set(peers.axes):
+    if set(used) - set(peers.axes) or (peers.shape[0] > 1 and not used):
         raise ValueError(
-            f"local_training: algorithm must communicate over {peers.axis_name!r}, but "
-            f"it uses the axes {used}. Pass an algorithm such as "
-            f"diloco(axis_name={peers.axis_name!r}, local_steps=30)."
+            f"local_training: algorithm must communicate over {peers.axis_name!r} "
+            f"only, but it uses the axes {used}. Pass an algorithm such as "
+            f"diloco(axis_name={peers.axis_name!r}, local_steps=30). For two levels, "
+            "give Workers.on both axes."
+        )
+
+
+def warn_if_repeated(params: Sequence[Any], specs: Sequence[P], peers: Workers) -> None:
+    """Warn if the devices of a worker each send a copy of the same parameters."""
+    sizes = dict(getattr(peers.mesh, "shape", {}))
+    inside = {a: size for a, size in sizes.items() if a not in peers.axes and size > 1}
+    total = sent = 0
+    for x, spec in zip(params, specs, strict=True):
+        copies = [n for a, n in inside.items() if placing.dimension_of(spec, a) is None]
+        total, sent = total + 4 * x.size, sent + 4 * x.size * math.prod(copies)
+    if total >= _MIN_BYTES_TO_WARN and sent > 1.5 * total:
+        unused = [
+            a for a in inside if all(placing.dimension_of(s, a) is None for s in specs)
+        ]
+        pair = (peers.axes[0], *unused[:1])
+        cure = f", or use Workers.on(mesh, {pair}, joined=None) and axis_name={pair}"
+        cure = cure if unused and len(peers.axes) == 1 else ""
+        warning.warn(
+            "local_training: devices of a worker hold copies of the same parameters, "
+            f"and each exchanges its copy, so a worker sends {sent / total:.1f} times "
+            "the bytes of one model. Shard the parameters over "
+            f"{', '.join(map(repr, inside))}{cure}."
         )
 
 

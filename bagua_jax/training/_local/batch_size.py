@@ -19,6 +19,7 @@ from bagua_jax.training._local.batches import Input
 _KEEP_SUMS = {"add", "add_any", "sub", "neg", "transpose", "convert_element_type"}
 _KEEP_SUMS |= {"reshape", "squeeze", "sharding_constraint", "reshard", "pvary"}
 _KEEP_SUMS |= {"psum", "psum_invariant", "mul"}
+_DIVIDES = "divides a sum by"
 
 
 class _Sum(NamedTuple):
@@ -31,6 +32,13 @@ class _Use(NamedTuple):
     line: str
     verb: str
     constant: int
+
+
+class _Case(NamedTuple):
+    """An operation that makes such a use."""
+
+    elements: int  # of the sum, or of the reshaped array
+    is_given: bool  # whether the constant is also in the operand's shape, as in a mean
 
 
 def warn_if_built_in(jaxpr: Any, inputs: list[Input], trace_whole: Callable[[], Any]):
@@ -47,13 +55,14 @@ def warn_if_built_in(jaxpr: Any, inputs: list[Input], trace_whole: Callable[[], 
         for first in {0, d}:
             sizes |= {math.prod(shape[first:k]) for k in range(d + 1, len(shape) + 1)}
     own = _uses(jaxpr, sizes)
-    if all(amounts == {use.constant} for use, amounts in own.items()):  # true means
+    suspects = [use for use, cases in own.items() if _is_suspect(use, cases)]
+    if not suspects:
         return
     try:
         whole = _uses(trace_whole(), sizes)
     except Exception:  # the step accepts only one worker's rows, so it is made for them
         return
-    for use in [use for use in own if whole.get(use, own[use]) != own[use]]:
+    for use in [use for use in suspects if whole.get(use, own[use]) != own[use]]:
         warning.warn(
             f"local_training: {use.line} {use.verb} {use.constant}, a constant that "
             "fits the global batch, but each worker runs the step on its own rows. Set "
@@ -62,9 +71,14 @@ def warn_if_built_in(jaxpr: Any, inputs: list[Input], trace_whole: Callable[[], 
         )
 
 
-def _uses(closed: Any, sizes: set[int]) -> dict[_Use, set[int]]:
-    """Return the uses of these sizes, and the numbers of elements that each acts on."""
-    found: dict[_Use, set[int]] = {}
+def _is_suspect(use: _Use, cases: set[_Case]) -> bool:
+    """Exclude means, and their backward passes, which are on the same line."""
+    return not (any if use.verb == _DIVIDES else all)(case.is_given for case in cases)
+
+
+def _uses(closed: Any, sizes: set[int]) -> dict[_Use, set[_Case]]:
+    """Return the uses of these sizes in a jaxpr."""
+    found: dict[_Use, set[_Case]] = {}
 
     def walk(closed, values, caller):
         jaxpr = getattr(closed, "jaxpr", closed)
@@ -76,12 +90,18 @@ def _uses(closed: Any, sizes: set[int]) -> dict[_Use, set[int]]:
             if inner:
                 line = marks.line(eqn) or caller
                 outputs = [walk(jaxpr, values, line) for jaxpr in inner][-1]
+                if name == "scan":  # its carry may add up the sums of all iterations
+                    count, length = jaxprs.loop_sizes(eqn)[1], eqn.params["length"]
+                    outputs[:count] = [
+                        _Sum(x.terms * length) if isinstance(x, _Sum) else None
+                        for x in outputs[:count]
+                    ]
                 if len(outputs) == len(eqn.outvars):
                     return outputs
             if (use := _use(eqn, values, sizes)) is not None:
-                verb, constant, amount = use
+                verb, constant, case = use
                 key = _Use(marks.line(eqn) or caller, verb, constant)
-                found.setdefault(key, set()).add(amount)
+                found.setdefault(key, set()).add(case)
             return [_value(name, eqn, values)] * len(eqn.outvars)
 
         def literal(x):
@@ -95,12 +115,16 @@ def _uses(closed: Any, sizes: set[int]) -> dict[_Use, set[int]]:
 
 
 def _use(eqn: Any, values: Sequence[Any], sizes: set[int]) -> tuple | None:
-    """Return the verb, the constant and the number of elements of a use of a size."""
+    """Return the verb, the constant and the case of a use of a size."""
     name = eqn.primitive.name
     if name == "reshape":
         old, new = eqn.invars[0].aval.shape, eqn.outvars[0].aval.shape
-        if len(new) > 1 and new[0] in sizes and new[0] not in old:
-            return "reshapes an array to the length", new[0], math.prod(old)
+        if len(new) > 1 and new[0] in sizes:
+            return (
+                "reshapes an array to the length",
+                new[0],
+                _Case(math.prod(old), new[0] in old),
+            )
     if name in ("div", "mul"):
         for total, number in (values, values[::-1])[: 1 if name == "div" else 2]:
             if isinstance(total, _Sum) and isinstance(number, float) and number:
@@ -108,7 +132,11 @@ def _use(eqn: Any, values: Sequence[Any], sizes: set[int]) -> tuple | None:
                 for size in [
                     s for s in sizes if math.isclose(s, divisor, rel_tol=1e-6)
                 ]:
-                    return "divides a sum by", size, total.terms
+                    return (
+                        _DIVIDES,
+                        size,
+                        _Case(total.terms, total.terms == size),
+                    )
     return None
 
 

@@ -111,34 +111,32 @@ def abstract(layout: Layout, n: int) -> LocalState:
 def resize(layout: Layout, saved: LocalState, like: LocalState) -> LocalState:
     """Convert a state of any number of workers; see ``LocalStep.resize``."""
     old, fresh = layout.arrays(saved), layout.unwrap(like)
+    if jax.tree.map(np.shape, old) == jax.tree.map(np.shape, fresh):
+        return layout.wrap(layout.put(old))
     nodes, n = len(layout.pick(old.each)[0]), layout.workers.shape[0]
-    if nodes == n:
-        return layout.wrap(layout.unwrap(saved))
     algorithm, peers = layout.exchange, layout.exchange.peers
-    devices = peers.num_workers // n  # rows of a node in the algorithm's state
+    has_rows = [slot.spec[:1] == peers.spec[:] for slot in algorithm.slots]
+    specs = [peers.spec] * len(layout.params.indices)
+    specs += [peers.spec if yes else P() for yes in has_rows]
 
     def exchanged(arrays):
+        """Return the parameters and the state; a node has a row for each device."""
         exact = algorithm.exact(layout.pick(arrays.each), arrays.remainder)
-        params = [np.repeat(x, devices, 0) for x in exact]
+        rows = [len(x) for x, yes in zip(arrays.exchange, has_rows, strict=True) if yes]
+        params = [np.repeat(x, max(rows, default=len(x)) // len(x), 0) for x in exact]
         return layout.params.structure.unflatten(params), algorithm.state(
             arrays.exchange
         )
 
-    specs = [peers.spec] * len(layout.params.indices)
-    specs += [
-        peers.spec if s.spec[:1] == peers.spec[:] else P() for s in algorithm.slots
-    ]
-    old, fresh = jax.tree.map(_fetch, (old, fresh))
+    old, fresh = jax.tree.map(fetch, (old, fresh))
     with placing.context(None):
+        old_part, new_part = exchanged(old), exchanged(fresh)
+        rows = len(jax.tree.leaves(new_part[0])[0])
         params, state = resizing.resize(
-            exchanged(old),
-            specs,
-            exchanged(fresh),
-            workers=peers.num_workers,
-            nodes=nodes,
+            old_part, specs, new_part, workers=rows, nodes=nodes
         )
         params, remainder = algorithm.rounded(
-            [x[::devices] for x in jax.tree.leaves(params)]
+            [x[:: rows // n] for x in jax.tree.leaves(params)]
         )
         each = [
             jnp.broadcast_to(mean(x), (n, *x.shape[1:])) if yes else x
@@ -150,11 +148,11 @@ def resize(layout: Layout, saved: LocalState, like: LocalState) -> LocalState:
     return layout.wrap(layout.put(new))
 
 
-def _fetch(x: Any) -> Any:
+def fetch(x: Any) -> Any:
     """Copy a whole array to this process."""
     if not isinstance(x, jax.Array):
         return np.asarray(x)
     if trees.is_key(x):
         kind = jax.random.key_impl(x)
-        return jax.random.wrap_key_data(_fetch(jax.random.key_data(x)), impl=kind)
+        return jax.random.wrap_key_data(fetch(jax.random.key_data(x)), impl=kind)
     return np.asarray(x if x.is_fully_addressable else processes.fetch(x))

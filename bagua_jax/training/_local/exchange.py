@@ -7,12 +7,12 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import optax
-from jax import lax
 from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import primitives
 from bagua_jax._internal import differences, precision
+from bagua_jax._internal.remainders import is_narrow, rounded
 from bagua_jax.training._local import algorithm_checks, trees
 from bagua_jax.training._per_worker import mapping, meshes
 from bagua_jax.training.workers import Workers
@@ -53,7 +53,7 @@ class Exchange:
         self._algorithm = optax.with_extra_args_support(algorithm)
         self._types, self._structure = jax.tree.flatten(params)
         self._inner = list(specs)
-        self.narrow = [k for k, t in enumerate(self._types) if t.dtype.itemsize < 4]
+        self.narrow = [k for k, t in enumerate(self._types) if is_narrow(t)]
         self.peers = algorithm_checks.peers(self._algorithm, params, specs, workers)
         self._params = [Slot(P(self.peers.axis_name, *spec), 1) for spec in specs]
         self.slots: list[Slot] = []
@@ -106,10 +106,8 @@ class Exchange:
     def rounded(self, exact: Sequence[jax.Array]) -> tuple[list, list]:
         """Undo :meth:`exact`: return parameters in their own dtypes, and remainders."""
         params, remainders = list(exact), []
-        for k in self.narrow:  # XLA may skip the rounding of a cast there and back
-            near = lax.reduce_precision(
-                exact[k], 8, jnp.finfo(self._types[k].dtype).nmant
-            )
+        for k in self.narrow:
+            near = rounded(exact[k], self._types[k].dtype)
             params[k] = near.astype(self._types[k].dtype)
             remainders.append(exact[k] - near)
         return params, remainders
@@ -120,6 +118,10 @@ class Exchange:
             x if kind is None else jax.random.wrap_key_data(x, impl=kind)
             for x, kind in zip(arrays, self._key_kinds, strict=True)
         )
+
+    def warn_if_repeated(self) -> None:
+        """Warn if the devices of a worker send copies of the same parameters."""
+        algorithm_checks.warn_if_repeated(self._types, self._inner, self.peers)
 
     def _tree(self, params: Sequence[Any]) -> Any:
         return self._structure.unflatten(params)

@@ -9,6 +9,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from bagua_jax._internal import warning
+from bagua_jax.compressors import numerics
+from bagua_jax.training._local import changing
 from bagua_jax.training._local.layout import LocalState
 from bagua_jax.training._local.step import LocalStep
 
@@ -27,7 +29,7 @@ class LocalFit(LocalStep):
 
     The workers' state stays here. Whenever Keras or a callback reads the model, its
     variables get the workers' mean. Variables that have changed before the next step
-    are set on all workers.
+    are set on all workers. The model's files hold the workers' state, too.
     """
 
     def __init__(self, model: Any, algorithm: Any, workers: Any, **options: Any):
@@ -36,6 +38,11 @@ class LocalFit(LocalStep):
                 f"local_training: Keras must use its JAX backend, got {backend!r}. Set "
                 "KERAS_BACKEND=jax in the environment before keras is imported."
             )
+        if getattr(sys.modules["keras"].config, "is_nnx_enabled", bool)():
+            raise ValueError(
+                "local_training: Keras' variables must be plain arrays. Run it without "
+                "KERAS_NNX_ENABLED."
+            )
         if options["params"] is None:
             options["params"] = lambda state: state[0]
         if options["batch_axes"] is None:
@@ -43,8 +50,8 @@ class LocalFit(LocalStep):
         super().__init__(model.train_step, algorithm, workers, **options)
         self._model = model
         self._state: LocalState | None = None
-        self._restored: LocalState | None = None
-        self._shown: Any = None  # a copy of the variables as they were last set
+        self._restored: Any = None  # a state, or its leaves, until the next step
+        self._shown: np.ndarray | None = None  # checksums of the variables, as last set
         self._is_ahead = False  # whether the workers have taken steps since then
         self._steps, self._frequent = 0, 0  # since then; averages after a single step
         self._logs: dict[str, Any] = {}
@@ -55,6 +62,11 @@ class LocalFit(LocalStep):
         model.make_train_function = self._install
         setattr(model, self._sync_name, self._sync)
         model.train_function = None
+        # Keras saves every layer that is an attribute. This one is not tracked, so it
+        # adds no weights, and models without it can load the files.
+        layer = sys.modules["keras"].layers.Layer(name="bagua_local_training")
+        layer.save_own_variables, layer.load_own_variables = self._save, self._load
+        object.__setattr__(model, "_bagua_local_training", layer)
 
     @property
     def state(self) -> LocalState | None:
@@ -63,7 +75,7 @@ class LocalFit(LocalStep):
 
     @state.setter
     def state(self, state: LocalState) -> None:
-        self._restored = state
+        self._restored, self._shown = state, None
 
     def _install(self, force: bool = False) -> None:
         model = self._model
@@ -78,10 +90,12 @@ class LocalFit(LocalStep):
 
     def _train(self, variables: Any, batches: Iterator[Any]) -> tuple[dict, Any]:
         """Take a step, as ``model.train_function`` does."""
+        is_new = variables[0] is not _AT_THE_WORKERS[0]
+        if is_new:  # Keras has emptied its variables; they must survive an error
+            self._hand_back(variables)
         batch = self._even(next(batches))
-        if variables[0] is not _AT_THE_WORKERS[0]:
-            self._state = self._take(variables, batch)
-            self._shown, self._is_ahead = None, True
+        if is_new:
+            self._state, self._is_ahead = self._take(variables, batch), True
         if all(np.size(x) for x in jax.tree.leaves(batch)):
             logs, self._state = self(self._state, batch)
             self._logs = jax.tree.map(_own_mean, logs)
@@ -102,25 +116,33 @@ class LocalFit(LocalStep):
 
     def _take(self, variables: Any, batch: Any) -> LocalState:
         """Return the workers' state, with the changes that Keras has made."""
-        variables = self._scale_sums(variables, 1 / self.workers.shape[0])
-        if self._restored is not None:  # Keras has reset its metrics for the epoch
-            state, self._restored = self._restored, None
-            self.init(variables, batch)
-            return self.replace(state, lambda own: (*own[:3], variables[3]))
-        if self._state is None or self._shown is None:
-            return self.init(variables, batch)
-        is_same = jax.tree.map(
-            lambda a, b: bool(jnp.array_equal(a, b, equal_nan=True)),
-            variables,
-            self._shown,
-        )
+        own = self._scale_sums(variables, 1 / self.workers.shape[0])
+        state, restored, self._restored = self._state, self._restored, None
+        if state is None or restored is not None:
+            fresh = self.init(own, batch)
+            if restored is None or (state := self._resume(restored, fresh)) is None:
+                return fresh
+        if self._shown is None:  # Keras has only reset its metrics for the epoch
+            return self.replace(state, lambda old: (*old[:3], own[3]))
+        is_same = _checksums(variables) == self._shown
+        is_same = jax.tree.structure(own).unflatten(is_same.tolist())
 
-        def change(own):
-            return jax.tree.map(
-                lambda a, b, same: a if same else b, own, variables, is_same
+        def change(old):
+            return jax.tree.map(lambda a, b, same: a if same else b, old, own, is_same)
+
+        return self.replace(state, change)
+
+    def _resume(self, restored: Any, like: LocalState) -> LocalState | None:
+        """Convert a restored state, or its leaves; ``None`` if it does not fit."""
+        try:
+            leaves = jax.tree.leaves(restored)
+            return self.resize(jax.tree.structure(like).unflatten(leaves), like)
+        except ValueError:
+            warning.warn(
+                "local_training: the restored state of the workers belongs to another "
+                "optimizer or algorithm. All workers start from the model's variables."
             )
-
-        return self.replace(self._state, change)
+            return None
 
     def _sync(self) -> None:
         """Set the model's variables, as its ``state_sync`` does."""
@@ -129,14 +151,29 @@ class LocalFit(LocalStep):
             variables = self._scale_sums(
                 self.average(self._state), self.workers.shape[0]
             )
-            # Copy them, because `evaluate` donates the variables.
-            shown = jax.tree.map(jnp.copy, variables)
-            self._shown = self._scale_sums(shown, 1 / self.workers.shape[0])
-            names = [f"{part}_variables" for part in _PARTS]
-            model._jax_state = dict(zip(names, variables, strict=True))
-            model._jax_state_synced, self._is_ahead = False, False
+            self._shown, self._is_ahead = _checksums(variables), False
+            self._hand_back(variables)
             self._warn_if_frequent()
         getattr(type(model), self._sync_name)(model)
+
+    def _hand_back(self, variables: Any) -> None:
+        """Let the model's next ``state_sync`` assign these values."""
+        names = [f"{part}_variables" for part in _PARTS]
+        self._model._jax_state = dict(zip(names, variables, strict=True))
+        self._model._jax_state_synced = False
+
+    def _save(self, store: Any) -> None:
+        """Write the workers' state into a file of Keras."""
+        self._sync()
+        if self.state is not None and self._shown is not None:
+            store["checksums"] = self._shown
+            for k, x in enumerate(jax.tree.leaves(self.state)):
+                store[str(k)] = changing.fetch(x)
+
+    def _load(self, store: Any) -> None:
+        if "checksums" in (keys := list(store.keys())):
+            self._shown = np.asarray(store["checksums"])
+            self._restored = [np.asarray(store[str(k)]) for k in range(len(keys) - 1)]
 
     def _scale_sums(self, variables: Any, factor: float) -> Any:
         """Convert between the metrics' totals on one worker and on all workers."""
@@ -161,3 +198,16 @@ class LocalFit(LocalStep):
 def _own_mean(x: jax.Array) -> np.ndarray:
     """Average a log over the workers of this process, without communication."""
     return np.mean([np.mean(np.asarray(shard.data)) for shard in x.addressable_shards])
+
+
+def _checksums(variables: Any) -> np.ndarray:
+    """Return a number for each variable that changes if its value does."""
+    return np.array(jax.device_get([_checksum(x) for x in jax.tree.leaves(variables)]))
+
+
+@jax.jit
+def _checksum(x: jax.Array) -> jax.Array:
+    bits = jnp.atleast_1d(x).view(f"uint{min(32, 8 * x.dtype.itemsize)}")
+    places = jnp.arange(bits.size, dtype=jnp.uint32).reshape(bits.shape)
+    mixed = numerics.hashed(jnp.stack([0 * places, places]), bits.astype(jnp.uint32))
+    return jnp.sum(mixed, dtype=jnp.uint32)

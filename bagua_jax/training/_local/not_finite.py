@@ -8,6 +8,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax import lax
 
 from bagua_jax._internal import warning
 from bagua_jax.compressors import numerics
@@ -29,31 +30,35 @@ def undo(
     restored only if a parameter of their worker is.
 
     Args:
-        old: the arrays of the state before the step.
+        old: the arrays of one worker's state before the step.
         new: the arrays after it.
-        stacked: for each array, whether it is [n, ...].
+        stacked: for each array, whether it can differ between workers.
         params: the indices of the parameters.
 
     Returns:
-        The arrays, and [n] bool: whether a worker's parameters were not all finite.
+        The arrays, and [] bool: whether the new parameters were not all finite.
     """
     new, flags = list(new), []
     for k in params:
         is_bad = ~numerics.is_finite(new[k])
-        flags.append(jnp.any(is_bad, range(1, is_bad.ndim)))
-        new[k] = jnp.where(is_bad, old[k], new[k])
+        # Without the barrier, XLA's GPU compiler moves the choice into the kernel of
+        # the reduction, which is one more pass over the model.
+        new[k], is_bad = lax.optimization_barrier(
+            (jnp.where(is_bad, old[k], new[k]), is_bad)
+        )
+        flags.append(jnp.any(is_bad))
     failed = functools.reduce(jnp.logical_or, flags)
     shapes, others = {new[k].shape for k in params}, set(range(len(new))) - set(params)
     for k in [k for k in sorted(others) if stacked[k] and trees.is_float(new[k])]:
         is_bad = new[k] != new[k]
-        if new[k].shape not in shapes:
-            is_bad &= jnp.expand_dims(failed, range(1, is_bad.ndim))
-        new[k] = jnp.where(is_bad, old[k], new[k])
+        new[k] = jnp.where(
+            is_bad if new[k].shape in shapes else is_bad & failed, old[k], new[k]
+        )
     return new, failed
 
 
 class Watch:
-    """Warns about the flags of :func:`undo`, without waiting for the devices."""
+    """Warns about the workers' flags from :func:`undo`, without waiting for them."""
 
     def __init__(self):
         self._calls = 0

@@ -1,12 +1,13 @@
 """The compiled program: each worker's step, then the algorithm."""
 
 from collections.abc import Sequence
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import precision
+from bagua_jax._internal import fusion, precision
 from bagua_jax.training._local import marks, not_finite, placing, trees
 from bagua_jax.training._local.batches import Input
 from bagua_jax.training._local.layout import Arrays, Layout
@@ -57,9 +58,8 @@ class Program:
             placing.split(x, *given.cut, layout.workers.shape[0]) if given.cut else x
             for x, given in zip(inputs, self.inputs, strict=True)
         ]
-        outputs = self._on_each_worker([*old, *inputs])
-        new = [jnp.asarray(x, y.dtype) for x, y in zip(outputs, old, strict=False)]
-        new, failed = not_finite.undo(old, new, layout.stacked, layout.params.indices)
+        failed, *outputs = self._on_each_worker([*old, *inputs])
+        new = outputs[:size]
         params, *rest = layout.exchange.update(
             layout.pick(old), layout.pick(new), arrays.exchange, arrays.remainder
         )
@@ -69,15 +69,22 @@ class Program:
             others = [_mean_metric(x) if yes else x for x, yes in pairs]
         return Arrays(layout.with_params(new, params), *rest), others, failed
 
-    def _on_each_worker(self, args: list) -> list:
-        """Run the step; arrays that differ between workers are [n, ...]."""
-        workers, found = self._layout.workers, self._found
-        takes, gives = [True, *_differs(found.inputs)], _differs(found.outputs)
-        args = [jnp.arange(workers.shape[0]), *args]
+    def _on_one_worker(self, index: jax.Array, *args: Any) -> list:
+        """Run the step; return whether it has failed, and its outputs."""
+        layout, old = self._layout, args[: len(self._layout.stacked)]
+        worker = Worker(self._flow, index, is_vmapped=layout.workers.mesh is None)
+        outputs = list(
+            map(jnp.asarray, worker.run(self._jaxpr, args, self._found.inputs))
+        )
+        new = [jnp.asarray(x, y.dtype) for x, y in zip(outputs, old, strict=False)]
+        new, failed = not_finite.undo(old, new, layout.stacked, layout.params.indices)
+        return [failed, *new, *outputs[len(old) :]]
 
-        def run(index, *args):
-            worker = Worker(self._flow, index, is_vmapped=workers.mesh is None)
-            return list(map(jnp.asarray, worker.run(self._jaxpr, args, found.inputs)))
+    def _on_each_worker(self, args: list) -> list:
+        """Map :meth:`_on_one_worker`; arrays that differ are [n, ...]."""
+        workers, found, run = self._layout.workers, self._found, self._on_one_worker
+        takes, gives = [True, *_differs(found.inputs)], [True, *_differs(found.outputs)]
+        args = [jnp.arange(workers.shape[0]), *args]
 
         if workers.mesh is None:
             in_axes, out_axes = (
@@ -89,8 +96,9 @@ class Program:
         # Not vmap: XLA partitions some batched operations wrongly, or with collectives.
         def on_devices(*args):
             args = [x[0] if yes else x for x, yes in zip(args, takes, strict=True)]
+            outputs = self._unfused(run(*self._unfused(args)))
             return [
-                x[None] if yes else x for x, yes in zip(run(*args), gives, strict=True)
+                x[None] if yes else x for x, yes in zip(outputs, gives, strict=True)
             ]
 
         axis, sizes = workers.axes[0], workers.mesh.shape
@@ -105,6 +113,18 @@ class Program:
             axis_names=set(sizes) if is_one_device else {axis},
             check_vma=False,  # the marks say which outputs are equal on all workers
         )(*args)
+
+    def _unfused(self, arrays: list) -> list:
+        """Keep XLA:CPU from fusing the worker axis of the state with computations.
+
+        It would need more than half a model of additional memory. The state starts at
+        the second array.
+        """
+        places = [k for k, yes in enumerate(self._layout.stacked, 1) if yes]
+        own = dict(
+            zip(places, fusion.materialize([arrays[k] for k in places]), strict=True)
+        )
+        return [own.get(k, x) for k, x in enumerate(arrays)]
 
 
 def _differs(found: Sequence[int]) -> list[bool]:

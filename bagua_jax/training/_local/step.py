@@ -112,9 +112,13 @@ class LocalStep:
 
     def lower(self, state: Any, /, *inputs: Any, **named: Any) -> jax.stages.Lowered:
         """Lower a step as ``jax.jit(...).lower`` does, for ``wire.count``."""
+        return self.trace(state, *inputs, **named).lower()
+
+    def trace(self, state: Any, /, *inputs: Any, **named: Any) -> jax.stages.Traced:
+        """Trace a step as ``jax.jit(...).trace`` does, to lower it for any platform."""
         program, args = self._prepare(state, inputs, named)
         with placing.context(self.workers.mesh):
-            return program.jitted.lower(*args)
+            return program.jitted.trace(*args)
 
     def average(self, state: LocalState) -> Any:
         """Return the workers' mean as an ordinary state, in the trainer's shardings.
@@ -228,6 +232,7 @@ class LocalStep:
         stacked = [bool(mark & marks.DIFFERS) for mark in found.inputs[: len(differs)]]
         if layout is None:
             layout = Layout(ordinary, stacked, params, self._algorithm, self.workers)
+            layout.exchange.warn_if_repeated()
         elif (stacked, ordinary.types) != (layout.stacked, given.types):
             raise ValueError(
                 "local_training: with these inputs more leaves of the state differ "

@@ -1,0 +1,187 @@
+"""Test the errors and warnings of ``local_training``, and follow their cures."""
+
+import functools
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from jax.sharding import PartitionSpec as P
+from local_steps import ROWS, descend, diloco, distance, draw, make_mesh, put, wrap
+
+from bagua_jax import Workers, algorithms, local_training
+
+FIRST, X = {"params": jnp.ones(8)}, draw(12, 5, 8)
+HIERARCHY = Workers.on(make_mesh(), ROWS[0], joined=None)
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"batch_axes": None}, "no input is sharded over 'data'"),
+        ({"batch_axes": 1}, r"cannot share dimension 1 of inputs\[0\]"),
+        ({"batch_axes": 5}, "cannot share dimension 5"),
+        ({"batch_axes": (0, None)}, "for each of the 1 positional inputs"),
+        ({"params": lambda s: 2 * s["params"]}, "not a leaf of the state"),
+        ({"noise": "some"}, "noise"),
+        ({"train_step": lambda s, x: x.sum()}, "must return the new state"),
+        ({"train_step": lambda s, x: {"params": x[0]}}, "structure and shapes"),
+        ({"train_step": lambda s, x: optax.tree.cast(s, int)}, "must keep the dtype"),
+        ({"algorithm": algorithms.bytegrad(axis_name="data")}, "exchange=algorithm"),
+        (
+            {"algorithm": algorithms.des_loc(0.1, axis_name="data", local_steps=2)},
+            "is an optimizer",
+        ),
+        ({"algorithm": optax.chain(optax.sgd(0.1), diloco())}, "algorithm alone"),
+        ({"algorithm": optax.identity()}, "must communicate over 'data'"),
+    ],
+)
+def test_mistakes_are_refused(options, words):
+    with pytest.raises(ValueError, match=f"local_training: .*{words}"):
+        wrap(**{"train_step": descend, "where": 2} | options)(FIRST, X)
+
+
+@pytest.mark.parametrize("name", ["train_step", "algorithm", "workers", "params"])
+def test_arguments_of_the_wrong_type_are_refused(name):
+    arguments = {"train_step": descend, "algorithm": diloco(), "params": dict.values}
+    with pytest.raises(TypeError, match=f"local_training: {name} must be"):
+        local_training(**arguments | {"workers": Workers.simulate(2), name: None})
+
+
+def test_an_algorithm_must_not_average_the_shards_of_a_worker():
+    first = put(FIRST, HIERARCHY.mesh, P("fsdp"))
+    with pytest.raises(ValueError, match="must communicate over 'data'"):
+        wrap(descend, HIERARCHY.mesh, diloco(axis_name="fsdp"), batch_axes=0)(first, X)
+    with pytest.raises(ValueError, match="Give it axis_name='data'"):
+        wrap(descend, HIERARCHY, diloco(axis_name=ROWS[0]), batch_axes=0)(first, X)
+    with pytest.raises(ValueError, match="must communicate over 'data' only"):
+        wrap(descend, HIERARCHY.mesh, diloco(axis_name=ROWS[0]), batch_axes=0)(first, X)
+    wrap(descend, HIERARCHY, diloco(axis_name="data"), batch_axes=0)(first, X)
+
+
+def test_devices_that_would_send_the_same_replica_are_told_to_share_it():
+    first = {"params": jax.ShapeDtypeStruct((2**20,), jnp.float32)}
+    with pytest.warns(UserWarning, match=r"2.0 times.*axis_name=\('data', 'fsdp'\)"):
+        wrap(descend, HIERARCHY.mesh, batch_axes=0).init(first, X)
+    wrap(descend, HIERARCHY, diloco(axis_name=ROWS[0]), batch_axes=0).init(first, X)
+
+
+def test_calls_in_the_wrong_order_or_place_are_refused():
+    state, step = wrap(descend, 2).init(FIRST, X), wrap(descend, 2)
+    with pytest.raises(ValueError, match=r"Call step.init\(ordinary_state"):
+        step(state, X)
+    with pytest.raises(ValueError, match="cannot be called inside jax.jit"):
+        jax.jit(step)(FIRST, X)
+    with pytest.raises(
+        TypeError, match="average: the state must be that of all workers"
+    ):
+        step.average(FIRST)
+    step.init(jax.eval_shape(lambda: FIRST), X)
+    step(state, X)
+
+
+@pytest.mark.parametrize(
+    ("train_step", "words"),
+    [
+        (lambda s, x: (s, x.reshape(12, 40)), r"\(12, 5, 8\) -> \(6, 5, 8\)"),
+        (lambda s, x: (s, jax.lax.pmean(x, "data")), "Remove the collectives"),
+    ],
+)
+def test_errors_of_the_step_get_a_note(train_step, words):
+    with pytest.raises((TypeError, NameError), match=words):
+        wrap(train_step, 2)(FIRST, X)
+
+
+# --- a batch size that is built in ---
+
+
+def _accumulated(size, w, x):
+    return jax.lax.scan(lambda c, row: (c + jnp.sum(row @ w), None), 0.0, x)[0] / size
+
+
+BUILT_IN = {
+    "rows": lambda size, w, x: jnp.sum(x @ w) / size,
+    "tokens": lambda size, w, x: jnp.sum((x @ w) ** 2) / (5 * size),
+    "factor": lambda size, w, x: jax.jit(lambda y: y.sum() * (1 / size))(x @ w),
+    "gradient": lambda size, w, x: (x[:, 0].T @ x[:, 1] / size @ w).sum(),
+    "accumulated": _accumulated,
+    "reshape": lambda size, w, x: jnp.mean(
+        (x * w[None, None]).reshape(size, -1).max(1)
+    ),
+}
+
+
+def _step_of(loss):
+    return lambda state, x: (state, jax.value_and_grad(loss)(state["params"], x))
+
+
+@pytest.mark.parametrize("name", BUILT_IN)
+def test_a_built_in_global_batch_size_is_named_by_its_line(name):
+    def init(size):
+        wrap(_step_of(functools.partial(BUILT_IN[name], size)), 2).init(FIRST, X)
+
+    with pytest.warns(UserWarning, match=r"test_guards.py:\d+.* (12|60), a constant"):
+        init(12)
+    init(6)
+
+
+@pytest.mark.parametrize(
+    "loss",
+    [
+        lambda w, x: jnp.mean(x @ w),
+        lambda w, x: jnp.sum(x @ w) / (2 * len(x)),
+        lambda w, x: jnp.mean(jnp.mean(x @ jnp.tile(w[:, None], 12), -1) ** 2),
+        lambda w, x: jnp.mean(x @ w / 12),
+        lambda w, x: jnp.mean(jnp.tile(w, 3).reshape(12, 2)) * x.sum(),
+        lambda w, x: jnp.mean(jnp.concatenate([x, x]).reshape(-1, 40)) * w.sum(),
+    ],
+)
+def test_other_uses_of_the_same_number_cause_no_warning(loss):
+    assert wrap(_step_of(loss), 2).init(FIRST, X)["each"]["params"].shape == (2, 8)
+
+
+# --- values that are not finite ---
+
+ADAM = optax.adam(0.1)
+
+
+def adam_step(state, x):
+    update, opt = ADAM.update(state["params"] - x[0], state["opt"])
+    new = {
+        "params": state["params"] + update,
+        "opt": opt,
+        "seen": state["seen"] + x.sum(),
+    }
+    return state | new | {"unset": jnp.where(x.sum() == 1, jnp.nan, 0)}, x.sum()
+
+
+@pytest.mark.parametrize("where", [3, (3, 2)])
+def test_a_workers_nan_is_reported_and_reaches_nobody(where):
+    step = wrap(adam_step, where if where == 3 else make_mesh(where), batch_axes=0)
+    first = FIRST | {"opt": ADAM.init(FIRST["params"]), "seen": 0.0, "unset": 0.0}
+    state, _ = step(first, np.float32([1, 2, 3]))
+    assert np.isnan(state["each"]["unset"][0])  # a NaN on purpose stays
+    state, _ = step(state, np.float32([4, 5, 6]))
+    before = jax.device_get(state["each"])
+    with pytest.warns(RuntimeWarning, match="in call 3, worker 1 computed parameters"):
+        state, loss = step(state, np.float32([4, np.nan, 6]))
+        step.average(state)
+    assert np.isnan(loss).tolist() == [False, True, False]
+    for name in ("params", "seen"):
+        changed = np.reshape(state["each"][name] != before[name], (3, -1)).all(1)
+        assert changed.tolist() == [True, False, True]
+    for _ in range(3):  # through two exchanges; the worker takes part again
+        before = jax.device_get(state["each"]["opt"][0].mu)
+        state, _ = step(state, np.float32([4, 5, 6]))
+    assert np.all(state["each"]["opt"][0].mu != before)
+    assert np.isfinite(distance(step.average(state)["params"], 0))
+
+
+def test_a_worker_that_always_fails_is_reported_less_and_less_often():
+    step, state = wrap(descend, 2), FIRST
+    with pytest.warns(RuntimeWarning, match="worker 0") as said:
+        for _ in range(9):
+            state, _ = step(state, np.float32([np.inf, 3]))
+        mean = step.average(state)
+    assert len(said) == 4 and np.all(mean["params"] > 2)

@@ -1,0 +1,174 @@
+"""The cost of ``local_training``, against the plain step on one worker's batch.
+
+``python -m benchmarks.local_training`` trains a small transformer with AdamW and DiLoCo
+on two workers, and writes benchmarks/results/local_training.json. In the plain program
+the devices of each worker run the unchanged step on the same rows, so both programs
+compute equally much. With ``--h100`` it instead counts the memory traffic of a step
+between exchanges, compiled for H100s; that needs ``bagua-jax[plan-gpu]``.
+"""
+
+import argparse
+import json
+import math
+import statistics
+import time
+from pathlib import Path
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax.sharding import NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from bagua_jax import Workers, algorithms, local_training, planning, wire
+from bagua_jax._internal.columns import columns
+from bagua_jax.planning._kernels import kernels, traffic
+from bagua_jax.planning.compiling import _optimized_hlo
+
+RESULT = Path(__file__).parent / "results" / "local_training.json"
+GOALS = {"bytes between exchanges": 0, "time": 1.1, "memory": 0.5, "compile time": 1.6}
+WIDTH, LAYERS, WORDS, ROWS, LENGTH = 256, 4, 1024, 8, 64  # rows of one worker
+TX = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(1e-3))
+
+
+def make_params():
+    rng = np.random.default_rng(0)
+    shapes = {"qkv": (1, 3), "out": (1, 1), "up": (1, 4), "down": (4, 1)}
+
+    def matrix(rows, columns):
+        return np.float32(rng.normal(size=(rows, columns)) / math.sqrt(rows))
+
+    layers = [
+        {name: matrix(a * WIDTH, b * WIDTH) for name, (a, b) in shapes.items()}
+        for _ in range(LAYERS)
+    ]
+    return {"embed": matrix(WORDS, WIDTH), "layers": layers}
+
+
+def loss_fn(params, tokens):
+    h = params["embed"][tokens]
+    for layer in params["layers"]:
+        qkv = (jax.nn.standardize(h) @ layer["qkv"]).reshape(*tokens.shape, -1, 64)
+        mixed = jax.nn.dot_product_attention(*jnp.split(qkv, 3, 2), is_causal=True)
+        h += mixed.reshape(h.shape) @ layer["out"]
+        h += jax.nn.gelu(jax.nn.standardize(h) @ layer["up"]) @ layer["down"]
+    logits = h[:, :-1] @ params["embed"].T
+    return optax.softmax_cross_entropy_with_integer_labels(logits, tokens[:, 1:]).mean()
+
+
+def make_step(gradient=None, tx=TX):
+    """Return a new function, so that no trace is shared between the programs."""
+
+    def train_step(state, batch):
+        loss, grads = (gradient or jax.value_and_grad(loss_fn))(state[0], batch)
+        updates, opt_state = tx.update(grads, state[1], state[0])
+        return (optax.apply_updates(state[0], updates), opt_state), loss
+
+    return train_step
+
+
+def cpu_seconds(work):
+    start = time.process_time()
+    result = jax.block_until_ready(work())
+    return time.process_time() - start, result
+
+
+def measure(shards: int, steps: int) -> dict[str, float]:
+    """Compare the programs for two workers of so many devices each."""
+    workers = Workers.devices(2, "data", shards={"fsdp": shards})
+
+    def put(tree, *spec):
+        return jax.device_put(tree, NamedSharding(workers.mesh, P(*spec)))
+
+    def start():
+        params = put(make_params(), "fsdp")
+        opt_state = jax.tree.map(lambda x: x if x.ndim else put(x), TX.init(params))
+        return params, opt_state
+
+    tokens = np.random.default_rng(1).integers(WORDS, size=(2 * ROWS, LENGTH))
+    own, whole = put(tokens[:ROWS], "fsdp"), put(tokens, ("data", "fsdp"))
+    state, first = start(), start()
+    kept = jax.tree.map(lambda x: x.sharding, state), None
+    plain = jax.jit(make_step(), donate_argnums=0, out_shardings=kept)
+    diloco = algorithms.diloco(axis_name="data", local_steps=10 * steps)
+    step = local_training(make_step(), diloco, workers, params=lambda s: s[0])
+    jax.clear_caches()
+    plain_seconds, plain = cpu_seconds(lambda: plain.lower(state, own).compile())
+    jax.clear_caches()
+    init_seconds, local = cpu_seconds(lambda: step.init(first, whole))
+    seconds, compiled = cpu_seconds(lambda: step.lower(local, whole).compile())
+    ratios = []
+    for _ in range(steps):
+        before, (state, _) = cpu_seconds(lambda s=state: plain(s, own))
+        after, (local, _) = cpu_seconds(lambda s=local: step(s, whole))
+        ratios.append(after / before)
+    sent = [
+        c for c in wire.count(compiled).collectives if "branch_shares" not in c.path
+    ]
+    owner = np.repeat(np.arange(2), shards)
+    model = sum(x.nbytes for x in jax.tree.leaves(first[0])) / shards
+    memory = [c.memory_analysis().temp_size_in_bytes / model for c in (plain, compiled)]
+    return {
+        "bytes between exchanges": sum(c.bytes_between(owner) for c in sent),
+        "time": round(statistics.median(ratios), 2),
+        "memory": round(memory[1] - memory[0], 2),
+        "compile time": round((init_seconds + seconds) / plain_seconds, 2),
+    }
+
+
+def h100_traffic(algorithm: optax.GradientTransformation, top: int = 0) -> float:
+    """Count bytes per parameter of AdamW and the algorithm between exchanges."""
+    workers, tx = Workers.abstract(8, "data"), optax.adamw(1e-3)
+
+    def gradient(params, batch):
+        with jax.named_scope("backward_pass"):  # not counted
+            grads = jnp.broadcast_to(batch[0], params.shape) * params
+            return 0.0, jax.lax.optimization_barrier(grads)
+
+    step = local_training(
+        make_step(gradient, tx), algorithm, workers, params=lambda s: s[0], batch_axes=0
+    )
+    params = jax.ShapeDtypeStruct((8, 2048, 8192), jnp.float32)
+    state, batch = (params, jax.eval_shape(tx.init, params)), np.zeros(8, np.float32)
+    lowered = step.trace(state, batch).lower(lowering_platforms=("cuda",))
+    hlo = _optimized_hlo(lowered, planning.Cluster.parse("1x8:h100"))
+    found = [k for k in kernels(hlo, "quietest") if "backward_pass" not in k.path]
+    for kernel in sorted(found, key=lambda k: -traffic([k]))[:top]:
+        print(f"{traffic([kernel]) / params.size:6.2f}  {kernel.kind}  {kernel.shape}")
+    return round(traffic(found) / params.size, 1)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    add = parser.add_argument
+    add("--steps", type=int, default=15, help="timed steps of each program")
+    add("--h100", action="store_true", help="count memory traffic on H100s instead")
+    add("--top", type=int, default=0, help="with --h100, list so many kernels")
+    given = parser.parse_args()
+    if given.h100:
+        options = {"axis_name": "data", "local_steps": 30}
+        family = {
+            "diloco": algorithms.diloco(**options),
+            "streaming_diloco": algorithms.streaming_diloco(**options, fragments=3),
+            "sparse_loco": algorithms.sparse_loco(**options),
+        }
+        rows = [[name, str(h100_traffic(tx, given.top))] for name, tx in family.items()]
+        print(columns([["algorithm", "bytes per parameter"], *rows], "<>"))
+        print("Between exchanges; counted, not run. AdamW needs 28, the goal is 30.")
+        return
+    jax.config.update("jax_num_cpu_devices", 4)
+    jax.config.update("jax_enable_compilation_cache", False)
+    results = {f"2 x {shards}": measure(shards, given.steps) for shards in (1, 2)}
+    rows = [["workers x devices", *GOALS], ["goal, at most", *map(str, GOALS.values())]]
+    rows += [[name, *map(str, found.values())] for name, found in results.items()]
+    print(columns(rows, "<>>>>"))
+    print(
+        "Times are ratios of CPU seconds; compile time includes tracing and init. "
+        "Memory is the additional temporary memory, in a device's shards of the model."
+    )
+    RESULT.write_text(json.dumps(results, indent=1) + "\n", "utf-8")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,149 @@
+"""Test ``local_training`` in Keras' ``fit``."""
+
+import jax
+import numpy as np
+import pytest
+from local_steps import diloco, distance, draw
+
+from bagua_jax import Workers, algorithms, local_training
+
+pytestmark = [
+    pytest.mark.slow,
+    # Keras' variables and arrays do not support this option of NumPy 2.
+    pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
+]
+
+X, Y = draw(24, 4), np.float32(draw(24, 1) > 0)
+FIT = {"batch_size": 8, "shuffle": False, "verbose": 0}
+
+
+@pytest.fixture
+def keras(monkeypatch, tmp_path):
+    monkeypatch.setenv("KERAS_BACKEND", "jax")
+    monkeypatch.setenv("KERAS_HOME", str(tmp_path))
+    with jax.numpy_rank_promotion("allow"):
+        yield pytest.importorskip("keras", exc_type=ImportError)
+
+
+def make_model(keras, **options):
+    keras.utils.set_random_seed(0)
+    layers = keras.layers
+    model = keras.Sequential(
+        [keras.Input((4,)), layers.BatchNormalization(), layers.Dense(1, "sigmoid")]
+    )
+    metrics = [keras.metrics.TruePositives(name="hits")]
+    model.compile(keras.optimizers.SGD(0.1, 0.9), "mse", metrics=metrics, **options)
+    return model
+
+
+def rate_of(epoch):
+    return 0.1 / (1 + epoch)
+
+
+def loop(keras, epochs):
+    """Return the mean weights and each epoch's logs of DiLoCo with two Keras models."""
+    models, history = [make_model(keras) for _ in range(2)], []
+    outer = [np.array(w) for w in models[0].trainable_weights]
+    speed, t = [0 * w for w in outer], 0
+    for epoch in range(epochs):
+        logs = []
+        for x, y in zip(np.split(X, 3), np.split(Y, 3), strict=True):
+            for model, *rows in zip(
+                models, np.split(x, 2), np.split(y, 2), strict=True
+            ):
+                model.optimizer.learning_rate = rate_of(epoch)
+                logs.append(model.train_on_batch(*rows))
+            if (t := t + 1) % 2 == 0:
+                for k in range(len(outer)):
+                    variables = [model.trainable_weights[k] for model in models]
+                    move = outer[k] - np.mean([v.numpy() for v in variables], 0)
+                    speed[k] = 0.9 * speed[k] + move
+                    outer[k] = outer[k] - 0.7 * (move + 0.9 * speed[k])
+                    for variable in variables:
+                        variable.assign(outer[k])
+        history.append((np.mean(logs, 0)[0], np.sum(logs, 0)[1]))
+    weights = [model.get_weights() for model in models]
+    return jax.tree.map(lambda a, b: (a + b) / 2, *weights), np.array(history)
+
+
+@pytest.mark.parametrize("make", [Workers.simulate, Workers.devices])
+def test_fit_over_epochs_with_validation_and_callbacks_equals_the_loop(keras, make):
+    model = make_model(keras)
+    local_training(model, diloco(), make(2, "data"))
+    schedule = keras.callbacks.LearningRateScheduler(rate_of)
+    history = model.fit(
+        X, Y, epochs=3, validation_data=(X, Y), callbacks=[schedule], **FIT
+    ).history
+    weights, logs = loop(keras, 3)
+    assert distance(model.get_weights(), weights) < 1e-5
+    np.testing.assert_allclose(np.c_[history["loss"], history["hits"]], logs, rtol=1e-5)
+    assert model.evaluate(X, Y, verbose=0)[0] == pytest.approx(
+        history["val_loss"][-1], 1e-5
+    )
+
+
+def wrapped(keras, workers, algorithm=None):
+    model = make_model(keras)
+    model.optimizer.build(model.trainable_variables)
+    return model, local_training(model, algorithm or diloco(), workers)
+
+
+def test_fit_resumes_in_mid_round_from_its_own_files(keras, tmp_path):
+    two, file = Workers.devices(2, "data"), tmp_path / "run.weights.h5"
+    model, step = wrapped(keras, two)
+    model.fit(X, Y, **FIT)
+    model.save_weights(file)
+    model.save(tmp_path / "model.keras")
+    saved, mean = jax.device_get(step.state), model.get_weights()
+    assert (
+        distance(keras.saving.load_model(tmp_path / "model.keras").get_weights(), mean)
+        == 0
+    )
+    loss = model.fit(X, Y, **FIT).history["loss"]
+    for is_file in True, False:
+        other, again = wrapped(keras, two)
+        if is_file:
+            other.load_weights(file)
+        else:
+            again.state = saved
+        assert other.fit(X, Y, **FIT).history["loss"] == loss
+        assert distance(again.state, step.state) == 0
+    other, again = wrapped(keras, Workers.simulate(4, "data"))
+    other.load_weights(file)
+    other.train_on_batch(X[:8], Y[:8])
+    assert again.state["exchange"].count == 4
+    other, _ = wrapped(
+        keras, two, algorithms.local_sgd(axis_name="data", local_steps=2)
+    )
+    other.load_weights(file)
+    with pytest.warns(UserWarning, match="belongs to another optimizer or algorithm"):
+        other.train_on_batch(X[:8], Y[:8])
+
+
+def test_new_weights_reach_the_workers_and_survive_a_refusal(keras):
+    workers = Workers.simulate(2, "data")
+    model, _ = wrapped(keras, workers, algorithms.bytegrad(axis_name="data"))
+    first = model.get_weights()
+    with pytest.raises(ValueError, match="must exchange models"):
+        model.fit(X, Y, **FIT)
+    step = local_training(model, diloco(), workers)
+    model.fit(X, Y, **FIT)
+    model.set_weights(first)
+    model.train_on_batch(X[:8], Y[:8])
+    assert distance(step.state["exchange"].anchor, first[:2] + first[4:]) == 0
+
+
+def test_fit_says_what_it_leaves_out_and_what_it_cannot_save(keras):
+    model = make_model(keras)
+    step = local_training(model, diloco(), Workers.simulate(4, "data"))
+    with pytest.warns(UserWarning, match="batch of 2 rows, so its last 2 are left out"):
+        model.fit(X[:18], Y[:18], **FIT)
+    assert model.optimizer.iterations == 2
+    model.compile("sgd", "mse")  # the workers start again, with the new optimizer
+    with pytest.warns(UserWarning, match="the model is read after every step"):
+        for _ in range(8):
+            model.train_on_batch(X[:8], Y[:8])
+    assert step.state["exchange"].count == 8
+    model.compile("sgd", "mse", steps_per_execution=2)
+    with pytest.raises(ValueError, match="steps_per_execution must be 1"):
+        model.fit(X, Y, **FIT)

@@ -1,0 +1,84 @@
+"""Run ``local_training`` in two processes, each of which is a worker of two devices."""
+
+import os
+import socket
+import subprocess
+import sys
+
+import pytest
+
+PROGRAM = """
+import pathlib, sys, time, warnings
+import jax
+jax.distributed.initialize(sys.argv[1], 2, int(sys.argv[2]))
+from local_steps import *
+from bagua_jax import processes
+
+me, signal = jax.process_index(), pathlib.Path(sys.argv[3])
+mesh = make_mesh()
+
+def train_step(state, x):
+    grad = jax.grad(lambda w: jnp.mean((x @ w - x) ** 2))(state["params"])
+    return {"params": state["params"] - grad}, x.sum(0)
+
+def own(x, spec):
+    sharding = NamedSharding(mesh, spec)
+    return jax.make_array_from_callback(x.shape, sharding, lambda i: x[i])
+
+plain = {"params": PARAMS["head"]}
+first = {"params": own(PARAMS["head"], P("fsdp"))}
+step = wrap(train_step, mesh, diloco(3), batch_axes=0)
+state, sums = step(first, own(BATCHES[0], ROWS))
+assert distance(step.workers.rows(sums), np.split(BATCHES[0], 2)[me].sum(0)) < 1e-4
+assert step.workers.rows(sums).shape == (1, 48)
+
+# The second worker starts its local step only after the first has finished its own.
+while me and not signal.exists():
+    time.sleep(0.05)
+state, _ = step(state, BATCHES[1])
+signal.touch()
+
+for batch in BATCHES[2:4]:
+    state, _ = step(state, batch)
+right = reference(train_step, plain, BATCHES[:4], 2, 3)["params"]
+assert distance(step.workers.rows(state["each"]["params"]), right[me]) < 1e-5
+assert distance(processes.fetch(step.average(state)), right.mean(0)) < 1e-5
+
+four = wrap(train_step, make_mesh((4, 1)), diloco(3), batch_axes=0)
+resized = four.resize(state, four.init(plain, BATCHES[0]))
+assert distance(processes.fetch(resized["each"]), right.mean(0)) < 1e-5
+
+state = step.replace(state, lambda _: plain)
+with warnings.catch_warnings(record=True) as said:
+    warnings.simplefilter("always")
+    state, _ = step(state, np.concatenate([np.nan * BATCHES[0, :48], BATCHES[0, 48:]]))
+    step.average(state)
+assert sum("worker 0 computed" in str(w.message) for w in said) == 1 - me
+moved = distance(step.workers.rows(state["each"]["params"]), plain)
+assert (moved > 0) == me
+"""
+
+
+@pytest.mark.slow
+def test_processes_take_local_steps_without_waiting_for_each_other(tmp_path):
+    with socket.create_server(("localhost", 0)) as server:
+        address = f"localhost:{server.getsockname()[1]}"
+    settings = {
+        "JAX_NUM_CPU_DEVICES": "2",
+        "JAX_PLATFORMS": "cpu",
+        "JAX_ENABLE_COMPILATION_CACHE": "false",
+        "PYTHONPATH": os.pathsep.join(sys.path),
+    }
+    command = [sys.executable, "-c", PROGRAM, address]
+    started = [
+        subprocess.Popen(
+            [*command, str(k), tmp_path / "done"], env=os.environ | settings
+        )
+        for k in range(2)
+    ]
+    try:
+        assert [process.wait(timeout=600) for process in started] == [0, 0]
+    finally:
+        for process in started:
+            process.kill()
+            process.wait()

@@ -13,7 +13,8 @@ number of ports of a node. The alpha-beta model turns them into:
 :func:`calibrate` fits single links to measurements, and :func:`fit_network` a whole
 network; ``bagua-jax calibrate`` takes the measurements.
 
-All results are predictions. The constants of the presets are assumed, not measured;
+All results are predictions. Presets of data centers model NCCL's algorithms and
+protocols, and docs/planning.md compares them with published times.
 ``Network.origin`` records the source of a network's constants.
 """
 

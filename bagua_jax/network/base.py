@@ -9,6 +9,7 @@ import numpy as np
 
 from bagua_jax._internal.arguments import require, require_within
 from bagua_jax._internal.renamed import takes_old_names
+from bagua_jax.network._nccl import Nccl
 
 __all__ = ["GBIT", "Link", "Network"]
 
@@ -101,6 +102,9 @@ class Network:
         codecs: seconds per element that a device needs to compress and decompress, by
             the compressor's name in configs; ``"copy"`` for a copy. Compressors that
             were not measured take 0 s.
+        nccl: set by the presets of data centers. Collectives then take the time of
+            NCCL's fastest algorithm and protocol on these links, with its launch and
+            its hops inside a node. With ``None`` only latencies and bandwidths count.
 
     Raises:
         ValueError: if the matrices are not square and of equal size, a latency is
@@ -117,6 +121,7 @@ class Network:
         default_factory=dict
     )
     codecs: Mapping[str, float] = dataclasses.field(default_factory=_Seconds)
+    nccl: Nccl | None = None
 
     def __post_init__(self) -> None:
         latency = np.array(self.latency, np.float64)
@@ -291,6 +296,11 @@ class Network:
                 delay = _format_range(self.latency[pairs] * 1e6)
                 rate = _format_range(self.bandwidth[pairs] / GBIT)
                 lines.append(f"  {level}: {delay} us, {rate} Gbit/s of payload")
+        if self.nccl:
+            limit = self.nccl.port_limit
+            lines.append("  collectives: as NCCL runs them")
+            if cross.any() and limit < self.bandwidth[cross].min():
+                lines[-1] += f", whose sockets fill {limit / GBIT:.0f} Gbit/s of a port"
         if self.exchanges:
             lines.append(f"  measured, by size: {', '.join(self.exchanges)}")
         return "\n".join(lines)

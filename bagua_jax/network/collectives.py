@@ -15,6 +15,9 @@ at most twice the time of such a ring; on equal links with bandwidth beta it is 
 h(alpha + b/beta). A ring can use one port of a node for each of its devices in that
 node, like the rings of NCCL's channels.
 
+On presets of data centers, these loads enter a model of NCCL's algorithms and protocols
+instead (``Network.nccl``; docs/planning.md states its accuracy).
+
 If a network has measured collectives, each predicted time is multiplied by the factor
 for its kind and message size (:meth:`bagua_jax.network.Network.factor`).
 """
@@ -27,6 +30,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 import numpy as np
 
 from bagua_jax._internal.arguments import require, require_within
+from bagua_jax.network import _nccl
 from bagua_jax.network.base import Network
 
 if TYPE_CHECKING:
@@ -67,7 +71,7 @@ def all_reduce(
     num_bytes: float,
     groups: Devices | None = None,
     *,
-    algorithm: Literal["ring", "tree"] = "ring",
+    algorithm: Literal["auto", "ring", "tree"] = "auto",
     dtype: str = "",
 ) -> Cost:
     r"""Predict an all-reduce.
@@ -90,7 +94,9 @@ def all_reduce(
         num_bytes: S, operand bytes of one device.
         groups: [groups, n] devices in the order of the ring, all groups of equal size;
             by default one group of all devices.
-        algorithm: ``"ring"`` or ``"tree"``; measured factors only apply to rings.
+        algorithm: ``"ring"``, ``"tree"``, or ``"auto"``: NCCL's fastest if the network
+            has ``nccl``, and otherwise a ring. Measured factors do not apply to
+            ``"tree"``.
         dtype: such as ``"f16"``; selects the measured factor for this dtype, if the
             network has one.
 
@@ -106,12 +112,19 @@ def all_reduce(
         >>> f"{ring.seconds:.3f} s, {tree.seconds:.3f} s"
         '1.506 s, 4.004 s'
     """
-    rule = "all_reduce: algorithm must be 'ring' or 'tree'"
-    require(algorithm in ("ring", "tree"), rule, algorithm)
+    rule = "all_reduce: algorithm must be 'auto', 'ring' or 'tree'"
+    require(algorithm in ("auto", "ring", "tree"), rule, algorithm)
     at = _group_array(network, groups, "all_reduce")
     n = at.shape[1]
-    if algorithm == "ring":
-        cost = _ring_cost(network, at, num_bytes / n, hops=2 * (n - 1))
+    nccl = network.nccl if n > 1 else None
+    if nccl and algorithm == "tree":
+        return Cost(*_nccl.tree(nccl, _route(network, at, num_bytes), num_bytes))
+    if algorithm != "tree":
+        if nccl and algorithm == "auto":
+            route = _route(network, at, num_bytes)
+            cost = Cost(*_nccl.all_reduce(nccl, route, num_bytes))
+        else:
+            cost = _ring_cost(network, at, num_bytes / n, laps=2)
         return _apply_factor(cost, network, "all-reduce", num_bytes / n, dtype)
     rounds, stride = [], 1
     while stride < n:
@@ -137,7 +150,7 @@ def reduce_scatter(
     """
     at = _group_array(network, groups, "reduce_scatter")
     n = at.shape[1]
-    cost = _ring_cost(network, at, num_bytes / n, hops=n - 1)
+    cost = _ring_cost(network, at, num_bytes / n, laps=1)
     return _apply_factor(cost, network, "reduce-scatter", num_bytes / n, dtype)
 
 
@@ -150,7 +163,7 @@ def all_gather(
     bytes. Other arguments and errors are those of :func:`all_reduce`.
     """
     at = _group_array(network, groups, "all_gather")
-    cost = _ring_cost(network, at, num_bytes, hops=at.shape[1] - 1)
+    cost = _ring_cost(network, at, num_bytes, laps=1)
     return _apply_factor(cost, network, "all-gather", num_bytes)
 
 
@@ -186,6 +199,8 @@ def broadcast(
     :func:`all_reduce`.
     """
     at = _group_array(network, groups, "broadcast")
+    if network.nccl and at.shape[1] > 1:  # a ring that passes on each byte once
+        return _ring_cost(network, at, num_bytes / (at.shape[1] - 1), laps=1)
     source, target = at[:, :-1], at[:, 1:]
     load = _load_seconds(network, source, target, num_bytes).max(axis=1, initial=0.0)
     return _slowest_cost(network.latency[source, target].sum(axis=1), load)
@@ -276,7 +291,7 @@ def hierarchical_all_reduce(network: Network, num_bytes: float) -> Cost:
         >>> net = preset("10gbit", num_nodes=16, per_node=8)
         >>> flat, levels = all_reduce(net, 1336e6), hierarchical_all_reduce(net, 1336e6)
         >>> f"{flat.seconds:.3f} s, {levels.seconds:.3f} s"
-        '2.254 s, 2.136 s'
+        '2.257 s, 2.138 s'
     """
     sizes = np.bincount(network.nodes)
     rule = "hierarchical_all_reduce: nodes must have equally many devices"
@@ -309,14 +324,19 @@ def _load_seconds(
     """
     require_within("network", "num_bytes", num_bytes, 0)
     nodes = network.nodes
-    seconds = num_bytes / network.bandwidth[source, target]
+    bandwidth, ports = network.bandwidth[source, target], network.ports
     cross = nodes[source] != nodes[target]
+    if network.nccl:  # with more ports than GPUs, each GPU uses several
+        cards = max(1.0, ports * network.num_nodes / network.num_devices)
+        outer = cards * np.minimum(bandwidth, network.nccl.port_limit)
+        bandwidth, ports = np.where(cross, outer, bandwidth), ports / cards
+    seconds = num_bytes / bandwidth
     split = seconds / np.where(cross, channels, 1)
     load = np.zeros_like(seconds)
     for end in (source, target):
         # A device has separate links inside its node and to other nodes.
         lane = end + network.num_devices * cross
-        node = _sum_by_resource(nodes[end], seconds * cross) / network.ports
+        node = _sum_by_resource(nodes[end], seconds * cross) / ports
         load = np.maximum.reduce([load, _sum_by_resource(lane, split), node * cross])
     return load
 
@@ -330,24 +350,61 @@ def _concurrent_cost(
     network: Network, source: np.ndarray, target: np.ndarray, num_bytes: float
 ) -> Cost:
     load = _load_seconds(network, source, target, num_bytes)
-    return _slowest_cost(network.latency[source, target], load)
+    delay = network.latency[source, target]
+    if not network.nccl or load.size == 0:
+        return _slowest_cost(delay, load)
+    cross = network.nodes[source] != network.nodes[target]
+    near, far = (
+        int(np.bincount(source[x], minlength=1).max()) for x in (~cross, cross)
+    )
+    nodes = np.unique(network.nodes[[source, target]]).size if far else 1
+    route = _nccl.Route(near + far + 1, nodes, 0, 0, float(delay[cross].max(initial=0)))
+    slowest = float(load.max())
+    return Cost(*_nccl.pairs(network.nccl, route, num_bytes, (near, far), slowest))
 
 
-def _ring_cost(
-    network: Network, groups: np.ndarray, num_bytes: float, hops: int
-) -> Cost:
-    """Return the time of ``hops`` rounds in the ring of the slowest group."""
-    source, target = groups, np.roll(groups, -1, axis=1)
+def _ring_loads(network: Network, groups: np.ndarray, num_bytes: float) -> np.ndarray:
+    """Return the transfer time of each edge of the rings in one round, [groups, n]."""
     nodes = network.nodes[groups]
     members = (nodes[:, :, None] == nodes[:, None, :]).sum(axis=2)
     ends = np.minimum(members, np.roll(members, -1, axis=1))
     channels = np.minimum(ends, network.ports)
-    load = _load_seconds(network, source, target, num_bytes, channels).max(axis=1)
+    following = np.roll(groups, -1, axis=1)
+    return _load_seconds(network, groups, following, num_bytes, channels)
+
+
+def _route(network: Network, groups: np.ndarray, num_bytes: float) -> _nccl.Route:
+    """Describe the slowest links of groups whose devices NCCL has ordered by node."""
+    require_within("network", "num_bytes", num_bytes, 0)
+    order = np.argsort(network.nodes[groups], axis=1, kind="stable")
+    groups = np.take_along_axis(groups, order, axis=1)
+    following = np.roll(groups, -1, axis=1)
+    cross = network.nodes[groups] != network.nodes[following]
+    load = _ring_loads(network, groups, 1.0)
+    return _nccl.Route(
+        devices=groups.shape[1],
+        nodes=max(1, int(cross.sum(axis=1).max())),
+        inside=float(load[~cross].max(initial=0)),
+        between=float(load[cross].max(initial=0)),
+        latency=float(network.latency[groups, following][cross].max(initial=0)),
+    )
+
+
+def _ring_cost(
+    network: Network, groups: np.ndarray, num_bytes: float, laps: int
+) -> Cost:
+    """Return the time of ``laps`` times n - 1 rounds in the slowest group's ring."""
+    hops = laps * (groups.shape[1] - 1)
+    if network.nccl and hops:
+        route = _route(network, groups, num_bytes)
+        return Cost(*_nccl.ring(network.nccl, route, num_bytes, laps))
+    source, target = groups, np.roll(groups, -1, axis=1)
+    load = _ring_loads(network, groups, num_bytes).max(axis=1)
     delay = network.latency[source, target]
-    laps, rest = divmod(hops, groups.shape[1])
+    whole, rest = divmod(hops, groups.shape[1])
     way = np.cumsum(np.tile(delay, 2), axis=1)
     longest = (way[:, rest:][:, : groups.shape[1]] - way[:, : groups.shape[1]]).max(1)
-    return _slowest_cost(laps * delay.sum(axis=1) + longest, hops * load)
+    return _slowest_cost(whole * delay.sum(axis=1) + longest, hops * load)
 
 
 def _apply_factor(

@@ -70,7 +70,7 @@ def communication_time(
     network: Network,
     *,
     placement: Sequence[int] | None = None,
-    algorithm: Literal["ring", "tree"] = "ring",
+    algorithm: Literal["auto", "ring", "tree"] = "auto",
 ) -> CommunicationTime:
     """Predict how long the collectives of a compiled program take on a network.
 
@@ -83,7 +83,7 @@ def communication_time(
         network: the network on which it would run.
         placement: the network device of each device of the mesh, such as
             ``embed(...).device_of``; by default mesh device i is network device i.
-        algorithm: the all-reduce algorithm.
+        algorithm: as for :func:`all_reduce`.
 
     Returns:
         The prediction for each collective, and the network's constants.
@@ -101,11 +101,12 @@ def communication_time(
         ... }'''
         >>> print(communication_time(wire.count(text), network.preset("10gbit", 2, 2)))
         kind            bytes  weight  latency us  transfer us  path
-        all-reduce  1,000,000       1        69.0      1,274.6
-        predicted: 1.344 ms (0.069 ms latency)
+        all-reduce  1,000,000       1       254.4      1,274.6
+        predicted: 1.529 ms (0.2544 ms latency)
         10gbit: 4 devices on 2 nodes of 1 port; constants stated, not measured
           inside a node: 3 us, 2,966 Gbit/s of payload
           between nodes: 20 us, 9.415 Gbit/s of payload
+          collectives: as NCCL runs them
     """
     named = [d for c in count.collectives for group in c.groups for d in group]
     needed = max(named, default=-1) + 1

@@ -19,6 +19,12 @@ if TYPE_CHECKING:
     from bagua_jax.experiments._reports.comparison import Result
 
 
+USUAL_NETWORKS = (
+    *("10gbit", "25gbit", "100gbit", "400gbit", "ib100", "ib200", "ib400"),
+    *("wan", "geo"),
+)
+"""The presets that a report's page offers."""
+
 _BACKWARD_SHARE = 2 / 3  # share of the backward pass in a step's compute time
 
 

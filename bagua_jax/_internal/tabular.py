@@ -166,7 +166,7 @@ def read_rows(text: str, path: str | Path) -> Rows:
     lines = ["" if _COMMENT.match(line) else line for line in lines]
     separator = chosen or _find_separator([line for line in lines if line.strip()][:50])
     if separator == " ":
-        split = [(i, line.split()) for i, line in enumerate(lines, 1)]
+        split = _split_at_blanks(lines)
     else:
         reader = csv.reader(
             io.StringIO("\n".join(lines)),
@@ -191,6 +191,21 @@ def read_rows(text: str, path: str | Path) -> Rows:
     return Rows(kept, [at for at, _ in split], "\n".join([*titles, *notes]))
 
 
+def _split_at_blanks(lines: Sequence[str]) -> list[tuple[int, list[str]]]:
+    """Split lines at blanks, but keep each title above a matrix in one cell."""
+    split = [(i, line.split()) for i, line in enumerate(lines, 1) if line.strip()]
+    if len(split) < 3 or not all(map(is_number, split[-1][1][1:])):
+        return split
+    width = len(split[-1][1])
+    for k, (at, row) in enumerate(split[: max(0, len(split) - width)]):
+        text = " ".join(row)
+        is_sentence = len(row) > width or re.search(r"\s[(\[].*[)\]]$", text)
+        if not is_sentence or is_number(row[0]) or len(split) > width + 5:
+            break
+        split[k] = at, [text]
+    return split
+
+
 def _is_note(row: list[str]) -> bool:
     """Return whether a row has only a sentence in its first cell, such as a source."""
     text, *others = row
@@ -200,7 +215,7 @@ def _is_note(row: list[str]) -> bool:
 def _is_unit_row(header: list[str], row: list[str]) -> bool:
     """Return whether a row below the header has only units."""
     units = (cell in _EMPTY_CELLS or quantity(cell.strip("()[]")) for cell in row)
-    return all(units) and not any(map(_is_number, header))
+    return all(units) and not any(map(is_number, header))
 
 
 def _find_separator(lines: Sequence[str]) -> str:
@@ -432,7 +447,7 @@ def as_matrix(rows: Rows, path: str | Path) -> Matrix:
         # R writes the header row without the top left cell.
         cells = [["", *cells[0][:-1]], *cells[1:]]
     top, side = cells[0][1:], [row[0] for row in cells]
-    if not _is_number(cells[0][0]) and _are_names(top) and _are_names(side[1:]):
+    if not is_number(cells[0][0]) and _are_names(top) and _are_names(side[1:]):
         return _by_name(top, side[1:], rows._replace(cells=cells), path)
     if height == 1 + width and _are_names(cells[0]):
         names, cells, lines = cells[0], cells[1:], lines[1:]
@@ -445,7 +460,7 @@ def as_matrix(rows: Rows, path: str | Path) -> Matrix:
             f"{path}, line {lines[0]}: a matrix must have as many rows as columns, "
             f"with or without names; got {height} rows and {width} columns."
         )
-    _check_matrix_size(len(names), path)
+    check_matrix_size(len(names), path)
     return Matrix(cells, names, lines, rows.title)
 
 
@@ -472,7 +487,7 @@ def _by_name(top: list[str], side: list[str], rows: Rows, path: str | Path) -> M
             "one of them."
         )
     n = len(names)
-    _check_matrix_size(n, path)
+    check_matrix_size(n, path)
     index_of = {name.casefold(): i for i, name in enumerate(names)}
     cells, lines = [[""] * n for _ in range(n)], [rows.lines[0]] * n
     columns = [index_of[name.casefold()] for name in top]
@@ -488,17 +503,19 @@ def has_names(cells: Sequence[Sequence[str]]) -> bool:
     """Return whether a table has a header row and column, and numbers elsewhere."""
     names = _are_names(cells[0][1:]) and _are_names([row[0] for row in cells[1:]])
     inner = (cell for row in cells[1:] for cell in row[1:])
-    return names and all(cell in _EMPTY_CELLS or _is_number(cell) for cell in inner)
+    return names and all(cell in _EMPTY_CELLS or is_number(cell) for cell in inner)
 
 
-def _check_matrix_size(n: int, path: str | Path) -> None:
+def check_matrix_size(n: int, path: str | Path) -> None:
+    """Refuse a matrix with more than ``MAX_SIDE`` rows."""
     if n > MAX_SIDE:
         raise ValueError(
             f"{path}: a matrix must have at most {MAX_SIDE:,} rows; got {n:,}."
         )
 
 
-def _is_number(text: str) -> bool:
+def is_number(text: str) -> bool:
+    """Return whether a cell is a number, with or without a unit."""
     found = _CELL.fullmatch(text.strip()) if len(text) <= _MAX_CHARS else None
     return bool(found) and (not found[2] or quantity(found[2]) is not None)
 
@@ -508,7 +525,7 @@ def _are_names(cells: Sequence[str]) -> bool:
     if not cells or not all(cells):
         return False
     count = [str(i) for i in range(len(cells) + 1)]
-    return not any(map(_is_number, cells)) or [*cells] in (count[:-1], count[1:])
+    return not any(map(is_number, cells)) or [*cells] in (count[:-1], count[1:])
 
 
 def mirrored(values: np.ndarray) -> tuple[np.ndarray, str]:

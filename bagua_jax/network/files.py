@@ -16,6 +16,7 @@ from bagua_jax._internal.tabular import RATE, TIME
 from bagua_jax._internal.warning import warn
 from bagua_jax._internal.yaml_numbers import decimal, read_plainly
 from bagua_jax.network import matrices
+from bagua_jax.network._nccl import Nccl
 from bagua_jax.network.base import GBIT, STATED, Link, Network
 from bagua_jax.network.presets import PRESETS, TCP, nvlink, preset
 from bagua_jax.network.reports import Report, read_report
@@ -30,7 +31,7 @@ _MEASURED = {  # key in the file: attribute of Network
 _LEVEL_KEYS = ("num_nodes", "per_node", "inside", "between")
 _PAIR_KEYS = ("nodes", "latency_seconds", "bytes_per_second")
 _TABLE_KEYS = ("latency", "bandwidth", "round_trip")
-_KNOWN_KEYS = (*_COMMON, *_LEVEL_KEYS, *_PAIR_KEYS, *_TABLE_KEYS, *_MEASURED)
+_KNOWN_KEYS = (*_COMMON, *_LEVEL_KEYS, *_PAIR_KEYS, *_TABLE_KEYS, *_MEASURED, "nccl")
 _LINK_KEYS = ("latency_seconds", "bytes_per_second", "gbit_per_second", "goodput")
 _UNIT_KEYS = {"latency": "latency_seconds", "bandwidth": "bytes_per_second"}
 _TABLE_SUFFIXES = (".csv", ".tsv", ".tab")
@@ -58,7 +59,8 @@ def load(
     - YAML, written by :func:`save` or by hand: see below;
     - a table (CSV, TSV, or with spaces) of latencies or bandwidths between places, with
       or without names, with units in the cells or in the title;
-    - the output of ``iperf3 --json``: the link between nodes;
+    - a table with a row for each pair of places;
+    - the output of iperf3, as text or JSON: the link between nodes;
     - the output of nccl-tests: the link inside a node, or between nodes.
 
     A YAML file written by :func:`save` restores the same network, bit for bit. A file
@@ -83,6 +85,7 @@ def load(
       ``between``, the node of each device and the matrices of :class:`Network`.
     - ``factors_by_message_bytes``, ``codec_seconds_per_element``: measurements, the
       ``exchanges`` and ``codecs`` of :class:`Network`.
+    - ``nccl``: the constants of ``Network.nccl``, as :func:`save` writes a preset's.
 
     If one half of a matrix is empty or zero, it is filled from the other half, with a
     warning.
@@ -110,6 +113,7 @@ def load(
         10gbit: 16 devices on 2 nodes of 1 port; constants stated, not measured
           inside a node: 3 us, 2,966 Gbit/s of payload
           between nodes: 20 us, 9.415 Gbit/s of payload
+          collectives: as NCCL runs them
     """
     if name in PRESETS:
         rule = f"load: {name!r} is a preset and needs a number of workers"
@@ -147,11 +151,22 @@ def load(
         network = _from_matrices(fields, workers, per_node, common)
     else:
         network = _from_levels(fields, workers, per_node, common, nvlink(gpu))
+    if "nccl" in fields:
+        network = dataclasses.replace(network, nccl=_read_nccl(fields))
     measured = {a: _to_floats(fields[k]) for k, a in _MEASURED.items() if k in fields}
     try:
         return dataclasses.replace(network, **measured)
     except (AttributeError, TypeError, ValueError) as error:
         rule = f"{path}: {' and '.join(_MEASURED)} must map names to numbers above 0"
+        raise ValueError(f"{rule}: {error}") from None
+
+
+def _read_nccl(fields: _Fields) -> Nccl:
+    try:
+        return Nccl(**_to_floats(fields["nccl"]))
+    except (TypeError, ValueError) as error:
+        known = ", ".join(field.name for field in dataclasses.fields(Nccl))
+        rule = f"{fields.where('nccl')}: nccl must be a mapping of {known}"
         raise ValueError(f"{rule}: {error}") from None
 
 
@@ -235,7 +250,8 @@ def _from_tables(
             pairs = matrices.from_rows(value, path, key, kind, fields.row_lines(key))
         elif (table := path.parent / str(value)).is_file():
             text = tabular.read_text(table)
-            pairs = matrices.from_table(table, text, round_trip)
+            both = matrices.all_from_table(table, text, round_trip)
+            pairs = max(both, key=lambda pairs, kind=kind: pairs.kind == kind)
             require(pairs.kind == kind, f"{where}: must be a {kind}", pairs.kind)
         else:
             pairs = matrices.from_text(str(value), where, kind)
@@ -300,7 +316,7 @@ def _read_link(fields: _Fields, name: str) -> Link:
         return value
     if isinstance(value, str) and (file := fields.path.parent / value).is_file():
         report = read_report(tabular.read_text(file), file)
-        rule = f"{where} must be the name of an output of iperf3 --json or nccl-tests"
+        rule = f"{where} must be the name of an output of iperf3 or nccl-tests"
         require(report is not None, rule, value)
         assert report is not None
         fields.origins.append(report.origin)
@@ -393,18 +409,19 @@ def _read_fields(path: Path, given: Mapping[str, Any]) -> _Fields:
         given: fields that the caller passed.
     """
     text = tabular.read_text(path)
-    if report := read_report(text, path):
+    latency = None
+    if "latency" in given and tabular.is_number(str(given["latency"])):
+        latency = _read_quantity(given["latency"], f"{path}: latency", True)
+    if report := read_report(text, path, latency):
         return _fields_from_report(report, path)
     if path.suffix.lower() in _TABLE_SUFFIXES or not _is_yaml(text):
         _reject_host_list(text, path)
-        pairs = matrices.from_table(path, text, given.get("round_trip"))
-        key = "latency" if pairs.kind == TIME else "bandwidth"
-        require(
-            key not in given,
-            f"{path}: already gives the {key}, so do not pass it",
-            given,
-        )
-        return _Fields(path, {key: pairs, **given}, {})
+        tables = matrices.all_from_table(path, text, given.get("round_trip"))
+        found = {"latency" if x.kind == TIME else "bandwidth": x for x in tables}
+        for key in found:
+            rule = f"{path}: already gives the {key}, so do not pass it"
+            require(key not in given, rule, given)
+        return _Fields(path, found | dict(given), {})
     fields = _read_yaml(text, path)
     again = sorted(fields.keys() & given.keys())
     require(not again, f"{path}: already has these fields, so do not pass them", again)
@@ -571,6 +588,8 @@ def save(network: Network, path: str | Path) -> None:
     for key, attribute in _MEASURED.items():
         if found := getattr(network, attribute):
             fields[key] = dict(found)
+    if network.nccl:
+        fields["nccl"] = dataclasses.asdict(network.nccl)
     options: Any = {"sort_keys": False, "default_flow_style": None, "width": 88}
     text = _import_yaml("network.save").safe_dump(fields, **options)
     Path(path).write_text(text + matrices, encoding="utf-8")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -12,6 +12,7 @@ import numpy as np
 from bagua_jax._internal import tabular
 from bagua_jax._internal.arguments import require
 from bagua_jax._internal.warning import warn
+from bagua_jax.network import _pair_rows
 from bagua_jax.network.base import GBIT, Link, Network
 from bagua_jax.network.presets import NVLINK, TCP
 
@@ -38,17 +39,19 @@ class Pairs(NamedTuple):
         names: names of the places; may be empty.
         kind: ``tabular.TIME`` or ``tabular.RATE``.
         origin: description of the source of the values.
+        cell: names the cell (row, column) of a table, whose values may have gaps (NaN).
     """
 
     values: np.ndarray | float
     names: Sequence[str]
     kind: str
     origin: str
+    cell: Callable[[int, int], str] | None = None
 
 
 def warn_if_milliseconds(latency: float | np.ndarray, where: str) -> None:
     """Warn about a latency that is probably in milliseconds."""
-    longest = float(np.max(latency, initial=0))
+    longest = float(np.max(np.nan_to_num(latency), initial=0))
     if longest > _MAX_LATENCY:
         warn(
             f"{where}: a latency of {longest:,.6g} s one way is longer than that of "
@@ -69,22 +72,52 @@ def from_table(path: Path, text: str, round_trip: bool | None = None) -> Pairs:
         ValueError: if the table is invalid; the message names the line, row, column and
             value.
     """
-    table = tabular.as_matrix(tabular.read_rows(text, path), path)
+    return all_from_table(path, text, round_trip)[0]
+
+
+def all_from_table(path: Path, text: str, round_trip: bool | None) -> list[Pairs]:
+    """Read a matrix, or a table with a row per pair, which may have both kinds."""
+    if text.count("D\\D") > 1:
+        raise ValueError(
+            f"{path}: has several matrices of CUDA's p2pBandwidthLatencyTest. Keep one "
+            "with its title, such as `Unidirectional P2P=Enabled Bandwidth`."
+        )
+    rows = tabular.read_rows(text, path)
+    if columns := _pair_rows.read(rows, path):
+        names = columns[0].names
+
+        def pair(i: int, j: int) -> str:
+            return f"{path}: the value from {names[i]!r} to {names[j]!r}"
+
+        return [_completed(*column, pair, path, round_trip) for column in columns]
+    table = tabular.as_matrix(rows, path)
     name = table.name(path)
     unit = tabular.unit_in(table.title)
     values, kind = tabular.numbers(table.cells, name, unit=unit, skip_diagonal=True)
+    return [_completed(values, table.names, kind, table.title, name, path, round_trip)]
+
+
+def _completed(
+    values: np.ndarray,
+    names: Sequence[str],
+    kind: str,
+    title: str,
+    cell: Callable[[int, int], str],
+    path: Path,
+    round_trip: bool | None,
+) -> Pairs:
+    """Add a missing unit and missing directions, and halve round trips."""
     if not kind:
         unit = _guess_unit(values, path)
         values, kind = tabular.scaled(values, unit), unit.kind
-    values = _fill_empty(values, name, f"{path}")
-    origin = path.name
+    values, origin = _mirrored(values, f"{path}"), path.name
     if kind == tabular.TIME:
         if round_trip is None:
-            round_trip = bool(_ROUND_TRIP.search(table.title))
+            round_trip = bool(_ROUND_TRIP.search(title))
         values = values / 2 if round_trip else values
         origin += f" ({'half the round trip' if round_trip else 'read as one way'})"
         warn_if_milliseconds(values, str(path))
-    return Pairs(values, table.names, kind, origin)
+    return Pairs(values, names, kind, origin, cell)
 
 
 def _guess_unit(values: np.ndarray, path: Path) -> tabular.Quantity:
@@ -140,7 +173,10 @@ def from_rows(
     ]
     values, found = tabular.numbers(cells, name, skip_diagonal=True)
     require(found in ("", kind), f"{where} must be a {kind}", found)
-    return Pairs(_fill_empty(values, name, where), (), kind, "")
+    pairs = Pairs(_mirrored(values, where), (), kind, "", name)
+    return (
+        pairs if field in ("latency", "bandwidth") else _without_gaps(pairs, range(n))
+    )
 
 
 def from_text(text: str, where: str, kind: str) -> Pairs:
@@ -158,7 +194,7 @@ def from_text(text: str, where: str, kind: str) -> Pairs:
     return Pairs(value * (TCP if nominal else 1), (), kind, text)
 
 
-def _fill_empty(values: np.ndarray, name: Any, where: str) -> np.ndarray:
+def _mirrored(values: np.ndarray, where: str) -> np.ndarray:
     """Fill empty cells from the opposite direction, with a warning."""
     values, done = tabular.mirrored(values)
     if done:
@@ -166,11 +202,19 @@ def _fill_empty(values: np.ndarray, name: Any, where: str) -> np.ndarray:
             f"{where}: {done}; the missing values are taken from the opposite "
             "direction."
         )
-    empty = np.isnan(values) & ~np.eye(len(values), dtype=bool)
-    if empty.any():
-        i, j = np.argwhere(empty)[0]
-        raise ValueError(f"{name(i, j)}: is empty, and so is the opposite direction.")
     return values
+
+
+def _without_gaps(pairs: Pairs, places: Sequence[int]) -> Pairs:
+    """Return the pairs if there is a value between any two of the places."""
+    if pairs.cell is None:
+        return pairs
+    at = np.unique(places)
+    empty = np.isnan(np.asarray(pairs.values)[np.ix_(at, at)]) & (at[:, None] != at)
+    if empty.any():
+        cell = pairs.cell(*at[np.argwhere(empty)[0]])
+        raise ValueError(f"{cell}: is empty, and so is the opposite direction.")
+    return pairs
 
 
 def from_pairs(
@@ -218,13 +262,14 @@ def from_pairs(
         lacks = [name for name in names if name.casefold() not in row_of]
         rule = f"{where}: latencies and bandwidths must have the same names"
         require(not lacks and len(row_of) == len(names), rule, lacks[:5] or len(row_of))
-        order = [row_of[name.casefold()] for name in names]
-        values = np.asarray(bandwidth.values)[np.ix_(order, order)]
-        bandwidth = bandwidth._replace(values=values)
-    n = len(names) or max(np.shape(x.values)[0] for x in (latency, bandwidth))
-    at = _device_places(nodes, names, n, workers, per_node, where)
+    tables = [x.values for x in (latency, bandwidth) if np.ndim(x.values)]
+    n = len(names) or max(np.shape(values)[0] for values in tables)
+    at = rows = _device_places(nodes, names, n, workers, per_node, where)
+    if latency.names and row_of:
+        rows = np.array([row_of[name.casefold()] for name in names])[at]
     sides = [
-        np.broadcast_to(x.values, (n, n))[np.ix_(at, at)] for x in (latency, bandwidth)
+        np.broadcast_to(_without_gaps(x, own.tolist()).values, (n, n))[np.ix_(own, own)]
+        for x, own in ((latency, at), (bandwidth, rows))
     ]
     same = at[:, None] == at
     common.setdefault(

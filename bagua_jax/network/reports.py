@@ -1,4 +1,4 @@
-"""Read links from the output of ``iperf3 --json`` and nccl-tests."""
+"""Read links from the output of iperf3 and nccl-tests."""
 
 from __future__ import annotations
 
@@ -6,14 +6,11 @@ import json
 import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import NamedTuple
-
-import numpy as np
+from typing import Any, NamedTuple
 
 from bagua_jax._internal.warning import warn
-from bagua_jax.network.base import Link, Network
-from bagua_jax.network.calibration import Timing, factors, fit_link
-from bagua_jax.network.presets import NVLINK
+from bagua_jax.network import _nccl_tests
+from bagua_jax.network.base import Link
 
 __all__ = ["Report", "read_report"]
 
@@ -36,116 +33,110 @@ class Report(NamedTuple):
     factors: Mapping[str, Mapping[float, float]]
 
 
-def read_report(text: str, path: Path) -> Report | None:
+_IPERF_ROW = re.compile(
+    r"\[\s*(SUM|\d+)\].*?\ssec\s.*?Bytes\s+([\d.]+) ([KMGT]?)(bits|Bytes)/sec(.*)"
+)
+_SATURATED_LOSS = 1.0  # percent of UDP datagrams that a full link drops at least
+
+
+def read_report(text: str, path: Path, latency: float | None = None) -> Report | None:
     """Read the output of a measuring tool; None if the tool is unknown.
+
+    Args:
+        text: the output.
+        path: its file, for messages.
+        latency: seconds one way, instead of those that iperf3 reports.
 
     Raises:
         ValueError: if the tool reports an error, or the output does not determine a
             link.
     """
-    if text.lstrip()[:1] == "{" and re.search(r'"(intervals|end)"\s*:', text):
-        return _read_iperf(text, path)
-    header = re.search(r"^#\s+(size\s+count\s.*\bbusbw\b.*)$", text, re.MULTILINE)
-    if header:
-        return _read_nccl_tests(text, header[1].split(), text[header.end() :], path)
+    start = re.search(r"^\s*\{", text, re.MULTILINE)  # warnings may come first
+    if start and re.search(r'"(intervals|end)"\s*:', text):
+        return _read_iperf_json(text[start.end() - 1 :], path, latency)
+    if _nccl_tests.HEADER.search(text):
+        return Report(*_nccl_tests.read(text, path))
+    if _IPERF_ROW.search(text):
+        return _read_iperf_text(text, path, latency)
+    if failed := re.search(r"iperf3: error - (.*)", text):
+        raise ValueError(f"{path}: iperf3 ended with an error: {failed[1]}.")
+    if re.search(r"#\s*(nThread|Avg bus bandwidth)", text):
+        raise ValueError(
+            f"{path}: is a log of nccl-tests without the header of its table, the line "
+            "`# size count type ...`. The test may have failed before it."
+        )
     return None
 
 
-def _read_iperf(text: str, path: Path) -> Report:
+def _read_iperf_json(text: str, path: Path, latency: float | None) -> Report:
     try:
-        found = json.loads(text)
+        found, length = json.JSONDecoder().raw_decode(text)
     except json.JSONDecodeError as error:
         raise ValueError(f"{path}: incomplete output of iperf3: {error}.") from None
     if found.get("error"):
         raise ValueError(f"{path}: iperf3 ended with an error: {found['error']}.")
-    end = found.get("end") or {}
+    if '"end"' in text[length:]:
+        warn(f"{path}: has several runs of iperf3; the first is used.")
+    end: Any = found.get("end") or {}
     total = end.get("sum_received") or end.get("sum") or {}
     rate = float(total.get("bits_per_second") or 0) / 8
+    streams = end.get("streams") or []
+    settings = (found.get("start") or {}).get("test_start") or {}
+    if settings.get("protocol") == "UDP" or "lost_percent" in total:
+        lost = float(total.get("lost_percent") or 0)
+        _require_saturated(lost, rate, path)
+        rate *= 1 if "sum_received" in end else 1 - lost / 100
+    elif 0 < settings.get("target_bitrate", 0) * len(streams) < 8 * rate / 0.95:
+        raise ValueError(
+            f"{path}: iperf3 reached the rate to which -b limited it, so the link may "
+            "be faster. Run it without -b."
+        )
+    trips = [stream.get("sender", {}).get("min_rtt") for stream in streams]
+    if latency is None and any(trips):
+        latency = min(filter(None, trips)) * 1e-6 / 2
+    return _iperf_report(rate, latency, len(streams), path)
+
+
+def _read_iperf_text(text: str, path: Path, latency: float | None) -> Report:
+    first, *others = text.split("iperf Done")
+    if any(map(_IPERF_ROW.search, others)):
+        warn(f"{path}: has several runs of iperf3; the first is used.")
+    rows = _IPERF_ROW.findall(first)
+    datagrams = [r for r in rows if re.search(r"\([\d.e+-]+%\)", r[4])]
+    totals = [row for row in rows if "receiver" in row[4]] or datagrams[-1:]
+    if not totals:
+        raise ValueError(
+            f"{path}: this output of iperf has no line that ends with `receiver`. Let "
+            "iperf3 finish, best with --json."
+        )
+    _, number, prefix, unit, rest = max(totals, key=lambda row: row[0] == "SUM")
+    power = " KMGT".index(prefix or " ")
+    rate = float(number) * (1000**power / 8 if unit == "bits" else 1024**power)
+    if loss := re.search(r"\(([\d.e+-]+)%\)", rest):
+        _require_saturated(float(loss[1]), rate, path)
+        rate *= 1 if "receiver" in rest else 1 - float(loss[1]) / 100
+    return _iperf_report(rate, latency, sum(row[0] != "SUM" for row in totals), path)
+
+
+def _require_saturated(lost_percent: float, rate: float, path: Path) -> None:
+    if lost_percent < _SATURATED_LOSS:
+        raise ValueError(
+            f"{path}: iperf3 sent UDP at a fixed rate, {rate * 8 / 1e6:.4g} Mbit/s, "
+            "which did not fill the link. Run it without -u and -b."
+        )
+
+
+def _iperf_report(
+    rate: float, latency: float | None, connections: int, path: Path
+) -> Report:
     if not rate > 0:
         raise ValueError(f"{path}: iperf3 received no data; run it for some seconds.")
-    streams = end.get("streams") or []
-    trips = [stream.get("sender", {}).get("min_rtt") for stream in streams]
-    trips = [trip for trip in trips if trip]  # microseconds
-    if not trips:
+    if latency is None:
         warn(
             f"{path}: there are no round-trip times, which only TCP senders on Linux "
-            "report; a latency of 0 s is assumed. To set it, write `between: {latency: "
-            f"5 ms, bandwidth: {rate * 8 / 1e9:.4g} Gbit/s}}` into a YAML file."
+            "report, with --json; a latency of 0 s is assumed. To set it, write "
+            f"`between: {{latency: 5 ms, bandwidth: {rate / 1e6:.4g} MB/s}}` into a "
+            "YAML file."
         )
-    link = Link(min(trips, default=0) * 1e-6 / 2, rate)
-    words = f"{path.name}: iperf3, {len(streams)} connection{'s' * (len(streams) != 1)}"
-    return Report(link, None, None, words, {})
-
-
-_NCCL_KINDS = {  # test name: (HLO name, ranks -> (rounds, chunks of the buffer))
-    "all_reduce": ("all-reduce", lambda n: (2 * (n - 1), n)),
-    "all_gather": ("all-gather", lambda n: (n - 1, n)),
-    "reduce_scatter": ("reduce-scatter", lambda n: (n - 1, n)),
-    "alltoall": ("all-to-all", lambda n: (1, n / (n - 1))),
-    "sendrecv": ("collective-permute", lambda n: (1, 1)),
-}
-
-
-def _read_nccl_tests(text: str, columns: list[str], table: str, path: Path) -> Report:
-    """Fit a link to the measured times of one collective."""
-    time, bus = columns.index("time"), columns.index("busbw")
-    rows = []
-    for line in table.splitlines():
-        cells = line.split()
-        if "test starting" in line:  # another collective
-            break
-        if len(cells) == len(columns) and cells[0].isdecimal():
-            rows.append([float(cells[i]) for i in (0, time, time + 1, bus)])
-    ranks = re.findall(r"Rank\s+(\d+)\b.*?\bon\s+(\S+)\s+device", text)
-    hosts = dict(ranks)
-    n, num_nodes = len(hosts), len({*hosts.values()})
-    if n < 2 or n % num_nodes:
-        raise ValueError(
-            f"{path}: lists {n} ranks on {num_nodes} hosts. At least two ranks are "
-            "needed, and equally many on each host. Keep the lines that begin with `#  "
-            "Rank`."
-        )
-    if len({row[0] for row in rows}) < 2:
-        raise ValueError(
-            f"{path}: has {len(rows)} rows of nccl-tests, but a latency and a "
-            "bandwidth need two sizes. Run it with -b 1K -e 1G -f 2."
-        )
-    size, micros, alg_rates, bus_rates = np.array(rows).T
-    named = re.search(r"([a-z_]+)_perf", text)
-    kind = named[1] if named else _guess_collective(alg_rates, bus_rates, n)
-    if kind not in _NCCL_KINDS:
-        known = ", ".join(f"{name}_perf" for name in _NCCL_KINDS)
-        raise ValueError(f"{path}: {kind}_perf is not supported; use {known}.")
-    name, rounds_and_parts = _NCCL_KINDS[kind]
-    rounds, parts = rounds_and_parts(n)
-    inside = between = fit_link(size / parts, micros * 1e-6 / rounds)
-    # The fitted latency is a mean over all hops of the ring. Subtract the hops inside
-    # nodes, with NVLink's latency, to get the latency between nodes.
-    if num_nodes > 1:
-        hops = n * between.latency - (n - num_nodes) * NVLINK.latency
-        between = Link(max(hops / num_nodes, 0.0), between.bandwidth)
-        inside = Link(NVLINK.latency, max(NVLINK.rate, between.bandwidth))
-    shape = num_nodes, n // num_nodes
-    network = Network.from_levels(*shape, inside=inside, between=between)
-    operands = size / n if kind == "all_gather" else size
-    timings = [
-        Timing(name, int(count), (took * 1e-6,))
-        for count, took in zip(operands, micros, strict=True)
-        if count >= 1
-    ]
-    words = f"{path.name}: nccl-tests, {kind} of {n} GPUs on {num_nodes} node"
-    return Report(
-        between if num_nodes > 1 else None,
-        inside,
-        shape,
-        words + "s" * (num_nodes > 1),
-        factors(network, timings),
-    )
-
-
-def _guess_collective(alg: np.ndarray, bus: np.ndarray, n: int) -> str:
-    """Guess the collective from the ratio of bus bandwidth to algorithm bandwidth."""
-    largest = int(np.argmax(alg))
-    ratio = bus[largest] / max(alg[largest], 1e-9)
-    known = {"all_reduce": 2 * (n - 1) / n, "all_gather": (n - 1) / n, "sendrecv": 1.0}
-    return min(known, key=lambda kind: abs(known[kind] - ratio))
+    words = f"{path.name}: iperf3, {connections} connection{'s' * (connections != 1)}"
+    return Report(Link(latency or 0.0, rate), None, None, words, {})

@@ -1,37 +1,179 @@
-"""``bagua-jax what-if``: predict which algorithm is fastest on which network."""
+"""``bagua-jax what-if``: advise an algorithm for a model, a cluster and a network."""
 
 import operator
+import os
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
+import tyro
+
+from bagua_jax.experiments import config as configs
 from bagua_jax.experiments._commands import base
+from bagua_jax.experiments.config import _flags, require_ranges
+from bagua_jax.experiments.config.messages import ConfigError
+
+if TYPE_CHECKING:
+    from bagua_jax.experiments._costs.advice import Option, Question
+
+_MAX_GPUS = 1024
 
 
 @dataclass(frozen=True)
 class WhatIfCommand:
-    """Predict the step time of every algorithm on current clusters.
+    """Advise an algorithm for your model and cluster, without training or a GPU.
 
-    The model is BERT-Large on 16 nodes with 8 H100 or B200 each, with networks from 1
-    Gbit/s and 30 ms to 400 Gbit/s per GPU. The command prints the step time divided by
-    the compute time, and writes a JSON file and a heat map.
+    Example: `bagua-jax what-if --parameters 350e6 --cluster 4x8 --network 10gbit
+    --compute 0.2`. It prints each algorithm's predicted gain over the usual bfloat16
+    all-reduce, its measured cost in loss, and the lines to paste. See docs/choose.md.
+
+    Without a model, it predicts all algorithms for BERT-Large on 16 nodes of 8 GPUs
+    and seven networks, and writes a JSON file and a heat map.
 
     Attributes:
-        overlap: Communication that overlaps with compute: `none`, or `transfer` to
-            overlap the transfer time but not the latencies.
-        output: Folder for the JSON file and the figure.
-        docs: Also write the page what_if.md and its figure, without overlap, to this
+        config: A YAML file, or a name from `bagua-jax list configs`. It gives the
+            model, the workers, and more algorithms.
+        parameters: Number of parameters, such as 350e6 or 1.3B; instead of the config's
+            model.
+        cluster: NODESxGPUS such as 4x8, or NODESxGPUS:CHIP such as 4x8:a100 or
+            2x4:pcie4. The default chip is h100.
+        network: Network between the nodes: a preset such as 10gbit, ib400 or efa100,
+            or a file; see docs/planning.md.
+        ports: Network cards per node, each with the rate of the network. The default
+            is 1, or the number in the file.
+        compute: Seconds of a step on one GPU, without communication.
+        synchronous: Share of a run that uses the all-reduce before local steps begin.
+            Give 0 if you continue from a trained model.
+        json: JSON file to which the advice is written.
+        overlap: Without a model: communication that overlaps with compute: `none`, or
+            `transfer` to overlap the transfer time but not the latencies.
+        output: Without a model: folder for the JSON file and the figure.
+        docs: Without a model: also write the page what_if.md and its figures to this
             folder.
     """
 
+    config: Annotated[tyro.conf.Positional[str], tyro.conf.arg(metavar="CONFIG")] = ""
+    parameters: str = ""
+    cluster: str = ""
+    network: str = ""
+    ports: int | None = None
+    compute: float = 0.0
+    synchronous: float = 0.25
+    json: Path | None = None
     overlap: Literal["none", "transfer"] = "none"
     output: Path = Path("runs/what_if")
     docs: Path | None = None
 
+    def __post_init__(self):
+        ranges = {"ports": (1, 1024), "compute": (0, 10**6), "synchronous": (0, 1)}
+        require_ranges(self, ranges, "--")
+
 
 def main(command: WhatIfCommand) -> int:
-    """Print the table, and write the files."""
+    """Give advice for a model, or predict all algorithms for BERT-Large."""
+    os.environ.setdefault("JAX_PLATFORMS", "cpu")  # do not look for devices
+    given = command.cluster, command.network, command.ports, command.compute
+    if command.config or command.parameters:
+        return _advise(command)
+    if any(given) or command.json:
+        raise ConfigError(
+            "--parameters: is missing. Give it, such as 350e6, or CONFIG."
+        )
+    return _survey(command)
+
+
+def _advise(command: WhatIfCommand) -> int:
+    config = configs.load(command.config) if command.config else None
+    question = _question(command, config)
+
+    from bagua_jax.experiments._costs import advice, advice_report
+    from bagua_jax.experiments.runs._files.folders import write_json
+
+    console = base.console()
+    console.print(f"PREDICTION: {advice_report.title(question)}", style="bold")
+    rows = [advice.usual(question)]
+    with console.status("counting") as status:
+        for option in (*advice.OPTIONS, *_options_of(config)):
+            status.update(f"{option.label}: counting its messages")
+            try:
+                rows.append(advice.predict(option, question, rows[0]))
+            except (ConfigError, ValueError) as error:
+                if option in advice.OPTIONS:  # the advice must not lack one of these
+                    raise ConfigError(f"{option.label}: {error}") from None
+                base.complain(f"left out: {option.label}: {error}", base.FAILED)
+    console.print(advice_report.table(rows, question))
+    console.print(advice_report.caption(question), style="dim")
+    if command.json:
+        write_json(command.json, advice_report.facts(rows, question))
+        console.print(f"written: {command.json}", soft_wrap=True)
+    console.print(f"\n{advice_report.verdict(rows, question)}", style="bold")
+    chosen = advice.best(rows) if question.compute else None
+    if chosen and chosen.option:
+        console.print(f"\n{advice.lines(chosen.option, question)}", soft_wrap=True)
+    return 0
+
+
+def _question(
+    command: WhatIfCommand, config: configs.ExperimentConfig | None
+) -> "Question":
+    if command.cluster:
+        count, size, gpu = _flags.parse_cluster(command.cluster)
+        workers = count * size
+    elif config:
+        workers, gpu = config.workers, ""
+        size = config.per_node if config.per_node > 1 else None
+    else:
+        raise ConfigError("--cluster: is missing. Give NODESxGPUS, such as 4x8.")
+    if not 2 <= workers <= _MAX_GPUS:
+        raise ConfigError(
+            f"--cluster: must have from 2 to {_MAX_GPUS:,} GPUs; got {workers:,}."
+        )
+    if not command.network and size != workers:
+        raise ConfigError(
+            "--network: is missing. Give the network between the nodes, such as 10gbit "
+            "or ib400, and with --ports their number of cards."
+        )
+    parameters = command.parameters and _flags.parse_parameters(command.parameters)
+
+    import jax
+    import numpy as np
+
+    from bagua_jax.experiments import tasks
+    from bagua_jax.experiments._costs import advice
+    from bagua_jax.experiments.config.networks import network_of
+
+    gpu, name = gpu or "h100", command.network or "ib400"  # one node uses no network
+    there = network_of(name, workers, per_node=size, ports=command.ports, gpu=gpu)
+    equal = np.arange(workers) // (size or workers // there.num_nodes)
+    if not np.array_equal(there.nodes, equal):
+        raise ConfigError(
+            f"--network: {name} must have {equal[-1] + 1} equal nodes of consecutive "
+            f"devices; its nodes have {np.bincount(there.nodes).tolist()} devices."
+        )
+    if parameters:
+        model = advice.stand_in(parameters)
+    else:
+        assert config is not None
+        shapes = jax.eval_shape(tasks.load(config.task).init, jax.random.key(0))
+        model = advice.Model(shapes, sum(x.size for x in jax.tree.leaves(shapes)))
+    return advice.Question(model, there, gpu, command.compute, command.synchronous)
+
+
+def _options_of(config: configs.ExperimentConfig | None) -> "list[Option]":
+    """Return the algorithms of a config that are not among the usual options."""
+    from bagua_jax.experiments._costs.advice import OPTIONS, Option
+
+    known = [(option.algorithm, option.arguments) for option in OPTIONS]
+    return [
+        Option(f"{own.label} (config)", own.name, own.arguments)
+        for own in (config.algorithms if config else ())
+        if (own.name, own.arguments) not in known
+    ]
+
+
+def _survey(command: WhatIfCommand) -> int:
     from bagua_jax.experiments._catalog import survey
+    from bagua_jax.experiments._costs import baseline
     from bagua_jax.experiments._reports.terminal import Table
     from bagua_jax.experiments.runs._files import folders
     from bagua_jax.experiments.studies.reproduce import what_if
@@ -42,12 +184,14 @@ def main(command: WhatIfCommand) -> int:
     for machine in what_if.MACHINES:
         at = [j for j, column in enumerate(found.columns) if column[0] == machine]
         title = f"16 nodes of 8 {machine}: predicted step time / compute"
-        rows = []
+        assert found.usual is not None
+        usual = (what_if.number(found.usual[j] / found.compute[j]) + " " for j in at)
+        rows = [[baseline.NAME, *usual]]
         for i, label in enumerate(found.labels):
             marks = ("*" if found.fastest[i, j] else " " for j in at)
             values = (what_if.number(found.slowdown[i, j]) for j in at)
             rows.append([label, *map(operator.add, values, marks)])
-        headers = ["algorithm", *(found.columns[j][1] for j in at)]
+        headers = ["algorithm", *(what_if.spelled_out(found.columns[j][1]) for j in at)]
         console.print(Table(headers, rows, title=title))
     console.print(
         "*: the fastest of its family, within 0.5 %. All numbers are predictions."

@@ -15,6 +15,10 @@ class Nodes(NamedTuple):
     size: int  # workers per node
     gpu: str  # empty if none is named
 
+    def __str__(self) -> str:
+        """Return the cluster as ``planning.Cluster`` reads it, by default of H100s."""
+        return f"{self.count}x{self.size}:{self.gpu or 'h100'}"
+
 
 def parse_cluster(text: str) -> Nodes:
     """Read ``NODESxGPUS`` or ``NODESxGPUS:CHIP``.
@@ -31,6 +35,15 @@ def parse_cluster(text: str) -> Nodes:
             f"4x8:h100; got {quote(text)}. For TPUs use `bagua-jax plan`."
         )
     return Nodes(int(found[1]), int(found[2]), found[3] or "")
+
+
+def with_chip(text: str) -> str:
+    """Complete a cluster that names no chip.
+
+    >>> with_chip("4x8"), with_chip("v5e:4x4")
+    ('4x8:h100', 'v5e:4x4')
+    """
+    return text if ":" in text else str(parse_cluster(text))
 
 
 def parse_parameters(text: str) -> int:

@@ -44,7 +44,8 @@ def network_of(
     try:
         found = network.load(name, workers, per_node=per_node, ports=ports, gpu=gpu)
     except ValueError as error:
-        raise ConfigError(f"{flag}: {error}") from None
+        blamed = "--cluster" if str(error).startswith("network: gpu") else flag
+        raise ConfigError(f"{blamed}: {error}") from None
     if not places:
         return found
     if len(places) != workers:

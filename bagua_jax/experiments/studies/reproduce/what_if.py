@@ -17,6 +17,7 @@ import numpy as np
 from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.entries import Family, Late
+from bagua_jax.experiments._costs import baseline
 from bagua_jax.experiments._reports.figures import drawing
 from bagua_jax.experiments.studies.reproduce import counts
 from bagua_jax.network import GBIT, NVLINKS, Cost, Link, step_time
@@ -214,6 +215,13 @@ class Prediction(NamedTuple):
     columns: tuple[tuple[str, str], ...]  # machine, network
     compute: np.ndarray  # [columns]
     seconds: np.ndarray  # [rows, columns]
+    usual: np.ndarray | None = None  # [columns], with the bfloat16 all-reduce
+
+    @property
+    def gain(self) -> np.ndarray:
+        """How many times faster a step is than with the bfloat16 all-reduce."""
+        assert self.usual is not None
+        return self.usual / self.seconds
 
     @property
     def slowdown(self) -> np.ndarray:
@@ -254,12 +262,18 @@ def predict(overlap: Overlap = "none") -> Prediction:
         ]
         for row in rows
     ]
+    exact = library["gradient_allreduce"]
+    half = exact | {"bytes": exact["bytes"] / 2, "inside": exact["inside"] / 2}
+    usual = [
+        seconds(half, MACHINES[m], FABRICS[f], overlap=overlap) for m, f in columns
+    ]
     return Prediction(
         labels=tuple(survey.label(row) for row in rows),
         families=tuple(FAMILIES[row.entry.family] for row in rows),
         columns=tuple(columns),
         compute=np.array([compute(MACHINES[machine]) for machine, _ in columns]),
         seconds=np.array(times),
+        usual=np.array(usual),
     )
 
 
@@ -285,8 +299,18 @@ def to_json(found: Prediction, overlap: Overlap) -> dict[str, Any]:
                 found.columns, found.compute, strict=True
             )
         ],
+        "bfloat16_all_reduce_step_s": np.asarray(found.usual).tolist(),
         "step_s": dict(zip(found.labels, found.seconds.tolist(), strict=True)),
     }
+
+
+def spelled_out(fabric: str) -> str:
+    """Spell out the name of a fabric.
+
+    >>> spelled_out("10 Gbit/s a node"), spelled_out("1 Gbit/s, 30 ms")
+    ('10 Gbit/s per node', '1 Gbit/s per node, 30 ms')
+    """
+    return fabric.replace("s a ", "s per ").replace("s, ", "s per node, ")
 
 
 def number(value: float) -> str:
@@ -310,7 +334,10 @@ def draw(found: Prediction, path: Path) -> None:
 
     from bagua_jax.experiments import studies
 
-    slow, fastest = found.slowdown, found.fastest
+    usual = np.asarray(found.usual) / found.compute
+    slow = np.vstack([usual, found.slowdown])
+    fastest = np.vstack([np.zeros(len(usual), bool), found.fastest])
+    labels, families = (baseline.NAME, *found.labels), ("", *found.families)
     with drawing() as plt:
         figure, axes = plt.subplots(figsize=(11, 0.245 * len(slow) + 1.6))
         axes.grid(False)
@@ -329,10 +356,10 @@ def draw(found: Prediction, path: Path) -> None:
                 fontweight="bold" if wins else "normal",
                 color="white" if slow[i, j] > 15 else "black",
             )
-        axes.set_yticks(range(len(slow)), found.labels, fontsize=7)
-        places = [network for _, network in found.columns]
+        axes.set_yticks(range(len(slow)), labels, fontsize=7)
+        places = [spelled_out(network) for _, network in found.columns]
         axes.set_xticks(range(len(places)), places, rotation=35, ha="right", fontsize=8)
-        edges = [i for i in range(1, len(slow)) if _starts_family(found.families, i)]
+        edges = [i for i in range(1, len(slow)) if _starts_family(families, i)]
         for edge in edges:
             axes.axhline(edge - 0.5, color="black", linewidth=1.2)
         machines = list(MACHINES)
@@ -356,33 +383,35 @@ def draw(found: Prediction, path: Path) -> None:
 
 
 _OVERVIEW_LABELS = {
-    "gradient_allreduce": "exact mean, float32",
-    "bytegrad": "8 bits",
-    "decentralized(topology=one_peer_exponential)": "gossip, one peer",
+    "diloco(local_steps=100, compressor=blockwise(4))": "DiLoCo, 100 steps, 4 bits",
+    "powersgd(rank=2)": "PowerSGD, rank 2",
     "compressed_mean(compressor=sign(l1), error_feedback=both)": "1 bit",
-    "powersgd(rank=2)": "rank 2",
-    "diloco(local_steps=100, compressor=blockwise(4))": "every 100 steps, 4 bits",
+    "bytegrad": "ByteGrad, 8 bits",
+    "gradient_allreduce": "float32 all-reduce",
 }
 
 
 def draw_overview(found: Prediction, path: Path) -> None:
-    """Plot one typical algorithm of each kind against the speed of the network."""
+    """Plot the gain of some algorithms against the speed of the network."""
     from bagua_jax.experiments import studies
 
     at = [j for j, (machine, _) in enumerate(found.columns) if machine == "H100"]
     with drawing() as plt:
-        figure, axes = plt.subplots(figsize=(8, 3.6))
-        for (name, label), mark in zip(_OVERVIEW_LABELS.items(), "osD^vP", strict=True):
-            slow = found.slowdown[found.labels.index(name)][at]
-            axes.semilogy(range(len(at)), slow, marker=mark, label=label)
-        places = [found.columns[j][1].replace("s a ", "s\na ") for j in at]
+        figure, axes = plt.subplots(figsize=(8, 3.8))
+        marks = zip(_OVERVIEW_LABELS.items(), "PvD^o", strict=True)
+        for i, ((name, label), mark) in enumerate(marks, 1):
+            gain = found.gain[found.labels.index(name)][at]
+            axes.semilogy(range(len(at)), gain, marker=mark, color=f"C{i}", label=label)
+        axes.axhline(1, color="black", linewidth=1.2, label=baseline.NAME)
+        places = [spelled_out(found.columns[j][1]).replace(" per", "\nper") for j in at]
         axes.set_xticks(range(len(at)), places, fontsize=8)
-        axes.set_yticks([1, 2, 5, 10, 100], ["1", "2", "5", "10", "100"])
-        axes.set_ylabel("step time / compute")
+        ticks = 0.5, 1, 2, 5, 10, 20, 50, 100
+        axes.set_yticks(ticks, [f"{tick:g}" for tick in ticks])
+        axes.set_ylabel("speedup of a step")
         axes.set_title(
-            "Predicted: BERT-Large on 16 nodes of 8 H100, from compiled exchanges"
+            "Sending less pays on slow networks, and hardly on fast ones (predicted)"
         )
-        axes.legend(ncols=2)
+        axes.legend(ncols=2, title="BERT-Large on 16 nodes of 8 H100")
         studies.write(figure, path)
 
 
@@ -391,69 +420,51 @@ def _starts_family(families: Sequence[str], i: int) -> bool:
 
 
 _PAGE = """\
-# Predicted step times of all algorithms on current hardware
+# Predicted step times of all algorithms
 
 *Written by `bagua-jax what-if --docs experiments`; do not edit it.*
 
-**Everything on this page is a prediction from stated constants**; no number was measured on
-these machines. {caveat} See [studies.md](studies.md) and the claims of `make published` for the
-progress per step.
+How much faster is a step than with the bfloat16 all-reduce that mixed-precision JAX runs?
+**Everything here is a prediction from stated constants.** {caveat}
+For your own model, and for the cost in loss, see [Choose an algorithm](../docs/choose.md).
 
-- **Traffic** is counted in compiled programs: the update of every configuration in
-  [algorithms.md](../docs/algorithms.md) for BERT-Large's {parameters:,} parameters on 16 nodes with 8
-  devices each. Each node averages in float32, and the nodes are the workers. The model is one
-  bucket (`bucket_bytes`), so each phase has one latency.
-- **Compute time** is assumed, not measured: {batch} sequences of 384 tokens per GPU, {gflops:,.0f}
-  GFLOP each (forward and backward, counted in the program), at {utilisation:.0%} of the
-  dense bfloat16 peak: {compute}.
-- **Networks**: {networks}. Ethernet has TCP's goodput of 1448/1538 and a one-way latency of 20 us
-  by default. 400 Gbit/s a GPU is InfiniBand or RoCE with a goodput of 4096/4178 and 4 us. "A
-  node" means that eight GPUs share one card, "a GPU" that each has its own. Links inside a node
-  are NVLink with the bandwidth that NCCL assumes ({nvlink}), and 3 us.
-- **Time** is compute + latency + transfer without overlap, as for exchanges after the backward
-  pass. Some algorithms need the result of an exchange only in a later step, so it overlaps with
-  the compute of the steps between: `delayed_gradients`, `overlapped_push`, `delayed_choco`,
-  `decentralized` (which mixes the weights from before the step), `async_model_average`,
-  `streaming_diloco`. In `delayed_choco` and `overlapped_push`, the average inside a node does not
-  overlap. The last table assumes overlap of transfers for all algorithms.
-- **Left out** are compression, stragglers, congestion, and optimizer work. The time of our
-  compressors on these GPUs has not been measured; pass yours as `codec` to
-  `studies.reproduce.what_if.seconds`. It reduces the advantage of strong compression on fast
-  networks.
+For BERT-Large on 16 nodes of 8 H100, a step is this many times as fast:
+
+| network | bfloat16 all-reduce: step / compute | {heads} |
+|---|---:|{rule}
+{gains}
+
+The heat map has {counted} of the {surveyed} configurations in [algorithms.md](../docs/algorithms.md).
+The command also writes all numbers as JSON; `--overlap transfer` hides transfers behind compute.
 
 ![step time over compute, all algorithms](figures/what_if.png)
 
-## The fastest of each family, without overlap
+## Assumptions
 
-Predicted step time over compute time. *Rarely* means communication every few steps. The first
-column is the exact mean in float32, for comparison. *Alike* means within 0.5 %.
-
-| machine | network | exact mean | {heads} |
-|---|---|---:|{rule}
-{winners}
-
-## The same with overlap of transfers
-
-This assumes perfect overlap: only latencies are exposed, unless the transfer takes longer than
-the compute.
-
-| machine | network | exact mean | {heads} |
-|---|---|---:|{rule}
-{overlapped}
-
-## Results
-
-{readings}
+- **Traffic** is counted in compiled programs, for {parameters:,} parameters in one bucket. Each
+  node averages in float32, and the nodes are the workers. The bfloat16 all-reduce sends half of
+  the float32 one's bytes, inside nodes and between them.
+- **Compute**: {batch} sequences of 384 tokens per GPU, {gflops:,.0f} GFLOP each, at {utilisation:.0%} of the dense
+  bfloat16 peak: {compute}.
+- **Networks**: a node's eight GPUs share one card (per node), or each has its own (per GPU).
+  Payloads get 94 % of the rate, with a latency of 20 us; at 400 Gbit/s per GPU 98 % and 4 us. From
+  100 Gbit/s on, such rates need RDMA. NVLink has {nvlink}, and 3 us.
+- **Time** is compute + latency + transfer. An exchange whose result is needed only in a later
+  step, as in `streaming_diloco` and `delayed_gradients`, overlaps with the steps between.
+- **Left out** are compression, stragglers, congestion and the optimizer. Compression reduces
+  the gains on fast networks.
 """  # noqa: E501
 
 
 def to_markdown() -> str:
     """Return the Markdown page with the predicted step times."""
-    numbers = counts.read()["workloads"][counts.LIBRARY]
-    families = list(FAMILIES.values())
-    plain, hidden = predict("none"), predict("transfer")
+    from bagua_jax.experiments._catalog import survey
+
+    numbers, found = counts.read()["workloads"][counts.LIBRARY], predict("none")
     return _PAGE.format(
         caveat=_CAVEAT,
+        counted=len(found.labels),
+        surveyed=len(survey.SURVEY),
         parameters=numbers["parameters"],
         batch=BATCH,
         gflops=numbers["flops_per_sample"] / 1e9,
@@ -463,74 +474,20 @@ def to_markdown() -> str:
             f"{1e3 * compute(machine):.1f} ms"
             for name, machine in MACHINES.items()
         ),
-        networks="; ".join(FABRICS),
-        nvlink=", ".join(
-            f"{name} {machine.inside.rate / 1e9:.0f} GB/s each way"
+        nvlink=" and ".join(
+            f"{machine.inside.rate / 1e9:.0f} GB/s ({name})"
             for name, machine in MACHINES.items()
         ),
-        heads=" | ".join(families),
-        rule="---|" * len(families),
-        winners="\n".join(_fastest_rows(plain, families)),
-        overlapped="\n".join(_fastest_rows(hidden, families)),
-        readings="\n".join(f"- {line}" for line in _summary_sentences(plain, hidden)),
+        heads=" | ".join(reversed(list(_OVERVIEW_LABELS.values()))),
+        rule="---:|" * len(_OVERVIEW_LABELS),
+        gains="\n".join(_gain_rows(found)),
     )
 
 
-def _fastest_rows(found: Prediction, families: Sequence[str]) -> Iterable[str]:
-    mean = found.labels.index("gradient_allreduce")
+def _gain_rows(found: Prediction) -> Iterable[str]:
+    rows = [found.labels.index(name) for name in reversed(list(_OVERVIEW_LABELS))]
+    usual = np.asarray(found.usual) / found.compute
     for j, (machine, place) in enumerate(found.columns):
-        cells = [number(found.slowdown[mean, j])]
-        for family in families:
-            marked = [
-                i
-                for i in np.flatnonzero(found.fastest[:, j]).tolist()
-                if found.families[i] == family
-            ]
-            first = min(marked, key=lambda i: found.seconds[i, j])
-            alike = f" and {len(marked) - 1} alike" * (len(marked) > 1)
-            time = number(found.slowdown[first, j])
-            cells.append(f"{time} `{found.labels[first]}`{alike}")
-        yield f"| {machine} | {place} | {' | '.join(cells)} |"
-
-
-def _summary_sentences(plain: Prediction, hidden: Prediction) -> Iterable[str]:
-    """Summarize predictions without overlap (``plain``) and with it (``hidden``)."""
-
-    def ratio(found: Prediction, label: str, column: tuple[str, str]) -> float:
-        row, place = found.labels.index(label), found.columns.index(column)
-        return float(found.slowdown[row, place])
-
-    for machine in MACHINES:
-        slow, fast = (machine, "10 Gbit/s a node"), (machine, "400 Gbit/s a GPU")
-        mean, byte = "gradient_allreduce", "bytegrad"
-        yield (
-            f"{machine}: 8 bits instead of 32 make a step "
-            f"{ratio(plain, mean, slow) / ratio(plain, byte, slow):.1f} times faster "
-            "at 10 Gbit/s a node and "
-            f"{ratio(plain, mean, fast) / ratio(plain, byte, fast):.2f} "
-            "times at 400 Gbit/s a GPU, without the time of compression."
-        )
-    geo = [j for j, (_, place) in enumerate(plain.columns) if "30 ms" in place]
-    for j in geo:
-        machine = plain.columns[j][0]
-        near = [
-            label
-            for label, value in zip(plain.labels, plain.slowdown[:, j], strict=True)
-            if value < 2
-        ]
-        yield (
-            f"{machine} between regions: {len(near)} of {len(plain.labels)} "
-            "configurations take less than twice their compute time"
-            + (f": {', '.join(f'`{label}`' for label in near)}." if near else ".")
-        )
-    near_compute = [
-        sum(bool(value < 1.05) for value in hidden.slowdown[:, j])
-        for j in range(len(hidden.columns))
-    ]
-    for (machine, network), count in zip(hidden.columns, near_compute, strict=True):
-        if network == "400 Gbit/s a GPU":
-            yield (
-                f"{machine} at {network}: with overlap of transfers, {count} of "
-                f"{len(hidden.labels)} configurations are within 5 % of the compute "
-                "time, so the network gives no reason to reduce communication."
-            )
+        if machine == "H100":
+            cells = map(number, [usual[j], *found.gain[rows, j]])
+            yield f"| {spelled_out(place)} | {' | '.join(cells)} |"

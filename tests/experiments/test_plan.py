@@ -97,6 +97,10 @@ def test_plan_prints_a_table_of_algorithms_and_networks(lab, compiler):
         (sent,) = row["collectives"]
         assert (sent["kind"], sent["operand_bytes"]) == ("all-reduce", 400)
         assert [c["covered"] for c in row["xla_schedule"]] == [1, 1, 2]
+    path = lab.root / "runs" / "small" / "plan-2x4-h100.json"
+    usual = json.loads(path.read_text())["bfloat16_all_reduce"]["10gbit"]
+    assert usual["inside"] + usual["between"] == 2 * (2 * 32) * 7 / 8  # 32 parameters
+    assert "gain" in out and "bfloat16" in out
     report = (lab.root / "runs" / "small" / "plan-2x4-h100.txt").read_text()
     assert report.count("PREDICTION: nothing was run") == 4
     assert report.count("# bytes, ") == 2
@@ -105,7 +109,7 @@ def test_plan_prints_a_table_of_algorithms_and_networks(lab, compiler):
 def test_plan_draws_its_figure(lab, compiler):
     import matplotlib.image
 
-    status, out, _ = plan(lab, "--cluster", "2x4:h100")
+    status, out, _ = plan(lab, "--cluster", "2x4")
     assert status == 0
     path = lab.root / "runs" / "small" / "plan-2x4-h100.png"
     assert str(path) in out

@@ -194,7 +194,8 @@ def test_the_measure_flag_uses_measured_step_times(lab):
         (("--cluster", "v5e:4x4"), "For TPUs use `bagua-jax plan`"),
         (("--numbers", "2,4"), "--numbers: needs --target"),
         (("--numbers", "none", "--target", "1"), "must be numbers of workers"),
-        (("--gradient-seconds", "fast"), "--gradient-seconds: must be seconds A"),
+        (("--gradient-seconds", "fast"), "--compute: must be seconds A"),
+        (("--parameters", "1B"), "--parameters: needs --compute"),
         (("--grid", "seed=0..3"), "with --seeds"),
     ],
 )

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from bagua_jax.experiments._commands import base
 from bagua_jax.experiments.config import (
     ConfigError,
+    _flags,
     quote,
     require_ranges,
 )
@@ -33,8 +34,8 @@ class PlanCommand(base.OnConfig):
     OUTPUT/EXPERIMENT. See docs/planning.md for the accuracy.
 
     Attributes:
-        cluster: NODESxGPUS:CHIP such as 16x8:h100, or a TPU slice CHIP:XxY such as
-            v5e:4x4. Each device is a worker.
+        cluster: NODESxGPUS:CHIP such as 16x8:h100 (the default chip), or a TPU slice
+            CHIP:XxY such as v5e:4x4. Each device is a worker.
         network: Networks between the nodes, separated by commas: presets or YAML files.
             By default 10gbit,25gbit,100gbit.
         ports: Network cards per node, each with the bandwidth of the network. The
@@ -62,7 +63,7 @@ def main(command: PlanCommand) -> int:
 
     config = command.experiment
     try:
-        cluster = planning.Cluster.parse(command.cluster)
+        cluster = planning.Cluster.parse(_flags.with_chip(command.cluster))
     except ValueError as error:
         raise ConfigError(f"cluster: {error}") from None
     networks = _load_networks(command, cluster)
@@ -83,12 +84,15 @@ def main(command: PlanCommand) -> int:
         rows, failures = plan.make(config, place, networks, say)
     if rows:
         console.print(f"\nPREDICTION, not measured: {title}", style="bold")
-        console.print(plan.table(rows, cluster))
+        usual = plan.usual(config, networks)
+        console.print(plan.table(rows, cluster, usual))
         console.print(_table_caption(cluster), style="dim")
         name = f"plan-{cluster.text}".replace(":", "-")
         name += "-hierarchy" * command.hierarchy
         path = folder / f"{name}.json"
-        write_json(path, {"title": title, "form": form, "plans": plan.facts(rows)})
+        facts = {"title": title, "form": form, "plans": plan.facts(rows)}
+        usual_facts = {name: own._asdict() for name, own in usual.items()}
+        write_json(path, facts | {"bfloat16_all_reduce": usual_facts})
         plan.draw(rows, cluster, title, path.with_suffix(".png"))
         reports = [f"# {row.label}, {row.network}\n\n{row.plan}\n" for row in rows]
         path.with_suffix(".txt").write_text("\n".join(reports), encoding="utf-8")
@@ -125,6 +129,7 @@ def _table_caption(cluster: "Cluster") -> str:
     sent = (
         "inside, between: bytes that a worker sends per step inside its node and "
         "between nodes, counted from the compiled program. memory: per device. "
+        "bfloat16 all-reduce: what mixed-precision JAX sends without this library. "
     )
     if not cluster.has_timeline:
         return sent + (
@@ -135,8 +140,9 @@ def _table_caption(cluster: "Cluster") -> str:
     return sent + (
         "XLA: ms per step by its schedule and cost model; exposed: ms that wait for "
         "communication. network: ms per step by the alpha-beta model without overlap, "
-        "with XLA's compute time. *: fastest by that model. The constants are in the "
-        "JSON file. Compare algorithms on one cluster, not clusters."
+        "with XLA's compute time; gain: over the bfloat16 all-reduce, by that model. "
+        "*: fastest by a model. The constants are in the JSON file. Compare algorithms "
+        "on one cluster, not clusters."
     )
 
 

@@ -1,8 +1,9 @@
 """``bagua-jax tune``: find the fastest way to communicate on a network."""
 
 import dataclasses
-import re
+import math
 import shlex
+import time
 import warnings
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,6 +15,7 @@ from bagua_jax.experiments.config import (
     AlgorithmConfig,
     ExperimentConfig,
     Run,
+    _flags,
     require_ranges,
     sweep,
 )
@@ -24,8 +26,7 @@ if TYPE_CHECKING:
     from rich.console import Console
 
     from bagua_jax.experiments._costs.search import Candidate, Price
-    from bagua_jax.network import ShiftedExponential
-    from bagua_jax.planning import Cluster
+    from bagua_jax.network import Network, ShiftedExponential
 
 
 @dataclass(frozen=True)
@@ -40,12 +41,16 @@ class TuneCommand(base.OnConfig):
     docs/sweeps.md.
 
     Attributes:
-        network: Network between the nodes: 10gbit to 400gbit, ib100 to ib400, wan, geo,
-            or a YAML file.
-        cluster: NODESxWORKERS such as 2x8, or NODESxGPUS:CHIP such as 16x8:h100. By
+        network: Network between the nodes: a preset such as 10gbit, ib400 or wan, or a
+            file; see docs/planning.md.
+        cluster: NODESxGPUS such as 2x8, or NODESxGPUS:CHIP such as 16x8:h100. By
             default each worker is a node.
-        gradient_seconds: Seconds that a worker computes per step: A, or A+B for A
-            seconds plus an exponentially distributed time with mean B. By default the
+        ports: Network cards per node, each with the rate of the network. The default
+            is 1, or the number in the file.
+        parameters: Scale the messages of a small model to this many parameters, such
+            as 350e6; needs --compute.
+        gradient_seconds: Also --compute. Seconds that a worker computes per step: A, or
+            A+B to add an exponentially distributed time with mean B. By default the
             time is predicted for the chip of the cluster, or measured on this machine.
         target: Value that the task's first metric must reach: a minimum for an
             accuracy, and a maximum for any other metric.
@@ -65,102 +70,145 @@ class TuneCommand(base.OnConfig):
     grid: tuple[str, ...] = ()
     numbers: str = ""
     measure: bool = False
+    ports: int | None = None
+    parameters: str = ""
 
     def __post_init__(self):
-        require_ranges(self, {"seeds": (1, 1_000)}, "--")
+        require_ranges(self, {"seeds": (1, 1_000), "ports": (1, 1024)}, "--")
+        if self.parameters and (self.measure or not self.gradient_seconds):
+            raise ConfigError(
+                "--parameters: needs --compute with the seconds of the large model's "
+                "step, and no --measure."
+            )
 
 
 def main(command: TuneCommand) -> int:
     """Run the search, print the table, and write the config, JSON file and figure."""
     config, numbers = command.experiment, _parse_worker_counts(command)
-    per_node, chip = None, None
+    per_node, gpu = None, ""
     if command.cluster:
-        nodes, per_node, chip = _parse_cluster(command.cluster)
+        nodes, per_node, gpu = _flags.parse_cluster(command.cluster)
         config = dataclasses.replace(config, workers=nodes * per_node)
     most = max([config.workers, *numbers])
+
+    import jax
 
     from bagua_jax.experiments import tasks
     from bagua_jax.experiments._costs import search
     from bagua_jax.experiments._costs import tuning as tables
-    from bagua_jax.experiments._reports import clock
+    from bagua_jax.experiments._reports import clock, traffic
     from bagua_jax.experiments.config.networks import network_of
     from bagua_jax.experiments.runs import finished
     from bagua_jax.experiments.runs._files import folders
     from bagua_jax.experiments.runs._training import devices, train
 
     devices.prepare_host_devices(dataclasses.replace(config, workers=most, per_node=1))
-    network = network_of(command.network, config.workers, per_node=per_node)
+    layout: Any = {"per_node": per_node, "ports": command.ports, "gpu": gpu or "h100"}
+    network = network_of(command.network, config.workers, **layout)
     task, data = tasks.with_data(config.task, config.seed, config.workers)
     folder = Path(config.output) / config.experiment
     require_writable(folder)
     console = base.console()
 
-    count = search.counted(task)
+    shapes = jax.tree.leaves(jax.eval_shape(task.init, jax.random.key(0)))
+    size = own_size = sum(leaf.size for leaf in shapes)
+    if command.parameters:
+        size = _flags.parse_parameters(command.parameters)
+    count, usual = search.counted(task, traffic.growth(own_size, size)), None
     if command.measure:
         price = search.measured(task, data, count)
         form, title = "measured", f"{config.workers} workers on this machine"
     else:
-        compute, source = _compute_time(command, config, chip)
-        price = search.predicted(clock.Clock(command.network, compute, per_node), count)
+        compute, source = _compute_time(command, config, gpu, network)
+        there = clock.Clock(command.network, compute, **layout)
+        price, usual = search.predicted(there, count), search.usual(there, size)
         cluster_note = f" ({command.cluster})" if command.cluster else ""
         title = f"{config.workers} workers{cluster_note} on {command.network}"
+        title += f", {size:,} parameters" * bool(command.parameters)
         form, title = "predicted", f"{title}, {compute.asynchronous:.3g} s per gradient"
         console.print(f"compute time of a gradient: {source}")
     console.print(f"{config.experiment}: {title}")
 
     tried: list[Candidate] = []
     candidates: list[Candidate] = []
-    for algorithm in config.algorithms:
-        own = dataclasses.replace(
-            config, algorithms=(algorithm,), claims=(), sweep={}, track=""
-        )
+    plain = dataclasses.replace(config, claims=(), sweep={}, track="")
+    begin = time.perf_counter()
+    for done, algorithm in enumerate(config.algorithms, 1):
+        own = dataclasses.replace(plain, algorithms=(algorithm,))
         grid = _build_grid(
             command, algorithm, search.what(own) if command.target else {}
         )
-        on_cpus = chip is None and not command.measure  # overlap needs processes
+        on_cpus = not gpu and not command.measure  # overlap needs processes
         tunable = search.how(own, task, per_node or 1, network, on_cpus=on_cpus)
         with console.status(f"{algorithm.label}: {form} steps"):
             candidates += _search_grid(own, grid, tunable, price, tried)
         times = [c.priced.step for c in tried if c.run.label == algorithm.label]
+        left = (time.perf_counter() - begin) / done * (len(config.algorithms) - done)
         console.print(
             f"{algorithm.label}: {len(times)} settings, {1e3 * min(times):.4g} ms per "
-            f"step at best, {1e3 * times[0]:.4g} ms with the config's arguments",
+            f"step at best, {1e3 * times[0]:.4g} ms with the config's arguments"
+            + f"; about {_duration(left)} for the others"
+            * bool(left)
         )
+    compiling = (time.perf_counter() - begin) / len(candidates)
+    listed = [own for own in candidates if own.run.algorithm.name == tables.EXACT]
+    alone = dataclasses.replace(plain, algorithms=(AlgorithmConfig(tables.EXACT),))
+    exact = tables.Row(listed[0] if listed else search.Candidate.of(alone, {}, price))
+
+    known: dict[str, finished.Finished] = {}
 
     def trial(run: Run) -> finished.Finished:
         run = dataclasses.replace(run, experiment=f"{run.experiment}-trials")
         run = folders.find(run)
+        if str(run.folder) in known:
+            return known[str(run.folder)]
         done = train.execute(run, task, data, _quiet_console())
         metric = next(key for key in done if key.startswith("eval/"))
         console.print(
-            f"  {run.folder.name}: {done['steps']} steps, "
+            f"  {len(known) + 1}. {run.folder.name}: {done['steps']} steps, "
             f"{metric.removeprefix('eval/')} {done[metric]:.4g}",
         )
-        return finished.read(run.folder)
+        return known.setdefault(str(run.folder), finished.read(run.folder))
 
     if command.target is None:
         candidates.sort(key=lambda own: own.priced.step)
         rows = [tables.Row(own) for own in candidates]
     else:
-        console.print(f"trials of {len(candidates)} settings")
+        trials, runs = search.effort(len(candidates), command.seeds)
+        trials, runs = trials + command.seeds, runs + command.seeds  # the exact mean
+        step = config.workers * search.time_gradient(exact.candidate.run, task, data)
+        seconds = trials * (_TRIAL_SECONDS + compiling) + runs * config.steps * step
+        console.print(
+            f"{len(candidates)} settings need up to {trials} trials, roughly "
+            f"{_duration(seconds)} on this machine. The same command continues them."
+        )
         scored = search.race(candidates, command.target, command.seeds, trial)
         rows = [tables.Row(own.candidate, own) for own in scored]
-        if numbers and scored[0].mean < float("inf"):
-            found = search.workforce(scored[0], numbers, command.target, trial, price)
-            rows[0] = rows[0]._replace(workforce=found)
+        # The exact mean needs all seeds and steps, also if the race has dropped it.
+        rows = [row for row in rows if row.candidate is not exact.candidate]
+        (full,) = search.race([exact.candidate], command.target, command.seeds, trial)
+        exact = exact._replace(scored=full)
+        if listed:
+            slower = (i for i, row in enumerate(rows) if row.seconds > exact.seconds)
+            rows.insert(next(slower, len(rows)), exact)
+    rows = tables.exact_first(rows)
+    first = rows[0].scored
+    if numbers and command.target is not None and first and first.mean < math.inf:
+        found = search.workforce(first, numbers, command.target, trial, price)
+        rows[0] = rows[0]._replace(workforce=found)
+    gains = tables.gains(rows[0], exact, usual and usual(exact.candidate.run))
 
     console.print(tables.table(rows, command.target))
     console.print(
         f"Times are {form}; the first row is chosen. {_FOOTNOTE[bool(rows[0].scored)]}",
         style="dim",
     )
+    console.print(tables.verdict(rows[0], gains), style="bold")
     path = folder / "tuned.yaml"
     head = f"# Chosen by `bagua-jax tune` for {title}.\n"
     path.write_text(head + configs.dump(rows[0].candidate.config), "utf-8")
-    write_json(
-        folder / "tune.json",
-        {"title": title, "seconds": form, "settings": [*map(tables.facts, rows)]},
-    )
+    facts = {"title": title, "seconds": form, "gain_over": gains}
+    write_json(folder / "tune.json", facts | {"settings": [*map(tables.facts, rows)]})
     tables.draw(tried, rows, command.target, title, folder / "tune.png")
     again = shlex.join(["bagua-jax", "run", str(path)])
     console.print(
@@ -176,6 +224,18 @@ def main(command: TuneCommand) -> int:
     return 0
 
 
+def _duration(seconds: float) -> str:
+    """Format a rough duration.
+
+    >>> _duration(0.2), _duration(47), _duration(1000), _duration(9000)
+    ('1 s', '47 s', '17 min', '2.5 h')
+    """
+    if seconds < 100:
+        return f"{math.ceil(seconds)} s"
+    return f"{seconds / 60:.0f} min" if seconds < 6000 else f"{seconds / 3600:.1f} h"
+
+
+_TRIAL_SECONDS = 1.0  # to start a trial and write its files, besides compiling
 _FOOTNOTE = {
     False: "A faster step may learn less: --target measures that, too.",
     True: "Numbers of steps are measured; ± is the standard error over seeds.",
@@ -221,7 +281,7 @@ def _search_grid(
 
 
 def _compute_time(
-    command: TuneCommand, config: ExperimentConfig, cluster: "Cluster | None"
+    command: TuneCommand, config: ExperimentConfig, gpu: str, network: "Network"
 ) -> "tuple[ShiftedExponential, str]":
     """Return the seconds that a worker computes per step, and their source."""
     from bagua_jax.experiments import tasks
@@ -229,50 +289,32 @@ def _compute_time(
     from bagua_jax.experiments._costs.lowering import Place
     from bagua_jax.experiments._reports import clock
     from bagua_jax.experiments.config import catalog
-    from bagua_jax.experiments.config.networks import network_of
     from bagua_jax.network import ShiftedExponential
+    from bagua_jax.planning import Cluster
 
     if command.gradient_seconds:
-        stated = clock.duration(command.gradient_seconds, "--gradient-seconds")
+        stated = clock.duration(command.gradient_seconds, "--compute")
         return stated, "as stated"
     plain = AlgorithmConfig("gradient_allreduce")
-    if cluster is None:
+    if not gpu:
         task, data = tasks.with_data(config.task, config.seed, config.workers)
         seconds = search.time_gradient(catalog.written_out(plain, config), task, data)
         return ShiftedExponential(seconds, 0.0), "as measured on this machine"
+    try:
+        cluster = Cluster.parse(str(_flags.parse_cluster(command.cluster)))
+    except ValueError as error:
+        raise ConfigError(f"--cluster: {error} Or give --compute.") from None
     alone = dataclasses.replace(config, algorithms=(plain,))
     place = Place.of(cluster, hierarchy=False)
-    network = network_of(
-        command.network, cluster.num_devices, per_node=cluster.per_node
-    )
     rows, failures = plan.make(alone, place, [network], lambda text, done: None)
     if failures:
         raise RunError(failures[0])
     seconds = rows[0].plan.compute_seconds
     if seconds is None:
         raise ConfigError(
-            f"--cluster: XLA predicts no times for {cluster.chip}; give "
-            "--gradient-seconds."
+            f"--cluster: XLA predicts no times for {cluster.chip}; give --compute."
         )
     return ShiftedExponential(seconds, 0.0), f"as XLA predicts for {cluster.chip}"
-
-
-def _parse_cluster(text: str) -> "tuple[int, int, Cluster | None]":
-    """Read nodes, workers per node, and the cluster if a chip is named."""
-    if found := re.fullmatch(r"([1-9]\d{0,3})x([1-9]\d{0,3})", text):
-        return int(found[1]), int(found[2]), None
-    from bagua_jax.planning import Cluster
-
-    try:
-        cluster = Cluster.parse(text)
-    except ValueError as error:
-        raise ConfigError(f"--cluster: {error}") from None
-    if cluster.platform != "cuda":
-        raise ConfigError(
-            "--cluster: must be NODESxWORKERS such as 2x8, or GPU nodes such as "
-            f"16x8:h100; got {quote(text)}. For TPUs use `bagua-jax plan`."
-        )
-    return cluster.num_nodes, cluster.per_node, cluster
 
 
 def _parse_worker_counts(command: TuneCommand) -> list[int]:

@@ -1,12 +1,13 @@
 """``bagua-jax wire``: count the bytes that algorithms send, without training."""
 
+import dataclasses
 import os
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from bagua_jax.experiments._commands import base
-from bagua_jax.experiments.config import require_ranges
+from bagua_jax.experiments.config import _flags, require_ranges
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs._files.folders import write_json
 
@@ -23,6 +24,8 @@ class WireCommand(base.OnConfig):
     that the compiler made. See docs/wire.md.
 
     Attributes:
+        cluster: NODESxGPUS such as 4x8, compiled for CPUs; with a chip, such as
+            4x8:h100, the same as --target.
         target: Compile for `cpu`, or for a cluster: NODESxGPUS:CHIP such as 16x8:h100,
             or a TPU slice such as v5e:4x4. Each device of a cluster is a worker.
             Clusters need the extra bagua-jax[plan].
@@ -40,6 +43,7 @@ class WireCommand(base.OnConfig):
     hierarchy: bool = False
     json: str = ""
     verbose: bool = False
+    cluster: str = ""
 
     def __post_init__(self):
         require_ranges(self, {"nodes": (0, 4_096)})
@@ -47,6 +51,7 @@ class WireCommand(base.OnConfig):
 
 def main(command: WireCommand) -> int:
     """Compile, print the table, and write JSON."""
+    command = _with_cluster(command)
     config = command.experiment
     if command.target == "cpu":
         from bagua_jax.experiments.runs._training import devices
@@ -97,6 +102,19 @@ def main(command: WireCommand) -> int:
     for failure in failures:
         base.complain(failure, base.FAILED)
     return base.FAILED if failures else 0
+
+
+def _with_cluster(command: WireCommand) -> WireCommand:
+    """Express --cluster by --target, or by --workers and --nodes."""
+    if not command.cluster:
+        return command
+    if command.nodes or command.target != "cpu":
+        raise ConfigError("--cluster: holds --target and --nodes; give it or them.")
+    if ":" in command.cluster:
+        return dataclasses.replace(command, target=command.cluster)
+    count, size, _ = _flags.parse_cluster(command.cluster)
+    config = dataclasses.replace(command.experiment, workers=count * size)
+    return dataclasses.replace(command, experiment=config, nodes=count)
 
 
 def _compile_target(command: WireCommand) -> "Place":

@@ -1,7 +1,7 @@
 """Plan an experiment's algorithms on a cluster by ahead-of-time compilation."""
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -9,12 +9,14 @@ import jax
 import numpy as np
 
 from bagua_jax import planning
+from bagua_jax.experiments import tasks
+from bagua_jax.experiments._costs import baseline
 from bagua_jax.experiments._costs.lowering import Place, lower_each
 from bagua_jax.experiments._reports.figures import drawing
 from bagua_jax.experiments._reports.report import human_bytes
 from bagua_jax.experiments._reports.terminal import Table
 from bagua_jax.experiments.config import ExperimentConfig, Run
-from bagua_jax.network import Network
+from bagua_jax.network import Network, communication_time
 from bagua_jax.planning import Cluster, Plan
 
 
@@ -24,6 +26,42 @@ class Planned(NamedTuple):
     label: str
     network: str
     plan: Plan
+
+
+class Usual(NamedTuple):
+    """The usual all-reduce on one network, by the network's model.
+
+    Attributes:
+        inside: bytes that a worker sends inside its node.
+        between: bytes that a worker sends to other nodes.
+        seconds: its time.
+    """
+
+    inside: float
+    between: float
+    seconds: float
+
+
+def usual(config: ExperimentConfig, networks: Sequence[Network]) -> dict[str, Usual]:
+    """Predict the usual all-reduce of an experiment's model, by network."""
+    shapes = jax.eval_shape(tasks.load(config.task).init, jax.random.key(0))
+    found = {}
+    for there in networks:
+        sent = baseline.count(sum(x.size for x in jax.tree.leaves(shapes)), there)
+        sizes = sent.bytes_inside(there.nodes), sent.bytes_between(there.nodes)
+        found[there.name] = Usual(*sizes, communication_time(sent, there).seconds)
+    return found
+
+
+def usual_seconds(rows: Sequence[Planned], usual: Usual) -> float:
+    """Return the step with the usual all-reduce, and the least compute of any row."""
+    return usual.seconds + min(row.plan.compute_seconds or 0.0 for row in rows)
+
+
+def gain(row: Planned, rows: Sequence[Planned], usual: Usual) -> float | None:
+    """Return how many times faster a step is than the usual one, without overlap."""
+    seconds = _TIMING_MODELS["network"](row.plan)
+    return usual_seconds(rows, usual) / seconds if seconds else None
 
 
 Say = Callable[[str, bool], None]
@@ -73,12 +111,15 @@ def make(
     return rows, failures
 
 
-def table(rows: Sequence[Planned], cluster: Cluster) -> Table:
+def table(
+    rows: Sequence[Planned], cluster: Cluster, usual: Mapping[str, Usual] | None = None
+) -> Table:
     """Tabulate plans, with one row for each algorithm and network.
 
     Args:
         rows: the result of :func:`make`.
         cluster: cluster of the plans.
+        usual: the result of :func:`usual`, for the first rows and the gains.
 
     Returns:
         A table; ``*`` marks the fastest algorithm on a network according to each timing
@@ -88,7 +129,13 @@ def table(rows: Sequence[Planned], cluster: Cluster) -> Table:
     columns = ["inside", "between", "memory"]
     columns += ["XLA: step ms", "XLA: exposed", "network: step ms"] * timed
     columns += ["network: ms", "async"] * (not timed)
+    columns += ["gain"] * bool(timed and usual)
     shown = []
+    for name, own in (usual or {}).items():
+        cells = [human_bytes(own.inside), human_bytes(own.between), ""]
+        ms = f"{_format_ms(usual_seconds(rows, own))} "
+        cells += ["", "", ms, "1.00"] if timed else [ms, ""]
+        shown.append([baseline.NAME * (not shown), name, *cells])
     best = {(r.network, m): r for m in _TIMING_MODELS for r in _fastest(rows, m)}
     last = ""
     for row in rows:
@@ -104,6 +151,8 @@ def table(rows: Sequence[Planned], cluster: Cluster) -> Table:
         if not timed:
             sent = [c.asynchronous for c in plan.wire.collectives if c.weight]
             cells.append(f"{sum(sent)} of {len(sent)}")
+        elif usual:
+            cells.append(f"{gain(row, rows, usual[row.network]):.2f}")
         shown.append([row.label if row.label != last else "", row.network, *cells])
         last = row.label
     return Table(["algorithm", "network", *columns], shown, keys=2)

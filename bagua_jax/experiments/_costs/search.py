@@ -18,10 +18,12 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from bagua_jax import Workers, network, topologies
+from bagua_jax import Workers, network, topologies, wire
 from bagua_jax.averaging import Plan
 from bagua_jax.compressors import Compressor
 from bagua_jax.experiments._catalog import survey
+from bagua_jax.experiments._costs import baseline
+from bagua_jax.experiments._reports import traffic
 from bagua_jax.experiments._reports.aligned import reached
 from bagua_jax.experiments._reports.clock import Clock
 from bagua_jax.experiments.config import ExperimentConfig, Run, catalog, sweep
@@ -43,10 +45,17 @@ class Priced(NamedTuple):
     Attributes:
         ends: [steps + 1] time at the end of each step in seconds.
         sent: bytes that a worker sends per step after the warm-up.
+        between: those that a node sends to other nodes, if nodes have several workers.
     """
 
     ends: np.ndarray
     sent: float
+    between: float | None = None
+
+    @property
+    def slow_bytes(self) -> float:
+        """Bytes per step on the slow links: between nodes, if there are any."""
+        return self.sent if self.between is None else self.between
 
     @property
     def step(self) -> float:
@@ -96,11 +105,11 @@ class Candidate(NamedTuple):
 Count = Callable[[Run], dict[str, Any]]
 
 
-def counted(task: Task) -> Count:
+def counted(task: Task, scale: float = 1.0) -> Count:
     """Return a function that counts the traffic of a run in its compiled update.
 
     The update is compiled for the task's parameters and one host device per worker.
-    Runs with equal updates share one compilation.
+    Runs with equal updates share one compilation. Messages are multiplied by ``scale``.
     """
     params = jax.eval_shape(task.init, jax.random.key(0))
     known: dict[str, dict[str, Any]] = {}
@@ -112,7 +121,7 @@ def counted(task: Task) -> Count:
             place = Workers.devices(run.shape, devices=jax.devices("cpu"))
             program = survey.compiled(name, options, params, place)
             known[key] = wire_facts(program.as_text(), options, params) or {}
-        return known[key]
+        return known[key] if scale == 1 else traffic.scaled(known[key], scale)
 
     return count
 
@@ -124,9 +133,25 @@ def predicted(clock: Clock, count: Count) -> Price:
         sent = count(run)
         ends = clock.seconds({"wire": sent}, run)
         assert ends is not None  # it is None only for a run without counted bytes
-        return Priced(ends, sent["bytes_per_worker"])
+        there = clock.network_for(sent, run)
+        size, between = run.workers // there.num_nodes, None
+        if 1 < size < run.workers:
+            found = wire.WireCount.from_records(sent["collectives"])
+            between = size * found.bytes_between(there.nodes)
+        return Priced(ends, sent["bytes_per_worker"], between)
 
     return price
+
+
+def usual(clock: Clock, parameters: int) -> Price:
+    """Return a function that predicts a run with the usual bfloat16 all-reduce."""
+
+    def count(run: Run) -> dict[str, Any]:
+        sent = baseline.count(parameters, clock.network_for({}, run))
+        facts = {"bytes_per_worker": sent.bytes_per_worker, "warmup_steps": 0}
+        return facts | {"collectives": sent.records(), "warmup_collectives": []}
+
+    return predicted(clock, count)
 
 
 def measured(task: Task, data: Data, count: Count) -> Price:
@@ -335,8 +360,7 @@ def race(
         All candidates, the fastest first.
     """
     left, eliminated = list(candidates), []
-    rounds = math.ceil(math.log(max(1.0, len(left) / _FINALISTS), 3) - 1e-9)
-    for share in (3.0**-k for k in range(rounds, 0, -1)):
+    for share in _round_shares(len(left)):
         budget = share * statistics.median(float(own.priced.ends[-1]) for own in left)
         tried = []
         for own in left:
@@ -352,6 +376,25 @@ def race(
         for own in left
     ]
     return [*sorted(last, key=_ranking_key), *eliminated]
+
+
+def _round_shares(candidates: int) -> list[float]:
+    """Return the length of each round before the last, as a share of a whole run."""
+    rounds = math.ceil(math.log(max(1.0, candidates / _FINALISTS), 3) - 1e-9)
+    return [3.0**-k for k in range(rounds, 0, -1)]
+
+
+def effort(candidates: int, seeds: int) -> tuple[int, float]:
+    """Return the number of trials of a :func:`race`, and about how many runs they are.
+
+    >>> effort(9, seeds=2)
+    (15, 9.0)
+    """
+    trials, runs = 0, 0.0
+    for share in _round_shares(candidates):
+        trials, runs = trials + candidates, runs + share * candidates
+        candidates = max(_FINALISTS, math.ceil(candidates / 3))
+    return trials + seeds * candidates, runs + seeds * candidates
 
 
 def _ranking_key(scored: Scored, budget: float = math.inf) -> tuple[float, float]:

@@ -8,10 +8,19 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from bagua_jax.experiments._costs.search import Candidate, Scored, Workforce, metric_of
+from bagua_jax.experiments._costs import baseline
+from bagua_jax.experiments._costs.search import (
+    Candidate,
+    Priced,
+    Scored,
+    Workforce,
+    metric_of,
+)
 from bagua_jax.experiments._reports.curves import words
 from bagua_jax.experiments._reports.report import human_bytes
 from bagua_jax.experiments._reports.terminal import Table
+
+EXACT = "gradient_allreduce"
 
 
 class Row(NamedTuple):
@@ -26,6 +35,50 @@ class Row(NamedTuple):
     candidate: Candidate
     scored: Scored | None = None
     workforce: Workforce | None = None
+
+    @property
+    def seconds(self) -> float:
+        """Seconds to the target if there were trials, and otherwise of a step."""
+        return self.scored.mean if self.scored else self.candidate.priced.step
+
+
+def exact_first(rows: Sequence[Row]) -> list[Row]:
+    """Put the exact mean first, if it is among the rows and the best gains little."""
+    exact = [row for row in rows if row.candidate.run.algorithm.name == EXACT]
+    if exact and exact[0].seconds < baseline.MIN_GAIN * rows[0].seconds:
+        return [exact[0], *(row for row in rows if row is not exact[0])]
+    return list(rows)
+
+
+def gains(chosen: Row, exact: Row, usual: Priced | None) -> dict[str, float]:
+    """Return how many times faster the choice is than each all-reduce, if known.
+
+    Args:
+        chosen: the first row.
+        exact: the exact mean in float32.
+        usual: the same run with the usual all-reduce, which needs as many steps.
+    """
+    if not math.isfinite(chosen.seconds + exact.seconds) or chosen.seconds == 0:
+        return {}
+    found = {"exact mean in float32": exact.seconds / chosen.seconds}
+    if usual is None:
+        return found
+    shorter = usual.step / exact.candidate.priced.step
+    return {baseline.NAME: shorter * exact.seconds / chosen.seconds} | found
+
+
+def verdict(chosen: Row, gain: Mapping[str, float]) -> str:
+    """State the gains of the choice, and whether they are worth a change."""
+    if not gain:
+        return "No gain is stated: the exact mean or the choice misses the target."
+    what = "reaches the target" if chosen.scored else "takes a step"
+    over = " and ".join(f"{x:.2f} times as fast as the {k}" for k, x in gain.items())
+    text = f"{chosen.candidate.run.label} {what} {over}."
+    if min(gain.values()) < baseline.MIN_GAIN:
+        least = f"{baseline.MIN_GAIN - 1:.0%}"
+        kept = min(gain, key=gain.__getitem__)
+        text += f" Keep the {kept}: a gain below {least} is not worth a change."
+    return text
 
 
 def settings(chosen: Mapping[str, Any]) -> str:
@@ -61,7 +114,8 @@ def table(rows: Sequence[Row], target: float | None) -> Table:
         rows: the candidates, the best first.
         target: target of the trials, if any.
     """
-    headers = ["algorithm", "settings", "ms /step", "bytes /step"]
+    between = " between nodes" * (rows[0].candidate.priced.between is not None)
+    headers = ["algorithm", "settings", "ms /step", f"bytes{between} /step"]
     if rows[0].scored:
         metric = words(metric_of(rows[0].scored.trials[0]))
         headers += ["steps tried", metric, f"steps to {target:g}", "seconds to it"]
@@ -71,7 +125,7 @@ def table(rows: Sequence[Row], target: float | None) -> Table:
     for row in rows:
         own, scored, scale = row
         cells = [own.run.label, settings(own.chosen) or "as written"]
-        cells += [f"{1e3 * own.priced.step:.4g}", human_bytes(own.priced.sent)]
+        cells += [f"{1e3 * own.priced.step:.4g}", human_bytes(own.priced.slow_bytes)]
         if scored:
             last = [trial.summary[metric_of(trial)] for trial in scored.trials]
             cells += [str(scored.trials[0].summary["steps"]), f"{np.mean(last):.4g}"]
@@ -98,6 +152,7 @@ def facts(row: Row) -> dict[str, Any]:
         "settings": own.chosen,
         "step_seconds": own.priced.step,
         "bytes_per_worker": own.priced.sent,
+        "bytes_between_nodes": own.priced.between,
     }
     if scored:
         reached = math.isfinite(scored.mean)
@@ -139,7 +194,7 @@ def draw(
         )
         left = panels[0][0]
         labels = list(dict.fromkeys(own.run.label for own in tried))
-        points = [(1e3 * own.priced.step, own.priced.sent) for own in tried]
+        points = [(1e3 * own.priced.step, own.priced.slow_bytes) for own in tried]
         for i, label in enumerate(labels):
             own = [
                 p for p, c in zip(points, tried, strict=True) if c.run.label == label
@@ -150,8 +205,11 @@ def draw(
         best = [points[i] for i in front(points)]
         left.step(*zip(*best, strict=True), where="post", color="0.5", zorder=0)
         chosen = rows[0].candidate.priced
-        left.plot(1e3 * chosen.step, chosen.sent, "k*", markersize=12, label="chosen")
-        left.set(xlabel="ms per step", ylabel="bytes that a worker sends per step")
+        left.plot(
+            1e3 * chosen.step, chosen.slow_bytes, "k*", markersize=12, label="chosen"
+        )
+        sender = "a worker sends" if chosen.between is None else "leave a node"
+        left.set(xlabel="ms per step", ylabel=f"bytes that {sender} per step")
         times, sizes = np.array(points).T
         if times.max() > 5 * times.min():
             left.set_xscale("log")

@@ -11,11 +11,13 @@ from typing import Any
 import numpy as np
 
 from bagua_jax import wire
+from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config import Conditions
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.config.networks import network_of
 from bagua_jax.experiments.runs.finished import Finished
 
+_MIN_PROXY = 10_000  # parameters
 _PHASES = {"steady": "", "warmup": "warmup_"}  # prefixes of the stored keys
 
 
@@ -130,18 +132,27 @@ def for_parameters(runs: Sequence[Finished], parameters: float) -> list[Finished
 
     from bagua_jax.experiments import tasks
 
-    sizes = {}
+    factors = {}
     for name in {run.run.task for run in runs if _is_counted(run)}:
         shapes = jax.eval_shape(tasks.load(name).init, jax.random.key(0))
-        sizes[name] = sum(leaf.size for leaf in jax.tree.leaves(shapes))
+        factors[name] = growth(sum(x.size for x in jax.tree.leaves(shapes)), parameters)
     return [
-        _with_traffic(
-            run, scaled(run.summary["wire"], parameters / sizes[run.run.task])
-        )
+        _with_traffic(run, scaled(run.summary["wire"], factors[run.run.task]))
         if _is_counted(run)
         else run
         for run in runs
     ]
+
+
+def growth(own: int, parameters: float) -> float:
+    """Return the factor on the messages of a model with ``own`` parameters."""
+    if own < min(_MIN_PROXY, parameters):
+        warn(
+            f"--parameters: the model has only {own:,} parameters, so the scales and "
+            "padding of compressed messages grow too much. Use a larger model, or "
+            "`bagua-jax what-if`."
+        )
+    return parameters / own
 
 
 def scaled(facts: Mapping[str, Any], factor: float) -> dict[str, Any]:

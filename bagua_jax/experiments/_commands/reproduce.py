@@ -21,7 +21,7 @@ class ReproduceCommand:
     Attributes:
         table: Table to predict.
         output: Folder for the JSON files and figures.
-        docs: Also write the page reproduce.md and its figures to this folder.
+        docs: Also write the page reproduce.md, its figures and numbers to this folder.
     """
 
     table: tyro.conf.Positional[
@@ -60,6 +60,8 @@ def main(command: ReproduceCommand) -> int:
         page.overview({name: tables.compared(name) for name in names}, console)
     if command.docs is not None:
         (command.docs / "reproduce.md").write_text(page.to_markdown(), "utf-8")
+        every = {k: page.to_json(tables.load(k), tables.compared(k)) for k in names}
+        folders.write_json(command.docs / "reproduce.json", every)
         console.print(command.docs / "reproduce.md")
     console.print(f"Files are in {command.output}.")
     return 0

@@ -266,148 +266,54 @@ def _plot_points(axes, table, found, rows, names) -> None:
 
 # --- the page -------------------------------------------------------------------------
 
-_PAGE_HEADER = """\
+_PAGE = """\
 # BAGUA's evaluation, predicted
 
 *Written by `bagua-jax reproduce --docs experiments`; do not edit it.*
 
-BAGUA's evaluation compares communication algorithms on different networks. This page
-**predicts** the measured tables in its public tutorials from three inputs: the traffic of
-our compiled programs between nodes, a network with stated constants, and at most two
-constants fitted to each table. We did not run anything on that cluster, and no number is
-from the paper.
+Do the bytes of our compiled programs explain the times that BAGUA published? This page
+**predicts** the four tables of its tutorials, each with at most two fitted constants. Bandwidth
+is explained to the reading error; latency only in part. Errors are in %:
 
-- Published numbers: {source}; {reading}. For this reason alone, a perfect model would have
-  a median error of about 1.7 %. Cluster: {cluster}.
+| {heads} |
+|---|---:|---|---:|---:|---:|---:|---:|---:|---:|
+{overview}
+
+- Published numbers: {source}; {reading}. A perfect model would therefore have a median
+  error of 1.7 %. Cluster: {cluster}. We ran nothing on it.
 - Topology: {topology}
-- The constants are fitted by least squares on logarithms whenever this page is written. The
-  tables give **cross-validated errors next to fitted ones**, and list the decisions that we
-  made after seeing the data. Count these decisions as hidden constants.
 - DDP, Horovod and BytePS are not our programs: formulas give their bytes.
-- Tests check these limits: bandwidth median 3 %, 90th percentile 9 %, maximum 18 %; DDP and
-  Horovod within 2 % at 1 to 8 Gbit/s without a fit, and the order of all systems there;
-  latency median 12 %, 90th percentile 26 %, maximum 38 %; throughput median 6 %, maximum 36 %;
-  scaling median 3 %, maximum 15 %, without a fit 8 and 21 %.
+- The form of the model was chosen after seeing the data, so the fitted errors are optimistic.
+  [reproduce.json](reproduce.json) lists these choices, every cell, the constants and the known misses.
+  [counts.json](../bagua_jax/experiments/studies/reproduce/counts.json) has the traffic of five full-size models.
 
 ## The model
 
 $$T = \\max\\Big(\\frac{{V}}{{g B}},\\; c + \\frac{{V}}{{C}} + d\\,\\big(n_b H + \\tfrac{{2 V_c}}{{W}}\\big)\\Big)$$
 
 In each step, $V$ bytes leave a node, $V_c$ of them through the busiest connection, in $n_b$
-buckets with $H$ sequential hops each. $B$ is the bandwidth between nodes, $g$ the share of it
+buckets with $H$ sequential hops each. $B$ is the bandwidth per node, $g$ the share of it
 that payloads get, $d$ the added one-way latency, $c$ the compute time, $C$ the rate at which a
 host copies data and passes them to TCP, and $W$ the bytes in flight on a connection. Transfers
-overlap with compute; host work and latency do not. The time of compression is set to zero,
-because we have not measured our compressors on a V100; `tables.CODEC` accepts measured values.
-
-## Traffic
-
-Megabytes that one node sends to others per step: counted in the compiled program of our
-exchange on 16 nodes with 8 devices each, and by the formula of the algorithm. The difference
-is one range or scale for each part of a bucket. *Messages* are a device's collectives between
-nodes. Buckets have 10 MiB, and compressed exchanges have two phases; XLA combines exact means
-into one all-reduce. The latency table uses the published systems' own numbers of buckets.
-
-| workload | parameters | exchange | counted MB | formula MB | messages |
-|---|---:|---|---:|---:|---:|
-{sent}
-
-The same programs of VGG16, compiled ahead of time for GPUs, send the same bytes. The number of
-messages differs, because XLA's GPU compiler combines them differently:
-
-| cluster | exchange | counted MB | relative to the count above | messages |
-|---|---|---:|---:|---:|
-{planned}
-
-The five full-size workloads are flax modules in
-[experiments/studies/models](../bagua_jax/experiments/studies/models/__init__.py). They are compiled, but
-never trained. The last column states which sizes are confirmed and which are our choice.
-
-| workload | parameters | leaves | GFLOP per sample, forward and backward | sizes |
-|---|---:|---:|---:|---|
-{workloads}
-
-The peak of a V100 is 15.7 TFLOP/s in float32. BERT-Large's published compute time of 0.526 s
-corresponds to {bert:.1f} TFLOP/s by our count of operations, a plausible {share:.0%} of the peak.
-VGG16's 0.142 s corresponds to {vgg:.1f}, which is above the peak. So the original used a faster
-algorithm for convolutions, or fewer bits, although its traffic matches float32.
-
-## Overview
-
-Errors in %.
-
-| {heads} |
-|---|---:|---|---:|---:|---:|---:|---:|---:|---:|
-{overview}
+overlap with compute; host work and latency do not. Compression takes no time;
+`tables.CODEC` accepts measured values.
 """  # noqa: E501
-
-_BYTES_BY_FORMULA = {  # bytes that a node sends, divided by the model's bytes
-    "allreduce": 2 * 127 / 128,
-    "allreduce, hierarchical": 2 * 15 / 16,
-    "ByteGrad": 2 * 15 / 16 / 4,
-    "QAdam, 8 bits": 2 * 15 / 16 / 4,
-    "QAdam, 1 bit": 2 * 15 / 16 / 32,
-    "decentralized, shift_one": 1.0,
-    "decentralized, all": 2 * 15 / 16,
-    "LPD": 2 / 4,
-    "async": 2 * 15 / 16,
-}
 
 
 def to_markdown() -> str:
     """Return the page of all tables; its figures are in ``figures/``."""
-    numbers, public = counts.read(), tables.published()
+    public = tables.published()
     found = {name: tables.compared(name) for name in tables.TABLES}
-    flops = {k: w["flops_per_sample"] for k, w in numbers["workloads"].items()}
-    bert, vgg = 6 * flops["bert_large"] / 0.526e12, 32 * flops["vgg16"] / 0.142e12
-    head = _PAGE_HEADER.format(
+    head = _PAGE.format(
         source=public["source"],
         reading=public["reading"],
         cluster=public["cluster"],
         topology=TOPOLOGY,
-        sent="\n".join(_traffic_rows(numbers)),
-        planned="\n".join(_gpu_traffic_rows(numbers)),
-        workloads="\n".join(_workload_rows(numbers)),
-        bert=bert,
-        share=bert / 15.7,
-        vgg=vgg,
         heads=" | ".join(_OVERVIEW_HEADERS),
         overview="\n".join(_overview_rows(found)),
     )
     parts = (_table_section(tables.load(name), found[name]) for name in tables.TABLES)
     return head + "".join(parts)
-
-
-def _traffic_rows(numbers: Mapping[str, Any]) -> Iterable[str]:
-    for workload, programs in numbers["programs"].items():
-        count = numbers["workloads"][workload]["parameters"]
-        for exchange, sent in programs.items():
-            counted, formula = sent["bytes"], _BYTES_BY_FORMULA[exchange] * 4 * count
-            yield (
-                f"| {workload} | {count:,} | {exchange} | {counted / 1e6:,.1f} | "
-                f"{formula / 1e6:,.1f} | {sent['messages']:g} |"
-            )
-
-
-def _gpu_traffic_rows(numbers: Mapping[str, Any]) -> Iterable[str]:
-    for cluster, programs in numbers["planned"].items():
-        for exchange, sent in programs.items():
-            share = sent["bytes"] / numbers["programs"]["vgg16"][exchange]["bytes"]
-            yield (
-                f"| {cluster} | {exchange} | {sent['bytes'] / 1e6:,.1f} | "
-                f"{share:.6g} | {sent['messages']:g} |"
-            )
-
-
-def _workload_rows(numbers: Mapping[str, Any]) -> Iterable[str]:
-    from bagua_jax.experiments.studies.models import WORKLOADS
-
-    for name, facts in numbers["workloads"].items():
-        workload = WORKLOADS[name]
-        yield (
-            f"| {workload.title} | {facts['parameters']:,} | {facts['leaves']} | "
-            f"{facts['flops_per_sample'] / 1e9:,.0f} | {workload.sizes} |"
-        )
 
 
 _OVERVIEW_HEADERS = (
@@ -447,66 +353,10 @@ def _overview_rows(found: Mapping[str, Comparison]) -> Iterable[str]:
 
 
 def _table_section(table: Table, found: Comparison) -> str:
-    systems = list(table.published)
     lines = [
         f"\n## {table.name}",
-        f"\n{table.title}. Predicted / published (error in %); {table.note}.",
+        f"\n{table.title}. Fitted:\n",
+        *(f"- {line}." for line in _describe_constants(table, found)),
         f"\n![{table.title}](figures/reproduce_{table.name}.png)\n",
-        f"| {table.row_unit} | {' | '.join(systems)} |",
-        "|---:" * (len(systems) + 1) + "|",
     ]
-    for i, row in enumerate(table.rows):
-        cells = (
-            _format_cell(found.predicted[i, j], table.cells[i, j])
-            + "\\*" * _is_listed_exception(table, system, row)
-            for j, system in enumerate(systems)
-        )
-        lines.append(f"| {row:g} | {' | '.join(cells)} |")
-    for label, select in (("median", 1), ("max", 4)):
-        parts = (f"{100 * found.by_system[s][select]:.0f}" for s in systems)
-        lines.append(f"| {label} % | {' | '.join(parts)} |")
-    lines.append("\n\\* Named exceptions:\n")
-    for (system, row), reason in table.exceptions.items():
-        where = "" if row is None else f" at {row:g} {table.row_unit}"
-        lines.append(f"- {system}{where}: {reason}.")
-    for system, reason in table.left_out.items():
-        lines.append(f"- {system} is left out of fits and summaries: {reason}.")
-    lines.append("\nFitted here:\n")
-    lines += [f"- {line}." for line in _describe_constants(table, found)]
-    lines.append("\nStated:\n")
-    lines += [f"- {line}." for line in table.stated]
-    lines.append(
-        "\n| errors in % | median | mean | 90th | max | cells |\n"
-        "|---|---:|---:|---:|---:|---:|"
-    )
-    for label, errors in _error_rows(table, found):
-        wide = _format_errors(errors) + ("" if errors else " | | | |")
-        lines.append(f"| {label} | {wide} |")
-    right, pairs, wrong = found.orders
-    lines.append(
-        f"\nCorrect order of pairs whose published values differ by more than 5 %: "
-        f"{right} of {pairs}."
-    )
-    if wrong:
-        missed = "; ".join(
-            f"{first} below {second} at {row:g} {table.row_unit}"
-            for row, first, second in wrong
-        )
-        lines.append(f"Wrong (published order): {missed}.")
-    if found.crossovers:
-        head = "curves cross (linear interpolation)"
-        lines.append(f"\n| {head} | published | predicted |\n|---|---|---|")
-    for pair, (public, own) in found.crossovers.items():
-        places = (
-            _format_points(public, table.row_unit),
-            _format_points(own, table.row_unit),
-        )
-        lines.append(f"| {pair} | {places[0]} | {places[1]} |")
-    lines.append(
-        "\nDecisions after seeing the data (with numbers from an earlier study that "
-        "are not recomputed here):\n"
-    )
-    lines += [f"- {choice}" for choice in table.choices]
-    lines.append("\nKnown errors of the model:\n")
-    lines += [f"- {miss}" for miss in table.misses]
-    return "\n".join(lines) + "\n"
+    return "\n".join(lines)

@@ -255,7 +255,7 @@ def _latency_table() -> Table:
                 "window": math.inf,
                 "buckets": own,
             },
-            f"without a fit: W = 4.19 MB (a default of Linux, from memory), with our "
+            f"without a fit: W = 4.19 MB (assumed), with our "
             f"programs' {own:.0f} buckets": {"window": 4.194304, "buckets": own},
         },
         left_out={"async": _WHY_ASYNC_IS_LEFT_OUT},
@@ -281,8 +281,8 @@ def _latency_table() -> Table:
             "The model has a limit on bytes in flight, W. Hops times latency is not "
             "enough: decentralized sends one message per step, but takes 66 s longer "
             "per millisecond.",
-            "We tried about 80 variants (sum or maximum of the terms, one or two "
-            "channels, shared windows), with mean errors of 12 to 27 %.",
+            "The model is the best of about 80 variants (sum or maximum of the terms, "
+            "one or two channels, shared windows), whose mean errors are 12 to 27 %.",
             "BytePS's 15 connections share one window: with independent windows it "
             "would be 35 to 65 % too fast.",
             "NCCL's rings use two channels: with one, DDP would be 15 to 39 % and "

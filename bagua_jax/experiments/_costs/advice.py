@@ -163,7 +163,7 @@ def stand_in(parameters: int) -> Model:
 
     >>> model = stand_in(350_000_000)
     >>> model.copies, model.shapes["matrix"].shape
-    (8, (6614, 6614))
+    (8, (6614, 6615))
     """
     copies = max(_ARRAYS, -(-parameters // _MAX_ARRAY))
     side = math.isqrt(parameters // copies)

@@ -434,7 +434,7 @@ For BERT-Large on 16 nodes of 8 H100, a step is this many times as fast:
 |---|---:|{rule}
 {gains}
 
-The heat map has {counted} of the {surveyed} configurations in [algorithms.md](../docs/algorithms.md).
+The heat map has {counted} configurations of [algorithms.md](../docs/algorithms.md).
 The command also writes all numbers as JSON; `--overlap transfer` hides transfers behind compute.
 
 ![step time over compute, all algorithms](figures/what_if.png)
@@ -458,13 +458,10 @@ The command also writes all numbers as JSON; `--overlap transfer` hides transfer
 
 def to_markdown() -> str:
     """Return the Markdown page with the predicted step times."""
-    from bagua_jax.experiments._catalog import survey
-
     numbers, found = counts.read()["workloads"][counts.LIBRARY], predict("none")
     return _PAGE.format(
         caveat=_CAVEAT,
         counted=len(found.labels),
-        surveyed=len(survey.SURVEY),
         parameters=numbers["parameters"],
         batch=BATCH,
         gflops=numbers["flops_per_sample"] / 1e9,

@@ -390,5 +390,5 @@ def test_models_and_a_state_of_spread_go_on_with_other_workers():
         state = step(*state)
     resized = bagua_jax.resize(state, None, fresh, workers=2)
     # On a quadratic the mean model does not depend on the number of workers.
-    right = step(*step(*state))[0].mean()
+    right = float(step(*step(*state))[0].mean())
     assert new_step(*new_step(*resized))[0].mean() == pytest.approx(right, rel=1e-5)

@@ -16,6 +16,7 @@ elements takes 32 bits instead of 16, which the formulas include.
 """
 
 import argparse
+import dataclasses
 import importlib
 import inspect
 import json
@@ -73,7 +74,9 @@ def count(row: survey.Surveyed, workers: int, width: int) -> dict[str, float]:
     step, args = program(row, Workers.abstract(workers), width)
     lowered = step.trace(*args).lower(lowering_platforms=("cpu",))
     sent = wire.intended(lowered)
-    time = network.communication_time(sent, network.preset(NETWORK, workers))
+    # Use the links alone: NCCL's sockets would not fill them.
+    links = dataclasses.replace(network.preset(NETWORK, workers), nccl=None)
+    time = network.communication_time(sent, links)
     return {
         "bytes": sent.bytes_per_worker,
         "messages": sent.messages_per_worker,

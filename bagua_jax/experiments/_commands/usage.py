@@ -15,7 +15,7 @@ look     list       Algorithms, compressors, tasks, configs; or explain one
          compare    Table and figure of finished runs
          report     HTML page of finished runs
          notebooks  Open a study in Jupyter
-predict  what-if    Step times of all algorithms on today's clusters
+predict  what-if    Which algorithm suits your model and cluster
          wire       Bytes and messages per step of a config
          plan       Step time of a config on a cluster that you describe
          tune       Search for the fastest way to communicate

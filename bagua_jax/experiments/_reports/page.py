@@ -16,7 +16,7 @@ import numpy as np
 import bagua_jax
 from bagua_jax import network, wire
 from bagua_jax.experiments._reports import ranking, traffic
-from bagua_jax.experiments._reports.clock import Clock
+from bagua_jax.experiments._reports.clock import USUAL_NETWORKS, Clock
 from bagua_jax.experiments._reports.curves import (
     cumulative,
     ended_above,
@@ -197,7 +197,7 @@ def _seconds_by_network(run: Finished, between: str) -> dict[str, dict[str, floa
         for key in ("collectives", "warmup_collectives")
     )
     found = {}
-    for name in dict.fromkeys([*filter(None, [between]), *network.PRESETS]):
+    for name in dict.fromkeys([*filter(None, [between]), *USUAL_NETWORKS]):
         net = Clock(name, network.ShiftedExponential(0, 0)).network_for(facts, run.run)
         found[name] = {
             "steady": network.communication_time(steady, net).seconds,

@@ -17,6 +17,7 @@ import numpy as np
 
 from bagua_jax import network, wire
 from bagua_jax.experiments import config as configs
+from bagua_jax.experiments._reports import traffic
 from bagua_jax.experiments._reports.curves import cumulative
 from bagua_jax.experiments._reports.report import human_bytes
 from bagua_jax.experiments.config import catalog, sweep
@@ -117,11 +118,14 @@ def step_seconds(run: Finished, there: Network) -> dict[str, float]:
     }
 
 
-def race(chosen: Mapping[str, Sequence[Finished]]) -> dict[str, Ratios]:
+def race(
+    chosen: Mapping[str, Sequence[Finished]], *, in_bfloat16: bool = False
+) -> dict[str, Ratios]:
     """Compare how fast each algorithm reaches the loss that AdamW has halfway through.
 
     Args:
         chosen: runs by label, one for each seed; they must include ``adamw``.
+        in_bfloat16: whether the reference sends half of the bytes of ``adamw``.
 
     Returns:
         Speedup over AdamW for each seed, by label and network; NaN if a run never
@@ -135,11 +139,16 @@ def race(chosen: Mapping[str, Sequence[Finished]]) -> dict[str, Ratios]:
         label: np.array([curve.reaches(target) for curve in own])
         for label, own in curves.items()
     }
+    usual = chosen[_REFERENCE][0]
+    if in_bfloat16:
+        usual = usual._replace(
+            summary={"wire": traffic.scaled(usual.summary["wire"], 0.5)}
+        )
     for label, runs in chosen.items():
         reference = np.mean(taken[_REFERENCE])
         found[label] = {"tokens": (reference / taken[label]).tolist()}
         for name, there in NETWORKS.items():
-            cost = step_seconds(chosen[_REFERENCE][0], there)
+            cost = step_seconds(usual, there)
             exact = cumulative(np.array([reference]), cost)[0]
             own = cumulative(taken[label], step_seconds(runs[0], there))
             found[label][name] = (exact / own).tolist()
@@ -169,17 +178,19 @@ counted in compiled programs, and times are predicted.
 continues without the others, and `mean` averages the models without an outer optimizer.
 *Gain kept* is (alone - method) / (alone - AdamW): 1 is as good as AdamW, and 0 is no
 better than working alone. Compare `muloco` with `muon`, its inner optimizer. Bytes are
-those that a worker sends after the common start. With the start included, no method
-saves more than a factor of four.
+those that a worker sends after the common start, and *times fewer* compares them with
+float32: halve it for bfloat16. With the start included, no method saves more than a
+factor of four.
 
 ![loss against tokens, bytes and seconds](../figures/{figure})
 
 ## Predicted time to a loss
 
-Each cell says how many times sooner than AdamW a method reaches the loss that AdamW has
-half way from the common start to the end. This target favors cheap steps, and low
-learning rates, because AdamW's rate has not decayed yet: a method can reach it first
-and still end with a worse loss.
+Each cell says how many times sooner than AdamW **with a bfloat16 all-reduce** a method
+reaches the loss that AdamW has half way from the common start to the end. JAX runs
+that all-reduce in mixed precision; the rows `adamw` and `muon` send float32. Rates are
+per worker. This target favors cheap steps, and low learning rates, because AdamW's rate
+has not decayed yet: a method can reach it first and still end with a worse loss.
 
 {speedups}
 
@@ -291,7 +302,8 @@ def _loss_table(rows: Mapping[str, Row], ranked: Sequence[Row]) -> str:
 
 
 def _speedup_table(ranked: Sequence[Row], tokens: int) -> str:
-    found = race({r.run.label: r.finished() for r in ranked if r.run.label != ALONE})
+    chosen = {r.run.label: r.finished() for r in ranked if r.run.label != ALONE}
+    found = race(chosen, in_bfloat16=True)
     never = f"not in {tokens:,} tokens"
     cells = [
         [f"`{label}`"]

@@ -1,6 +1,7 @@
 """Wrap a gradient function, so that it exchanges its gradients."""
 
 import functools
+import sys
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -11,7 +12,14 @@ import optax
 from bagua_jax import buckets
 from bagua_jax._internal import warning
 from bagua_jax.compressors import Compressor, compatibility
-from bagua_jax.training._exchange import codecs, gradient, signatures, transforms, trees
+from bagua_jax.training._exchange import (
+    codecs,
+    gradient,
+    keras_fit,
+    signatures,
+    transforms,
+    trees,
+)
 from bagua_jax.training._exchange.gradient import Call, Gradient
 from bagua_jax.training._exchange.grid import Grid, Layout
 from bagua_jax.training._exchange.values import union
@@ -43,7 +51,9 @@ def exchanged(
 
     Args:
         grad_fn: ``grad_fn(params, ...) -> (value, grads)``, of the global batch.
-            ``grads`` has an array for each array of floats in ``params``.
+            ``grads`` has an array for each array of floats in ``params``. Or a built
+            Keras model, which is changed in place and returned: its ``fit`` then
+            exchanges the gradients, and its saved weights hold the exchange's state.
         workers: the workers along which the batch is sharded.
         exchange: an algorithm that averages gradients, or a stateless compressor.
         state: see :func:`bagua_jax.value_and_grad`, as for the other arguments.
@@ -78,7 +88,20 @@ def exchanged(
         -33.0
     """
     options = exchange, state, batch, batch_spec, shardings, gather_weights
-    return functools.partial(_make(workers, *options, "exchanged"), grad_fn)
+    run = _make(workers, *options, "exchanged")
+    if isinstance(grad_fn, getattr(sys.modules.get("keras"), "Model", ())):
+        return keras_fit.adopt(
+            grad_fn,
+            workers,
+            exchanged,
+            exchange=exchange,
+            state=state,
+            batch=batch,
+            batch_spec=batch_spec,
+            shardings=shardings,
+            gather_weights=gather_weights,
+        )
+    return functools.partial(run, grad_fn)
 
 
 def gradients(workers: Any, *options: Any) -> signatures.Take:

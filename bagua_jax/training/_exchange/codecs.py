@@ -148,15 +148,11 @@ class Codecs:
 
         def on_worker(blocks):
             owners = [form.owners for form in forms]
-            far, near = (
-                tuple(axis for axis in axes if grid.sizes[axis] > 1)
-                for axes in (grid.far, grid.near)
-            )
             blocks = [
                 x.reshape(*x.shape[1 : 1 + len(own)], -1)
                 for x, own in zip(blocks, owners, strict=True)
             ]
-            return _sharded.scatter_sum(blocks, owners, compressor, far, near)
+            return _sharded.scatter_sum(blocks, owners, compressor, *_hops(grid))
 
         with jax.named_scope(SCOPE):
             stacks = [
@@ -204,6 +200,25 @@ class Codecs:
             whole = _on_workers(grid, on_worker, shards, ins, outs)
             return [f.join(grid, x, True) for f, x in zip(forms, whole, strict=True)]
 
+    def scatter_here(self, rows: jax.Array) -> jax.Array:
+        """Inside a ``shard_map``, sum arrays [n, ...]; worker k gets row k."""
+        assert self.gradients is not None
+        far, near = _hops(self.grid)
+        block = rows.reshape(*(self.grid.sizes[axis] for axis in (*far, *near)), -1)
+        with jax.named_scope(SCOPE):
+            (x,) = _sharded.scatter_sum(
+                [block], [far + near], self.gradients, far, near
+            )
+        return narrow(x, rows.dtype).reshape(rows.shape[1:])
+
+    def gather_here(self, x: jax.Array) -> jax.Array:
+        """Inside a ``shard_map``, gather each worker's array: [...] -> [n, ...]."""
+        assert self.weights is not None
+        (far, near), flat = _hops(self.grid), [x.reshape(-1)]
+        with jax.named_scope(SCOPE):
+            (rows,) = _sharded.gather(flat, [far + near], self.weights, far, [x.dtype])
+        return rows.reshape(self.grid.n, *x.shape)
+
     def packing_gathers(self, body: Callable[..., Any]) -> Callable[..., Any]:
         """Let the deferred gathers of a layer share as few messages as possible."""
         if self.weights is None:
@@ -216,6 +231,12 @@ class Codecs:
             return self._gather([x for (x,) in xs], list(map(weight_of, eqns)))
 
         return jaxprs.in_batches(body, lambda eqn: bool(weight_of(eqn)), gather)
+
+
+def _hops(grid: Grid) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the far and the near axes that have more than one worker."""
+    far, near = grid.layout(jax.P(grid.far, grid.near))
+    return far, near
 
 
 def _on_workers(

@@ -304,6 +304,7 @@ def _choose(
     for i, v in enumerate(leaves):
         is_real = jnp.issubdtype(jnp.result_type(v.x), jnp.floating)
         is_local = v.rows and v.rows == grid.rows(jax.P(*layouts[i]))
+        is_local = is_local and not v.needs & found.crossings.scattered
         if not jnp.size(v.x) or is_local:
             continue
         if v.terms and v.terms.sums & ~needed and is_real:

@@ -60,6 +60,17 @@ class Grid:
         mesh = workers.home if workers._is_explicit() else workers.mesh
         return cls(workers, mesh, workers.axes[:1], workers.axes[1:])
 
+    def as_in(self, context: AbstractMesh) -> "Grid":
+        """Return the grid in a part of the program with other types of axes.
+
+        ``jax.sharding.auto_axes`` makes such parts, also inside of ``jax.numpy``.
+        """
+        mesh = self.mesh
+        if mesh is None or context.shape != mesh.shape or context.manual_axes:
+            return self
+        is_same = context.axis_types == mesh.axis_types
+        return self if is_same else dataclasses.replace(self, mesh=context)
+
     def with_nodes(self, layout: Layout = ()) -> tuple["Grid", Layout]:
         """Return the grid and a layout with two axes, if the workers have split one."""
         workers = self.workers

@@ -43,6 +43,7 @@ class Crossings:
         self._bits: dict[Any, int] = {}
         self._names: list[Callable[[], str]] = []
         self.has_sum = False  # whether any sum over rows was found
+        self.scattered = 0  # the program's own scatters of gradients that stay exact
 
     def bit(self, path: tuple[int, ...], eqn: Any) -> int:
         """Return the bit of an equation. Later equations have higher bits."""
@@ -94,8 +95,7 @@ class Interpreter:
         layouts: _Layouts = (),
     ) -> list[Value]:
         """Evaluate a jaxpr; ``layouts`` are those of outputs that are gradients."""
-        is_early = self.codecs.gradients is not None and not self.is_manual
-        ends = weights.destinations(jaxpr, layouts) if is_early else {}
+        ends = weights.destinations(jaxpr, layouts)
         return jaxprs.evaluate(
             jaxpr,
             [x if isinstance(x, Value) else Value(x) for x in consts],
@@ -107,6 +107,11 @@ class Interpreter:
     def equation(self, eqn: Any, ins: list[Value], layouts: _Layouts) -> list[Value]:
         """Evaluate one equation."""
         name = eqn.primitive.name
+        if (grid := self.grid.as_in(eqn.ctx.cur_abstract_mesh)) is not self.grid:
+            codecs = replace(self.codecs, grid=grid)
+            inner = replace(self, grid=grid, sums=sums.Sums(grid), codecs=codecs)
+            with eqn.ctx.manager:
+                return inner.equation(eqn, ins, layouts)
         if name in jaxprs.INLINED:
             return self.call(eqn, ins, layouts)
         if name == "optimization_barrier":
@@ -116,6 +121,8 @@ class Interpreter:
             "while": self.while_loop,
             "cond": self.cond,
             "shard_map": self.shard_map,
+            "all_gather": self.all_gather,
+            "reduce_scatter": self.reduce_scatter,
         }.get(name, self.primitive)
         return rule(eqn, ins, layouts)
 
@@ -191,13 +198,17 @@ class Interpreter:
     def asks_for_whole(self, eqn: Any) -> bool:
         """Return whether a sharding constraint gives each worker a whole array."""
         said = _sharding_of(eqn)
-        is_complete = said is not None and P.UNCONSTRAINED not in said.spec.partitions
-        return is_complete and not self.grid.rows(said)
+        if said is None or P.UNCONSTRAINED in said.spec.partitions:
+            return False
+        # A reshard to other types of axes moves nothing.
+        before = eqn.invars[0].aval.sharding.mesh
+        is_cast = eqn.primitive.name == "reshard" and said.mesh != before
+        return not is_cast and not self.grid.rows(said)
 
     def whole(self, v: Value) -> Value:
         """Gather a sharded parameter with the compressor for weights, at most once."""
-        if v.weight is None or sum(length > 1 for length in jnp.shape(v.x)) < 2:
-            return v  # gains and biases are small, and stay exact
+        if v.weight is None or not _is_matrix(v.x) or self.is_manual:
+            return v
         if id(v.x) not in self.gathered:
             is_packed = self.is_in_scan and v.weight.is_layer
             # Keep x, so that no other array gets its identity.
@@ -206,6 +217,8 @@ class Interpreter:
 
     def send(self, values: list[Value], layouts: _Layouts) -> list[Value]:
         """Exchange the values that have terms and a layout, in one message."""
+        if self.codecs.gradients is None or self.is_manual:
+            return values
         pairs = enumerate(zip(values, layouts, strict=True))
         sent = {i: v.terms for i, (v, to) in pairs if v.terms and to is not None}
         sent = {i: t for i, t in sent.items() if not jnp.iscomplexobj(t.parts)}
@@ -224,6 +237,38 @@ class Interpreter:
         if not self.grid.has_workers(own):
             return ins
         return self.send(ins, [own if i == at else None for i in range(len(ins))])
+
+    # --- FSDP by hand, inside a shard_map ---
+
+    def is_over_workers(self, eqn: Any) -> bool:
+        """Return whether a collective has the workers' axes, in their order."""
+        axes = self.grid.layout(P(eqn.params["axis_name"]))
+        is_plain = self.is_manual and eqn.params["axis_index_groups"] is None
+        return is_plain and axes == self.grid.layout(P(self.grid.axes))
+
+    def all_gather(self, eqn: Any, ins: list[Value], layouts: _Layouts) -> list[Value]:
+        """Compress the gather of a parameter."""
+        (v,) = ins
+        if not (v.weight and _is_matrix(v.x) and self.is_over_workers(eqn)):
+            return self.primitive(eqn, ins, layouts)
+        rows = self.codecs.gather_here(v.x)
+        x = jnp.moveaxis(rows, 0, eqn.params["all_gather_dimension"])
+        return [Value(x.reshape(shape_of(eqn.outvars[0])), is_data=True)]
+
+    def reduce_scatter(
+        self, eqn: Any, ins: list[Value], layouts: _Layouts
+    ) -> list[Value]:
+        """Compress the sum of a sharded gradient."""
+        if layouts[0] is None or not self.is_over_workers(eqn):
+            return self.primitive(eqn, ins, layouts)
+        (v,), dim = ins, eqn.params["scatter_dimension"]
+        self.crossings.has_sum = True
+        if self.codecs.gradients is None or jnp.iscomplexobj(v.x):
+            self.crossings.scattered |= (bit := self.crossings.bit(self.path, eqn))
+            return [_needing(out, bit) for out in self.primitive(eqn, ins, layouts)]
+        rows = v.x.reshape(*v.x.shape[:dim], self.grid.n, -1, *v.x.shape[dim + 1 :])
+        x = self.codecs.scatter_here(jnp.moveaxis(rows, dim, 0))
+        return [Value(x.reshape(shape_of(eqn.outvars[0])), needs=v.needs, is_data=True)]
 
     # --- calls, branches and loops ---
 
@@ -375,11 +420,11 @@ class Interpreter:
 
         def body(*xs):
             args = [
-                Value(x, needs=v.needs, is_data=divided)
+                Value(x, weight=v.weight, needs=v.needs, is_data=divided)
                 for x, v, divided in zip(xs, ins, is_divided, strict=True)
             ]
             inner = self.inside(eqn, sums=sums.ManualSums(grid))
-            outs = inner.run(*jaxprs.body_of(eqn), args)
+            outs = inner.run(*jaxprs.body_of(eqn), args, layouts)
             for i, spec in enumerate(params["out_specs"]):
                 rows = grid.rows(spec)
                 terms = None if rows or outs[i].is_data else outs[i].terms
@@ -415,6 +460,11 @@ def _sharding_of(eqn: Any) -> NamedSharding | None:
     key = {"sharding_constraint": "sharding", "reshard": "dst_sharding"}
     said = eqn.params.get(key.get(eqn.primitive.name))
     return said if isinstance(said, NamedSharding) else None
+
+
+def _is_matrix(x: Any) -> bool:
+    """Return whether a weight is worth compressing; gains and biases stay exact."""
+    return sum(length > 1 for length in jnp.shape(x)) > 1
 
 
 def _fits(rows: Rows | None, shape: tuple[int, ...], n: int) -> bool:

@@ -1,5 +1,6 @@
 """Compute the terms of a sum over rows, and pass terms through linear operations."""
 
+import dataclasses
 import functools
 import math
 from collections.abc import Sequence
@@ -141,6 +142,18 @@ class Sums:
             return self.grid.each(functools.partial(eqn.primitive.bind, **params), *xs)
         return self.per_worker(eqn, xs)[0]
 
+    def _placed(self, eqn: Any, terms: Terms) -> Terms:
+        """Pass terms through an equation that may change the type of their sum."""
+        parts, rest = terms.parts, terms.rest
+        if eqn.primitive.name == "reshard":
+            wanted = eqn.params["dst_sharding"]
+            if wanted.mesh != jax.typeof(parts).sharding.mesh:  # other types of axes
+                grid = self.grid.as_in(wanted.mesh)
+                layout = grid.without_workers(grid.layout(wanted))
+                parts = jax.reshard(parts, grid.sharding((grid.axes, *layout)))
+        rest = None if rest is None else jaxprs.apply(eqn, rest)[0]
+        return dataclasses.replace(terms, parts=parts, rest=rest)
+
     def of_linear(self, eqn: Any, ins: list[Value]) -> list[Terms] | None:
         """Return the terms of an equation that is linear in terms, or ``None``."""
         name = eqn.primitive.name
@@ -148,7 +161,7 @@ class Sums:
         if not having or not all(map(is_inexact, eqn.outvars)):
             return None
         if name in (*weights.PLACEMENTS, "pvary"):
-            return list(having.values()) if len(having) == len(ins) else None
+            return [self._placed(eqn, having[0])] if len(ins) == 1 else None
         linear = linear_operands(eqn, list(having))
         factors = [v for i, v in enumerate(ins) if i not in linear]
         plain = [ins[i] for i in linear if i not in having]

@@ -73,6 +73,26 @@ def unrolled(p, x):
     return jnp.mean(x**2)
 
 
+def by_hand(p, x):
+    gather = functools.partial(lax.all_gather, axis_name="data", tiled=True)
+
+    def layer(h, w):
+        return h + net(
+            {"up": gather(w["up"]), "down": gather(w["down"], axis=1)}, h
+        ), None
+
+    run = lambda p, x: lax.scan(jax.checkpoint(layer), x, p)[0]  # noqa: E731
+    specs = {"in_specs": (FSDP, P("data")), "out_specs": P("data")}
+    return jnp.mean(jax.shard_map(run, **specs)(p, x) ** 2)
+
+
+def in_auto_axes(p, x):
+    def loss_fn(p, x):
+        return deep()(p, lax.with_sharding_constraint(x, P("data")))
+
+    return jax.sharding.auto_axes(loss_fn, out_sharding=P())(p, x)
+
+
 def resharded(f):
     return jax.checkpoint(lambda h, w: f(h, jax.reshard(w, P())))
 
@@ -82,6 +102,8 @@ SHARDED = {
     "no remat": (deep(lambda f: f), AxisType.Auto),
     "by index": (by_index, AxisType.Auto),
     "unrolled": (unrolled, AxisType.Auto),
+    "by hand": (by_hand, AxisType.Auto),
+    "auto_axes": (in_auto_axes, AxisType.Explicit),
     "explicit": (deep(resharded), AxisType.Explicit),
 }
 
@@ -109,8 +131,10 @@ def test_fsdp_sends_a_fifth_and_differentiates_at_the_rounded_weights(name):
     expected = plain(put(mesh, weights, FSDP), args[1])
     assert distance(exact(*args), expected) < 3e-4
     assert distance(small(*args), expected) < 0.02
-    assert sent(small) < (0.21 if name != "unrolled" else 0.27) * sent(plain)
-    if name != "unrolled":
+    assert sent(small) < (0.27 if name in ("unrolled", "by hand") else 0.21) * sent(
+        plain
+    )
+    if name not in ("unrolled", "by hand"):
         memory = [c.memory_analysis().temp_size_in_bytes for c in (small, plain)]
         assert memory[0] < 1.1 * memory[1]
     if name in ("remat", "no remat", "explicit"):  # a layer is one message each time

@@ -253,6 +253,23 @@ def test_the_workers_axis_may_be_the_second_of_a_dimension(kind):
     assert sent(small) < (1 + 0.26) * size  # exact inside a worker, 8 bits between two
 
 
+def test_embeddings_and_biases_on_explicit_axes():
+    def loss_fn(p, tokens):
+        h = p["table"].at[tokens].get(out_sharding=ROW) + p["bias"]
+        return mse(p, h) + 1e-3 * jnp.sum(p["table"] ** 2)
+
+    mesh = mesh_of(AxisType.Explicit, data=4)
+    params = DENSE | {"table": draw(5, 128, 64), "bias": draw(6, 64)}
+    args = put(mesh, params), put(mesh, np.arange(64).reshape(8, 8), ROW)
+    take = bagua_jax.value_and_grad(loss_fn, Workers.on(mesh, "data"), exchange=BYTES)
+    with jax.set_mesh(mesh):
+        plain, small = (
+            compile_step(f, *args) for f in (jax.value_and_grad(loss_fn), take)
+        )
+    assert distance(small(*args)[1], plain(*args)[1]) < 0.08
+    assert sent(small) < 0.26 * sent(plain)
+
+
 def test_a_wrong_batch_axis_warns_with_a_cure_and_changes_no_number():
     args = put(LINE(), DENSE), put(LINE(), draw(6, 8, 16, 64), SECOND)
     take = bagua_jax.value_and_grad(mse, Workers.on(LINE(), "data"), exchange=EXACT)

@@ -133,7 +133,7 @@ def blockwise(
     Zero is rarely one of these levels, so frozen arrays and unused rows of an embedding
     move. With ``keep_zero=True`` a block with both signs has k equal steps from its
     minimum to zero, and 2^b - 1 - k from zero to its maximum, where
-    k = ceil((2^b - 2) |min x| / (max x - min x)) makes the larger step smallest. Zeros
+    k = ceil((2^b - 2) (-min x) / (max x - min x)) makes the larger step smallest. Zeros
     are then decoded exactly, and no element changes its sign.
 
     Args:

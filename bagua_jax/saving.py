@@ -16,7 +16,7 @@ from jax import lax
 from jax.sharding import NamedSharding
 
 from bagua_jax import processes
-from bagua_jax._internal import formats, layouts
+from bagua_jax._internal import durable, formats, layouts
 from bagua_jax._internal.layouts import older_fields
 from bagua_jax.processes import shard_files
 from bagua_jax.resizing import resize, spread
@@ -257,6 +257,9 @@ def _require_same_types(caller: str, found: Mapping[str, Any], like: Mapping[str
 def save(folder: str | os.PathLike[str], state: Any, loop: Loop) -> None:
     """Save the state of a loop to a folder; each process writes its own shards.
 
+    The checkpoint is on the disk when this returns, so you may delete an older one.
+    After a kill or a power cut it is whole, or :func:`restore` calls it incomplete.
+
     Args:
         folder: the folder of this checkpoint; must not exist.
         state: the state of ``loop``.
@@ -292,9 +295,13 @@ def save(folder: str | os.PathLike[str], state: Any, loop: Loop) -> None:
 
     processes.from_first(require_new, ValueError)
     shard_files.write(folder / "state", to_arrays(state))
-    shape = json.dumps({"workers": loop.workers.shape, **formats.stamp()})
-    write = lambda: (folder / _WORKERS_FILE).write_text(shape, encoding="utf-8")  # noqa: E731
-    processes.from_first(write, OSError)
+
+    def complete():
+        about = {"workers": loop.workers.shape, **formats.stamp()}
+        with durable.replacing(folder / _WORKERS_FILE) as file:
+            file.write(json.dumps(about).encode())
+
+    processes.from_first(complete, OSError)
 
 
 def restore(folder: str | os.PathLike[str], loop: Loop, *init_args: Any) -> Any:
@@ -329,7 +336,13 @@ def restore(folder: str | os.PathLike[str], loop: Loop, *init_args: Any) -> Any:
             raise ValueError(
                 f"{caller}: there is no complete checkpoint of saving.save in {folder}."
             )
-        found = json.loads((folder / _WORKERS_FILE).read_text(encoding="utf-8"))
+        try:
+            found = json.loads((folder / _WORKERS_FILE).read_bytes())
+        except ValueError:
+            raise ValueError(
+                f"{caller}: {folder / _WORKERS_FILE} is damaged. Use an older "
+                "checkpoint."
+            ) from None
         if reason := formats.newer(found):
             raise ValueError(f"{caller}: {folder} {reason}.")
         return found

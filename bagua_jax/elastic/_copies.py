@@ -4,6 +4,7 @@ Every process writes a file for each copy. The file holds the per-worker state o
 process's own workers (their *rows* of the stacked arrays), and its share of the
 replicated values. A copy is valid only when all processes have written their files,
 because a process that dies in a collective can leave others with a wrong result.
+Files are synced, which costs nothing in memory, and keeps copies on a disk whole.
 """
 
 import contextlib
@@ -21,6 +22,7 @@ import numpy as np
 from jax.experimental import multihost_utils
 
 from bagua_jax import saving
+from bagua_jax._internal import durable
 from bagua_jax.elastic._copy_files import FOLDER, File, Mark, files, name_of, newest
 from bagua_jax.processes.shard_files import Shard, join, place_like
 from bagua_jax.training.loops import Loop
@@ -116,6 +118,7 @@ class Copies:
         old = self._prune_old_files(whole or newest(self._folder))
         if old:
             old.path.rename(temporary)
+            durable.sync(self._folder)  # its old name must not return with new data
         try:
             with open(temporary, "r+b") if old else open(temporary, "wb") as file:
                 file.write(len(header).to_bytes(8, "little") + header)
@@ -124,6 +127,7 @@ class Copies:
                     file.write(data.data)
                     file.write(bytes(-data.size % _ALIGNMENT))
                 file.truncate()
+            durable.replace(temporary, self._folder / name)
         except OSError as error:
             temporary.unlink(missing_ok=True)
             if error.errno != errno.ENOSPC:
@@ -134,7 +138,6 @@ class Copies:
                 "is too little for copies of the training state. Give a container more "
                 f"shared memory with --shm-size, or name another folder in {FOLDER}."
             ) from error
-        temporary.rename(self._folder / name)
         return time.perf_counter() - began
 
     def _prune_old_files(self, whole: Mark | None) -> File | None:
@@ -150,6 +153,8 @@ class Copies:
             if self._rank
             == (file.rank if file.rank in self._peers else min(self._peers))
         ]
+        if old:  # another process may not have synced its name in the whole copy yet
+            durable.sync(self._folder)
         for file in old[1:]:
             file.path.unlink()
         return old[0] if old else None
@@ -217,7 +222,7 @@ def distribute(folder: Path, mark: Mark, *, writes: bool) -> None:
                     target.write(np.asarray(chunk).tobytes()[: size - offset])
         gather([0])  # fails if a process died, which could have corrupted the bytes
         if receives:
-            part.rename(path)
+            durable.replace(part, path)
     gather([0])  # barrier: every host has all files
 
 

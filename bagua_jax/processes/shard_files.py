@@ -10,7 +10,6 @@ import errno
 import functools
 import json
 import math
-import os
 import shutil
 import zipfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -23,7 +22,7 @@ import numpy as np
 from jax.experimental import multihost_utils
 
 from bagua_jax import processes
-from bagua_jax._internal import extras
+from bagua_jax._internal import durable, extras
 
 __all__ = ["Shard", "Stored", "find", "join", "place_like", "read", "write"]
 
@@ -63,7 +62,9 @@ def write(folder: Path, arrays: Mapping[str, Any]) -> None:
 
     def prepare() -> None:
         shutil.rmtree(folder, ignore_errors=True)
-        folder.mkdir(parents=True)
+        if folder.exists():
+            raise FileExistsError(errno.EEXIST, "it cannot be emptied", str(folder))
+        durable.make_folders(folder)
 
     processes.from_first(prepare, OSError)
     failure = None
@@ -71,8 +72,8 @@ def write(folder: Path, arrays: Mapping[str, Any]) -> None:
         path = folder / f"{jax.process_index()}-of-{jax.process_count()}.npz"
         with open(path, "wb") as file:
             _write_shards(file, arrays)
-            file.flush()
-            os.fsync(file.fileno())
+            durable.flush(file)
+        durable.sync(folder)
     except OSError as error:
         failure = error
     if jax.process_count() > 1:

@@ -17,6 +17,7 @@ from typing import Annotated, Any, Literal
 
 import tyro
 
+from bagua_jax._internal import durable
 from bagua_jax._internal.children import free_addresses
 from bagua_jax.experiments._commands import base
 from bagua_jax.experiments._commands.terminal import interruptible
@@ -528,6 +529,7 @@ def _save_report(command: AsyncCommand, run, task, data, folder: Path, console) 
         }
         for before, after in itertools.pairwise(metrics)
     ]
+    durable.sync_all(folder)  # the workers' last records, which the summary stands for
     marks = {}
     for name, records in ((METRICS, metrics), (TIMING, timing)):
         with integrity.Journal(folder / name, run.key, records) as journal:

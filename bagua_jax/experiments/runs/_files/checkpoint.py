@@ -27,7 +27,7 @@ import jax
 import numpy as np
 
 from bagua_jax import processes
-from bagua_jax._internal import formats
+from bagua_jax._internal import durable, formats
 from bagua_jax.experiments.config import key_of
 from bagua_jax.experiments.config.messages import AGAIN, RunError
 from bagua_jax.experiments.runs._files.integrity import (
@@ -247,6 +247,7 @@ def _delete_skipped(
 def _delete_checkpoint(place: Path) -> None:
     # Delete seal.json first, so that a partly deleted checkpoint counts as incomplete.
     (place / _SEAL).unlink(missing_ok=True)
+    durable.sync(place)
     shutil.rmtree(place)
 
 

@@ -35,7 +35,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import bagua_jax  # loads `processes` on first use, so --help needs no jax
-from bagua_jax._internal import formats, locks, warning
+from bagua_jax._internal import durable, formats, locks, warning
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments.config import Run, _arguments
 from bagua_jax.experiments.config.messages import AGAIN, ConfigError, RunError
@@ -116,7 +116,6 @@ def write_config(folder: Path, run: Run) -> None:
         text += f"{format_1.EARLIER_DEFAULTS}{' '.join(earlier)}\n"
     stamp = f"# bagua-jax {formats.stamp()['version']}, format {formats.FORMAT}"
     text += f"{stamp}, run {run.key}\n"
-    (folder / COPIES).mkdir(exist_ok=True)
     for place in (folder / COPIES / CONFIG, folder / CONFIG):
         integrity.write_text(place, text)
 
@@ -305,7 +304,7 @@ def require_writable(folder: Path) -> None:
         RunError: if the folder cannot be created or written to.
     """
     try:
-        folder.mkdir(parents=True, exist_ok=True)
+        durable.make_folders(folder)
         with tempfile.TemporaryFile(dir=folder):
             pass
     except OSError as error:
@@ -344,7 +343,7 @@ def opened(
     from bagua_jax.experiments.runs._files import format_1
 
     folder = run.folder if folder is None else folder
-    folder.mkdir(parents=True, exist_ok=True)
+    durable.make_folders(folder)
     if overwrite and (aside := _move_aside(folder)):
         say(f"moved the earlier run in {folder} to {aside}")
     try:
@@ -412,7 +411,7 @@ def _move_aside(folder: Path) -> Path | None:
     if not any(path.name != _LOCK_FILE for path in folder.iterdir()):
         return None
     aside = put_aside(folder)
-    folder.mkdir()
+    durable.make_folders(folder)
     if (aside / _LOCK_FILE).exists():
         (aside / _LOCK_FILE).rename(folder / _LOCK_FILE)
     return aside
@@ -421,11 +420,13 @@ def _move_aside(folder: Path) -> Path | None:
 def put_aside(path: Path) -> Path:
     """Move a file or folder of an experiment to ``replaced``; return its new path."""
     top = path.parent / REPLACED
-    top.mkdir(exist_ok=True)
+    durable.make_folders(top)
     number = 1
     while (aside := top / f"{path.stem}-{number}{path.suffix}").exists():
         number += 1
-    return path.rename(aside)
+    durable.replace(path, aside)
+    durable.sync(path.parent)
+    return aside
 
 
 @contextlib.contextmanager
@@ -437,7 +438,7 @@ def locked(folder: Path) -> Iterator[None]:
     Raises:
         RunError: if another process holds the lock.
     """
-    folder.mkdir(parents=True, exist_ok=True)
+    durable.make_folders(folder)
     with open(folder / _LOCK_FILE, "w") as file:
         try:
             risk = "Do not start the same run twice at the same time."

@@ -21,8 +21,9 @@ Documents
 Format 2 wrote no format numbers, and is read in the same way. Format 1 had no
 checksums: :mod:`bagua_jax.experiments.runs._files.format_1` reads it.
 
-If a process is killed, the last line of a journal may be incomplete; it is dropped.
-Everything else counts as damage. The checksums find damage and mistakes, not forgery.
+If a process is killed or the power fails, the last line of a journal may be
+incomplete; it is dropped. Everything else counts as damage. The checksums find damage
+and mistakes, not forgery.
 """
 
 import contextlib
@@ -31,11 +32,11 @@ import hashlib
 import json
 import os
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
-from bagua_jax._internal import formats
+from bagua_jax._internal import durable, formats
 from bagua_jax.experiments.config.messages import RunError
 
 __all__ = [
@@ -109,22 +110,23 @@ def replacing(path: Path) -> Iterator[IO[bytes]]:
     """
     part = path.with_name(path.name + ".part")
     try:
-        with _open_with_retry(part) as file:
+        with _with_a_descriptor(lambda: open(part, "w+b")) as file:
             yield file
-            file.flush()
-            os.fsync(file.fileno())
+            durable.flush(file)
         os.replace(part, path)
+        _with_a_descriptor(lambda: durable.sync(path.parent))
     except OSError:
         with contextlib.suppress(OSError):
             part.unlink()
         raise
 
 
-def _open_with_retry(path: Path) -> IO[bytes]:
+def _with_a_descriptor(act: Callable[[], Any]) -> Any:
+    """Call a function that opens a file; retry while no descriptor is free."""
     until = time.monotonic() + PATIENCE_S
     while True:
         try:
-            return open(path, "w+b")
+            return act()
         except OSError as error:
             none_free = error.errno in (errno.EMFILE, errno.ENFILE)
             if not none_free or time.monotonic() > until:
@@ -139,7 +141,7 @@ def write_whole(path: Path, text: str) -> None:
         OSError: if it cannot be written; the message names the file.
     """
     try:
-        path.parent.mkdir(exist_ok=True)
+        durable.make_folders(path.parent)
         with replacing(path) as file:
             file.write(text.encode())
     except OSError as error:
@@ -385,7 +387,7 @@ class Journal:
     def sync(self) -> None:
         """Flush the files to disk."""
         for file in self._files:
-            os.fsync(file.fileno())
+            durable.flush(file)
 
     def reread(self) -> list[dict[str, Any]]:
         """Read the records back.

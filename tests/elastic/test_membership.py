@@ -325,6 +325,15 @@ def test_a_new_step_resets_the_wait_and_the_count_of_restarts():
     assert fleet.status == 0 and waits == pytest.approx([2, 4, 2, 4, 2], abs=2.5 * TICK)
 
 
+@pytest.mark.parametrize(("backoff", "sizes"), [(1, [3, 3]), (9, [3, 2, 3])])
+def test_survivors_wait_for_a_replacement_only_if_it_comes_soon(backoff, sizes):
+    fleet = under_way(Fleet(2, least=2, most=3, restarts=1, backoff=backoff))
+    fleet.membership._startup_wait_s = 7.0  # a process starts within 5 s
+    fleet.end(0)
+    fleet.run()
+    assert [len(world.members) for world in fleet.worlds.values()] == sizes
+
+
 def test_survivors_go_on_after_restarts_were_given_up():
     fleet = Fleet(13, least=1, most=4, give_up_after=1)
     die_at(fleet, [5, 5, 5])

@@ -31,14 +31,8 @@ _ON_CPUS = "or set JAX_PLATFORMS=cpu to use CPUs"
 
 _PCI = Path("/sys/bus/pci/devices")
 _GOOGLE = 0x1AE0
-_TPU_MODELS = {0x27, 0x56, 0x5E, 0x62, 0x63, 0x6F, 0x76}
-# (chips of the host, chips per process): the grid of processes, and of one's chips.
-# JAX runs its own tests of several processes with these layouts.
-_TPU_LAYOUTS = {
-    (4, 1): ("2,2,1", "1,1,1"),
-    (4, 2): ("2,1,1", "1,2,1"),
-    (8, 1): ("4,2,1", "1,1,1"),
-}
+_V4, _V6E, _7X, _8I = 0x5E, 0x6F, 0x76, 0x83  # PCI device IDs
+_TPU_MODELS = {0x27, 0x56, 0x62, 0x63, 0x7C, _V4, _V6E, _7X, _8I}
 
 
 # --- the devices of this host ---
@@ -80,13 +74,19 @@ def kind() -> str:
     return "gpu" if may_use_gpus and visible_gpus() != 0 else "cpu"
 
 
-def _tpu_chips() -> list[str]:
-    """Return the numbers of the TPU chips that this process may use."""
-    count = 0
-    for device in _PCI.glob("*") if find_spec("libtpu") else ():
+def _tpu_models() -> list[int]:
+    """Return the PCI device ID of each TPU chip of this host."""
+    found = []
+    for device in _PCI.glob("*.0") if find_spec("libtpu") else ():
         with contextlib.suppress(OSError, ValueError):
             ids = [int((device / x).read_text(), 16) for x in ("vendor", "device")]
-            count += ids[0] == _GOOGLE and ids[1] in _TPU_MODELS
+            found += [ids[1]] * (ids[0] == _GOOGLE and ids[1] in _TPU_MODELS)
+    return found
+
+
+def _tpu_chips() -> list[str]:
+    """Return the numbers of the TPU chips that this process may use."""
+    count = len(_tpu_models())
     return (_listed("TPU_VISIBLE_CHIPS") or [*map(str, range(count))])[:count]
 
 
@@ -222,9 +222,10 @@ def _tpu_chip_each(count: int, each: int) -> list[Environment]:
 
 def _tpu_slice(count: int, each: int) -> list[Environment]:
     chips = _tpu_chips()
-    layout = _TPU_LAYOUTS.get((len(chips), each))
+    layouts = _tpu_layouts(_tpu_models()[0], len(chips))
+    layout = layouts.get(each)
     if layout is None or count * each != len(chips):
-        counts = [1, *(n // k for n, k in _TPU_LAYOUTS if n == len(chips))]
+        counts = [1, *(len(chips) // size for size in layouts)]
         raise ValueError(
             f"the {len(chips)} TPU chips of this host cannot be divided among {count} "
             f"processes of {count * each} workers. Use {len(chips)} workers in "
@@ -235,6 +236,27 @@ def _tpu_slice(count: int, each: int) -> list[Environment]:
         _tpu_process(group, layout, addresses, k)
         for k, group in enumerate(_groups(chips, each))
     ]
+
+
+def _tpu_layouts(model: int, chips: int) -> dict[int, tuple[str, str]]:
+    """Return the grid of processes and that of each one's chips, by chips per process.
+
+    JAX runs its own tests of several processes with these layouts.
+    """
+    if chips == 4:
+        mesh, half = ((4, 1, 1), (2, 1, 1)) if model == _8I else ((2, 2, 1), (1, 2, 1))
+    elif chips == 8:
+        meshes = {_V6E: (2, 4, 1), _V4: (2, 2, 2), _7X: (2, 2, 2)}
+        mesh, half = meshes.get(model, (4, 2, 1)), (2, 2, 1)
+    else:
+        return {}
+    return {
+        math.prod(block): (
+            ",".join(str(n // k) for n, k in zip(mesh, block, strict=True)),
+            ",".join(map(str, block)),
+        )
+        for block in ((1, 1, 1), half)
+    }
 
 
 def _tpu_process(

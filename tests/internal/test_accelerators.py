@@ -36,9 +36,9 @@ def host(monkeypatch, tmp_path):
         monkeypatch.setattr(accelerators, "find_spec", lambda name: True)
         monkeypatch.setattr(accelerators, "_PCI", tmp_path / "pci")
         for k, model in enumerate(["0x0042"] + ["0x0063"] * chips):  # a network card
-            (tmp_path / "pci" / str(k)).mkdir(parents=True)
-            (tmp_path / "pci" / str(k) / "vendor").write_text("0x1ae0\n")
-            (tmp_path / "pci" / str(k) / "device").write_text(f"{model}\n")
+            (tmp_path / "pci" / f"{k}.0").mkdir(parents=True)
+            (tmp_path / "pci" / f"{k}.0" / "vendor").write_text("0x1ae0\n")
+            (tmp_path / "pci" / f"{k}.0" / "device").write_text(f"{model}\n")
         for name, value in variables.items():
             monkeypatch.setenv(name, value)
 
@@ -112,6 +112,20 @@ def test_tpu_chips_are_divided_and_never_shared(host):
         separate(5)
     with pytest.raises(ValueError, match="4 workers in 1 or 2 or 4 processes"):
         accelerators.for_one_program(3, 1)
+
+
+@pytest.mark.parametrize(
+    ("model", "chips", "each", "layout"),
+    [
+        (0x63, 4, 2, ("2,1,1", "1,2,1")),  # v5e
+        (0x63, 8, 4, ("2,1,1", "2,2,1")),
+        (0x6F, 8, 1, ("2,4,1", "1,1,1")),  # v6e
+        (0x6F, 8, 4, ("1,2,1", "2,2,1")),
+        (0x83, 4, 1, ("4,1,1", "1,1,1")),  # 8i
+    ],
+)
+def test_the_grid_of_processes_fits_the_tpu_model(model, chips, each, layout):
+    assert accelerators._tpu_layouts(model, chips)[each] == layout
 
 
 def test_all_tpus_that_jax_knows_are_recognized():

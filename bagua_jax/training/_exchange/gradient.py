@@ -49,7 +49,7 @@ class Call(NamedTuple):
 def evaluate(
     call: Call,
     codecs: Codecs,
-    layouts: list[Layout],
+    layouts: list[Layout] | None,
     complain: Callable[[int, Layout], str | None],
 ) -> Gradient:
     """Run a gradient function with the interpreter.
@@ -57,7 +57,7 @@ def evaluate(
     Args:
         call: the function and its arguments.
         codecs: the workers, and compressors for weights and for gradients in loops.
-        layouts: the layout of each trained parameter.
+        layouts: the layout of each trained parameter; ``None`` if all are replicated.
         complain: gets the index of a parameter and its real layout, once that is known,
             and returns the text of a warning or ``None``.
 
@@ -72,6 +72,7 @@ def evaluate(
         consts = arguments.expect_rows(grid, consts, rows, caller)
     params = trees.trained(call.params)
     leaves, names = jax.tree.leaves(params), trees.names(params)
+    layouts = layouts or [((),) * jnp.ndim(x) for x in leaves]
     leaves = arguments.expect_layouts(grid, leaves, names, complain, caller)
 
     def as_weight(x, layout):

@@ -89,7 +89,7 @@ def _of_one_model(
             "keep_zero=True) and your plain optimizer."
         )
 
-    found = gradient.evaluate(call, Codecs(grid), [()] * len(names), complain)
+    found = gradient.evaluate(call, Codecs(grid), None, complain)
     pairs = zip(names, found.leaves, strict=True)
     equal = [name for name, v in pairs if v.is_data and not v.terms]
     if not any(v.terms for v in found.leaves):
@@ -185,8 +185,7 @@ def _warn_unless_local(
 
     def inspect(model):
         call = _call(lambda model, _: loss_of(model), model, None, *batch)
-        layouts = [()] * len(jax.tree.leaves(model))
-        found = gradient.evaluate(call, Codecs(grid), layouts, lambda *_: None)
+        found = gradient.evaluate(call, Codecs(grid), None, lambda *_: None)
         needs = union((v.terms or v).needs for v in found.leaves)
         crossings.extend(found.crossings.describe(needs))
         if not found.crossings.has_sum:

@@ -7,6 +7,7 @@
 #   make docs       build the documentation site: docs/_build/index.html
 #   make test       lint, then run the tests and doctests; SLOW=yes adds slow ones, as in CI
 #   make test-all   the same with slow tests, and with every case of every sweep
+#   make test-gpu   compile for GPUs, without one: plans, overlap and memory traffic
 #   make check      lint, and run the fast tests at the same time
 #   make newest     run demo, contracts, a worker's death and a plan on the newest Python
 #   make lint       run ruff and pyright only
@@ -23,13 +24,14 @@ EXPERIMENTS := $(VENV)/.installed-experiments
 DEV := $(VENV)/.installed-dev
 DOCS := $(VENV)/.installed-docs
 PLAN := $(VENV)/.installed-plan
+GPU := $(VENV)/.installed-gpu
 
 # Tests start hundreds of processes, and each would compile the package again.
 unexport PYTHONDONTWRITEBYTECODE
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 
-.PHONY: help demo published notebooks tables docs test test-all check fast newest contracts planned lint \
+.PHONY: help demo published notebooks tables docs test test-all test-gpu gpu-tests check fast newest contracts planned lint \
     format clean
 
 help:
@@ -52,6 +54,15 @@ test: lint
 test-all:
 	@$(MAKE) --no-print-directory test CASES=--all
 
+# Uses a separate environment, because jax loads the CUDA plugin in every process. The two
+# tests for TPUs are skipped unless that environment also has the extra plan-tpu.
+test-gpu:
+	@$(MAKE) --no-print-directory gpu-tests VENV=.venv-gpu
+
+gpu-tests: $(GPU)
+	JAX_PLATFORMS=cpu $(BIN)/pytest -q -n 2 --dist worksteal -m plan \
+	    $$(grep -rl --include='test_*.py' 'mark\.plan' tests)
+
 # Pyright uses one core, so the fast tests run at the same time.
 check: $(DEV)
 	@$(MAKE) --no-print-directory --jobs=2 lint fast
@@ -61,7 +72,7 @@ fast: $(DEV)
 
 # Uses a separate environment with the newest jax. It is skipped if there is no newer Python,
 # or no binary packages for it: some take an hour to compile. XLA's compilers for GPUs are
-# 5 GB. The extras hold jax back for flax.nnx, which these tests do not need.
+# 0.7 GB. The extras hold jax back for flax.nnx, which these tests do not need.
 newest: export PIP_ONLY_BINARY = jaxlib,matplotlib,numpy,scikit-learn,scipy,tensorstore
 newest:
 	@python=$$(.ci/find-python python3.16 python3.15 python3.14 python3.13 python3.12) \
@@ -76,7 +87,7 @@ newest:
 	$(MAKE) planned
 
 planned: $(PLAN)
-	$(BIN)/pytest -q tests/planning/test_planning.py -k "every_gpu_compiles and h100"
+	JAX_PLATFORMS=cpu $(BIN)/pytest -q tests/planning/test_planning.py -k "every_gpu_compiles and h100"
 
 contracts: $(DEV)
 	$(BIN)/python -c 'import jax, sys; print("Python", sys.version, "jax", jax.__version__)'
@@ -107,7 +118,7 @@ format: $(DEV)
 	$(BIN)/ruff format .
 
 clean:
-	rm -rf .venv .venv-newest build dist *.egg-info docs/_build docs/api
+	rm -rf .venv .venv-gpu .venv-newest build dist *.egg-info docs/_build docs/api
 
 # venv installs pip last: if pip exists, the environment is complete.
 $(BIN)/pip:
@@ -132,7 +143,11 @@ $(DOCS): pyproject.toml | $(BIN)/pip
 	touch $@
 
 $(PLAN): pyproject.toml | $(BIN)/pip
-	$(call install,plan)
+	$(call install,plan-gpu)
+	touch $@
+
+$(GPU): $(PLAN) $(EXPERIMENTS)
+	$(BIN)/python -m pip install --quiet --editable '.[testing]' hypothesis pytest-xdist
 	touch $@
 
 $(DEV): pyproject.toml | $(BIN)/pip

@@ -296,7 +296,7 @@ def test_the_gpu_benchmark_runs_on_a_cpu(gpu):
     assert rows["updates"][1]["seconds"] > 0
     (predicted,) = rows["predictions"]
     # Without XLA's compiler plugins, the row names the extra that is missing.
-    assert predicted.get("seconds", 0) > 0 or "bagua-jax[plan]" in predicted["failed"]
+    assert predicted.get("seconds", 0) > 0 or "[plan-gpu]" in predicted["failed"]
 
     console = Console(record=True, width=100, file=io.StringIO())
     for name in parts:

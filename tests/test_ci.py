@@ -67,6 +67,7 @@ def test_ci_prints_the_test_count_last_and_fails_if_any_part_fails(
     assert lines == [
         "on the newest",
         ".venv/.installed-dev .ci/oldest.txt",
+        "test-gpu .ci/oldest.txt",
         "7 passed SLOW=yes",
     ]
 

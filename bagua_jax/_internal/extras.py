@@ -8,7 +8,6 @@ __all__ = ["EXTRAS", "install", "missing"]
 
 EXTRAS: Mapping[str, tuple[str, ...]] = {
     # The first extra that has a module is suggested, so smaller ones come first.
-    "plan": ("platformdirs",),
     "flax": ("flax",),
     "pandas": ("pandas",),
     "experiments": (

@@ -9,7 +9,8 @@ report, together with a network model.
 All times come from cost models that were not validated. They are reproducible. Use them
 to compare communication schemes on one cluster, but not to compare clusters.
 
-Compiling needs the extra ``bagua-jax[plan]``, but no GPU or TPU.
+Compiling needs the extra ``bagua-jax[plan-gpu]`` or ``bagua-jax[plan-tpu]``, but no GPU
+or TPU.
 """
 
 from bagua_jax.planning.clusters import GPUS, TPUS, Cluster, TpuChip

@@ -73,7 +73,7 @@ GPUS: MappingProxyType[str, dict[str, Any]] = MappingProxyType(
 """The GPUs that clusters may have, by name."""
 
 # Settings that all four GPUs share, and the CUDA versions that the extra
-# bagua-jax[plan] installs.
+# bagua-jax[plan-gpu] installs.
 _GPU_CONFIG = """
 threads_per_block_limit: 1024 threads_per_warp: 32 threads_per_core_limit: 2048
 shared_memory_per_block: 49152 registers_per_core_limit: 65536

@@ -189,7 +189,7 @@ def compile(
         MissingCompiler: if the compiler for this platform is not installed.
         CompileError: if XLA fails to compile the program.
 
-    Example (needs ``bagua-jax[plan]``)::
+    Example (needs ``bagua-jax[plan-gpu]``)::
 
         cluster = Cluster.parse("16x8:h100")
         compiled = planning.compile(
@@ -361,6 +361,7 @@ def _xla_flags(cluster: Cluster, constants: Constants | None) -> list[str]:
 # --- installed compilers ------------------------------------------------------------
 
 _PLUGINS = {"cuda": ("jax-cuda13-plugin", "jax-cuda12-plugin"), "tpu": ("libtpu",)}
+_EXTRAS = {"cuda": "plan-gpu", "tpu": "plan-tpu"}
 
 
 def _versions(cluster: Cluster) -> dict[str, str]:
@@ -371,8 +372,8 @@ def _versions(cluster: Cluster) -> dict[str, str]:
     if not found.keys() & {*_PLUGINS[cluster.platform]}:
         raise MissingCompiler(
             f"planning.compile: compiling for {cluster.text} needs "
-            f"{_PLUGINS[cluster.platform][0]}, which is not installed (5 GB of disk; "
-            f"no GPU or TPU is needed). {extras.install('plan')}"
+            f"{_PLUGINS[cluster.platform][0]}, which is not installed (no GPU or TPU "
+            f"is needed). {extras.install(_EXTRAS[cluster.platform])}"
         )
     return found
 

@@ -204,12 +204,12 @@ def test_a_missing_compiler_is_reported_once(lab, monkeypatch):
     algorithms = ["gradient_allreduce", "bytegrad"]
     status, _, err = plan(lab, "--cluster", "2x4:h100", algorithms=algorithms)
     assert status == 1
-    assert err.count("Install the extra bagua-jax[plan]") == 1
+    assert err.count("Install the extra bagua-jax[plan-gpu]") == 1
 
 
 @pytest.mark.plan
 def test_plan_works_with_the_real_compiler(lab, monkeypatch):
-    pytest.importorskip("jax_cuda13_plugin", reason="bagua-jax[plan] is not installed")
+    pytest.importorskip("jax_cuda13_plugin", reason="needs bagua-jax[plan-gpu]")
     monkeypatch.setenv("BAGUA_JAX_CACHE", str(lab.root / "cache"))
     flags = "--cluster", "2x4:h100", "--network", "10gbit,100gbit"
     algorithms = ["gradient_allreduce", "decentralized"]

@@ -30,10 +30,11 @@ def benchmark():
 
 @pytest.fixture(scope="module")
 def predict(benchmark):
-    pytest.importorskip("jax_cuda13_plugin", reason="bagua-jax[plan] is not installed")
+    pytest.importorskip("jax_cuda13_plugin", reason="needs bagua-jax[plan-gpu]")
     return benchmark.predict
 
 
+@pytest.mark.plan
 def test_all_buckets_but_the_last_overlap_with_compute(predict):
     (end,) = predict("end-u8", FLAT, [100.0])
     (tie,) = predict("tie-u8", FLAT, [100.0])
@@ -47,6 +48,7 @@ def test_all_buckets_but_the_last_overlap_with_compute(predict):
     assert tie["mb_inside"] == pytest.approx(end["mb_inside"], abs=0.05)
 
 
+@pytest.mark.plan
 def test_exchanges_of_scanned_layers_overlap_with_compute(predict):
     """All exchanges overlap, except for the first layer and the unscanned leaves."""
     forms = ("stack-u8-hier-remat", "scan-u8-hier")
@@ -56,6 +58,7 @@ def test_exchanges_of_scanned_layers_overlap_with_compute(predict):
     assert inside["mb_between"] == pytest.approx(after["mb_between"], abs=0.05)
 
 
+@pytest.mark.plan
 def test_hierarchical_exchanges_tied_to_layers_beat_all_reduce(predict):
     gbits = [10.0, 25.0, 100.0]
     plain = predict("end-f32", NODES, gbits)

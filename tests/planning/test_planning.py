@@ -380,10 +380,11 @@ def test_invalid_or_unsupported_network_constants_are_refused(compiler):
 
 
 @pytest.mark.parametrize(
-    "cluster, package", [("2:h100", "jax-cuda13-plugin"), ("v5e:2x2", "libtpu")]
+    "cluster, package, extra",
+    [("2:h100", "jax-cuda13-plugin", "gpu"), ("v5e:2x2", "libtpu", "tpu")],
 )
 def test_the_error_for_a_missing_compiler_names_the_package_to_install(
-    monkeypatch, cluster, package
+    monkeypatch, cluster, package, extra
 ):
     def version(name):
         if name in ("jax", "jaxlib"):
@@ -391,7 +392,7 @@ def test_the_error_for_a_missing_compiler_names_the_package_to_install(
         raise compiling.importlib.metadata.PackageNotFoundError(name)
 
     monkeypatch.setattr(compiling.importlib.metadata, "version", version)
-    with pytest.raises(planning.CompileError, match=rf"{package}.*bagua-jax\[plan\]"):
+    with pytest.raises(planning.CompileError, match=rf"{package}.*jax\[plan-{extra}\]"):
         compile_(cluster)
 
 
@@ -408,7 +409,7 @@ def test_planning_alone_does_not_start_a_backend():
 
 @pytest.fixture
 def cuda():
-    reason = "the extra bagua-jax[plan] is not installed"
+    reason = "the extra bagua-jax[plan-gpu] is not installed"
     pytest.importorskip("jax_cuda13_plugin", reason=reason)
 
 
@@ -501,7 +502,7 @@ def test_a_slower_network_gives_a_longer_predicted_time(cuda, monkeypatch, tmp_p
 
 @pytest.mark.plan
 def test_a_tpu_slice_compiles(monkeypatch, tmp_path):
-    pytest.importorskip("libtpu", reason="the extra bagua-jax[plan] is not installed")
+    pytest.importorskip("libtpu", reason="bagua-jax[plan-tpu] is not installed")
     monkeypatch.setenv("BAGUA_JAX_CACHE", str(tmp_path))
     cluster = Cluster.parse("v5e:2x2")
     x = jax.ShapeDtypeStruct((4, 4096), jnp.float32)

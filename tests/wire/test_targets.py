@@ -149,7 +149,7 @@ def test_intra_and_inter_node_bytes_are_counted_in_a_program_for_128_gpus():
     "cluster, plugin", [("8:h100", "jax_cuda13_plugin"), ("v5e:2x2", "libtpu")]
 )
 def test_stored_programs_match_fresh_xla_output(cluster, plugin, monkeypatch, tmp_path):
-    reason = "the extra bagua-jax[plan] is not installed"
+    reason = f"{plugin} is not installed: see the extras plan-gpu and plan-tpu"
     pytest.importorskip(plugin, reason=reason)
     monkeypatch.setenv("BAGUA_JAX_CACHE", str(tmp_path))
     target = planning.Cluster.parse(cluster)

@@ -4,6 +4,7 @@
 #   make published  reproduce published effects in miniature; fail if a claim does not hold
 #   make notebooks  run the studies in full: experiments/studies.md and its figures
 #   make tables     write the tables of algorithms, of config fields and of `bagua-jax list`
+#   make trainers   run MaxText, levanter, tunix, Keras and others; TRAINERS=keras runs one
 #   make docs       build the documentation site: docs/_build/index.html
 #   make test       lint, then run the tests and doctests; SLOW=yes adds slow ones, as in CI
 #   make test-all   the same with slow tests, and with every case of every sweep
@@ -31,8 +32,8 @@ unexport PYTHONDONTWRITEBYTECODE
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 
-.PHONY: help demo published notebooks tables docs test test-all test-gpu gpu-tests check fast newest contracts planned lint \
-    format clean
+.PHONY: help demo published notebooks tables trainers docs test test-all test-gpu gpu-tests \
+    check fast newest contracts planned lint format clean
 
 help:
 	@sed -n 's/^#   //p' Makefile
@@ -104,6 +105,12 @@ tables: $(DEV)
 	    $(BIN)/python -m bagua_jax.experiments._catalog.$$table; \
 	done
 
+# The trainers get environments of their own, in .venv-trainers.
+trainers:
+	@python=$$(.ci/find-python python3.12) \
+	    || { echo "make trainers needs Python 3.12, and found none." >&2; exit 1; }; \
+	"$$python" -m benchmarks.trainers $(TRAINERS)
+
 docs: $(DOCS)
 	$(BIN)/sphinx-build -W --keep-going -q -c docs . docs/_build
 	@echo Open docs/_build/index.html
@@ -118,7 +125,7 @@ format: $(DEV)
 	$(BIN)/ruff format .
 
 clean:
-	rm -rf .venv .venv-gpu .venv-newest build dist *.egg-info docs/_build docs/api
+	rm -rf .venv .venv-gpu .venv-newest .venv-trainers build dist *.egg-info docs/_build docs/api
 
 # venv installs pip last: if pip exists, the environment is complete.
 $(BIN)/pip:

@@ -80,6 +80,13 @@ def test_the_usual_all_reduce_is_hierarchical_where_that_is_faster():
     assert seconds == pytest.approx(6e-3 + 2 * 3 / 4 * 2, rel=1e-4)
 
 
+def test_the_all_reduces_of_all_arrays_pay_the_latency_once():
+    shapes = dict.fromkeys("abc", jax.ShapeDtypeStruct((100,), np.float32))
+    asked = question(advice.Model(shapes, 600, copies=2), "wan", (4, 1), compute=0.0)
+    row = advice.predict(OPTIONS["gradient_allreduce"], asked, advice.usual(asked))
+    assert (row.step, row.sent) == pytest.approx((6 * 30e-3, 1.5 * 4 * 600), rel=1e-3)
+
+
 def loss_fn(params, batch):
     return jnp.mean((batch @ params["matrix"] - 1) ** 2)
 

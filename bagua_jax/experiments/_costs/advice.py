@@ -4,6 +4,7 @@ Messages are counted in each algorithm's update, lowered for the model's shapes.
 are those of experiments/findings/side_by_side.md.
 """
 
+import collections
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -56,8 +57,8 @@ class Option(NamedTuple):
         return catalog.entry(self.algorithm).family == "local steps"
 
 
-# The arguments are those of the study, and the traffic is that of
-# benchmarks/gpu_traffic.py. The study's PowerSGD compresses its narrow matrices only 6
+# The arguments are those of the study. The traffic is a rough assumption, which only
+# matters on fast networks. The study's PowerSGD compresses its narrow matrices only 6
 # times, so its loss says nothing about a large model's.
 OPTIONS = (
     Option("float32 all-reduce", "gradient_allreduce", {}, 0.0, 2),
@@ -226,10 +227,29 @@ def _count(option: Option, question: Question) -> wire.WireCount:
     given = option.algorithm, option.arguments, model.shapes
     step, args, specs = survey.program(*given, place)
     traced = place.spmd(step, in_specs=specs).trace(*args)
-    sent = wire.intended(traced.lower(lowering_platforms=("cpu",))).collectives
-    return wire.WireCount(
-        tuple(c._replace(weight=c.weight * model.copies) for c in sent)
-    )
+    sent = wire.intended(traced.lower(lowering_platforms=("cpu",)))
+    return _combined(sent, model)
+
+
+def _combined(sent: wire.WireCount, model: Model) -> wire.WireCount:
+    """Repeat the messages for each copy, and join all-reduces as XLA does.
+
+    All-reduces are joined if each array of the model has one. Others may depend on each
+    other.
+    """
+    found, alike = [], collections.defaultdict(list)
+    for record in sent.records():
+        if record["kind"] == "all-reduce":
+            alike[str(record["groups"]), record["weight"]].append(record)
+        else:
+            found.append(record | {"weight": record["weight"] * model.copies})
+    arrays = len(jax.tree.leaves(model.shapes))
+    for records in alike.values():
+        size = 1 if len(records) % arrays else arrays
+        for i in range(0, len(records), size):
+            joined = [array for one in records[i : i + size] for array in one["arrays"]]
+            found.append(records[i] | {"arrays": joined * model.copies})
+    return wire.WireCount.from_records(found)
 
 
 def lines(option: Option, question: Question) -> str:

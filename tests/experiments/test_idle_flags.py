@@ -23,6 +23,8 @@ LINES = {  # a command line: the flags in it that have no effect
     "tune demo --seeds 2 --measure --gradient-seconds 1": "--seeds --gradient-seconds",
     "compare runs --compute 1": "--compute",
     "compare runs --compute 1 --network wan": "",
+    "what-if --parameters 1e6 --overlap transfer": "--overlap",
+    "what-if --synchronous 0": "--synchronous",
     "doctor --port 9": "--port",
     "notebooks --no-open": "--no-open",
     "run demo --steps 5": "",

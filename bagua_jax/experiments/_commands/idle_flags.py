@@ -28,7 +28,7 @@ def describe(argv: Sequence[str], command: Any) -> list[str]:
     for word in argv[1 : argv.index("--") if "--" in argv else None]:
         if found := re.match(r"-n(?=\d|=|$)|--(?:no-)?([\w.-]+)", word):
             given[(found[1] or "processes").replace("_", "-")] = found[0]
-    rules = _RULES.get(argv[0])
+    rules = _RULES.get(argv[0].replace("_", "-"))
     return [
         f"{given.pop(flag)} has no effect {why}."
         for flags, why in (rules(command) if rules else ())
@@ -99,9 +99,16 @@ def _tune(command: Any) -> _Rules:
     if command.target is None:
         yield "seeds", "without --target"
     if command.measure:
-        yield "gradient-seconds", "with --measure"
+        yield "gradient-seconds ports", "with --measure"
     if command.cluster:
         yield "workers", "with --cluster"
+
+
+def _what_if(command: Any) -> _Rules:
+    if command.config or command.parameters:
+        yield "overlap output docs", "with a model; --json names a file to write"
+    else:
+        yield "synchronous", "without CONFIG or --parameters"
 
 
 def _compare(command: Any) -> _Rules:
@@ -120,7 +127,7 @@ def _notebooks(command: Any) -> _Rules:
 
 
 _RULES: dict[str, Callable[[Any], _Rules]] = {
-    rules.__name__[1:]: rules
+    rules.__name__[1:].replace("_", "-"): rules
     for rules in (
         _launch,
         _async,
@@ -128,6 +135,7 @@ _RULES: dict[str, Callable[[Any], _Rules]] = {
         _wire,
         _plan,
         _tune,
+        _what_if,
         _compare,
         _doctor,
         _notebooks,

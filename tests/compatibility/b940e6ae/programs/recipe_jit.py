@@ -1,0 +1,49 @@
+"""`jax.jit` over sharded arrays.
+
+Keep your loss function: it still sees the global batch, with masks and dropout. Pass
+`None` for the optimizer's state in `in_shardings` and `out_shardings`, because parts of
+it differ between workers.
+"""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax.sharding import AxisType, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+from bagua_jax import Workers, spread, value_and_grad  # new
+from bagua_jax.algorithms import gradient_allreduce  # new
+
+mesh = jax.make_mesh((4,), ("data",), axis_types=(AxisType.Auto,))
+tx = optax.sgd(0.1, momentum=0.9)
+workers = Workers.on(mesh, "data")  # new
+tx = spread(optax.chain(gradient_allreduce(axis_name="data"), tx), workers)  # new
+
+
+def loss_fn(params, x, y, key):
+    hidden = jnp.tanh(x @ params["in"])
+    hidden *= jax.random.bernoulli(key, 0.9, hidden.shape) / 0.9  # dropout
+    real = x[:, 0] > -1  # a mask: the loss averages only these rows
+    return jnp.sum((hidden @ params["out"] - y) ** 2 * real) / real.sum()
+
+
+@jax.jit
+def train_step(state, x, y, key):
+    params, opt_state = state
+    # was: loss, grads = jax.value_and_grad(loss_fn)(params, x, y, key)
+    loss, grads = value_and_grad(loss_fn, workers)(params, x, y, key)
+    updates, opt_state = tx.update(grads, opt_state, params)
+    return (optax.apply_updates(params, updates), opt_state), loss
+
+
+rng = np.random.default_rng(0)
+params = {"in": jnp.float32(rng.normal(size=(8, 32)) / 3), "out": jnp.zeros(32)}
+state = params, tx.init(params)
+losses = []
+for t in range(20):
+    x = np.float32(rng.normal(size=(64, 8)))
+    batch = jax.device_put((x, x.mean(1)), NamedSharding(mesh, P("data")))
+    state, loss = train_step(state, *batch, jax.random.key(t))
+    losses.append(float(loss))
+print(f"loss {losses[0]:.3f}, then {losses[-1]:.3f}")

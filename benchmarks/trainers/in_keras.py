@@ -116,20 +116,6 @@ LOCAL = [
             Edit(
                 THIS,
                 "train",
-                "model.load_weights(file)",
-                "model.load_weights(file); model.evaluate(*batch); "
-                "local.init(variables(model), batch); "
-                "local.state = restore_workers(folder, local)",
-            ),
-            Edit(
-                THIS,
-                "train",
-                "model.save_weights(file)",
-                "model.save_weights(file); save_workers(folder, local.state)",
-            ),
-            Edit(
-                THIS,
-                "train",
                 "step.lower(variables(model),",
                 "local.lower(local.state,",
                 False,

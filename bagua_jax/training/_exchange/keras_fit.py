@@ -49,12 +49,16 @@ def adopt(
     options |= {"exchange": exchange, "shardings": shardings, "state": kept.cells}
     compute = functools.partial(type(model).compute_loss_and_updates, model)
 
-    def train_step(state: Any, data: Any) -> Any:
-        if [x.shape for x in state[0]] != shapes:
+    def make_train_function(*args: Any, **kwargs: Any) -> None:
+        # Check here: after an error in `train_step`, Keras has dropped the weights.
+        if [tuple(v.shape) for v in model.trainable_variables] != shapes:
             raise ValueError(
                 "exchanged: the model's trainable variables have changed. Call "
                 "bagua_jax.exchanged(model, ...) again after freezing or adding layers."
             )
+        type(model).make_train_function(model, *args, **kwargs)
+
+    def train_step(state: Any, data: Any) -> Any:
         calls = []
 
         def compute_with_exchange(params: Any, *args: Any, **kwargs: Any) -> Any:
@@ -92,6 +96,7 @@ def adopt(
         return result
 
     model.train_step, model.train_function = train_step, None
+    model.make_train_function = make_train_function
     # Keras saves every layer that is an attribute. This one is not tracked, so it is
     # not part of `model.weights`, and models without it can load the files.
     layer = sys.modules["keras"].layers.Layer(name="bagua_exchange")

@@ -9,7 +9,7 @@ import optax
 import qwix
 from flax import nnx
 from metrax.logging import TensorboardBackend
-from orbax.checkpoint.v1.training import save_decision_policies
+from orbax.checkpoint import v1 as ocp
 from tunix.models.llama3 import model as llama
 from tunix.sft import metrics_logger, sharding_utils, utils
 from tunix.sft.checkpoint_options import TunixCheckpointingOptions
@@ -67,7 +67,7 @@ def train(folder: Path, steps: int) -> Run:
         max_steps=steps,
         checkpoint_root_directory=str(folder / "checkpoints"),
         checkpointing_options=TunixCheckpointingOptions(
-            save_decision_policies.FixedIntervalPolicy(cases.SAVED)
+            ocp.training.save_decision_policies.FixedIntervalPolicy(cases.SAVED)
         ),
         metrics_logging_options=metrics_logger.MetricsLoggerOptions(
             logs, backend_kwargs={"custom_backend": [lambda: TensorboardBackend(logs)]}

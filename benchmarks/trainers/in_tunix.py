@@ -1,8 +1,10 @@
 """Tunix's `PeftTrainer` with LoRA on a Llama, its own logging and checkpoints."""
 
+import functools
 import sys
 from pathlib import Path
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -47,17 +49,18 @@ def batch(step: int) -> TrainingInput:
     return TrainingInput(cases.tokens(step), np.arange(cases.POSITIONS) < lengths)
 
 
-def with_adapters(mesh) -> nnx.Module:
-    @nnx.jit
-    def make():
-        model = llama.Llama3(MODEL, rngs=nnx.Rngs(0))
-        lora = qwix.LoraProvider(module_path=".*_proj", rank=8, alpha=16)
-        inputs = model.get_model_input()
-        return qwix.apply_lora_to_model(model, lora, **inputs, rngs=nnx.Rngs(1))
+@functools.cache  # tracing takes long
+@nnx.jit
+def initial_model() -> nnx.Module:
+    model = llama.Llama3(MODEL, rngs=nnx.Rngs(0))
+    lora = qwix.LoraProvider(module_path=".*_proj", rank=8, alpha=16)
+    inputs = model.get_model_input()
+    return qwix.apply_lora_to_model(model, lora, **inputs, rngs=nnx.Rngs(1))
 
-    model = make()
-    nnx.update(model, cases.place(nnx.state(model), mesh))
-    return model
+
+def with_adapters(mesh) -> nnx.Module:
+    graph, state = nnx.split(initial_model())
+    return nnx.merge(graph, cases.place(jax.tree.map(jnp.copy, state), mesh))
 
 
 def train(folder: Path, steps: int) -> Run:

@@ -175,15 +175,15 @@ def h100(model: gpt.GPT = gpt.GPT_1B, length: int = 2048) -> list[dict]:
 
 
 def loss(steps: int = 400, seeds: int = 3) -> list[dict]:
-    """Train a small GPT on the King James Bible as bytes, with 8 simulated workers."""
-    model, workers = gpt.GPT(128, 64, 4, 3), bagua_jax.Workers.simulate(8, "data")
+    """Train a small GPT on the King James Bible as bytes, with 4 simulated workers."""
+    model, workers = gpt.GPT(128, 64, 4, 3), bagua_jax.Workers.simulate(4, "data")
     book = " ".join(chapter.text for chapter in text.chapters()).encode()
     windows = np.frombuffer(book, np.uint8)[: len(book) // 33 * 33].reshape(-1, 33)
     windows = np.random.default_rng(0).permutation(windows).astype(np.int32)
     held_out, windows = windows[:1024], windows[1024:]
     loss_fn = language_loss(model, gpt.scanned)
     evaluate = jax.jit(loss_fn)
-    specs = fsdp_specs(jax.eval_shape(model.init, jax.random.key(0)), 8)
+    specs = fsdp_specs(jax.eval_shape(model.init, jax.random.key(0)), 4)
     four = blockwise(4, 128, keep_zero=True)
     settings = {
         "exact": (None, identity()),

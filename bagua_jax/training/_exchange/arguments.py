@@ -41,7 +41,7 @@ def _spec_of_argument(x: Any) -> P | None:
     """Read the spec of a function's argument; ``None`` for other values."""
     if not isinstance(x, ir.BlockArgument):
         return None
-    attributes = x.owner.owner.attributes  # of the block's function, or loop
+    attributes: Any = x.owner.owner.attributes  # of the block's function, or loop
     if "arg_attrs" not in attributes:
         return None
     text = str(attributes["arg_attrs"][x.arg_number])

@@ -224,7 +224,7 @@ class Codecs:
         if self.weights is None:
             return body
 
-        def weight_of(eqn):
+        def weight_of(eqn) -> Any:
             return self.deferred.get(eqn.params.get("name"))
 
         def gather(eqns, xs):

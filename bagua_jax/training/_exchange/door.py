@@ -8,6 +8,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import optax
+from jax.core import Tracer
 
 from bagua_jax import buckets
 from bagua_jax._internal import warning
@@ -238,7 +239,7 @@ def _layouts(grid: Grid, params: Any, shardings: Any, caller: str) -> list[Layou
     if shardings is not None:
         found = trees.shardings_of(params, shardings, caller)
     else:
-        known = [jax.typeof(x) if isinstance(x, jax.core.Tracer) else x for x in leaves]
+        known = [jax.typeof(x) if isinstance(x, Tracer) else x for x in leaves]
         found = [getattr(x, "sharding", None) for x in known]
     layouts = [grid.layout(s, x.ndim) for s, x in zip(found, leaves, strict=True)]
     for name, x, layout in zip(trees.names(params), leaves, layouts, strict=True):

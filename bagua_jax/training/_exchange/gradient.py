@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.core import eval_jaxpr
 
 from bagua_jax.training._exchange import arguments, batch, trees
 from bagua_jax.training._exchange.codecs import Codecs
@@ -89,7 +90,7 @@ def evaluate(
     program = Interpreter(grid, Sums(grid), codecs, draws_rows=not any(rows))
     count = len(closed.out_avals) - len(leaves)
     if grid.n == 1:
-        outs = list(map(Value, jax.core.eval_jaxpr(closed.jaxpr, consts, *leaves)))
+        outs = list(map(Value, eval_jaxpr(closed.jaxpr, consts, *leaves)))
         outs[count:] = [_alone(v.x) for v in outs[count:]]
         program.crossings.has_sum = True
     else:

@@ -185,8 +185,13 @@ class Grid:
 
     def on_devices(self, fn: Any, layout: Layout, out: Layout) -> Any:
         """Run a function of one array on each device, with explicit axes."""
-        specs = {"in_specs": to_spec(layout), "out_specs": to_spec(out)}
-        mapped = jax.shard_map(fn, mesh=self.mesh, **specs, axis_names=self.explicit())
+        mapped = jax.shard_map(
+            fn,
+            mesh=self.mesh,
+            in_specs=to_spec(layout),
+            out_specs=to_spec(out),
+            axis_names=self.explicit(),
+        )
         return lambda x: mapped(jax.reshard(x, self.sharding(layout)))
 
     def explicit(self) -> frozenset[str]:

@@ -8,6 +8,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+from jax.core import Tracer
+from jax.ref import AbstractRef
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -99,7 +101,7 @@ def exchange_state(
 def _put(x: Any, sharding: NamedSharding | None) -> jax.Array:
     if sharding is None:
         return jnp.asarray(x)
-    if isinstance(x, jax.core.Tracer) or getattr(x, "sharding", None) == sharding:
+    if isinstance(x, Tracer) or getattr(x, "sharding", None) == sharding:
         return x
     whole = _fetch(x)
     return jax.make_array_from_callback(whole.shape, sharding, lambda at: whole[at])
@@ -264,7 +266,7 @@ def _continued(
 def _is_cell(x: Any) -> bool:
     """Return whether x is a ``jax.Ref`` or an ``nnx.Variable``."""
     variable = getattr(sys.modules.get("flax.nnx"), "Variable", ())
-    return isinstance(x, variable) or isinstance(jax.typeof(x), jax.ref.AbstractRef)
+    return isinstance(x, variable) or isinstance(jax.typeof(x), AbstractRef)
 
 
 def _read(x: Any) -> Any:

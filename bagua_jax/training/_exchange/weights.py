@@ -65,7 +65,8 @@ def follow(eqn: Any, weights: Sequence[Weight | None], out: Any) -> Weight | Non
     old = shape_of(eqn.invars[0])
     if np.prod(shape) > np.prod(old):
         return None
-    layout, order = [()] * len(shape), [-1] * len(shape)
+    layout: list[tuple[str, ...]] = [()] * len(shape)
+    order = [-1] * len(shape)
     for dim, axes in enumerate(weight.layout):
         at = dimensions.follow(eqn, 0, dim, shape) if old[dim] > 1 else None
         if at is not None:

@@ -7,6 +7,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
+from jax.core import eval_jaxpr
 
 from bagua_jax._internal import warning
 from bagua_jax.training._exchange import linearity, signatures
@@ -113,7 +114,7 @@ def _map(workers: Workers, step: Callable[[], Any]) -> Any:
             "it to the mean. To clip the mean, use bagua_jax.value_and_grad(loss_fn, "
             "workers, exchange=...) with your plain optimizer, without each_worker."
         )
-    own = map(jnp.asarray, jax.core.eval_jaxpr(closed.jaxpr, closed.consts, indices))
+    own = map(jnp.asarray, eval_jaxpr(closed.jaxpr, closed.consts, indices))
     kept, structure = found
     return structure.unflatten(next(own) if x is None else x for x in kept)
 

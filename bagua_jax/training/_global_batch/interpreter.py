@@ -100,8 +100,8 @@ def parts_of_models(
     def make(closed):
         return _Interpreter(n, batch or _guess_batch(closed, others, n), others, place)
 
-    *results, program = _run_models(fun, models, make)
-    return *results, program.warning()
+    loss, aux, gradients, program = _run_models(fun, models, make)
+    return loss, aux, gradients, program.warning()
 
 
 def of_models(
@@ -125,8 +125,8 @@ def of_models(
         axes = {id(x): axis for x, axis in named}
         return _Interpreter(grid.n, batch, (), grid.place, axes, grid)
 
-    *results, program = _run_models(fun, models, make)
-    return *results, program.averaged
+    loss, aux, gradients, program = _run_models(fun, models, make)
+    return loss, aux, gradients, program.averaged
 
 
 def _run_models(fun: Any, models: Any, make: Any) -> tuple[jax.Array, Any, Any, Any]:

@@ -6,6 +6,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.core import Tracer
 from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
@@ -16,7 +17,7 @@ from bagua_jax.training._exchange.grid import Grid, Layout, to_spec
 
 def _inside_worker(grid: Grid, x: Any) -> Layout:
     """Return how the devices of a worker shard a concrete array, or ``()``."""
-    if grid.mesh is None or isinstance(x, jax.core.Tracer):
+    if grid.mesh is None or isinstance(x, Tracer):
         return ()
     layout = grid.without_workers(grid.layout(getattr(x, "sharding", None)))
     return layout if any(layout) else ()

@@ -50,7 +50,8 @@ def _call(loss_fn: Any, params: Any, others: Any, *batch: Any) -> gradient.Call:
         return loss_fn(trees.with_trained(params, arrays), others)
 
     grad_fn = jax.value_and_grad(on_arrays, has_aux=True)
-    return gradient.Call(grad_fn, trees.trained(params), (others,), {}, *batch, _CALLER)
+    (named, spec), arrays = batch, trees.trained(params)
+    return gradient.Call(grad_fn, arrays, (others,), {}, named, spec, _CALLER)
 
 
 def _as_gradients(grid: Grid, stacks: list[Any], dtypes: list[Any], cure: str) -> Any:

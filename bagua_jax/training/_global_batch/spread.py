@@ -176,7 +176,8 @@ def spread(
         dtypes = jax.tree.map(lambda g: g.dtype, grads)
 
         def run(stacks, shared):
-            return exchange(stacks, dtypes, *shared, constants, spec)
+            state, params, extra = shared
+            return exchange(stacks, dtypes, state, params, extra, constants, spec)
 
         if is_inside():
             n = (workers.num_workers,) * has_models

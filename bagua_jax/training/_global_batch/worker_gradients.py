@@ -69,7 +69,9 @@ class WorkerGradient(metaclass=_HintInRepr):
     __hash__ = None  # type: ignore[assignment]
 
     def __init__(self, workers: jax.Array):
-        self.workers, self._dtype, self._uses = workers, None, ()
+        self.workers = workers
+        self._dtype: Any = None  # that of the parameter, if `workers` is wider
+        self._uses: tuple[_Uses, ...] = ()
 
     def _derived(self, workers: jax.Array, *others: Any) -> "WorkerGradient":
         """Wrap a sum or a multiple of this gradient and of other operands."""

@@ -4,6 +4,7 @@ import functools
 import os
 import sys
 import sysconfig
+import traceback
 
 
 @functools.cache
@@ -24,3 +25,9 @@ def is_own_file(path: str) -> bool:
     if not os.path.isfile(path):
         return False
     return not os.path.realpath(path).startswith(_installed_folders())
+
+
+def last_own_frame(error: BaseException) -> traceback.FrameSummary | None:
+    """Return the innermost line of the user's own code in an exception's traceback."""
+    frames = reversed(traceback.extract_tb(error.__traceback__))
+    return next((frame for frame in frames if is_own_file(frame.filename)), None)

@@ -1,7 +1,9 @@
 """Checks that every algorithm must pass."""
 
+import contextlib
 import dataclasses
 import functools
+import inspect
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -11,7 +13,8 @@ import numpy as np
 import optax
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax import buckets, wire
+from bagua_jax import buckets, compressors, wire
+from bagua_jax._internal.own_code import is_own_file
 from bagua_jax._internal.replication import AxisName, worker_local
 from bagua_jax.entries import Placement
 from bagua_jax.testing.base import chex, run_all
@@ -534,13 +537,12 @@ CHECKS: Mapping[Callable[[Case, int], None], str] = {
     one_compilation: "Return every leaf of the state with its shape and dtype.",
     types_are_stable: "In init_fn, declare the leaves that differ between workers, and "
     "no others, with bagua_jax.worker_local(tree, axis_name).",
-    dtype_is_kept: "Cast the update back: .astype(g.dtype). Make trees of the state "
-    "with bagua_jax._internal.precision.zeros(params), in float32 or wider.",
+    dtype_is_kept: "Cast the update back: .astype(g.dtype). Keep the state in float32 "
+    "or wider: jnp.zeros_like(p, jnp.promote_types(p.dtype, jnp.float32)).",
     promotion_may_be_strict: "Before arithmetic with two dtypes, cast counters and "
     "booleans to the vector's: x.astype(v.dtype).",
     buffers_are_its_own: "If the state keeps parameters, copy them with "
-    "bagua_jax._internal.precision.copy(params), and make separate zeros for each "
-    "field.",
+    "jax.tree.map(jnp.copy, params), and make separate zeros for each field.",
     any_class_of_parameters: "Compare jax.tree.structure and the shapes of leaves, "
     "not whole trees.",
     simulation_equals_devices: "Communicate through bagua_jax.primitives only.",
@@ -612,15 +614,44 @@ def check_algorithm(
             f"check_algorithm: skip must have names of checks, got {wrong}. They are "
             f"{', '.join(names)}."
         )
+    chosen = {
+        f"{check.__name__} (n = {n})": (check, n)
+        for n in workers
+        for check in CHECKS
+        if check.__name__ not in skip
+    }
     run_all(
-        getattr(factory, "__name__", "the algorithm"),
+        getattr(factory, "__name__", "the algorithm") + _defined_at(factory),
         (
-            (f"{name} (n = {n})", check, cure)
-            for n in workers
-            for name, check, cure in algorithm_checks(case, n)
-            if name not in skip
+            (name, functools.partial(check, case, n), CHECKS[check])
+            for name, (check, n) in chosen.items()
         ),
+        lambda name: _blame_compressor(case, *chosen[name]),
     )
+
+
+def _defined_at(function: Any) -> str:
+    """Return `` (file, line 1)`` for a function in the user's own code, else ``""``."""
+    code = getattr(inspect.unwrap(function), "__code__", None)
+    if code is None or not is_own_file(code.co_filename):
+        return ""
+    return f" ({code.co_filename}, line {code.co_firstlineno})"
+
+
+def _blame_compressor(case: Case, check: Callable[[Case, int], None], n: int) -> str:
+    """Name the compressor among the options, if a failed check passes without it."""
+    if check in (bytes_are_as_stated, the_oracle_agrees):  # they describe that one
+        return ""
+    for name, value in case.options.items():
+        if isinstance(value, compressors.Compressor):
+            options = {**case.options, name: compressors.identity()}
+            with contextlib.suppress(Exception):
+                check(dataclasses.replace(case, options=options), n)
+                return (
+                    f"The check passes with {name}=compressors.identity(), so look at "
+                    f"the compressor {value.facts.name}{_defined_at(value.compress)}."
+                )
+    return ""
 
 
 def algorithm_checks(case: Case, n: int) -> list[tuple[str, Callable[[], None], str]]:

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 from bagua_jax._internal import extras
+from bagua_jax._internal.own_code import last_own_frame
 
 __all__ = ["chex", "run_all"]
 
@@ -28,17 +29,21 @@ else:
 
 
 def run_all(
-    subject: str, checks: Iterable[tuple[str, Callable[[], None], str]]
+    subject: str,
+    checks: Iterable[tuple[str, Callable[[], None], str]],
+    blame: Callable[[str], str] = lambda name: "",
 ) -> None:
     """Run checks, and report all failures together.
 
     Args:
         subject: the thing that is checked.
         checks: for each check, its name, its function, and the suggested fix.
+        blame: returns the part that causes the failure of a named check, or ``""``.
 
     Raises:
         AssertionError: if any check fails. The message gives the name, the reason and
-            the fix of each failed check.
+            the fix of each failed check. For an exception it also gives the last line
+            of the user's code; one that ends several checks is reported once.
         ImportError: if a check needs a package that is not installed.
 
     Example:
@@ -51,7 +56,8 @@ def run_all(
         equal: 2 is not 3
             Cure: Make it 3.
     """
-    failures, count = [], 0
+    failures: dict[tuple[str, str], dict[str, str]] = {}  # reason -> cure by name
+    count = 0
     for name, check, cure in checks:
         count += 1
         try:
@@ -59,12 +65,27 @@ def run_all(
         except ImportError:
             raise
         except Exception as error:  # exceptions in a user's code are failures, too
-            kind = "" if isinstance(error, AssertionError) else type(error).__name__
             seen = " ".join(str(error).split())[:600]
-            seen = f"{kind}: {seen}" if kind else seen
-            failures.append(f"{name}: {seen}\n    Cure: {cure}")
+            if not isinstance(error, AssertionError):
+                seen = f"{type(error).__name__}: {seen}"
+            if frame := last_own_frame(error):
+                key = (
+                    f"{seen} ({frame.filename}, line {frame.lineno}: {frame.line})",
+                    "",
+                )
+            else:
+                key = seen, name
+            failures.setdefault(key, {})[name] = cure
+    lines = []
+    for (seen, _), cures in failures.items():
+        first, *others = cures
+        cure = cures[first]
+        if len({*cures.values()}) > 1:
+            cure = "Mend this line first: the checks cannot run."
+        part = blame(first)
+        lines.append(f"{first}: {seen}{f'. {part}' * bool(part)}\n    Cure: {cure}")
+        lines += [f"    The same error ends {', '.join(others)}."] * bool(others)
     if failures:
-        raise AssertionError(
-            f"{subject}: {len(failures)} of {count} checks failed.\n"
-            + "\n".join(failures)
-        )
+        failed = sum(map(len, failures.values()))
+        head = f"{subject}: {failed} of {count} checks failed."
+        raise AssertionError("\n".join([head, *lines]))

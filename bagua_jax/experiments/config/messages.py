@@ -7,7 +7,7 @@ import traceback
 from collections.abc import Iterable
 from typing import Any
 
-from bagua_jax._internal.own_code import is_own_file
+from bagua_jax._internal.own_code import last_own_frame
 
 __all__ = [
     "AGAIN",
@@ -124,7 +124,7 @@ def unknown(field: str, value: Any, valid: Iterable[str], what: str) -> ConfigEr
 def describe_exception(error: BaseException) -> str:
     """Describe an exception in one line, with the last line of the user's own code."""
     frames = traceback.extract_tb(error.__traceback__)
-    frames = [frame for frame in frames if is_own_file(frame.filename)] or frames
-    at = f" ({frames[-1].filename}, line {frames[-1].lineno})" if frames else ""
+    frame = last_own_frame(error) or (frames[-1] if frames else None)
+    at = f" ({frame.filename}, line {frame.lineno})" if frame else ""
     message = str(error).strip().partition("\n")[0]
     return f"{type(error).__name__}: {message}{at}"

@@ -1,43 +1,63 @@
 """Read learning curves of other programs, to compare them with finished runs."""
 
+import math
 import re
-from collections.abc import Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from bagua_jax._internal import tabular
 from bagua_jax._internal.warning import warn
-from bagua_jax.experiments.config.messages import RunError
+from bagua_jax.experiments._reports import curve_names as names
+from bagua_jax.experiments.config.messages import RunError, quote
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 
 _EVENT_FILE_GLOB = "*tfevents*"
-_STEP_NAMES = ("step", "steps", "global_step", "iteration", "iter", "epoch")
-_TIME_NAMES = ("seconds", "time", "wall time", "wall_time", "_runtime", "relative time")
-_TRAIN_WORDS = ("train", "training", "tr")
-_EVAL_WORDS = ("eval", "test", "val", "valid", "validation", "dev")
+_RUN_COLUMNS = ("run", "run_name", "run_id", "name", "dir_name", "experiment", "seed")
+_TAG_COLUMNS = ("tag", "key", "metric")
+_SPLIT_COLUMNS = ("split", "phase", "mode", "set")
+_NOT_FINITE = re.compile(r"[-+]?(nan|inf|infinity)", re.IGNORECASE)
+_MISSING = ("na", "n/a", "none", "null")
+
+Points = dict[int, float]
+
+
+class _Log(NamedTuple):
+    """The scalars that a run of another program logged.
+
+    Attributes:
+        series: values by step, for each name and the split that its place implies.
+        seconds: the time of each step, from any origin; may be empty.
+    """
+
+    series: dict[tuple[str, str], Points]
+    seconds: Points
 
 
 def is_curve(path: Path) -> bool:
     """Return whether a path is a file, or a folder with TensorBoard events."""
     if path.is_dir():
-        return any(path.glob(_EVENT_FILE_GLOB))
+        return any(path.rglob(_EVENT_FILE_GLOB))
     return path.is_file()
 
 
-def read_curve(path: Path) -> Finished:
-    """Read one learning curve from a CSV or TSV file, or from TensorBoard events.
+def read_curves(path: Path) -> list[Finished]:
+    """Read the learning curves in a CSV or TSV file, or in TensorBoard events.
 
     Columns and tags are recognized by their names: ``step``; ``train/loss`` or
     ``loss``; ``eval/accuracy``, ``test acc`` or ``val_loss``; and optionally
-    ``seconds``. An accuracy above 1 counts as a percentage.
+    ``seconds``. Only names or folders with a word such as val or test count as
+    evaluations. An accuracy above 1 counts as a percentage. Runs are told apart by
+    subfolders, by a column ``run``, or by columns such as ``RUN - val/loss``.
 
     Args:
         path: path of the table, of an event file, or of a folder with event files.
 
     Returns:
-        A run without settings, labelled with the name of the file or folder.
+        Runs without settings, labelled with their names, or that of the file or folder.
 
     Raises:
         RunError: if there are no steps or no known metrics, or the path has TensorBoard
@@ -45,87 +65,248 @@ def read_curve(path: Path) -> Finished:
     """
     is_events = path.is_dir() or "tfevents" in path.name
     try:
-        columns = _read_events(path) if is_events else _read_table(path)
+        logs = _read_events(path) if is_events else _read_table(path)
     except ValueError as error:
         raise RunError(str(error)) from None
-    records: dict[int, dict[str, Any]] = {}
-    for name, points in columns.items():
-        for step, value in points:
-            if np.isfinite(value):
-                records.setdefault(int(step), {"step": int(step)})[name] = float(value)
-    metrics = [records[step] for step in sorted(records)]
-    times = [(r["step"], r.pop("seconds")) for r in metrics if "seconds" in r]
-    known = dict.fromkeys(name for record in metrics for name in record if "/" in name)
-    if not known:
+    own = path.stem if path.is_file() else path.resolve().name
+    found, empty = [], []
+    for label, log in logs.items():
+        where = f"{path}, run {label}" if len(logs) > 1 else str(path)
+        if series := _choose_series(log, where):
+            label = label if label and len(logs) > 1 else own
+            found.append(_as_run(path, label, series, log.seconds, where))
+        else:
+            empty.append(label)
+    if not found:
+        seen = dict.fromkeys(name for log in logs.values() for name, _ in log.series)
         raise RunError(
             f"{path}: has no learning curve. Name the columns or tags step, "
             "train/loss, eval/loss or eval/accuracy; got "
-            f"{', '.join(columns) or 'none'}."
+            f"{', '.join(seen)[:200] or 'none'}. An accuracy counts only if its name "
+            "says that it is of validation or test data."
         )
-    if not any(name.startswith("eval/") for name in known):
-        warn(f"{path}: has no evaluation; its training loss is used as the test loss.")
-        for record in metrics:
-            record["eval/loss"] = record["train/loss"]
-        known["eval/loss"] = None
-    last = {name: [r[name] for r in metrics if name in r][-1] for name in known}
-    took = np.diff([0.0, *(seconds for _, seconds in times)])
+    if empty:
+        warn(f"{path}: left out, because they have no learning curve: {quote(empty)}.")
+    return found
+
+
+def read_curve(path: Path) -> Finished:
+    """Read a file or folder with one run, as :func:`read_curves` does.
+
+    Raises:
+        RunError: also if there are several runs.
+    """
+    first, *others = read_curves(path)
+    if others:
+        raise RunError(f"{path}: has {1 + len(others)} runs. Use read_curves.")
+    return first
+
+
+# --- from logs to runs ---
+
+
+def _choose_series(log: _Log, where: str) -> dict[str, Points]:
+    """Return training loss and evaluations by our names, the main ones first."""
+    candidates: dict[str, list[tuple[str, Points]]] = defaultdict(list)
+    unclear = []
+    for (name, implied), points in sorted(log.series.items()):
+        split, metric = names.parse(name, implied)
+        if points and metric and split == names.EVAL:
+            candidates[f"eval/{metric}"].append((name, points))
+        elif points and metric == "loss":
+            candidates["train/loss"].append((name, points))
+        elif metric == "accuracy" and not split:
+            unclear.append(name)
+    if unclear and candidates and "eval/accuracy" not in candidates:
+        warn(
+            f"{where}: {quote(unclear[0])} is left out, because it may be of the "
+            "training data. If it is of held-out data, name it val_accuracy."
+        )
+    order = ("train/loss", "eval/accuracy", "eval/loss", *sorted(candidates))
+    found = {}
+    for ours in dict.fromkeys(name for name in order if name in candidates):
+        name, found[ours] = max(candidates[ours], key=lambda each: len(each[1]))
+        others = {other for other, _ in candidates[ours]} - {name}
+        if others and ours.startswith("eval/"):
+            warn(f"{where}: {ours} is {quote(name)}, not {quote(min(others))}.")
+    return found
+
+
+def _as_run(
+    path: Path, label: str, series: dict[str, Points], seconds: Points, where: str
+) -> Finished:
+    if not any(name.startswith("eval/") for name in series):
+        warn(f"{where}: has no evaluation; its training loss is used as the test loss.")
+        series["eval/loss"] = series["train/loss"]
+    # Some programs write NaN for a value that they did not compute in a step. A run has
+    # diverged only if no loss of its last step is finite.
+    losses = [points for name, points in series.items() if name.endswith("/loss")]
+    end = max((max(points) for points in losses), default=None)
+    ends = [points[end] for points in losses if end in points]
+    records: dict[int, dict[str, Any]] = {}
+    last = {}
+    for name, points in series.items():
+        finite = {k: points[k] for k in sorted(points) if math.isfinite(points[k])}
+        is_percent = "accuracy" in name and max(finite.values(), default=0) > 1
+        for step, value in finite.items():
+            last[name] = value / 100 if is_percent else value
+            records.setdefault(step, {"step": step})[name] = last[name]
+    last = {name: value for name, value in last.items() if name.startswith("eval/")}
+    if not last:
+        raise RunError(f"{where}: has no finite value of {', '.join(series)}.")
     summary = {
-        "label": path.stem if path.is_file() else path.name,
-        "steps": metrics[-1]["step"],
-        "diverged": False,
+        "label": label,
+        "steps": max(records),
+        "diverged": bool(ends) and not any(map(math.isfinite, ends)),
         "wire": None,
-        **{name: value for name, value in last.items() if name.startswith("eval/")},
+        **last,
     }
+    steps = sorted(step for step in seconds if math.isfinite(seconds[step]))
+    took = np.diff([seconds[step] for step in steps[:1] + steps])
     timing = [
-        {"step": step, "seconds": float(own)}
-        for (step, _), own in zip(times, took, strict=True)
+        {"step": k, "seconds": float(x)} for k, x in zip(steps, took, strict=True)
     ]
+    if (took < 0).any():
+        warn(f"{where}: its times are left out, because they do not grow with steps.")
+        timing = []
+    metrics = [records[step] for step in sorted(records)]
     settings = {"where": FROM_FILE, "seed": 0}
     return Finished(path, settings, summary, metrics, timing, None)  # type: ignore[arg-type]
 
 
-def _metric_name(name: str) -> str:
-    """Return our metric name for the name of a column or tag, or an empty string.
-
-    >>> [*map(_metric_name, ("val_loss", "loss", "run 3 - test/acc", "epoch_time"))]
-    ['eval/loss', 'train/loss', 'eval/accuracy', '']
-    """
-    words = re.findall(r"[a-z0-9]+", name.rpartition(" - ")[2].lower())
-    words = ["accuracy" if word in ("acc", "top1") else word for word in words]
-    kinds = [word for word in words if word in (*_TRAIN_WORDS, *_EVAL_WORDS)]
-    rest = "_".join(word for word in words if word not in kinds and word != "epoch")
-    if rest == "loss" and (not kinds or kinds[0] in _TRAIN_WORDS):
-        return "train/loss"
-    is_tested = kinds and kinds[0] in _EVAL_WORDS
-    return f"eval/{rest}" if rest and (is_tested or rest == "accuracy") else ""
+# --- tables ---
 
 
-def _read_table(path: Path) -> dict[str, Iterator[tuple[float, float]]]:
+def _read_table(path: Path) -> dict[str, _Log]:
+    """Read a table with a column per metric and run, or with a row per value."""
     rows = tabular.read_rows(tabular.read_text(path), path)
-    header, cells = rows.cells[0], rows.cells[1:]
-    names = [name.casefold() for name in header]
-    steps = next((names.index(name) for name in _STEP_NAMES if name in names), None)
-    if steps is None or not cells:
+    header, cells, lines = rows.cells[0], rows.cells[1:], rows.lines[1:]
+    step = names.find_step(header)
+    if step is None or not cells:
         raise RunError(
             f"{path}, line {rows.lines[0]}: needs a header with a column `step`; got "
             f"{', '.join(header)[:200]}."
         )
-    chosen: dict[str, int] = {"step": steps}
-    for i, name in enumerate(header):
-        ours = "seconds" if name.casefold() in _TIME_NAMES else _metric_name(name)
-        if name.casefold() == "value":  # TensorBoard exports: the file name has the tag
-            ours = _metric_name(path.stem.rpartition("tag-")[2]) or "train/loss"
-        if ours and not name.endswith(("__MIN", "__MAX")):
-            chosen.setdefault(ours, i)
-    values, _ = tabular.numbers(
-        [[row[i] for i in chosen.values()] for row in cells],
-        lambda i, j: f"{path}, line {rows.lines[i + 1]}: {[*chosen][j]}",
+    plain = ["_".join(names.words(name)) for name in header]
+    if "epoch" in plain[step]:
+        warn(f"{path}: counts epochs, which tables and figures will show as steps.")
+    runs, tags, splits = (
+        [i for i, name in enumerate(plain) if name in known]
+        for known in (_RUN_COLUMNS, _TAG_COLUMNS, _SPLIT_COLUMNS)
     )
-    found = dict(zip(chosen, values.T, strict=True))
-    return _to_series({k: (found["step"], v) for k, v in found.items() if k != "step"})
+    runs = [i for i in runs if len({row[i] for row in cells}) > 1]
+
+    def entries(row: list[str]) -> list[tuple[int, str, str, str]]:
+        """Return column, run, name and implied split of each value in a row."""
+        run = ", ".join(f"{'seed ' * (plain[i] == 'seed')}{row[i]}" for i in runs)
+        split = names.parse(row[splits[0]])[0] if splits else ""
+        found = []
+        for i, name in enumerate(header):
+            if plain[i] == "value" and tags:
+                found.append((i, run, row[tags[0]], split))
+            elif plain[i] == "value":
+                found.append((i, run, *names.of_download(path.stem)))
+            elif i != step and not name.endswith(("__MIN", "__MAX")):
+                own, _, name = name.rpartition(" - ")  # W&B puts the run first
+                own, name = ("", header[i]) if names.is_split(own) else (own, name)
+                is_main = names.parse(name)[1] in ("loss", "accuracy")
+                found.append((i, own or run, name, split if is_main else ""))
+        return found
+
+    keys = [tuple(row[i] for i in (*runs, *tags, *splits)) for row in cells]
+    by_key = {
+        key: entries(row) for key, row in dict(zip(keys, cells, strict=True)).items()
+    }
+    wanted = {e for own in by_key.values() for e in own if _is_curve_name(*e[2:])}
+    time = names.find_time(header)
+    is_timed = time is not None and not any(
+        re.search(r"\d[:/]\d", r[time]) for r in cells
+    )
+    chosen = [
+        [step, *(e[0] for e in by_key[key] if e in wanted), *[time] * is_timed]
+        for key in keys
+    ]
+    values = _read_numbers(path, header, cells, lines, chosen)
+
+    logs: dict[str, _Log] = defaultdict(lambda: _Log(defaultdict(dict), {}))
+    repeated = 0
+    for key, row, line in zip(keys, values, lines, strict=True):
+        if not math.isfinite(row.get(step, math.nan)):
+            raise ValueError(f"{path}, line {line}: {header[step]} has no value.")
+        for i, run, name, split in by_key[key]:
+            if (i, run, name, split) not in wanted or i not in row:
+                continue
+            points, at = logs[run].series[name, split], round(row[step])
+            repeated = repeated or line * (abs(points.get(at, row[i]) - row[i]) > 0)
+            points[at] = row[i]
+            if time in row:
+                logs[run].seconds[at] = row[time]
+    if repeated:
+        warn(
+            f"{path}, line {repeated}: repeats a step, and replaces its earlier value. "
+            "If the file has several runs, name them in a column `run`."
+        )
+    unknown = {(name, split): {} for own in by_key.values() for *_, name, split in own}
+    return dict(logs) or {"": _Log(unknown, {})}
 
 
-def _read_events(path: Path) -> dict[str, Iterator[tuple[float, float]]]:
+def _is_curve_name(name: str, implied: str) -> bool:
+    split, metric = names.parse(name, implied)
+    return metric in ("loss", "accuracy") or bool(metric and split == names.EVAL)
+
+
+def _read_numbers(
+    path: Path,
+    header: Sequence[str],
+    cells: Sequence[Sequence[str]],
+    lines: Sequence[int],
+    chosen: Sequence[Sequence[Any]],
+) -> list[dict[int, float]]:
+    """Return the numbers in each row's chosen columns, without empty cells."""
+    found: list[dict[int, float]] = [{} for _ in cells]
+    places, texts = [], []
+    for row, columns in enumerate(chosen):
+        for column in columns:
+            text = cells[row][column]
+            if _NOT_FINITE.fullmatch(text):
+                found[row][column] = float(text)
+            elif text and text.lower() not in _MISSING:
+                places.append((row, column))
+                texts.append([text.removesuffix("%")])
+    values, _ = tabular.numbers(
+        texts or [[""]],
+        lambda i, _: f"{path}, line {lines[places[i][0]]}: {header[places[i][1]]}",
+    )
+    for (row, column), value in zip(places, values[:, 0].tolist(), strict=False):
+        if not math.isnan(value):
+            found[row][column] = value
+    return found
+
+
+# --- TensorBoard ---
+
+
+def _read_events(path: Path) -> dict[str, _Log]:
+    """Read each folder of events as a run; train and validation join their parent."""
+    files = [path] if path.is_file() else sorted(path.rglob(_EVENT_FILE_GLOB))
+    top = path.parent if path.is_file() else path
+    logs: dict[str, _Log] = defaultdict(lambda: _Log({}, {}))
+    for folder in dict.fromkeys(file.parent for file in files):
+        scalars = _read_scalars(path if path.is_file() else folder)
+        split = names.split_of_folder(folder.resolve().name, list(scalars))
+        run = folder.parent if split and folder != top else folder
+        for tag, points in scalars.items():
+            log = logs["" if run == top else run.relative_to(top).as_posix()]
+            log.series[tag, split] = {step: value for step, _, value in points}
+            # Tags may count steps in different ways: take the longest one's times.
+            if _is_curve_name(tag, split) and len(points) > len(log.seconds):
+                log.seconds.clear()
+                log.seconds.update((step, time) for step, time, _ in points)
+    return dict(logs)
+
+
+def _read_scalars(path: Path) -> dict[str, list[tuple[int, float, float]]]:
+    """Return step, time and value of the scalars in a file or folder, by tag."""
     try:
         from tensorboard.backend.event_processing.event_accumulator import (  # pyright: ignore[reportMissingImports]
             EventAccumulator,
@@ -137,38 +318,14 @@ def _read_events(path: Path) -> dict[str, Iterator[tuple[float, float]]]:
             "installed: pip install tensorboard."
         ) from None
     events = EventAccumulator(str(path), {"scalars": 0, "tensors": 0}).Reload()
-    found: dict[str, tuple[np.ndarray, np.ndarray]] = {}
-    first = np.inf
-    clock: dict[int, float] = {}
-    for kind, read in (("scalars", events.Scalars), ("tensors", events.Tensors)):
-        for tag in events.Tags()[kind]:
-            points = read(tag)
-            first = min(first, points[0].wall_time)
-            clock |= {point.step: point.wall_time for point in points}
-            if ours := _metric_name(tag):
-                values = [
-                    point.value
-                    if kind == "scalars"
-                    else float(tensor_util.make_ndarray(point.tensor_proto))
-                    for point in points
-                ]
-                steps = np.array([point.step for point in points], float)
-                found.setdefault(ours, (steps, np.array(values, float)))
-    if clock:
-        times = np.array(sorted(clock.items()), float).T
-        found["seconds"] = times[0], times[1]
-    return _to_series(found)
-
-
-def _to_series(
-    found: Mapping[str, tuple[np.ndarray, np.ndarray]],
-) -> dict[str, Iterator[tuple[float, float]]]:
-    """Return (step, value) pairs; times start at 0, and accuracies are in [0, 1]."""
-    series = {}
-    for name, (steps, values) in found.items():
-        if name == "seconds":
-            values = values - np.nanmin(values)
-        elif "accuracy" in name and np.nanmax(values) > 1:
-            values = values / 100
-        series[name] = zip(steps.tolist(), values.tolist(), strict=True)
-    return series
+    found = {
+        tag: [(x.step, x.wall_time, x.value) for x in events.Scalars(tag)]
+        for tag in events.Tags()["scalars"]
+    }
+    for tag in events.Tags()["tensors"]:  # also texts, images and histograms
+        for point in events.Tensors(tag):
+            value = tensor_util.make_ndarray(point.tensor_proto)
+            if value.size == 1 and value.dtype.kind in "fiu":
+                own = point.step, point.wall_time, float(value.item())
+                found.setdefault(tag, []).append(own)
+    return found

@@ -12,14 +12,12 @@ from bagua_jax import network, wire
 from bagua_jax.experiments import load
 from bagua_jax.experiments._reports import (
     aligned,
-    curves_from_files,
     figures,
     page,
     ranking,
     seeds,
 )
 from bagua_jax.experiments.config import ConfigError
-from bagua_jax.experiments.config.messages import RunError
 from bagua_jax.experiments.config.networks import network_of
 from bagua_jax.experiments.runs.finished import Finished
 
@@ -165,14 +163,14 @@ def test_ties_follow_a_paired_t_test():
     assert ranking.rank(finals, "accuracy").best == "b"
 
 
-def test_best_and_tied_rows_are_marked_and_stay_on_one_line():
+def test_the_best_row_is_marked_and_rows_stay_on_one_line():
     runs = [made(s, label=f"{k} long label") for k in "ab" for s in (1, 2)]
     table, said = aligned.table(aligned.align([*runs, made(0)]), "eval/loss")
-    console = Console(width=50)
+    console = Console(width=62)
     with console.capture() as printed:
         console.print(table)
     *_, best, tie, single, note = printed.get().splitlines()
-    assert best.startswith("a long label * ") and tie.startswith("b long label = ")
+    assert best.startswith("a long label * ") and " same " in tie
     assert single.split()[:3] == ["byte", "1", "1"] and "not ranked" in said
     assert note == "A wider terminal also shows: measured s."
 
@@ -271,51 +269,3 @@ def test_curves_of_other_programs_are_compared_with_ours(lab):
     assert lab.main("report", *both)[0] == 0
     written = (lab.root / "runs" / "report.html").read_text("utf-8")
     assert "torch: read from torch.csv" in written and '"name": "torch"' in written
-
-
-@pytest.mark.parametrize(
-    ("header", "names"),
-    [
-        ("step,loss,test acc", ["train/loss", "eval/accuracy"]),
-        ("global_step,run 3 - train/loss,run 3 - train/loss__MIN,run 3 - eval/accuracy",
-         ["train/loss", "eval/accuracy"]),
-        ("epoch,train_loss,valid_top1", ["train/loss", "eval/accuracy"]),
-    ],
-)  # fmt: skip
-def test_column_names_of_other_programs_are_recognized(header, names, tmp_path):
-    columns = header.count(",")
-    rows = [f"{step}," + ",".join([str(step * 20)] * columns) for step in (1, 4)]
-    (tmp_path / "x.csv").write_text("\n".join([header, *rows]))
-    run = curves_from_files.read_curve(tmp_path / "x.csv")
-    assert run.metrics[-1] == {"step": 4, names[0]: 80, names[1]: 0.8}
-    assert run.summary["eval/accuracy"] == 0.8 and run.label == "x"
-
-
-def test_tensorboard_events_are_read_as_a_curve(tmp_path):
-    summary = pytest.importorskip("tensorboard.summary")
-    writer = summary.Writer(str(tmp_path / "night"))
-    for step, value in ((0, 5.0), (10, 2.0)):
-        writer.add_scalar("train/loss", value, step)
-        writer.add_scalar("val/loss", value + 0.5, step)
-    writer.close()
-    run = curves_from_files.read_curve(tmp_path / "night")
-    assert run.metrics == [
-        {"step": 0, "train/loss": 5.0, "eval/loss": 5.5},
-        {"step": 10, "train/loss": 2.0, "eval/loss": 2.5},
-    ]
-    assert run.label == "night" and run.timing[0]["seconds"] == 0
-
-
-def test_csv_files_without_a_learning_curve_are_refused(tmp_path):
-    path = tmp_path / "x.csv"
-    for text, words in (
-        ("a,b\n0,1\n", "x.csv, line 1: needs a header with a column `step`; got a, b"),
-        ("step,lr\n0,1\n", "has no learning curve. Name the columns"),
-        ("step,loss\n0,1\n1,oops\n", "line 3: train/loss: 'oops' is not a number"),
-    ):
-        path.write_text(text)
-        with pytest.raises(RunError, match=words):
-            curves_from_files.read_curve(path)
-    path.write_text("step,loss\n0,3\n1,2\n")
-    with pytest.warns(UserWarning, match="its training loss is used as the test loss"):
-        assert curves_from_files.read_curve(path).summary["eval/loss"] == 2

@@ -54,7 +54,8 @@ def test_a_single_seed_is_not_ranked_against_means_over_seeds():
     ]
     best, ties, single = page.summary(shown)
     assert "a (rate 1) ended with the best test accuracy, 80.0 % (mean of 2" in best
-    assert ties.endswith("ties with b.") and single.endswith("one seed: c.")
+    assert ties.startswith("The next, b, differs by -2 [-53, +49] points (95 %")
+    assert single.endswith("one seed: c.")
 
 
 def test_runs_that_differ_in_their_seed_are_one_setting(lab):

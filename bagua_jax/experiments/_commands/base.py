@@ -81,17 +81,20 @@ def read_runs(folders: Sequence[Path]) -> "list[Finished]":
     """
     from bagua_jax.experiments._reports import curves_from_files
     from bagua_jax.experiments.runs import finished
+    from bagua_jax.experiments.runs._training import sources
 
     names = (SUMMARY, "environment.json")  # unfinished runs have no summary
     places, found, others = {}, [], []
     for top in folders:
         own = {place.resolve(): place for place in holding(top, *names)}
         if not own and curves_from_files.is_curve(top):
-            others.append(curves_from_files.read_curve(top))
+            others += curves_from_files.read_curves(top)
         places |= own
     for place in places.values():
         try:
             found.append(finished.read(place))
         except (ConfigError, RunError) as error:
             complain(f"left out: {error}", FAILED)
+    for line in sources.mixed_versions(found):
+        complain(line, 0)
     return [*found, *others] or finished.load(folders[0])

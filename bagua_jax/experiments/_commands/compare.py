@@ -44,6 +44,12 @@ class CompareCommand:
             first folder. Figures of further tasks are numbered.
         every: Draw every setting. By default, a figure with more than eight settings
             shows the best of each algorithm.
+        best: Keep only the best setting of each algorithm, in tables and figures.
+        table: Also write the table to these files: .tex, .md or .csv. The first two
+            have the costs on the axes of the figure only.
+        panel: Draw only the metric against this axis, such as bytes, at the size of a
+            paper's column. With training:bytes it shows the training loss.
+        width: Width of the panel in inches.
     """
 
     runs: Annotated[
@@ -63,9 +69,20 @@ class CompareCommand:
     until: float | None = None
     figure: Path | None = None
     every: bool = False
+    best: bool = False
+    table: tuple[Path, ...] = ()
+    panel: str = ""
+    width: float = 3.25
 
     def __post_init__(self):
-        require_ranges(self, {"compute": (0, 10**9)}, "--")
+        require_ranges(self, {"compute": (0, 10**9), "width": (1.5, 20)}, "--")
+        for path in self.table:
+            if path.suffix.lower() not in (".tex", ".md", ".csv"):
+                raise ConfigError(
+                    f"--table: must end in .tex, .md or .csv, got {quote(str(path))}."
+                )
+            if path.resolve() in {run.resolve() for run in self.runs}:
+                raise ConfigError(f"--table: would replace the curve {path}.")
         if self.figure and self.figure.suffix not in (".png", ".svg", ".pdf"):
             raise ConfigError(
                 "--figure: must end in .png, .svg or .pdf, got "
@@ -85,15 +102,29 @@ def main(command: CompareCommand) -> int:
     for number, (task, runs) in enumerate(tasks.items(), 1):
         if number > 1:
             print()
-        own = path.with_stem(f"{path.stem}-{number}") if number > 1 else path
-        _compare_task_runs(command, task, runs, own)
+        figure, *tables = (
+            own.with_stem(f"{own.stem}-{number}") if number > 1 else own
+            for own in (path, *command.table)
+        )
+        _compare_task_runs(command, task, runs, figure, tables)
     return 0
 
 
 def _compare_task_runs(
-    command: CompareCommand, task: str, runs: "Sequence[Finished]", path: Path
+    command: CompareCommand,
+    task: str,
+    runs: "Sequence[Finished]",
+    path: Path,
+    tables: Sequence[Path],
 ) -> None:
-    from bagua_jax.experiments._reports import aligned, clock, ranking, seeds, traffic
+    from bagua_jax.experiments._reports import (
+        aligned,
+        clock,
+        export,
+        ranking,
+        seeds,
+        traffic,
+    )
 
     common = [
         key.removeprefix("eval/")
@@ -123,22 +154,48 @@ def _compare_task_runs(
             f"--against: must be among {', '.join(known)} for these runs; got "
             f"{', '.join(command.against) or 'nothing'}. `predicted` needs --network."
         )
+    of_training, _, axis = command.panel.rpartition(":")
+    if command.panel and (axis not in known or of_training not in ("", "training")):
+        raise ConfigError(
+            f"--panel: must be AXIS or training:AXIS, with one of {', '.join(known)}; "
+            f"got {quote(command.panel)}. `predicted` needs --network."
+        )
+    groups = {own.name: own.runs for own in shown}
+    best = ranking.best_of_each(groups, metric)
+    if command.best and best:
+        shown = [own for own in shown if own.name in best]
     console = base.console()
     table, caption = aligned.table(shown, metric, command.until, console.width >= 120)
     title = seeds.experiments_of(runs)
     title += f" (task {task})" * (task != title)
     console.print(title, style="bold")
     console.print(table)
-    if command.until is None:
-        caption += " --until sets another target."
     if any("predicted" in axes for own in shown for axes in own.axes):
         caption += f" {clock.caption(command.network, command.compute, size)}"
-    console.print(caption, style="dim")
-    best = ranking.best_of_each({own.name: own.runs for own in shown}, metric)
+    hint = " --until sets another target." * (command.until is None)
+    console.print(caption + hint, style="dim")
+    edges = ranking.edges(groups, metric)
+    for line in edges:
+        console.print(line, soft_wrap=True)
+    if command.best and (
+        lost := {run.label for run in runs} - {o.runs[0].label for o in shown}
+    ):
+        edges.append(f"Every setting diverged: {', '.join(sorted(lost))}.")
+        console.print(edges[-1], soft_wrap=True)
+    for file in tables:
+        axes = [axis] if command.panel else command.against
+        whole, _ = aligned.table(shown, metric, command.until, against=axes)
+        records = aligned.records(shown, metric, command.until)
+        export.write(file, whole, " ".join([caption, *edges]), records)
+        console.print(f"written: {file}", soft_wrap=True)
     if len(shown) > max(8, len(best)) and best and not command.every:
         shown = [own for own in shown if own.name in best]
         console.print(
             "Drawing the best of each algorithm (--every draws all) ...", style="dim"
         )
-    aligned.draw(shown, metric, command.against, path, command.network, title)
+    if command.panel:
+        key = "train/loss" if of_training else metric
+        aligned.draw_panel(shown, key, axis, path, command.network, command.width)
+    else:
+        aligned.draw(shown, metric, command.against, path, command.network, title)
     console.print(f"written: {path}", soft_wrap=True)

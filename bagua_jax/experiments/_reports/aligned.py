@@ -1,16 +1,18 @@
 """Compare finished runs by steps, epochs, bytes or seconds."""
 
 import math
-from collections.abc import Callable, Sequence
+import textwrap
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from rich.text import Text
 
-from bagua_jax.experiments._reports import ranking, traffic
+from bagua_jax.experiments._reports import colors, ranking, traffic
 from bagua_jax.experiments._reports.clock import Clock
 from bagua_jax.experiments._reports.curves import cumulative, seconds, trailing_median
+from bagua_jax.experiments._reports.curves import words as metric_words
 from bagua_jax.experiments._reports.figures import (
     band,
     drawing,
@@ -131,11 +133,87 @@ def reached(
     return target, found
 
 
+class _Row(NamedTuple):
+    """The numbers of a setting.
+
+    Attributes:
+        name: its name.
+        ends: the final metric of each seed.
+        diverged: whether one of its runs diverged.
+        difference: from the best setting; ``None`` for that one, or if it is unranked.
+        costs: by axis, the cost of each seed to reach the target; empty if one did not.
+    """
+
+    name: str
+    ends: list[float]
+    diverged: bool
+    difference: ranking.Difference | None
+    costs: dict[str, list[float]]
+
+
+def _rows(
+    aligned: Sequence[Aligned], metric: str, target: float | None
+) -> tuple[list[_Row], float, ranking.Ranking]:
+    """Return a row for each setting, the target, and the ranking over seeds."""
+    target, steps = reached([r for own in aligned for r in own.runs], metric, target)
+    target_steps = iter(steps)
+    several = any(len(own.runs) > 1 for own in aligned)
+    axes = [axis for axis in AXES if any(axis in own.axes[0] for own in aligned)]
+    finals = {own.name: ranking.by_seed(own.runs, metric) for own in aligned}
+    top = ranking.rank(finals if several and len(finals) > 1 else {}, metric)
+    differences, rows = ranking.from_best(finals, top), []
+    for own in aligned:
+        at = np.array([next(target_steps) for _ in own.runs])
+        costs = {
+            axis: [a[axis](at[i : i + 1])[0] for i, a in enumerate(own.axes)]
+            if all(axis in a for a in own.axes) and np.isfinite(at).all()
+            else []
+            for axis in axes
+        }
+        ends = [run.summary[metric] for run in own.runs]
+        diverged = any(run.summary["diverged"] for run in own.runs)
+        rows.append(_Row(own.name, ends, diverged, differences.get(own.name), costs))
+    return rows, target, top
+
+
+def _cost_headers(aligned: Sequence[Aligned]) -> dict[str, str]:
+    names = {axis: axis for axis in AXES}
+    names["bytes"] = traffic.header([run for own in aligned for run in own.runs])
+    return names | {"seconds": "measured s", "predicted": "predicted s"}
+
+
+def records(
+    aligned: Sequence[Aligned], metric: str, target: float | None = None
+) -> list[dict[str, Any]]:
+    """Return the rows of :func:`table` as plain numbers; unknown ones are NaN."""
+    rows, target, top = _rows(aligned, metric, target)
+    headers, found = _cost_headers(aligned), []
+    for row in rows:
+        mean, margin, _ = row.difference or (math.nan, math.nan, False)
+        record = {"run": row.name, "seeds": len(row.ends), "diverged": row.diverged}
+        numbers = {
+            f"final {metric.removeprefix('eval/')}": row.ends * (not row.diverged)
+        }
+        numbers |= {f"{headers[axis]} to target": x for axis, x in row.costs.items()}
+        for name, values in numbers.items():
+            pair = over_seeds(values) if values else (math.nan, math.nan)
+            record |= dict(zip((name, f"standard error of {name}"), pair, strict=True))
+        record |= {"target": target, "best": row.name == top.best}
+        record |= {
+            ranking.DIFFERENCE: mean,
+            "low": mean - margin,
+            "high": mean + margin,
+        }
+        found.append(record)
+    return found
+
+
 def table(
     aligned: Sequence[Aligned],
     metric: str,
     target: float | None = None,
     errors: bool = True,
+    against: Collection[str] = tuple(AXES),
 ) -> tuple[Table, str]:
     """Tabulate the final metric of each setting, and its cost to reach the target.
 
@@ -145,40 +223,32 @@ def table(
         target: as in :func:`reached`.
         errors: whether to show standard errors of the costs, too, which doubles the
             width of their columns.
+        against: the costs to show.
 
     Returns:
         The table, and lines that explain it.
     """
-    runs = [run for own in aligned for run in own.runs]
-    target, steps = reached(runs, metric, target)
-    target_steps = iter(steps)
-    several = any(len(own.runs) > 1 for own in aligned)
-    axes = [axis for axis in AXES if any(axis in own.axes[0] for own in aligned)]
-    finals = {own.name: ranking.by_seed(own.runs, metric) for own in aligned}
-    top = ranking.rank(finals if several and len(finals) > 1 else {}, metric)
+    found, target, top = _rows(aligned, metric, target)
+    several = any(len(row.ends) > 1 for row in found)
+    is_ranked = any(row.difference for row in found)
     rows = []
-    for own in aligned:
-        at = np.array([next(target_steps) for _ in own.runs])
-        diverged = any(run.summary["diverged"] for run in own.runs)
-        ends = [run.summary[metric] for run in own.runs]
-        costs = [
-            _format_cost(
-                axis,
-                [a[axis](at[i : i + 1])[0] for i, a in enumerate(own.axes)],
-                errors,
-            )
-            if all(axis in a for a in own.axes) and np.isfinite(at).all()
-            else "-"
-            for axis in axes
+    for row in found:
+        end = "diverged" if row.diverged else _format_metric(metric, row.ends)
+        cells = [*[str(len(row.ends))] * several, end]
+        cells += [row.difference.text(metric) if row.difference else ""] * is_ranked
+        cells += [
+            _format_cost(axis, values, errors) if values else "-"
+            for axis, values in row.costs.items()
+            if axis in against
         ]
-        seeds = [str(len(own.runs))] * several
-        end = "diverged" if diverged else _format_metric(metric, ends)
-        rows.append([Text(own.name + top.mark(own.name), "bold"), *seeds, end, *costs])
-    words = metric.removeprefix("eval/").replace("_", " ")
-    short_names = {"seconds": "measured s", "predicted": "predicted s"}
-    short_names["bytes"] = traffic.header(runs)
+        rows.append([Text(row.name + top.mark(row.name), "bold"), *cells])
+    words, short_names = (
+        metric.removeprefix("eval/").replace("_", " "),
+        _cost_headers(aligned),
+    )
+    axes = [axis for axis in found[0].costs if axis in against]
     headers = ["run", *["seeds"] * several, f"final {words}"]
-    headers += [short_names.get(axis, axis) for axis in axes]
+    headers += [ranking.DIFFERENCE] * is_ranked + [short_names[axis] for axis in axes]
     note = (
         f"Steps, bytes and seconds: until the {words} first reaches "
         f"{_format_metric(metric, [target])} at an evaluation."
@@ -187,10 +257,11 @@ def table(
         note = "No run ended with finite numbers."
     note += " ± is the standard error over seeds." * several
     if top.best:
-        note += f" *: the best final {words}. {ranking.TIE}"
+        note += f" *: the best final {words}." + f" {ranking.INTERVAL}" * is_ranked
         note += " Single runs are not ranked against means." * bool(top.unranked)
     optional = ["epochs", "measured s", "steps", "seeds"]
     optional += [short_names["bytes"]] * ("predicted" in axes)
+    optional += [ranking.DIFFERENCE]
     return Table(headers, rows, optional=optional), note
 
 
@@ -235,35 +306,90 @@ def draw(
         figure, panels = plt.subplots(
             2, len(shown), squeeze=False, sharex="col", sharey="row", figsize=size
         )
-        for i, own in enumerate(aligned):
-            for row, key in zip(panels, ("train/loss", metric), strict=True):
-                if not all(len(_metric_curve(run, key)[0]) for run in own.runs):
-                    continue  # curves from other programs may have no training loss
-                steps, values = _curves_by_seed(own, key)
-                for panel, axis in zip(row, shown, strict=True):
-                    if all(axis in axes for axes in own.axes):
-                        at = np.mean([axes[axis](steps) for axes in own.axes], 0)
-                        kept = (at > 0) if axis not in ("steps", "epochs") else at >= 0
-                        band(panel, at[kept], values[:, kept], line_style(i), own.name)
-        for panel, axis in zip(panels[1], shown, strict=True):
-            on = f" on {between}" if axis == "predicted" else ""
-            panel.set_xlabel(AXES[axis] + on)
-            if axis == "bytes":
-                panel.set_xlabel(traffic.axis([own.runs[0] for own in aligned]))
-                scale_bytes(panel)
-            elif axis not in ("steps", "epochs"):
-                scale_seconds(panel)
-        panels[0][0].set_ylabel("training loss")
-        panels[1][0].set_ylabel(metric.removeprefix("eval/").replace("_", " "))
         for row, key in zip(panels, ("train/loss", metric), strict=True):
-            if "accuracy" not in key:
-                scale_losses(row[0])
+            for panel, axis in zip(row, shown, strict=True):
+                _plot(panel, aligned, key, axis)
+            _label_metric(row[0], key)
+        for panel, axis in zip(panels[1], shown, strict=True):
+            _label_axis(panel, aligned, axis, between)
         handles, labels = panels[1][0].get_legend_handles_labels()
         columns = legend_columns(labels, figure)
         figure.legend(handles, labels, loc="outside lower center", ncols=columns)
         figure.suptitle(title)
         path.parent.mkdir(parents=True, exist_ok=True)
         figure.savefig(path, bbox_inches="tight")  # makes room for long names
+
+
+def draw_panel(
+    aligned: Sequence[Aligned],
+    metric: str,
+    axis: str,
+    path: Path,
+    between: str = "",
+    width: float = 3.25,
+) -> None:
+    """Plot one metric against one axis, without a title, for a column of a paper.
+
+    Args:
+        aligned: the runs.
+        metric: ``train/loss``, or a name such as ``eval/accuracy``.
+        axis: a name in :data:`AXES`.
+        path: path of the figure; its suffix determines the format.
+        between: the network for predicted seconds.
+        width: in inches. At this width the text has 7 and 8 points.
+    """
+    small = {"font.size": 8, "legend.fontsize": 7, "savefig.dpi": 300}
+    small |= {"xtick.labelsize": 7, "ytick.labelsize": 7}
+    with drawing() as plt, plt.rc_context(small):
+        figure, panel = plt.subplots()
+        _plot(panel, aligned, metric, axis, linewidth=1.3)
+        _label_metric(panel, metric)
+        _label_axis(panel, aligned, axis, between)
+        handles, labels = panel.get_legend_handles_labels()
+        longest = max(map(len, labels), default=0)
+        columns = max(1, min(len(labels), int(width / (0.45 + 0.054 * longest))))
+        labels = [textwrap.fill(x, int((width - 0.5) / 0.056)) for x in labels]
+        lines = math.ceil(sum(x.count("\n") + 1 for x in labels) / columns)
+        figure.set_size_inches(width, min(0.65 * width, 2.6) + 0.1 + 0.145 * lines)
+        place = {"loc": "outside lower center", "columnspacing": 1.0}
+        figure.legend(handles, labels, ncols=columns, **place)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        figure.savefig(path)
+
+
+def _plot(
+    panel: Any, aligned: Sequence[Aligned], key: str, axis: str, **changes: Any
+) -> None:
+    """Plot the settings that have this metric and axis, each as a mean over seeds."""
+    color = colors.of_settings({own.name: own.runs for own in aligned})
+    for i, own in enumerate(aligned):
+        if not all(len(_metric_curve(run, key)[0]) for run in own.runs):
+            continue  # curves from other programs may have no training loss
+        if all(axis in axes for axes in own.axes):
+            steps, values = _curves_by_seed(own, key)
+            at = np.mean([axes[axis](steps) for axes in own.axes], 0)
+            kept = (at > 0) if axis not in ("steps", "epochs") else at >= 0
+            look = line_style(i, color[own.name]) | changes
+            # In a label, matplotlib reads $...$ as a formula, and hides _name.
+            name = own.name.replace("$", r"\$")
+            band(panel, at[kept], values[:, kept], look, " " * (name[:1] == "_") + name)
+
+
+def _label_metric(panel: Any, key: str) -> None:
+    panel.set_ylabel("training loss" if key == "train/loss" else metric_words(key))
+    if "accuracy" not in key:
+        scale_losses(panel)
+
+
+def _label_axis(
+    panel: Any, aligned: Sequence[Aligned], axis: str, between: str
+) -> None:
+    panel.set_xlabel(AXES[axis] + f" on {between}" * (axis == "predicted"))
+    if axis == "bytes":
+        panel.set_xlabel(traffic.axis([own.runs[0] for own in aligned]))
+        scale_bytes(panel)
+    elif axis not in ("steps", "epochs"):
+        scale_seconds(panel)
 
 
 def _curves_by_seed(own: Aligned, key: str) -> tuple[np.ndarray, np.ndarray]:
@@ -273,7 +399,7 @@ def _curves_by_seed(own: Aligned, key: str) -> tuple[np.ndarray, np.ndarray]:
         steps, values = _metric_curve(run, key)
         if key == "train/loss":
             values = trailing_median(values)
-        elif "accuracy" in key:  # skip the untrained model
+        elif "accuracy" in key and steps[0] == 0 < steps[-1]:  # the untrained model
             steps, values = steps[1:], values[1:]
         curves.append((steps, values))
     at = curves[0][0]

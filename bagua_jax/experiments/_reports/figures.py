@@ -32,11 +32,16 @@ def drawing() -> Iterator[Any]:
             plt.close(number)
 
 
-def line_style(index: int) -> dict[str, Any]:
-    """Return color, dashes and width of a line; lines that coincide stay visible."""
+def line_style(index: int, color: str = "") -> dict[str, Any]:
+    """Return color, dashes and width of a line; lines that coincide stay visible.
+
+    Args:
+        index: position of the line in its figure.
+        color: by default it depends on the position, too.
+    """
     dashes = ("-", (0, (5, 2)), (0, (2, 1.5)), (0, (5, 1.5, 1, 1.5)))
     return {
-        "color": _color(index),
+        "color": color or _color(index),
         "linestyle": dashes[index % len(dashes)],
         # Later lines are drawn on top, so they are thinner.
         "linewidth": 1 + 2 * 0.75**index,

@@ -23,12 +23,14 @@ class Curve(NamedTuple):
         style: number of its line style, the same in all figures.
         trained: [3, k] x values, training losses, and smoothed training losses.
         judged: [2, m] x values, and values of the evaluation metric.
+        color: its color; by default that of its style.
     """
 
     label: str
     style: int
     trained: np.ndarray
     judged: np.ndarray
+    color: str = ""
 
 
 class Figure(NamedTuple):
@@ -55,8 +57,8 @@ class Figure(NamedTuple):
             columns = figures.legend_columns([c.label for c in self.curves], figure)
             rows = math.ceil(len(self.curves) / columns)
             figure.set_figheight(figure.get_figheight() + 0.22 * rows)
-            for label, style, (at, raw, smooth), judged in self.curves:
-                look = figures.line_style(style)
+            for label, style, (at, raw, smooth), judged, color in self.curves:
+                look = figures.line_style(style, color)
                 panels[0].plot(at, smooth, **look, label=label)
                 faint = {"linestyle": "-", "alpha": 0.15, "linewidth": 0.7}
                 panels[0].plot(at, raw, **look | faint)

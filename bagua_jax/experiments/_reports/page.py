@@ -15,7 +15,7 @@ import numpy as np
 
 import bagua_jax
 from bagua_jax import network, wire
-from bagua_jax.experiments._reports import ranking, traffic
+from bagua_jax.experiments._reports import colors, ranking, traffic
 from bagua_jax.experiments._reports.clock import USUAL_NETWORKS, Clock
 from bagua_jax.experiments._reports.curves import (
     cumulative,
@@ -66,14 +66,19 @@ def write(runs: Sequence[Finished], path: Path, between: str = "") -> None:
         }
         lead = _main_metric(members[0].summary)
         best = ranking.best_of_each(groups, lead)
-        for name, own in replicas.items():
-            shown += [run | {"task": task, "best": name in best} for run in own]
+        for name, color in colors.of_settings(groups).items():
+            look = {"light": color, "dark": colors.on_dark(color)}
+            for run in replicas[name]:
+                run |= {"task": task, "best": name in best, "color": look}
+        shown += [run for own in replicas.values() for run in own]
         finals = {name: ranking.by_seed(own, lead) for name, own in groups.items()}
         means = [_seed_mean(own) | {"finals": finals[k]} for k, own in replicas.items()]
         heading = f"<h3>Task {html.escape(task)}</h3>"
-        parts["summary"] += heading + _html_paragraph(summary(means))
+        parts["summary"] += heading + _html_paragraph(
+            [*summary(means), *ranking.edges(groups, lead)]
+        )
         heading *= len(tasks) > 1
-        parts["table"] += heading + _results_table(replicas, ranking.rank(finals, lead))
+        parts["table"] += heading + _results_table(replicas, finals, lead)
         parts["settings"] += heading + _settings_tables(groups)
         parts["environment"] += heading + "".join(
             map(_environment_section, groups, groups.values())
@@ -262,8 +267,12 @@ def summary(shown: Sequence[Mapping[str, Any]]) -> list[str]:
         f"Of {len(shown)} settings, {_join_names(winners)} ended with the best "
         f"{words(lead)}, {best}{f' (mean of {count} seeds)' * (count > 1)}."
     ]
-    if count > 1 and top.ties:
-        lines.append(f"Compared seed by seed, it ties with {_join_names(top.ties)}.")
+    if count > 1 and (gaps := ranking.from_best(finals, top)):
+        name, gap = min(gaps.items(), key=lambda pair: abs(pair[1].mean))
+        unit = " points" * percent
+        verdict = f"differs by {gap.text(lead)}{unit} (95 % interval, seed by seed)"
+        verdict = "ended the same" if gap.is_same else verdict
+        lines.append(f"The next, {_inline_name(name)}, {verdict}.")
     if top.unranked:
         lines.append(f"Not ranked, with only one seed: {_join_names(top.unranked)}.")
     return [
@@ -365,27 +374,37 @@ def _final_row(run: Mapping[str, Any]) -> dict[str, float | str | None]:
 
 
 def _results_table(
-    replicas: Mapping[str, Sequence[Mapping[str, Any]]], top: ranking.Ranking
+    replicas: Mapping[str, Sequence[Mapping[str, Any]]],
+    by_seed: Mapping[str, Mapping[int, float]],
+    metric: str,
 ) -> str:
     """Tabulate final metrics; ``data-value`` is the sort key of a cell."""
     finals = {name: [_final_row(run) for run in own] for name, own in replicas.items()}
     columns = dict.fromkeys(k for own in finals.values() for f in own for k in f)
     seeds = max(map(len, finals.values())) > 1
+    top = ranking.rank(by_seed, metric)
+    is_ranked = seeds and len(finals) - len(top.unranked) > 1
+    gaps = ranking.from_best(by_seed, top) if is_ranked else {}
+    gap_cells = dict.fromkeys(finals, "<td></td>" * bool(gaps)) | {
+        name: f'<td data-value="{gap.mean!r}">{gap.text("")}</td>'
+        for name, gap in gaps.items()
+    }
+    gap_header = [f"{words(metric)}: {ranking.DIFFERENCE}"] * bool(gaps)
     head = "".join(
         f'<th scope="col" aria-sort="none"><button>{html.escape(name)}</button></th>'
-        for name in ["run", *["seeds"] * seeds, *columns]
+        for name in ["run", *["seeds"] * seeds, *columns, *gap_header]
     )
     rose = {name: any(run["rose"] for run in own) for name, own in replicas.items()}
     mark = " <small>ended above its first loss</small>"
-    is_ranked = seeds and len(finals) - len(top.unranked) > 1
     marks = {name: top.mark(name) * is_ranked + mark * rose[name] for name in finals}
     rows = (
         f'<tr><th scope="row">{html.escape(name)}{marks[name]}</th>'
         f"{_mean_cell([len(own)]) if seeds else ''}"
-        f"{''.join(_mean_cell([final.get(k) for final in own]) for k in columns)}</tr>"
+        f"{''.join(_mean_cell([final.get(k) for final in own]) for k in columns)}"
+        f"{gap_cells[name]}</tr>"
         for name, own in finals.items()
     )
-    note = f'<p class="note">*: the best setting. {ranking.TIE}</p>' * is_ranked
+    note = f'<p class="note">*: the best setting. {ranking.INTERVAL}</p>' * is_ranked
     return (
         '<div class="scroll"><table aria-labelledby="results">'
         f"<thead><tr>{head}</tr></thead><tbody>{''.join(rows)}</tbody></table></div>{note}"

@@ -1,15 +1,25 @@
-"""Find the best of several settings, and those that tie with it, seed by seed."""
+"""Find the best of several settings, and how far the others are from it."""
 
 import math
+import re
 from collections.abc import Mapping, Sequence
 from statistics import fmean
 from typing import NamedTuple
 
-from bagua_jax.experiments._reports.seeds import over_seeds
+from bagua_jax.experiments._reports.seeds import over_seeds, short_name, used_settings
 from bagua_jax.experiments.runs.finished import Finished
 
-TIE = "=: ties with it, compared seed by seed (paired t-test, 95%)."
-"""Footnote that explains the marker of ties in a table."""
+TIE = "=: ties with it, compared seed by seed (paired t-test, 95%)."  # a released name
+DIFFERENCE = "difference from the best"
+"""Header of the column with :meth:`Difference.text`."""
+INTERVAL = (
+    "Differences are taken seed by seed, with their 95% interval (paired t-test, not "
+    "corrected for many comparisons). If an interval includes 0, more seeds are needed "
+    "to tell."
+)
+"""Footnote that explains that column."""
+
+_ROUNDING = 1e-6  # relative size of differences that float32 cannot resolve
 
 
 class Ranking(NamedTuple):
@@ -26,8 +36,38 @@ class Ranking(NamedTuple):
     unranked: list[str]
 
     def mark(self, name: str) -> str:
-        """Return the marker of a setting in tables: * for the best, = for a tie."""
-        return " *" if name == self.best else " =" * (name in self.ties)
+        """Return the marker of a setting in tables: * for the best."""
+        return " *" * (name == self.best)
+
+
+class Difference(NamedTuple):
+    """The mean difference of two settings.
+
+    Attributes:
+        mean: first minus second.
+        margin: half the width of its 95% interval; NaN if a setting has a single run.
+        is_same: whether they differ only by rounding.
+    """
+
+    mean: float
+    margin: float
+    is_same: bool
+
+    def text(self, metric: str) -> str:
+        """Format it with its interval; accuracies are in percentage points.
+
+        >>> Difference(-0.06, 0.081, False).text("eval/accuracy")
+        '-6.0 [-14.1, +2.1]'
+        """
+        if self.is_same:
+            return "same"
+        scale = 100 if "accuracy" in metric else 1
+        mean, margin = scale * self.mean, scale * self.margin
+        if not margin > 1e-3 * abs(mean):
+            return f"{mean:+.3g}"
+        digits = 1 - math.floor(math.log10(margin))
+        form = f"+.{max(0, digits)}f" if digits <= 5 else "+.1e"
+        return f"{mean:{form}} [{mean - margin:{form}}, {mean + margin:{form}}]"
 
 
 def by_seed(runs: Sequence[Finished], metric: str) -> dict[int, float]:
@@ -37,32 +77,58 @@ def by_seed(runs: Sequence[Finished], metric: str) -> dict[int, float]:
     return {run.settings["seed"]: run.summary[metric] for run in runs}
 
 
-def is_tie(first: Mapping[int, float], second: Mapping[int, float]) -> bool:
-    """Test whether the difference of two settings may be due to their seeds.
+def are_same(first: float, second: float) -> bool:
+    """Return whether two results of float32 arithmetic differ only by rounding."""
+    return math.isclose(first, second, rel_tol=_ROUNDING)
 
-    A seed also determines the test set, which shifts all settings alike. The test is
-    therefore a paired, two-sided t-test at 95% on the common seeds. With fewer than two
-    common seeds it is unpaired. Single runs tie only if they are equal.
+
+def difference(first: Mapping[int, float], second: Mapping[int, float]) -> Difference:
+    """Compare the final metrics of two settings, by seed.
+
+    A seed also determines the test set, which shifts all settings alike. The interval
+    is therefore that of a paired t-test on the common seeds. With fewer than two common
+    seeds it is unpaired.
+    """
+    pairs = [(first[seed], second[seed]) for seed in first if seed in second]
+    if (count := len(pairs)) > 1:
+        gap, error = over_seeds([a - b for a, b in pairs])
+    else:
+        means, errors = zip(
+            *(over_seeds([*own.values()]) for own in (first, second)), strict=True
+        )
+        gap, error, pairs = means[0] - means[1], math.hypot(*errors), [means]
+        count = min(len(first), len(second))
+    is_same = all(are_same(a, b) for a, b in pairs) and (len(pairs) > 1 or count < 2)
+    if count < 2:
+        return Difference(gap, math.nan, is_same)
+    from scipy.special import stdtrit  # slow to import, and most runs have one seed
+
+    return Difference(gap, float(stdtrit(count - 1, 0.975)) * error, is_same)
+
+
+def is_tie(first: Mapping[int, float], second: Mapping[int, float]) -> bool:
+    """Return whether the interval of a :func:`difference` includes 0.
+
+    Single runs tie only if they are equal.
 
     >>> is_tie({0: 70, 1: 80, 2: 90}, {0: 71, 1: 81.1, 2: 91})
     False
     >>> is_tie({0: 70, 1: 80, 2: 90}, {0: 73, 1: 78, 2: 92})
     True
     """
-    gaps = [first[seed] - second[seed] for seed in first if seed in second]
-    if (count := len(gaps)) > 1:
-        gap, error = over_seeds(gaps)
-    else:
-        means, errors = zip(
-            *(over_seeds([*own.values()]) for own in (first, second)), strict=True
-        )
-        gap, error = means[0] - means[1], math.hypot(*errors)
-        count = min(len(first), len(second))
-    if gap == 0 or count < 2:
-        return gap == 0
-    from scipy.special import stdtrit  # slow to import, and most runs have one seed
+    found = difference(first, second)
+    return found.is_same or abs(found.mean) <= found.margin
 
-    return abs(gap) <= float(stdtrit(count - 1, 0.975)) * error
+
+def from_best(
+    finals: Mapping[str, Mapping[int, float]], top: Ranking
+) -> dict[str, Difference]:
+    """Return the difference of each ranked setting from the best, which is left out."""
+    return {
+        name: difference(own, finals[top.best])
+        for name, own in finals.items()
+        if own and top.best and name != top.best and name not in top.unranked
+    }
 
 
 def rank(finals: Mapping[str, Mapping[int, float]], metric: str) -> Ranking:
@@ -96,3 +162,30 @@ def best_of_each(groups: Mapping[str, Sequence[Finished]], metric: str) -> set[s
     for name, runs in groups.items():
         finals.setdefault(runs[0].label, {})[name] = by_seed(runs, metric)
     return {rank(own, metric).best for own in finals.values()} - {""}
+
+
+def edges(groups: Mapping[str, Sequence[Finished]], metric: str) -> list[str]:
+    """Say for each label if its best learning rate is the largest or smallest tried."""
+    lines = []
+    for name in sorted(best_of_each(groups, metric), key=list(groups).index):
+        best = groups[name][0]
+        tried = [runs[0] for runs in groups.values() if runs[0].label == best.label]
+        for key, rate in _rates(best).items():
+            rates = {_rates(run).get(key, rate) for run in tried}
+            if len(rates) > 1 and rate in (min(rates), max(rates)):
+                end = "larg" if rate == max(rates) else "small"
+                lines.append(
+                    f"{best.label}: its best {short_name(key)}, {rate:g}, is the "
+                    f"{end}est tried; a {end}er one may be better."
+                )
+    return lines
+
+
+def _rates(run: Finished) -> dict[str, float]:
+    """Return a run's learning rates by setting; of a schedule, its first number."""
+    found = {}
+    for key, value in used_settings(run).items():
+        number = re.search(r"(?<![\w.])\d*\.?\d+(e[-+]?\d+)?", str(value))
+        if key.endswith("learning_rate") and number:
+            found[key] = float(number[0])
+    return found

@@ -9,7 +9,7 @@ from rich.console import Console
 from rich.text import Text
 
 from bagua_jax.experiments._reports import clock as clocks
-from bagua_jax.experiments._reports import page, traffic
+from bagua_jax.experiments._reports import colors, page, ranking, traffic
 from bagua_jax.experiments._reports.clock import Clock
 from bagua_jax.experiments._reports.comparison import Comparison, LeftOut, Result
 from bagua_jax.experiments._reports.curves import (
@@ -114,6 +114,7 @@ def _write_all(
     integrity.write_document(folder / "results.json", content, config.experiment)
     everything = [r.found for r in results]
     everything += [left.found for left in compared.left_out if left.found]
+    colors.of_labels([r.found for r in results], keep=True)
     page.write(everything, folder / "report.html")  # reads the claims in results.json
     console.print(f"Open {folder / 'report.html'} in a browser.", soft_wrap=True)
     names = ["results.json", "report.html"]
@@ -198,7 +199,7 @@ def _table(results: Sequence[Result], width: int) -> Table:
         "messages /step": lambda s: _wire_cell(
             s, "messages_per_worker", "{:.3g}".format
         ),
-        "consensus distance²": lambda s: f"{s['consensus/distance_sq']:.2g}",
+        "consensus distance²": _format_consensus,
         "steps /s": lambda s: written(float(f"{s['time/steps_per_s']:.3g}")),
     }
     if not is_wide:
@@ -238,13 +239,28 @@ def _has_traffic(summary: dict[str, Any]) -> bool:
 
 
 def _format_worker_range(metric: str, summary: dict[str, Any]) -> str:
-    if f"eval/{metric}_worker_min" not in summary:
+    if _workers_agree(summary, [f"eval/{metric}"]):
         return "same"
     low, high = (
         _format_metric(metric, summary[f"eval/{metric}_worker_{end}"])
         for end in ("min", "max")
     )
-    return f"{low.removesuffix('%')}–{high}"
+    return low if low == high else f"{low.removesuffix('%')}–{high}"
+
+
+def _workers_agree(summary: dict[str, Any], metrics: Iterable[str]) -> bool:
+    """Return whether the workers' own models differ only by rounding in metrics."""
+    return all(
+        ranking.are_same(summary[f"{name}_worker_min"], summary[f"{name}_worker_max"])
+        for name in metrics
+        if f"{name}_worker_min" in summary
+    )
+
+
+def _format_consensus(summary: dict[str, Any]) -> str:
+    distance = summary["consensus/distance_sq"]
+    is_rounding = 0 < distance < 1e-9 and _workers_agree(summary, summary)
+    return "same" if is_rounding else f"{distance:.2g}"
 
 
 def _caption(config: ExperimentConfig, metric: str) -> str:
@@ -290,10 +306,13 @@ def _draw_figures(
     }
     if traffic.has_nodes([result.found for result in results]):
         axes["bytes"] = f"bytes that a node {sent} to other nodes"
+    color = colors.of_labels([result.found for result in results])
     title, found = f"{config.experiment}: {title}", []
     for axis, name in axes.items():
         curves = [
-            _make_curve(result, i, axis, metric, seconds.get(result.label))
+            _make_curve(result, i, axis, metric, seconds.get(result.label))._replace(
+                color=color[result.found.label]
+            )
             for i, result in enumerate(results)
             if axis == "steps"
             or (axis == "bytes" and _has_traffic(result.found.summary))

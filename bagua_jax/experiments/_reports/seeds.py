@@ -195,7 +195,7 @@ def written(mean: float, error: float = math.nan) -> str:
     >>> written(97.1234, 0.21), written(12345.6, 120.0), written(0.5)
     ('97.12 ± 0.21', '12,346 ± 120', '0.5')
     """
-    if not math.isfinite(error) or error <= 1e-9 * abs(mean):
+    if not math.isfinite(error) or error <= 1e-7 * abs(mean):
         return f"{mean:,.0f}" if 1000 <= abs(mean) < 1e15 else f"{mean:.4g}"
     digits = 1 - math.floor(math.log10(error))
     if digits > 6:

@@ -10,7 +10,7 @@ from rich.console import Console
 from rich.text import Text
 
 from bagua_jax._internal import formats
-from bagua_jax.experiments._reports import page, ranking, traffic
+from bagua_jax.experiments._reports import colors, page, ranking, traffic
 from bagua_jax.experiments._reports.curves import trailing_median
 from bagua_jax.experiments._reports.figures import (
     band,
@@ -144,20 +144,30 @@ def write(
     found = settings([own for place in done for own in load(place)], grid)
     chosen = best(found)
     fields = [field for field in grid if field != "seed"]
-    console.print(_settings_table(found, chosen, fields))
+    metric, groups = found[0].metric, {own.name: own.runs for own in found}
+    finals = {name: ranking.by_seed(own, metric) for name, own in groups.items()}
+    has_seeds = any(len(own) > 1 for own in finals.values())
+    top = ranking.rank(finals if has_seeds else {}, metric)
+    differences = ranking.from_best(finals, top)
+    console.print(_settings_table(found, chosen, fields, differences))
     rule = "highest" if "accuracy" in found[0].metric else "lowest"
     console.print(
         "± is the standard error over seeds. *: the best setting of its algorithm, "
-        f"with the {rule} mean {_metric_name(found[0].metric)} and no diverged run. "
-        f"{ranking.TIE}",
+        f"with the {rule} mean {_metric_name(found[0].metric)} and no diverged run."
+        + f" The best of all is {top.best}. {ranking.INTERVAL}"
+        * bool(differences),
         style="dim",
     )
+    for line in ranking.edges(groups, metric):
+        console.print(line, soft_wrap=True)
+    color = colors.of_labels([own.runs[0] for own in found], keep=True)
     rows = [
         {
             "algorithm": own.label,
             "settings": own.values,
             "best": chosen.get(own.label) is own,
-            "tie": _rank_marker(own, chosen) == " =",
+            "tie": _is_tie(own, chosen),
+            "difference": _interval(differences.get(own.name)),
             "diverged": own.diverged,
             "metric": own.metric,
             "mean": _finite_or_none(own.over_seeds(own.metric)[0]),
@@ -180,7 +190,7 @@ def write(
     written = ["sweep.json", "report.html"]
     if chosen:
         console.print("Drawing the figure ...", style="dim")
-        _draw_figure(found, chosen, folder / "sweep.png", config.experiment)
+        _draw_figure(found, chosen, folder / "sweep.png", config.experiment, color)
         written.append("sweep.png")
     names = ", ".join(written)
     console.print(f"In {folder}: {names}", soft_wrap=True)
@@ -215,26 +225,36 @@ def _diverged_note(setting: Setting) -> str:
     return "diverged" + f" ({setting.diverged} of {count})" * (setting.diverged < count)
 
 
-def _rank_marker(setting: Setting, chosen: Mapping[str, Setting]) -> str:
-    """Mark the best setting of an algorithm, and those that tie with it."""
-    if setting.diverged:
-        return ""
-    top = chosen[setting.label]
+def _is_tie(setting: Setting, chosen: Mapping[str, Setting]) -> bool:
+    """Return whether a setting may be as good as the best one of its algorithm."""
+    if setting.diverged or (top := chosen[setting.label]) is setting:
+        return False
     finals = (ranking.by_seed(each.runs, setting.metric) for each in (setting, top))
-    return " *" if setting is top else " =" * ranking.is_tie(*finals)
+    return ranking.is_tie(*finals)
+
+
+def _interval(found: ranking.Difference | None) -> dict[str, float] | None:
+    if found is None:
+        return None
+    mean, margin, _ = found
+    return {"mean": mean, "low": mean - margin, "high": mean + margin}
 
 
 def _settings_table(
-    found: Sequence[Setting], chosen: Mapping[str, Setting], fields: Sequence[str]
+    found: Sequence[Setting],
+    chosen: Mapping[str, Setting],
+    fields: Sequence[str],
+    differences: Mapping[str, ranking.Difference],
 ) -> Table:
     metric = found[0].metric
     headers = [_short(field) for field in fields]
     rows = []
     placed = traffic.on_same_nodes([own.runs[0] for own in found])
     for own, sent in zip(found, map(traffic.sent, placed), strict=True):
-        label = Text(own.label + _rank_marker(own, chosen), "bold")
+        label = Text(own.label + " *" * (chosen.get(own.label) is own), "bold")
         values = (own.values.get(field, "") for field in fields)
         cells = [f"{v:g}" if isinstance(v, float) else str(v) for v in values]
+        gap = differences[own.name].text(metric) if own.name in differences else ""
         rows.append(
             [
                 label,
@@ -242,12 +262,13 @@ def _settings_table(
                 str(len(own.runs)),
                 _format_metric(metric, *own.over_seeds(own.metric))
                 or _diverged_note(own),
+                *[gap] * bool(differences),
                 _format_metric("", *own.over_seeds("train/loss_last_10")),
                 human_bytes(sent["steady"]) if sent else "not counted",
             ]
         )
-    numbers = ["seeds", _metric_name(metric), "training loss"]
-    numbers.append(f"{traffic.header(placed)} /step")
+    numbers = ["seeds", _metric_name(metric), *[ranking.DIFFERENCE] * bool(differences)]
+    numbers += ["training loss", f"{traffic.header(placed)} /step"]
     return Table(
         ["algorithm", *headers, *numbers], rows, optional=["training loss", "seeds"]
     )
@@ -257,7 +278,11 @@ def _settings_table(
 
 
 def _draw_figure(
-    found: Sequence[Setting], chosen: Mapping[str, Setting], path: Path, title: str
+    found: Sequence[Setting],
+    chosen: Mapping[str, Setting],
+    path: Path,
+    title: str,
+    color: Mapping[str, str],
 ) -> None:
     """Plot the best settings, and the final metric against the field that varies."""
     metric = found[0].metric
@@ -267,7 +292,7 @@ def _draw_figure(
         panels = panels[0]
         figure.set_figwidth(figure.get_figwidth() * len(panels) / 2)
         labels = dict.fromkeys(own.label for own in found)
-        looks = {label: line_style(i) for i, label in enumerate(labels)}
+        looks = {label: line_style(i, color[label]) for i, label in enumerate(labels)}
         for own in chosen.values():
             for panel, key in zip(panels, ("train/loss", metric), strict=False):
                 _plot_mean(panel, own, key, looks[own.label])

@@ -8,7 +8,7 @@ compared, so a project may be moved. Runs without this file count as unchanged.
 import hashlib
 import os
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from bagua_jax.experiments import tasks
@@ -18,6 +18,7 @@ from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.config.strict_yaml import read_call_text
 from bagua_jax.experiments.runs._files import integrity
 from bagua_jax.experiments.runs._files.folders import SUMMARY
+from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.experiments.tasks import Task, _files_read
 
 _FILE = "sources.json"
@@ -91,6 +92,19 @@ def is_outdated(
     elif files:
         say(f"{files} changed, so the run starts again")
     return bool(files) and not reuse
+
+
+def mixed_versions(runs: Sequence[Finished]) -> list[str]:
+    """Name each label whose runs were trained with different versions of a file."""
+    versions: dict[tuple[str, str], set[str]] = {}
+    for run in runs:
+        for name, digest in (stored(run.run) or {}).items():
+            versions.setdefault((run.label, name), set()).add(digest)
+    return [
+        f"the runs of {label} were trained with {len(digests)} versions of {name}."
+        for (label, name), digests in versions.items()
+        if len(digests) > 1
+    ]
 
 
 def record(run: Run, task: Task) -> None:

@@ -1,0 +1,102 @@
+"""One color for each algorithm, the same in all figures and pages of a project.
+
+``run`` and ``sweep`` add new labels to ``colors.json`` in the output folder, such as
+``runs``. A user may edit the colors there.
+"""
+
+import colorsys
+import contextlib
+import itertools
+import json
+import re
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from bagua_jax.experiments._reports import ranking
+from bagua_jax.experiments.runs._files import folders
+from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
+
+_FILE = "colors.json"
+_BASELINE, _BLACK = "gradient_allreduce", "#000000"
+# Okabe and Ito's colors, as in the style sheet: distinct with any color vision.
+_PALETTE = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#8c8c00")
+
+
+def of_labels(runs: Sequence[Finished], *, keep: bool = False) -> dict[str, str]:
+    """Return the color of each label, as ``#rrggbb``.
+
+    Args:
+        runs: the runs of a figure or page.
+        keep: whether to store the colors of new labels.
+    """
+    own = (run.folder for run in runs if run.settings["where"] != FROM_FILE)
+    files = [*dict.fromkeys(folder.resolve().parent.parent / _FILE for folder in own)]
+    known = {_BASELINE: _BLACK}
+    for file in reversed(files):
+        known |= _read(file)
+    found: dict[str, str] = {}
+    labels = sorted({run.label for run in runs}, key=lambda x: (x not in known, x))
+    for label in labels:
+        color = known.get(label)
+        if color is None or color in found.values():
+            uses = Counter(known.values())
+            free = (x for x in _all_colors() if x not in found.values())
+            spare = max(1, len(_PALETTE) - len({*_PALETTE} & {*found.values()}))
+            color = min(itertools.islice(free, spare), key=uses.__getitem__)
+        found[label] = known[label] = color
+    if keep and files and (stored := _read(files[0])).keys() != (found | stored).keys():
+        with contextlib.suppress(OSError):
+            folders.write_json(files[0], found | stored)
+    return found
+
+
+def of_settings(groups: Mapping[str, Sequence[Finished]]) -> dict[str, str]:
+    """Return a color for each setting: its label's for the best, lighter for others."""
+    firsts = [runs[0] for runs in groups.values()]
+    colors, counts = of_labels(firsts), Counter(run.label for run in firsts)
+    metric = next(key for key in firsts[0].summary if key.startswith("eval/"))
+    best, seen, found = ranking.best_of_each(groups, metric), Counter(), {}
+    for name in sorted(groups, key=lambda name: name not in best):
+        label = groups[name][0].label
+        found[name] = lighter(colors[label], 0.7 * seen[label] / counts[label])
+        seen[label] += 1
+    return found
+
+
+def lighter(color: str, share: float) -> str:
+    """Mix a color with a share of white.
+
+    >>> lighter("#0000ff", 0.5)
+    '#8080ff'
+    """
+    return "#" + bytes(round(x + share * (255 - x)) for x in _channels(color)).hex()
+
+
+def on_dark(color: str) -> str:
+    """Return the color to use on a dark background; grays are inverted."""
+    red, green, blue = _channels(color)
+    if red == green == blue:
+        return "#" + f"{238 - red * 2 // 3:02x}" * 3
+    return lighter(color, 0.25)
+
+
+def _channels(color: str) -> bytes:
+    return bytes.fromhex(color[1:])
+
+
+def _all_colors() -> Iterator[str]:
+    """Yield the palette, then hues a golden angle apart, dark and light in turn."""
+    yield from _PALETTE
+    for i in itertools.count():
+        hue = (0.76 + i * 0.381966) % 1
+        rgb = colorsys.hls_to_rgb(hue, (0.3, 0.62)[i % 2], 0.75)
+        yield "#" + bytes(round(255 * x) for x in rgb).hex()
+
+
+def _read(file: Path) -> dict[str, str]:
+    try:
+        stored = json.loads(file.read_text("utf-8-sig")).items()
+    except (OSError, ValueError, AttributeError):
+        return {}
+    return {k: v.lower() for k, v in stored if re.fullmatch("#[0-9a-fA-F]{6}", str(v))}

@@ -1,0 +1,124 @@
+"""Write a table for a paper or a spreadsheet: LaTeX, Markdown or CSV."""
+
+import csv
+import io
+import math
+import re
+import textwrap
+import unicodedata
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from bagua_jax.experiments._reports.terminal import Table
+
+_LATEX = {
+    **{character: f"\\{character}" for character in "&%$#_{}"},
+    **{character: f"{{{character}}}" for character in "[]*"},  # `\\` would take them
+    "\\": r"\textbackslash{}",
+    "~": r"\textasciitilde{}",
+    "^": r"\textasciicircum{}",
+    "<": r"\textless{}",
+    ">": r"\textgreater{}",
+    "|": r"\textbar{}",
+    "±": r"$\pm$",
+    "²": r"$^2$",
+}
+
+
+def write(
+    path: Path, table: Table, note: str, records: Sequence[Mapping[str, Any]]
+) -> None:
+    """Write a table in the format of the path's suffix: .tex, .md or .csv.
+
+    Args:
+        path: the file.
+        table: the table as people read it; its first column has names.
+        note: explains the table.
+        records: the same rows as plain numbers, for CSV.
+    """
+    rows = [[cell.plain for cell in row] for row in table.rows]
+    if path.suffix.lower() == ".csv":
+        text = as_csv(records)
+    else:
+        make = as_latex if path.suffix.lower() == ".tex" else as_markdown
+        text = make(table.headers, rows, note)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    # Without a byte order mark, Excel reads other letters than ASCII wrongly.
+    has_mark = path.suffix.lower() == ".csv" and not text.isascii()
+    path.write_text(text, "utf-8-sig" if has_mark else "utf-8")
+
+
+def as_latex(headers: Sequence[str], rows: Sequence[Sequence[str]], note: str) -> str:
+    r"""Return a ``tabular`` for ``\input``; the note becomes a comment."""
+
+    def line(cells: Sequence[str], is_header: bool = False) -> str:
+        name, *others = map(_escape_latex, cells)
+        if not is_header:  # a minus sign instead of a hyphen
+            others = [re.sub(r"(?<![\de])-(?=\d)", "$-$", cell) for cell in others]
+        return " & ".join([name, *others]) + r" \\"
+
+    comment = textwrap.wrap(rf"Needs \usepackage{{booktabs}}. {note}", 86)
+    lines = [
+        *(f"% {part}" for part in comment),
+        rf"\begin{{tabular}}{{l{'r' * (len(headers) - 1)}}}",
+        r"\toprule",
+        line(headers, is_header=True),
+        r"\midrule",
+        *map(line, rows),
+        r"\bottomrule",
+        r"\end{tabular}",
+    ]
+    return "\n".join(lines) + "\n"
+
+
+def _escape_latex(text: str) -> str:
+    r"""Escape a cell.
+
+    >>> print(_escape_latex("top_k 1% β"))
+    top\_k 1\% $\beta$
+    """
+
+    def escape(character: str) -> str:
+        name = unicodedata.name(character, "")
+        if found := re.fullmatch(r"GREEK SMALL LETTER (?!OMICRON)([A-Z]+)", name):
+            return f"$\\{found[1].lower().replace('lamda', 'lambda')}$"
+        return _LATEX.get(character, character)
+
+    return re.sub("-(?=-)", "-{}", "".join(map(escape, " ".join(text.split()))))
+
+
+def as_markdown(
+    headers: Sequence[str], rows: Sequence[Sequence[str]], note: str
+) -> str:
+    """Return a table with the note below it."""
+
+    def escape(text: str) -> str:
+        return re.sub(r"([\\`*_\[\]<>|$&~])", r"\\\1", " ".join(text.split()))
+
+    head, *body = ([*map(escape, row)] for row in (headers, *rows))
+    rule = ["---", *["---:"] * (len(headers) - 1)]
+    lines = [f"| {' | '.join(row)} |" for row in (head, rule, *body)]
+    return "\n".join([*lines, "", escape(note), ""])
+
+
+def as_csv(records: Sequence[Mapping[str, Any]]) -> str:
+    """Return records as CSV; unknown numbers are empty, and no text is a formula.
+
+    >>> print(as_csv([{"run": "=1+1", "loss": -0.5, "error": math.nan}]), end="")
+    run,loss,error
+    '=1+1,-0.5,
+    """
+
+    def cell(value: Any) -> Any:
+        if isinstance(value, str):  # some spreadsheets also split at semicolons
+            return re.sub(r"(^|[;\t\r\n])(?=[\s\"]*[-=+@])", r"\1'", value)
+        if isinstance(value, float):
+            return f"{value:.10g}" if math.isfinite(value) else ""
+        return value
+
+    text = io.StringIO()
+    writer = csv.writer(text, lineterminator="\n")
+    writer.writerow(map(cell, records[0]))
+    writer.writerows(map(cell, record.values()) for record in records)
+    return text.getvalue()

@@ -1,0 +1,146 @@
+"""Tables and figures for a paper: differences, edges of grids, colors and exports."""
+
+import csv
+import json
+import re
+
+import numpy as np
+import pytest
+from scipy import stats
+
+from bagua_jax.experiments._reports import (
+    aligned,
+    colors,
+    export,
+    ranking,
+    report,
+    seeds,
+)
+from bagua_jax.experiments.runs.finished import Finished
+
+ODD = "=a_b & [c]%#$x$|β"
+
+
+@pytest.fixture
+def made(tmp_path):
+    def make(label="a", value=1.0, seed=0, rate=0.1, diverged=False) -> Finished:
+        settings = {"where": "simulate", "seed": seed, "optimizer.learning_rate": rate}
+        summary = {"label": label, "eval/loss": value, "diverged": diverged}
+        lines = [{"step": 0, "eval/loss": 9.0}, {"step": 10, "eval/loss": value}]
+        folder = tmp_path / "experiment" / f"{label}-{rate}-{seed}"
+        return Finished(folder, settings, summary | {"wire": None}, lines, [], None)
+
+    return make
+
+
+@pytest.mark.parametrize("count", [2, 3, 8])
+def test_a_difference_has_the_interval_of_a_paired_t_test(count):
+    first, second = np.random.default_rng(count).normal(size=(2, count))
+    mean, margin, _ = ranking.difference(
+        dict(enumerate(first)), dict(enumerate(second))
+    )
+    expected = stats.ttest_rel(first, second).confidence_interval()
+    assert (mean - margin, mean + margin) == pytest.approx(tuple(expected))
+
+
+def test_a_far_worse_row_shows_its_difference_and_rounding_reads_same(made):
+    values = {"best": (1, 2), "far": (4, 7), "twin": (1 + 1e-7, 2 + 1e-7)}
+    runs = [made(k, x, seed) for k, own in values.items() for seed, x in enumerate(own)]
+    table, _ = aligned.table(aligned.align(runs), "eval/loss")
+    column = table.headers.index(ranking.DIFFERENCE)
+    assert {row[0].plain: row[column].plain for row in table.rows} == {
+        "best *": "",
+        "far": "+4 [-9, +17]",
+        "twin": "same",
+    }
+
+
+def test_workers_that_differ_by_rounding_read_same():
+    summary = {
+        "eval/loss": 1,
+        "eval/loss_worker_min": 1,
+        "consensus/distance_sq": 3e-15,
+    }
+    for highest, cells in ((1 + 1e-7, ("same", "same")), (1.5, ("1–1.5", "3e-15"))):
+        own = summary | {"eval/loss_worker_max": highest}
+        found = report._format_worker_range("loss", own), report._format_consensus(own)
+        assert found == cells
+
+
+@pytest.mark.parametrize("form", [float, "cosine({}, warmup_steps=10)".format])
+def test_a_best_rate_at_the_edge_of_the_grid_is_named(form, made):
+    losses = {
+        "up": (3, 2, 1),
+        "down": (1, 2, 3),
+        "inside": (2, 1, 3),
+        "wall": (3, 2, 0),
+    }
+    runs = [
+        made(label, value, rate=form(rate), diverged=not value)
+        for label, own in losses.items()
+        for rate, value in zip((1e-5, 0.1, 1), own, strict=True)
+    ]
+    assert ranking.edges(seeds.grouped([*runs, made("alone")]), "eval/loss") == [
+        "up: its best rate, 1, is the largest tried; a larger one may be better.",
+        "down: its best rate, 1e-05, is the smallest tried; a smaller one may be "
+        "better.",
+    ]
+
+
+def test_a_label_keeps_its_color_among_other_runs_and_in_any_order(made, tmp_path):
+    def of(labels, **options):
+        return colors.of_labels([*map(made, labels)], **options)
+
+    first = of(["z", "m", "gradient_allreduce"], keep=True)
+    assert first["gradient_allreduce"] == "#000000"
+    later = of("amb", keep=True)
+    assert of("zbam") == {label: (first | later)[label] for label in "zbam"}
+    assert len({*of(map(str, range(40))).values()}) == 40
+    (tmp_path / "colors.json").write_text('{"z": "#FF0000", "m": "<script>"}')
+    assert of("zm")["z"] == "#ff0000" and re.fullmatch(r"#\w{6}", of("zm")["m"])
+    groups = seeds.grouped([made("z", 2, rate=0.1), made("z", 1, rate=0.3)])
+    assert colors.of_settings(groups) == {
+        "z, rate 0.3": "#ff0000",
+        "z, rate 0.1": "#ff5959",
+    }
+
+
+def test_names_are_escaped_in_each_format():
+    rows = [[ODD, "-1.5 ± 1e-05"]]
+    assert export.as_latex(["run", "x"], rows, "a\nb").splitlines()[-3] == (
+        r"=a\_b \& {[}c{]}\%\#\$x\$\textbar{}$\beta$ & $-$1.5 $\pm$ 1e-05 \\"
+    )
+    assert export.as_markdown(["run", "x"], rows, "").splitlines()[2] == (
+        r"| =a\_b \& \[c\]%#\$x\$\|β | -1.5 ± 1e-05 |"
+    )
+    names = [ODD, "+1", " @x", "-a", "a;=1", "a-b"]
+    text = export.as_csv([{"run": name, "x": -1.5} for name in names])
+    assert [*csv.reader(text.splitlines())][1:] == [
+        [name, "-1.5"] for name in (f"'{ODD}", "'+1", "' @x", "'-a", "a;'=1", "a-b")
+    ]
+
+
+@pytest.mark.slow
+def test_a_sweep_becomes_tables_and_a_panel(lab):
+    top = lab.root / "runs"
+    path = lab.config(where="simulate", output=str(top), algorithms=["bytegrad"])
+    grid = "seed=0,1", "optimizer.learning_rate=0.01,0.1"
+    status, out, _ = lab.main("sweep", path, "--grid", *grid)
+    assert status == 0 and "best rate, 0.1, is the largest tried" in out
+    color = json.loads((top / "colors.json").read_text())["bytegrad"]
+    assert color in next(top.glob("*/report.html")).read_text("utf-8")
+    low, _ = json.loads(next(top.glob("*/sweep.json")).read_text())["settings"]
+
+    tex, table, pdf, svg = (lab.root / f"x.{k}" for k in ("tex", "csv", "pdf", "svg"))
+    flags = "--panel", "bytes", "--table", str(tex), str(table), "--figure", str(pdf)
+    assert lab.main("compare", str(top), *flags)[0] == 0
+    row, _ = csv.DictReader(table.read_text().splitlines())
+    assert float(row["high"]) == pytest.approx(low["difference"]["high"])
+    assert "from the best & bytes \\\\" in tex.read_text("utf-8")
+    assert b"/Type3" not in pdf.read_bytes() and b"/FontFile2" in pdf.read_bytes()
+    assert b"/MediaBox [ 0 0 234 " in pdf.read_bytes()  # 3.25 inches
+    flags = "--panel", "training:steps", "--best", "--figure", str(svg)
+    status, out, _ = lab.main("compare", str(top), *flags)
+    assert color in svg.read_text() and "rate 0.01" not in out
+    status, _, err = lab.main("compare", str(top), "--panel", "predicted")
+    assert status == 2 and "needs --network" in err

@@ -331,3 +331,55 @@ def test_users_can_iterate_over_the_checks():
     dict((name, check) for name, check, _ in found)["extra_arguments_are_ignored"]()
     assert all(cure.endswith(".") for *_, cure in found)
     assert checks.AXIS == "workers"
+
+
+# --- the part that is blamed ---
+
+
+def coded(grads, state, axis_name, compressor):
+    def one(g):
+        mean, _ = primitives.c_lp_s(g.ravel(), compressor, axis_name=axis_name)
+        return mean.reshape(g.shape)
+
+    return jax.tree.map(one, grads), state
+
+
+def test_a_fault_of_the_compressor_is_blamed_on_it_with_its_line(devices):
+    plain = compressors.identity()
+
+    def compress(key, x, state):
+        return plain.compress(key, x * (x > 0), state)
+
+    options = {"compressor": plain._replace(compress=compress)}
+    skip = only("promotion_may_be_strict")
+    with pytest.raises(AssertionError) as caught:
+        testing.check_algorithm(
+            transform(coded), "gradient", options, workers=[N], skip=skip
+        )
+    line = compress.__code__.co_firstlineno
+    assert f"({__file__}, line {line + 1}: return plain" in str(caught.value)
+    assert f"the compressor {plain.facts.name} ({__file__}, line {line})" in str(
+        caught.value
+    )
+
+
+def test_an_error_that_ends_several_checks_is_reported_once_without_their_cures(
+    devices,
+):
+    skip = {*only("extra_arguments_are_ignored")} - {"one_compilation"}
+    options = {"compressor": compressors.identity()}
+    with pytest.raises(AssertionError) as caught:
+        testing.check_algorithm(
+            transform(lambda *_, compressor: 1 // 0),
+            "gradient",
+            options,
+            workers=[N],
+            skip=[*skip],
+        )
+    _, error, cure, others = str(caught.value).splitlines()
+    assert "ZeroDivisionError" in error and "look at the compressor" not in error
+    assert "Mend this line first" in cure and "one_compilation" in others
+
+
+def test_no_cure_names_a_private_module():
+    assert not [cure for cure in testing.CHECKS.values() if "._" in cure]

@@ -67,13 +67,13 @@ def copy(tmp_path_factory):
     for name in ("README.md", "pyproject.toml"):
         shutil.copy(ROOT / name, root / name)
     source = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)[0]
-    (root / "bagua_jax" / "algorithms" / "round_robin.py").write_text(source)
-    (root / "tests" / "oracles" / "round_robin.py").write_text(ORACLE)
+    (root / "bagua_jax" / "algorithms" / "strided.py").write_text(source)
+    (root / "tests" / "oracles" / "strided.py").write_text(ORACLE)
     registry = root / "bagua_jax" / "algorithms" / "__init__.py"
     text = registry.read_text()
     last = "from bagua_jax.algorithms.signum import signum as signum\n"
     assert last in text
-    own = last.replace("signum", "round_robin")
+    own = last.replace("signum", "strided")
     registry.write_text(text.replace(last, own + last))
     return root
 
@@ -101,30 +101,30 @@ def python(copy: Path, *arguments: str) -> str:
 @pytest.mark.slow
 def test_a_new_algorithm_is_listed_and_runs_before_its_bytes_are_counted(copy):
     listed = python(copy, "bagua_jax.experiments", "list", "algorithms")
-    assert re.search(r"round_robin +\? .*Send every stride-th entry", listed)
+    assert re.search(r"strided +\? .*Send every stride-th entry", listed)
     command = ("run", "quadratic", "--steps", "20", "--algorithms")
-    ran = python(copy, "bagua_jax.experiments", *command, "round_robin,bytegrad")
-    assert re.search(r"round_robin +\d", ran)
+    ran = python(copy, "bagua_jax.experiments", *command, "strided,bytegrad")
+    assert re.search(r"strided +\d", ran)
     counted = python(
         copy,
         "bagua_jax.experiments",
         "wire",
         "quadratic",
         "--algorithms",
-        "round_robin",
+        "strided",
     )
-    assert re.search(r"round_robin +\d", counted)
+    assert re.search(r"strided +\d", counted)
 
 
 @pytest.mark.slow
 def test_generated_pages_include_the_new_algorithm(copy):
     python(copy, "bagua_jax.experiments._catalog.survey")
     page = (copy / "docs" / "algorithms.md").read_text()
-    assert "| `round_robin` |" in page
-    assert "`round_robin`" in page.partition("\n\n| gossip")[0]
+    assert "| `strided` |" in page
+    assert "`strided`" in page.partition("\n\n| gossip")[0]
     listed = python(copy, "bagua_jax.experiments", "list", "algorithms")
-    # round_robin sends a quarter of the 7 bytes per element of the exact mean.
-    assert re.search(r"round_robin +1\.75", listed)
+    # strided sends a quarter of the 7 bytes per element of the exact mean.
+    assert re.search(r"strided +1\.75", listed)
 
 
 @pytest.mark.slow
@@ -132,7 +132,7 @@ def test_contract_tests_cover_the_new_algorithm(copy):
     shown = python(
         copy,
         "pytest",
-        *("-q", "-p", "no:cacheprovider", "-k", "round_robin"),
+        *("-q", "-p", "no:cacheprovider", "-k", "strided"),
         "tests/algorithms/test_contracts.py",
         "tests/algorithms/test_equations.py",
         "tests/test_oracles.py",

@@ -15,7 +15,9 @@ from bagua_jax.algorithms import REGISTRY
 from bagua_jax.experiments import cli
 
 PAGE = (Path(__file__).parents[2] / "docs" / "own_algorithm.md").read_text()
-FILE, TEST = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+BLOCKS = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+FILES = {x[3:].partition(":")[0]: x for x in BLOCKS if x.startswith('"""')}
+TEST = "\n\n".join(x for x in BLOCKS if x not in FILES.values())
 COMMANDS = [
     line
     for block in re.findall(r"```bash\n(.*?)```", PAGE, re.DOTALL)
@@ -25,7 +27,8 @@ COMMANDS = [
 
 @pytest.fixture
 def folder(tmp_path, monkeypatch):
-    (tmp_path / "round_robin.py").write_text(FILE)
+    for name, text in FILES.items():
+        (tmp_path / name).write_text(text)
     (tmp_path / "own_parts.py").write_text(
         "from bagua_jax import compressors, topologies\n"
         "def coarse(share: float = 0.5):\n    return compressors.topk(share)\n"
@@ -41,9 +44,9 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path])
     yield tmp_path
-    for name in ("round_robin", "own_parts"):
+    for name in ("strided", "one_bit", "rare_mean", "own_parts"):
         sys.modules.pop(name, None)
-    REGISTRY.pop("round_robin:round_robin", None)
+        REGISTRY.pop(f"{name}:{name}", None)
 
 
 def bagua_jax(command: str) -> int:
@@ -55,21 +58,31 @@ def test_the_commands_of_the_guide_run_its_custom_algorithm(folder, capsys):
     for command in COMMANDS:
         assert bagua_jax(command) == 0, command
     shown = capsys.readouterr().out
-    assert "round_robin" in shown
+    assert "strided" in shown
     results = json.loads((folder / "runs" / "mine" / "results.json").read_text())
-    assert "round_robin" in json.dumps(results)
+    assert "strided" in json.dumps(results)
 
 
 @pytest.mark.slow
 def test_the_algorithm_of_the_guide_passes_check_algorithm(folder, devices):
-    spec = importlib.util.spec_from_file_location("round_robin", "round_robin.py")
+    spec = importlib.util.spec_from_file_location("strided", "strided.py")
     assert spec and spec.loader
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
-    assert "testing.check_algorithm(round_robin" in TEST
+    assert "testing.check_algorithm(strided" in TEST
     testing.check_algorithm(
-        module.round_robin, "gradient", {"stride": 2}, floor=0.2, workers=[8]
+        module.strided, "gradient", {"stride": 2}, floor=0.2, workers=[8]
     )
+
+
+@pytest.mark.slow
+def test_the_compressor_and_the_local_steps_of_the_guide_pass_their_checks(
+    folder, devices
+):
+    sys.path.append(str(folder))
+    names = {"testing": testing}
+    exec(BLOCKS[-1], names)
+    names["test_one_bit_in_rare_mean"]()
 
 
 @pytest.mark.slow
@@ -126,19 +139,19 @@ def test_an_invalid_custom_optimizer_is_refused_with_an_explanation(
         ("own_parts:coarse", "must be a function below @algorithm.*got a function"),
         ("own_parts:three", "must be a function below @algorithm.*got a int"),
         (
-            "round_robin:round_robbin",
-            "unknown name in round_robin 'round_robbin'; did you mean 'round_robin'",
+            "strided:round_robbin",
+            "unknown name in strided 'round_robbin'; did you mean 'strided'",
         ),
         (
-            "round_robbin:round_robin",
-            "'round_robbin:round_robin' cannot be imported: ModuleNotFound",
+            "round_robbin:strided",
+            "'round_robbin:strided' cannot be imported: ModuleNotFound",
         ),
         (
-            "'{name: round_robin:round_robin, strid: 3}'",
+            "'{name: strided:strided, strid: 3}'",
             "unknown argument.*did you mean 'stri",
         ),
         (
-            "'{name: round_robin:round_robin, stride: x}'",
+            "'{name: strided:strided, stride: x}'",
             "stride: must be a whole number",
         ),
         (
@@ -173,6 +186,8 @@ def test_an_invalid_algorithm_import_path_is_refused_with_an_explanation(
 def test_the_test_file_of_the_guide_passes_under_pytest(folder):
     """Run the page's test file in a new process, with only the first two checks."""
     quick = TEST.replace("floor=0.2", "floor=0.2, workers=[2], skip=SLOW")
+    quick = quick.replace("options, workers=[2]", "options, workers=[2], skip=SLOW")
+    quick = quick.replace("testing.check_compressor(one_bit())", "")
     slow = [c.__name__ for c in list(testing.CHECKS)[2:]]
     (folder / "test_mine.py").write_text(f"SLOW = {slow}\n{quick}")
     ran = subprocess.run(

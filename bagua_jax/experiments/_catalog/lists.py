@@ -140,8 +140,9 @@ LISTS = {
     ),
     "tasks": Kind(
         lambda: _summary_rows(tasks.TASKS),
-        caption="For your own data and model, write `task: MODULE:FUNCTION`: see "
-        "docs/own_task.md, or `python -m pydoc bagua_jax.experiments.tasks`.",
+        caption="For your own data and model, write `task: FILE.csv` or "
+        "`task: MODULE:FUNCTION`: see docs/own_task.md, or "
+        "`python -m pydoc bagua_jax.experiments.tasks`.",
     ),
     "optimizers": Kind(
         lambda: _summary_rows(optimizers.OPTIMIZERS),

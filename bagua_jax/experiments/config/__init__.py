@@ -273,9 +273,9 @@ class AlgorithmConfig:
 
     Attributes:
         name: An algorithm from `bagua-jax list algorithms`, or the package.module:name
-            of a custom ``bagua_jax.algorithms.Entry``.
+            of your own function with ``@algorithm``.
         label: Name in tables, figures and folders. By default the algorithm's name
-            without its module, or the module's name if the algorithm is called "entry".
+            without its module.
         optimizer: Replaces the optimizer of the experiment.
         may_diverge: Whether the run ends as "diverged", rather than as a failure, if
             its loss is not finite or exceeds a million times the first one.
@@ -301,7 +301,7 @@ class Conditions:
 
     Attributes:
         experiment: Name of the experiment and of its folder.
-        task: Task to train: a name from `bagua-jax list tasks`, or a custom
+        task: Task to train: a name from `bagua-jax list tasks`, a CSV file, or a custom
             package.module:name.
         text: Text for the language tasks: a file, a folder with .txt files, or a
             pattern such as books/*.txt.

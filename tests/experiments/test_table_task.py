@@ -38,6 +38,7 @@ FORMS = {
     "pandas": "\n".join([",a,b,kind", *(f"{i},{r}" for i, r in enumerate(ROWS))]),
     "R": "\n".join(['"a","b","kind"', *(f'"{i}",{r}' for i, r in enumerate(ROWS))]),
     "text": relabeled("cat", "dog").replace("cat", "Cat ", 3),
+    "typeset": relabeled("cat", "dog").replace("-", "\u2212").replace("cat", "cat.", 1),
     "signs": relabeled("-1", "+1"),
     "from one": relabeled("1.0", "2.0"),
     "booleans": relabeled("FALSE", "TRUE"),
@@ -57,6 +58,12 @@ def test_continuous_labels_are_a_regression_and_text_columns_are_categories(file
     assert found.classes == []
     np.testing.assert_array_equal(found.y, X[:, 1])
     np.testing.assert_array_equal(found.x, np.c_[X[:, 0], 1 - Y, Y])
+
+
+def test_a_comma_separates_thousands_if_other_cells_have_decimal_points(file):
+    rows = [f'{x},"9,27{i}",{i % 2}' for i, x in enumerate(X[:6, 0])]
+    found = read_samples(file("\n".join(["a,b,kind", *rows])))
+    assert found.x[:, 1].tolist() == [*range(9270, 9276)]
 
 
 def with_row(row: str) -> str:

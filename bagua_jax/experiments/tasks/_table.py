@@ -2,6 +2,7 @@
 
 import collections
 import re
+import unicodedata
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -19,6 +20,8 @@ _MISSING = re.compile(
     r"|[-?\u2013\u2014]|na|n/a|nan|null|#[a-z/0]+[!?]?", re.IGNORECASE
 )
 _NUMBER = re.compile(r"[-+]?[.,]?\d[\d.,'\u2019\s]*([eE][-+]?\d+)?")
+_DECIMAL_POINT = re.compile(r"[-+]?(0?\.\d+|\d+\.(\d{1,2}|\d{4,}))")
+_THOUSANDS = re.compile(r"[-+]?[1-9]\d{0,2}(,\d{3})+")
 
 
 class Samples(NamedTuple):
@@ -160,7 +163,7 @@ def read_samples(
     numeric = [column for column in used if not column.is_text]
     values = np.empty((len(lines), 0))
     if numeric:  # read all at once: one column may settle the decimal sign of another
-        rows = [*zip(*(column.cells for column in numeric), strict=True)]
+        rows = [*zip(*_without_thousands(numeric), strict=True)]
         values, _ = tabular.numbers(rows, lambda i, j: place(i, numeric[j]))
     for i, j in np.argwhere(~np.isfinite(values))[:1]:
         raise ValueError(f"{place(i, numeric[j])}: {values[i, j]} is not finite.")
@@ -175,7 +178,8 @@ def read_samples(
 
 def _read_columns(path: str) -> tuple[list[_Column], list[int]]:
     """Return the columns of a file without an index column, and each row's line."""
-    rows = tabular.read_rows(tabular.read_text(path), path)
+    text = unicodedata.normalize("NFKC", tabular.read_text(path))
+    rows = tabular.read_rows(text.replace("\u2212", "-"), path)
     cells, lines = rows.cells, rows.lines
     if len(cells) < 5:
         raise ValueError(f"{path}: needs at least 5 rows; got {len(cells)}.")
@@ -199,6 +203,17 @@ def _read_columns(path: str) -> tuple[list[_Column], list[int]]:
         if any(column) and not _is_index(name, column)
     ]
     return kept, lines
+
+
+def _without_thousands(columns: list[_Column]) -> list[list[str]]:
+    """Return the cells; 9,275 becomes 9275 if a cell such as 1.07 settles that."""
+    cells = [column.cells for column in columns]
+    if not any(_DECIMAL_POINT.fullmatch(cell) for own in cells for cell in own):
+        return cells
+    return [
+        [x.replace(",", "") if _THOUSANDS.fullmatch(x) else x for x in own]
+        for own in cells
+    ]
 
 
 def _is_text(cells: list[str]) -> bool:
@@ -242,8 +257,8 @@ def _find_column(name: str | int, names: list[str], argument: str) -> int:
 
 
 def _categories(column: _Column, path: str, cure: str) -> tuple[np.ndarray, list[str]]:
-    """Number the distinct texts of a column, whatever their letter case."""
-    folded = [" ".join(cell.casefold().split()) for cell in column.cells]
+    """Number the distinct texts of a column, whatever their case or final period."""
+    folded = [" ".join(cell.casefold().split()).rstrip(".") for cell in column.cells]
     counts = collections.Counter(folded)
     if len(counts) > min(_MAX_CATEGORIES, max(2, len(folded) // 2)):
         raise ValueError(

@@ -1,5 +1,6 @@
 """Test the HTML report of finished runs: its text, and how a browser renders it."""
 
+import re
 import shutil
 
 import pytest
@@ -115,7 +116,7 @@ def test_the_page_renders_and_sorts_in_a_browser_without_requests(lab, shown):
     shown.select_option("#against", "bytes")
     shown.wait_for_selector("body[data-drawn^=bytes]")
     assert shown.locator(".chart svg").first.inner_html() != before
-    button = shown.get_by_role("button", name="bytes sent per step")
+    button = shown.get_by_role("button", name=re.compile("^bytes.* per step"))
     orders = []
     for _ in range(2):
         button.press("Enter")

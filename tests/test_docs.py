@@ -173,9 +173,9 @@ def test_the_experiments_folder_links_to_the_package_and_lists_all_results():
     folder = ROOT / "experiments"
     inside = ROOT / "bagua_jax" / "experiments"
     assert (folder / "configs").resolve() == inside / "configs"
-    assert (folder / "notebooks").resolve() == inside / "studies" / "notebooks"
+    assert (folder / "studies").resolve() == inside / "studies"
     named = re.findall(
-        r"^\| `(\w+)` \|", (folder / "README.md").read_text("utf-8"), re.M
+        r"^\| `([a-z]\w*)` \|", (folder / "README.md").read_text("utf-8"), re.M
     )
     published = (inside / "configs" / "published").glob("*.yaml")
     assert named == sorted(path.stem for path in published)

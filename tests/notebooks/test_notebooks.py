@@ -3,12 +3,14 @@
 import ast
 import importlib
 import os
+import re
 import sys
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import ModuleType
 
 import jupytext
+import nbformat
 import pytest
 from nbclient import NotebookClient
 
@@ -149,6 +151,62 @@ def test_the_command_continues_after_a_failure_and_keeps_old_pages(
     assert "of half_a_ring" in finding and "](../figures/half_a_ring.png)" in finding
     with pytest.raises(SystemExit):
         studies.main(["--docs", str(tmp_path), "adams"])
+
+
+@pytest.mark.parametrize("name", studies.notebooks())
+def test_committed_notebooks_are_their_scripts_executed(name: str):
+    notebook = nbformat.read(ROOT / "experiments" / "notebooks" / f"{name}.ipynb", 4)
+    nbformat.validate(notebook)
+    *own, footer = notebook.cells
+    script = jupytext.read(studies.notebooks()[name][0]).cells
+    sources = [[(x.cell_type, x.source) for x in each] for each in (own, script)]
+    assert sources[0] == sources[1], f"run {studies._COMMAND} {name}"
+    code = [cell for cell in own if cell.cell_type == "code"]
+    assert [cell.execution_count for cell in code] == [*range(1, len(code) + 1)]
+    shown = [x.get("data", {}) for cell in code for x in cell.outputs]
+    assert any("image/png" in x for x in shown)
+    if name != "template":  # its table is the one on its page
+        page = f"findings/{name}.md" if name in studies.FINDINGS else "studies.md"
+        table = [x["text/markdown"] for x in shown if "text/markdown" in x][-1]
+        assert table in (ROOT / "experiments" / page).read_text("utf-8")
+    for link in re.findall(r"\]\(([^)#]+)", footer.source):
+        assert (ROOT / "experiments" / "notebooks" / link).exists()
+
+
+def test_the_folder_of_notebooks_is_small_and_has_nothing_else():
+    files = [*(ROOT / "experiments" / "notebooks").iterdir()]
+    files = [path for path in files if not path.name.startswith(".")]
+    assert sorted(path.stem for path in files) == sorted(studies.notebooks())
+    assert sum(path.stat().st_size for path in files) < 5e6
+
+
+def test_a_page_explains_every_helper_that_a_notebook_uses():
+    page = (ROOT / "experiments" / "README.md").read_text("utf-8")
+    for script, _ in studies.notebooks().values():
+        for node in ast.walk(ast.parse(script.read_text("utf-8"))):
+            if isinstance(node, ast.ImportFrom):
+                assert "._" not in node.module
+                if ".studies." in node.module:
+                    assert all(f"| `{x.name}" in page for x in node.names), script
+            elif (
+                isinstance(node, ast.Attribute) and ast.unparse(node.value) == "studies"
+            ):
+                assert f"`studies.{node.attr}" in page
+
+
+@pytest.mark.slow
+def test_the_template_holds_in_two_dimensions(tmp_path, monkeypatch):
+    text = (FOLDER / "_template.py").read_text("utf-8")
+    assert "= [1.0]" in text
+    (tmp_path / "_template.py").write_text(text.replace("= [1.0]", "= [1.0, 0.5]"))
+    monkeypatch.setattr(studies, "_NOTEBOOKS", tmp_path)
+    *_, last = studies._execute("template")[0]
+    printed, figure = last["outputs"]
+    # SGD leaves rate * sigma^2 / (n h (2 - rate * h)) in each dimension.
+    floor = sum(0.2 / (16 * h * (2 - 0.2 * h)) for h in (1.0, 0.5))
+    found = re.search(r"predicted (.*), measured (.*)", printed["text"])
+    assert [*map(float, found.groups())] == pytest.approx([floor] * 2, rel=0.15)
+    assert "image/png" in figure["data"]
 
 
 def test_committed_pages_match_the_notebooks():

@@ -11,8 +11,6 @@ import tyro
 from bagua_jax._internal import extras
 from bagua_jax.experiments._commands import base
 
-_KERNEL = {"name": "python3", "display_name": "Python 3", "language": "python"}
-
 
 @dataclass(frozen=True)
 class NotebooksCommand:
@@ -38,6 +36,7 @@ def main(command: NotebooksCommand) -> int:
     from bagua_jax.experiments import studies
     from bagua_jax.experiments._reports.terminal import Table
     from bagua_jax.experiments.config.messages import unknown
+    from bagua_jax.experiments.studies import _ipynb
 
     console, found = base.console(), studies.notebooks()
     if not command.name:
@@ -50,11 +49,7 @@ def main(command: NotebooksCommand) -> int:
     if path.exists():
         console.print(f"{path} exists already and is not changed.")
     else:
-        import jupytext
-
-        notebook = jupytext.read(found[command.name][0])
-        notebook.metadata["kernelspec"] = _KERNEL  # otherwise JupyterLab asks for one
-        jupytext.write(notebook, path)
+        _ipynb.write(_ipynb.read_cells(found[command.name][0]), path)
         console.print(f"written: {path}")
     if not command.open:
         return 0

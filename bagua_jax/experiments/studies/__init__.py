@@ -1,10 +1,11 @@
 """Run the studies in ``experiments/studies/notebooks``, and provide their helpers.
 
 ``python -m bagua_jax.experiments.studies`` runs each study in its own process, and
-writes figures and pages. Most studies are sections of experiments/studies.md. Findings,
-results that the papers do not state, have pages in experiments/findings/. With
-the environment variable ``BAGUA_FAST=1``, studies use fewer workers and steps to check
-the same claims in seconds.
+writes its executed notebook to experiments/notebooks/, its figure, and its page. Most
+studies are sections of experiments/studies.md. Findings, results that the papers do not
+state, have pages in experiments/findings/. With the environment variable
+``BAGUA_FAST=1``, studies use fewer workers and steps to check the same claims in
+seconds.
 """
 
 import argparse
@@ -13,7 +14,6 @@ import io
 import multiprocessing
 import os
 import re
-import runpy
 import signal
 import sys
 import time
@@ -22,11 +22,13 @@ from importlib import resources
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
+from unittest import mock
 
 import numpy as np
 
 from bagua_jax.experiments._reports.figures import STYLE as STYLE
 from bagua_jax.experiments.runs._processes.machine import processor
+from bagua_jax.experiments.studies import _ipynb
 
 __all__ = [
     "FAST",
@@ -150,12 +152,14 @@ def compare(rows: Sequence[Row]) -> str:
 
 def tell(rows: Sequence[Row]) -> None:
     """Show rows as a table in Jupyter, else print them."""
-    if not _in_jupyter():
-        print(compare(rows))
-        return
-    from IPython.display import Markdown, display
+    if _ipynb.is_executing():
+        _ipynb.display(compare(rows))
+    elif _in_jupyter():
+        from IPython.display import Markdown, display
 
-    display(Markdown(compare(rows)))
+        display(Markdown(compare(rows)))
+    else:
+        print(compare(rows))
 
 
 # --- figures --------------------------------------------------------------------------
@@ -263,7 +267,7 @@ def show(figure: Any, name: str) -> None:
     """
     if folder := os.environ.get("BAGUA_FIGURES"):
         write(figure, Path(folder) / f"{name}.png")
-    if _in_jupyter():
+    if _in_jupyter() or _ipynb.is_executing():
         _display(figure)
 
 
@@ -285,10 +289,10 @@ def explore(draw: Callable[..., None], **choices: Sequence[Any]) -> None:
 
     middle = {name: values[len(values) // 2] for name, values in choices.items()}
     figure = make_figure(**middle)
-    if not _in_jupyter():
+    if not _in_jupyter() and not _ipynb.is_executing():
         return
     shown = _display(figure)
-    if not importlib.util.find_spec("ipywidgets"):
+    if shown is None or not importlib.util.find_spec("ipywidgets"):
         return
     ipywidgets = importlib.import_module("ipywidgets")
 
@@ -316,20 +320,28 @@ def _in_jupyter() -> bool:
 def _display(figure: Any) -> Any:
     """Show a figure below the cell; return a handle that can replace it."""
     import matplotlib.pyplot as plt
-    from IPython.display import display
 
     plt.close(figure)
+    if _ipynb.is_executing():
+        return _ipynb.display(_small_png(figure))
+    from IPython.display import display
+
     return display(figure, display_id=True)
 
 
 def write(figure: Any, path: Path) -> None:
     """Save a figure as a small PNG file for the documentation."""
+    Path(path).write_bytes(_small_png(figure))
+
+
+def _small_png(figure: Any) -> bytes:
     from PIL import Image
 
-    buffer = io.BytesIO()
-    figure.savefig(buffer, dpi=120)
-    quantized = Image.open(buffer).convert("RGB").quantize(128)  # fewer colors
-    quantized.save(path, optimize=True)
+    full, small = io.BytesIO(), io.BytesIO()
+    figure.savefig(full, dpi=120)
+    quantized = Image.open(full).convert("RGB").quantize(128)  # fewer colors
+    quantized.save(small, "png", optimize=True)
+    return small.getvalue()
 
 
 # --- running --------------------------------------------------------------------------
@@ -344,36 +356,55 @@ def run(name: str) -> dict[str, Any]:
     Returns:
         The study's global variables; ``rows`` is its table of results.
     """
+    cells, found = _execute(name)
+    for output in (x for cell in cells for x in cell.get("outputs", ())):
+        if text := output.get("text") or output["data"].get("text/markdown"):
+            print(text.rstrip("\n"))
+    return found
+
+
+def _execute(name: str) -> tuple[list[_ipynb.Cell], dict[str, Any]]:
+    """Run a study; return its cells with their outputs, and its global variables."""
     import matplotlib
 
     matplotlib.use("Agg")
     import matplotlib.pyplot as plt
 
-    with plt.style.context("default"):
-        found = runpy.run_path(str(_NOTEBOOKS / f"{name}.py"))
+    shown = mock.patch.object(plt, "show", lambda: _display(plt.gcf()))
+    with plt.style.context("default"), shown:
+        found = _ipynb.execute(_script(name))
         plt.close("all")
     return found
 
 
+def _script(name: str) -> Path:
+    return _NOTEBOOKS / ("_template.py" if name == "template" else f"{name}.py")
+
+
 def notebooks() -> dict[str, tuple[Path, str]]:
     """Return file and title of each study by name, with a template first."""
-    files = {"template": "_template.py"}
-    files |= {name: f"{name}.py" for name in (*ORDER, *FINDINGS)}
     return {
-        name: (
-            _NOTEBOOKS / file,
-            _prose(file.removesuffix(".py"))[0].splitlines()[0].removeprefix("# "),
-        )
-        for name, file in files.items()
+        name: (_script(name), _prose(name)[0].splitlines()[0].removeprefix("# "))
+        for name in ("template", *ORDER, *FINDINGS)
     }
 
 
 def _prose(name: str) -> list[str]:
     """Return the text cells of a study as Markdown."""
-    text = (_NOTEBOOKS / f"{name}.py").read_text(encoding="utf-8")
-    cells = text.split("# %% [markdown]\n")[1:]
-    bodies = (cell.split("\n# %%")[0] for cell in cells)
-    return [re.sub(r"^# ?", "", b, flags=re.MULTILINE).strip() for b in bodies]
+    cells = _ipynb.read_cells(_script(name))
+    return [cell["source"] for cell in cells if cell["cell_type"] == "markdown"]
+
+
+_NOTEBOOK_FOOTER = """\
+*`make notebooks` executed this notebook from
+[its script](../../bagua_jax/experiments/studies/notebooks/{script}).
+`bagua-jax notebooks {name}` gives you a copy to edit. Helpers such as `simulate` are
+explained in [one table](../README.md#helpers-of-the-notebooks).*"""
+
+
+def _with_footer(name: str, cells: Sequence[_ipynb.Cell]) -> list[_ipynb.Cell]:
+    text = _NOTEBOOK_FOOTER.format(name=name, script=_script(name).name)
+    return [*cells, {"cell_type": "markdown", "source": text}]
 
 
 def _image_tag(name: str) -> str:
@@ -382,8 +413,7 @@ def _image_tag(name: str) -> str:
 
 def _study_section(name: str, ran: "_Ran") -> str:
     opening = re.sub(r"^# ", "## ", _prose(name)[0])
-    file = f"../bagua_jax/experiments/studies/notebooks/{name}.py"
-    link = f"[{name}.py]({file}), {ran.seconds:.0f} s"
+    link = f"[The notebook](notebooks/{name}.ipynb), {ran.seconds:.0f} s of CPU time"
     return "\n\n".join((opening, _image_tag(name), ran.table, link)) + "\n"
 
 
@@ -391,7 +421,7 @@ _FINDING_FOOTER = """\
 ---
 
 *Written by `{command} {name}`, which runs
-[{name}.py](../../bagua_jax/experiments/studies/notebooks/{name}.py); do not edit it.
+[the notebook](../notebooks/{name}.ipynb); do not edit it.
 `bagua_jax.theory` computes the predictions. The measurements are of
 `bagua_jax.algorithms` with simulated workers, ± one standard error over replicas
 ({seconds:.0f} s of CPU time on {machine}).*
@@ -399,13 +429,13 @@ _FINDING_FOOTER = """\
 
 
 def _finding_page(name: str, ran: "_Ran") -> str:
-    """Return the page of a finding: text, figure and table."""
+    """Return the page of a finding: question, figure, method, table and discussion."""
     figure = _image_tag(name).replace("(figures/", "(../figures/")
     about = _FINDING_FOOTER.format(
         command=_COMMAND, name=name, seconds=ran.seconds, machine=processor()
     )
-    opening, *rest = _prose(name)
-    return "\n\n".join((opening, figure, *rest, ran.table, about))
+    opening, *method, discussion = _prose(name)
+    return "\n\n".join((opening, figure, *method, ran.table, discussion, about))
 
 
 _COMMAND = "python -m bagua_jax.experiments.studies"
@@ -414,8 +444,8 @@ _PAGE_HEADER = """\
 
 *Written by `make notebooks`; do not edit it.*
 
-Each study is a notebook. `bagua-jax notebooks NAME` opens it in Jupyter; its source is a
-Python script in `bagua_jax/experiments/studies/notebooks/`. The first cell, shown below,
+Each study is an executed notebook, and `bagua-jax notebooks NAME` opens a copy of it in
+Jupyter ([their helpers](README.md#helpers-of-the-notebooks)). The first cell, shown below,
 states the question and the theoretical prediction. The last cell checks the result, also
 in the test suite (with `BAGUA_FAST=1`). `bagua_jax.theory` computes the predictions. The
 measurements are of `bagua_jax.algorithms` with simulated workers, ± one standard error
@@ -435,21 +465,23 @@ def _studies_page(sections: dict[str, str]) -> str:
 
 
 class _Ran(NamedTuple):
-    """The result of a study: its table, CPU seconds, and peak memory in MB."""
+    """The result of a study: its table, CPU seconds, peak memory in MB, and cells."""
 
     table: str
     seconds: float
     memory: float
+    cells: Sequence[_ipynb.Cell] = ()
 
 
 def _run_and_send_result(name: str, pipe: Connection) -> None:
     import resource  # missing on Windows, so not imported at the top
 
     need_devices(8)
-    table = compare(run(name)["rows"])
+    cells, found = _execute(name)
+    table = compare(found.get("rows", ()))
     used = resource.getrusage(resource.RUSAGE_SELF)
     unit = 1024**2 if sys.platform == "darwin" else 1024
-    pipe.send(_Ran(table, used.ru_utime + used.ru_stime, used.ru_maxrss / unit))
+    pipe.send(_Ran(table, used.ru_utime + used.ru_stime, used.ru_maxrss / unit, cells))
 
 
 def _run_in_process(target: Any, name: str) -> _Ran | str:
@@ -479,15 +511,15 @@ def _run_in_process(target: Any, name: str) -> _Ran | str:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run studies, and write figures and pages; return 1 if a study fails."""
+    """Run studies, and write notebooks, figures and pages; return 1 on a failure."""
     parser = argparse.ArgumentParser(prog=_COMMAND, description=__doc__)
     parser.add_argument("--docs", type=Path, default=Path("experiments"))
-    names = (*ORDER, *FINDINGS)
+    names = tuple(notebooks())
     parser.add_argument("names", nargs="*", help=f"default: all of {', '.join(names)}")
     given = parser.parse_args(arguments)
     if unknown := set(given.names) - set(names):
         parser.error(f"no study is called {', '.join(sorted(unknown))}")
-    for folder in ("figures", "findings"):
+    for folder in ("figures", "findings", "notebooks"):
         (given.docs / folder).mkdir(parents=True, exist_ok=True)
     os.environ["BAGUA_FIGURES"] = str(given.docs / "figures")
     page, failed = given.docs / "studies.md", []
@@ -507,10 +539,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
             f"{time.perf_counter() - start:.0f} s in all, {ran.memory:.0f} MB at most",
             flush=True,
         )
+        notebook = given.docs / "notebooks" / f"{name}.ipynb"
+        _ipynb.write(_with_footer(name, ran.cells), notebook)
         if name in FINDINGS:
             text = _finding_page(name, ran)
             (given.docs / "findings" / f"{name}.md").write_text(text, "utf-8")
-        else:
+        elif name in ORDER:
             sections[name] = _study_section(name, ran)
             page.write_text(_studies_page(sections), "utf-8")
     if failed:

@@ -11,9 +11,9 @@
 # mixing matrix of step k, and $J = 11^\top/n$.
 # In the long run the disagreement shrinks by the factor $\|W - J\|_2$ per
 # step (Xiao and Boyd, *Fast linear iterations for distributed averaging*, 2004). Two of
-# the graphs need only one message per step. BAGUA's rotating pairs (`shift_one`)
-# contract by $\cos(2\pi/n)$, like a directed ring of n/2 workers. The one-peer
-# exponential graph reaches the exact mean after $\log_2 n$ steps (Ying et al.,
+# the graphs need only one message per step. One is BAGUA's rotating pairs
+# (`shift_one`), whose speed the study `half_a_ring` derives. The other, the one-peer
+# exponential graph, reaches the exact mean after $\log_2 n$ steps (Ying et al.,
 # *Exponential graph is provably efficient*, 2021).
 
 # %%
@@ -137,11 +137,10 @@ rows = [
 ]
 late = measured["shift_one"].value
 factor = (late[-1] / late[steps // 2]) ** (0.5 / (steps - steps // 2))
-rows.append(studies.Row("shift_one: factor a step", np.cos(2 * np.pi / n), factor))
 studies.tell(rows)
 
 # %%
-assert all(studies.agree(row) for row in rows[:-1])
+assert all(studies.agree(row) for row in rows)
 shift_one, half = graphs["shift_one"], topologies.directed_ring(n // 2)
 assert np.isclose(shift_one.contraction, np.cos(2 * np.pi / n), rtol=0, atol=1e-12)
 assert np.isclose(shift_one.contraction, half.contraction, rtol=0, atol=1e-12)

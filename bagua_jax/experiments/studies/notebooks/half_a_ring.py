@@ -158,21 +158,23 @@ studies.label_ends(right, gap=24, width=0.6)
 studies.show(figure, "half_a_ring")
 
 # %% [markdown]
-# **Limits of this result.** The table gives the factor by which distances shrink per
-# step, and the remaining energy. `shift_one` mixes exactly as fast as the directed ring
-# of n/2 workers with weights 1/2. A ring of n/2 workers with the usual weights 1/3 is
-# slightly faster per message, by a factor of 4/3 for large n. A ring of n workers,
-# which sends two messages per step, is three times slower. With two or four workers
-# `shift_one` also reaches the exact mean. If n is not a power of two, the one-peer
-# exponential graph does not reach the exact mean, but converges geometrically (row *n =
-# 24*), many times faster than `shift_one`. A worker of `shift_one` does meet all n/2
-# workers of the other half, but it always meets those whose values have spread the
+# **Results.** The table gives the factor by which distances shrink per step, and the
+# remaining energy. `shift_one` mixes exactly as fast as the directed ring of n/2
+# workers with weights 1/2. A ring of n/2 workers with the usual weights 1/3 is slightly
+# faster per message, by a factor of 4/3 for large n. A ring of n workers, which sends
+# two messages per step, is three times slower. A worker of `shift_one` does meet all
+# n/2 workers of the other half, but it always meets those whose values have spread the
 # least.
+#
+# **Limits of this result.** With two or four workers `shift_one` also reaches the exact
+# mean. If n is not a power of two, the one-peer exponential graph does not reach the
+# exact mean, but converges geometrically (row *n = 24*), many times faster than
+# `shift_one`.
 
 # %%
 Row = studies.Row
 rows = [
-    Row(f"shift_one, n = {k}: factor a step", np.cos(2 * np.pi / k), v, 0, 1e-5)
+    Row(f"shift_one, n = {k}: factor per step", np.cos(2 * np.pi / k), v, 0, 1e-5)
     for k, v in factors.items()
 ]
 same = factors[n]
@@ -207,7 +209,7 @@ size = np.abs(np.linalg.eigvals(product - 1 / 24)).max() ** (1 / odd.period)
 ran = simulate(gossip(odd), steps=30, start=np.eye(24), curvature=0.0)
 left_over = distance(ran)[0]
 found = (left_over[30] / left_over[20]) ** (1 / 10)
-rows.append(Row("one-peer exponential, n = 24: factor a step", size, found, 0, 2e-3))
+rows.append(Row("one-peer exponential, n = 24: factor per step", size, found, 0, 2e-3))
 studies.tell(rows)
 
 # %%

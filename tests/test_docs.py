@@ -9,6 +9,7 @@ import importlib.util
 import io
 import os
 import re
+import shlex
 import subprocess
 import sys
 from pathlib import Path
@@ -141,6 +142,10 @@ def test_the_own_task_guide_runs_and_trains_an_accurate_model(tmp_path):
     assert (tmp_path / "runs/flowers-sweep/report.html").exists()
     assert "bytegrad, rate 0.3, seed 2: accuracy" in printed
     assert python(*words, "--check").count(": finished") == 9
+    for line in blocks("own_task.md", "bash")[1:]:  # a flax model, and four functions
+        flags = "--algorithms", "bytegrad", "--no-figures"
+        printed = python("-m", "bagua_jax.experiments", *shlex.split(line)[1:], *flags)
+        assert float(re.findall(r"bytegrad +([\d.]+)%", printed)[-1]) > 80
 
 
 def test_the_config_reference_documents_every_field():

@@ -139,12 +139,12 @@ def test_an_invalid_custom_optimizer_is_refused_with_an_explanation(
         ("own_parts:coarse", "must be a function below @algorithm.*got a function"),
         ("own_parts:three", "must be a function below @algorithm.*got a int"),
         (
-            "strided:round_robbin",
-            "unknown name in strided 'round_robbin'; did you mean 'strided'",
+            "strided:stridded",
+            "unknown name in strided 'stridded'; did you mean 'strided'",
         ),
         (
-            "round_robbin:strided",
-            "'round_robbin:strided' cannot be imported: ModuleNotFound",
+            "stridded:strided",
+            "'stridded:strided' cannot be imported: ModuleNotFound",
         ),
         (
             "'{name: strided:strided, strid: 3}'",
@@ -186,7 +186,7 @@ def test_an_invalid_algorithm_import_path_is_refused_with_an_explanation(
 def test_the_test_file_of_the_guide_passes_under_pytest(folder):
     """Run the page's test file in a new process, with only the first two checks."""
     quick = TEST.replace("floor=0.2", "floor=0.2, workers=[2], skip=SLOW")
-    quick = quick.replace("options, workers=[2]", "options, workers=[2], skip=SLOW")
+    quick = quick.replace("floor=0.3", "floor=0.3, skip=SLOW")
     quick = quick.replace("testing.check_compressor(one_bit())", "")
     slow = [c.__name__ for c in list(testing.CHECKS)[2:]]
     (folder / "test_mine.py").write_text(f"SLOW = {slow}\n{quick}")

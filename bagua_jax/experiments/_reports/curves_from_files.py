@@ -223,7 +223,7 @@ def _read_table(path: Path) -> dict[str, _Log]:
         re.search(r"\d[:/]\d", r[time]) for r in cells
     )
     chosen = [
-        [step, *(e[0] for e in by_key[key] if e in wanted), *[time] * is_timed]
+        [step, *(e[0] for e in by_key[key] if e in wanted), *[time or 0] * is_timed]
         for key in keys
     ]
     values = _read_numbers(path, header, cells, lines, chosen)
@@ -260,7 +260,7 @@ def _read_numbers(
     header: Sequence[str],
     cells: Sequence[Sequence[str]],
     lines: Sequence[int],
-    chosen: Sequence[Sequence[Any]],
+    chosen: Sequence[Sequence[int]],
 ) -> list[dict[int, float]]:
     """Return the numbers in each row's chosen columns, without empty cells."""
     found: list[dict[int, float]] = [{} for _ in cells]

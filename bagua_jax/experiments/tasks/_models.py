@@ -92,7 +92,7 @@ def from_model(
     params, state = jax.eval_shape(lambda: init(jax.random.key(0)))
     if loss is None:
         outputs, _ = jax.eval_shape(
-            lambda *own: apply(*own, example, jax.random.key(0)), params, state
+            lambda p, s: apply(p, s, example, jax.random.key(0)), params, state
         )
         for which, samples in sets.items():
             _check_samples(samples, outputs, which)
@@ -267,7 +267,7 @@ def _of_nnx(make: Callable[[jax.Array], Any]) -> _Functions:
         """Give every random stream of the module a new key, and a count of 0."""
         return {
             name: jax.random.split(jax.random.fold_in(key, i), like.shape)
-            if jax.dtypes.issubdtype(like.dtype, jax.dtypes.prng_key)
+            if jnp.issubdtype(like.dtype, jax.dtypes.prng_key)
             else jnp.zeros(like.shape, like.dtype)
             for i, (name, like) in enumerate(streams.items())
         }
@@ -331,6 +331,8 @@ def _of_equinox(make: Callable[[jax.Array], Any]) -> _Functions:
             mapped.def_vmap(call_on_batch)
             return mapped(arrays, x, state)
 
+    over: Any = OverSamples
+
     def init(key):
         params, buffers, state, _ = parts(key)
         return _by_name(params), {
@@ -345,7 +347,7 @@ def _of_equinox(make: Callable[[jax.Array], Any]) -> _Functions:
         )
         module = eqx.nn.inference_mode(module, not training)
         module = jax.tree.map(
-            lambda x: OverSamples(x) if is_norm(x) else x, module, is_leaf=is_norm
+            lambda x: over(x) if is_norm(x) else x, module, is_leaf=is_norm
         )
 
         def one(sample, key):

@@ -35,7 +35,7 @@ def default_loss(outputs: jax.Array, y: jax.Array) -> jax.Array:
 def metrics(outputs: Any, y: Any, loss: Loss) -> dict[str, jax.Array]:
     """Return the loss, after the accuracy if the outputs are logits of classes."""
     found = {"loss": jnp.mean(loss(outputs, y))}
-    shape = getattr(outputs, "shape", ())
+    shape: Any = getattr(outputs, "shape", ())
     if are_classes(y) and shape[:-1] == y.shape and shape[-1] > 1:
         right = jnp.argmax(outputs, -1) == y
         return {"accuracy": jnp.mean(right.astype(jnp.float32))} | found

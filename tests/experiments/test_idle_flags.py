@@ -21,6 +21,7 @@ LINES = {  # a command line: the flags in it that have no effect
     "wire demo --workers 4 --eval-every 5 --output x": "--eval-every --output",
     "plan demo --cluster 1x8:h100 --workers 4 --ports 2": "--workers --ports",
     "tune demo --seeds 2 --measure --gradient-seconds 1": "--seeds --gradient-seconds",
+    "tune demo --measure --compute 1": "--compute",
     "compare runs --compute 1": "--compute",
     "compare runs --compute 1 --network wan": "",
     "what-if --parameters 1e6 --overlap transfer": "--overlap",

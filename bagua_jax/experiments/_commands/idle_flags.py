@@ -99,7 +99,8 @@ def _tune(command: Any) -> _Rules:
     if command.target is None:
         yield "seeds", "without --target"
     if command.measure:
-        yield "gradient-seconds ports", "with --measure"
+        alias = " compute" * bool(command.gradient_seconds)
+        yield f"gradient-seconds ports{alias}", "with --measure"
     if command.cluster:
         yield "workers", "with --cluster"
 

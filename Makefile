@@ -2,7 +2,7 @@
 #
 #   make demo       train with BAGUA's algorithms on small data, and compare them
 #   make published  reproduce published effects in miniature; fail if a claim does not hold
-#   make notebooks  run the studies in full: experiments/studies.md and its figures
+#   make notebooks  run the studies in full: experiments/notebooks, their pages and figures
 #   make tables     write the tables of algorithms, of config fields and of `bagua-jax list`
 #   make trainers   run MaxText, levanter, tunix, Keras and others; TRAINERS=keras runs one
 #   make docs       build the documentation site: docs/_build/index.html

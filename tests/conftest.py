@@ -14,6 +14,8 @@ from importlib import metadata
 # Use twice as many threads as host devices. With fewer threads, jax 0.10 can deadlock
 # if two steps overlap.
 os.environ.setdefault("NPROC", "16")
+# Clients of clouds must never ask a metadata server for credentials.
+os.environ.update(AWS_EC2_METADATA_DISABLED="true", NO_GCE_CHECK="true")
 # These flags make compilation four times faster. They affect only the generation of
 # machine code. XLA places collectives in an earlier pass, and its float maximum drops
 # NaN with or without the flags. To get the defaults, set XLA_FLAGS= in the environment.

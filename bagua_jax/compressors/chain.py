@@ -61,13 +61,13 @@ def chain(
 
     Example:
         >>> import jax.numpy as jnp
-        >>> c = chain(topk(0.5), blockwise(bits=8))
+        >>> c = chain(topk(0.5), blockwise(8, keep_zero=True))
         >>> x = jnp.array([3.0, -1.0, 0.5, -4.0])
         >>> payload, _ = c.compress(None, x, c.init(x))
         >>> c.decompress(payload, x).tolist()
         [3.0, 0.0, 0.0, -4.0]
-        >>> c.facts.name
-        'chain(topk(0.5), blockwise(bits=8, block=512, rounding=nearest))'
+        >>> chain().facts.name
+        'chain(topk(0.01), blockwise(bits=8, block=512, rounding=nearest))'
     """
     for role, given in (("sparsifier", sparsifier), ("quantizer", quantizer)):
         if not isinstance(given, Compressor):

@@ -2,7 +2,7 @@
 
 ``python -m benchmarks.gpu_traffic`` compiles exchange, AdamW and the update of the
 parameters, and counts kernels and the bytes that they read and write. Nothing runs on
-a GPU. Needs ``bagua-jax[experiments,plan-gpu]``, and about 5 s for each row.
+a GPU. Needs ``bagua-jax[experiments,plan-gpu]``, and about 2 s for each row.
 
 Without arguments it compiles all rows, and writes benchmarks/results/gpu_traffic.json
 and the table in docs/gpu_traffic.md. Rows that are named as in a config, such as
@@ -81,7 +81,7 @@ def parameters(model: str) -> int:
 
 
 @functools.cache
-def program(row: str, model: str = "1b", workers: int = 8) -> str:
+def program(row: str, model: str = "leaf", workers: int = 8) -> str:
     """Compile a step with AdamW for H100s, eight in a node; return its HLO."""
     options = read_call_text(row) if "(" in row else {"name": row}
     name = options.pop("name")
@@ -123,7 +123,7 @@ def counted(hlo: str, step: Any = "busiest") -> list[Kernel]:
     return [kernel for kernel in kernels(hlo, step) if BACKWARD not in kernel.path]
 
 
-def measure(row: str, model: str = "1b", workers: int = 8) -> dict[str, float]:
+def measure(row: str, model: str = "leaf", workers: int = 8) -> dict[str, float]:
     """Count kernels and bytes per parameter of a step that exchanges, and of others."""
     hlo, count = program(row, model, workers), parameters(model)
     busiest, quietest = counted(hlo), counted(hlo, "quietest")
@@ -167,7 +167,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     add = parser.add_argument
     add("rows", nargs="*", help="algorithms, as in a config (default: all)")
-    add("--model", choices=MODELS, default="1b", help="a decoder, or one large leaf")
+    add("--model", choices=MODELS, default="leaf", help="shapes of the parameters")
     add("--workers", type=int, default=8, help="1 to 8, or a multiple of 8")
     add("--top", type=int, default=0, help="list so many kernels with the most traffic")
     add("--between", action="store_true", help="list those of a step between exchanges")
@@ -192,7 +192,7 @@ def main() -> None:
         f"{parameters(given.model):,} float32 parameters, {given.workers} H100s, jax "
         f"{jax.__version__}; counted, not run. AdamW alone needs 28 bytes."
     )
-    if not given.rows and where == ("1b", 8):
+    if not given.rows and where == ("leaf", 8):
         RESULT.write_text(json.dumps(results, indent=1) + "\n", "utf-8")
         PAGE.write_text(with_table(PAGE.read_text("utf-8"), results), "utf-8")
 

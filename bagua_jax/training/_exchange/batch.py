@@ -6,7 +6,7 @@ unless the program shows that an axis is something else. No length is compared: 
 axes are the same one only if an operation pairs their elements.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -24,10 +24,13 @@ class Batch(NamedTuple):
     Attributes:
         rows: one entry per constant.
         is_assumed: whether the rows were neither named nor read from shardings.
+        drawn: the rows of random numbers that are paired with the batch, by the
+            identity of the equation that draws them.
     """
 
     rows: list[Rows | None]
     is_assumed: bool = False
+    drawn: Mapping[int, Rows] = {}
 
 
 def find(grid: Grid, closed: Any, batch: Any, spec: Any, caller: str) -> Batch:
@@ -66,8 +69,9 @@ def find(grid: Grid, closed: Any, batch: Any, spec: Any, caller: str) -> Batch:
     is_known = grid.is_explicit or not any(isinstance(x, Tracer) for x in consts)
     if is_known and any(read):
         return Batch(read)
-    assumed = _assume(closed, first, grid.n, may_be_scanned=spec is None)
-    return Batch([a or b for a, b in zip(read, assumed, strict=True)], spec is None)
+    assumed, drawn = _assume(closed, first, grid.n, may_be_scanned=spec is None)
+    rows = [a or b for a, b in zip(read, assumed, strict=True)]
+    return Batch(rows, spec is None, drawn)
 
 
 def _is_array(x: Any) -> bool:
@@ -143,6 +147,7 @@ class _Pairing:
 
     def __init__(self):
         self.sums: list[tuple[_Axis, _Axes]] = []  # a summed axis, and the result's
+        self.draws: list[tuple[int, _Axes]] = []  # an equation, and its result's axes
 
     def run(self, jaxpr: Any, args: Sequence[_Axes], consts: Any = None) -> list[_Axes]:
         jaxpr = getattr(jaxpr, "jaxpr", jaxpr)
@@ -176,6 +181,8 @@ class _Pairing:
             _unite(ins[first : first + count], outs[:count])
             return [*outs[:count], *([steps, *axes] for axes in outs[count:])]
         outs = [self.output(eqn, ins, dimensions.shape_of(v)) for v in eqn.outvars]
+        if name == "random_bits":
+            self.draws.append((id(eqn), outs[0]))
         for dims in dimensions.summed(eqn):
             first, *others = (
                 axes[d] for axes, d in zip(ins, dims, strict=True) if d is not None
@@ -201,8 +208,8 @@ class _Pairing:
 
 def _assume(
     closed: Any, first: Rows, n: int, may_be_scanned: bool
-) -> list[Rows | None]:
-    """Choose the constants whose axis ``first`` behaves like the rows of a batch."""
+) -> tuple[list[Rows | None], dict[int, Rows]]:
+    """Choose the constants whose axis ``first`` behaves like rows, and their noise."""
     jaxpr, pairing = closed.jaxpr, _Pairing()
     params, inputs = list(map(_fresh, jaxpr.invars)), list(map(_fresh, jaxpr.constvars))
     pairing.run(jaxpr, params, inputs)
@@ -241,4 +248,10 @@ def _assume(
         if result and not left.intersection(a.root for a in result)
     }
     narrow(last.__contains__)
-    return [rows[i] if i in roots else None for i in range(len(inputs))]
+    drawn = {
+        key: Rows(dim, first.blocks)
+        for key, axes in pairing.draws
+        for dim, axis in enumerate(axes)
+        if axis.root in roots.values()
+    }
+    return [rows[i] if i in roots else None for i in range(len(inputs))], drawn

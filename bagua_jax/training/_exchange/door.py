@@ -299,6 +299,13 @@ def _choose(
             "are not their first axis. If the loss makes its own batch, give that a "
             "sharding constraint."
         )
+    if found.crossings.merged and grid.mesh is not None:
+        warning.warn(
+            f"{caller}: {found.crossings.merged} merges the rows of the batch behind "
+            "another axis. No sharding describes the result, so XLA moves activations "
+            "between the workers, as in the plain step, and the exchange may save "
+            "nothing. Put the batch's axis first before the reshape, or keep both axes."
+        )
     # A sum that XLA must run anyway, such as one in a batch norm, is not sent again.
     needed = union([found.needs, *((v.terms or v).needs for v in leaves)])
     at, left, shared = [], [], []

@@ -10,7 +10,7 @@ from jax.core import eval_jaxpr
 
 from bagua_jax.training._exchange import arguments, batch, trees
 from bagua_jax.training._exchange.codecs import Codecs
-from bagua_jax.training._exchange.grid import Layout
+from bagua_jax.training._exchange.grid import Layout, Rows
 from bagua_jax.training._exchange.interpreter import Crossings, Interpreter
 from bagua_jax.training._exchange.sums import Sums
 from bagua_jax.training._exchange.values import Terms, Value, union
@@ -67,7 +67,7 @@ def evaluate(
     """
     grid, caller = codecs.grid, call.caller
     closed, named, rebuild, structure = _trace(call)
-    rows, is_assumed = batch.find(grid, closed, named, call.batch_spec, caller)
+    rows, is_assumed, drawn = batch.find(grid, closed, named, call.batch_spec, caller)
     consts = closed.consts
     if is_assumed:
         consts = arguments.expect_rows(grid, consts, rows, caller)
@@ -87,7 +87,9 @@ def evaluate(
         Value(x, rows=own, is_data=bool(own) or not is_named)
         for x, own in zip(consts, rows, strict=True)
     ]
-    program = Interpreter(grid, Sums(grid), codecs, draws_rows=not any(rows))
+    unpaired = None if any(rows) else Rows(0)  # then the loss draws its batch itself
+    draws = lambda eqn: drawn.get(id(eqn), unpaired)  # noqa: E731
+    program = Interpreter(grid, Sums(grid), codecs, draws)
     count = len(closed.out_avals) - len(leaves)
     if grid.n == 1:
         outs = list(map(Value, eval_jaxpr(closed.jaxpr, consts, *leaves)))

@@ -44,6 +44,8 @@ class Crossings:
         self._names: list[Callable[[], str]] = []
         self.has_sum = False  # whether any sum over rows was found
         self.scattered = 0  # the program's own scatters of gradients that stay exact
+        self.merges: dict[int, Callable[[], str]] = {}  # reshapes by their Rows.blocks
+        self.merged = ""  # the first of them whose rows are summed
 
     def bit(self, path: tuple[int, ...], eqn: Any) -> int:
         """Return the bit of an equation. Later equations have higher bits."""
@@ -65,8 +67,7 @@ class Interpreter:
         grid: the workers.
         sums: the arithmetic of terms.
         codecs: compressors for gradients in loops and for weights, if there are any.
-        draws_rows: whether the first axis of random numbers holds rows, because the
-            loss draws its batch itself.
+        draws: returns the rows of the random numbers that an equation draws.
         crossings: collects the operations that combine rows.
         path: identifies the calls that lead here.
         gathered: the weights that were gathered in this trace, by identity.
@@ -76,7 +77,7 @@ class Interpreter:
     grid: Grid
     sums: sums.Sums
     codecs: Codecs
-    draws_rows: bool = False
+    draws: Callable[[Any], Rows | None]
     crossings: Crossings = dataclasses.field(default_factory=Crossings)
     path: tuple[int, ...] = ()
     gathered: dict[int, Any] = dataclasses.field(default_factory=dict)
@@ -154,6 +155,9 @@ class Interpreter:
         else:
             self.crossings.has_sum = True
             terms = [replace(t, sums=t.sums | bit) for t in terms]
+            for v in ins:
+                if v.rows and (merge := self.crossings.merges.get(v.rows.blocks)):
+                    self.crossings.merged = self.crossings.merged or merge()
 
         if self.is_manual:
             is_data = name == "axis_index" or any(v.is_data for v in ins) and not is_sum
@@ -186,8 +190,11 @@ class Interpreter:
             for i, v in enumerate(ins)
             if v.rows
         ]
-        if name == "random_bits" and self.draws_rows:
-            found.append(Rows(0))
+        if name == "random_bits":
+            found.append(self.draws(eqn))
+        before = ins[0].rows if name == "reshape" else None
+        if before and found[0] and found[0].blocks > before.blocks:
+            self.crossings.merges.setdefault(found[0].blocks, jaxprs.describe(eqn))
         if is_data:
             said = _sharding_of(eqn) or getattr(var.aval, "sharding", None)
             found.insert(0, self.grid.rows(said))

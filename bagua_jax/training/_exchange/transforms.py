@@ -211,8 +211,25 @@ _OTHER_DOOR = (
 )
 
 
+def _is_optimizer(state: Any) -> bool:
+    """Return whether a state is optax's own, and that of a chain or with arrays.
+
+    The optimizers of optax are chains. Casts and clipping keep nothing.
+    """
+    named = [node for node in trees.nodes(state) if hasattr(node, "_fields")]
+    packages = {type(node).__module__.partition(".")[0] for node in named}
+    is_chain = type(state) is tuple
+    return packages == {"optax"} and (is_chain or bool(jax.tree.leaves(state)))
+
+
 def _require_gradient_side(state: Any, caller: str) -> None:
     """Refuse the algorithms whose state shows that they do not return a gradient."""
+    if type(state) is tuple and any(map(_is_optimizer, state[1:])):
+        raise ValueError(
+            f"{caller}: exchange must return a gradient, and this chain ends in an "
+            "optimizer of optax, whose result is an update. Pass the algorithm alone, "
+            "and keep the optimizer in your step."
+        )
     modules = {type(node).__module__ for node in trees.nodes(state)}
     placements: dict[str, set[str]] = {}
     for entry in REGISTRY.values():

@@ -113,6 +113,12 @@ def micro_batches(loop):
     return grad_fn
 
 
+def critic(p, x):
+    """Noise is paired with the batch in one term, and alone in another."""
+    noise = jax.random.normal(jax.random.key(0), x.shape)
+    return mse(p, noise) + mse(p, x + noise)
+
+
 def drawn(p, _):
     x = jax.random.normal(jax.random.key(0), (16, 64))
     return mse(p, lax.with_sharding_constraint(x, jax.NamedSharding(LINE(), P("data"))))
@@ -153,6 +159,7 @@ CASES = {  # the loss, its parameters, its batch, the batch's specs, and options
         {},
     ),
     "teacher": (teacher, DENSE, (ROWS, jax.tree.map(np.sin, DENSE)), (ROW, P()), {}),
+    "noise": (critic, DENSE, ROWS, ROW, {}),
     "drawn inside": (drawn, DENSE, (), ROW, {}),
     "shard_map": (mapped(net, True), DENSE, ROWS, ROW, {}),
     "scan in shard_map": (mapped(scanned_block, True), DENSE, ROWS, ROW, {}),
@@ -279,6 +286,19 @@ def test_a_wrong_batch_axis_warns_with_a_cure_and_changes_no_number():
     assert distance(found, jax.jit(jax.value_and_grad(mse))(*args)) < 1e-5
 
 
+def test_rows_that_are_merged_behind_another_axis_are_named_with_a_cure():
+    def step(axis):
+        loss_fn = lambda p, x: mse(p, jnp.stack([x, -2 * x], axis).reshape(-1, 64))  # noqa: E731
+        take = bagua_jax.value_and_grad(
+            loss_fn, Workers.on(LINE(), "data"), exchange=BYTES
+        )
+        return compile_step(take, put(LINE(), DENSE), put(LINE(), ROWS, ROW))
+
+    with pytest.warns(UserWarning, match="reshape.* merges the rows.*axis first"):
+        behind = step(0)
+    assert sent(step(1)) < min(sent(behind), 0.26 * 1.5 * 4 * 2 * 64 * 256)
+
+
 def test_closed_over_arrays_and_those_of_numpy_can_be_named():
     workers, x = Workers.simulate(4, "data"), draw(6, 3, 16, 64)
     right = jax.value_and_grad(mse)(DENSE, x)
@@ -387,5 +407,5 @@ def test_the_exact_mean_of_a_random_program_equals_jax_grad(names, where, wrap):
         options = {"batch_spec": SECOND}
     take = bagua_jax.value_and_grad(loss_fn, workers, **{"exchange": EXACT} | options)
     with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", ".*XLA sums these gradients")
+        warnings.filterwarnings("ignore", ".*(XLA sums these|merges the rows)")
         assert distance(jax.jit(take)(params, x), right) < 1e-4

@@ -237,6 +237,8 @@ CODEC = blockwise(8)
     [
         ({"exchange": FEEDBACK}, "keeps state.*state=bagua_jax.exchange_state"),
         ({"exchange": optax.sgd(0.1)}, "results of this transform differ"),
+        ({"exchange": optax.chain(EXACT, optax.sgd(0.1))}, "ends in an optimizer"),
+        ({"exchange": optax.chain(EXACT, optax.scale_by_adam())}, "algorithm alone"),
         ({"exchange": alg.bytegrad}, "If it is the function itself, call it"),
         ({"state": {}}, "state= belongs to an exchange"),
         ({"exchange": CODEC, "gather_weights": CODEC}, "none is known to be"),

@@ -14,7 +14,8 @@ Remote` is a folder on another host, served by a hub. :class:`~bagua_jax.asynchr
 is a bucket of an object store.
 
 :func:`news` and :func:`drop_all` combine these calls. A store can save round trips by
-having methods with the same names; a hub's store does.
+having methods with the same names; a hub's store does. Heartbeats are read with
+``get_all(names) -> list`` if a store has that method.
 """
 
 import contextlib
@@ -28,6 +29,8 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple, Protocol, TypeVar
+
+from bagua_jax._internal import durable
 
 __all__ = [
     "Folder",
@@ -104,7 +107,7 @@ class Store(Protocol):
     """
 
     def put(self, name: str, data: bytes, once: bool = False) -> bool:
-        """Write a blob atomically.
+        """Write a blob atomically. It should survive a power cut once this returns.
 
         Args:
             name: the blob's name.
@@ -238,8 +241,13 @@ class Folder:
     file system needs hard links, which a mounted bucket does not have. Network file
     systems may show new files late; a hub does not.
 
+    A blob's data are on the disk before it has its name, and the name is on the disk
+    when :meth:`put` returns. That takes two calls of ``fsync`` per blob.
+
     Args:
-        path: the directory; it is created if it is missing.
+        path: the directory.
+        prepare: create the directory if it is missing, and delete unfinished files of
+            killed programs. Pass ``False`` if you only read.
 
     Example:
         >>> import tempfile
@@ -252,9 +260,11 @@ class Folder:
         (b'mine', ['7'])
     """
 
-    def __init__(self, path: str | os.PathLike[str]):
+    def __init__(self, path: str | os.PathLike[str], *, prepare: bool = True):
         self.path = Path(path)
-        self.path.mkdir(parents=True, exist_ok=True)
+        if not prepare:
+            return
+        durable.make_folders(self.path)
         for part in self.path.rglob(".*.part"):  # left by a program that was killed
             with contextlib.suppress(OSError):
                 if part.stat().st_mtime < time.time() - _ABANDONED_S:
@@ -277,7 +287,7 @@ class Folder:
 
     def unfinished(self) -> Path:
         """Return the path of a new, hidden temporary file to pass to :meth:`finish`."""
-        self.path.mkdir(parents=True, exist_ok=True)
+        durable.make_folders(self.path)
         return Path(self._unfinished())
 
     def finish(self, part: Path, name: str, once: bool) -> bool:
@@ -289,10 +299,10 @@ class Folder:
 
     def _rename(self, part: str, target: str, once: bool) -> bool:
         if not once:
-            os.replace(part, target)
+            durable.replace(part, target)
             return True
         try:
-            os.link(part, target)
+            durable.link(part, target)
         except FileExistsError:
             return _have_same_bytes(part, target)
         except OSError as error:
@@ -393,7 +403,7 @@ def _with_parent_folder(file: str, make: Callable[[], _Found]) -> _Found:
     try:
         return make()
     except FileNotFoundError:
-        os.makedirs(os.path.dirname(file), exist_ok=True)
+        durable.make_folders(os.path.dirname(file))
         return make()
 
 

@@ -18,6 +18,7 @@ import jax
 import numpy as np
 
 _HEADER = struct.Struct("<4s16sBBHQQQ")
+HEADER_BYTES = _HEADER.size
 _MAGIC = b"BJX3"
 _FACTS = jax.ShapeDtypeStruct((8192,), np.uint8)
 _MAX_FACT_LENGTH = 120  # maximum characters of a fact's value

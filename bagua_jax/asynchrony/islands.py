@@ -1,31 +1,44 @@
 """Islands: learners that share an outer model, and may die, return and join."""
 
+import contextlib
 import functools
 import logging
 import math
+import numbers
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any, Literal, TypeVar, cast
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 import optax
 
-from bagua_jax import buckets, processes
-from bagua_jax._internal import checks
+from bagua_jax import buckets
+from bagua_jax._internal import arguments
+from bagua_jax._internal.warning import warn
 from bagua_jax.aggregators import Aggregator
 from bagua_jax.asynchrony import events
+from bagua_jax.asynchrony._islands import facts as run_facts
+from bagua_jax.asynchrony._islands import model
+from bagua_jax.asynchrony._islands import signals as delayed_signals
+from bagua_jax.asynchrony._islands.arithmetic import (
+    Arithmetic,
+    MeanSteps,
+    is_linear,
+    norms_of,
+)
 from bagua_jax.asynchrony._islands.blocks import Blocks
+from bagua_jax.asynchrony._islands.fragments import Fragment, Outcome
 from bagua_jax.asynchrony._islands.members import Members, describe_unsent
 from bagua_jax.asynchrony._islands.multihost import team_of
+from bagua_jax.asynchrony._islands.outliers import FACTOR
+from bagua_jax.asynchrony._islands.states import is_full
 from bagua_jax.asynchrony._islands.versions import Chain, Rules
-from bagua_jax.asynchrony._messages import read_facts, write_facts
 from bagua_jax.asynchrony.hub import open_store
-from bagua_jax.asynchrony.outer import Outer, OuterSteps
+from bagua_jax.asynchrony.outer import OuterSteps
 from bagua_jax.asynchrony.stores import Store, Unreachable, patiently
 from bagua_jax.averaging import Averaging, averaging
 from bagua_jax.compressors import Compressor
@@ -36,42 +49,10 @@ __all__ = ["Island"]
 
 _log = logging.getLogger(__name__)
 _Method = TypeVar("_Method", bound=Callable[..., Any])
-_LIBRARY = "version of bagua-jax"
-# Settings that the stores of earlier versions do not record.
-_LATER_FACTS = "the outer state", "weighted", "bucket_bytes"
-
-
-class _Fragment:
-    """A part of the model that is exchanged on its own schedule."""
-
-    chain: Chain  # only in the process that talks to the store
-
-    def __init__(self, steps: OuterSteps, shared: Any, turn: int):
-        self.steps, self.shared, self.turn = steps, shared, turn
-        self.version = 0  # the outer version that the parameters continue from
-        # That version's model; a running exchange may already have a newer one.
-        self.merged: Any = None
-        self.unsent: Any = None  # the residual: the model change not yet sent
-        self.offered: Any = None  # the residual once the current update is sent
-        self.residual = 0.0  # the norm of the residual
-        self.exchange: Future | None = None
-        self.begun = 0  # the step after which the exchange began
-        self.began_s = 0.0
-        # The sum of the `size` arguments of `Island.step` since the last exchange
-        # began.
-        self.size: Any = 0
-        self.step_size = 1.0  # mean `size` per step in the previous round
-        self.sent = 0  # the last step whose update has reached the store
-
-    @property
-    def outer(self) -> Any:
-        """The outer model and the state of its optimizer."""
-        return (self.chain if self.shared is self.steps else self.shared).outer
-
-    def arrive_at(self, version: int) -> None:
-        """Record a version and its outer model; no exchange may be running."""
-        self.version, outer = version, self.outer
-        self.merged = outer._replace(state=()) if isinstance(outer, Outer) else outer
+_MOST_REFUSALS = 3  # a learner stops after this many refused moves in a row
+_LOOK_S = 0.25  # seconds between two looks for a signal while a learner waits
+_NOTICE_S = 3.0  # how long a learner waits for the others after a signal
+_LEAVING_S = 15.0  # how long a learner that leaves retries a store that is down
 
 
 def _without_mesh(method: _Method) -> _Method:
@@ -103,6 +84,10 @@ class Island:
 
     If the parameters are sharded over the processes of a ``jax.distributed`` program,
     these processes together are one learner, and all of them must make the same calls.
+
+    A learner that leaves its ``with`` block sends its last steps. The last one to leave
+    merges them and saves the model, which :func:`~bagua_jax.asynchrony.read_model`
+    reads.
 
     Args:
         store: a folder that all learners see, ``host:port`` of a hub that serves one
@@ -152,27 +137,42 @@ class Island:
             ``BAGUA_JAX_SECRET``.
         facts: other values that must be equal for all learners, by name.
         log: a file for :class:`~bagua_jax.asynchrony.Event`, one JSON line each.
-        arithmetic: makes the :class:`~bagua_jax.asynchrony.outer.OuterSteps` of a
+        arithmetic: makes the :class:`~bagua_jax.asynchrony.Arithmetic` of a
             fragment, for parameters that are not JAX arrays; ``None`` for the default.
-        last_move: when the ``with`` block ends without an exception, leave the unsent
-            steps and the residual in the store for the next version. This move is sent
-            uncompressed. With an aggregator or ``weighted=False`` it is compressed, and
-            the residual is lost.
+        last_move: when the ``with`` block ends without an exception, send the unsent
+            steps and the residual as a last move. This move is sent uncompressed. With
+            an aggregator or ``weighted=False`` it is compressed, and the residual is
+            lost.
+        statistics: params -> the leaves that are averaged without compression and
+            without the outer optimizer, such as the running means and variances of
+            BatchNorm. By default they are Flax's: ``nnx.BatchStat`` variables and the
+            collection ``"batch_stats"``.
+        refuse_above: a move is refused as diverged if its norm is this many times that
+            of recent moves, and that of most other moves of its version. Its learner
+            continues from the outer model. ``math.inf`` refuses none.
+        keep_states: number of older saved states that the store keeps for
+            :func:`~bagua_jax.asynchrony.rewind`, in addition to the two newest. The
+            number holds for the whole run; ``None`` leaves it as it is, at first 0.
+        signals: inside the ``with`` block of the main thread, let SIGTERM and Ctrl-C
+            end the next :meth:`step`, so that the learner sends its last move. A
+            handler that the program has installed is left alone.
 
     Raises:
         ValueError: if an argument is invalid, another learner has that number, or the
             run's settings differ. The message then names the field and both values.
+            Also if the store has no whole state.
         Unreachable: if the store gives no answer.
 
     Attributes:
         params: at first the newest outer model, with the dtypes and shardings of
             ``params``. Later the last result of :meth:`step`.
         learner: this learner's number.
-        steps: local steps that were taken.
+        steps: local steps since this learner joined; see also :attr:`run_step`.
         waited_s: seconds that :meth:`step` has waited for exchanges.
         exchange_s: total seconds that exchanges took. If ``staleness`` allows, most of
             this time overlaps with local steps.
         lost: the number of moves that were too late to be sent.
+        refused: the number of moves that were refused as diverged.
 
     Communication:
         Every H steps a learner writes one message for each fragment, and reads one from
@@ -203,7 +203,7 @@ class Island:
 
     # These exist only in the process that talks to the store.
     _store: Store
-    _facts: np.ndarray
+    _facts: run_facts.Facts
     _members: Members
     _blocks: Blocks
 
@@ -240,47 +240,24 @@ class Island:
         secret: bytes | None = None,
         facts: Mapping[str, Any] | None = None,
         log: events.Log | None = None,
-        arithmetic: Callable[[Any], Any] | None = None,
+        arithmetic: Callable[[Any], Arithmetic] | None = None,
         last_move: bool = True,
+        statistics: Callable[[Any], Any] | None = None,
+        refuse_above: float = FACTOR,
+        keep_states: int | None = None,
+        signals: bool = True,
     ):
-        caller = "Island"
-        for name, value, least in (
-            ("local_steps", local_steps, 1),
-            ("fragments", fragments, 1),
-            ("staleness", staleness, 0),
-            ("quorum", 1 if quorum is None else quorum, 1),
-            ("first_quorum", first_quorum, 1),
-            ("most_late", most_late, 1),
-            ("save_every", save_every, 1),
-        ):
-            checks.require_at_least(caller, name, value, least, "It is a count.")
-        if fragments > local_steps or staleness >= local_steps:
-            raise ValueError(
-                f"{caller}: fragments must be at most local_steps={local_steps}, and "
-                f"staleness must be less than that; got {fragments} and {staleness}."
-            )
-        if not (grace_s >= 0 and wait_s >= 0 and lease_s > 0 and 0 < discount <= 1):
-            raise ValueError(
-                f"{caller}: grace_s and wait_s must not be negative, lease_s must be "
-                f"positive and discount in (0, 1]; got {grace_s}, {wait_s}, {lease_s} "
-                f"and {discount}."
-            )
-        if not (0 <= (mixing or 0) <= 1 and (learner or 0) in range(1 << 16)):
-            raise ValueError(
-                f"{caller}: mixing must be in [0, 1], and learner an integer from 0 to "
-                f"65,535; got {mixing} and {learner}."
-            )
-        leaves = _require_leaves(params, fragments)
-        if compressor is not None and is_stateful(compressor):
-            raise ValueError(
-                f"{caller}: {compressor.facts.name} keeps state between steps, which a "
-                "learner that joins later would not have. Use a stateless compressor."
-            )
-        if outer_optimizer is None:
-            rate, momentum = outer_learning_rate, outer_momentum
-            outer_optimizer = optax.sgd(rate, momentum, nesterov=True)
+        rules = Rules(quorum, grace_s, first_quorum, discount, most_late, save_every)
+        rules = rules._replace(
+            local_steps=local_steps, refuse_above=refuse_above, keep_states=keep_states
+        )
+        _require_rules(rules, wait_s, lease_s, learner)
+        _require_schedule(local_steps, fragments, staleness, mixing)
+        _require_stateless(compressor)
+        rate, momentum = outer_learning_rate, outer_momentum
+        optimizer = outer_optimizer or _default_optimizer(rate, momentum)
         averaged = exchange or averaging(
-            caller,
+            "Island",
             compressor,
             "learners",
             plan=None if compressor is None else "all_gather",
@@ -290,71 +267,124 @@ class Island:
             bucket_bytes=bucket_bytes,
         )
         weighted = weighted and aggregator is None
-        make_steps = arithmetic or (
-            lambda part: OuterSteps(part, averaged, outer_optimizer, seed, weighted)
+        settings = run_facts.Settings(
+            arrays=model.describe(params, statistics, fragments, optimizer.init),
+            stated={
+                "local_steps": local_steps,
+                "fragments": fragments,
+                "compressor": compressor and compressor.facts.name,
+                "aggregator": aggregator and aggregator.name,
+                "outer_learning_rate": outer_learning_rate,
+                "outer_momentum": outer_momentum,
+                "discount": discount,
+                "weighted": weighted,
+                "bucket_bytes": bucket_bytes,
+                **(facts or {}),
+            },
+            optimizer=optimizer,
+            is_default_optimizer=outer_optimizer is None,
+            compressor=compressor,
+            is_default_exchange=not (exchange or aggregator or arithmetic),
         )
 
-        self.steps, self.lost = 0, 0
+        self.steps = self.lost = self.refused = self._first_step = 0
         self.waited_s = self.exchange_s = 0.0
         self._local_steps, self._staleness = local_steps, staleness
         self._wait_s, self._last_move, self._log = wait_s, last_move, log
         self._mixing = (0.5 if staleness else 0.0) if mixing is None else mixing
         self._started_at, self._left = time.monotonic(), threading.Event()
-        state = jax.eval_shape(outer_optimizer.init, leaves[::fragments])
-        stated = {
-            "the model": ", ".join(f"{x.dtype}{list(x.shape)}" for x in leaves),
-            "local_steps": local_steps,
-            "fragments": fragments,
-            "compressor": compressor and compressor.facts.name,
-            "aggregator": aggregator and aggregator.name,
-            "outer_learning_rate": outer_learning_rate,
-            "outer_momentum": outer_momentum,
-            "discount": discount,
-            "the outer state": f"{len(jax.tree.leaves(state))} arrays",
-            "weighted": weighted,
-            "bucket_bytes": bucket_bytes,
-            _LIBRARY: processes.environment()[_LIBRARY],
-            **(facts or {}),
-        }
-        written = write_facts({name: repr(value) for name, value in stated.items()})
-        rules = Rules(quorum, grace_s, first_quorum, discount, most_late, save_every)
-        self._team = team_of(leaves, fragments)
-        self._fragments: list[_Fragment] = []
+        self._takes_signals, self._signals = signals, delayed_signals.Signals()
+        self._gives_up = threading.Event()  # ends the waits for other learners
+        self._loss: Any = None  # as `step` got it last
+        self._reported_loss: float | None = None
+        self._team = team_of(jax.tree.leaves(params), fragments + 1)
 
-        def connect() -> None:
-            self._store = open_store(store, secret)
-            self._facts = _require_same_facts(self._store, written)
+        has_notes = self._team.run(lambda: self._connect(store, secret, settings))
+        self._make_fragments(
+            params,
+            settings.arrays if has_notes else model.as_trained(settings.arrays),
+            fragments,
+            arithmetic
+            or (lambda x: OuterSteps(x, averaged, optimizer, seed, weighted)),
+        )
+        self._join(params, learner, lease_s, rules._replace(has_notes=has_notes))
 
-        self._team.run(connect)
-        for p in range(fragments):
-            steps = make_steps(leaves[p::fragments])
-            if isinstance(steps, OuterSteps):
-                steps.compile(leaves[p::fragments], self._mixing)
-                steps.release()
-            shared = self._team.share(steps, leaves[p::fragments])
-            turn = (p + 1) * local_steps // fragments
-            self._fragments.append(_Fragment(steps, shared, turn))
+    def _connect(
+        self, store: Any, secret: bytes | None, settings: run_facts.Settings
+    ) -> bool:
+        """Open the store and check its facts; return whether it has protocol 2."""
+        self._store = open_store(store, secret)
+        self._facts = run_facts.agree(self._store, settings)
+        return bool(self._facts.schema)
 
-        def join() -> tuple[int, list[int]]:
-            opened, agreed = self._store, self._facts
-            self._members = members = Members(opened, learner, lease_s, self._report)
-            self._blocks = Blocks(opened, members)
+    def _make_fragments(
+        self,
+        params: Any,
+        arrays: Sequence[model.Array],
+        count: int,
+        make_steps: Callable[[Any], Arithmetic],
+    ) -> None:
+        """Divide the model, and compile the computations of each fragment."""
+        self._fragments: list[Fragment] = []
+        leaves = jax.tree.leaves(params)
+        for p, indices in enumerate(model.divide(arrays, count)):
+            part = [leaves[k] for k in indices]
+            steps = make_steps(part) if p < count else MeanSteps(part)
+            turn = min(p + 1, count) * self._local_steps // count
+            fragment = Fragment(indices, steps, turn)
+            fragment.compile(params, self._mixing)
+            fragment.shared = self._team.share(steps, part)
+            self._fragments.append(fragment)
+
+    def _join(
+        self, params: Any, learner: int | None, lease_s: float, rules: Rules
+    ) -> None:
+        """Take a number, and continue from the newest outer model."""
+
+        def join() -> tuple[int, int, list[int]]:
+            store, facts = self._store, np.frombuffer(self._facts.data, np.uint8)
+            self._members = members = Members(store, learner, lease_s, self._report)
+            self._blocks = Blocks(store, members)
             try:
                 for p, fragment in enumerate(self._fragments):
-                    own = str(p), fragment.shared, leaves[p::fragments]
-                    fragment.chain = Chain(opened, *own, agreed, members, rules)
+                    own = str(p), fragment.shared, fragment.leaves(params)
+                    fragment.chain = Chain(store, *own, facts, members, rules)
                     fragment.chain.join()
+                if self._has_moves_to_merge_alone():
+                    for chain in self._chains:
+                        chain.merge_rest()
             except BaseException:
                 members.leave()
                 raise
-            return members.number, [one.chain.version for one in self._fragments]
+            step = max(chain.step for chain in self._chains)
+            return members.number, step, [chain.version for chain in self._chains]
 
-        self.learner, versions = self._team.run(join)
+        self.learner, self._first_step, versions = self._team.run(join)
         self.params = params
-        for p, fragment in enumerate(self._fragments):
-            fragment.arrive_at(versions[p])
+        for fragment, version in zip(self._fragments, versions, strict=True):
+            fragment.arrive_at(version)
             fragment.unsent = fragment.steps.nothing(fragment.outer)
-            self.params = self._blend_fragment(p, self.params, mixing=0.0)
+            self.params = fragment.blend(self.params, mixing=0.0)
+
+    def _has_moves_to_merge_alone(self) -> bool:
+        """Whether moves wait for a record, and no other learner will write it."""
+        return any(x.waiting() for x in self._chains) and self._is_alone()
+
+    def _is_alone(self) -> bool:
+        return patiently(self._members.is_alone, self._members.patience)
+
+    @property
+    def _chains(self) -> list[Chain]:
+        return [one.chain for one in self._fragments if self._team.talks]
+
+    @property
+    def run_step(self) -> int:
+        """The run's step, for learning-rate schedules and for the choice of data.
+
+        It is :attr:`steps` plus the largest step that any learner had sent when this
+        one joined. So it continues after a restart.
+        """
+        return self._first_step + self.steps
 
     @property
     def version(self) -> int:
@@ -362,20 +392,24 @@ class Island:
         return min(fragment.version for fragment in self._fragments)
 
     @_without_mesh
-    def step(self, params: Any, size: int = 1) -> Any:
+    def step(self, params: Any, size: float = 1, loss: Any = None) -> Any:
         """End a local step, and exchange if an exchange is due.
 
         Args:
             params: the parameters after the step.
             size: the step's weight in the mean, such as its number of samples or
-                tokens.
+                tokens. It may be 0 or a fraction.
+            loss: the step's loss. ``bagua-jax watch`` shows the last one of a round.
 
         Returns:
             The parameters for the next step. They may be donated.
 
         Raises:
             FloatingPointError: if this learner's model update is not finite. It is not
-                sent, so the other learners are not affected.
+                sent, so the other learners are not affected. Also if three of its moves
+                in a row were refused.
+            KeyboardInterrupt: after Ctrl-C, when the step has ended.
+            SystemExit: likewise after SIGTERM, with the status 143.
             RuntimeError: if another program has taken this learner's number, or the
                 ``with`` block has ended.
         """
@@ -384,18 +418,25 @@ class Island:
                 "Island.step: this learner has left. Call it inside the `with` block."
             )
         self.steps, self.params = self.steps + 1, params
-        for p, fragment in enumerate(self._fragments):
+        self._loss = self._loss if loss is None else loss
+        self._signals.raised = None  # the program has caught it, and goes on
+        for fragment in self._fragments:
             fragment.size += size
             is_due = (self.steps - fragment.turn) % self._local_steps == 0
             if is_due and fragment.exchange is None:
-                self._begin_exchange(p, self._fragment_leaves(p, self.params))
+                self._begin_exchange(fragment, self.params)
+        has_waited = False
+        for fragment in self._fragments:
             if fragment.exchange and self.steps >= fragment.begun + self._staleness:
-                since = time.monotonic()
-                ended = self._team.wait(fragment.exchange, self._wait_s, self.params)
+                since, has_waited = time.monotonic(), True
+                has_ended = self._wait(fragment.exchange, self._wait_s, self.params)
                 self.waited_s += time.monotonic() - since
-                if ended:
-                    self._write_event(p, self._end_exchange(fragment))
-                    self.params = self._blend_fragment(p, self.params, self._mixing)
+                if has_ended:
+                    outcome = self._end_exchange(fragment)
+                    self._write_event(fragment, outcome.who)
+                    self.params = self._continue_from(fragment, outcome, self.params)
+        if number := self._team.largest(self._signals.pending, has_waited):
+            raise self._signals.exception(number)
         return self.params
 
     @_without_mesh
@@ -407,11 +448,12 @@ class Island:
 
         The result is the model that :meth:`step` merged last, even if an exchange has
         received a newer one since. Fragments are exchanged in turn, so some of them may
-        be ahead of :attr:`version`.
+        be ahead of :attr:`version`. After the ``with`` block, the learner that left
+        last has the run's final model.
         """
         params = self.params
-        for p in range(len(self._fragments)):
-            params = self._blend_fragment(p, params, mixing=0.0)
+        for fragment in self._fragments:
+            params = fragment.with_outer_model(params)
         return params
 
     def blocks(self, count: int) -> Iterator[int]:
@@ -441,11 +483,21 @@ class Island:
             ...     list(island.blocks(4))
             [2, 3]
         """
-        checks.require_at_least("Island.blocks", "count", count, 0, "It counts blocks.")
+        why = "It counts blocks."
+        arguments.require_at_least("Island.blocks", "count", count, 0, why)
+
+        def attempt() -> int | None:
+            try:
+                self._mark_sent_blocks()
+                return self._blocks.claim(count)
+            except Unreachable as error:
+                for one in self._fragments:
+                    if is_full(error) and (one.exchange is None or one.exchange.done()):
+                        one.chain.make_room()
+                raise
 
         def claim() -> int | None:
-            self._mark_sent_blocks()
-            return patiently(lambda: self._blocks.claim(count), self._left)
+            return patiently(attempt, self._left)
 
         while (block := _without_mesh(self._team.run)(claim, self.params)) is not None:
             yield block
@@ -453,124 +505,77 @@ class Island:
                 self._blocks.finish(self.steps)
 
     def __enter__(self) -> "Island":
+        if self._takes_signals:
+            self._signals = delayed_signals.of_this_thread()
+        self._signals.acquire()
         return self
 
     @_without_mesh
     def __exit__(self, kind: Any, error: Any, trace: Any) -> None:
         """Finish running exchanges, send the last model update, and leave the run."""
         self._left.set()
-        chains = [one.chain for one in self._fragments if self._team.talks]
+        is_signal = error is not None and error is self._signals.raised
+        failure = None if is_signal else error
         try:
-            if error is None:
-                for chain in chains:
-                    chain.stop(at_once=False)
-                self._send_rest()
-                for chain in chains:
-                    chain.finish_saving()
-        except (Unreachable, FloatingPointError) as failure:
-            _log.warning("learner %d: the last move is lost: %s", self.learner, failure)
-            error = failure
+            if failure is None:
+                self._leave_in_peace(is_signal)
+        except (Unreachable, FloatingPointError) as found:
+            _log.warning("learner %d could not finish: %s", self.learner, found)
+            failure = found
         finally:
-            for chain in chains:
-                chain.stop(at_once=True)
-            self._team.close()
-            if self._team.talks:
-                self._members.leave()
-        # After other errors the learner is usually started again.
-        if error is None or isinstance(error, FloatingPointError):
-            for chain in chains:
-                chain.withdraw()
-        if error is not None and self._team.talks:
+            number = self._signals.release()
+            self._close()
+        if failure is not None and self._team.talks:
+            # After other errors the learner is usually started again.
+            if isinstance(failure, FloatingPointError):
+                self._members.patience.clear()
+                self._withdraw()
             lost = describe_unsent(self._report())
             _log.warning("learner %d has stopped. %s", self.learner, lost)
+        if number and error is None:  # it came after the last step
+            raise delayed_signals.exception_of(number)
 
-    # --- exchanges ---
+    # --- leaving ---
 
-    def _fragment_leaves(self, p: int, params: Any) -> list[Any]:
-        return jax.tree.leaves(params)[p :: len(self._fragments)]
+    def _leave_in_peace(self, is_signal: bool) -> None:
+        """Send the last move. If no other learner is left, merge and save."""
+        if self._team.talks:
+            self._members.patience.limit_s = _LEAVING_S
+        self._send_rest(is_signal)
 
-    def _begin_exchange(self, p: int, own: list[Any], is_last: bool = False) -> Future:
-        """Compress the model update of fragment ``p``, and send it in a thread."""
-        fragment, now = self._fragments[p], self.steps
-        steps, start = fragment.steps, (fragment.outer, own, fragment.unsent)
-        if is_last and getattr(steps, "is_linear", False):
-            message, fragment.offered = steps.rest(*start)
-        else:
-            counts = now - 1, (now - 1) // self._local_steps
-            message, fragment.offered = steps.offer(*start, *counts, self.learner)
-        norm = getattr(fragment.offered, "norm", 0.0)
-        message, norm = self._team.gather((list(message), norm))
-        size = self._close_round(fragment, is_last)
+        def finish() -> list[int] | None:
+            for chain in self._chains:
+                chain.finish_saving()
+            self._withdraw()
+            # Leave first: of two learners that leave together, one then finds none.
+            self._members.leave()
+            if not self._is_alone():
+                return None
+            merged = [chain.merge_rest() for chain in self._chains]
+            for chain in self._chains:
+                chain.save_newest()
+            return [chain.version for chain in self._chains] if any(merged) else None
 
-        def exchange() -> tuple[bool, float, int, list[int], float]:
-            since, chain = time.monotonic(), fragment.chain
-            if self._members.failure is not None:
-                raise self._members.failure
-            if math.isnan(norm):
-                raise FloatingPointError(
-                    f"Island: the parameters of learner {self.learner} are not finite "
-                    f"after step {now}. Its move was not sent. Start it again, perhaps "
-                    "with a lower learning rate."
-                )
-            if not is_last:
-                self._members.count_me()
-            if is_sent := chain.send(message, fragment.version, size, is_last):
-                # Drop the old residual; `_end_exchange` sets the new one.
-                fragment.sent, fragment.unsent = now, None
-                self._mark_sent_blocks()
-            else:
-                self._blocks.lost()
-            if not is_last:
-                chain.follow(is_sent)
-            who = sorted({move.learner for move in chain.merged})
-            return is_sent, float(norm), chain.version, who, time.monotonic() - since
+        if versions := self._team.run(finish):
+            for fragment, version in zip(self._fragments, versions, strict=True):
+                fragment.arrive_at(version)
 
-        fragment.exchange = self._team.begin(exchange)
-        return fragment.exchange
-
-    def _close_round(self, fragment: _Fragment, is_last: bool) -> int:
-        """Return the size of this round's model update, and start the next round.
-
-        The size is the sum of the ``size`` arguments of :meth:`step`. It weights the
-        update in the mean over learners.
-        """
-        size = float(fragment.size)
-        if not 0 <= size < math.inf:
-            raise ValueError(
-                "Island.step: size must be a count, such as the number of tokens; the "
-                f"sizes of this round add up to {size}."
-            )
-        if self.steps > fragment.begun:
-            fragment.step_size = size / (self.steps - fragment.begun)
-        # Give the last update the weight of a full round. It may hold only the
-        # compression residual and no steps, and would then have no weight.
-        if is_last:
-            size = fragment.step_size * self._local_steps
-        fragment.begun, fragment.began_s, fragment.size = self.steps, time.time(), 0
-        return max(round(size), 1)
-
-    def _end_exchange(self, fragment: _Fragment) -> list[int]:
-        """Store an exchange's result, or raise its error; return who took part."""
-        assert fragment.exchange is not None
-        is_sent, norm, version, who, took_s = fragment.exchange.result()
-        fragment.arrive_at(version)
-        if is_sent:
-            fragment.unsent, fragment.residual = fragment.offered, norm
-        fragment.exchange = fragment.offered = None
-        self.lost, self.exchange_s = self.lost + (not is_sent), self.exchange_s + took_s
-        return who
-
-    def _send_rest(self) -> None:
+    def _send_rest(self, is_signal: bool) -> None:
         """Finish all exchanges, and send the unsent steps and the residual."""
         leaves = jax.tree.leaves(self.params)
         is_donated = any(isinstance(x, jax.Array) and x.is_deleted() for x in leaves)
-        params = self.params
-        for p, fragment in enumerate(self._fragments):
-            if fragment.exchange is not None:
-                self._team.wait(fragment.exchange, after=params)
-                self._end_exchange(fragment)
-                if not is_donated and self._last_move:
-                    params = self._blend_fragment(p, params, self._mixing)
+        params, has_given_up = self.params, False
+        for fragment in self._fragments:
+            if (exchange := fragment.exchange) is None:
+                continue
+            has_ended = not is_signal and self._wait(exchange, math.inf, params)
+            if not (has_ended or self._team.wait(exchange, _NOTICE_S, params)):
+                has_given_up = True
+                self._gives_up.set()  # the move stays in the store
+                self._team.wait(exchange)
+            outcome = self._end_exchange(fragment)
+            if not is_donated and self._last_move:
+                params = self._continue_from(fragment, outcome, params)
         if is_donated and self._last_move:
             _log.warning(
                 "learner %d sends no last move, because its parameters were donated: "
@@ -579,21 +584,139 @@ class Island:
                 describe_unsent(self._report()),
             )
         elif self._last_move:
-            for p, fragment in enumerate(self._fragments):
-                has_residual = fragment.residual > 0 and fragment.steps.is_linear
-                if self.steps > fragment.begun or has_residual:
-                    self._team.wait(
-                        self._begin_exchange(
-                            p, self._fragment_leaves(p, params), is_last=True
-                        )
-                    )
-                    self._end_exchange(fragment)
+            for fragment in self._fragments:
+                has_residual = fragment.residual > 0 and is_linear(fragment.steps)
+                # A residual alone would halve the weight of a move that still waits.
+                if self.steps > fragment.begun or (has_residual and not has_given_up):
+                    self._team.wait(self._begin_exchange(fragment, params, True))
+                    if self._end_exchange(fragment).refusal:
+                        break
 
-    def _blend_fragment(self, p: int, params: Any, mixing: float) -> Any:
-        fragment, (leaves, structure) = self._fragments[p], jax.tree.flatten(params)
-        part = slice(p, None, len(self._fragments))
-        leaves[part] = fragment.steps.blend(leaves[part], fragment.merged, mixing)
-        return structure.unflatten(leaves)
+    def _withdraw(self) -> None:
+        self._members.patience.limit_s = _LEAVING_S
+        for chain in self._chains:
+            chain.withdraw()
+
+    def _close(self) -> None:
+        """End all threads at once, and release this learner's number."""
+        for chain in self._chains:
+            chain.stop(at_once=True)
+        self._team.close()
+        if self._team.talks:
+            self._members.leave()
+
+    # --- exchanges ---
+
+    def _wait(self, exchange: Future, limit_s: float, after: Any) -> bool:
+        """Wait for an exchange until a time limit or a signal; return whether it ended.
+
+        No clock is read, so that all processes of an island decide alike.
+        """
+        while not self._team.wait(exchange, min(limit_s, _LOOK_S), after):
+            limit_s -= _LOOK_S
+            if limit_s <= 0 or self._team.largest(self._signals.pending, True):
+                return False
+        return True
+
+    def _begin_exchange(
+        self, fragment: Fragment, params: Any, is_last: bool = False
+    ) -> Future:
+        """Compress the model update of a fragment, and send it in a thread."""
+        now, steps = self.steps, cast(Any, fragment.steps)
+        start = fragment.outer, fragment.exact(params), fragment.unsent
+        if is_last and is_linear(steps):
+            message, fragment.offered = steps.rest(*start)
+        else:
+            counts = now - 1, (now - 1) // self._local_steps
+            message, fragment.offered = steps.offer(*start, *counts, self.learner)
+        loss, self._loss = self._loss, None
+        found = self._team.gather((list(message), norms_of(fragment.offered), loss))
+        # A move that has waited for several rounds is compared per round.
+        rounds = max((now - fragment.begun) / self._local_steps, 1)
+        size = fragment.close_round(now)
+
+        def exchange() -> Outcome:
+            since, chain = time.monotonic(), fragment.chain
+            message, (residual, moved), loss = found
+            if self._members.failure is not None:
+                raise self._members.failure
+            if math.isnan(residual):
+                raise FloatingPointError(
+                    f"Island: the parameters of learner {self.learner} are not finite "
+                    f"after step {now}. Its move was not sent. Start it again, perhaps "
+                    "with a lower learning rate."
+                )
+            if loss is not None:
+                self._reported_loss = float(np.mean(np.asarray(loss, np.float64)))
+            norm = float(moved) / rounds
+            is_sent = self._send(fragment, message, now, size, norm, is_last)
+            who = sorted({move.learner for move in chain.merged})
+            took_s = time.monotonic() - since
+            refusal, version = chain.refusal, chain.version
+            return Outcome(is_sent, refusal, float(residual), version, who, took_s)
+
+        fragment.exchange = self._team.begin(exchange)
+        return fragment.exchange
+
+    def _send(
+        self,
+        fragment: Fragment,
+        message: list,
+        now: int,
+        size: float,
+        norm: float,
+        is_last: bool,
+    ) -> bool:
+        """Send a move and wait for its record; return whether it was sent."""
+        chain, before = fragment.chain, fragment.sent
+        if not is_last:
+            self._members.count_me()
+        notes = self._first_step + now, norm
+        if is_sent := chain.send(message, fragment.version, size, is_last, *notes):
+            # Drop the old residual; `_end_exchange` sets the new one.
+            fragment.unsent, fragment.sent_into = None, chain.newest + 1
+            fragment.sent = now
+            with contextlib.suppress(Unreachable):  # it is repeated below
+                self._mark_sent_blocks()
+        else:
+            self._blocks.lost()
+        if not is_last:
+            chain.follow(is_sent, self._gives_up.is_set)
+        if chain.refusal:
+            chain.retry(lambda: self._blocks.refused(before))
+        chain.retry(self._mark_sent_blocks)
+        return is_sent
+
+    def _end_exchange(self, fragment: Fragment) -> Outcome:
+        """Store an exchange's result, or raise its error."""
+        assert fragment.exchange is not None
+        outcome = Outcome(*fragment.exchange.result())
+        fragment.arrive_at(outcome.version)
+        if outcome.refusal:
+            fragment.unsent = fragment.steps.nothing(fragment.outer)
+            fragment.residual, self.refused = 0.0, self.refused + 1
+        elif outcome.is_sent:
+            fragment.unsent, fragment.residual = fragment.offered, outcome.residual
+        else:
+            self.lost += 1
+        fragment.refusals = fragment.refusals + 1 if outcome.refusal else 0
+        fragment.exchange = fragment.offered = None
+        self.exchange_s += outcome.took_s
+        if fragment.refusals >= _MOST_REFUSALS:
+            raise FloatingPointError(
+                f"Island: {outcome.refusal}. That is its third refused move in a row. "
+                "Start it again with a lower learning rate. If such moves are "
+                "intended, pass a larger refuse_above to all learners."
+            )
+        return outcome
+
+    def _continue_from(self, fragment: Fragment, outcome: Outcome, params: Any) -> Any:
+        """Return the parameters after an exchange; after a refusal, the outer model."""
+        if not outcome.refusal:
+            return fragment.blend(params, self._mixing)
+        for one in self._fragments:
+            params = one.blend(params, mixing=0.0)
+        return params
 
     # --- reports to other learners ---
 
@@ -603,11 +726,11 @@ class Island:
         return min(fragment.sent for fragment in self._fragments)
 
     def _mark_sent_blocks(self) -> None:
-        patiently(lambda: self._blocks.sent(self._sent), self._left)
+        self._blocks.sent(self._sent, max(x.sent_into for x in self._fragments))
 
-    def _write_event(self, p: int, who: list[int]) -> None:
+    def _write_event(self, fragment: Fragment, who: Sequence[int]) -> None:
         if self._log is not None and self._team.talks:
-            fragment = self._fragments[p]
+            p = self._fragments.index(fragment)
             number = fragment.version * len(self._fragments) + p
             times = fragment.begun, self.steps, False, fragment.began_s, time.time()
             events.write(self._log, events.Event(self.learner, number, (*who,), *times))
@@ -619,47 +742,82 @@ class Island:
             "age_s": round(time.monotonic() - self._started_at, 3),
             "unsent_steps": self.steps - self._sent,
             "residual": math.hypot(*(one.residual for one in self._fragments)),
+            "loss": self._reported_loss,
         }
 
 
-def _require_leaves(params: Any, fragments: int) -> list[Any]:
-    """Return the leaves, if they can be averaged and divided among the fragments."""
-    for path, leaf in jax.tree.leaves_with_path(params):
-        if not (hasattr(leaf, "dtype") and jnp.issubdtype(leaf.dtype, jnp.inexact)):
-            raise ValueError(
-                "Island: params must be arrays of floats, and "
-                f"params{jax.tree_util.keystr(path)} is of type "
-                f"{getattr(leaf, 'dtype', type(leaf).__name__)}. Pass the trained "
-                "arrays only, such as nnx.state(model, nnx.Param) or "
-                "eqx.filter(model, eqx.is_inexact_array)."
-            )
-    leaves = jax.tree.leaves(params)
-    if len(leaves) < fragments:
+# --- checks of arguments ---
+
+
+def _require_counts(**counts: tuple[Any, int]) -> None:
+    for name, (value, least) in counts.items():
+        arguments.require_at_least("Island", name, value, least, "It is a count.")
+
+
+def _require_schedule(
+    local_steps: int, fragments: int, staleness: int, mixing: float | None
+) -> None:
+    _require_counts(
+        local_steps=(local_steps, 1), fragments=(fragments, 1), staleness=(staleness, 0)
+    )
+    if fragments > local_steps or staleness >= local_steps:
         raise ValueError(
-            f"Island: fragments must be at most the {len(leaves)} arrays of params, "
-            f"got {fragments}. An array is never split."
+            f"Island: fragments must be at most local_steps={local_steps}, and "
+            f"staleness must be less than that; got {fragments} and {staleness}."
         )
-    return leaves
+    arguments.require(
+        0 <= (mixing or 0) <= 1, "Island: mixing must be in [0, 1]", mixing
+    )
 
 
-def _require_same_facts(store: Store, facts: np.ndarray) -> np.ndarray:
-    """Return the run's settings, storing ours if it has none; raise if ours differ."""
-    # The first read is not retried, so it raises if the store is unreachable.
-    found, never = store.get("facts"), threading.Event()
-    while not found:
-        patiently(lambda: store.put("facts", facts.tobytes(), once=True), never)
-        found = patiently(lambda: store.get("facts"), never)
-    agreed = np.frombuffer(found, np.uint8)
-    own, theirs = read_facts(facts), read_facts(agreed)
-    theirs = {name: own[name] for name in _LATER_FACTS} | theirs
-    versions = theirs.pop(_LIBRARY, None), own.pop(_LIBRARY)
-    if differs := processes.differences(own, "this learner", theirs, "the run"):
-        raise ValueError(f"Island: {differs}. Use the same values, or another store.")
-    # Only warn, because later versions must be able to open a stored run.
-    if versions[0] != versions[1]:
-        _log.warning(
-            "the run began with bagua-jax %s, and this is %s. All learners that train "
-            "at the same time should have the same version.",
-            *versions,
+def _require_rules(
+    rules: Rules, wait_s: float, lease_s: float, learner: int | None
+) -> None:
+    _require_counts(
+        quorum=(1 if rules.quorum is None else rules.quorum, 1),
+        first_quorum=(rules.first_quorum, 1),
+        most_late=(rules.most_late, 1),
+        save_every=(rules.save_every, 1),
+        keep_states=(rules.keep_states or 0, 0),
+    )
+    grace_s, discount, factor = rules.grace_s, rules.discount, rules.refuse_above
+    for is_valid, rule, value in (
+        (grace_s >= 0, "grace_s must not be negative", grace_s),
+        (wait_s >= 0, "wait_s must not be negative", wait_s),
+        (lease_s > 0, "lease_s must be positive", lease_s),
+        (0 < discount <= 1, "discount must be in (0, 1]", discount),
+        (
+            (learner or 0) in range(1 << 16),
+            "learner must be an integer from 0 to 65,535",
+            learner,
+        ),
+        (
+            isinstance(factor, numbers.Real) and factor > 1,
+            "refuse_above must be above 1, or math.inf to refuse no move",
+            factor,
+        ),
+    ):
+        arguments.require(is_valid, f"Island: {rule}", value)
+
+
+def _require_stateless(compressor: Compressor | None) -> None:
+    if compressor is not None and is_stateful(compressor):
+        raise ValueError(
+            f"Island: {compressor.facts.name} keeps state between steps, which a "
+            "learner that joins later would not have. Use a stateless compressor."
         )
-    return agreed
+
+
+def _default_optimizer(rate: Any, momentum: Any) -> optax.GradientTransformation:
+    """Check the options as ``diloco`` does, but only warn at the ends of the ranges."""
+    for name, value, end, effect in (
+        ("outer_learning_rate", rate, 0, "the outer model never changes"),
+        ("outer_momentum", momentum, 1, "no move is ever forgotten"),
+    ):
+        if value is None or callable(value):  # no momentum, or a schedule
+            continue
+        if value == end:
+            warn(f"Island: with {name}={value}, {effect}. `diloco` refuses this value.")
+        else:
+            arguments.require_options("Island", **{name: float(value)})
+    return run_facts.default_optimizer(rate, momentum)

@@ -4,6 +4,7 @@ Each program is a *learner*. Its *move* is the shared outer model minus its own
 parameters. The model may be exchanged in *fragments*, which are subsets of its leaves.
 """
 
+import collections
 import hashlib
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
@@ -24,8 +25,8 @@ __all__ = ["Outer", "OuterSteps", "Unsent", "digest_of", "on_host"]
 
 # `on_host` lets JAX cache the host copy of arrays up to this many bytes.
 _SMALL = 1 << 16
-# If a model fragment has more bytes than this, `OuterSteps.release` returns freed
-# memory to the operating system.
+# `OuterSteps.release` returns freed memory to the operating system after computations
+# on this many bytes of parameters.
 _LARGE = 1 << 24
 
 
@@ -42,6 +43,7 @@ class Unsent(NamedTuple):
     errors: Any  # the residual of error feedback, as the exchange stores it
     codec: Any
     norm: Any = 0.0  # scalar norm of the residual; NaN if the last move was not finite
+    moved: Any = 0.0  # scalar norm of the last move, without the residual
 
 
 class OuterSteps:
@@ -96,13 +98,14 @@ class OuterSteps:
                 move, *unsent, key, exchanges, learner
             )
             norm = jnp.where(_is_finite(move), _norm(_residual(errors)), jnp.nan)
-            return message, Unsent(errors, codec, norm)
+            return message, Unsent(errors, codec, norm, _norm(move))
 
         def rest(model, own, errors):
             move = optax.tree.sub(model, precision.wide(own))
+            moved = _norm(move)
             if (residual := _residual(errors)) is not None:
                 move = optax.tree.add(move, residual)
-            return move, jnp.where(_is_finite(move), 0.0, jnp.nan)
+            return move, jnp.where(_is_finite(move), 0.0, jnp.nan), moved
 
         def blend(own, model, mixing):
             def one(x, common):
@@ -124,7 +127,7 @@ class OuterSteps:
             donate_argnums=1,
         )
         self._init = exchange.init
-        self._is_large = sum(x.nbytes for x in jax.tree.leaves(part)) > _LARGE
+        self._nbytes, self._unreleased = sum(x.nbytes for x in jax.tree.leaves(part)), 0
         part, number = _with_auto_axes(part), jax.ShapeDtypeStruct((), np.int32)
         model = jax.eval_shape(start, part).model
         unsent = jax.eval_shape(exchange.init, model)
@@ -150,8 +153,10 @@ class OuterSteps:
             )
 
     def release(self) -> None:
-        """Return freed memory to the operating system, if the parameters are large."""
-        if self._is_large:
+        """Return freed memory to the operating system; for a small model, rarely."""
+        self._unreleased += self._nbytes
+        if self._unreleased > _LARGE:
+            self._unreleased = 0
             heap.trim()
 
     def nothing(self, outer: Outer) -> Any:
@@ -191,8 +196,8 @@ class OuterSteps:
         The results are the leaves of ``outer.model - own`` plus the residual, and an
         empty ``Unsent`` state.
         """
-        move, norm = self._rest(outer.model, _with_auto_axes(own), unsent.errors)
-        return jax.tree.leaves(move), Unsent(None, (), norm)
+        move, *norms = self._rest(outer.model, _with_auto_axes(own), unsent.errors)
+        return jax.tree.leaves(move), Unsent(None, (), *norms)
 
     def merge(
         self,
@@ -209,16 +214,27 @@ class OuterSteps:
         self.release()
         messages, count = iter(messages), len(weights) - exact
         trees = map(self._structure.unflatten, itertools.islice(messages, count))
-        if self.is_linear:
-            mean = self._mean(trees, weights[:count], like=outer.model)
-        else:
+        if not self.is_linear:
             mean = self._mean(list(trees), like=outer.model)
-        for k in range(count, len(weights)):
-            move = jax.tree.structure(mean).unflatten(next(messages))
-            share = weights[k] / sum(weights[: k + 1])
-            mean = jax.block_until_ready(self._blend(move, mean, share))
+        elif sum(weights[:count]) > 0:
+            mean = self._mean(trees, weights[:count], like=outer.model)
+        else:  # only the exact messages have a weight; start them from zeros
+            collections.deque(trees, maxlen=0)
+            mean = jax.tree.map(jnp.zeros_like, outer.model)
+        mean = self._add_to_mean(mean, sum(weights[:count]), messages, weights[count:])
         self.release()
         return jax.block_until_ready(self._merge(outer, mean))
+
+    def _add_to_mean(
+        self, mean: Any, total: float, trees: Iterable, weights: Sequence[float]
+    ) -> Any:
+        """Extend a mean that has the weight ``total`` by weighted, flattened trees."""
+        for leaves, weight in zip(trees, weights, strict=True):
+            if weight > 0:
+                total += weight
+                tree = jax.tree.structure(mean).unflatten(leaves)
+                mean = jax.block_until_ready(self._blend(tree, mean, weight / total))
+        return mean
 
     def blend(self, own: Any, outer: Outer, mixing: float) -> Any:
         """Return ``mixing * own + (1 - mixing) * outer.model``, placed like ``own``.

@@ -1,5 +1,7 @@
 """Processes for island tests: a NumPy learner, or half of a two-process learner."""
 
+import contextlib
+import signal
 import sys
 from pathlib import Path
 
@@ -42,7 +44,7 @@ def alone(store, start):
         with Island(store, start, **OPTIONS) as island:
             for block in island.blocks(count):
                 island.step(train(island.params, block))
-    assert island.version == 4
+    assert island.version == 6  # each leaving makes a version
     return island.params["w"]
 
 
@@ -69,6 +71,16 @@ def team(store: str, index: str, port: str) -> None:
             "alone": alone(own / "b", start),
         }
         assert all(x.sharding == rows for x in found.values())
+        # A signal to one process makes both leave, at the next exchange.
+        with (
+            contextlib.suppress(SystemExit),
+            Island(own / "d", start, **OPTIONS) as island,
+        ):
+            if index == "1":
+                signal.raise_signal(signal.SIGTERM)
+            for _ in range(9):
+                island.step(train(island.params, 1))
+        assert island.steps == 2
         try:
             Island(own / "b", start, **OPTIONS | {"local_steps": 3})
         except ValueError as error:

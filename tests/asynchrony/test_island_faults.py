@@ -194,6 +194,7 @@ def test_only_one_of_two_learners_with_the_same_id_is_accepted(tmp_path):
     loser, winner = sorted(both, key=lambda each: each.is_alive())
     with pytest.raises(ValueError, match="another learner 3 is training"):
         loser.end()
+    reach(winner, 1)
     winner.until = 0
     assert winner.end().last > 0
 
@@ -372,6 +373,21 @@ def test_a_learner_raises_if_its_id_was_taken_while_it_was_unresponsive(tmp_path
     reach(second, second.version + 3)
     second.until = 0
     second.end()
+
+
+def test_heartbeats_are_read_at_once_if_the_store_can(tmp_path):
+    asked = []
+
+    class Concurrent(Folder):
+        def get_all(self, names):
+            asked.append(names)
+            return [*map(self.get, names)]
+
+    options = {"local_steps": 1, "lease_s": 300.0, "arithmetic": Plain}
+    with contextlib.ExitStack() as stack:
+        for _ in range(3):
+            stack.enter_context(Island(Concurrent(tmp_path), START, **options))
+        assert ["learners/0.0", "learners/1.0"] in asked
 
 
 # --- hubs ---

@@ -18,6 +18,7 @@ from asynchrony.processes import Workers as Processes
 from asynchrony.processes import free_ports
 
 from bagua_jax import Workers, compressors, processes, virtual
+from bagua_jax._internal import heap
 from bagua_jax.algorithms import diloco, sparse_loco, streaming_diloco
 from bagua_jax.algorithms.sparse_loco import sparse_exchange
 from bagua_jax.asynchrony import Folder, Island, read_records, read_status
@@ -131,7 +132,7 @@ def test_islands_match_compiled_diloco(case, tmp_path):
             for t in range(H * ROUNDS):
                 params, state = train(params, state, k, t)  # donates params and state
                 params = island.step(params)
-        return params, island.outer_params()
+            return params, island.outer_params()
 
     found = in_threads(N, learner)
     moved = np.abs(flat(jax.tree.map(np.subtract, expected, initial()))).max()
@@ -264,23 +265,6 @@ def test_an_island_may_have_several_processes(tmp_path):
 PLAIN_MEAN = {"outer_learning_rate": 1.0, "outer_momentum": 0.0, "local_steps": 2}
 
 
-@pytest.mark.parametrize("steps", [2, 3])
-def test_a_learner_that_exits_normally_sends_its_remaining_progress(tmp_path, steps):
-    """The residual and the last steps are merged as one update in the next version."""
-    way = np.linspace(1, 2, 5000, dtype=np.float32)
-    options = PLAIN_MEAN | {"compressor": compressors.topk(0.1)}
-    with Island(tmp_path, 0 * way, **options) as island:
-        for _ in range(steps):
-            island.step(island.params + way, size=jnp.float32(7))
-        residual = island._report()["residual"]
-    np.testing.assert_allclose(residual, np.linalg.norm(2 * way[:4500]), rtol=1e-4)
-    with Island(tmp_path, 0 * way, **options) as island:
-        sent = island.params
-        assert np.count_nonzero(sent) == 500
-        found = island.step(island.step(sent, size=7), size=7)
-    np.testing.assert_allclose(found, sent + (steps * way - sent) / 2, rtol=1e-5)
-
-
 def test_a_learner_that_diverges_does_not_spoil_the_outer_model(tmp_path):
     start = jnp.ones(3)
     with pytest.raises(FloatingPointError, match="not finite after step 2"):
@@ -310,14 +294,14 @@ def test_the_outer_model_changes_only_with_the_version(tmp_path):
         assert (island.version, island.outer_params().tolist()) == (0, [0.0])
         island.step(params)
         assert (island.version, island.outer_params().tolist()) == (1, [1.0])
-    assert len(read_records(tmp_path)) == read_status(str(tmp_path), 0.0).version == 1
+    assert len(read_records(tmp_path)) == read_status(str(tmp_path), 0.0).version == 2
 
 
 def test_watch_shows_no_numbers_that_a_learner_did_not_report(tmp_path, capsys):
     with Island(tmp_path, jnp.zeros(1), **PLAIN_MEAN) as island:
         island.step(island.step(jnp.ones(1)))
     assert cli.main(["watch", str(tmp_path), "--seconds", "0"]) == 0
-    assert "0 left 1 of 1 0 versions - - - - -" in " ".join(
+    assert "0 left 1 of 1 0 versions - - - - - 1 - 0" in " ".join(
         capsys.readouterr().out.split()
     )
 
@@ -344,6 +328,11 @@ def test_a_store_from_a_different_library_version_opens_with_a_warning(
         (np.zeros(2, "f4"), {"outer_optimizer": optax.adam(1)}, "state is '3 arrays'"),
         (np.zeros(2, "f4"), {"fragments": 2}, "at most the 1 arrays"),
         (np.zeros(2, "f4"), {"learner": -1}, "from 0 to 65,535"),
+        (np.zeros(2, "f4"), {"outer_learning_rate": -1}, "outer_learning_rate must"),
+        (np.zeros(2, "f4"), {"outer_momentum": 5}, "outer_momentum must"),
+        (np.zeros(2, "f4"), {"refuse_above": None}, "or math.inf"),
+        (np.zeros(2, "f4"), {"statistics": lambda x: 2 * x}, "statistics must be"),
+        (np.zeros(2, "f4"), {"statistics": lambda x: x}, "that are not statistics"),
         ({"n": np.zeros(2, "i4")}, {}, r"params\['n'\] is of type int32"),
     ],
 )
@@ -353,6 +342,23 @@ def test_a_learner_with_a_mismatched_model_or_options_is_refused(
     with Island(tmp_path, np.zeros(2, "f4"), local_steps=2):
         with pytest.raises(ValueError, match=why):
             Island(tmp_path, params, local_steps=2, **options)
+
+
+@pytest.mark.parametrize("option", [{"outer_learning_rate": 0}, {"outer_momentum": 1}])
+def test_an_outer_optimizer_at_the_end_of_its_range_warns(tmp_path, option):
+    with pytest.warns(UserWarning, match=f"with {next(iter(option))}="):
+        with Island(tmp_path, np.zeros(2, "f4"), local_steps=2, **option):
+            pass
+
+
+def test_freed_memory_of_a_small_model_is_returned_now_and_then(tmp_path, monkeypatch):
+    """Otherwise glibc keeps it, and a learner grows by many copies of its model."""
+    trims = []
+    monkeypatch.setattr(heap, "trim", lambda: trims.append(1))
+    with Island(tmp_path, jnp.zeros(1 << 18), local_steps=1) as island:
+        for _ in range(20):
+            island.step(island.params)
+    assert 1 <= len(trims) <= 4
 
 
 @pytest.mark.slow

@@ -3,7 +3,8 @@
 ::
 
     blocks/B.TERM    written once, with the token of the learner that claims block B
-    blocks/B.done    all steps on block B are in moves (model updates) in the store
+    blocks/B.done    all steps on block B are in moves (model updates) in the store;
+                     holds the version of the outer model that will contain them
 
 If a learner dies or leaves before its block is done, the block is claimed again with
 the next TERM. TERM counts the claims on a block, from 0.
@@ -38,6 +39,7 @@ class Blocks:
         self._current: int | None = None
         # Maps each finished block to its last step, until that step is in the store.
         self._end_steps: dict[int, int] = {}
+        self._done: dict[int, int] = {}  # the same for blocks that are marked as done
         self._redo: list[int] = []  # own blocks whose steps were lost
 
     def claim(self, count: int) -> int | None:
@@ -63,14 +65,26 @@ class Blocks:
             if self._current is not None:
                 self._end_steps[self._current], self._current = step, None
 
-    def sent(self, step: int) -> None:
-        """Mark blocks as done if they ended by ``step``, which is in the store."""
+    def sent(self, step: int, version: int = 0) -> None:
+        """Mark blocks as done if they ended by ``step``, which is in the store.
+
+        ``version`` is the version of the outer model that will contain this step.
+        """
         with self._lock:
-            done = [block for block, end in self._end_steps.items() if end <= step]
-        for block in done:
-            self._store.put(f"{_PREFIX}/{block}.done", b"")
+            done = {block: end for block, end in self._end_steps.items() if end <= step}
+        for block, end in done.items():
+            self._store.put(f"{_PREFIX}/{block}.done", b"%d" % version)
             with self._lock:
                 self._end_steps.pop(block, None)
+                self._done[block] = end
+
+    def refused(self, step: int) -> None:
+        """Queue the blocks that have steps after ``step``, even if they were done."""
+        for block in [block for block, end in self._done.copy().items() if end > step]:
+            self._store.drop(f"{_PREFIX}/{block}.done")
+            with self._lock:
+                self._end_steps[block] = self._done.pop(block, step)
+        self.lost()
 
     def lost(self) -> None:
         """Queue this learner's blocks that are not done, so that it trains them again.
@@ -109,7 +123,7 @@ class Blocks:
         for block in sorted(b for b in terms.keys() - done if b < count):
             holder = self._store.get(f"{_PREFIX}/{block}.{terms[block]}") or b""
             claim = block, terms[block] + 1
-            if holder.decode() in living or claim in self._claimable:
+            if holder.decode(errors="replace") in living or claim in self._claimable:
                 continue
             # The holder may have finished the block and left since the claims were
             # listed.
@@ -117,3 +131,12 @@ class Blocks:
                 self._claimable.append(claim)
         self._next_block = max(self._next_block, max(terms, default=-1) + 1)
         self._known_gone = gone
+
+
+def reopen_blocks(store: Store, version: int) -> None:
+    """Offer the blocks again whose steps are not in a version of the outer model."""
+    for name in store.names(_PREFIX):
+        if name.endswith(".done"):
+            mark = store.get(f"{_PREFIX}/{name}") or b""
+            if mark.isdigit() and int(mark) > version:
+                store.drop(f"{_PREFIX}/{name}")

@@ -4,12 +4,13 @@ import contextlib
 import itertools
 import json
 import logging
+import math
 import os
 import secrets
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,25 @@ from bagua_jax.asynchrony.stores import Store, Unreachable, patiently
 _log = logging.getLogger("bagua_jax.asynchrony.members")  # users configure this name
 _PREFIX = "learners"
 _BEATS_PER_LEASE = 8  # heartbeats per lease
+
+
+class Patience(threading.Event):
+    """Ends the retries of :func:`patiently` when it is set, or after a time limit.
+
+    Attributes:
+        limit_s: seconds of retries in all, from the first one after this was changed.
+    """
+
+    limit_s = math.inf
+    _until: float | None = None
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Pause before a retry; return whether to give up instead."""
+        if self.limit_s < math.inf:
+            self._until = self._until or time.monotonic() + self.limit_s
+            if time.monotonic() >= self._until:
+                return True
+        return super().wait(timeout)
 
 
 class Members:
@@ -46,6 +66,8 @@ class Members:
             different token.
         is_named: whether the program asked for a specific number.
         gone: tokens of the programs that have left, or have been silent for a lease.
+        lease_s: the length of a lease.
+        patience: decides how long this learner retries a store that does not answer.
     """
 
     def __init__(
@@ -55,11 +77,14 @@ class Members:
         lease_s: float,
         report: Callable[[], dict[str, Any]],
     ):
-        self._store, self._lease_s, self._report = store, lease_s, report
+        self._store, self._report = store, report
         self.token, self.gone = secrets.token_hex(4), frozenset[str]()
         # Maps each token to its last heartbeat count, and to the number of polls since
         # that count changed.
         self._silent_polls: dict[str, tuple[Any, int]] = {}
+        self.lease_s, self.patience = lease_s, Patience()
+        # Maps tokens to the number of the last poll that saw a new heartbeat.
+        self._polls, self._seen_at = 0, dict[str, int]()
         self._write_lock, self.is_named = threading.Lock(), number is not None
         self._identity = {"token": self.token, "process": _process_identity()}
         self._beats, self._is_counted = 0, False
@@ -81,13 +106,13 @@ class Members:
 
     def stable_s(self) -> float:
         """Return the seconds until a learner may drop out of :meth:`training`."""
-        since = time.monotonic() - self._lease_s * (1 - 1 / _BEATS_PER_LEASE)
+        since = time.monotonic() - self.lease_s * (1 - 1 / _BEATS_PER_LEASE)
         left = [at - since for _, at in self._progress.copy().values() if at > since]
-        return min([self._lease_s / _BEATS_PER_LEASE, *left])
+        return min([self.lease_s / _BEATS_PER_LEASE, *left])
 
     def training(self) -> set[int]:
         """Return the numbers of the learners that made progress within a lease."""
-        since = time.monotonic() - self._lease_s * (1 - 1 / _BEATS_PER_LEASE)
+        since = time.monotonic() - self.lease_s * (1 - 1 / _BEATS_PER_LEASE)
         return {who for who, (_, at) in self._progress.copy().items() if at > since}
 
     def heard(self, who: int) -> None:
@@ -97,17 +122,30 @@ class Members:
         """
         self._progress[who] = self._progress.get(who, (None,))[0], time.monotonic()
 
+    def has_lapsed(self, token: str) -> bool:
+        """Whether a program has written no heartbeat for a lease."""
+        seen_at = self._seen_at.setdefault(token, self._polls)
+        return token != self.token and self._polls - seen_at >= _BEATS_PER_LEASE
+
+    def is_alone(self) -> bool:
+        """Find out whether no other learner is running; see :func:`running`."""
+        return running(self._store, self.lease_s, self.gone | {self.token}) is None
+
     def leave(self) -> None:
         """Release the number, so that the others no longer wait for this learner."""
+        if self._stop.is_set():  # another program may have the number by now
+            return
         self._stop.set()
         self._thread.join()
+        name = f"{_PREFIX}/{self.number}.{self._term}"
+        retries = self.patience if self.patience.limit_s < math.inf else self._stop
         with contextlib.suppress(Unreachable):
-            self._store.drop(f"{_PREFIX}/{self.number}.{self._term}")
+            patiently(lambda: self._store.drop(name), retries)
 
     # --- the thread ---
 
     def _run(self) -> None:
-        while not self._stop.wait(self._lease_s / _BEATS_PER_LEASE):
+        while not self._stop.wait(self.lease_s / _BEATS_PER_LEASE):
             try:
                 self._poll()
             except Unreachable as error:
@@ -126,8 +164,7 @@ class Members:
             )
         self._write_heartbeat()
         terms.pop(self.number, None)
-        read = {who: _read_beat(self._store, who, term) for who, term in terms.items()}
-        others = {who: beat for who, beat in read.items() if beat is not None}
+        others = _read_beats(self._store, terms)
         counted = {who: beat for who, beat in others.items() if beat.get("counts")}
         now = time.monotonic()
         for who, beat in counted.items():
@@ -154,11 +191,13 @@ class Members:
 
         Silence is counted in polls, not seconds, because the store may be down.
         """
-        living = set()
+        living, self._polls = set(), self._polls + 1
         for who, said in others.items():
             beat, polls = self._silent_polls.get(said["token"], (-1, 0))
             polls = polls + 1 if beat == said.get("beats") else 0
             self._silent_polls[said["token"]] = said.get("beats"), polls
+            if polls == 0:
+                self._seen_at[said["token"]] = self._polls
             if polls < _BEATS_PER_LEASE:
                 living.add(said["token"])
             elif polls == _BEATS_PER_LEASE:
@@ -202,9 +241,9 @@ class Members:
             return True
         if not wait:
             return False
-        deadline = time.monotonic() + self._lease_s / 2
+        deadline = time.monotonic() + self.lease_s / 2
         while time.monotonic() < deadline:
-            time.sleep(self._lease_s / 50)
+            time.sleep(self.lease_s / 50)
             current = _read_beat(self._store, number, term)
             if current != before:
                 return current is None
@@ -225,17 +264,52 @@ def _list_terms(store: Store) -> dict[int, int]:
     return dict(sorted((int(number), int(term)) for number, term in pairs))
 
 
+def _read_beats(store: Store, terms: dict[int, int]) -> dict[int, dict[str, Any]]:
+    """Read heartbeats, at the same time if the store can; leave out damaged ones."""
+    names = [f"{_PREFIX}/{number}.{term}" for number, term in terms.items()]
+    at_once = getattr(store, "get_all", None)
+    blobs, beats = at_once(names) if at_once else map(store.get, names), {}
+    for who, data in zip(terms, blobs, strict=True):
+        with contextlib.suppress(ValueError):
+            if isinstance(beat := json.loads(data or b""), dict) and "token" in beat:
+                beats[who] = beat
+    return beats
+
+
 def _read_beat(store: Store, number: int, term: int) -> dict[str, Any] | None:
-    found = store.get(f"{_PREFIX}/{number}.{term}")
-    return None if found is None else json.loads(found)
+    return _read_beats(store, {number: term}).get(number)
 
 
 def read_members(store: Store) -> dict[int, dict[str, Any]]:
     """Return the last heartbeat of every learner, by its number."""
-    found = {
-        who: _read_beat(store, who, term) for who, term in _list_terms(store).items()
-    }
-    return {who: beat for who, beat in found.items() if beat is not None}
+    return _read_beats(store, _list_terms(store))
+
+
+def running(store: Store, lease_s: float, ignored: Container[str] = ()) -> int | None:
+    """Return the number of a learner whose process is running; ``None`` if none is.
+
+    A process on this host is looked up. Others are watched until one writes a
+    heartbeat, for at most half a lease.
+
+    Args:
+        store: the store that the learners share.
+        lease_s: the length of the learners' lease.
+        ignored: tokens of programs that do not count.
+    """
+    deadline, first = time.monotonic() + lease_s / 2, None
+    while True:
+        beats = {
+            who: beat
+            for who, beat in read_members(store).items()
+            if beat["token"] not in ignored and not _has_died(beat.get("process", ""))
+        }
+        first = first or beats
+        for who, beat in beats.items():
+            if _is_local(beat.get("process", "")) or beat != first.get(who):
+                return who
+        if not beats or time.monotonic() > deadline:
+            return None
+        time.sleep(min(lease_s / 50, 1.0))
 
 
 def _process_identity() -> str:
@@ -249,9 +323,14 @@ def _process_identity() -> str:
     return f"{boot} {os.readlink('/proc/self/ns/pid')} {os.getpid()} {start_time}"
 
 
+def _is_local(process: str) -> bool:
+    """Whether a process ran on this host since it was booted."""
+    return bool(process) and process.split()[:2] == _process_identity().split()[:2]
+
+
 def _has_died(process: str) -> bool:
     """Whether a process ran on this host and has ended."""
-    if not process or process.split()[:2] != _process_identity().split()[:2]:
+    if not _is_local(process):
         return False
     *_, pid, start_time = process.split()
     try:

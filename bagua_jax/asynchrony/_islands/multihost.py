@@ -20,7 +20,8 @@ import numpy as np
 from jax.experimental import multihost_utils
 
 from bagua_jax import processes
-from bagua_jax.asynchrony.outer import Outer, OuterSteps, digest_of
+from bagua_jax.asynchrony._islands.arithmetic import Arithmetic, is_linear
+from bagua_jax.asynchrony.outer import Outer, digest_of
 from bagua_jax.asynchrony.stores import Unreachable
 
 # While the first process waits, it broadcasts at this interval, so that the other
@@ -41,7 +42,7 @@ class Alone:
     def __init__(self, threads: int):
         self._pool = concurrent.futures.ThreadPoolExecutor(threads, "island")
 
-    def share(self, steps: OuterSteps, part: Any) -> Any:
+    def share(self, steps: Arithmetic, part: Any) -> Any:
         """Return a version of ``steps`` whose methods a background thread may call."""
         return steps
 
@@ -69,6 +70,14 @@ class Alone:
         """Do work on the store, and return its result in every process."""
         return work()
 
+    def largest(self, number: int, is_waiting: bool) -> int:
+        """Return the largest of the processes' numbers.
+
+        A :class:`Team` communicates only if ``is_waiting``, which means that its
+        processes have just waited for one another anyway. Otherwise it returns 0.
+        """
+        return number
+
     def close(self) -> None:
         """Wait for the threads."""
         self._pool.shutdown(cancel_futures=True)
@@ -85,7 +94,7 @@ class Team(Alone):
         self._requests = queue.SimpleQueue[Any]()
         self._closed = Future[None]()
 
-    def share(self, steps: OuterSteps, part: Any) -> Any:
+    def share(self, steps: Arithmetic, part: Any) -> Any:
         """See :class:`Alone`."""
         p = len(self._shared)
 
@@ -165,6 +174,12 @@ class Team(Alone):
         self.wait(begun := self.begin(work), after=after)
         return begun.result()
 
+    def largest(self, number: int, is_waiting: bool) -> int:
+        """See :class:`Alone`."""
+        if not is_waiting:
+            return 0
+        return int(multihost_utils.process_allgather(np.int32(number)).max())
+
     def close(self) -> None:
         """See :class:`Alone`."""
         self._closed.set_result(None)
@@ -172,15 +187,15 @@ class Team(Alone):
 
 
 class _SharedSteps:
-    """The :class:`OuterSteps` methods that a ``Chain`` calls, run by all processes.
+    """The :class:`Arithmetic` methods that a ``Chain`` calls, run by all processes.
 
     A ``Chain`` only computes with its newest outer state. Every process keeps that
     state in ``self.outer``, so the methods ignore their ``outer`` argument.
     """
 
-    def __init__(self, steps: OuterSteps, part: Any, ask: Callable[..., Any]):
+    def __init__(self, steps: Arithmetic, part: Any, ask: Callable[..., Any]):
         self._steps, self._ask = steps, ask
-        self.message, self.is_linear = steps.message, steps.is_linear
+        self.message, self.is_linear = steps.message, is_linear(steps)
         self.outer = jax.block_until_ready(steps.start(part))
 
     # --- in a background thread of the first process ---
@@ -207,7 +222,8 @@ class _SharedSteps:
     def all_merge(self, data: Any, weights: Sequence[float], exact: int) -> Outer:
         likes = [self.message] * (len(weights) - exact) + [self.outer.model] * exact
         messages = (list(_broadcast(data and data[k], x)) for k, x in enumerate(likes))
-        self.outer = self._steps.merge(self.outer, messages, weights, exact)
+        more = {"exact": exact} if self.is_linear else {}
+        self.outer = self._steps.merge(self.outer, messages, weights, **more)
         return self.outer
 
     def all_place(self, data: Any) -> Outer:

@@ -4,13 +4,19 @@ No learner is contacted, so this also works while every learner hangs.
 """
 
 import collections
+import math
 import os
 import time
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from bagua_jax.asynchrony._islands.members import read_members
-from bagua_jax.asynchrony._islands.versions import Record, read_records
-from bagua_jax.asynchrony.hub import open_store
+from bagua_jax.asynchrony._islands.records import (
+    Offer,
+    numbered,
+    open_for_reading,
+    read_fields,
+)
+from bagua_jax.asynchrony._islands.states import places
 from bagua_jax.asynchrony.stores import Store
 
 _RECENT_VERSIONS = 20
@@ -32,6 +38,9 @@ class LearnerStatus(NamedTuple):
         unsent_steps: steps that are not yet part of a move; lost if the learner has
             died.
         residual: norm of the unsent compression error; also lost if it has died.
+        norm: norm of its newest move in the most recent versions; ``None`` if unknown.
+        loss: the loss that it last passed to ``Island.step``; ``None`` if none.
+        refused: how many of its moves in the most recent versions were refused.
     """
 
     learner: int
@@ -43,6 +52,9 @@ class LearnerStatus(NamedTuple):
     latest: int
     unsent_steps: int = 0
     residual: float = 0.0
+    norm: float | None = None
+    loss: float | None = None
+    refused: int = 0
 
 
 class RunStatus(NamedTuple):
@@ -55,6 +67,8 @@ class RunStatus(NamedTuple):
         recent: number of versions in this mean.
         learners: all learners that are present, or have moves in the most recent
             versions.
+        saved: the versions of the saved states. ``read_model`` and ``rewind`` take
+            these, and all versions from the second newest of them on.
     """
 
     version: int
@@ -62,6 +76,7 @@ class RunStatus(NamedTuple):
     every_s: float
     recent: int
     learners: list[LearnerStatus]
+    saved: tuple[int, ...] = ()
 
 
 def read_status(
@@ -81,20 +96,19 @@ def read_status(
         >>> read_status(Folder(tempfile.mkdtemp()), wait_s=0.0).version
         0
     """
-    store = open_store(store)
+    store = open_for_reading(store)
     before, begun = read_members(store), time.monotonic()
     time.sleep(wait_s)
     now, passed_s = read_members(store), time.monotonic() - begun
-    records: list[Record] = read_records(store)
-    last = records[-_RECENT_VERSIONS:]
+    fragments = [_recent_records(store, place) for place in places(store)] or [{}]
+    last, (norms, refused) = fragments[0], _norms_and_refusals(fragments)
     moves, latest = collections.Counter[int](), collections.Counter[int]()
-    for record in last:
-        for move in record.moves:
+    for version, record in last.items():
+        for move in map(Offer.of, record["moves"]):
             moves[move.learner] += 1
-            delay = record.version - move.base
-            latest[move.learner] = max(latest[move.learner], delay)
+            latest[move.learner] = max(latest[move.learner], version - move.base)
     learners = []
-    for who in sorted(now.keys() | moves.keys()):
+    for who in sorted(now.keys() | moves.keys() | refused.keys()):
         heartbeat = now.get(who, {})
         earlier = before.get(who, {})
         steps = heartbeat.get("steps", 0)
@@ -112,10 +126,33 @@ def read_status(
         waited_s = heartbeat.get("waited_s", 0.0)
         facts = steps, rate, waited_s, moves[who], latest[who]
         unsent = heartbeat.get("unsent_steps", 0), heartbeat.get("residual", 0.0)
-        learners.append(LearnerStatus(who, state, *facts, *unsent))
+        health = norms.get(who), heartbeat.get("loss"), refused[who]
+        learners.append(LearnerStatus(who, state, *facts, *unsent, *health))
+    names = store.names("0")
+    saved = tuple(sorted({*numbered(names, "kept"), *numbered(names, "state")}))
     if not last:
-        return RunStatus(0, 0.0, 0.0, 0, learners)
-    took_s = last[-1].seconds - last[0].seconds
-    age_s = max(time.time() - last[-1].seconds, 0.0)
-    every_s = took_s / max(len(last) - 1, 1)
-    return RunStatus(last[-1].version + 1, age_s, every_s, len(last), learners)
+        return RunStatus(0, 0.0, 0.0, 0, learners, saved)
+    times = [record["seconds"] for record in last.values()]
+    age_s = max(time.time() - times[-1], 0.0)
+    every_s = (times[-1] - times[0]) / max(len(last) - 1, 1)
+    return RunStatus(max(last) + 1, age_s, every_s, len(last), learners, saved)
+
+
+def _recent_records(store: Store, place: str) -> dict[int, dict[str, Any]]:
+    return dict(list(read_fields(store, place).items())[-_RECENT_VERSIONS:])
+
+
+def _norms_and_refusals(
+    fragments: list[dict[int, dict[str, Any]]],
+) -> tuple[dict[int, float], collections.Counter[int]]:
+    """Return each learner's newest norm over all fragments, and its refused moves."""
+    norms, refused = dict[int, float](), collections.Counter[int]()
+    for records in fragments:
+        newest = {}
+        for record in records.values():
+            outliers = [Offer.of(name) for name in record.get("refused", ())]
+            refused.update(move.learner for move in outliers)
+            moves = [*map(Offer.of, record["moves"]), *outliers]
+            newest |= {x.learner: x.norm for x in moves if x.step is not None}
+        norms |= {k: math.hypot(norms.get(k, 0.0), x) for k, x in newest.items()}
+    return norms, refused

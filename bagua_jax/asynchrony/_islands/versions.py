@@ -8,57 +8,85 @@ is no leader, and the other learners continue if one dies.
 
 The blobs of fragment P of the model, with K a version::
 
-    P/move.LEARNER.COUNT.BASE.SIZE   a compressed move from version BASE
-    P/move.LEARNER.COUNT.BASE.SIZE.last   the final move of a learner that has left
+    P/move.LEARNER.COUNT.BASE.SIZE.STEP.NORM   a compressed move from version BASE
+    P/move.[...].last                the final move of a learner that has left
+    P/joined.LEARNER.TOKEN           marks a learner that joined before version 1
     P/left.LEARNER.TOKEN             marks a learner that left before version 1
     P/round.K                        the record: which moves make version K + 1
     P/state.K                        outer model and optimizer, for learners that join
     P/arrays/K.TOKEN.I               the large arrays of that state, one blob each
     P/history.K                      records before K that were dropped
+    P/kept.K, P/keep.N               an older state; asks to keep N of them
+    P/every.N                        asks for a state every N versions, to save space
 
-A state is written every ``save_every`` versions. Blobs from before the older of the two
-newest states are dropped. Three rules keep the chain consistent:
+A state is written at versions 0 and 1, every ``save_every`` versions, and when the last
+learner leaves. Blobs from before the older of the two newest states are dropped. Four
+rules keep the chain consistent:
 
 - Records before the oldest state are not read and not written. A learner that needs one
   loads the newest state instead.
 - A record holds the digest of the previous one. If a learner's history differs from the
   store's, because the store was lost and created again, the learner loads a state.
 - A learner that is ahead of a new store writes its state there.
+- If a blob that the next version needs is damaged, and there is no later state, the
+  chain is cut there. The store then counts as new.
 """
 
-import functools
+import contextlib
 import hashlib
-import json
 import logging
-import os
+import math
+import random
 import secrets
 import threading
 import time
-from bisect import bisect
+import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
+from bagua_jax.asynchrony._islands.arithmetic import Arithmetic, host_arrays, is_linear
+from bagua_jax.asynchrony._islands.blocks import reopen_blocks
 from bagua_jax.asynchrony._islands.members import Members
-from bagua_jax.asynchrony._messages import Kind, Layout, Message, decode, encode
-from bagua_jax.asynchrony.hub import open_store
-from bagua_jax.asynchrony.outer import OuterSteps, on_host
-from bagua_jax.asynchrony.stores import (
-    Store,
-    Unreachable,
-    Write,
-    drop_all,
-    news,
-    patiently,
+from bagua_jax.asynchrony._islands.outliers import Norms, outliers
+from bagua_jax.asynchrony._islands.records import (
+    Damaged,
+    Dropped,
+    Listing,
+    Move,
+    Offer,
+    Record,
+    numbered,
+    read_records,
+    seal,
+    unseal,
 )
+from bagua_jax.asynchrony._islands.states import States, is_full
+from bagua_jax.asynchrony._messages import (
+    Kind,
+    Layout,
+    Message,
+    Refused,
+    decode,
+    encode,
+)
+from bagua_jax.asynchrony.stores import Store, Unreachable, Write, news, patiently
+
+__all__ = ["Chain", "Listing", "Move", "Record", "Rules", "read_records"]
+
+REWOUND = b"rewound."
+"""The start of the blob ``run`` after a return to an older version."""
 
 _log = logging.getLogger("bagua_jax.asynchrony.chain")  # users configure this name
 _PAUSE_S = 0.02  # delay before a retry, if a blob was deleted or a request failed
 _FIRST_STATE_S = 10.0  # longest wait for the first learner to write the initial state
-# Arrays of a state with at least this many bytes are stored as separate blobs.
-_SEPARATE_BYTES = 1 << 20
+# Seconds that a blob may be missing before it counts as lost. A network file system
+# shows new files late.
+_MISSING_S = 10.0
+_REMIND_S = 60.0  # shortest time between two messages about the same kind of wait
+_ROOM_PAUSE_S = 2.0  # longest pause between two attempts to make room
 # Longest wait for the store to change, so that a request to stop is noticed.
 _LONGEST_WAIT_S = 1.0
 
@@ -73,6 +101,10 @@ class Rules(NamedTuple):
         discount: factor on a move's weight for each version that it is late.
         most_late: a move that is this many versions late is not sent.
         save_every: number of versions between two saved states.
+        local_steps: steps in a round, for moves that do not state their step.
+        refuse_above: the factor of :func:`outliers`.
+        keep_states: number of older states to keep; ``None`` for the run's number.
+        has_notes: whether names of moves state step and norm, as in protocol 2.
     """
 
     quorum: int | None = None
@@ -81,71 +113,10 @@ class Rules(NamedTuple):
     discount: float = 1.0
     most_late: int = 8
     save_every: int = 20
-
-
-class Move(NamedTuple):
-    """A move (one learner's model update), as described by its name in the store."""
-
-    learner: int
-    count: int  # position among this learner's moves, from 1
-    base: int  # the version that the learner started from
-    size: int  # steps, samples or tokens in the move
-    is_last: bool = False  # its learner has left, and waits for no version
-
-    @staticmethod
-    @functools.lru_cache(maxsize=1 << 14)  # the same names are listed repeatedly
-    def of(name: str) -> "Move":
-        """Parse the name of a move's blob."""
-        learner, count, base, size = map(int, name.split(".")[1:5])
-        return Move(learner, count, base, size, name.endswith(".last"))
-
-    @property
-    def name(self) -> str:
-        """The name of the blob."""
-        return ".".join(["move", *map(str, self[:4])]) + ".last" * self.is_last
-
-
-class Record(NamedTuple):
-    """The moves that turned one version of the outer model into the next."""
-
-    version: int  # the version before the moves were merged
-    moves: tuple[Move, ...]
-    by: int  # the learner that wrote it
-    seconds: float  # Unix time, by that learner's clock
-
-
-class Listing(NamedTuple):
-    """The blobs that the store holds for one fragment of the model, by kind."""
-
-    moves: list[Move]
-    rounds: set[int]
-    states: list[int]
-
-    @classmethod
-    def of(cls, names: Sequence[str]) -> "Listing":
-        """Group blob names by their first word."""
-        names = sorted(names)
-
-        # "/" follows "." in ASCII, so the slice has all names that start with "word."
-        def of_kind(word: str) -> list[str]:
-            return names[bisect(names, f"{word}.") : bisect(names, f"{word}/")]
-
-        rounds, states = (map(_version_of, of_kind(x)) for x in ("round", "state"))
-        return cls(sorted(map(Move.of, of_kind("move"))), set(rounds), sorted(states))
-
-    @property
-    def newest(self) -> int:
-        """The newest version that can be built from these blobs; -1 if none."""
-        return max([*self.states, max(self.rounds, default=-2) + 1])
-
-
-@functools.lru_cache(maxsize=1 << 10)
-def _version_of(name: str) -> int:
-    return int(name.partition(".")[2])
-
-
-class _Dropped(Exception):
-    """A blob is no longer in the store."""
+    local_steps: int = 1
+    refuse_above: float = math.inf
+    keep_states: int | None = None
+    has_notes: bool = False
 
 
 def _shapes(tree: Any) -> tuple[jax.ShapeDtypeStruct, ...]:
@@ -158,6 +129,15 @@ def _nbytes(arrays: Sequence[jax.ShapeDtypeStruct]) -> int:
 
 def _digest(data: bytes) -> str:
     return hashlib.blake2b(data, digest_size=8).hexdigest()
+
+
+def _checksum(arrays: Iterable[np.ndarray]) -> int:
+    found = 0
+    for x in arrays:
+        found = zlib.crc32(
+            np.ascontiguousarray(x).reshape(-1).view(np.uint8).data, found
+        )
+    return found
 
 
 class Chain:
@@ -177,13 +157,15 @@ class Chain:
         outer: the outer model and its optimizer's state.
         version: how many records have been merged into it.
         merged: the moves of the last merged record.
+        step: the run's step: the largest at the end of a move.
+        refusal: why this learner's last move was refused; empty if it was not.
     """
 
     def __init__(
         self,
         store: Store,
         place: str,
-        steps: OuterSteps,
+        steps: Arithmetic,
         part: Any,
         facts: np.ndarray,
         members: Members,
@@ -192,7 +174,15 @@ class Chain:
         self._store, self._place, self._steps = store, place, steps
         self._facts, self._members, self._rules = facts, members, rules
         self.outer, self.version = steps.start(part), 0
-        self.merged: list[Move] = []
+        self.merged: list[Offer] = []
+        self.step, self._norms, self.refusal = 0, Norms(), ""
+        self._states, self._has_joined = States(store, place), False
+        self._damaged: dict[int, str] = {}  # states that failed a check, and how
+        # Where the chain could not be followed (version, digest), and since when.
+        self._stuck: tuple[tuple[int, str], float] | None = None
+        self._awaited: Offer | None = None  # the move whose record this learner awaits
+        self._awaited_since, self._remind_at = 0.0, 0.0
+        self._room_at, self._was_full = 0.0, False
         # Maps each learner to the count of its last merged move.
         self._merged_counts: dict[str, int] = {}
         self._last_digest = "start"  # digest of the last record
@@ -200,17 +190,18 @@ class Chain:
         # The last model update that this learner sent. It is None if the write had to
         # be repeated, because the blob may then remain in the store after its record
         # was deleted.
-        self._last_move: Move | None = None
+        self._last_move: Offer | None = None
         self._quorum_since: float | None = None
-        self._messages: dict[Move, bytes] = {}  # moves that were fetched while waiting
+        self._messages: dict[Offer, bytes] = {}  # own moves, and those fetched early
         # The version at which this learner's outer state differed from the digest in a
         # record.
         self._differs_at: int | None = None
         # The ID of the store's content; it changes if the store is reset.
-        self._run_id = b""
+        self._run_id: bytes | None = None
+        self._is_ahead = False  # whether the store has lost versions
         self._is_synced = False  # whether that ID was checked since the last error
         self._saving: threading.Thread | None = None
-        self._stopped, self._leaves_at_once = threading.Event(), False
+        self._stopped, self._leaves_at_once = members.patience, False
         self._names: list[str] = []  # the blob names that the store last listed
         # Whether `_names` came with the reply to a write, and is not processed yet.
         self._has_new_listing = False
@@ -221,25 +212,35 @@ class Chain:
         )
         # The memory budget for moves that are read before their record exists.
         self._prefetch_bytes = _nbytes(_shapes(self.outer.model))
-        self._is_last_move_exact = getattr(steps, "is_linear", False)
-        self._on_host = getattr(steps, "arrays", on_host)
+        self._is_last_move_exact = is_linear(steps)
 
     # --- methods that a learner calls ---
 
     def join(self) -> None:
-        """Load the newest version, or start a new run with this learner's model."""
-        self._retry(self._sync_with_store)
-        self._retry(self._follow)
-        self._names = self._retry(lambda: self._store.names(self._place))
+        """Load the newest version, or start a new run with this learner's model.
+
+        Raises:
+            ValueError: if the store has no whole state.
+        """
+        self.retry(self._sync_with_store)
+        self.retry(self._follow)
+        self._names = self.retry(lambda: self._store.names(self._place))
         moves = Listing.of(self._names).moves
         own = [move.count for move in moves if move.learner == self._number]
         self._count = max([self._merged_counts.get(str(self._number), 0), *own])
-        if self._members.is_named:  # the same learner returns: others must wait again
-            marks = [x for x in self._names if x.startswith(f"left.{self._number}.")]
-            for mark in marks:
-                self._retry(lambda x=mark: self._store.drop(f"{self._place}/{x}"))
+        self.step = max([self.step, *(move.step or 0 for move in moves)])
+        self.retry(self._update_marks)
+        self._has_joined = True
 
-    def send(self, message: list[Any], base: int, size: int, is_last: bool) -> bool:
+    def send(
+        self,
+        message: list[Any],
+        base: int,
+        size: float,
+        is_last: bool,
+        step: int = 0,
+        norm: float = 0.0,
+    ) -> bool:
         """Write a move (this learner's model update) to the store.
 
         Args:
@@ -247,17 +248,27 @@ class Chain:
             base: the version that the learner started from.
             size: steps, samples or tokens in the move.
             is_last: whether the learner leaves after it.
+            step: the run's step at the end of the move.
+            norm: the norm of the move, per round of local steps.
 
         Returns:
-            Whether the move was sent. A move that would be too late is not sent.
+            Whether the move was sent. A move that would be too late is not sent, and
+            neither is a last move that would be refused.
 
         Raises:
             Unreachable: if the store gives no answer after :meth:`stop`.
         """
-        self._blobs = {k: x for k, x in self._blobs.items() if k.startswith("move.")}
-        move = Move(self._number, self._count + 1, base, size, is_last)
-        head = Message(Kind.GIVE, self._number, move.count, base + 1, size)
+        # Keep only the moves that a later record may need.
+        waiting = {x.name for x in self._unmerged(Listing.of(self._names).moves)}
+        self._blobs = {k: x for k, x in self._blobs.items() if k in waiting}
+        move, self.refusal = self._offer(base, size, is_last, step, norm), ""
+        if is_last and (refused := self._outliers([move])):
+            self._report_refusal(move, refused[move])
+            return False
         arrays = tuple(map(np.asarray, message))
+        # Readers of protocol 1 ignore the two fields that hold the checksum.
+        head = Message(Kind.GIVE, move.learner, move.count, base + 1)
+        head = head._replace(steps=_checksum(arrays), finished=True)
         data = encode(head._replace(arrays=arrays), self._layout_of(move))
         del arrays, message[:]
         try:
@@ -266,29 +277,69 @@ class Chain:
             is_written, is_unknown, self._count = False, True, move.count
         if not is_written:
             self._is_synced = False
-            self._retry(self._sync_with_store)
-            found = self._retry(self._list)
+            self.retry(self._sync_with_store)
+            found = self.retry(self._list)
             if found.newest < base + self._rules.most_late:
-                self._retry(lambda: self._fetch_news(write=Write(move.name, data)))
+                self.retry(lambda: self._fetch_news(write=Write(move.name, data)))
             elif not (is_unknown and self._has_arrived(move, found)):
                 return False
         self._count, self._messages[move] = move.count, data
         self._last_move = move if self._is_synced and not is_unknown else None
+        if not is_last:
+            self._awaited, self._awaited_since = move, time.monotonic()
         return True
 
-    def follow(self, was_sent: bool) -> None:
+    def follow(self, was_sent: bool, gives_up: Callable[[], bool] = bool) -> None:
         """Merge records until this learner's last update is in the outer model.
 
-        If ``was_sent`` is false, merge all records that are in the store.
+        Args:
+            was_sent: if it is false, merge all records that are in the store.
+            gives_up: returns whether to stop waiting for the other learners.
 
         Raises:
             Unreachable: if the store gives no answer after :meth:`stop`.
         """
+
+        def is_done() -> bool:
+            return not (self._awaited and self._unmerged([self._awaited])) or gives_up()
+
         if was_sent:
-            me = str(self._number)
-            self._follow_until(lambda: self._merged_counts.get(me, 0) >= self._count)
+            self._follow_until(is_done)
         else:
-            self._retry(self._follow)
+            self.retry(self._follow)
+        self._awaited = None
+
+    @property
+    def newest(self) -> int:
+        """The newest version in the store, when it was last listed."""
+        return self._listing(self._names).newest
+
+    def waiting(self) -> list[Offer]:
+        """Merge all records that are in the store; return the moves that have none."""
+        self._is_synced = False
+        self.retry(self._sync_with_store)
+        self.retry(self._follow)
+        return self._unmerged(Listing.of(self._names).moves)
+
+    def merge_rest(self) -> bool:
+        """Make a version of the moves that no learner waits for; return whether it did.
+
+        Call it only if no other learner is running.
+        """
+        before = None
+        while (moves := self.waiting()) and before in (None, self.version):
+            before = self.version
+            if self._missing_at_start(moves) > 0:
+                return False
+            self.retry(lambda moves=moves: self._write_record(moves))
+        return before is not None
+
+    def save_newest(self) -> None:
+        """Save the current version if the store has no state of it."""
+        self.finish_saving()
+        if self.version > max(self.retry(self._list).states, default=-1):
+            self.retry(self._save_unless_there)
+            self.retry(self._states.tidy)
 
     def withdraw(self) -> None:
         """Tell others not to wait for this learner to complete the first quorum."""
@@ -296,10 +347,38 @@ class Chain:
         counts_already = any(not move.is_last for move in sent)
         if self.version > 0 or self._rules.first_quorum == 1 or counts_already:
             return
+        name = f"left.{self._number}.{self._members.token}"
         try:
-            self._put(f"left.{self._number}.{self._members.token}", b"")
-        except (Unreachable, OSError, ValueError) as error:
-            _log.warning("learner %d: others may wait for it: %s", self._number, error)
+            patiently(lambda: self._put(name, b""), self._stopped)
+        except (OSError, ValueError) as error:
+            _log.warning(
+                "learner %d: others wait one lease for it: %s", self._number, error
+            )
+
+    def make_room(self) -> None:
+        """Free space in a full store; no exchange may be running in another thread."""
+        if time.monotonic() < self._room_at or self._run_id is None:
+            return
+        if not self._was_full:
+            self._was_full = True
+            _log.warning(
+                "learner %d: the store is full, so older blobs are dropped and states "
+                "are saved more often. Fragment %s needs at least three states of %.3g "
+                "MB, and two moves of %.3g MB for each learner. A smaller save_every "
+                "needs less disk space.",
+                self._number,
+                self._place,
+                _nbytes(self._layout.full) / 1e6,
+                _nbytes(self._layout.compressed) / 1e6,
+            )
+        self.finish_saving()
+        with contextlib.suppress(Unreachable):
+            save = self._save_unless_there
+            self._states.make_room(self.version, self._layout.full, save)
+        # A random pause keeps two learners from filling the room together every time.
+        self._room_at = time.monotonic() + random.SystemRandom().uniform(
+            0, _ROOM_PAUSE_S
+        )
 
     def finish_saving(self) -> None:
         """Wait until a state that is being written is in the store."""
@@ -317,6 +396,17 @@ class Chain:
     def _number(self) -> int:
         return self._members.number
 
+    def _offer(
+        self, base: int, size: float, is_last: bool, step: int, norm: float
+    ) -> Offer:
+        if not self._rules.has_notes:
+            size = max(round(size), 1)
+        size = int(size) if size == int(size) else size
+        move = Offer(self._number, self._count + 1, base, size, is_last)
+        if self._rules.has_notes:
+            move.step, move.norm = step, float(f"{norm:.4g}")
+        return move
+
     def _layout_of(self, move: Move) -> Layout:
         if move.is_last and self._is_last_move_exact:
             return self._layout._replace(compressed=_shapes(self.outer.model))
@@ -325,13 +415,41 @@ class Chain:
     def _put(self, name: str, data: bytes, once: bool = False) -> bool:
         return self._store.put(f"{self._place}/{name}", data, once)
 
-    def _get(self, name: str) -> bytes | None:
-        return self._blobs.pop(name, None) or self._store.get(f"{self._place}/{name}")
+    def _get(self, name: str) -> bytes:
+        """Read a blob, or raise ``Dropped``."""
+        path = f"{self._place}/{name}"
+        data = self._blobs.pop(name, None) or self._store.get(path)
+        if data is None:
+            raise Dropped(path)
+        return data
 
     def _list(self) -> Listing:
-        return Listing.of(self._store.names(self._place))
+        return self._listing(self._store.names(self._place))
 
-    def _send_at_once(self, move: Move, data: bytes) -> bool:
+    def _listing(self, names: Sequence[str]) -> Listing:
+        """Group blob names, without the states that are known to be damaged."""
+        found = Listing.of(names)
+        return found._replace(
+            states=[k for k in found.states if k not in self._damaged]
+        )
+
+    def _update_marks(self) -> None:
+        """Write this learner's marks, and drop those that they replace."""
+        replaced, marks = ["every.", f"joined.{self._number}."], []
+        if self._members.is_named:  # the same learner returns: others must wait again
+            replaced.append(f"left.{self._number}.")
+        if self.version == 0 and self._rules.first_quorum > 1:
+            marks.append(f"joined.{self._number}.{self._members.token}")
+        if self._rules.keep_states is not None:
+            replaced.append("keep.")
+            marks.append(f"keep.{self._rules.keep_states}")
+        for name in marks:
+            self._put(name, b"")
+        for name in self._names:
+            if name.startswith(tuple(replaced)) and name not in marks:
+                self._store.drop(f"{self._place}/{name}")
+
+    def _send_at_once(self, move: Offer, data: bytes) -> bool:
         """Try to write a move in one round trip; return whether it was written.
 
         It is not written if it is too many versions late, if the store may have been
@@ -348,9 +466,9 @@ class Chain:
         waits = not (move.is_last or self._has_quorum(waiting))
         return self._fetch_news(_PAUSE_S if waits else 0.0, write)
 
-    def _has_arrived(self, move: Move, found: Listing) -> bool:
+    def _has_arrived(self, move: Offer, found: Listing) -> bool:
         """Whether this model update is in the store, although no reply confirmed it."""
-        self._retry(self._follow)
+        self.retry(self._follow)
         is_merged = self._merged_counts.get(str(move.learner), 0) >= move.count
         return is_merged or move in found.moves
 
@@ -364,7 +482,7 @@ class Chain:
         self._blobs |= found.blobs
         return found.is_written
 
-    def _retry(self, act: Callable[[], Any]) -> Any:
+    def retry(self, act: Callable[[], Any]) -> Any:
         """Retry until the store answers; after an error, sync with the store again.
 
         The store may then be a new hub with a different history.
@@ -373,11 +491,16 @@ class Chain:
         def attempt() -> Any:
             try:
                 return act()
-            except Unreachable:
-                self._is_synced = False
+            except Unreachable as error:
+                self._after_failure(error)
                 raise
 
         return patiently(attempt, self._stopped)
+
+    def _after_failure(self, error: Unreachable) -> None:
+        self._is_synced = False
+        if is_full(error):
+            self.make_room()
 
     def _sync_with_store(self) -> None:
         """Make sure that the store and this learner have the same history.
@@ -388,32 +511,40 @@ class Chain:
             return
         run = self._store.get("run")
         if run is None:
-            mine = f"{self._number}.{secrets.token_hex(8)}".encode()
             self._store.put("facts", self._facts.tobytes(), once=True)
-            self._store.put("run", mine, once=True)
+            self._store.put("run", self._new_run_id(), once=True)
             run = self._store.get("run") or b""
         self._has_new_listing = False
-        if run != self._run_id:
-            self._blobs, self._last_move = {}, None
+        if run != self._run_id and run.startswith(REWOUND) and self._has_joined:
+            raise RuntimeError(
+                "Island: the run has returned to an older version since learner "
+                f"{self._number} joined. Start it again."
+            )
+        if run != self._run_id or self._is_ahead:
+            self._blobs, self._last_move, self._damaged = {}, None, {}
             if not run.startswith(b"%d." % self._number):  # wait for the run's creator
                 self._store.names(self._place, [], _FIRST_STATE_S)
             found, is_own = self._list(), False
             if found.newest < self.version or found.newest < 0:  # the store is behind
                 is_own = self._save(*self._state())
                 found = self._list()
-            if not (is_own and found.states == [self.version]):
-                self._load_newest_state(found)
+            if not (is_own and found.states[-1:] == [self.version]):
+                self._load_first_state(found)
             for move, data in list(self._messages.items()):
                 if move.learner == self._number:  # it was sent to the previous store
                     self._put(move.name, data)
-        self._run_id, self._is_synced = run, True
+        self._run_id, self._is_synced, self._is_ahead = run, True, False
+
+    def _new_run_id(self) -> bytes:
+        return f"{self._number}.{secrets.token_hex(8)}".encode()
 
     # --- following the chain ---
 
     def _follow(self) -> None:
         """Merge all records that are in the store."""
-        newest = self._list().newest
-        self._follow_until(lambda: self.version >= newest)
+        self._names, self._has_new_listing = self._store.names(self._place), False
+        newest = self.newest
+        self._follow_until(lambda: self.version >= min(newest, self.newest))
 
     def _follow_until(self, done: Callable[[], bool]) -> None:
         """Merge records until ``done``, writing any that have enough moves."""
@@ -421,14 +552,15 @@ class Chain:
         while not done():
             if self._leaves_at_once:
                 raise Unreachable("this learner has left")
-            self._retry(self._sync_with_store)
+            self.retry(self._sync_with_store)
             try:
                 if not self._has_new_listing:
                     self._fetch_news(wait_s)
                 self._has_new_listing = False
-                wait_s = self._advance(Listing.of(self._names))
-            except Unreachable:
-                self._is_synced, wait_s = False, 0.0
+                wait_s = self._advance(self._listing(self._names))
+            except Unreachable as error:
+                self._after_failure(error)
+                wait_s = 0.0
                 if self._stopped.wait(_PAUSE_S):
                     raise
 
@@ -439,19 +571,19 @@ class Chain:
         """
         if self._must_load_state(found):
             self._load_newest_state(found)
-            return 0.0
-        before = self.version
-        while self.version in found.rounds:
-            record = self._get(f"round.{self.version}")
-            if record is None or not self._merge(record):
-                self._load_newest_state(self._list())
-                return 0.0
-        if self.version != before:
-            return 0.0
-        if not found.states:  # the store was emptied
+        elif max(found.rounds, default=-1) >= self.version:
+            self._merge_records(found)
+        elif found.newest < self.version:  # the store was emptied, or its chain cut
+            self._is_synced, self._is_ahead = False, True
+        elif self._awaited and self._awaited not in found.moves:
+            if data := self._messages.get(self._awaited):
+                self._put(self._awaited.name, data)
+            else:
+                self._awaited = None
             self._is_synced = False
-            return 0.0
-        return self._propose(found)
+        elif self._awaited:
+            return self._propose(found)
+        return 0.0
 
     def _must_load_state(self, found: Listing) -> bool:
         """Whether this learner cannot continue from its own version."""
@@ -463,50 +595,144 @@ class Chain:
         drifted = self._differs_at is not None and found.states[-1] >= self._differs_at
         return is_left_behind or drifted
 
-    def _unmerged(self, moves: Iterable[Move]) -> list[Move]:
+    def _merge_records(self, found: Listing) -> None:
+        """Merge the listed records, or find a way past the first one that fails."""
+        try:
+            while self.version <= max(found.rounds):
+                if not self._merge(self._get(f"round.{self.version}")):
+                    name = f"{self._place}/round.{self.version}"
+                    self._cut_if_stuck(f"{name} does not follow the record before it")
+                    self._load_newest_state(self._list())
+                    return
+        except Dropped as error:
+            if not self._load_newest_state(self._list(), after=self.version):
+                self._cut_if_stuck(f"{error} is missing")
+        except Damaged as error:
+            if self._load_newest_state(self._list(), after=self.version):
+                _log.warning("%s; a later state is used.", error)
+            else:
+                self._cut_if_stuck(str(error), patience_s=0.0)
+
+    def _cut_if_stuck(self, fault: str, patience_s: float | None = None) -> None:
+        """Cut the chain at this version, if it has failed here before, long enough."""
+        here, now = (self.version, self._last_digest), time.monotonic()
+        if self._stuck is None or self._stuck[0] != here:
+            self._stuck = here, now  # read it again first: the read may have failed
+        elif now - self._stuck[1] >= (_MISSING_S if patience_s is None else patience_s):
+            _log.warning(
+                "%s, so the run continues from version %d instead of %d.",
+                fault,
+                self.version,
+                self.newest,
+            )
+            reopen_blocks(self._store, self.version)
+            self._states.cut(self.version)
+            self._store.put("run", run := self._new_run_id())
+            self._run_id, self._stuck, self._last_move = run, None, None
+            self._names, self._blobs = self._store.names(self._place), {}
+            self._damaged = {k: x for k, x in self._damaged.items() if k <= here[0]}
+
+    def _unmerged(self, moves: Iterable[Offer]) -> list[Offer]:
         heard = {int(learner): count for learner, count in self._merged_counts.items()}
         return [move for move in moves if move.count > heard.get(move.learner, 0)]
+
+    def _missing_at_start(self, waiting: Sequence[Move]) -> int:
+        """Count the learners that the first version still waits for."""
+        if self.version > 0 or self._rules.first_quorum == 1:
+            return 0
+        senders = {move.learner for move in waiting if not move.is_last}
+        marks = [
+            x.split(".") for x in self._names if x.startswith(("left.", "joined."))
+        ]
+        gone = {
+            token
+            for kind, number, token in marks
+            if kind == "left"
+            or (int(number) not in senders and self._members.has_lapsed(token))
+        }
+        return self._rules.first_quorum - len(gone) - len(senders)
 
     def _has_quorum(self, waiting: Sequence[Move]) -> bool:
         senders = {move.learner for move in waiting if not move.is_last}
         here = self._members.training() | senders
         enough = max(min(self._rules.quorum or len(here), len(here)), 1)
-        if self.version == 0:
-            left = sum(name.startswith("left.") for name in self._names)
-            enough = max(enough, self._rules.first_quorum - left)
-        return len(senders) >= enough
+        return len(senders) >= enough and self._missing_at_start(waiting) <= 0
 
     def _propose(self, found: Listing) -> float:
         """Write the next record if enough moves have arrived."""
         waiting = self._unmerged(found.moves)
+        senders = {move.learner for move in waiting if not move.is_last}
         if not self._has_quorum(waiting):
             self._quorum_since = None
+            self._explain_wait(self._missing_at_start(waiting), senders)
             return self._prefetch(waiting, _LONGEST_WAIT_S)
         now = time.monotonic()
         self._quorum_since = self._quorum_since or now
         left_s = self._quorum_since + self._rules.grace_s - now
-        senders = {move.learner for move in waiting if not move.is_last}
         if left_s > 0 and self._members.training() - senders:
             return self._prefetch(waiting, min(left_s, _LONGEST_WAIT_S))
+        self._write_record(waiting)
+        return 0.0
+
+    def _explain_wait(self, missing: int, senders: set[int]) -> None:
+        """Say what this learner waits for, if it has waited for long."""
+        now, lease_s = time.monotonic(), self._members.lease_s
+        waited_s = now - self._awaited_since
+        usual_s = min(lease_s / 2, 3.0) if missing > 0 else lease_s / 2
+        if waited_s < usual_s or now < self._remind_at:
+            return
+        self._remind_at = now + _REMIND_S
+        if missing > 0:
+            what = f"{missing} more of first_quorum={self._rules.first_quorum} learners"
+        else:
+            late = sorted(self._members.training() - senders)
+            what = f"a move of learner {', '.join(map(str, late))}"
+        _log.warning(
+            "learner %d has waited %.0f s for %s.", self._number, waited_s, what
+        )
+
+    def _write_record(self, waiting: Sequence[Offer]) -> None:
+        refused = self._outliers(waiting)
+        moves = sorted(waiting, key=lambda move: move.is_last)
         # The count of each learner's last move.
         counts = {str(move.learner): move.count for move in waiting}
         record = {
-            "moves": [move.name for move in sorted(waiting, key=lambda m: m.is_last)],
+            "moves": [move.name for move in moves if move not in refused],
             "heard": self._merged_counts | counts,
             "before": self._last_digest,
             "by": self._number,
             "seconds": time.time(),
         }
+        if refused:
+            record["refused"] = {move.name: usual for move, usual in refused.items()}
         if self._is_saved(self.version):
             record["state"] = self._steps.digest(self.outer)
-        name, data = f"round.{self.version}", json.dumps(record).encode()
+        name, data = f"round.{self.version}", seal(record)
         if self._fetch_news(write=Write(name, data, once=True)):
             # Cache the record instead of merging it now: the list of names that came
             # with the write shows whether it has already been archived.
             self._blobs[name] = data
-        return 0.0
 
-    def _prefetch(self, moves: Sequence[Move], wait_s: float) -> float:
+    def _outliers(self, moves: Sequence[Offer]) -> dict[Offer, float]:
+        def model_norm() -> float:
+            count = len(jax.tree.leaves(self.outer.model))
+            arrays = zip(
+                range(count), host_arrays(self._steps, self.outer), strict=False
+            )
+            return math.hypot(*(float(np.linalg.norm(x.ravel())) for _, x in arrays))
+
+        return outliers(moves, self._norms, self._rules.refuse_above, model_norm)
+
+    def _report_refusal(self, move: Offer, usual: float) -> None:
+        why = (
+            f"the move of learner {move.learner} up to step {move.step} has the norm "
+            f"{move.norm:.3g}, and the usual norm is {usual:.3g}"
+        )
+        if move.learner == self._number:
+            self.refusal = why
+        _log.warning("learner %d: %s. It is refused as diverged.", self._number, why)
+
+    def _prefetch(self, moves: Sequence[Offer], wait_s: float) -> float:
         """Fetch one move before its record exists, if the memory budget allows.
 
         Return how many seconds the caller may wait for the store to change.
@@ -515,47 +741,71 @@ class Chain:
         for move in moves:
             if move in self._messages or move.name in self._blobs:
                 continue
-            fits = _nbytes(self._layout_of(move).compressed) <= room
-            if fits and (data := self._get(move.name)):
-                self._messages[move] = data
-                return 0.0
+            if _nbytes(self._layout_of(move).compressed) <= room:
+                with contextlib.suppress(Dropped):
+                    self._messages[move] = self._get(move.name)
+                    return 0.0
         return min(wait_s, self._members.stable_s())
 
     def _merge(self, data: bytes) -> bool:
-        """Merge the moves of a record; return whether that was possible."""
-        record = json.loads(data)
+        """Merge the moves of a record; return whether it follows the previous one.
+
+        Raises:
+            Dropped: if a move is not in the store.
+            Damaged: if the record or a move is not whole.
+        """
+        record = unseal(f"{self._place}/round.{self.version}", data)
         if record["before"] != self._last_digest:  # the store has another history
             return False
         if "state" in record:
             self._save_or_check_state(record)
-        moves = [Move.of(name) for name in record["moves"]]
-        sizes = [
-            m.size * self._rules.discount ** (self.version - m.base) for m in moves
+        moves = [Offer.of(name) for name in record["moves"]]
+        refused = {Offer.of(k): x for k, x in record.get("refused", {}).items()}
+        if moves:
+            last = sum(move.is_last for move in moves)
+            exact = {"exact": last} if self._is_last_move_exact else {}
+            messages, weights = self._read(moves), self._weights(moves)
+            self.outer = self._steps.merge(self.outer, messages, weights, **exact)
+        steps = [
+            x.step or self.step + self._rules.local_steps for x in (*moves, *refused)
         ]
-        # All weights are 1 if the sizes are equal.
-        weights = [len(moves) * size / sum(sizes) for size in sizes]
-        last = sum(move.is_last for move in moves)
-        exact = {"exact": last} if self._is_last_move_exact else {}
-        try:
-            outer = self._steps.merge(self.outer, self._read(moves), weights, **exact)
-        except _Dropped:
-            return False
-        self.outer, self.merged = outer, moves
-        self.version, self._merged_counts = self.version + 1, record["heard"]
+        self.step, self._norms = max([self.step, *steps]), self._norms.after(moves)
+        self.version, self.merged = self.version + 1, moves
+        self._merged_counts = record["heard"]
         self._last_digest, self._quorum_since = _digest(data), None
         self._forget_merged()
-        for move in moves:
+        for move in (*moves, *refused):
             if not move.is_last:
                 self._members.heard(move.learner)
+        for move, usual in refused.items():
+            if self._has_joined:
+                self._report_refusal(move, usual)
         return True
 
-    def _read(self, moves: Sequence[Move]) -> Iterator[tuple[np.ndarray, ...]]:
+    def _weights(self, moves: Sequence[Move]) -> list[float]:
+        """Weigh moves by size and delay. If all weigh the same, even 0, each gets 1."""
+        delays = (max(self.version - move.base, 0) for move in moves)
+        sizes = [
+            move.size * self._rules.discount**delay
+            for move, delay in zip(moves, delays, strict=True)
+        ]
+        total = sum(sizes)
+        return [len(moves) * size / total if total else 1.0 for size in sizes]
+
+    def _read(self, moves: Sequence[Offer]) -> Iterator[tuple[np.ndarray, ...]]:
         """Yield the messages one by one, so that few are in memory at a time."""
         for move in moves:
             data = self._messages.get(move) or self._get(move.name)
-            if data is None:
-                raise _Dropped
-            yield decode(data, self._layout_of(move)).arrays
+            try:
+                found = decode(data, self._layout_of(move))
+            except Refused:
+                found = None
+            if found is None or (
+                found.finished and found.steps != _checksum(found.arrays)
+            ):
+                self._messages.pop(move, None)
+                raise Damaged.of(f"{self._place}/{move.name}", data)
+            yield found.arrays
 
     def _forget_merged(self) -> None:
         for move in list(self._messages):
@@ -565,7 +815,9 @@ class Chain:
     # --- states ---
 
     def _is_saved(self, version: int) -> bool:
-        return version > 0 and version % self._rules.save_every == 0
+        # With a state of version 1 there are always two, so `make_room` can drop one.
+        every = min([self._rules.save_every, *numbered(self._names, "every")])
+        return version == 1 or (version > 0 and version % every == 0)
 
     def _save_or_check_state(self, record: dict[str, Any]) -> None:
         """Save the state before a record, or check this learner's state against it.
@@ -574,7 +826,8 @@ class Chain:
         models of such learners would never become equal again.
         """
         if record["by"] == self._number:
-            if self._saving is None or not self._saving.is_alive():
+            is_new = self.version > max(numbered(self._names, "state"), default=-1)
+            if is_new and (self._saving is None or not self._saving.is_alive()):
                 self._saving = threading.Thread(
                     target=self._save_and_tidy, args=self._state(), name="save"
                 )
@@ -584,129 +837,78 @@ class Chain:
 
     def _state(self) -> tuple[int, dict[str, Any], Iterable[np.ndarray]]:
         head = {"heard": self._merged_counts, "before": self._last_digest}
-        return self.version, head, self._on_host(self.outer)
+        head |= {"step": self.step, "norms": self._norms}
+        return self.version, head, host_arrays(self._steps, self.outer)
 
     def _save(self, version: int, head: dict, arrays: Iterable[np.ndarray]) -> bool:
-        """Write a state; return whether no other learner has written it first.
+        """Write a state; return whether no other learner has written it first."""
 
-        Large arrays are sent one by one, so that the host never holds the whole state.
-        """
-        token, small, apart = secrets.token_hex(4), [], {}
-        for k, array in enumerate(arrays):
-            if self._leaves_at_once:
-                raise Unreachable("this learner has left")
-            if array.nbytes < _SEPARATE_BYTES:
-                small.append(array)
-            else:
-                apart[k] = f"arrays/{version}.{token}.{k}"
-                self._put(apart[k], array.tobytes())
-        state = Message(Kind.STATE, self._number, version, arrays=tuple(small))
-        text = json.dumps(head | {"apart": apart}).encode()
-        data = b"\n".join([text, encode(state, self._layout_of_inline_arrays(apart))])
-        if self._put(f"state.{version}", data, once=True):
-            return True
-        for name in apart.values():
-            self._store.drop(f"{self._place}/{name}")
-        return False
+        def until_left() -> Iterator[np.ndarray]:
+            for array in arrays:
+                if self._leaves_at_once:
+                    raise Unreachable("this learner has left")
+                yield array
 
-    def _layout_of_inline_arrays(self, apart: dict[int, str]) -> Layout:
-        full = (x for k, x in enumerate(self._layout.full) if k not in apart)
-        return self._layout._replace(full=tuple(full))
+        return self._states.save(version, head, until_left(), self._layout)
 
-    def _load(self, head: dict[str, Any], data: Any) -> Iterator[np.ndarray]:
-        """Read the arrays of a state, one at a time."""
-        apart = {int(k): name for k, name in head.get("apart", {}).items()}
-        small = iter(decode(data, self._layout_of_inline_arrays(apart)).arrays)
-        for k, like in enumerate(self._layout.full):
-            if k not in apart:
-                yield next(small)
-            elif (found := self._get(apart[k])) is None:
-                raise _Dropped
-            else:
-                yield np.frombuffer(found, like.dtype).reshape(like.shape)
+    def _save_unless_there(self) -> None:
+        if self.version not in Listing.of(self._store.names(self._place)).states:
+            self._save(*self._state())
 
     def _save_and_tidy(self, *state: Any) -> None:
         try:
             self._save(*state)
-            self._tidy()
+            self._states.tidy()
         except Unreachable as error:  # a later save replaces this one
             _log.debug("learner %d: %s", self._number, error)
 
-    def _tidy(self) -> None:
-        """Keep the two newest states and later blobs; archive the older records."""
-        place = self._place
-        found = Listing.of(names := self._store.names(place))
-        if len(found.states) < 2:
-            return
-        *old, oldest, _ = found.states
-        unused = [f"{place}/state.{version}" for version in old]
-        for name in self._store.names(f"{place}/arrays"):
-            if int(name.split(".")[0]) < oldest:
-                unused.append(f"{place}/arrays/{name}")
-        drop_all(self._store, unused)
-        rounds = {f"round.{k}": k for k in sorted(found.rounds) if k < oldest}
-        blobs = news(self._store, place, [x for x in names if x not in rounds]).blobs
-        records = {
-            k: json.loads(data)
-            for name, k in rounds.items()
-            if (data := blobs.get(name) or self._store.get(f"{place}/{name}"))
-        }
-        self._put(f"history.{oldest}", json.dumps(records).encode(), once=True)
-        done = (x for k, one in records.items() for x in (*one["moves"], f"round.{k}"))
-        drop_all(self._store, [f"{place}/{name}" for name in done])
+    def _load_first_state(self, found: Listing) -> None:
+        """Load a state of a store that is new to this learner.
 
-    def _load_newest_state(self, found: Listing) -> None:
-        """Load the newest state that is consistent with the record after it."""
-        for version in reversed(found.states):
-            state = self._get(f"state.{version}")
-            record = self._get(f"round.{version}") if version in found.rounds else None
-            if state is None:
-                continue
-            end = state.index(b"\n")
-            head, data = json.loads(state[:end]), memoryview(state)[end + 1 :]
-            if record is not None and json.loads(record)["before"] != head["before"]:
-                continue
+        Raises:
+            Damaged: if this learner is joining, and the store has no whole state.
+        """
+        while not (self._load_newest_state(found) or self._has_joined):
+            before, found = found, self._list()
+            if found.states in ([], before.states):
+                faults = "; ".join(self._damaged.values()) or "none fits its records"
+                raise Damaged(
+                    f"Island: the store has no whole state of the model: {faults}. "
+                    "Restore the store from a copy, return to a kept state with "
+                    "asynchrony.rewind, or start a new store."
+                )
+
+    def _load_newest_state(self, found: Listing, after: int = -1) -> bool:
+        """Load the newest whole state that is consistent with the record after it.
+
+        Return whether there was one with a version above ``after``.
+        """
+        for version in reversed([k for k in found.states if k > after]):
             try:
-                self.outer = self._steps.place(self.outer, self._load(head, data))
-            except _Dropped:
+                name, layout = f"state.{version}", self._layout
+                head, arrays = self._states.load(name, layout.full, layout)
+                if version in found.rounds and not self._precedes(head, version):
+                    continue
+                self.outer = self._steps.place(self.outer, arrays)
+            except Dropped:
+                continue
+            except Damaged as error:
+                self._damaged[version] = str(error)
+                _log.warning("%s, so that state is not used.", error)
                 continue
             self.version, self._merged_counts = version, head["heard"]
             self._last_digest, self._quorum_since = head["before"], None
+            self.step = head.get("step", version * self._rules.local_steps)
+            self._norms = Norms(*head.get("norms", ()))
             self._differs_at, self._blobs = None, {}
             self._forget_merged()
-            return
+            return True
         time.sleep(_PAUSE_S)
+        return False
 
-
-def read_records(
-    store: str | os.PathLike[str] | Store, fragment: int = 0
-) -> list[Record]:
-    """Read which moves made each version of a run, and when.
-
-    Args:
-        store: the run's store, as :class:`Island` takes it; the run may be active.
-        fragment: the index of a fragment of the model.
-
-    Returns:
-        All records, in order. ``virtual.recorded_islands`` turns them into a schedule.
-    """
-    found: dict[int, dict[str, Any]] = {}
-    store = open_store(store)
-
-    def number(name: str) -> int:
-        return int(name.split(".")[1])
-
-    names = store.names(str(fragment))
-    # Read the oldest history first, so that a record that was written again later is
-    # ignored.
-    for name in sorted((x for x in names if x.startswith("history.")), key=number):
-        records = json.loads(store.get(f"{fragment}/{name}") or b"{}")
-        for version, record in records.items():
-            found.setdefault(int(version), record)
-    for name in (x for x in names if x.startswith("round.")):
-        if number(name) not in found and (data := store.get(f"{fragment}/{name}")):
-            found[number(name)] = json.loads(data)
-    return [
-        Record(k, tuple(map(Move.of, x["moves"])), x["by"], x["seconds"])
-        for k, x in sorted(found.items())
-    ]
+    def _precedes(self, head: dict[str, Any], version: int) -> bool:
+        """Whether a state has the history that the next record continues."""
+        try:
+            return unseal("", self._get(f"round.{version}"))["before"] == head["before"]
+        except (Dropped, Damaged):
+            return True

@@ -85,19 +85,16 @@ def _describe_refused(counts: dict[str, int]) -> str:
 def watch(command: WatchCommand) -> int:
     """Print a table of learners."""
     from bagua_jax.asynchrony import read_status
+    from bagua_jax.asynchrony._islands.stored import open_run
     from bagua_jax.experiments._reports.terminal import Table
 
-    if ":" not in command.store and not Path(command.store, "facts").exists():
-        raise ConfigError(
-            f"{command.store}: no islands have used this store. Name the folder that "
-            "the learners pass to Island, or the address of their hub."
-        )
     try:
-        found = read_status(command.store, command.seconds)
-    except (ValueError, ImportError) as error:
+        store, _ = open_run(command.store, None, "watch")
+        found = read_status(store, command.seconds)
+    except (ValueError, ImportError, FileNotFoundError) as error:
         raise ConfigError(str(error)) from None
     headers = ["learner", "", "moves", "largest delay", "steps", "steps/s", "waited"]
-    headers += ["unsent steps", "residual"]
+    headers += ["unsent steps", "residual", "norm", "loss", "refused"]
     rows = []
     for one in found.learners:
         moves = f"{one.moves} of {found.recent}", f"{one.latest} versions"
@@ -110,7 +107,9 @@ def watch(command: WatchCommand) -> int:
         ]
         if one.state == "left":  # a learner deletes these numbers when it leaves
             reported = ["-"] * len(reported)
-        rows.append([str(one.learner), one.state, *moves, *reported])
+        health = ["-" if x is None else f"{x:.3g}" for x in (one.norm, one.loss)]
+        health.append(str(one.refused))
+        rows.append([str(one.learner), one.state, *moves, *reported, *health])
     title = (
         f"version {found.version}, {found.age_s:.0f} s old; a new version every "
         f"{found.every_s:.3g} s"
@@ -118,8 +117,10 @@ def watch(command: WatchCommand) -> int:
     console = base.console()
     console.print(Table(headers, rows, title=title))
     console.print(
-        f"moves, largest delay: in the last {found.recent} versions. residual: norm of "
-        "the compression error that is not sent yet.",
+        f"moves, largest delay, refused: in the last {found.recent} versions. "
+        "residual: norm of the compression error that is not sent yet. "
+        "norm: of the newest move. "
+        f"Saved versions: {', '.join(map(str, found.saved)) or 'none'}.",
         style="dim",
     )
     return 0

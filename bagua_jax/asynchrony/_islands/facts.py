@@ -1,0 +1,267 @@
+"""The facts of a run: the settings that all its learners must share.
+
+The blob ``facts`` is a JSON object with the text of each setting. Since protocol 2 it
+also names the protocol, and has a schema. A learner of protocol 1 (bagua-jax 0.3.1 and
+earlier) shows these as differences, and so does not join. A run keeps the protocol
+with which it began, so that such learners can continue their own runs.
+"""
+
+import ast
+import logging
+import threading
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from bagua_jax import compressors, processes
+from bagua_jax.asynchrony._islands.model import (
+    Array,
+    as_trained,
+    divide,
+    first_difference,
+)
+from bagua_jax.asynchrony._islands.records import Damaged, seal, unseal
+from bagua_jax.asynchrony._messages import read_facts, write_facts
+from bagua_jax.asynchrony.stores import Store, patiently
+from bagua_jax.compressors import Compressor
+from bagua_jax.compressors.text import from_text
+
+_log = logging.getLogger("bagua_jax.asynchrony.islands")
+_PROTOCOL = 2
+_PROTOCOL_KEY, _SCHEMA_KEY = "the protocol of islands", "#schema"
+_LIBRARY = "version of bagua-jax"
+# Settings that the stores of earlier versions do not record.
+_LATER_FACTS = "the outer state", "weighted", "bucket_bytes"
+_PROBE_STEPS = 4096  # outer steps over which two optimizers are compared
+
+
+class Settings(NamedTuple):
+    """The settings of a learner that must be those of the run.
+
+    Attributes:
+        arrays: the leaves of the model.
+        stated: values that are compared by their text, by name.
+        optimizer: the outer optimizer.
+        is_default_optimizer: whether the stated rate and momentum define it.
+        compressor: the compressor of moves.
+        is_default_exchange: whether the stated values define how moves are merged.
+    """
+
+    arrays: Sequence[Array]
+    stated: Mapping[str, Any]
+    optimizer: optax.GradientTransformation
+    is_default_optimizer: bool
+    compressor: Compressor | None
+    is_default_exchange: bool
+
+
+class Facts(NamedTuple):
+    """The facts that a store holds.
+
+    Attributes:
+        data: the blob.
+        stated: the text of each setting.
+        schema: ``arrays``; ``optimizer``, the result of a probe, or ``None`` for the
+            default; and ``is_plain``, whether a reader can merge moves by the stated
+            settings. It is empty in a run of protocol 1.
+    """
+
+    data: bytes
+    stated: dict[str, str]
+    schema: dict[str, Any]
+
+    @property
+    def arrays(self) -> list[Array]:
+        """The leaves of the model; empty in a run of protocol 1."""
+        return [Array(*row) for row in self.schema.get("arrays", ())]
+
+    def value(self, name: str) -> Any:
+        """Return a setting; raise ``ValueError`` if it is not a recorded literal."""
+        try:
+            return ast.literal_eval(self.stated[name])
+        except (KeyError, SyntaxError) as error:
+            raise ValueError(f"{name} is not recorded") from error
+
+
+def read(store: Store, caller: str) -> Facts | None:
+    """Read the facts of a run; ``None`` if the store has none.
+
+    Raises:
+        ValueError: if they are damaged, or of a later protocol.
+    """
+    if (data := store.get("facts")) is None:
+        return None
+    try:
+        stated = unseal("facts", data)
+    except Damaged as error:
+        raise Damaged(
+            f"{caller}: in this store, {error}. Restore that file from a copy. Or "
+            "delete it, and start a learner with the run's settings and version of "
+            "bagua-jax."
+        ) from None
+    protocol = stated.pop(_PROTOCOL_KEY, "1")
+    if int(protocol.split()[0]) > _PROTOCOL:
+        raise ValueError(
+            f"{caller}: the run has protocol {protocol}, and this version knows up to "
+            f"{_PROTOCOL}. Upgrade: pip install --upgrade bagua-jax"
+        )
+    return Facts(data, stated, stated.pop(_SCHEMA_KEY, {}))
+
+
+def agree(store: Store, own: Settings) -> Facts:
+    """Return the run's facts, and store this learner's if it has none.
+
+    Raises:
+        ValueError: if this learner's settings differ from the run's.
+        Unreachable: if the store gives no answer to the first request.
+    """
+    found, never = read(store, "Island"), threading.Event()
+    while found is None:
+        data = _encode(own)
+        patiently(lambda data=data: store.put("facts", data, once=True), never)
+        found = patiently(lambda: read(store, "Island"), never)
+    if not found.schema:
+        own = own._replace(arrays=as_trained(own.arrays))
+    mine, theirs = _texts(own), dict(found.stated)
+    theirs = {name: mine[name] for name in _LATER_FACTS} | theirs
+    versions = theirs.pop(_LIBRARY, None), mine.pop(_LIBRARY)
+    differs = found.schema and first_difference(
+        own.arrays, "this learner", found.arrays
+    )
+    differs = differs or processes.differences(mine, "this learner", theirs, "the run")
+    differs = differs or _compare_optimizers(own, found)
+    if differs:
+        raise ValueError(f"Island: {differs}. Use the same values, or another store.")
+    # Only warn, because later versions must be able to open a stored run.
+    if not found.schema:
+        _log.warning(
+            "the run began with bagua-jax 0.3.1 or earlier, and keeps its format. So "
+            "names of arrays and a custom outer optimizer are not checked, diverged "
+            "moves are not refused, sizes are rounded, and statistics go through the "
+            "outer optimizer. To change that, start a new store from `read_model`."
+        )
+    elif versions[0] != versions[1]:
+        _log.warning(
+            "the run began with bagua-jax %s, and this is %s. All learners that train "
+            "at the same time should have the same version.",
+            *versions,
+        )
+    return found
+
+
+def model_text(arrays: Sequence[Array]) -> str:
+    """Return the fact ``"the model"``, as a store holds it."""
+    text = repr(", ".join(x.kind for x in arrays))
+    return read_facts(write_facts({"": text}))[""]
+
+
+def compressor_of(name: str | None) -> Compressor | None:
+    """Return the built-in compressor with a name, or raise ``ValueError``."""
+    return None if name is None else from_text(name, compressors.REGISTRY, "Island")
+
+
+def default_optimizer(rate: Any, momentum: Any) -> optax.GradientTransformation:
+    """Return the outer optimizer of DiLoCo."""
+    return optax.sgd(rate, momentum, nesterov=True)
+
+
+def _first_fragment(own: Settings) -> list[Array]:
+    return [own.arrays[k] for k in divide(own.arrays, own.stated["fragments"])[0]]
+
+
+def _texts(own: Settings) -> dict[str, str]:
+    part = [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in _first_fragment(own)]
+    state = jax.eval_shape(own.optimizer.init, part)
+    stated = {
+        "the outer state": f"{len(jax.tree.leaves(state))} arrays",
+        _LIBRARY: processes.environment()[_LIBRARY],
+        **own.stated,
+    }
+    texts = read_facts(write_facts({name: repr(x) for name, x in stated.items()}))
+    return {"the model": model_text(own.arrays)} | texts
+
+
+def _encode(own: Settings) -> bytes:
+    is_default = own.is_default_optimizer
+    schema = {
+        "arrays": own.arrays,
+        "optimizer": None if is_default else _probe(own.optimizer, own),
+        "is_plain": is_default
+        and own.is_default_exchange
+        and _is_defined_by_its_name(own.compressor),
+    }
+    protocol = f"{_PROTOCOL} (upgrade bagua-jax to join this run)"
+    return seal({_PROTOCOL_KEY: protocol, **_texts(own), _SCHEMA_KEY: schema})
+
+
+def _is_defined_by_its_name(compressor: Compressor | None) -> bool:
+    """Whether the built-in compressor of the same name is the same program."""
+    if compressor is None:
+        return True
+
+    def program(codec: Any) -> str:
+        def round_trip(x):
+            payload, _ = codec.compress(jax.random.key(0), x, ())
+            return codec.decompress(payload, x)
+
+        vector = jax.ShapeDtypeStruct((1 << 14,), jnp.float32)
+        return jax.jit(round_trip).lower(vector).as_text()
+
+    try:
+        return program(compressor_of(compressor.facts.name)) == program(compressor)
+    except (ValueError, TypeError):
+        return False
+
+
+def _compare_optimizers(own: Settings, run: Facts) -> str:
+    """Describe how the outer optimizer differs from the run's; empty if it does not."""
+    theirs = run.schema.get("optimizer")
+    if not run.schema or (theirs is None and own.is_default_optimizer):
+        return ""
+    if theirs is None:
+        options = (own.stated[x] for x in ("outer_learning_rate", "outer_momentum"))
+        theirs = _probe(default_optimizer(*options), own)
+    for k, (a, b) in enumerate(zip(_probe(own.optimizer, own), theirs, strict=False)):
+        if not np.isclose(a, b, rtol=1e-3, atol=0, equal_nan=True):
+            return (
+                f"outer_optimizer differs: on test moves its step {2**k} ends a path "
+                f"of length {a:.4g} in this learner and {b:.4g} in the run"
+            )
+    return ""
+
+
+def _probe(optimizer: optax.GradientTransformation, own: Settings) -> list[float]:
+    """Return the length of an optimizer's path after 1, 2, 4, ... steps on test moves.
+
+    Unlike a digest of its program, this stays the same when JAX or optax is upgraded.
+    The arrays are tiny copies of the first fragment's. The result is empty for an
+    optimizer that works only with the real shapes.
+    """
+    shapes = [[min(n, 2) for n in x.shape] for x in _first_fragment(own)]
+    model = [np.ones(shape, np.float32) for shape in shapes]
+
+    def step(carry, scale):
+        model, state = carry
+        moves = [
+            scale * (1 + jnp.arange(x.size, dtype=x.dtype).reshape(x.shape) ** 2)
+            for x in model
+        ]
+        updates, state = optimizer.update(moves, state, model)
+        length = sum(jnp.abs(x).sum() for x in jax.tree.leaves(updates))
+        return (optax.apply_updates(model, updates), state), length
+
+    def path(model, scales):
+        return jax.lax.scan(step, (model, optimizer.init(model)), scales)[1]
+
+    # Scales of both signs and many magnitudes reveal momentum and clipping.
+    scales = np.resize(np.float32([1, 0.01, -0.3, 30, -3, 0.1, -10]), _PROBE_STEPS)
+    try:
+        with jax.default_matmul_precision("highest"):
+            lengths = np.asarray(jax.jit(path)(model, scales), np.float64).cumsum()
+    except (TypeError, ValueError):
+        return []
+    return [lengths.item(2**k - 1) for k in range(_PROBE_STEPS.bit_length())]

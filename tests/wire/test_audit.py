@@ -1,6 +1,7 @@
 """`audit` counts two steps, and names the user's lines behind uncompressed bytes."""
 
 import inspect
+from pathlib import Path
 
 import jax
 import jax.numpy as jnp
@@ -11,7 +12,7 @@ from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 import bagua_jax
-from bagua_jax.algorithms import bytegrad, powersgd
+from bagua_jax.algorithms import bytegrad, gradient_allreduce, powersgd
 
 MESH = jax.make_mesh((4,), ("data",), (AxisType.Auto,), devices=jax.devices()[:4])
 WORKERS = bagua_jax.Workers.on(MESH, "data")
@@ -130,3 +131,24 @@ def test_wrong_arguments_are_refused():
         bagua_jax.audit(jax.jit(loss_fn), plain())
     with pytest.raises(ValueError, match="top must be at least 0; got -1"):
         bagua_jax.audit(plain(), plain(), top=-1)
+
+
+@pytest.mark.parametrize("exchange", [bytegrad, gradient_allreduce])
+def test_through_exchange_only_the_line_that_undoes_the_saving_is_listed(exchange):
+    def with_statistics(p, x):
+        covariance = x.T @ x  # a sum over rows that the loss needs
+        return loss_fn(p, x) * jnp.tanh(covariance).sum()
+
+    tx = exchange(axis_name="data")
+    take = bagua_jax.value_and_grad(with_statistics, WORKERS, exchange=tx)
+    [found] = bagua_jax.audit(plain(), jax.jit(take).lower(PARAMS, ROWS)).largest
+    assert found.bytes_sent == 6 * 64 * 64 and found.code.startswith("covariance = ")
+
+
+def test_programs_of_gpus_and_tpus_are_counted_as_by_wire_count():
+    files = sorted((Path(__file__).parent / "data").glob("*.hlo"))
+    assert len(files) > 10
+    for text in (file.read_text() for file in files):
+        report = bagua_jax.audit(text, text)
+        assert report.new_bytes == bagua_jax.wire.count(text).bytes_per_worker
+        assert 0 <= report.uncompressed_bytes <= report.new_bytes * (1 + 1e-9)

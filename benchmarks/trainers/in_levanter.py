@@ -134,9 +134,9 @@ LOCAL = [
         if path := levanter.checkpoint.discover_latest_checkpoint(
             trainer.checkpoint_path
         ):
-            trainer.local_state = levanter.checkpoint.load_checkpoint(
-                trainer.local_state, path
-            )
+            leaves, structure = jax.tree.flatten(trainer.local_state)
+            saved = levanter.checkpoint.load_checkpoint(leaves, path)
+            trainer.local_state = structure.unflatten(saved)
         state = trainer.local_state["each"]
 """,
             ),
@@ -157,7 +157,7 @@ LOCAL = [
                 Trainer,
                 "_add_default_hooks",
                 "tree=info.state.saveable_state",
-                "tree=self.local_state",
+                "tree=jax.tree.leaves(self.local_state)",
             ),
             Edit(THIS, "train", "lower(state,", "lower(trainer.local_state,", False),
         ],

@@ -78,7 +78,7 @@ EXCHANGE = [
                 "step = nnx.jit(train_step, donate_argnums=0)",
                 f"kept = bagua_jax.exchange_state(exchange, {WORKERS}, "
                 "nnx.state(model, nnx.LoRAParam)); "
-                "optimizer.kept = nnx.data(jax.tree.map(nnx.Variable, kept)); "
+                "optimizer.kept = nnx.data({k: nnx.Variable(kept[k]) for k in kept}); "
                 "step = nnx.jit(train_step, donate_argnums=0)",
             ),
             Edit(

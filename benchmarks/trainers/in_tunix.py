@@ -161,7 +161,8 @@ LOCAL = [
             'train_loss, aux, grad_norm = vars(self).setdefault("loop", Loop('
             "nnx.jit(lambda s, x, is_update_step: "
             "self._train_step(*s, x, is_update_step)), "
-            "lambda s: nnx.state(s, nnx.LoRAParam), lambda out, s: (s, out[0])))("
+            "lambda s: nnx.state(s, nnx.LoRAParam), "
+            "lambda out, s: (s, out[0], out[1].primary_loss.denominator)))("
             "(self.model, self.optimizer, self.grad_accumulator),",
         ),
         workers=4,

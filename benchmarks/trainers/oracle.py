@@ -15,7 +15,8 @@ class Loop:
     Args:
         step: the trainer's own ``step(state, *inputs)``.
         params: state -> the leaves to exchange.
-        read: (result, the state passed in) -> the new state and the loss.
+        read: (result, the state passed in) -> the new state and the loss; and the
+            worker's weight, if the trainer logs a weighted mean.
         workers: the number of workers.
         losses: a list that gets the workers' mean loss of each step.
     """
@@ -30,14 +31,15 @@ class Loop:
             self.states = [copy(state) for _ in range(self.workers)]
             self.outer = self.leaves(state)
             self.momentum = [np.zeros_like(x) for x in self.outer]
-        losses = []
+        losses, weights = [], []
         for i, own in enumerate(self.states):
             rows = jax.tree.map(lambda x, i=i: self.rows(x, i), inputs)
             result = self.step(own, *rows, **named)
-            new, loss = self.read(result, own)
+            new, loss, *weight = self.read(result, own)
             self.states[i] = copy(new)  # the trainer may donate the result
             losses.append(float(loss))
-        self.losses.append(float(np.mean(losses)))
+            weights += map(float, weight)
+        self.losses.append(float(np.average(losses, weights=weights or None)))
         if len(self.losses) % LOCAL_STEPS == 0:
             self.outer_step()
         return result

@@ -14,7 +14,8 @@ from jax.sharding import PartitionSpec as P
 
 import bagua_jax
 from bagua_jax import Workers
-from bagua_jax.algorithms import gradient_allreduce
+from bagua_jax.algorithms import compressed_mean, gradient_allreduce
+from bagua_jax.compressors import blockwise, identity
 
 KEY = jax.random.key(0)
 LOSSES = {
@@ -232,13 +233,16 @@ def test_a_plain_step_that_is_not_finite_decides_nothing_but_infinities_may_agre
 
 def test_steps_may_donate_and_the_bytes_follow_the_verdict():
     plain, _, two_lines, batch = steps(LOSSES["mean"][0])
-    plain, new = (jax.jit(f, donate_argnums=0) for f in (plain, two_lines))
+    plain, new = (
+        jax.jit(lambda p, x, key, f=f: f(p, x), donate_argnums=0)
+        for f in (plain, two_lines)
+    )
     start = jnp.ones(6) / 6
-    lines = bagua_jax.compare(plain, new, start, batch).splitlines()
+    lines = bagua_jax.compare(plain, new, start, batch, KEY).splitlines()
     assert lines[0].startswith("equal") and not start.is_deleted()
     assert lines[1] == "bytes per worker: plain 42, new 42 (1.00x)"  # 7 floats x 1.5
-    on_host = lambda p, x: jax.tree.map(np.asarray, new(p, x))  # noqa: E731
-    lines = bagua_jax.compare(plain, on_host, start, batch).splitlines()
+    on_host = lambda *args: jax.tree.map(np.asarray, new(*args))  # noqa: E731
+    lines = bagua_jax.compare(plain, on_host, start, batch, KEY).splitlines()
     assert lines[0].startswith("equal") and "not counted" in lines[1]
 
 
@@ -260,3 +264,47 @@ def test_nnx_objects_that_are_updated_in_place_are_compared(factor, expected):
     said = bagua_jax.compare(make(1), make(factor), (model, optimizer), ROWS)
     assert said.startswith(expected) and "not counted" not in said, said
     assert optimizer.step[...] == 0
+
+
+@pytest.mark.parametrize(
+    ("form", "is_exact"),
+    [
+        ("none", True),
+        ("pair", True),
+        ("pair", False),
+        ("third", False),
+        ("refs", False),
+    ],
+)
+@pytest.mark.slow
+def test_a_step_through_exchange_is_compared_also_with_state(form, is_exact):
+    plain, _, _, batch = steps(LOSSES["masked"][0])
+    batch = jax.device_put(jax.random.normal(KEY, (16, 5000)), batch.sharding)
+    workers, start = Workers.on(batch.sharding.mesh, "data"), jnp.ones(5000) / 100
+    codec = identity() if is_exact else blockwise(4, 128, keep_zero=True)
+    exchange = codec if form == "none" else compressed_mean(codec, axis_name="data")
+    kept = bagua_jax.exchange_state(exchange, workers, start)
+    assert is_exact or bool(kept) == (form != "none")
+
+    def update(params, x, kept):
+        loss, grads, *kept = bagua_jax.value_and_grad(
+            LOSSES["masked"][0], workers, exchange=exchange, state=kept
+        )(params, x)
+        return params - 0.1 * grads, *kept, loss
+
+    def pair(state, x):
+        *state, loss = update(state[0], x, state[1])
+        return tuple(state), loss
+
+    refs = jax.tree.map(jax.new_ref, kept)
+    step, state = {
+        "none": (lambda p, x: update(p, x, None), start),
+        "pair": (pair, (start, (start, kept))),
+        "third": (lambda p, x: update(p, x, kept), start),
+        "refs": (lambda p, x: update(p, x, refs), start),
+    }[form]
+    first, second, *_ = bagua_jax.compare(plain, jax.jit(step), state, batch).split(
+        "\n"
+    )
+    assert first.startswith("equal") if is_exact else "are compressed" in first, first
+    assert second.startswith("bytes per worker: plain ")

@@ -1,0 +1,117 @@
+"""`exchanged` lets Keras' `fit` exchange its gradients, and saves the state."""
+
+import jax
+import numpy as np
+import pytest
+
+from bagua_jax import Workers, exchanged, wire
+from bagua_jax.algorithms import bytegrad, gradient_allreduce
+
+pytestmark = [
+    pytest.mark.slow,
+    # Keras' variables and arrays do not support this option of NumPy 2.
+    pytest.mark.filterwarnings("ignore:__array__ implementation:DeprecationWarning"),
+]
+
+RNG = np.random.default_rng(0)
+X, Y = (
+    RNG.standard_normal((32, 64), np.float32),
+    RNG.standard_normal((32, 1), np.float32),
+)
+WEIGHTS = RNG.random(32, np.float32)
+FIT = {"batch_size": 8, "shuffle": False, "verbose": 0, "sample_weight": WEIGHTS}
+EXACT = gradient_allreduce(axis_name="data")
+FEEDBACK = bytegrad(axis_name="data", error_feedback="both")
+
+
+@pytest.fixture
+def keras(monkeypatch, tmp_path):
+    monkeypatch.setenv("KERAS_BACKEND", "jax")
+    monkeypatch.setenv("KERAS_HOME", str(tmp_path))
+    keras = pytest.importorskip("keras", exc_type=ImportError)
+    with jax.numpy_rank_promotion("allow"):
+        yield keras
+    keras.distribution.set_distribution(None)
+
+
+def make(keras, exchange=None, n=4, kind=None, scaled=False, dropout=0.0, **options):
+    mesh = keras.distribution.DeviceMesh((n,), ["data"], jax.devices()[:n])
+    keras.distribution.set_distribution(keras.distribution.DataParallel(mesh))
+    keras.utils.set_random_seed(0)
+    x = inputs = keras.Input((64,))
+    for layer in keras.layers.Dense(128, "tanh"), keras.layers.Dropout(dropout):
+        x = layer(x)
+    model = (kind or keras.Model)(inputs, keras.layers.Dense(1)(x))
+    optimizer = keras.optimizers.SGD(0.05, 0.9, global_clipnorm=1.0)
+    optimizer = keras.optimizers.LossScaleOptimizer(optimizer) if scaled else optimizer
+    model.compile(optimizer, "mse", **options)
+    optimizer.build(model.trainable_variables)
+    if exchange:
+        exchanged(model, Workers.on(mesh.backend_mesh, "data"), exchange=exchange)
+    return model
+
+
+def flat(model):
+    return np.concatenate([x.ravel() for x in model.get_weights()])
+
+
+def sent(model):
+    parts = model.trainable_variables, model.non_trainable_variables
+    parts += model.optimizer.variables, model.metrics_variables
+    state = tuple([v.value for v in part] for part in parts)
+    rows = jax.NamedSharding(state[0][0].sharding.mesh, jax.P("data"))
+    step = jax.jit(model.train_step).lower(state, jax.device_put((X, Y), rows))
+    return wire.count(step.compile()).bytes_per_worker
+
+
+def test_the_exact_mean_trains_as_keras_does_with_loss_scaling_and_validation(keras):
+    options = {"scaled": True, "dropout": 0.1, "steps_per_execution": 2}
+    models = [make(keras, x, **options) for x in (None, EXACT)]
+    start = flat(models[0])
+    logs = [m.fit(X, Y, epochs=2, validation_data=(X, Y), **FIT) for m in models]
+    assert np.abs(flat(models[0]) - start).max() > 0.01
+    np.testing.assert_allclose(flat(models[1]), flat(models[0]), atol=1e-6)
+    for name in "loss", "val_loss":
+        np.testing.assert_allclose(*(x.history[name] for x in logs), rtol=1e-5)
+
+
+def test_eight_bits_send_a_quarter_and_resume_from_the_models_own_file(keras, tmp_path):
+    file, plain_file = tmp_path / "a.weights.h5", tmp_path / "b.weights.h5"
+    whole, resumed, plain = make(keras, FEEDBACK), make(keras, FEEDBACK), make(keras)
+    assert sent(whole) < 0.27 * sent(plain)
+    assert len(whole.weights) == len(plain.weights)
+    whole.fit(X, Y, **FIT)
+    whole.save_weights(file)
+    plain.load_weights(file)
+    np.testing.assert_array_equal(flat(plain), flat(whole))
+    plain.save_weights(plain_file)
+    whole.fit(X, Y, **FIT)
+    for saved in file, plain_file, file:  # the second has no error feedback
+        resumed.load_weights(saved)
+        resumed.fit(X, Y, **FIT)
+        assert np.array_equal(flat(resumed), flat(whole)) == (saved == file)
+    fewer = make(keras, FEEDBACK, n=2)
+    fewer.load_weights(file)
+    fewer.fit(X, Y, **FIT)
+    np.testing.assert_allclose(flat(fewer), flat(whole), atol=2e-3)
+
+
+def test_mistakes_are_refused(keras):
+    class OwnGradient(keras.Model):
+        def train_step(self, state, data):
+            return {}, state
+
+    with pytest.raises(ValueError, match="OwnGradient.train_step must differentiate"):
+        make(keras, EXACT, kind=OwnGradient).fit(X, Y, **FIT)
+    model, workers = make(keras, EXACT), Workers.simulate(4, "data")
+    model.layers[1].trainable = False
+    model.compile("sgd", "mse")
+    with pytest.raises(
+        ValueError, match=r"Call bagua_jax.exchanged\(model, ...\) again"
+    ):
+        model.fit(X, Y, **FIT)
+    exchanged(model, workers, exchange=EXACT).fit(X, Y, **FIT)
+    with pytest.raises(ValueError, match="Leave out state= and batch="):
+        exchanged(model, workers, exchange=EXACT, batch=X)
+    with pytest.raises(ValueError, match="must be built"):
+        exchanged(keras.Sequential([keras.layers.Dense(1)]), workers, exchange=EXACT)

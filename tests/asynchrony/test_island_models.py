@@ -186,7 +186,7 @@ def test_statistics_are_averaged_without_the_outer_optimizer(tmp_path, key, opti
 
 
 def test_batch_statistics_of_nnx_are_found_by_their_type(tmp_path):
-    nnx = pytest.importorskip("flax.nnx")
+    nnx = pytest.importorskip("flax.nnx", exc_type=ImportError)
     state = nnx.state(nnx.BatchNorm(4, rngs=nnx.Rngs(0)))
     with Island(tmp_path, state, local_steps=1) as island:
         found = island.step(jax.tree.map(lambda x: x / 10, island.params))

@@ -58,9 +58,11 @@ def update(
     Returns:
         The model that the caller has after it applies the moves, and the state.
     """
-    if not isinstance(state, _Extended):
+    if not issubclass(type(state), _Extended):
         return step(state, params)
-    exact = jax.tree.map(lambda p, r: p if r is None else p + r, params, state[-1])
+    exact = jax.tree.map(
+        lambda p, r: p if r is None else p + r, params, state.remainder
+    )
     x, new = step(state.plain(), exact)
 
     def reached(p, u, x):

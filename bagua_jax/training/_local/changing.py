@@ -6,10 +6,11 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.core import Tracer
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax import processes, resizing
-from bagua_jax.training._local import exchange, placing, trees
+from bagua_jax import resizing
+from bagua_jax.training._local import exchange, placing
 from bagua_jax.training._local.layout import Arrays, Layout, LocalState, mean
 
 
@@ -64,7 +65,7 @@ def _changes(
         own = {}
         for k, x in enumerate(ordinary.flatten(result)):
             if x is not old[k]:
-                (own if isinstance(x, jax.core.Tracer) else shared)[k] = x
+                (own if isinstance(x, Tracer) else shared)[k] = x
         return own
 
     own = jax.vmap(on_worker, ([0 if yes else None for yes in layout.stacked],))(each)
@@ -128,7 +129,7 @@ def resize(layout: Layout, saved: LocalState, like: LocalState) -> LocalState:
             arrays.exchange
         )
 
-    old, fresh = jax.tree.map(fetch, (old, fresh))
+    old, fresh = jax.tree.map(placing.fetch, (old, fresh))
     with placing.context(None):
         old_part, new_part = exchanged(old), exchanged(fresh)
         rows = len(jax.tree.leaves(new_part[0])[0])
@@ -146,13 +147,3 @@ def resize(layout: Layout, saved: LocalState, like: LocalState) -> LocalState:
             layout.with_params(each, params), exchange.stored(state), remainder
         )
     return layout.wrap(layout.put(new))
-
-
-def fetch(x: Any) -> Any:
-    """Copy a whole array to this process."""
-    if not isinstance(x, jax.Array):
-        return np.asarray(x)
-    if trees.is_key(x):
-        kind = jax.random.key_impl(x)
-        return jax.random.wrap_key_data(fetch(jax.random.key_data(x)), impl=kind)
-    return np.asarray(x if x.is_fully_addressable else processes.fetch(x))

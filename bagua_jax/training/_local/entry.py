@@ -59,8 +59,8 @@ def local_training(
         The step. ``step(state, *inputs)`` accepts an ordinary state at first, and
         returns the state of all workers in its place. ``step.average(state)`` is an
         ordinary state again. It also has ``init``, ``replace``, ``abstract``,
-        ``resize``, ``lower`` and ``draws``. For a Keras model, ``step.state`` is the
-        workers' state.
+        ``resize``, ``lower``, ``trace`` and ``draws``. For a Keras model,
+        ``step.state`` is the workers' state.
 
     Raises:
         TypeError: if an argument has the wrong type, or ``params`` is missing.

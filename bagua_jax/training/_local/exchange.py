@@ -32,6 +32,7 @@ class Exchange:
         peers: the workers as the algorithm sees them. In a hierarchy these are the
             nodes, or all devices if the algorithm names both axes.
         slots: the layout of each array of the algorithm's state.
+        structure: the tree of that state.
         narrow: the indices of the parameters that are narrower than float32.
     """
 
@@ -57,6 +58,8 @@ class Exchange:
         self.peers = algorithm_checks.peers(self._algorithm, params, specs, workers)
         self._params = [Slot(P(self.peers.axis_name, *spec), 1) for spec in specs]
         self.slots: list[Slot] = []
+        self.structure: Any = None
+        self._key_kinds: list[Any] = []  # for each array of the state; None if no key
         self._infer_slots()
 
     def init(self, params: Sequence[jax.Array]) -> tuple[list, list]:
@@ -65,10 +68,9 @@ class Exchange:
         def start(params):
             return stored(self._algorithm.init(self._tree(precision.wide(params))))
 
-        state = self._on_shards(start, [self._params], self.slots)(
-            self._to_peers(params)
-        )
-        return state, [jnp.zeros(params[k].shape, jnp.float32) for k in self.narrow]
+        mapped = self._on_shards(start, (self._params,), self.slots)
+        zeros = [jnp.zeros(params[k].shape, jnp.float32) for k in self.narrow]
+        return mapped(self._to_peers(params)), zeros
 
     def update(self, old: list, new: list, state: list, remainders: list) -> tuple:
         """Exchange parameters that a local step changed from ``old`` to ``new``.
@@ -78,19 +80,14 @@ class Exchange:
         """
 
         def step(before, after, state):
-            before, after, state = (
-                self._tree(before),
-                self._tree(after),
-                self.state(state),
-            )
             with differences.simplified():
-                moves = differences.remember(
-                    optax.tree.sub(after, before), after, before
-                )
-                updates, state = self._algorithm.update(moves, state, before)
-                return jax.tree.leaves(differences.add(before, updates)), stored(state)
+                moves = optax.tree.sub(after, before)
+                differences.remember(moves, after, before)
+                args = self._tree(moves), self.state(state), self._tree(before)
+                updates, state = self._algorithm.update(*args)
+                return differences.add(before, jax.tree.leaves(updates)), stored(state)
 
-        slots = [self._params, self._params, self.slots]
+        slots = self._params, self._params, self.slots
         before, after = (self._to_peers(self.exact(x, remainders)) for x in (old, new))
         exact, state = self._on_shards(step, slots, slots[1:])(before, after, state)
         params, remainders = self.rounded(self._from_peers(exact))
@@ -163,20 +160,18 @@ class Exchange:
         algorithm_checks.require_axes(traced.jaxpr, mesh.axis_names, self.peers)
 
     def _slot(self, path: tuple, x: jax.Array, models: list) -> Slot:
-        axes = primitives.varying_axes(x)
-        shards = tuple(sorted(axes - set(self.peers.axes)))
-        leading = [self.peers.axis_name] if axes & set(self.peers.axes) else []
+        axes, workers = primitives.varying_axes(x), set(self.peers.axes)
+        shards = tuple(sorted(axes - workers))
+        leading: list[Any] = [self.peers.axis_name] if axes & workers else []
         for (tail, p), spec in models if shards else ():
             is_like = path[len(path) - len(tail) :] == tail and x.shape == p.shape
-            if is_like and primitives.varying_axes(p) - set(self.peers.axes) == set(
-                shards
-            ):
+            if is_like and primitives.varying_axes(p) - workers == set(shards):
                 return Slot(P(*leading, *spec), len(leading))  # such as the outer model
         leading += [shards] if shards else []  # such as the state of a compressor
         return Slot(P(*leading), len(leading))
 
     def _on_shards(
-        self, fn: Callable[..., Any], inputs: list, outputs: Any
+        self, fn: Callable[..., Any], inputs: tuple, outputs: Any
     ) -> Callable:
         """Map a function of lists of arrays over all devices, given their slots."""
 
@@ -185,8 +180,7 @@ class Exchange:
                 f, slots, *arrays, is_leaf=lambda s: isinstance(s, Slot)
             )
 
-        outputs = outputs if outputs is self.slots else tuple(outputs)
-        in_specs, out_specs = each(lambda slot: slot.spec, (tuple(inputs), outputs))
+        in_specs, out_specs = each(lambda slot: slot.spec, (inputs, outputs))
 
         def simulated(*args):
             return mapping.run(
@@ -194,9 +188,7 @@ class Exchange:
             )
 
         def on_device(*args):
-            args = each(
-                lambda s, x: x.reshape(x.shape[s.leading :]), tuple(inputs), args
-            )
+            args = each(lambda s, x: x.reshape(x.shape[s.leading :]), inputs, args)
             with self._on_nodes():
                 out = fn(*args)
             return each(

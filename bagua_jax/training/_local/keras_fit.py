@@ -10,7 +10,7 @@ import numpy as np
 
 from bagua_jax._internal import warning
 from bagua_jax.compressors import numerics
-from bagua_jax.training._local import changing
+from bagua_jax.training._local import placing
 from bagua_jax.training._local.layout import LocalState
 from bagua_jax.training._local.step import LocalStep
 
@@ -168,7 +168,7 @@ class LocalFit(LocalStep):
         if self.state is not None and self._shown is not None:
             store["checksums"] = self._shown
             for k, x in enumerate(jax.tree.leaves(self.state)):
-                store[str(k)] = changing.fetch(x)
+                store[str(k)] = placing.fetch(x)
 
     def _load(self, store: Any) -> None:
         if "checksums" in (keys := list(store.keys())):
@@ -195,7 +195,7 @@ class LocalFit(LocalStep):
             )
 
 
-def _own_mean(x: jax.Array) -> np.ndarray:
+def _own_mean(x: jax.Array) -> np.floating:
     """Average a log over the workers of this process, without communication."""
     return np.mean([np.mean(np.asarray(shard.data)) for shard in x.addressable_shards])
 

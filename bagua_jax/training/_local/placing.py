@@ -7,10 +7,12 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax.sharding import AbstractMesh, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax import resizing
+from bagua_jax import processes, resizing
+from bagua_jax.training._local import trees
 from bagua_jax.training._per_worker import meshes
 
 
@@ -90,8 +92,8 @@ def put(x: Any, sharding: Any) -> Any:
     if isinstance(x, jax.ShapeDtypeStruct):
         return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding)
     if sharding is None:
-        is_on_mesh = isinstance(now, NamedSharding)
-        return jax.device_put(x, jax.local_devices()[0]) if is_on_mesh else x
+        with context(None):
+            return fetch(x) if isinstance(now, NamedSharding) else x
     if now == sharding:
         return x
     if not isinstance(sharding.mesh, Mesh):
@@ -100,3 +102,13 @@ def put(x: Any, sharding: Any) -> Any:
         return jax.device_put(x, sharding)
     x = jnp.asarray(x)
     return resizing.spread(x, jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding))
+
+
+def fetch(x: Any) -> Any:
+    """Copy a whole array to this process."""
+    if not isinstance(x, jax.Array):
+        return np.asarray(x)
+    if trees.is_key(x):
+        kind = jax.random.key_impl(x)
+        return jax.random.wrap_key_data(fetch(jax.random.key_data(x)), impl=kind)
+    return np.asarray(x if x.is_fully_addressable else processes.fetch(x))

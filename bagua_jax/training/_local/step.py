@@ -5,6 +5,7 @@ from typing import Any
 
 import jax
 import optax
+from jax.core import Tracer
 from jax.sharding import Mesh
 
 from bagua_jax._internal import checks, selecting, warning
@@ -64,6 +65,7 @@ class LocalStep:
         self._known_layout: Layout | None = None
         self._programs: dict[Any, Program] = {}
         self._watch = not_finite.Watch()
+        self._restarts = 0  # consecutive calls with an ordinary state
 
     def init(self, state: Any, /, *inputs: Any, **named: Any) -> LocalState:
         """Give each worker a copy of an ordinary state. Nothing is communicated.
@@ -100,6 +102,13 @@ class LocalStep:
             The result of the training step, with the workers' state in the place of the
             new state.
         """
+        self._restarts = 0 if is_local_state(state) else self._restarts + 1
+        if self._restarts == 3:
+            warning.warn(
+                "local_training: the step gets an ordinary state in every call, so the "
+                "workers always start again. Pass on the state that it returns, also "
+                "for NNX objects: state, loss = step(state, batch)."
+            )
         program, args = self._prepare(state, inputs, named)
         mesh = self.workers.mesh
         with placing.context(mesh):
@@ -237,8 +246,7 @@ class LocalStep:
             raise ValueError(
                 "local_training: with these inputs more leaves of the state differ "
                 "between workers, or have other dtypes, than with the first inputs. "
-                "Start a new local_training with step.init(ordinary_state, "
-                "*these_inputs)."
+                "Start a new local_training with step.init(state, *these_inputs)."
             )
         self._report_draws(found.draws)
         batch_size.warn_if_built_in(
@@ -267,8 +275,7 @@ class LocalStep:
             warning.warn(
                 "local_training: these random draws are equal on all workers: "
                 f"{', '.join(sorted(equal))}. A draw whose key is the same in every "
-                "step "
-                "is taken for a constant. If it is noise, such as dropout, pass "
+                "step is taken for a constant. If it is noise, such as dropout, pass "
                 'noise="all". If all draws should be equal, pass noise="equal".'
             )
 
@@ -283,7 +290,7 @@ def _require_local_state(caller: str, state: Any) -> None:
 
 
 def _require_outside_jit(tree: Any) -> None:
-    if any(isinstance(x, jax.core.Tracer) for x in jax.tree.leaves(tree)):
+    if any(isinstance(x, Tracer) for x in jax.tree.leaves(tree)):
         raise ValueError(
             "local_training: the step is compiled already, and cannot be called inside "
             "jax.jit, lax.scan or another transformation. Call it in a Python loop, "

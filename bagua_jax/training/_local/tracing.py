@@ -5,9 +5,8 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.sharding import NamedSharding
 
-from bagua_jax.training._local import calling, marks, objects, trees
+from bagua_jax.training._local import calling, explicit_axes, marks, objects, trees
 from bagua_jax.training._local.batches import Input
 from bagua_jax.training._local.marks import CHANGES, DIFFERS
 
@@ -77,9 +76,8 @@ def trace(
             rewritten.update((k, x) for k, x in after if x is not arrays[k])
         return [*ordinary.flatten(new), *others, *rewritten.values()]
 
-    types = [*ordinary.types, *(_as_input(t, ordinary) for t in inputs)]
     try:
-        jaxpr = jax.make_jaxpr(flat_step)(*types)
+        jaxpr = explicit_axes.make_jaxpr(flat_step, ordinary.types, inputs)
     except Exception as error:
         # The in_shardings of a jit may need rows for all devices; its body does not.
         if type(error).__name__ == "IndivisibleError" and hasattr(step, "__wrapped__"):
@@ -92,18 +90,6 @@ def trace(
             "tuple: state, loss = step((model, optimizer), batch)."
         )
     return Traced(jaxpr, results[0])
-
-
-def _as_input(x: jax.ShapeDtypeStruct, ordinary: Ordinary) -> jax.ShapeDtypeStruct:
-    """Keep a sharding only on explicit axes, where it is a part of the type."""
-    sharding: Any = x.sharding
-    if sharding is None or not sharding.mesh.explicit_axes:
-        sharding = None
-    elif meshes := [t.sharding.mesh for t in ordinary.types if t.sharding is not None]:
-        sharding = NamedSharding(meshes[0], sharding.spec)
-    return jax.ShapeDtypeStruct(
-        x.shape, x.dtype, weak_type=x.weak_type, sharding=sharding
-    )
 
 
 def trace_own_rows(

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.core import Tracer
 
 _ARRAYS = jax.Array, np.ndarray, np.generic, jax.ShapeDtypeStruct
 
@@ -64,7 +65,7 @@ def _outside_modules(tree: Any) -> list[bool]:
 def type_of(x: Any) -> jax.ShapeDtypeStruct:
     """Return shape and dtype of an array, and its sharding if that is on a mesh."""
     sharding = getattr(x, "sharding", None)
-    is_traced = isinstance(x, jax.core.Tracer)
+    is_traced = isinstance(x, Tracer)
     if is_traced or not isinstance(sharding, jax.sharding.NamedSharding):
         sharding = None
     aval = x if isinstance(x, jax.ShapeDtypeStruct) else jax.typeof(x)

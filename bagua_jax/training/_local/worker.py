@@ -18,7 +18,7 @@ from jax import lax
 from jax.sharding import NamedSharding
 
 from bagua_jax._internal import jaxprs
-from bagua_jax.training._local import inner_maps, placing
+from bagua_jax.training._local import inner_maps, placing, trees
 from bagua_jax.training._local.marks import DRAWS, Flow
 from bagua_jax.training._per_worker import meshes
 
@@ -52,7 +52,7 @@ class Worker:
             return np.array(x, jax.typeof(x).dtype), 0
 
         inputs = list(zip(args, marks, strict=True))
-        constants = [(x, 0) for x in constants]
+        constants = [(_without_mesh(x), 0) for x in constants]
         return [
             x for x, _ in jaxprs.evaluate(jaxpr, constants, inputs, equation, literal)
         ]
@@ -155,6 +155,18 @@ def _as_traced_here(eqn: Any) -> Iterator[None]:
     with jax.named_scope(str(eqn.source_info.name_stack)), eqn.ctx.manager:
         with meshes.tracing_on(mesh):
             yield
+
+
+def _without_mesh(x: Any) -> Any:
+    """Copy a constant whose type names explicit axes; a shard_map cannot capture it."""
+    mesh = jax.typeof(x).sharding.mesh if isinstance(x, jax.Array) else None
+    if mesh is None or not mesh.explicit_axes:
+        return x
+    if not trees.is_key(x):
+        return np.asarray(x)
+    with jax.ensure_compile_time_eval(), meshes.tracing_on(mesh):
+        data = np.asarray(jax.random.key_data(x))
+    return jax.random.wrap_key_data(data, impl=jax.random.key_impl(x))
 
 
 def _is_on_mesh(sharding: Any) -> bool:

@@ -185,3 +185,10 @@ def test_a_worker_that_always_fails_is_reported_less_and_less_often():
             state, _ = step(state, np.float32([np.inf, 3]))
         mean = step.average(state)
     assert len(said) == 4 and np.all(mean["params"] > 2)
+
+
+def test_a_loop_that_drops_the_workers_state_is_told_so():
+    step = wrap(descend, 2)
+    with pytest.warns(UserWarning, match="Pass on the state that it returns"):
+        for _ in range(3):
+            step(FIRST, X)

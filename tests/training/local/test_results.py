@@ -181,6 +181,23 @@ def test_a_mesh_with_explicit_axes():
     assert distance(state["each"], reference(linear(jnp.dot), FIRST, BATCHES, 2)) < 1e-5
 
 
+@pytest.mark.parametrize("kind", ["plain", "closure", "out_sharding", "simulated"])
+def test_explicit_axes_with_fewer_rows_in_a_worker_than_workers(kind):
+    mesh, rows = make_mesh((4,), ("data",), AxisType.Explicit), BATCHES[:2, :8]
+    with jax.set_mesh(mesh):
+        eye = put(np.eye(48, dtype=np.float32), mesh, P())
+        key = put(jax.random.key(0), mesh, P())
+        f = {
+            "closure": lambda x, w: x @ eye @ w + 0 * jax.random.normal(key),
+            "out_sharding": functools.partial(jnp.dot, out_sharding=P("data")),
+        }.get(kind, jnp.dot)
+        step = wrap(linear(f), 4 if kind == "simulated" else mesh, noise="all")
+        state, *_ = train(step, put(FIRST, mesh, P()), rows, P("data"))
+        state = step.replace(state, lambda s: {"params": -s["params"]})
+        mean = -step.average(state)["params"]
+    assert distance(mean, reference(linear(jnp.dot), FIRST, rows, 4)["params"]) < 1e-5
+
+
 def test_a_state_that_is_sharded_over_the_workers_is_copied_with_a_warning():
     mesh = make_mesh()
     with pytest.warns(UserWarning, match="each device holds 2,304 bytes more"):

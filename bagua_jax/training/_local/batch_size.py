@@ -24,6 +24,7 @@ _DIVIDES = "divides a sum by"
 
 class _Sum(NamedTuple):
     terms: int
+    is_gradient: bool = False
 
 
 class _Use(NamedTuple):
@@ -93,7 +94,9 @@ def _uses(closed: Any, sizes: set[int]) -> dict[_Use, set[_Case]]:
                 if name == "scan":  # its carry may add up the sums of all iterations
                     count, length = jaxprs.loop_sizes(eqn)[1], eqn.params["length"]
                     outputs[:count] = [
-                        _Sum(x.terms * length) if isinstance(x, _Sum) else None
+                        x._replace(terms=x.terms * length)
+                        if isinstance(x, _Sum)
+                        else None
                         for x in outputs[:count]
                     ]
                 if len(outputs) == len(eqn.outvars):
@@ -128,6 +131,8 @@ def _use(eqn: Any, values: Sequence[Any], sizes: set[int]) -> tuple | None:
     if name in ("div", "mul"):
         for total, number in (values, values[::-1])[: 1 if name == "div" else 2]:
             if isinstance(total, _Sum) and isinstance(number, float) and number:
+                if name == "mul" and (total.is_gradient or eqn.outvars[0].aval.ndim):
+                    continue  # the factor is more likely a learning rate
                 divisor = abs(number if name == "div" else 1 / number)
                 for size in [
                     s for s in sizes if math.isclose(s, divisor, rel_tol=1e-6)
@@ -145,7 +150,8 @@ def _value(name: str, eqn: Any, values: Sequence[Any]) -> _Sum | float | None:
     if name in ("reduce_sum", "dot_general"):
         axes = eqn.params.get("axes")
         axes = eqn.params["dimension_numbers"][0][0] if axes is None else axes
-        return _Sum(math.prod(eqn.invars[0].aval.shape[d] for d in axes))
+        terms = math.prod(eqn.invars[0].aval.shape[d] for d in axes)
+        return _Sum(terms, "transpose(" in str(eqn.source_info.name_stack))
     if name in ("convert_element_type", "broadcast_in_dim", "pvary"):
         return values[0]
     sums = [value for value in values if isinstance(value, _Sum)]

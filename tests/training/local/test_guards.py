@@ -133,6 +133,8 @@ def test_a_built_in_global_batch_size_is_named_by_its_line(name):
         lambda w, x: jnp.sum(x @ w) / (2 * len(x)),
         lambda w, x: jnp.mean(jnp.mean(x @ jnp.tile(w[:, None], 12), -1) ** 2),
         lambda w, x: jnp.mean(x @ w / 12),
+        lambda w, x: jnp.sum(w - (1 / 12) * jax.grad(lambda w: jnp.mean(x @ w))(w)),
+        lambda w, x: w[0] - (1 / 12) * jax.grad(lambda b: jnp.mean((x - b) ** 2))(w[0]),
         lambda w, x: jnp.mean(jnp.tile(w, 3).reshape(12, 2)) * x.sum(),
         lambda w, x: jnp.mean(jnp.concatenate([x, x]).reshape(-1, 40)) * w.sum(),
     ],

@@ -71,8 +71,12 @@ def divide(types: list, form: Form, batch_axes: Any, workers: Workers) -> list[I
 
 def _given_dimensions(batch_axes: Any, types: list, form: Form, sharded: list) -> list:
     """Expand ``batch_axes`` to a dimension, or ``None``, for each array."""
-    if isinstance(batch_axes, int):  # scalars, such as keys, have no rows
-        return [batch_axes if t.ndim else None for t in types]
+    if isinstance(batch_axes, int):  # scalars and keys have no rows
+        is_key = [(t.shape, t.dtype) == ((2,), "uint32") for t in types]
+        if all(t.shape[:1] in ((), (2,)) for t in types):  # or it is a batch of 2 rows
+            is_key = [False] * len(types)
+        pairs = zip(types, is_key, strict=True)
+        return [batch_axes if t.ndim and not key else None for t, key in pairs]
     args, _ = form.unflatten(types)
     is_sequence = isinstance(batch_axes, tuple | list)
     prefix = tuple(batch_axes) if is_sequence else (batch_axes,)

@@ -34,10 +34,21 @@ def call(step: Callable[..., Any], state: Any, args: tuple, kwargs: dict) -> Any
     result = step(*state, *args, **kwargs)
     if type(result) is not tuple or _is_like(result, state):
         return result
-    for k in range(len(result)):
-        if _is_like(parts := result[k : k + len(state)], state):
-            return (*result[:k], parts, *result[k + len(state) :])
+    size = len(state)
+    places = [k for k in range(len(result)) if _is_like(result[k : k + size], state)]
+    _require_one(len(places), state)
+    for k in places[:1]:
+        return (*result[:k], result[k : k + size], *result[k + size :])
     return result
+
+
+def _require_one(count: int, state: Any) -> None:
+    if count > 1 and any(map(np.ndim, jax.tree.leaves(state))):
+        raise ValueError(
+            "local_training: one part of the step's result must be like the state, but "
+            f"{count} are, such as new parameters and their gradients. Give the state "
+            "a structure of its own: let the step take and return dict(params=params)."
+        )
 
 
 def _takes_parts(step: Any, state: Any, args: tuple, kwargs: dict) -> bool:
@@ -61,12 +72,17 @@ def _is_like(x: Any, state: Any) -> bool:
 
 
 def find(result: Any, state: Any) -> tuple[Any, list, Result] | None:
-    """Find the first part of a result that has the structure and shapes of the state.
+    """Find the part of a result that has the structure and shapes of the state.
 
     Returns:
         That part, the other arrays, and the rest of the result; or ``None``.
+
+    Raises:
+        ValueError: if there are several such parts. If the state has only scalars, as a
+            loss does, the first part is taken.
     """
     parts, structure = jax.tree.flatten(result, is_leaf=lambda x: _is_like(x, state))
+    _require_one(sum(_is_like(part, state) for part in parts), state)
     for place, part in enumerate(parts):
         if _is_like(part, state):
             others, form = trees.flatten(parts[:place] + parts[place + 1 :])

@@ -129,7 +129,13 @@ def resize(layout: Layout, saved: LocalState, like: LocalState) -> LocalState:
             arrays.exchange
         )
 
-    old, fresh = jax.tree.map(placing.fetch, (old, fresh))
+    old = jax.tree.map(placing.fetch, old)
+    with placing.context(None):
+        pairs = zip(old.each, layout.stacked, strict=True)
+        means = [mean(x) if yes else x for x, yes in pairs]
+    if any(isinstance(x, jax.ShapeDtypeStruct) for x in fresh.each):
+        fresh = layout.start(means)  # for the parts that are reset
+    fresh = jax.tree.map(placing.fetch, fresh)
     with placing.context(None):
         old_part, new_part = exchanged(old), exchanged(fresh)
         rows = len(jax.tree.leaves(new_part[0])[0])
@@ -140,8 +146,8 @@ def resize(layout: Layout, saved: LocalState, like: LocalState) -> LocalState:
             [x[:: rows // n] for x in jax.tree.leaves(params)]
         )
         each = [
-            jnp.broadcast_to(mean(x), (n, *x.shape[1:])) if yes else x
-            for x, yes in zip(old.each, layout.stacked, strict=True)
+            jnp.broadcast_to(x, (n, *x.shape)) if yes else x
+            for x, yes in zip(means, layout.stacked, strict=True)
         ]
         new = Arrays(
             layout.with_params(each, params), exchange.stored(state), remainder

@@ -32,11 +32,12 @@ def local_training(
     batch size that is built into the step must be that of one worker.**
 
     Args:
-        train_step: ``(state, *inputs)``, jitted or not. The first part of its result
+        train_step: ``(state, *inputs)``, jitted or not. The part of its result
             that is like the state is the new state. A step that takes the state as
             several arguments, such as ``(model, optimizer, batch)``, gets them from one
             tuple. It may change NNX objects in place; the new step then returns
-            ``(state, result)``. Or a Keras model: its ``fit`` then takes local steps.
+            ``(state, result)``, or only the state if the result is ``None``. Or a Keras
+            model: its ``fit`` then takes local steps.
         algorithm: a weight-side transform alone, such as ``diloco(...)``, without the
             optimizer. Its ``local_steps`` count calls.
         workers: ``Workers.on(mesh, axis)`` or ``Workers.simulate(n)``. Other mesh axes
@@ -50,9 +51,9 @@ def local_training(
         noise: with ``"own"``, each worker has its own random draws if their key changes
             from step to step; with ``"all"`` always; with ``"equal"`` never.
         batch_axes: the dimension along which inputs are divided. An integer applies to
-            all inputs except scalars. A tuple has an integer, ``None`` (not divided) or
-            a tree of them for each input. By default, an input is divided along the
-            dimension that is sharded over the workers' axis.
+            all inputs except scalars and keys. A tuple has an integer, ``None`` (not
+            divided) or a tree of them for each input. By default, an input is divided
+            along the dimension that is sharded over the workers' axis.
         donate: whether a step may overwrite the workers' state that it gets.
 
     Returns:

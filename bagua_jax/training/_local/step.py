@@ -190,7 +190,7 @@ class LocalStep:
 
         Args:
             saved: the state of the old workers.
-            like: a state of the present workers from :meth:`init`.
+            like: a state of the present workers from :meth:`init` or :meth:`abstract`.
 
         Communication:
             Each process reads the whole state, and every process must call it.
@@ -263,7 +263,12 @@ class LocalStep:
         select = objects.selector(self._params)
 
         def of_arrays(arrays):
-            return select(ordinary.unflatten(arrays))
+            selected = select(ordinary.unflatten(arrays))
+            # A module of Equinox also holds functions and settings.
+            found, form = trees.flatten(selected)
+            return form.structure.unflatten(
+                None if constant else found.pop(0) for constant in form.constants
+            )
 
         return selecting.select(of_arrays, ordinary.types, "local_training")
 

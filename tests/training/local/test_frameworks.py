@@ -168,7 +168,7 @@ def test_an_equinox_model_keeps_its_functions_and_settings():
         return eqx.apply_updates(model, updates), opt_state, loss
 
     first = model, optax.sgd(0.1).init(None)
-    step = wrap(train_step, 2, params=lambda s: eqx.filter(s[0], eqx.is_array))
+    step = wrap(train_step, 2, params=lambda s: s[0])
     mean, _ = step.average(step(first, BATCHES[0])[0])
     arrays = functools.partial(eqx.filter, filter_spec=eqx.is_array)
     assert distance(arrays(mean), arrays(train_step(*first, BATCHES[0])[0])) < 1e-6

@@ -194,3 +194,18 @@ def test_a_loop_that_drops_the_workers_state_is_told_so():
     with pytest.warns(UserWarning, match="Pass on the state that it returns"):
         for _ in range(3):
             step(FIRST, X)
+
+
+def test_a_result_with_two_parts_like_the_state_is_refused():
+    with pytest.raises(ValueError, match="but 2 are.*structure of its own"):
+        wrap(lambda w, x: (x[0, 0], w - x[0, 0]), 2, params=lambda w: w)(np.ones(8), X)
+    with pytest.raises(ValueError, match="but 2 are"):
+        step = wrap(lambda w, v, x: (x[0, 0], w, v), 2, params=lambda s: s[0])
+        step((np.ones(8), np.ones(8)), X)
+    step = wrap(lambda s, x: (x[0, 0], {"params": s["params"] - x[0, 0]}), 2)
+    assert distance(step(FIRST, X)[1]["each"], 1 - X[::6, 0]) == 0
+
+
+def test_one_batch_axis_for_all_inputs_leaves_a_raw_key_whole():
+    step = wrap(lambda s, x, key: (s, jax.random.normal(key)), 2)
+    assert step(FIRST, X, jax.random.PRNGKey(0))[1].shape == (2,)

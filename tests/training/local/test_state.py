@@ -106,6 +106,7 @@ def test_resizing_keeps_the_course_of_a_linear_problem(shapes, dtype):
     with pytest.raises(ValueError, match=r"must have the shape.*step\.resize"):
         new(state, rows)
     resized = new.resize(state, like)
+    assert distance(new.resize(state, new.abstract()), resized) == 0
     assert new.average(resized)["seen"] == 2**25 + 12
     found, right = (
         step.average(train(step, s, [rows] * 2)[0])["params"]

@@ -70,7 +70,7 @@ def test_the_learner_in_the_islands_tutorial_runs_and_resumes(
 ):
     monkeypatch.chdir(tmp_path)
     [program] = blocks("tutorials/islands.md", "python")
-    for begun, until in ((0, 3), (3, 5)):  # the second run resumes the first
+    for begun, until in ((0, 3), (4, 5)):  # leaving merges the residual into version 4
         assert "version < 100" in program and "sleep(0.01)" in program
         quick = program.replace("sleep(0.01)", "sleep(0)")
         exec(quick.replace("version < 100", f"version < {until}"), {})

@@ -23,7 +23,8 @@ predict  what-if    Which algorithm suits your model and cluster
 network  calibrate  Measure latency and bandwidth
          doctor     Find out why two machines cannot connect
          hub        Serve the shared model of islands
-         watch      Show the progress of islands"""
+         watch      Show the progress of islands
+         export     Write the shared model of islands to a file"""
 
 
 def tidy(text: str) -> str:

@@ -271,8 +271,8 @@ MUTATIONS = {
     "a ring with a hop too few": Mutation(
         "an all-reduce is predicted too fast",
         "bagua_jax/network/collectives.py",
-        "hops=2 * (n - 1))",
-        "hops=2 * (n - 1) - 1)",
+        "hops = laps * (groups.shape[1] - 1)",
+        "hops = laps * (groups.shape[1] - 1) - 1",
         "tests/network/test_network.py",
     ),
     "wrong theory": Mutation(

@@ -14,7 +14,7 @@ from bagua_jax import compressors
 from bagua_jax._internal import arguments, renamed
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.compressors import dct
-from bagua_jax.experiments.runs import supervise
+from bagua_jax.experiments.runs._processes import supervise
 from bagua_jax.experiments.studies.reproduce import what_if
 
 # The arguments that several algorithms share, in the order of their signatures.

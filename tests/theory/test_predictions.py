@@ -111,6 +111,14 @@ def test_the_command_writes_the_table(tmp_path, capsys):
     assert "pair gossip energy" in capsys.readouterr().err
 
 
+def test_the_summary_counts_rows_and_leaves_them_to_a_file(tmp_path):
+    out = tmp_path / "predictions.md"
+    assert main(["--only", "^pair gossip", "--summary", "--out", str(out)]) == 0
+    page = out.read_text("utf-8")
+    assert "2 of 2 rows agree" in page and "pair gossip energy" not in page
+    assert "pair gossip energy" in out.with_suffix(".json").read_text("utf-8")
+
+
 def test_every_section_of_the_prediction_table_has_rows():
     sections = [row.section for row in ROWS.values()]
     assert {s: sections.count(s) > 5 for s in ("A", "B", "C.1", "C.2", "C.3")} == {

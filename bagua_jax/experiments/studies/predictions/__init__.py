@@ -8,9 +8,10 @@ The rows use these symbols: n is the number of workers, d the number of elements
 model, x* the optimum, gamma the learning rate, h the curvature, sigma the standard
 deviation of the gradient noise, H the number of local steps, and W the mixing matrix.
 
-Tests check the rows, and this command writes the table::
+Tests check the rows, and this command writes their summary and their file::
 
-    python -m bagua_jax.experiments.studies.predictions --out experiments/predictions.md
+    python -m bagua_jax.experiments.studies.predictions --summary
+        --out experiments/predictions.md
 """
 
 from bagua_jax.experiments.studies.predictions import (  # noqa: F401  (they fill the table)

@@ -1,6 +1,7 @@
 """``python -m bagua_jax.experiments.studies.predictions``: check and write all rows."""
 
 import argparse
+import json
 import re
 import sys
 from collections.abc import Sequence
@@ -14,6 +15,7 @@ from bagua_jax.experiments.studies.predictions import ROWS, SIGMAS, Verdict, che
 __all__ = ["main", "report"]
 
 _COMMAND = "python -m bagua_jax.experiments.studies.predictions"
+_COLUMNS = ("row", "claim", "predicted", "measured", "off", "s", "agrees")
 
 
 def _format_number(x: float) -> str:
@@ -94,12 +96,49 @@ def report(verdicts: Sequence[Verdict], effort: int) -> str:
         if not chosen:
             continue
         lines += ["", f"## {section} {title}", ""]
-        lines.append("| row | claim | predicted | measured | off | s | agrees |")
+        lines.append("| " + " | ".join(_COLUMNS) + " |")
         lines.append("|---|---|---|---|---|---|---|")
         for verdict in chosen:
             cells = [cell.replace("|", "\\|") for cell in _verdict_cells(verdict)]
             lines.append("| " + " | ".join(cells) + " |")
     return "\n".join(lines) + "\n"
+
+
+def _write_summary(
+    sections: dict[str, list[list[str]]], effort: int, out: Path
+) -> None:
+    """Write a short page, and the cells of each section's rows to a JSON file."""
+    file, every = out.with_suffix(".json"), sum(sections.values(), [])
+    lines = [
+        "# Predictions and measurements",
+        "",
+        f"*Written by `{_COMMAND} --summary --out FILE`; do not edit it.*",
+        "",
+        "Do the algorithms behave as `bagua_jax.theory` predicts? Each row compares a",
+        "prediction with a simulation. They agree if they differ by at most",
+        f"{SIGMAS:g} standard errors of independent runs, plus float32 rounding.",
+        "",
+        f"**{sum(row[-1] == 'yes' for row in every)} of {len(every)} rows agree** "
+        f"(`--effort {effort}`; jax {jax.__version__}, {jax.default_backend()}).",
+        "",
+        "| subject | rows | agree |",
+        "|---|---:|---:|",
+        *(
+            f"| {title} | {len(rows)} | {sum(row[-1] == 'yes' for row in rows)} |"
+            for title, rows in sections.items()
+        ),
+        "",
+        f"[{file.name}]({file.name}) has every row. In it, ± is the standard error,",
+        "`off` is the error and its tolerance, and `s` is CPU time. A row with several",
+        "numbers shows the one with the largest error. To print rows as a table, pass",
+        "`--only REGEX` without `--summary`.",
+    ]
+    out.write_text("\n".join(lines) + "\n", encoding="utf-8")
+    named = {
+        title: [dict(zip(_COLUMNS, row, strict=True)) for row in rows]
+        for title, rows in sections.items()
+    }
+    file.write_text(json.dumps(named, indent=1, ensure_ascii=False) + "\n", "utf-8")
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -113,7 +152,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--effort", type=int, default=1, help="multiplies the number of replicas"
     )
+    parser.add_argument(
+        "--summary",
+        action="store_true",
+        help="write only counts to --out, and the rows to a JSON file next to it",
+    )
     given = parser.parse_args(arguments)
+    if given.summary and (not given.out or given.out.suffix == ".json"):
+        parser.error("--summary needs a Markdown file, such as --out predictions.md.")
     verdicts = []
     for row in ROWS.values():
         if re.search(given.only, row.name) and (row.quick or not given.quick):
@@ -122,12 +168,18 @@ def main(arguments: Sequence[str] | None = None) -> int:
             name, _, predicted, measured, how, seconds, agrees = _verdict_cells(verdict)
             line = f"{name}: {predicted} | {measured} | {how} | {seconds} s | {agrees}"
             print(line, file=sys.stderr, flush=True)
-    text = report(verdicts, given.effort)
     if given.out:
         given.out.parent.mkdir(parents=True, exist_ok=True)
-        given.out.write_text(text, encoding="utf-8")
+    if given.summary:
+        sections = {
+            title: [_verdict_cells(v) for v in verdicts if v.row.section == section]
+            for section, title in SECTIONS.items()
+        }
+        _write_summary(sections, given.effort, given.out)
+    elif given.out:
+        given.out.write_text(report(verdicts, given.effort), encoding="utf-8")
     else:
-        print(text)
+        print(report(verdicts, given.effort))
     return 0 if all(v.agrees for v in verdicts) else 1
 
 

@@ -1,0 +1,167 @@
+"""The bagua_jax worker: a plain training step, with the lines of the manual."""
+
+import functools
+import time
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from jax.sharding import Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+import bagua_jax
+from bagua_jax import algorithms, compressors
+from benchmarks.network import ours, process
+from benchmarks.network.gpt2 import problem
+
+
+class Case(NamedTuple):
+    """An algorithm, or the compressor of FSDP. With neither, nothing is exchanged."""
+
+    algorithm: str = ""
+    options: dict[str, Any] = {}
+    local: bool = False  # whether `local_training` wraps the step
+    fsdp: compressors.Compressor | None = None
+
+    def arguments(self, settings: problem.Settings) -> dict[str, Any]:
+        """Return the algorithm's arguments; a compressor is (name, argument)."""
+        period = {"local_steps": settings.local_steps} if self.local else {}
+        return self.options | period
+
+
+HALF = {"compressor": ("cast", "bfloat16"), "plan": "ring", "error_feedback": "none"}
+CASES = {
+    "alone": Case(),
+    "exact": Case("gradient_allreduce"),
+    "bfloat16": Case("compressed_mean", HALF),
+    "bytegrad": Case("bytegrad"),
+    "powersgd": Case(
+        "powersgd", {"rank": problem.RANK, "warmup_steps": problem.EXACT_STEPS}
+    ),
+    "fsdp": Case(fsdp=compressors.identity()),
+    "fsdp_8bit": Case(fsdp=compressors.blockwise(8, 128, keep_zero=True)),
+    "diloco": Case("diloco", local=True),
+    "streaming_diloco_4bit": Case(
+        "streaming_diloco", {"compressor": ("blockwise", 4), "fragments": 3}, local=True
+    ),
+}
+
+
+def loss(config: dict[str, Any], w: dict[str, jax.Array], tokens: jax.Array):
+    """Return GPT-2's mean cross entropy on tokens [rows, length + 1]; no dropout."""
+
+    def linear(name, x):
+        return x @ w[f"{name}.weight"] + w[f"{name}.bias"][None, None]
+
+    def norm(name, x):
+        x = jax.nn.standardize(x, epsilon=config["layer_norm_epsilon"])
+        return x * w[f"{name}.weight"][None, None] + w[f"{name}.bias"][None, None]
+
+    h = w["wte.weight"][tokens[:, :-1]] + w["wpe.weight"][None, : tokens.shape[1] - 1]
+    for i in range(config["n_layer"]):
+        qkv = linear(f"h.{i}.attn.c_attn", norm(f"h.{i}.ln_1", h))
+        q, k, v = jnp.split(qkv.reshape(*h.shape[:2], 3 * config["n_head"], -1), 3, 2)
+        seen = jax.nn.dot_product_attention(q, k, v, is_causal=True)
+        h += linear(f"h.{i}.attn.c_proj", seen.reshape(h.shape))
+        up = jax.nn.gelu(linear(f"h.{i}.mlp.c_fc", norm(f"h.{i}.ln_2", h)))
+        h += linear(f"h.{i}.mlp.c_proj", up)
+    logits = norm("ln_f", h) @ w["wte.weight"].T
+    return optax.softmax_cross_entropy_with_integer_labels(logits, tokens[:, 1:]).mean()
+
+
+class Trainer:
+    """The state and the step of one case."""
+
+    steps_at_once = 1
+
+    def __init__(self, case: Case, data: problem.Problem) -> None:
+        self._data, self._count = data, 0
+        self._alone = not case.algorithm and case.fsdp is None
+        devices = jax.local_devices()[:1] if self._alone else jax.devices()
+        self._mesh = mesh = Mesh(np.array(devices[: problem.WORKERS]), ("data",))
+        workers = bagua_jax.Workers.on(mesh, "data")
+        loss_fn = functools.partial(loss, data.config)
+        tx = optax.adamw(data.settings.learning_rate, **problem.ADAMW)
+
+        def spec(x):
+            """FSDP shards columns, because the vocabulary has an odd size."""
+            return P(None, "data") if case.fsdp is not None and x.ndim == 2 else P()
+
+        def shardings(tree):
+            return jax.tree.map(lambda x: NamedSharding(mesh, spec(x)), tree)
+
+        params = {k: self._place(w, spec(w)) for k, w in data.weights().items()}
+        placed = shardings(jax.eval_shape(tx.init, params))
+        moments = jax.jit(tx.init, out_shardings=placed)(params)
+        algorithm: Any = _algorithm(case, data.settings) if case.algorithm else None
+        door: dict[str, Any] = {}
+        kept = {}
+        if case.fsdp is not None:
+            door = {"exchange": case.fsdp, "gather_weights": case.fsdp}
+            door["shardings"] = shardings(params)
+        elif case.algorithm and not case.local:
+            door = {"exchange": algorithm}
+            kept = bagua_jax.exchange_state(algorithm, workers, params)
+
+        def train_step(state, tokens):
+            params, moments, kept = state
+            if door:
+                take = bagua_jax.value_and_grad(loss_fn, workers, state=kept, **door)
+                value, grads, kept = take(params, tokens)
+            else:
+                value, grads = jax.value_and_grad(loss_fn)(params, tokens)
+            updates, moments = tx.update(grads, moments, params)
+            return (optax.apply_updates(params, updates), moments, kept), value
+
+        self._state: Any = params, moments, kept
+        self._step: Any
+        if case.local:
+            self._step = bagua_jax.local_training(
+                train_step, algorithm, workers, params=lambda state: state[0]
+            )
+            self._state = self._step.init(self._state, self._batch(data.batch(0)))
+            self._model = lambda state: self._step.average(state)[0]
+        else:
+            same = jax.tree.map(lambda x: x.sharding, self._state), None
+            self._step = jax.jit(train_step, donate_argnums=0, out_shardings=same)
+            gather = jax.jit(lambda w: w, out_shardings=NamedSharding(mesh, P()))
+            self._model = lambda state: gather(state[0])
+        self._loss = jax.jit(loss_fn)
+
+    def _place(self, x: np.ndarray, spec: P) -> jax.Array:
+        sharding = NamedSharding(self._mesh, spec)
+        return jax.make_array_from_callback(x.shape, sharding, lambda at: x[at].copy())
+
+    def _batch(self, tokens: np.ndarray) -> jax.Array:
+        rows = tokens[process.worker()] if self._alone else np.concatenate(tokens)
+        return self._place(rows, P("data"))
+
+    def steps(self, count: int) -> list[float]:
+        """Train; return the seconds of each step. Drawing batches is not timed."""
+        seconds = []
+        for _ in range(count):
+            tokens = self._batch(self._data.batch(self._count))
+            start = time.perf_counter()
+            self._state, _ = jax.block_until_ready(self._step(self._state, tokens))
+            seconds.append(time.perf_counter() - start)
+            self._count += 1
+        return seconds
+
+    def held_out_loss(self) -> float:
+        """Return the loss of the mean model on this worker's held-out windows."""
+        model = jax.tree.map(lambda x: x.addressable_data(0), self._model(self._state))
+        own = [tokens[process.worker()] for tokens in self._data.held_out]
+        return float(np.mean([self._loss(model, tokens) for tokens in own]))
+
+
+def _algorithm(case: Case, settings: problem.Settings) -> optax.GradientTransformation:
+    arguments = case.arguments(settings)
+    if "compressor" in arguments:
+        name, argument = arguments["compressor"]
+        arguments["compressor"] = compressors.REGISTRY[name](argument)
+    return algorithms.REGISTRY[case.algorithm].factory(axis_name="data", **arguments)
+
+
+Data, trainer, connect = problem.Problem, Trainer, ours.connect  # for `serve`

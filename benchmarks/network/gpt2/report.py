@@ -1,0 +1,194 @@
+"""Tables, goals and the figure, from stored results."""
+
+import statistics
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from rich.console import Console
+from rich.table import Table
+
+from bagua_jax.experiments._reports.figures import drawing
+from benchmarks.network.gpt2 import ours, problem
+from benchmarks.network.versus_ddp import steps_to
+
+NETWORKS = ("1gbit", "100mbit")
+ALONE = (("alone", "torch_alone"), ("alone", "torch_alone_bf16"))
+PAIRS = (
+    ("exact", "ddp"),
+    ("bfloat16", "ddp_fp16"),
+    ("bytegrad", "ddp_fp16"),
+    ("powersgd", "ddp_powersgd"),
+    ("fsdp", "fsdp2"),
+    ("fsdp_8bit", "fsdp2_bf16"),
+    ("diloco", "post_local_sgd"),
+    ("streaming_diloco_4bit", "post_local_sgd"),
+)
+COMPRESSED_FSDP = ("fsdp_8bit", "fsdp2_bf16")
+# These cases compute DDP's losses. Their first evaluations are checked against DDP's,
+# and then DDP's curve is used for them.
+EXACT, ROUNDING = ("exact", "fsdp", "fsdp2"), 1e-4
+# The first steps of these cases are steps of the exact case.
+STARTS_AS = {"powersgd": "exact", "ddp_powersgd": "ddp"}
+
+
+class Goal(NamedTuple):
+    """A ratio of ours to theirs, and its highest acceptable value."""
+
+    network: str
+    what: str
+    ratio: float
+    at_most: float
+
+
+def key(pair: tuple[str, str]) -> str:
+    """Return the name under which the times of a pair are stored."""
+    return " / ".join(pair)
+
+
+def rows_of(facts: dict, network: str, case: str) -> list[dict]:
+    """Return the measurements of a case on a network, one for each of its pairs."""
+    pairs = facts["times"].get(network, {}).values()
+    return [pair["cases"][case] for pair in pairs if case in pair["cases"]]
+
+
+def step_seconds(facts: dict, network: str, case: str) -> float | None:
+    """Return the median of all repeats, or None if there are none."""
+    seconds = [s for row in rows_of(facts, network, case) for s in row["seconds"]]
+    return statistics.median(seconds) if seconds else None
+
+
+def differing(facts: dict) -> list[str]:
+    """Find exact cases whose losses are not DDP's."""
+    expected = dict(facts["curves"].get("ddp", []))
+    return [
+        f"{case}: {loss} after {step} steps, ddp {expected[step]}"
+        for case in EXACT
+        for step, loss in facts["curves"].get(case, [])
+        if expected.get(step) and abs((loss or 0) / expected[step] - 1) > ROUNDING
+    ]
+
+
+def curve(facts: dict, case: str) -> list:
+    """Return the (step, held-out loss) of a case; a loss of None is not finite."""
+    curves = facts["curves"]
+    same = case in EXACT and case in curves and not differing(facts)
+    return curves.get("ddp" if same else case, [])
+
+
+def last_loss(facts: dict, case: str) -> float | None:
+    """Return the loss after as many steps as DDP takes."""
+    return dict(curve(facts, case)).get(facts["settings"]["steps"])
+
+
+def seconds_of(facts: dict, network: str, case: str, steps: int | None) -> float | None:
+    """Return the time of a case's first steps, or None if it cannot be computed."""
+    own = step_seconds(facts, network, case)
+    first = step_seconds(facts, network, STARTS_AS.get(case, case))
+    if steps is None or own is None or first is None:
+        return None
+    return steps * own + min(steps, problem.EXACT_STEPS) * (first - own)
+
+
+def seconds_to_target(facts: dict, network: str, case: str) -> float | None:
+    """Return the time until a case first has DDP's last loss, or None."""
+    target = last_loss(facts, "ddp")
+    steps = None if target is None else steps_to(curve(facts, case), target)
+    return seconds_of(facts, network, case, steps)
+
+
+def goals(facts: dict) -> list[Goal]:
+    """Return the ratios of all goals whose parts are measured."""
+    found = []
+    for network, times in facts["times"].items():
+        for pair in PAIRS:
+            if key(pair) in times:
+                cases = times[key(pair)]["cases"]
+                one, other = (statistics.median(cases[c]["seconds"]) for c in pair)
+                most = 0.6 if (network, pair) == ("100mbit", COMPRESSED_FSDP) else 1.0
+                found.append(Goal(network, f"step: {key(pair)}", one / other, most))
+        # A best case is only known after all cases have run.
+        if all(key(p) in times and curve(facts, c) for p in PAIRS for c in p):
+            best = []
+            for side in zip(*PAIRS, strict=True):
+                ends = {c: seconds_to_target(facts, network, c) for c in side}
+                best += sorted((s, c) for c, s in ends.items() if s)[:1]
+            if len(best) == 2:
+                what = f"time to DDP's last loss: {best[0][1]} / {best[1][1]}"
+                found.append(Goal(network, what, best[0][0] / best[1][0], 1 / 1.5))
+    one, other = (last_loss(facts, case) for case in COMPRESSED_FSDP)
+    if one and other:
+        found.append(Goal("any", f"loss: {key(COMPRESSED_FSDP)}", one / other, 1.01))
+    return found
+
+
+def show(facts: dict, console: Console) -> None:
+    """Print a table for each network, and one of the goals."""
+
+    def cell(value: Any, form: str) -> str:
+        return "-" if value is None else format(value, form)
+
+    columns = "s per step", "min to max", "what-if predicts", "MB sent", "peak GB"
+    columns += f"loss after {facts['settings']['steps']} steps", "s to DDP's last loss"
+    for network in facts["times"]:
+        table = Table("case", title=f"{facts['settings']['model']}, {network}")
+        for column in columns:
+            table.add_column(column, justify="right")
+        for side in zip(*ALONE, *PAIRS, strict=True):
+            for case in dict.fromkeys(side):
+                if not (rows := rows_of(facts, network, case)):
+                    continue
+                seconds = [s for row in rows for s in row["seconds"]]
+                table.add_row(
+                    case,
+                    f"{statistics.median(seconds):.3f}",
+                    f"{min(seconds):.3f} to {max(seconds):.3f}",
+                    cell(facts["predicted"].get(network, {}).get(case), ".3f"),
+                    f"{rows[0]['bytes'] / 1e6:.2f}",
+                    f"{max(row['peak_bytes'] for row in rows) / 1e9:.2f}",
+                    cell(last_loss(facts, case), ".4f"),
+                    cell(seconds_to_target(facts, network, case), ",.1f"),
+                )
+            table.add_section()
+        console.print(table)
+    table = Table("network", "ours / theirs", "ratio", "at most", "", title="goals")
+    for network, what, ratio, most in goals(facts):
+        verdict = "met" if ratio <= most else "missed"
+        table.add_row(network, what, f"{ratio:.3f}", f"{most:.2f}", verdict)
+    console.print(table)
+
+
+def draw(facts: dict, path: Path) -> None:
+    """Plot loss against time on each network. The cases of a pair share a color."""
+    colors: dict[str, str] = {}
+    for k, pair in enumerate(PAIRS):
+        colors = dict.fromkeys(pair, f"C{k}") | colors
+    networks = list(facts["times"])
+    with drawing() as plt:
+        figure, grid = plt.subplots(
+            1, len(networks), figsize=(11, 4.5), sharey=True, squeeze=False
+        )
+        lines = {}
+        for axes, network in zip(grid[0], networks, strict=True):
+            for case in sorted(colors, key=lambda c: c not in ours.CASES):
+                points = [
+                    (seconds, loss)
+                    for step, loss in curve(facts, case)
+                    if loss and (seconds := seconds_of(facts, network, case, step))
+                ]
+                if points:
+                    own = case in ours.CASES
+                    (lines[f"{'bagua_jax' if own else 'PyTorch'}: {case}"],) = (
+                        axes.plot(
+                            *zip(*points, strict=True),
+                            "o-" if own else "x--",
+                            color=colors[case],
+                            markersize=3,
+                        )
+                    )
+            if target := last_loss(facts, "ddp"):
+                lines["DDP's last loss"] = axes.axhline(target, color="grey", ls=":")
+            axes.set(title=network, xscale="log", xlabel="seconds (steps × step time)")
+        grid[0, 0].set_ylabel("held-out loss")
+        figure.legend(lines.values(), lines, loc="outside right center")
+        figure.suptitle(f"{facts['settings']['model']}, {problem.WORKERS} processes")
+        figure.savefig(path, dpi=150)

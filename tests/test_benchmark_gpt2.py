@@ -1,0 +1,130 @@
+"""Test the comparison with PyTorch on GPT-2: our steps, the goals, and resuming."""
+
+import importlib
+import io
+from pathlib import Path
+
+import jax
+import numpy as np
+import pytest
+from rich.console import Console
+
+
+@pytest.fixture
+def gpt2(monkeypatch):
+    monkeypatch.syspath_prepend(Path(__file__).parents[1])
+    return importlib.import_module("benchmarks.network.gpt2.__main__")
+
+
+@pytest.fixture
+def data(gpt2, monkeypatch, tmp_path):
+    pytest.importorskip("safetensors")
+    gpt2.problem.prepare(gpt2.problem.TINY, tmp_path)
+    monkeypatch.setenv(gpt2.problem.VARIABLE, str(tmp_path))
+    monkeypatch.setenv("WORKER", "0")
+    return gpt2.problem.Problem()
+
+
+@pytest.fixture
+def facts(gpt2):
+    """Made-up results: our steps take 1 s, theirs 2 s, and exact ones 10 s."""
+
+    def row(case):
+        own = 10.0 if case in ("exact", "ddp") else 1 + (case not in gpt2.ours.CASES)
+        return {"seconds": [own, 0.0, 99.0], "bytes": 1e6, "peak_bytes": 1e9}
+
+    report = gpt2.report
+    pairs = {
+        report.key(pair): {"cases": {case: row(case) for case in pair}}
+        for pair in (*report.ALONE, *report.PAIRS)
+    }
+    curves = {case: [(0, 4.0), (3, 3.5), (6, 3.1)] for case in gpt2.TRAINED}
+    curves |= {case: [(0, 4.0), (3, 3.5)] for case in report.EXACT}
+    curves["ddp"] = [(0, 4.0), (3, 3.5), (6, 3.0)]
+    curves["diloco"] = [(0, 4.0), (3, 2.9), (6, None)]
+    curves["powersgd"] = [(0, 4.0), (3, 2.9), (6, 2.8)]
+    return {
+        "settings": gpt2.problem.TINY._asdict(),
+        "times": {network: dict(pairs) for network in report.NETWORKS},
+        "curves": curves,
+        "predicted": {},
+    }
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", ["exact", "fsdp"])
+def test_exact_cases_have_the_loss_of_pytorch(gpt2, data, case, monkeypatch):
+    """The expected value is that of Hugging Face's model under PyTorch's DDP."""
+    assert "h.0.attn.bias" not in data.weights()
+    trainer = gpt2.ours.Trainer(gpt2.ours.CASES[case], data)
+    trainer.steps(6)
+    first = trainer.held_out_loss()
+    monkeypatch.setenv("WORKER", "1")
+    assert (first + trainer.held_out_loss()) / 2 == pytest.approx(3.782667, rel=1e-4)
+
+
+def test_goals_use_medians_and_the_first_step_at_the_loss_of_ddp(gpt2, facts):
+    goals = {(g.network, g.what): g[2:] for g in gpt2.report.goals(facts)}
+    assert goals["1gbit", "step: fsdp_8bit / fsdp2_bf16"] == (0.5, 1.0)
+    assert goals["100mbit", "step: fsdp_8bit / fsdp2_bf16"] == (0.5, 0.6)
+    # FSDP has DDP's curve. DiLoCo diverges, and PowerSGD pays for two exact steps.
+    assert goals["1gbit", "time to DDP's last loss: fsdp / fsdp2"] == (0.5, 1 / 1.5)
+    assert gpt2.report.seconds_to_target(facts, "1gbit", "powersgd") == 21.0
+    assert gpt2.report.seconds_to_target(facts, "1gbit", "diloco") is None
+
+
+def test_an_exact_case_with_other_losses_does_not_get_the_curve_of_ddp(gpt2, facts):
+    assert gpt2.report.differing(facts) == []
+    facts["curves"]["fsdp"] = [(0, 4.0), (3, 3.51)]
+    assert gpt2.report.differing(facts) == ["fsdp: 3.51 after 3 steps, ddp 3.5"]
+    assert gpt2.report.last_loss(facts, "fsdp") is None
+
+
+def test_a_piece_runs_only_missing_jobs_and_names_no_winner_early(gpt2, facts):
+    assert gpt2.remaining(facts, gpt2.TRAINED) == []
+    del facts["times"]["100mbit"]["exact / ddp"], facts["curves"]["ddp_fp16"]
+    jobs = [("100mbit", ("exact", "ddp")), ("unshaped", ("ddp_fp16",))]
+    assert gpt2.remaining(facts, gpt2.TRAINED) == jobs
+    assert len(gpt2.remaining(facts, ["diloco"], again=True)) == 3
+    assert not [g for g in gpt2.report.goals(facts) if g.what.startswith("time")]
+
+
+def test_tables_and_figure_are_made(gpt2, facts, tmp_path):
+    console = Console(record=True, width=130, file=io.StringIO())
+    gpt2.report.show(facts, console)
+    assert "streaming_diloco_4bit / post_local_sgd" in console.export_text()
+    gpt2.report.draw(facts, tmp_path / "gpt2.png")
+    assert (tmp_path / "gpt2.png").read_bytes().startswith(b"\x89PNG")
+
+
+@pytest.mark.slow
+def test_what_if_predicts_the_time_of_the_bytes_on_the_link(gpt2, facts):
+    shapes = {"w": jax.ShapeDtypeStruct((5000, 5000), np.float32)}
+    model = gpt2.advice.Model(shapes, 5000**2)
+    found = gpt2.predict(facts, model, gpt2.problem.TINY)["100mbit"]
+    wire = 8 * 1538 / 1448  # seconds of 100 MB, with Ethernet's headers
+    for case, share in {"exact": 1, "bytegrad": 1 / 4, "diloco": 1 / 3}.items():
+        assert found[case] == pytest.approx(1 + share * wire, rel=0.02)
+
+
+@pytest.mark.parametrize(
+    ("case", "target", "last"),
+    [
+        ("ddp", None, 6),
+        ("fsdp", 0.0, 3),  # only to check it against DDP
+        ("diloco", 9.0, 6),
+        ("diloco", 1.0, 9),
+        ("diloco", 0.0, 12),
+    ],
+)
+def test_a_curve_continues_until_the_target_or_the_limit(gpt2, case, target, last):
+    class Falling:
+        steps = 0
+
+        def order(self, case, steps, loss):
+            self.steps += steps
+            return [{"loss": 9 / (self.steps or 1) + off} for off in (-0.5, 0.5)]
+
+    console = Console(file=io.StringIO())
+    losses = gpt2.train(Falling(), case, gpt2.problem.TINY, target, console)
+    assert losses[-1] == (last, 9 / last)

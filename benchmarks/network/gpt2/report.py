@@ -161,7 +161,7 @@ def draw(facts: dict, path: Path) -> None:
     """Plot loss against time on each network. The cases of a pair share a color."""
     colors: dict[str, str] = {}
     for k, pair in enumerate(PAIRS):
-        colors = dict.fromkeys(pair, f"C{k}") | colors
+        colors |= {case: f"C{k}" for case in pair if case not in colors}
     networks = list(facts["times"])
     with drawing() as plt:
         figure, grid = plt.subplots(
@@ -188,6 +188,9 @@ def draw(facts: dict, path: Path) -> None:
             if target := last_loss(facts, "ddp"):
                 lines["DDP's last loss"] = axes.axhline(target, color="grey", ls=":")
             axes.set(title=network, xscale="log", xlabel="seconds (steps × step time)")
+            axes.xaxis.set_major_locator(plt.LogLocator(subs=(1, 3)))
+            axes.xaxis.set_major_formatter("{x:,g}")
+            axes.xaxis.set_minor_formatter("")
         grid[0, 0].set_ylabel("held-out loss")
         figure.legend(lines.values(), lines, loc="outside right center")
         figure.suptitle(f"{facts['settings']['model']}, {problem.WORKERS} processes")

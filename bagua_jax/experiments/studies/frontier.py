@@ -231,7 +231,8 @@ python -m bagua_jax.experiments.studies.frontier --config {config} --out again
 The command stops between two runs, within `--minutes` (40), and continues when it is
 called again. [{results}]({results}) has every run.
 Measured on {machine}. Other machines and compiler flags round differently.
-[A larger version](larger_study.md) is prepared for one GPU.
+[A larger version](../../benchmarks/README.md#the-larger-study-of-losses)
+is prepared for one GPU.
 """
 
 

@@ -110,8 +110,8 @@ def streaming_diloco(
     smaller eta and beta, or the model diverges.
 
     Args:
-        compressor: compresses the moves, such as ``blockwise(bits=4)``; ``None``
-            averages them exactly.
+        compressor: compresses the moves, such as ``blockwise(4, keep_zero=True)``;
+            ``None`` averages them exactly.
         local_steps: H, the steps between two exchanges of a fragment, at least 1;
             static.
         fragments: P, 1 .. H, so that no two are exchanged in one step; static. If there

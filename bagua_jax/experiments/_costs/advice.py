@@ -76,7 +76,7 @@ OPTIONS = (
         },
         4.0,
         4,
-        "bagua_jax.compressors.blockwise(4)",
+        "bagua_jax.compressors.blockwise(4, keep_zero=True)",
     ),
     Option("sparse_loco", "sparse_loco", {"local_steps": 30}, 4.4, 6),
 )

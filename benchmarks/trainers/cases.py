@@ -48,8 +48,9 @@ class Local(NamedTuple):
     train: Train
     edits: Sequence[Edit]
     oracle: Edit  # wraps the unchanged step in `oracle.Loop`
-    workers: int  # on the mesh's first axis that has several devices
+    workers: int
     rival: Train | None = None  # the trainer's own DiLoCo
+    worker_of: tuple[int, ...] = ()  # of each device, if not in blocks of neighbours
 
 
 def mesh_of(**sizes: int) -> jax.sharding.Mesh:

@@ -169,5 +169,6 @@ LOCAL = [
             "lambda s: s.model, lambda out, _: (out.new_state, out.loss)))(state,",
         ),
         workers=2,
+        worker_of=(0, 1, 0, 1),  # the mesh has "data" before "replica"
     )
 ]

@@ -53,7 +53,8 @@ def local_row(case: Local, folder: Path) -> dict:
     names |= {"save_workers": save_workers, "restore_workers": restore_workers}
     with edited(case.edits, names):
         run, facts = with_resume(case, folder)
-    nodes = np.arange(cases.DEVICES) // (cases.DEVICES // case.workers)
+    blocks = np.arange(cases.DEVICES) // (cases.DEVICES // case.workers)
+    nodes = case.worker_of or blocks
     sent = assumed_count(run.compiled).collectives
     always = [c for c in sent if "branch_shares" not in c.path]
     report = bagua_jax.audit(plain.compiled, run.compiled)

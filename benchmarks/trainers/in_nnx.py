@@ -86,7 +86,7 @@ EXCHANGE = [
                 "train",
                 "nnx.value_and_grad(loss_fn,",
                 f"bagua_jax.value_and_grad(loss_fn, {WORKERS}, exchange=exchange, "
-                "state=optimizer.kept,",
+                "state=optimizer.kept or None,",
             ),
         ],
         keeps_state=True,

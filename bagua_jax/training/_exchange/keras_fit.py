@@ -65,21 +65,21 @@ def adopt(
             named = inspect.signature(compute).bind(params, *args, **kwargs).arguments
             batch = [named[name] for name in _BATCH if name in named] or data
 
-            @jax.custom_vjp
             def loss_fn(params):
                 return compute(params, *args, **kwargs)
 
             def forward(params):
                 calls.append(True)
-                grad_fn = jax.value_and_grad(loss_fn.fun, has_aux=True)
+                grad_fn = jax.value_and_grad(loss_fn, has_aux=True)
                 return exchanged(grad_fn, workers, batch=batch, **options)(params)[:2]
 
             def backward(grads, cotangents):
                 scale = lambda x: cotangents[0].astype(x.dtype) * x  # noqa: E731
                 return (jax.tree.map(scale, grads),)
 
-            loss_fn.defvjp(forward, backward)
-            return loss_fn(params)
+            exchanging = jax.custom_vjp(loss_fn)
+            exchanging.defvjp(forward, backward)
+            return exchanging(params)
 
         model.compute_loss_and_updates = compute_with_exchange
         try:

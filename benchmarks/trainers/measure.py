@@ -39,7 +39,7 @@ def exchange_row(case: Exchange, folder: Path) -> dict:
         "plain_memory": report.plain_memory,
         "memory": report.new_memory,
         "plain_losses": plain.losses,
-        "audit": str(report).splitlines(),
+        "audit": str(report._replace(largest=())).splitlines(),  # without local paths
     }
 
 

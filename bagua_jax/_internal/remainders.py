@@ -72,7 +72,8 @@ def update(
         return rounded(p + move, p.dtype)
 
     def remainder(p, x, near):
-        rest = x - near  # a NaN must not outlive the parameter that it came from
+        rest = (x - near).astype(jnp.float32)  # x can be float64
+        # A NaN must not outlive the parameter that it came from.
         return jnp.where(rest == rest, rest, 0) if is_narrow(p) else None
 
     near = jax.tree.map(reached, params, updates, x)

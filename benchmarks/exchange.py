@@ -2,8 +2,7 @@
 
     python -m benchmarks.exchange costs   # four CPU devices: bytes, memory and times
     python -m benchmarks.exchange h100    # FSDP, compiled for eight H100; no GPU needed
-    python -m benchmarks.exchange loss    # what compressed FSDP costs in loss,
-    simulated
+    python -m benchmarks.exchange loss    # the loss of compressed FSDP, simulated
 
 Each part prints a table, and stores it in `benchmarks/results/exchange.json`.
 """

@@ -26,6 +26,7 @@ def momentum_factor(
     but a restart multiplies the momentum by a high rate again. So if the rate rises
     after a sharp fall, the factor is the old rate over the new one, and the momentum's
     step does not grow. Otherwise it is exactly 1, as in every warm-up and every decay.
+    A pause at a rate of 0 is no fall, because nothing is divided by that rate.
 
     Args:
         learning_rate: a schedule, or a number, for which the factor is 1.
@@ -40,6 +41,8 @@ def momentum_factor(
     back = jnp.arange(max(_STEPS, _INTERVALS * interval))
     past = jax.vmap(learning_rate)(jnp.maximum(count - back, 0))  # the newest first
     past = jnp.asarray(past, jnp.float32)
+    moving = jax.lax.cummin(jnp.where(past > 0, back, back[-1]), reverse=True)
+    past = past[moving]  # a pause counts as the last rate before it
     now, before = past[0], past[since].max()
     is_restart = (now > before) & jnp.any(past[:-1] < decay * past[1:])
     return jnp.where(is_restart, before / jnp.where(is_restart, now, 1), 1)

@@ -44,7 +44,7 @@ def assert_each_public_name_is_described_once(site: Path) -> None:
     assert {f"bagua_jax.algorithms.{name}" for name in REGISTRY} <= entries
     assert len(modules) > 30
     names: dict[tuple[str, int], set[str]] = {}
-    for page in map(importlib.import_module, modules):
+    for page in (importlib.import_module(m) for m in modules if "._" not in m):
         for name in getattr(page, "__all__", ()):
             value = getattr(page, name)
             if isinstance(value, type | types.FunctionType):

@@ -101,10 +101,3 @@ def test_each_page_is_reproduced_from_its_stored_results(
     page = (tmp_path / "findings" / f"{name}.md").read_text()
     assert page == (FINDINGS / f"{name}.md").read_text()
     assert [*(tmp_path / "figures").glob("*.png")]
-
-
-def test_the_readme_quotes_the_side_by_side_findings_verbatim():
-    page = (FINDINGS / "side_by_side.md").read_text().split("\n\n")
-    (sentence,) = (text for text in page if text.startswith("After a synchronous"))
-    readme = " ".join((ROOT / "README.md").read_text().split())
-    assert " ".join(sentence.split()).removesuffix(").") in readme

@@ -108,7 +108,9 @@ class Interpreter:
     def equation(self, eqn: Any, ins: list[Value], layouts: _Layouts) -> list[Value]:
         """Evaluate one equation."""
         name = eqn.primitive.name
-        if (grid := self.grid.as_in(eqn.ctx.cur_abstract_mesh)) is not self.grid:
+        with eqn.ctx.manager:
+            mesh = jax.sharding.get_abstract_mesh()
+        if (grid := self.grid.as_in(mesh)) is not self.grid:
             codecs = replace(self.codecs, grid=grid)
             inner = replace(self, grid=grid, sums=sums.Sums(grid), codecs=codecs)
             with eqn.ctx.manager:

@@ -126,7 +126,7 @@ def test_on_an_ascii_terminal_the_rule_is_ascii():
 
 def test_all_tables_are_made_in_one_place():
     root = Path(experiments.__path__[0])
-    others = [p for p in root.rglob("*.py") if p.name != "table.py"]
+    others = [p for p in root.rglob("*.py") if p.name != "terminal.py"]
     assert len(others) > 40
     for path in others:
         text = path.read_text("utf-8")

@@ -264,4 +264,4 @@ def _probe(optimizer: optax.GradientTransformation, own: Settings) -> list[float
             lengths = np.asarray(jax.jit(path)(model, scales), np.float64).cumsum()
     except (TypeError, ValueError):
         return []
-    return [lengths.item(2**k - 1) for k in range(_PROBE_STEPS.bit_length())]
+    return [float(lengths[2**k - 1]) for k in range(_PROBE_STEPS.bit_length())]

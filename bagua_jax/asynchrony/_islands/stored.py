@@ -273,7 +273,7 @@ def _read_fragment(
     if version >= found.newest and not waiting:
         return version, leaves
     is_known = facts.schema or _leads_to(store, place, part, facts, version, leaves)
-    merged = is_known and _follow_records(store, place, part, facts)
+    merged = _follow_records(store, place, part, facts) if is_known else None
     if merged and merged[0] >= version:
         if not facts.schema:
             _log.warning(

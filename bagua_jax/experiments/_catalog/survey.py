@@ -487,7 +487,7 @@ def main() -> int:
     """Count the traffic of configurations without stored numbers; write the page."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--page", type=Path, default=_PAGE_PATH)
-    numbers = Path("bagua_jax/experiments/_reports/survey.json")
+    numbers = Path("bagua_jax/experiments/_catalog/survey.json")
     parser.add_argument("--numbers", type=Path, default=numbers)
     parser.add_argument("--all", action="store_true", help="count everything again")
     parser.add_argument("algorithms", nargs="*", help="recount these algorithms")

@@ -165,7 +165,7 @@ def _without_mesh(x: Any) -> Any:
     if not trees.is_key(x):
         return np.asarray(x)
     with jax.ensure_compile_time_eval(), meshes.tracing_on(mesh):
-        data = np.asarray(jax.random.key_data(x))
+        data: Any = np.asarray(jax.random.key_data(x))
     return jax.random.wrap_key_data(data, impl=jax.random.key_impl(x))
 
 

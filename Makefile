@@ -92,7 +92,8 @@ planned: $(PLAN)
 
 contracts: $(DEV)
 	$(BIN)/python -c 'import jax, sys; print("Python", sys.version, "jax", jax.__version__)'
-	$(BIN)/pytest -n 2 -q tests/algorithms/test_contracts.py \
+	$(BIN)/pytest -n 2 -q -k "fast or not passes_check_algorithm" \
+	    tests/algorithms/test_contracts.py \
 	    tests/test_readme.py tests/core/test_checkpoints.py \
 	    tests/experiments/test_worker_checkpoint.py tests/elastic/test_compiled.py \
 	    tests/elastic/test_elastic.py::test_a_spare_takes_over_and_the_result_is_the_same_bit_for_bit

@@ -6,9 +6,10 @@
 #   make tables     write the tables of algorithms, of config fields and of `bagua-jax list`
 #   make trainers   run MaxText, levanter, tunix, Keras and others; TRAINERS=keras runs one
 #   make docs       build the documentation site: docs/_build/index.html
-#   make test       lint, then run the tests and doctests; SLOW=yes adds slow ones, as in CI
+#   make test       lint, then run the tests and doctests; SLOW=yes adds slow ones
 #   make test-all   the same with slow tests, and with every case of every sweep
 #   make test-gpu   compile for GPUs, without one: plans, overlap and memory traffic
+#   make promises   run the slow tests of released programs and stored files
 #   make check      lint, and run the fast tests at the same time
 #   make newest     run demo, contracts, a worker's death and a plan on the newest Python
 #   make lint       run ruff and pyright only
@@ -33,7 +34,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 
 .PHONY: help demo published notebooks tables trainers docs test test-all test-gpu gpu-tests \
-    check fast newest contracts planned lint format clean
+    promises check fast newest contracts planned lint format clean
 
 help:
 	@sed -n 's/^#   //p' Makefile
@@ -54,6 +55,9 @@ test: lint
 
 test-all:
 	@$(MAKE) --no-print-directory test CASES=--all
+
+promises: $(DEV)
+	$(BIN)/pytest -q -n 2 --dist worksteal -m slow tests/compatibility
 
 # Uses a separate environment, because jax loads the CUDA plugin in every process. The two
 # tests for TPUs are skipped unless that environment also has the extra plan-tpu.

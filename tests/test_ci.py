@@ -57,7 +57,7 @@ def test_ci_prints_the_test_count_last_and_fails_if_any_part_fails(
         f"""#!/bin/sh
         case "$1" in
             newest) echo "on the newest"; exit {newest} ;;
-            test) echo "7 passed $2"; echo "make: *** [test] Error" >&2; exit {test} ;;
+            test) echo "7 passed"; echo "make: *** [test] Error" >&2; exit {test} ;;
             *) echo "$1 $PIP_CONSTRAINT" ;;
         esac""",
     )
@@ -68,7 +68,8 @@ def test_ci_prints_the_test_count_last_and_fails_if_any_part_fails(
         "on the newest",
         ".venv/.installed-dev .ci/oldest.txt",
         "test-gpu .ci/oldest.txt",
-        "7 passed SLOW=yes",
+        "promises ",
+        "7 passed",
     ]
 
 

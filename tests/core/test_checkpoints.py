@@ -207,7 +207,7 @@ def test_a_checkpoint_that_orbax_wrote_opens(tmp_path, monkeypatch):
     for path, x in saving.to_arrays(found).items():
         np.testing.assert_array_equal(x, arrays[path])
     monkeypatch.setitem(sys.modules, "tensorstore", None)
-    cure = r"earlier version wrote, needs tensorstore.*'bagua-jax\[experiments\]'"
+    cure = r"earlier version wrote, needs tensorstore.*bagua-jax\[experiments\]"
     with pytest.raises(ImportError, match=cure):
         saving.restore(tmp_path / "1", loop, KEY)
 

@@ -107,7 +107,7 @@ def read(store: Store, caller: str) -> Facts | None:
     if int(protocol.split()[0]) > _PROTOCOL:
         raise ValueError(
             f"{caller}: the run has protocol {protocol}, and this version knows up to "
-            f"{_PROTOCOL}. Upgrade: pip install --upgrade bagua-jax"
+            f"{_PROTOCOL}. Install the version of bagua_jax that started the run."
         )
     return Facts(data, stated, stated.pop(_SCHEMA_KEY, {}))
 
@@ -258,7 +258,7 @@ def _probe(optimizer: optax.GradientTransformation, own: Settings) -> list[float
         return jax.lax.scan(step, (model, optimizer.init(model)), scales)[1]
 
     # Scales of both signs and many magnitudes reveal momentum and clipping.
-    scales = np.resize(np.float32([1, 0.01, -0.3, 30, -3, 0.1, -10]), _PROBE_STEPS)
+    scales = np.resize(np.array([1, 0.01, -0.3, 30, -3, 0.1, -10], "f4"), _PROBE_STEPS)
     try:
         with jax.default_matmul_precision("highest"):
             lengths = np.asarray(jax.jit(path)(model, scales), np.float64).cumsum()

@@ -46,7 +46,7 @@ def each_worker(workers: Workers) -> Callable[[Callable[..., Any]], Callable[...
         >>> from bagua_jax.algorithms import gradient_allreduce
         >>> workers = Workers.simulate(2, "data")
         >>> exchange = gradient_allreduce(axis_name="data")
-        >>> tx = spread(optax.chain(exchange, optax.sgd(1.0)), workers)
+        >>> tx = bagua_jax.spread(optax.chain(exchange, optax.sgd(1.0)), workers)
         >>> loss_fn = lambda x, batch: jnp.mean((x - batch) ** 2)
         >>> take = bagua_jax.value_and_grad(loss_fn, workers)
         >>> @jax.jit

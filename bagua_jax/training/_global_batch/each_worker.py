@@ -42,7 +42,7 @@ def each_worker(workers: Workers) -> Callable[[Callable[..., Any]], Callable[...
             clipping does: each worker then clips its own gradient.
 
     Example:
-        >>> import bagua_jax
+        >>> import bagua_jax, optax
         >>> from bagua_jax.algorithms import gradient_allreduce
         >>> workers = Workers.simulate(2, "data")
         >>> exchange = gradient_allreduce(axis_name="data")

@@ -450,7 +450,7 @@ OPERATIONS = {  # h: activations of the batch; w (matrix), b (vector): parameter
     "turned": lambda h, w, b: (jnp.roll(h, 1, 0) + h[::-1], w, b),
     "cut": lambda h, w, b: (jnp.concatenate([h[:, :3] * b[:3], h[:, 3:]], 1), w, b),
     "stacked": lambda h, w, b: (
-        jnp.einsum("kbi,kij->bj", jnp.stack([h, -h]), jnp.stack([w, w])),
+        jnp.einsum("kbi,kij->bj", jnp.stack([h, -h / 2]), jnp.stack([w, w])),
         w,
         b,
     ),

@@ -16,6 +16,9 @@ from importlib import metadata
 os.environ.setdefault("NPROC", "16")
 # Clients of clouds must never ask a metadata server for credentials.
 os.environ.update(AWS_EC2_METADATA_DISABLED="true", NO_GCE_CHECK="true")
+# Tables change their layout with the width, which differs between terminals, pipes and
+# the workers of xdist.
+os.environ["COLUMNS"] = "120"
 # These flags make compilation four times faster. They affect only the generation of
 # machine code. XLA places collectives in an earlier pass, and its float maximum drops
 # NaN with or without the flags. To get the defaults, set XLA_FLAGS= in the environment.

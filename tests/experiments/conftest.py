@@ -86,9 +86,7 @@ class Lab:
 def lab(tmp_path, capsys, monkeypatch, devices) -> Lab:
     del devices  # JAX has already started, so commands cannot change the device count
     own, figures = Lab(tmp_path, capsys), report._draw_figures
-    # Make tables independent of the terminal, and records independent of the machine's
-    # speed.
-    monkeypatch.setenv("COLUMNS", "120")
+    # Make records independent of the machine's speed.
     monkeypatch.setattr(train, "_WRITE_EVERY_S", 1e9)
     monkeypatch.setattr(
         report, "_draw_figures", lambda *a: figures(*a) if own.draws else []

@@ -93,8 +93,8 @@ def watch(command: WatchCommand) -> int:
         found = read_status(store, command.seconds)
     except (ValueError, ImportError, FileNotFoundError) as error:
         raise ConfigError(str(error)) from None
-    headers = ["learner", "", "moves", "largest delay", "steps", "steps/s", "waited"]
-    headers += ["unsent steps", "residual", "norm", "loss", "refused"]
+    headers = ["learner", "state", "moves", "largest delay", "steps", "steps/s"]
+    headers += ["waited", "unsent steps", "residual", "norm", "loss", "refused"]
     rows = []
     for one in found.learners:
         moves = f"{one.moves} of {found.recent}", f"{one.latest} versions"

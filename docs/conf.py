@@ -56,7 +56,7 @@ SIDEBAR = {
     "sweeps errors own_algorithm",
     "Scale": "processes elastic asynchrony islands stores overlap wire planning "
     "gpu_traffic",
-    "Reference": "algorithms compressors configs commands api glossary upgrading",
+    "Reference": "algorithms compressors configs commands api glossary ../CHANGELOG",
     "Results": "network_lab ../experiments/README",
 }
 BELOW = {
@@ -64,7 +64,6 @@ BELOW = {
     "docs/network_lab": "../benchmarks/README",
     "docs/own_algorithm": "../CONTRIBUTING",
     "docs/processes": "../SECURITY",
-    "docs/upgrading": "../CHANGELOG",
     "experiments/README": "* findings/*",
 }
 

@@ -63,7 +63,18 @@ def test_a_custom_compressor_is_judged_by_its_declared_properties(user):
 
 @pytest.mark.slow
 def test_the_compatibility_page_matches_the_generated_markdown():
-    assert PAGE.read_text() == fits.to_markdown()
+    assert PAGE.read_text("utf-8").endswith(fits.to_markdown())
+
+
+def test_the_command_replaces_only_the_last_section_of_the_page(tmp_path, monkeypatch):
+    page = tmp_path / "page.md"
+    monkeypatch.setattr(fits, "USERS", ())
+    monkeypatch.setattr("sys.argv", ["fits", "--page", str(page)])
+    assert fits.main() == 0
+    section = page.read_text("utf-8")
+    page.write_text(f"# By hand\n\n{section}| an old row |\n", "utf-8")
+    assert fits.main() == 0
+    assert page.read_text("utf-8") == f"# By hand\n\n{section}"
 
 
 def without_work(compressor):

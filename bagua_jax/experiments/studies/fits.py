@@ -1,4 +1,4 @@
-"""Compatibility of compressors and algorithms: the page docs/compressors.md.
+"""Compatibility of compressors and algorithms: the end of docs/compressors.md.
 
 ``python -m bagua_jax.experiments.studies.fits`` combines every algorithm that takes a
 compressor with a compressor of each class, traces a step, and writes the outcome.
@@ -164,9 +164,10 @@ def outcome(
     return "warned" if seen else "works"
 
 
-_PAGE = """# Compressors
+_HEADING = "## Which algorithm accepts which compressor"
+_SECTION = """{heading}
 
-*Written by `python -m bagua_jax.experiments.studies.fits`; do not edit it.*
+*`python -m bagua_jax.experiments.studies.fits` writes this section; do not edit it.*
 
 Algorithms check a compressor only by its facts (`CompressorFacts`), in
 [`bagua_jax.compressors.compatibility`](../bagua_jax/compressors/compatibility.py). The
@@ -197,35 +198,11 @@ Built-in compressors with default arguments, for vectors of {length:,} elements:
 | compressor | relative error | class |
 |---|---:|---|
 {compressors}
-
-## Speed
-
-CPU time for 25 million elements, relative to a copy, which takes 11 ms. Memory traffic and temporary memory
-of encoding are in vectors (`python -m benchmarks.codecs`, best of 5, AMD EPYC, 2 cores, jax 0.10.2,
-December 2026; [all numbers](../benchmarks/results/codecs.json)).
-
-| codec | encode | decode | traffic | temporary |
-|---|---:|---:|---:|---:|
-| minmax_uint8 | 1.5 | 0.6 | 2.3 | 0.00 |
-| blockwise 8 | 2.8 | 0.6 | 4.8 | 1.26 |
-| blockwise 4 | 2.6 | 1.5 | 4.7 | 1.26 |
-| qsgd l2 | 4.6 | 0.5 | 5.3 | 1.00 |
-| qsgd max | 4.5 | 2.7 | 5.2 | 1.51 |
-| terngrad | 4.5 | 1.2 | 2.1 | 0.00 |
-| natural | 1.3 | 1.0 | 2.3 | 0.00 |
-| sign | 1.3 | 1.0 | 3.0 | 0.00 |
-| topk 1 % | 4.7 | 1.5 | 7.3 | 0.18 |
-| block_topk 1 % | 10.8 | 2.5 | 5.1 | 2.01 |
-| randk 1 % | 1.9 | 2.7 | 2.1 | 0.01 |
-| dct_topk | 33.6 | 8.3 | 10.6 | 2.14 |
-| hadamard sign | 13.4 | 9.4 | 16.0 | 3.00 |
-| powersgd 2 | 7.5 | 1.5 | 7.0 | 2.00 |
-| bfloat16 | 0.7 | 0.7 | 1.5 | 0.00 |
 """  # noqa: E501
 
 
 def to_markdown() -> str:
-    """Return the page."""
+    """Return the last section of the page."""
     rows = [
         f"| `{user.label}` | "
         + " | ".join(outcome(user, compressor) for compressor in CLASSES.values())
@@ -238,7 +215,8 @@ def to_markdown() -> str:
         size = "not stated" if error is None else f"{error:.3g}"
         name = compressor.facts.name
         known.append(f"| `{name}` | {size} | {classify(compressor)} |")
-    return _PAGE.format(
+    return _SECTION.format(
+        heading=_HEADING,
         classes=" | ".join(CLASSES),
         rule="---|" * (len(CLASSES) - 1) + "---",
         rows="\n".join(rows),
@@ -248,12 +226,13 @@ def to_markdown() -> str:
 
 
 def main() -> int:
-    """Write the page."""
+    """Write the last section of the page, and keep the text before it."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--page", type=Path, default=Path("docs/compressors.md"))
-    arguments = parser.parse_args()
-    arguments.page.write_text(to_markdown())
-    print(arguments.page)
+    page = parser.parse_args().page
+    old = page.read_text("utf-8") if page.exists() else ""
+    page.write_text(old.partition(_HEADING)[0] + to_markdown(), "utf-8")
+    print(page)
     return 0
 
 

@@ -146,7 +146,7 @@ def test_the_command_continues_after_a_failure_and_keeps_old_pages(
     assert studies.main(["--docs", str(tmp_path), "adam", "half_a_ring"]) == 1
     assert "adam FAILED: died" in capsys.readouterr().err
     text = page.read_text("utf-8")
-    assert text.index("of consensus") < text.index("of choosing")
+    assert text.index("consensus.ipynb") < text.index("choosing.ipynb")
     finding = (tmp_path / "findings" / "half_a_ring.md").read_text("utf-8")
     assert "of half_a_ring" in finding and "](../figures/half_a_ring.png)" in finding
     with pytest.raises(SystemExit):
@@ -165,10 +165,15 @@ def test_committed_notebooks_are_their_scripts_executed(name: str):
     assert [cell.execution_count for cell in code] == [*range(1, len(code) + 1)]
     shown = [x.get("data", {}) for cell in code for x in cell.outputs]
     assert any("image/png" in x for x in shown)
-    if name != "template":  # its table is the one on its page
-        page = f"findings/{name}.md" if name in studies.FINDINGS else "studies.md"
-        table = [x["text/markdown"] for x in shown if "text/markdown" in x][-1]
-        assert table in (ROOT / "experiments" / page).read_text("utf-8")
+    tables = [x["text/markdown"] for x in shown if "text/markdown" in x]
+    if name in studies.FINDINGS:  # its table is the one on its page
+        page = ROOT / "experiments" / "findings" / f"{name}.md"
+        assert tables[-1] in page.read_text("utf-8")
+    elif name in studies.ORDER:  # its section counts the rows, and says that they agree
+        assert "assert all(studies.agree(row) for row in rows)" in code[-1].source
+        section = studies._study_section(name, studies._Ran(tables[-1], 0.0, 0.0))
+        page = ROOT / "experiments" / "studies.md"
+        assert section.removesuffix("0 s of CPU time).\n") in page.read_text("utf-8")
     for link in re.findall(r"\]\(([^)#]+)", footer.source):
         assert (ROOT / "experiments" / "notebooks" / link).exists()
 

@@ -411,10 +411,18 @@ def _image_tag(name: str) -> str:
     return f"![{name}](figures/{name}.png)"
 
 
+# A study whose values do not agree fails in its last cell, and gets no section.
+_STUDY_RESULT = """\
+*Result.* All {rows} measured values agree with their predictions.
+[The notebook](notebooks/{name}.ipynb) lists them ({seconds:.0f} s of CPU time).
+"""
+
+
 def _study_section(name: str, ran: "_Ran") -> str:
     opening = re.sub(r"^# ", "## ", _prose(name)[0])
-    link = f"[The notebook](notebooks/{name}.ipynb), {ran.seconds:.0f} s of CPU time"
-    return "\n\n".join((opening, _image_tag(name), ran.table, link)) + "\n"
+    rows = len(ran.table.splitlines()[2:])
+    result = _STUDY_RESULT.format(rows=rows, name=name, seconds=ran.seconds)
+    return "\n\n".join((opening, _image_tag(name), result))
 
 
 _FINDING_FOOTER = """\
@@ -448,8 +456,9 @@ Each study is an executed notebook, and `bagua-jax notebooks NAME` opens a copy 
 Jupyter ([their helpers](README.md#helpers-of-the-notebooks)). The first cell, shown below,
 states the question and the theoretical prediction. The last cell checks the result, also
 in the test suite (with `BAGUA_FAST=1`). `bagua_jax.theory` computes the predictions. The
-measurements are of `bagua_jax.algorithms` with simulated workers, ± one standard error
-over replicas, on {machine}. Results that the papers do not state have their own pages:
+measurements are of `bagua_jax.algorithms` with simulated workers, on {machine}.
+Values agree if they differ by at most four standard errors over independent runs, plus a
+tolerance that the notebook states. Results that the papers do not state have their own pages:
 {findings}.
 """  # noqa: E501
 

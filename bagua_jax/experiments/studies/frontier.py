@@ -203,7 +203,7 @@ the square root of a matrix's size.
 
 Each method has the same budget: up to {budget} runs of full length with the first seed.
 The search doubles or halves the learning rate while that helps, then varies a second
-hyperparameter. Unless all four neighbors of the best setting were tried, a better one
+hyperparameter. Unless all four neighbours of the best setting were tried, a better one
 may be near; a larger `--budget` continues the search. The first seed's test loss
 chooses the setting, and other seeds have no part in the choice.
 
@@ -250,7 +250,7 @@ def _page(
         task=config.task,
         start=trials.start_steps,
         steps=config.steps,
-        answer=_diloco_summary(rows, tokens),
+        answer=_diloco_summary(rows),
         losses=_loss_table(rows, ranked),
         figure=figure,
         speedups=_speedup_table(ranked, facts["tokens"] * config.steps),
@@ -263,8 +263,8 @@ def _page(
     )
 
 
-def _diloco_summary(rows: Mapping[str, Row], tokens: int) -> str:
-    """Summarize DiLoCo in one sentence; the loss gap is the largest over all seeds."""
+def _diloco_summary(rows: Mapping[str, Row]) -> str:
+    """Summarize the result of DiLoCo; the loss gap is the largest over all seeds."""
     own, exact = rows.get("diloco"), rows[_REFERENCE]
     if own is None or own.unranked:
         return ""
@@ -272,9 +272,9 @@ def _diloco_summary(rows: Mapping[str, Row], tokens: int) -> str:
     return articles.paragraph(
         f"After a synchronous first quarter, DiLoCo with {own.run.workers} workers and "
         f"an exchange every {own.run.algorithm.arguments['local_steps']} steps ends "
-        f"within {gap:.1f}% of AdamW's loss at equal tokens and from then on sends "
-        f"{exact.sent / own.sent:.0f} times fewer bytes ({own.wire['parameters']:,} "
-        f"parameters, {tokens / 1e6:.1f} million tokens, {len(own.seeds)} seeds)."
+        f"within {gap:.1f}% of AdamW's loss at equal tokens ({len(own.seeds)} seeds). "
+        f"In the other three quarters it sends {exact.sent / own.sent:.0f} times "
+        "fewer bytes."
     )
 
 
@@ -315,7 +315,7 @@ def _speedup_table(ranked: Sequence[Row], tokens: int) -> str:
 
 
 def _tuning_table(rows: Mapping[str, Row]) -> str:
-    head = ["method", "fixed", "peak rate", "second", "runs", "all neighbors tried"]
+    head = ["method", "fixed", "peak rate", "second", "runs", "all neighbours tried"]
     shown = "local_steps", "fragments", "compressor", "rank", "topk"
     cells = []
     for label, row in rows.items():

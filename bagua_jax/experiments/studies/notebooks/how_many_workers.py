@@ -124,19 +124,21 @@ right.legend()
 studies.show(figure, "how_many_workers")
 
 # %% [markdown]
-# **Limits of this result.** The number of steps falls as 1/n while noise limits the
-# learning rate, and stops falling once curvature limits it. Meanwhile the latency of
-# the ring grows with n. The minimum is flat: half as many workers are only slightly
-# slower, and cost half as much. The prediction needs steps(n). If a loss is not
-# quadratic, two runs, one with few and one with many workers, determine the
-# approximation steps(n) = $s (1 + B/n)$, where s is the number of steps without noise
-# and B is the noise scale. Here it matches the exact numbers within 8 %.
-# `scaling.noise_scale` estimates B from the gradients of one run.
+# **Results.** The number of steps falls as 1/n while noise limits the learning rate,
+# and stops falling once curvature limits it. Meanwhile the latency of the ring grows
+# with n. The minimum is flat: half as many workers are only slightly slower, and cost
+# half as much.
 #
 # Workers that never wait need a server, and all their messages go through its network
 # port. 4 MB at 10 Gbit/s take 3.2 ms, so at most 312 gradients arrive per second,
 # however many workers there are (the last row of the table). A model of asynchrony
 # without this queue would predict seven times as many for 64 workers.
+#
+# **Limits of this result.** The prediction needs steps(n). If a loss is not quadratic,
+# two runs, one with few and one with many workers, determine the approximation steps(n)
+# = $s (1 + B/n)$, where s is the number of steps without noise and B is the noise
+# scale. Here it matches the exact numbers within 8 %. `scaling.noise_scale` estimates B
+# from the gradients of one run.
 
 # %%
 Row = studies.Row

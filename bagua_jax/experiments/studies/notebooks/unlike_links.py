@@ -127,12 +127,13 @@ axes.legend()
 studies.show(figure, "unlike_links")
 
 # %% [markdown]
-# **Limits of this result.** A good placement of the ring makes every step faster;
-# sending more over fast links improves agreement in the same number of steps. Both help
-# only if links differ in speed. The comparison only includes time on links; inside a
-# region, dense messages may cost more at the ports of the machines. Each consensus step
-# size is the square root of the fraction that is sent, whether all links have the same
-# compression ratio or not.
+# **Results.** A good placement of the ring makes every step faster; sending more over
+# fast links improves agreement in the same number of steps.
+#
+# **Limits of this result.** Both help only if links differ in speed. The comparison
+# only includes time on links; inside a region, dense messages may cost more at the
+# ports of the machines. Each consensus step size is the square root of the fraction
+# that is sent, whether all links have the same compression ratio or not.
 
 # %%
 Row = studies.Row

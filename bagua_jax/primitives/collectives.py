@@ -181,7 +181,7 @@ def all_true(flags: Sequence[jax.Array], *, axis_name: AxisName) -> jax.Array:
         axis_name: the axis, or axes, of the workers.
 
     Returns:
-        [] bool, invariant: a predicate on which every worker may branch.
+        [] bool, invariant, so every worker may branch on it.
 
     Communication:
         One all-reduce of a float32, which XLA may combine with others of that dtype;

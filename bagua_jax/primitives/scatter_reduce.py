@@ -201,7 +201,7 @@ def _scatter_reduce(x, compressor, errors, axis_name, key):
         errors = errors._replace(owner=unsent)
         payload = keep_apart(payload)
 
-    decoded = mark(decode(_gather_parts(payload, like, axis_name)))
+    decoded = materialize(mark(decode(_gather_parts(payload, like, axis_name))))
     return decoded.reshape(-1, n * length)[:, :total], errors
 
 

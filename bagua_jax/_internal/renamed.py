@@ -26,9 +26,11 @@ __all__ = [
     "FLAGS",
     "MODULES",
     "NAMES",
+    "STARRED",
     "VALUES",
     "OldName",
     "find_spec",
+    "keep_starred",
     "moved_module",
     "submodule",
     "takes_old_names",
@@ -338,6 +340,42 @@ NAMES: Mapping[str, str] = {
 }
 """Maps old names of module attributes to new ones, both as ``module:name``."""
 
+STARRED: Mapping[str, tuple[str, ...]] = {
+    "": ("parts", "schedules"),
+    "algorithms.averaging": ("choose_plan",),
+    "algorithms.bytegrad": ("ErrorFeedback",),
+    "algorithms.compressed_mean": ("Plan", "choose_plan"),
+    "algorithms.rates": ("recent",),
+    "algorithms.weights": (
+        "at_times",
+        "average_at_times",
+        "compressed_average",
+        "outer_step",
+        "private",
+        "require_static",
+        "transform_late",
+    ),
+    "branches": ("every", "once", "one_of"),
+    "buckets": ("Plan",),
+    "experiments.config": ("identity", "run_name"),
+    "experiments.config.messages": ("blame",),
+    "experiments.folders": ("RunError",),
+    "experiments.studies": ("save",),
+    "experiments.studies.reproduce.tables": ("Constant", "Table"),
+    "network.base": ("require", "require_at_least"),
+    "network.matrices": ("question",),
+    "primitives": (
+        "compressed_neighbours",
+        "gather_payloads",
+        "share_and_total",
+        "true_everywhere",
+        "worker_share",
+    ),
+    "processes": ("Place",),
+    "wire.base": ("columns",),
+}
+"""Names that have left the ``__all__`` of a module; ``import *`` still has them."""
+
 ARGUMENTS: Mapping[str, Mapping[str, str]] = {
     "async_model_average": {"period": "local_steps"},
     "cocktail_sgd": {"mask_ratio": "ratio"},
@@ -450,7 +488,8 @@ def find_spec(name: str, path: Any = None, target: Any = None) -> ModuleSpec | N
     for finder in sys.meta_path:
         if getattr(finder, "__module__", None) != package:  # skip this finder
             if spec := finder.find_spec(name, path, target):
-                if spec.loader and (names or spec.submodule_search_locations):
+                is_package = bool(spec.submodule_search_locations)
+                if spec.loader and (names or is_package or old in STARRED):
                     loader: Any = _WithOldNames(spec, names)
                     spec.loader = loader
                 return spec
@@ -487,6 +526,7 @@ class _Redirect:
             if name == "__all__":  # for `import *`; old submodules would warn in vain
                 own = (each for each in vars(real) if not each.startswith("_"))
                 old = (k for k, new in self._names.items() if not new.endswith(":"))
+                old = (*old, *_starred(module))
                 return [*getattr(real, name, own), *(k for k in old if "." not in k)]
             return getattr(real, name)
 
@@ -532,6 +572,39 @@ class _WithOldNames:
         vars(module)["__getattr__"] = _make_getattr(
             module.__name__, self._names, otherwise
         )
+        keep_starred(module)
+
+
+def keep_starred(module: ModuleType) -> None:
+    """Let ``from module import *`` also import the module's row of ``STARRED``."""
+    if old := _starred(module):
+        vars(module)["__all__"] = _Exports(module, old)
+
+
+def _starred(module: ModuleType) -> tuple[str, ...]:
+    return STARRED.get(module.__name__.partition(".")[2], ())
+
+
+class _Exports(list):
+    """An ``__all__`` whose old names only ``import *`` sees.
+
+    That statement indexes the list until it gets an ``IndexError``. Help, the manual
+    and other tools iterate over it. The old names do not warn, because a program that
+    imports all names may use none of them.
+    """
+
+    def __init__(self, module: ModuleType, old: Sequence[str]):
+        super().__init__(module.__all__)
+        self._module, self._old = module.__name__, old
+
+    def __getitem__(self, index: Any) -> Any:
+        if not isinstance(index, int) or index < len(self):
+            return super().__getitem__(index)
+        module, name = sys.modules[self._module], self._old[index - len(self)]
+        warnings = importlib.import_module("warnings")
+        with warnings.catch_warnings(action="ignore", category=OldName):
+            setattr(module, name, getattr(module, name))
+        return name
 
 
 def _is_submodule(package: str, name: str) -> bool:
@@ -671,3 +744,8 @@ def translate_flags(words: Sequence[str]) -> list[str]:
             word = FLAGS[flag] + equals + value
         translated.append(word)
     return translated
+
+
+# The package has no loader of ours. Its `import *` imports submodules, and thereby this
+# module, before it copies names.
+keep_starred(sys.modules[_PACKAGE])

@@ -28,6 +28,18 @@ def recorded() -> dict[str, set[str]]:
     return dict(sorted(modules.items()))
 
 
+def starred() -> dict[str, set[str]]:
+    """Return the names that ``import *`` of each module gave in any release."""
+    modules: dict[str, set[str]] = {}
+    for path in Path(__file__).parent.glob("*/names.json"):
+        lines = path.with_name("exports.txt").read_text("utf-8").splitlines()
+        listed = {name: own for name, *own in map(str.split, lines)}
+        for name, own in json.loads(path.read_text("utf-8"))["modules"].items():
+            names = (x for x in listed.get(name, own) if "." not in x)
+            modules.setdefault(name, set()).update(names)
+    return modules
+
+
 def failures(form: str) -> dict[str, str]:
     """Import each module, then its names with ``*`` and as pickle does."""
     modules, found = recorded(), {}
@@ -54,9 +66,13 @@ def failures(form: str) -> dict[str, str]:
                     found[f"{name}.{each}"] = "is gone"
                 elif form == "import":
                     pickle.loads(f"c{name}\n{each}\n.".encode())
-            exec(f"from {name} import *", {})
         except Exception as error:
             found[name] = repr(error)
+    for name, names in starred().items():
+        if name in modules:
+            exec(f"from {name} import *", scope := {})
+            for each in names - scope.keys():
+                found.setdefault(f"{name}.{each}", "is not imported by *")
     return found
 
 

@@ -1,8 +1,9 @@
 """Record the public names and the stored data of a version of the package.
 
 ``python tests/compatibility/record.py COMMIT`` writes a folder next to this file:
-``names.json`` holds the public names of that version, ``objects.pickle`` holds objects
-that programs may have stored, ``states.msgpack.xz`` the states of its algorithms,
+``names.json`` holds the public names of that version, ``exports.txt`` the ``__all__``
+of its modules, ``objects.pickle`` objects that programs may have stored,
+``states.msgpack.xz`` the states of its algorithms,
 ``runs.tar.xz`` its run folders, ``defaults.tar.xz`` runs whose defaults have changed
 since, and ``pages/`` the programs that it showed to users. The dependencies of that
 version must be installed, or on ``PYTHONPATH``.
@@ -63,6 +64,16 @@ def surface() -> dict[str, dict[str, str | None]]:
             for each in public_names(module):
                 found[name] |= dict(describe(each, getattr(module, each)))
     return found
+
+
+def exports() -> str:
+    """Return a line for each public module with an ``__all__``: its path, and names."""
+    paths = (name for name in module_names() if not SCRIPTS.search(f"{name}."))
+    return "".join(
+        " ".join([module.__name__, *sorted(module.__all__)]) + "\n"
+        for module in map(importlib.import_module, sorted(paths))
+        if hasattr(module, "__all__")
+    )
 
 
 def module_names() -> Iterator[str]:
@@ -270,6 +281,7 @@ if __name__ == "__main__":
     if sys.argv[1] == "--into":  # in a checkout of the version to record
         folder = Path(sys.argv[2])
         (folder / "names.json").write_text(json.dumps(names(), indent=1), "utf-8")
+        (folder / "exports.txt").write_text(exports(), "utf-8")
         (folder / "objects.pickle").write_bytes(pickle.dumps(objects()))
         importlib.import_module("states").record(folder / "states.msgpack.xz")
         importlib.import_module("stored_runs").record(folder)

@@ -82,6 +82,16 @@ def test_a_star_import_of_an_old_path_has_its_old_and_its_unchanged_names():
     assert {"Stopped", "TrainState", "evaluate"} <= scope.keys()
 
 
+def test_a_star_import_has_old_names_without_a_warning_and_help_has_none():
+    program = """
+from bagua_jax import *
+from bagua_jax.buckets import *
+assert Plan is Layout and schedules.switch is branches.switch
+assert "Plan" not in [*buckets.__all__, *buckets.__all__[:], *dir(buckets)]
+"""
+    python("-W", "error::DeprecationWarning", "-c", program)
+
+
 def test_python_m_runs_a_module_by_its_old_path():
     shown, warned = python("-m", "bagua_jax.experiments.reproduce.counts", "--help")
     assert shown.startswith("usage:")

@@ -14,7 +14,7 @@ from bagua_jax._internal.fusion import zeros_after
 from bagua_jax._internal.products import matmul
 from bagua_jax.averaging import Averaging
 from bagua_jax.compressors import Compressor, SparsePayload
-from bagua_jax.compressors._sparse import add_entries
+from bagua_jax.compressors._sparse import add_entries, require_indexable
 from bagua_jax.compressors.dct import block_dct, dct_matrix, join_blocks, split_blocks
 from bagua_jax.compressors.packing import index_dtype
 from bagua_jax.compressors.selection import group_maxima, group_width
@@ -143,6 +143,7 @@ def cosine_averaging(
         """Exchange one bucket; both vectors hold one block after the other."""
         if gradient.size == 0:
             return primitives.c_fp_s(gradient, axis_name=axis_name), momentum
+        require_indexable("demo", gradient.size)
         node = primitives.node_shard(gradient, axis_name, "demo")
         own, unsent = tiling.run(select, node.gather(node.value), momentum)
         coded, _ = code.compress(None, own.values, ())

@@ -12,6 +12,7 @@ from bagua_jax._internal.fusion import zeros_after
 from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.algorithms import weights
 from bagua_jax.compressors import Compressor, blockwise, chain, compatibility, topk
+from bagua_jax.compressors._sparse import require_indexable
 from bagua_jax.compressors.numerics import kept, poisoned
 from bagua_jax.compressors.selection import draw_places
 from bagua_jax.entries import algorithm
@@ -141,6 +142,7 @@ def cocktail_sgd(
             shard = primitives.node_shard(progress, axis_name, caller, "zero")
             size = shard.value.shape[0]
             length = -(-size // n)
+            require_indexable(caller, length)
             mask_key, codec_key = jax.random.split(key)
             mask = draw_places(mask_key, length, kept(ratio, length))
             check_length(mask.shape[0])

@@ -9,6 +9,7 @@ import optax
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import checks
 from bagua_jax.algorithms import weights
+from bagua_jax.compressors._sparse import require_indexable
 from bagua_jax.compressors.numerics import kept, poisoned
 from bagua_jax.compressors.selection import draw_places
 from bagua_jax.entries import algorithm
@@ -105,6 +106,7 @@ def sparta(
                 return (x,)
             shard = primitives.node_shard(x, axis_name, caller)
             size = shard.value.shape[0]
+            require_indexable(caller, size)
             places = draw_places(key, size, kept(ratio, size))
             own = poisoned(shard.value[places], shard.value)
             mean = primitives.c_fp_s(own, axis_name=primitives.peer_axis(axis_name))

@@ -7,6 +7,7 @@ from typing import Any
 
 import jax
 
+from bagua_jax._internal.arguments import require
 from bagua_jax._internal.fusion import materialize, zeros_after
 from bagua_jax.compressors.base import Compressor, Payload
 
@@ -32,6 +33,19 @@ class Scatter:
     def add(self, total: jax.Array, payload: Payload) -> jax.Array:
         """Add the vector to a sum: the ``add`` of the compressor."""
         return add_entries(total, *self.entries(payload, total))
+
+
+def require_indexable(caller: str, count: int) -> None:
+    """Refuse a vector whose places do not fit in int32; ``count`` includes padding."""
+    require(
+        count < 2**31,
+        f"{caller}: a vector must have fewer than 2^31 elements, because positions are "
+        "32-bit integers",
+        count,
+        "If a leaf holds scanned layers, wrap the algorithm in bagua_jax.stacked. "
+        "Otherwise split the leaf into several arrays, and keep bucket_bytes below "
+        "2^31.",
+    )
 
 
 def add_entries(total: jax.Array, places: jax.Array, values: jax.Array) -> jax.Array:

@@ -10,6 +10,7 @@ from jax import lax
 
 from bagua_jax._internal.arguments import require_integer
 from bagua_jax._internal.renamed import takes_old_names
+from bagua_jax.compressors._sparse import require_indexable
 from bagua_jax.compressors.base import Compressor, CompressorFacts, stateless
 from bagua_jax.compressors.numerics import as_rows, row_shape, saturate, unit_scale
 from bagua_jax.compressors.packing import index_dtype
@@ -181,7 +182,8 @@ def dct_topk(chunk: int = 64, k: int = 8) -> Compressor:
 
     def compress(key, x, state):
         del key
-        _, width, count = shape(x)
+        rows, width, count = shape(x)
+        require_indexable("dct_topk", rows * width)
         spectrum = transform(as_rows(x.astype(jnp.float32), width), dct_matrix(width).T)
         return largest_of_rows(saturate(spectrum, jnp.float32), count), state
 

@@ -9,7 +9,7 @@ import numpy as np
 from jax import lax
 
 from bagua_jax._internal.arguments import require_choice, require_share
-from bagua_jax.compressors._sparse import Scatter
+from bagua_jax.compressors._sparse import Scatter, require_indexable
 from bagua_jax.compressors.base import (
     Compressor,
     CompressorFacts,
@@ -102,6 +102,7 @@ def randk(
         return d / kept(ratio, d)
 
     def compress(key, x, state):
+        require_indexable(name, x.shape[0])
         x, k = x.astype(jnp.float32), kept(ratio, x.shape[0])
         seed = _draw_seed(require_key(name, key), shared)
         values = x[_indices_from_seed(seed, x.shape[0], k)]

@@ -72,7 +72,7 @@ def table(bits: int = 2) -> Compressor:
         del key
         unit, power = unit_scale(x.astype(jnp.float32))
         centered = unit - jnp.mean(unit)
-        deviation = jnp.sqrt(jnp.sum(centered**2) / max(x.shape[0] - 1, 1))
+        deviation = jnp.sqrt(jnp.sum(centered**2) / max(x.shape[0] - 1.0, 1.0))
         width = 6 * deviation / levels
         bins = jnp.rint(centered / jnp.where(width == 0, 1, width)) + levels // 2
         codes = jnp.clip(bins, 0, levels - 1).astype(jnp.uint8)

@@ -13,7 +13,7 @@ from bagua_jax._internal.arguments import (
     require_share,
 )
 from bagua_jax._internal.fusion import zeros_after
-from bagua_jax.compressors._sparse import Scatter
+from bagua_jax.compressors._sparse import Scatter, require_indexable
 from bagua_jax.compressors.base import Compressor, CompressorFacts, stateless
 from bagua_jax.compressors.numerics import (
     as_rows,
@@ -174,7 +174,8 @@ def _topk_compressor(name: str, ratio: float, block: int | None) -> Compressor:
 
     def compress(key, x, state):
         del key
-        _, width, k = shape(x)
+        rows, width, k = shape(x)
+        require_indexable(name, rows * width)
         payload = largest_of_rows(as_rows(x.astype(jnp.float32), width), k)
         if is_packed(width):
             payload = payload._replace(indices=pack(payload.indices, width))

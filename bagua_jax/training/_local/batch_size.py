@@ -48,7 +48,7 @@ def warn_if_built_in(jaxpr: Any, inputs: list[Input], trace_whole: Callable[[], 
     Args:
         jaxpr: the step, traced with one worker's rows.
         inputs: the step's inputs.
-        trace_whole: traces the step with all rows; called only if there is a suspicion.
+        trace_whole: from :func:`.tracing.with_all_rows`; called only on a suspicion.
     """
     sizes = set()  # of rows, and of tokens
     for x in [x for x in inputs if x.cut and x.own.shape != x.whole.shape]:
@@ -57,12 +57,9 @@ def warn_if_built_in(jaxpr: Any, inputs: list[Input], trace_whole: Callable[[], 
             sizes |= {math.prod(shape[first:k]) for k in range(d + 1, len(shape) + 1)}
     own = _uses(jaxpr, sizes)
     suspects = [use for use, cases in own.items() if _is_suspect(use, cases)]
-    if not suspects:
+    if not suspects or trace_whole() is None:  # then it is made for one worker's rows
         return
-    try:
-        whole = _uses(trace_whole(), sizes)
-    except Exception:  # the step accepts only one worker's rows, so it is made for them
-        return
+    whole = _uses(trace_whole(), sizes)
     for use in [use for use in suspects if whole.get(use, own[use]) != own[use]]:
         warning.warn(
             f"local_training: {use.line} {use.verb} {use.constant}, a constant that "

@@ -9,6 +9,11 @@ import numpy as np
 
 from bagua_jax.training._local import trees
 
+AS_ONE_TUPLE = (
+    "For a step such as (params, opt_state, batch) -> (params, opt_state, loss), call "
+    "state, loss = step((params, opt_state), batch), with params=lambda s: s[0]."
+)
+
 
 class Result(NamedTuple):
     """The result of a step, without the new state."""
@@ -29,8 +34,18 @@ def call(step: Callable[..., Any], state: Any, args: tuple, kwargs: dict) -> Any
 
     The parts are then put together again in the result, so that it contains the state.
     """
-    if not _takes_parts(step, state, args, kwargs):
-        return step(state, *args, **kwargs)
+    takes_parts = type(state) is tuple and _fits(step, (*state, *args), kwargs)
+    if not takes_parts or _fits(step, (state, *args), kwargs):
+        try:
+            return step(state, *args, **kwargs)
+        except Exception as error:
+            if takes_parts:
+                error.add_note(
+                    "local_training: the step got the state as one tuple, because its "
+                    "signature allows that. If it takes the parts one by one, pass its "
+                    "optional inputs by name: step(state, batch, key=key)."
+                )
+            raise
     result = step(*state, *args, **kwargs)
     if type(result) is not tuple or _is_like(result, state):
         return result
@@ -46,22 +61,18 @@ def _require_one(count: int, state: Any) -> None:
     if count > 1 and any(map(np.ndim, jax.tree.leaves(state))):
         raise ValueError(
             "local_training: one part of the step's result must be like the state, but "
-            f"{count} are, such as new parameters and their gradients. Give the state "
-            "a structure of its own: let the step take and return dict(params=params)."
+            f"{count} are. {AS_ONE_TUPLE} If the step also returns gradients, give "
+            "the state a structure of its own: take and return dict(params=params)."
         )
 
 
-def _takes_parts(step: Any, state: Any, args: tuple, kwargs: dict) -> bool:
-    """Return whether the signature has room for the parts, but not for the tuple."""
-
-    def fits(*first):
-        try:
-            inspect.signature(step).bind(*first, *args, **kwargs)
-        except (TypeError, ValueError):
-            return False
-        return True
-
-    return type(state) is tuple and fits(*state) and not fits(state)
+def _fits(step: Any, args: tuple, kwargs: dict) -> bool:
+    """Return whether the signature of a step accepts these arguments."""
+    try:
+        inspect.signature(step).bind(*args, **kwargs)
+    except (TypeError, ValueError):
+        return False
+    return True
 
 
 def _is_like(x: Any, state: Any) -> bool:
@@ -100,8 +111,6 @@ def missing_state(result: Any, state: Any) -> ValueError:
     return ValueError(
         "local_training: the step must return the new state, with the structure and "
         f"shapes of the state that it gets, {describe(state)}; got {describe(result)}. "
-        "For a step such as (params, opt_state, batch) -> (params, opt_state, loss), "
-        "call state, loss = step((params, opt_state), batch). If a leaf has one row "
-        "for each row of the batch, return it next to the state, and pass it as an "
-        "input."
+        f"{AS_ONE_TUPLE} If a leaf has one row for each row of the batch, return it "
+        "next to the state, and pass it as an input."
     )

@@ -47,7 +47,8 @@ def local_training(
             type of NNX variables, such as ``nnx.Param``. Only a Keras model has a
             default: its trainable variables.
         metrics: with ``"each"``, other outputs that differ between workers are [n,
-            ...], and nothing is sent. ``"mean"`` averages them in every step.
+            ...], and nothing is sent. ``"mean"`` averages them in every step, and
+            joins those that have the rows of the batch, such as predictions.
         noise: with ``"own"``, each worker has its own random draws if their key changes
             from step to step; with ``"all"`` always; with ``"equal"`` never.
         batch_axes: the dimension along which inputs are divided. An integer applies to

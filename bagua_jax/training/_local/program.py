@@ -1,6 +1,6 @@
 """The compiled program: each worker's step, then the algorithm."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -33,13 +33,20 @@ class Program:
         inputs: list[Input],
         flow: marks.Flow,
         found: marks.Found,
+        trace_whole: Callable[[], Any] | None,
         *,
-        averages_metrics: bool,
         donate: bool,
     ):
+        """With ``trace_whole``, other outputs get their shapes in the global step."""
         self.inputs, self.result = inputs, traced.result
         self._layout, self._jaxpr, self._flow = layout, traced.jaxpr, flow
-        self._found, self._averages_metrics = found, averages_metrics
+        self._found, self._shapes = found, None
+        if trace_whole is not None:
+            size, types = len(layout.stacked), traced.jaxpr.out_avals
+            whole = trace_whole() if any(x.shape for x in types[size:]) else None
+            if whole is not None and len(whole.out_avals) == len(types):
+                types = whole.out_avals
+            self._shapes = [x.shape for x in types[size:]]
         workers, shardings = layout.workers, None
         if workers.mesh is not None:
             flags = placing.named(workers.mesh, P(workers.axes[0]))
@@ -64,9 +71,13 @@ class Program:
             layout.pick(old), layout.pick(new), arrays.exchange, arrays.remainder
         )
         others = outputs[size : size + len(self.result.others.names())]
-        if self._averages_metrics:
-            pairs = zip(others, _differs(self._found.outputs[size:]), strict=False)
-            others = [_mean_metric(x) if yes else x for x, yes in pairs]
+        if self._shapes is not None:
+            blocks = next((x.cut[1] for x in self.inputs if x.cut), 1)
+            differs = _differs(self._found.outputs[size:])
+            others = [
+                _combined(x, shape, blocks) if yes else x
+                for x, yes, shape in zip(others, differs, self._shapes, strict=False)
+            ]
         return Arrays(layout.with_params(new, params), *rest), others, failed
 
     def _on_one_worker(self, index: jax.Array, *args: Any) -> list:
@@ -131,5 +142,15 @@ def _differs(found: Sequence[int]) -> list[bool]:
     return [bool(mark & marks.DIFFERS) for mark in found]
 
 
-def _mean_metric(x: jax.Array) -> jax.Array:
+def _combined(x: jax.Array, shape: tuple[int, ...], blocks: int) -> jax.Array:
+    """Give an output [n, ...] its usual shape: average a metric, and join rows.
+
+    One that grows with the batch in another way, such as all pairs of rows, stays.
+    """
+    n, *own = x.shape
+    for d, length in enumerate(own):
+        if shape == (*own[:d], n * length, *own[d + 1 :]) and n > 1:
+            return placing.join(x, d, 1 if length % blocks else blocks)
+    if shape != tuple(own):
+        return x
     return x[0] if trees.is_key(x) else jnp.mean(x, 0, dtype=precision.wide_dtype(x))

@@ -249,14 +249,11 @@ class LocalStep:
                 "Start a new local_training with step.init(state, *these_inputs)."
             )
         self._report_draws(found.draws)
-        batch_size.warn_if_built_in(
-            traced.jaxpr,
-            inputs,
-            lambda: tracing.trace(self._train_step, ordinary, form, types).jaxpr,
-        )
+        whole = tracing.with_all_rows(self._train_step, ordinary, form, types)
+        batch_size.warn_if_built_in(traced.jaxpr, inputs, whole)
         self._known_layout = layout
-        options = {"averages_metrics": self._metrics == "mean", "donate": self._donate}
-        return Program(layout, traced, inputs, flow, found, **options)
+        like = whole if self._metrics == "mean" else None
+        return Program(layout, traced, inputs, flow, found, like, donate=self._donate)
 
     def _select(self, ordinary: tracing.Ordinary) -> selecting.Selection:
         """Find the parameters among the arrays of the state."""

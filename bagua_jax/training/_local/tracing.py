@@ -1,5 +1,6 @@
 """Trace the user's step with one worker's rows, and mark the values that differ."""
 
+import functools
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -115,6 +116,24 @@ def trace_own_rows(
         ordinary = ordinary._replace(types=types)
 
 
+def with_all_rows(
+    step: Callable[..., Any], ordinary: Ordinary, form: trees.Form, inputs: list
+) -> Callable[[], Any]:
+    """Return a function that traces a step with the global batch, at most once.
+
+    It returns the jaxpr, or ``None`` if the step accepts only one worker's rows.
+    """
+
+    @functools.cache
+    def whole():
+        try:
+            return trace(step, ordinary, form, inputs).jaxpr
+        except Exception:
+            return None
+
+    return whole
+
+
 def _settled(ordinary: Ordinary, k: int, old: Any, new: Any) -> jax.ShapeDtypeStruct:
     if old.dtype == new.dtype:
         return old
@@ -134,13 +153,15 @@ def _advice(error: Exception, inputs: list[Input]) -> str:
             "local_training: the step is a program of its own, in which the workers' "
             "axis has no name. Remove the collectives that average over the workers."
         )
-    shapes = ", ".join(f"{x.whole.shape} -> {x.own.shape}" for x in inputs)
+    shapes = ", ".join(
+        dict.fromkeys(f"{x.whole.shape} -> {x.own.shape}" for x in inputs)
+    )
     return (
         f"local_training: the step is traced with one worker's rows ({shapes}). A "
         "batch size in its configuration must be that of one worker. Name inputs that "
         "were not divided in batch_axes. Bind static arguments with functools.partial. "
         "If a shard_map cannot divide the rows, put the workers on a mesh axis that "
-        "the step does not name."
+        f"the step does not name. {calling.AS_ONE_TUPLE}"
     )
 
 

@@ -206,6 +206,22 @@ def test_a_result_with_two_parts_like_the_state_is_refused():
     assert distance(step(FIRST, X)[1]["each"], 1 - X[::6, 0]) == 0
 
 
+def test_a_state_in_several_arguments_is_told_how_to_arrive():
+    tx, w = optax.sgd(1.0, momentum=0.9), jnp.zeros(8)
+
+    def train_step(w, opt_state, x, scale=1.0):
+        updates, opt_state = tx.update(scale * (w - x[0, 0]), opt_state)
+        return w + updates, opt_state, x.mean()
+
+    for axes in 0, (None, 0):  # the momentum is divided, or taken for a second state
+        with pytest.raises(Exception, match=r"step\(\(params, opt_state\), batch"):
+            wrap(train_step, 2, params=lambda w: w, batch_axes=axes)(w, tx.init(w), X)
+    step, state = wrap(train_step, 2, params=lambda s: s[0]), (w, tx.init(w))
+    with pytest.raises(Exception, match="pass its optional inputs by name"):
+        step(state, X, 0.5)
+    assert distance(step(state, X, scale=0.5)[0]["each"][0], X[::6, 0] / 2) == 0
+
+
 def test_one_batch_axis_for_all_inputs_leaves_a_raw_key_whole():
     step = wrap(lambda s, x, key: (s, jax.random.normal(key)), 2)
     assert step(FIRST, X, jax.random.PRNGKey(0))[1].shape == (2,)

@@ -156,6 +156,30 @@ def test_mean_metrics_have_ordinary_shapes_and_cost_an_all_reduce():
     assert mean.tolist() == 1.5 and bytes_between(step, state, rows)[0] == 4
 
 
+@pytest.mark.parametrize("where", [2, (2, 1), (2, 2)])
+def test_mean_metrics_do_not_average_different_rows(where):
+    def train_step(state, x):
+        rows, pairs = 2 * x, x @ x.T
+        return state, {
+            "rows": rows,
+            "second": rows.T,
+            "pairs": pairs,
+            "mean": x.mean(0),
+        }
+
+    x = np.arange(32.0, dtype=np.float32).reshape(8, 4)  # 4 is also a worker's rows
+    if where == 2:
+        step, given = wrap(train_step, where, metrics="mean"), x
+    else:
+        step = wrap(train_step, mesh := make_mesh(where), metrics="mean")
+        given = put(x, mesh, P(("fsdp", "data")))
+    found = jax.device_get(step({"params": jnp.ones(2)}, given)[1])
+    right = train_step(None, x)[1]
+    assert found.pop("pairs").shape == (2, 4, 4)
+    for name in found:
+        np.testing.assert_array_equal(found[name], right[name])
+
+
 # --- changes between steps ---
 
 ROWS_OF_TWO = np.float32([2, 6])

@@ -306,6 +306,15 @@ def _choose(
             "between the workers, as in the plain step, and the exchange may save "
             "nothing. Put the batch's axis first before the reshape, or keep both axes."
         )
+    if found.crossings.cut and grid.mesh is not None:
+        warning.warn(
+            f"{caller}: {found.crossings.cut} takes consecutive rows of the batch, "
+            "which not all workers hold. XLA then gathers the batch, and may repeat "
+            "the work on every worker instead of summing gradients, so the exchange "
+            "may add bytes. Scan over k micro-batches that have rows of all workers: "
+            "x.reshape(-1, k, *x.shape[1:]).swapaxes(0, 1). If the batch arrives in "
+            f"that form, pass batch_spec=P(None, {grid.workers.axis_name!r})."
+        )
     # A sum that XLA must run anyway, such as one in a batch norm, is not sent again.
     needed = union([found.needs, *((v.terms or v).needs for v in leaves)])
     at, left, shared = [], [], []
@@ -329,13 +338,17 @@ def _choose(
         left.sort(key=lambda i: -sizes[i])
         listed = [f"{names[i] or 'the array'} ({sizes[i]:,} bytes)" for i in left[:5]]
         listed += [f"{len(left) - 5} more"] * (len(left) > 5)
+        v = leaves[left[0]]
+        needs = v.terms.needs if v.terms and left[0] in at else v.needs
+        last = [f" The first comes from {x}." for x in found.crossings.describe(needs)]
         warning.warn(
             f"{caller}: XLA sums these gradients, or a part of them, without "
             f"compression: {', '.join(listed)}; {sum(sizes[i] for i in left):,} of "
-            f"{sum(sizes):,} bytes. The numbers are right. Either the function uses "
-            "the sum in a way that is not linear (clipping, a norm, a custom backward "
-            "pass), or a kernel outside of shard_map computes it, or its rows are not "
-            "in batch=."
+            f"{sum(sizes):,} bytes. The numbers are right.{''.join(last[-1:])} Either "
+            "the function uses the sum in a way that is not linear (clipping, a norm, "
+            "a custom backward pass), or it sums the activations of all workers first "
+            "(a dispatch to experts; run that in a shard_map), or a kernel outside of "
+            "shard_map computes the sum, or its rows are not in batch=."
         )
     return at
 

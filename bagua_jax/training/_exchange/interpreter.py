@@ -46,6 +46,7 @@ class Crossings:
         self.scattered = 0  # the program's own scatters of gradients that stay exact
         self.merges: dict[int, Callable[[], str]] = {}  # reshapes by their Rows.blocks
         self.merged = ""  # the first of them whose rows are summed
+        self.cut = ""  # the first scan or dynamic slice along the rows
 
     def bit(self, path: tuple[int, ...], eqn: Any) -> int:
         """Return the bit of an equation. Later equations have higher bits."""
@@ -152,6 +153,8 @@ class Interpreter:
             v.rows and dimensions.mixes_rows(eqn, i, v.rows) for i, v in enumerate(ins)
         ):
             bit = self.crossings.bit(self.path, eqn)
+            if name == "dynamic_slice":
+                self.crossings.cut = self.crossings.cut or jaxprs.describe(eqn)()
         if terms is None:
             terms = self.sums.of_linear(eqn, ins)
         else:
@@ -352,6 +355,8 @@ class Interpreter:
             carry, ys = body(carry, xs)
             return self.convert(carry, kinds), ys
 
+        if any(v.rows and v.rows.axis == 0 for v in ins[first + count :]):
+            self.crossings.cut = self.crossings.cut or jaxprs.describe(eqn)()
         xs = [self.sliced(v) for v in ins[first + count :]]
         one = lambda: jax.tree.map(lambda x: lax.index_in_dim(x, 0, 0, False), xs)  # noqa: E731
         options = {key: eqn.params[key] for key in ("length", "reverse", "unroll")}

@@ -14,6 +14,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import primitives, processes, resizing
+from bagua_jax._internal.precision import wide_dtype
 from bagua_jax.compressors import Compressor, numerics
 from bagua_jax.entries import REGISTRY
 from bagua_jax.training import loops
@@ -74,7 +75,9 @@ def exchange_state(
     if isinstance(exchange, Compressor):
         return {}
     grid, params = Grid.of(workers), trees.trained(trees.without_variables(params))
-    shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, _wide(x)), params)
+    shapes = jax.tree.map(
+        lambda x: jax.ShapeDtypeStruct(x.shape, wide_dtype(x)), params
+    )
     plan = _Plan.of(exchange, workers, shapes, caller)
     if not plan.names:
         return {}
@@ -110,10 +113,6 @@ def _put(x: Any, sharding: NamedSharding | None) -> jax.Array:
 def _fetch(x: Any) -> np.ndarray:
     is_distributed = isinstance(x, jax.Array) and not x.is_fully_addressable
     return np.asarray(processes.fetch(x) if is_distributed else x)
-
-
-def _wide(x: Any) -> Any:
-    return jnp.promote_types(x.dtype, jnp.float32)
 
 
 def _is_key(x: Any) -> bool:
@@ -165,7 +164,9 @@ class _Plan(NamedTuple):
         if workers.spec in loops.spec_leaves(found.traced.specs[1]):
             raise ValueError(
                 f"{caller}: exchange must give all workers the same gradient, and the "
-                f"results of this transform differ between them. {_OTHER_DOOR}"
+                "results of this transform differ between them. Keep an optimizer in "
+                "your step, and pass an algorithm such as bytegrad(axis_name="
+                f"{workers.axis_name!r}). {_OTHER_DOOR}"
             )
         return cls(found.types, found.specs)
 
@@ -312,7 +313,7 @@ def average(
         The sum of the parts of each leaf, and the new state. Cells are written, too.
     """
     workers, structure = grid.workers, jax.tree.structure(params)
-    params = jax.tree.map(lambda x: grid.whole(x).astype(_wide(x)), params)
+    params = jax.tree.map(lambda x: grid.whole(x).astype(wide_dtype(x)), params)
     plan = _Plan.of(exchange, workers, jax.tree.map(loops.shape_of, params), caller)
     cells = {name: state[name] for name in state or ()}
     held = {name: _read(x) for name, x in cells.items()}
@@ -329,7 +330,7 @@ def average(
         # n times a part may overflow float16. State is kept in float32 or wider.
         parts = t.as_sent()
         is_narrow = parts.dtype == jnp.bfloat16 and not plan.names
-        return grid.n * parts.astype(parts.dtype if is_narrow else _wide(parts))
+        return grid.n * parts.astype(parts.dtype if is_narrow else wide_dtype(parts))
 
     def step(old, grads, params):
         means, new = exchange.update(grads, old, params)

@@ -299,6 +299,27 @@ def test_rows_that_are_merged_behind_another_axis_are_named_with_a_cure():
     assert sent(step(1)) < min(sent(behind), 0.26 * 1.5 * 4 * 2 * 64 * 256)
 
 
+def test_micro_batches_of_consecutive_rows_are_named_with_a_cure():
+    def sliced(p, x):
+        part = lambda i: mse(p, lax.dynamic_slice_in_dim(x, 4 * i, 4))  # noqa: E731
+        return lax.map(part, jnp.arange(4)).mean()
+
+    def scanned(cut):
+        return lambda p, x: lax.map(functools.partial(mse, p), cut(x)).mean()
+
+    args, workers = (
+        (put(LINE(), DENSE), put(LINE(), ROWS, ROW)),
+        Workers.on(LINE(), "data"),
+    )
+    take = lambda f: bagua_jax.value_and_grad(f, workers, exchange=BYTES)  # noqa: E731
+    for loss_fn in sliced, scanned(lambda x: x.reshape(4, -1, 64)):
+        with pytest.warns(UserWarning, match="test_programs.* consecutive rows.*swap"):
+            jax.eval_shape(take(loss_fn), *args)
+    cured = take(scanned(lambda x: x.reshape(-1, 4, *x.shape[1:]).swapaxes(0, 1)))
+    whole = 1.5 * sum(x.nbytes for x in DENSE.values())
+    assert sent(compile_step(cured, *args)) < 0.26 * whole
+
+
 def test_closed_over_arrays_and_those_of_numpy_can_be_named():
     workers, x = Workers.simulate(4, "data"), draw(6, 3, 16, 64)
     right = jax.value_and_grad(mse)(DENSE, x)
@@ -349,6 +370,20 @@ def test_a_sum_that_xla_needs_is_named_and_not_sent_twice(grad_fn, named, share)
     np.testing.assert_allclose(small(*args)[1]["up"], plain(*args)[1]["up"], atol=1e-7)
 
 
+def test_a_dispatch_of_all_rows_is_named_by_its_line_with_a_cure():
+    def dispatched(p, x):
+        slots = jax.nn.one_hot(jnp.argmax(x[:, :4], 1), 4)
+        return slots @ net(p, slots.T @ x)
+
+    args = put(LINE(), DENSE), put(LINE(), ROWS, ROW)
+    workers = Workers.on(LINE(), "data")
+    take = functools.partial(bagua_jax.value_and_grad, exchange=BYTES)
+    with pytest.warns(UserWarning, match="dot_general at .*dispatched.*in a shard_map"):
+        jax.eval_shape(take(lambda *a: dispatched(*a).mean(), workers), *args)
+    small = compile_step(take(mapped(dispatched, True), workers), *args)
+    assert sent(small) < 0.26 * 1.5 * sum(x.nbytes for x in DENSE.values())
+
+
 @pytest.mark.parametrize("exchange", [EXACT, identity()], ids=["algorithm", "codec"])
 def test_float16_does_not_overflow_by_the_number_of_workers(exchange):
     table, tokens = jnp.zeros((32, 4), jnp.float16), jnp.arange(32)
@@ -388,7 +423,8 @@ def test_the_exact_mean_of_a_random_program_equals_jax_grad(names, where, wrap):
         h, w, b = x, p["w"] / 3, p["b"]
         for name in names:
             h, w, b = wrap(OPERATIONS[name])(h, w, b)
-        return jnp.mean(h**2) + 0.1 * jnp.sum(b * w[0])
+        # The sum over x keeps the call from refusing a wrong axis that h has lost.
+        return jnp.mean(h**2) + 0.1 * jnp.sum(b * w[0]) + jnp.mean(x**2)
 
     params, x = {k: PARAMS[k] for k in ("w", "b")}, X
     right = jax.jit(jax.value_and_grad(loss_fn))(params, x)
@@ -407,5 +443,5 @@ def test_the_exact_mean_of_a_random_program_equals_jax_grad(names, where, wrap):
         options = {"batch_spec": SECOND}
     take = bagua_jax.value_and_grad(loss_fn, workers, **{"exchange": EXACT} | options)
     with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", ".*(XLA sums these|merges the rows)")
+        warnings.filterwarnings("ignore", ".*(XLA sums|merges the rows|consecutive)")
         assert distance(jax.jit(take)(params, x), right) < 1e-4

@@ -236,7 +236,7 @@ CODEC = blockwise(8)
     ("options", "message"),
     [
         ({"exchange": FEEDBACK}, "keeps state.*state=bagua_jax.exchange_state"),
-        ({"exchange": optax.sgd(0.1)}, "results of this transform differ"),
+        ({"exchange": optax.sgd(0.1)}, "differ.*Keep an optimizer in your step"),
         ({"exchange": optax.chain(EXACT, optax.sgd(0.1))}, "ends in an optimizer"),
         ({"exchange": optax.chain(EXACT, optax.scale_by_adam())}, "algorithm alone"),
         ({"exchange": alg.bytegrad}, "If it is the function itself, call it"),

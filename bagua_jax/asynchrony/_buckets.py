@@ -2,10 +2,12 @@
 
 import abc
 import contextlib
+import errno
 import random
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from http import HTTPStatus
 from typing import TypeVar
 
 from bagua_jax.asynchrony.stores import Unreachable, checked
@@ -134,6 +136,11 @@ class Bucket(abc.ABC):
             self._retry_at = now + pause
             raise
         self._fails_since = None
+
+    def _unreachable(self, error: Exception, status: int | None) -> Unreachable:
+        """Describe a temporary error. Learners make room if the server is full."""
+        number = [errno.ENOSPC] * (status == HTTPStatus.INSUFFICIENT_STORAGE)
+        return Unreachable(*number, f"{self._url}: {error}")
 
     @abc.abstractmethod
     def _write(self, key: str, data: bytes, once: bool) -> bool:

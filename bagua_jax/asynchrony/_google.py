@@ -7,7 +7,6 @@ from typing import Any
 
 from bagua_jax._internal import extras
 from bagua_jax.asynchrony._buckets import AT_ONCE, TEMPORARY, Bucket
-from bagua_jax.asynchrony.stores import Unreachable
 
 # Seconds to connect and to wait for data. The caller retries, and says that it does.
 _ONE_TRY: Any = {"timeout": (5, 30), "retry": None}
@@ -89,12 +88,13 @@ class GoogleBucket(Bucket):
         try:
             yield
         except (*network, GoogleAPIError, auth.GoogleAuthError) as error:
+            status = getattr(error, "code", None)
             if (
                 isinstance(error, network)
-                or getattr(error, "code", None) in TEMPORARY
+                or status in TEMPORARY
                 or getattr(error, "retryable", False)
             ):
-                raise Unreachable(f"{self._url}: {error}") from error
+                raise self._unreachable(error, status) from error
             raise ValueError(
                 f"GoogleBucket: cannot use {self._url}: {str(error).rstrip('.')}. "
                 "Check the bucket, and that the credentials may read, write and list."

@@ -16,7 +16,6 @@ from typing import Any
 
 from bagua_jax._internal import extras
 from bagua_jax.asynchrony._buckets import AT_ONCE, TEMPORARY, Bucket, at_once
-from bagua_jax.asynchrony.stores import Unreachable
 
 __all__ = ["S3"]
 
@@ -170,7 +169,7 @@ class S3(Bucket):
             yield
         except (exc.ClientError, exc.BotoCoreError) as error:
             if isinstance(error, network) or _http_status(error) in TEMPORARY:
-                raise Unreachable(f"{self._url}: {error}") from error
+                raise self._unreachable(error, _http_status(error)) from error
             raise ValueError(
                 f"S3: cannot use {self._url}: {str(error).rstrip('.')}. Check the "
                 "bucket, AWS_ENDPOINT_URL and the credentials."

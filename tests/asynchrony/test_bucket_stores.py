@@ -106,7 +106,8 @@ def test_s3_errors_name_a_missing_bucket_and_a_wrong_key(client, monkeypatch):
     [
         ((200, 200), ValueError, "ignores If-None-Match"),
         ((200, 412, 409), Unreachable, "s3://runs/a"),
-        ((412, 503), Unreachable, "s3://runs/a"),
+        ((412, 503), Unreachable, "^s3://runs/a"),
+        ((412, 507), Unreachable, r"\[Errno 28\] s3://runs/a"),  # learners make room
         ((412, 403), ValueError, "the credentials"),
     ],
 )

@@ -35,7 +35,7 @@ from bagua_jax.asynchrony._islands.fragments import Fragment, Outcome
 from bagua_jax.asynchrony._islands.members import Members, describe_unsent
 from bagua_jax.asynchrony._islands.multihost import team_of
 from bagua_jax.asynchrony._islands.outliers import FACTOR
-from bagua_jax.asynchrony._islands.states import is_full
+from bagua_jax.asynchrony._islands.states import States, making_room
 from bagua_jax.asynchrony._islands.versions import Chain, Rules
 from bagua_jax.asynchrony.hub import open_store
 from bagua_jax.asynchrony.outer import OuterSteps
@@ -91,7 +91,7 @@ class Island:
 
     Args:
         store: a folder that all learners see, ``host:port`` of a hub that serves one
-            (``bagua-jax hub``), ``s3://BUCKET/PREFIX``, or any
+            (``bagua-jax hub``), ``s3://BUCKET/PREFIX``, ``gs://BUCKET/PREFIX``, or any
             :class:`~bagua_jax.asynchrony.stores.Store`.
         params: this learner's parameters. The run's first learner provides the first
             outer model; later learners load the model from the store.
@@ -341,10 +341,16 @@ class Island:
     ) -> None:
         """Take a number, and continue from the newest outer model."""
 
+        @functools.cache
+        def make_room() -> None:
+            for p, fragment in enumerate(self._fragments):
+                likes = jax.tree.leaves(fragment.shared.start(fragment.leaves(params)))
+                States(self._store, str(p)).keep_newest(likes)
+
         def join() -> tuple[int, int, list[int]]:
             store, facts = self._store, np.frombuffer(self._facts.data, np.uint8)
-            self._members = members = Members(store, learner, lease_s, self._report)
-            self._blocks = Blocks(store, members)
+            members = Members(store, learner, lease_s, self._report, make_room)
+            self._members, self._blocks = members, Blocks(store, members)
             try:
                 for p, fragment in enumerate(self._fragments):
                     own = str(p), fragment.shared, fragment.leaves(params)
@@ -487,17 +493,16 @@ class Island:
         arguments.require_at_least("Island.blocks", "count", count, 0, why)
 
         def attempt() -> int | None:
-            try:
-                self._mark_sent_blocks()
-                return self._blocks.claim(count)
-            except Unreachable as error:
-                for one in self._fragments:
-                    if is_full(error) and (one.exchange is None or one.exchange.done()):
-                        one.chain.make_room()
-                raise
+            self._mark_sent_blocks()
+            return self._blocks.claim(count)
+
+        def make_room() -> None:
+            for one in self._fragments:
+                if one.exchange is None or one.exchange.done():
+                    one.chain.make_room()
 
         def claim() -> int | None:
-            return patiently(attempt, self._left)
+            return patiently(lambda: making_room(attempt, make_room), self._left)
 
         while (block := _without_mesh(self._team.run)(claim, self.params)) is not None:
             yield block
@@ -573,8 +578,9 @@ class Island:
                 has_given_up = True
                 self._gives_up.set()  # the move stays in the store
                 self._team.wait(exchange)
-            outcome = self._end_exchange(fragment)
-            if not is_donated and self._last_move:
+            before, outcome = fragment.version, self._end_exchange(fragment)
+            # Mixing with the old outer model would undo steps that still wait.
+            if not is_donated and self._last_move and outcome.version != before:
                 params = self._continue_from(fragment, outcome, params)
         if is_donated and self._last_move:
             _log.warning(

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from asynchrony.plain import Plain
 
-from bagua_jax import compressors
+from bagua_jax import aggregators, compressors
 from bagua_jax.asynchrony import (
     Folder,
     Island,
@@ -60,6 +60,28 @@ def test_the_last_learner_to_leave_merges_all_steps(tmp_path, steps, options):
         assert (again.run_step, again.steps) == (steps, 0)
         walk(again, 2)
         assert again.run_step == steps + 2
+
+
+TOP = {"local_steps": 2, "compressor": compressors.topk(0.1)}
+
+
+def assert_only_sent_once(store, distance):
+    """Assert that the store has the largest tenth of a move, without its residual."""
+    found = read_model(store, ZEROS)["a"]
+    assert np.count_nonzero(found) in (500, 501)
+    np.testing.assert_allclose(found[-500:], distance * WAY[-500:], rtol=1e-5)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"weighted": False}, {"aggregator": aggregators.median()}],
+    ids=["unweighted", "aggregator"],
+)
+@pytest.mark.parametrize("steps", [1, 2])
+def test_a_compressed_last_move_loses_the_residual_only(tmp_path, options, steps):
+    with Island(tmp_path, ZEROS, **MEAN | TOP | options) as island:
+        walk(island, steps)
+    assert_only_sent_once(tmp_path, steps)
 
 
 @pytest.mark.parametrize("quorum", [None, 2])
@@ -195,17 +217,17 @@ def test_a_signal_makes_a_learner_leave_in_peace(
     assert Folder(tmp_path).names("learners") == []
 
 
+@pytest.mark.parametrize("options", [{"local_steps": 2}, TOP], ids=["exact", "top-k"])
 def test_a_signal_ends_a_wait_for_other_learners(
-    tmp_path, default_handlers, monkeypatch
+    tmp_path, default_handlers, monkeypatch, options
 ):
     monkeypatch.setattr(islands, "_NOTICE_S", 0.1)
-    options = MEAN | {"local_steps": 2}
     with pytest.raises(SystemExit):
-        with Island(tmp_path, ZEROS, first_quorum=2, **options) as island:
+        with Island(tmp_path, ZEROS, first_quorum=2, **MEAN | options) as island:
             walk(island, 1)
             signal.raise_signal(signal.SIGTERM)
             walk(island, 1)
-    assert_stored(tmp_path, 2)
+    (assert_only_sent_once if options is TOP else assert_stored)(tmp_path, 2)
 
 
 def test_a_second_signal_stops_at_once(tmp_path, default_handlers, monkeypatch):

@@ -2,7 +2,9 @@
 
 import contextlib
 import errno
+import json
 import shutil
+import types
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
@@ -19,7 +21,7 @@ from bagua_jax.asynchrony import (
     read_status,
     rewind,
 )
-from bagua_jax.asynchrony._islands import states, versions
+from bagua_jax.asynchrony._islands import members, states, versions
 
 START = [np.zeros(300, np.float32), np.ones(3, np.float32)]
 
@@ -240,6 +242,27 @@ def test_blocks_after_the_version_of_a_return_are_offered_again(tmp_path):
     rewind(tmp_path, 2)
     with learner(tmp_path) as island:
         assert list(island.blocks(5)) == [2, 3, 4]
+
+
+def test_a_learner_with_a_long_lease_on_another_host_prevents_a_return(
+    tmp_path, monkeypatch
+):
+    store, clock = Folder(tmp_path), types.SimpleNamespace(now=0.0)
+    with learner(store, lease_s=80.0) as island:
+        train(island, 3)
+        beat = json.loads(store.get("learners/0.0")) | {"process": "elsewhere 1 2 3"}
+
+    def sleep(seconds):
+        clock.now += seconds
+        if clock.now > 10:  # its next heartbeat
+            beat["beats"] += 1
+        store.put("learners/0.0", json.dumps(beat).encode())
+
+    sleep(0)
+    clock.sleep, clock.monotonic = sleep, lambda: clock.now
+    monkeypatch.setattr(members, "time", clock)
+    with pytest.raises(ValueError, match="learner 0 is running"):
+        rewind(store, 1)
 
 
 def test_a_stopped_learner_does_not_undo_a_return(tmp_path):

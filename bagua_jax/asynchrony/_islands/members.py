@@ -14,6 +14,7 @@ from collections.abc import Callable, Container
 from pathlib import Path
 from typing import Any
 
+from bagua_jax.asynchrony._islands.states import making_room
 from bagua_jax.asynchrony.stores import Store, Unreachable, patiently
 
 _log = logging.getLogger("bagua_jax.asynchrony.members")  # users configure this name
@@ -25,17 +26,21 @@ class Patience(threading.Event):
     """Ends the retries of :func:`patiently` when it is set, or after a time limit.
 
     Attributes:
-        limit_s: seconds of retries in all, from the first one after this was changed.
+        limit_s: seconds of retries, from the first one after :meth:`renew`.
     """
 
     limit_s = math.inf
     _until: float | None = None
 
+    def renew(self) -> None:
+        """Allow the full time again, because the store has worked in between."""
+        self._until = None
+
     def wait(self, timeout: float | None = None) -> bool:
         """Pause before a retry; return whether to give up instead."""
         if self.limit_s < math.inf:
-            self._until = self._until or time.monotonic() + self.limit_s
-            if time.monotonic() >= self._until:
+            self._until = until = self._until or time.monotonic() + self.limit_s
+            if time.monotonic() >= until:
                 return True
         return super().wait(timeout)
 
@@ -57,6 +62,7 @@ class Members:
         lease_s: the length of a lease: the seconds without a step after which others
             stop waiting for a learner.
         report: returns statistics for the heartbeat, such as the steps taken.
+        make_room: is called if the store is too full for the first heartbeat.
 
     Raises:
         ValueError: if another learner trains with that number.
@@ -76,6 +82,7 @@ class Members:
         number: int | None,
         lease_s: float,
         report: Callable[[], dict[str, Any]],
+        make_room: Callable[[], Any] = bool,
     ):
         self._store, self._report = store, report
         self.token, self.gone = secrets.token_hex(4), frozenset[str]()
@@ -86,13 +93,21 @@ class Members:
         # Maps tokens to the number of the last poll that saw a new heartbeat.
         self._polls, self._seen_at = 0, dict[str, int]()
         self._write_lock, self.is_named = threading.Lock(), number is not None
-        self._identity = {"token": self.token, "process": _process_identity()}
+        self._identity = {
+            "token": self.token,
+            "process": _process_identity(),
+            "lease_s": lease_s,
+        }
         self._beats, self._is_counted = 0, False
         self._progress: dict[int, tuple[Any, float]] = {}  # learner -> (progress, time)
         self.failure: BaseException | None = None
         self._stop = threading.Event()
-        self.number, self._term = patiently(lambda: self._claim(number), self._stop)
-        patiently(self._poll, self._stop)
+
+        def begin(act: Callable[[], Any]) -> Any:
+            return patiently(lambda: making_room(act, make_room), self._stop)
+
+        self.number, self._term = begin(lambda: self._claim(number))
+        begin(self._poll)
         self._thread = threading.Thread(target=self._run, name="members", daemon=True)
         self._thread.start()
 
@@ -293,10 +308,10 @@ def running(store: Store, lease_s: float, ignored: Container[str] = ()) -> int |
 
     Args:
         store: the store that the learners share.
-        lease_s: the length of the learners' lease.
+        lease_s: the length of a lease, for heartbeats that do not state theirs.
         ignored: tokens of programs that do not count.
     """
-    deadline, first = time.monotonic() + lease_s / 2, None
+    begun, first = time.monotonic(), None
     while True:
         beats = {
             who: beat
@@ -307,7 +322,8 @@ def running(store: Store, lease_s: float, ignored: Container[str] = ()) -> int |
         for who, beat in beats.items():
             if _is_local(beat.get("process", "")) or beat != first.get(who):
                 return who
-        if not beats or time.monotonic() > deadline:
+        leases = [beat.get("lease_s", lease_s) for beat in beats.values()]
+        if not beats or time.monotonic() > begun + max(leases) / 2:
             return None
         time.sleep(min(lease_s / 50, 1.0))
 

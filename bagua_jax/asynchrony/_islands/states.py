@@ -38,6 +38,16 @@ def is_full(error: Unreachable) -> bool:
     return any(f"[Errno {x}]" in str(error) for x in (errno.ENOSPC, errno.EDQUOT))
 
 
+def making_room(act: Callable[[], Any], make_room: Callable[[], Any]) -> Any:
+    """Call a function that writes. If the store is full, make room for a retry."""
+    try:
+        return act()
+    except Unreachable as error:
+        if is_full(error):
+            make_room()
+        raise
+
+
 class States:
     """The saved states of one fragment of the model.
 
@@ -209,13 +219,24 @@ class States:
             return
         self._save_more_often(max((version - found.states[0]) // 4, 1))
         if version > found.states[-1]:
-            if self._drop_moves_before(found.states[-1], likes):
-                *old, _ = found.states
-                kept = numbered(self._store.names(self._place), "kept")
-                arrays = self._arrays(lambda k: k in old and k not in kept)
-                self._drop([f"state.{k}" for k in old] + arrays)
+            self.keep_newest(likes)
             save()
         self._drop_moves_before(self._listing().states[-1], likes)
+
+    def keep_newest(self, likes: Sequence[Any]) -> None:
+        """Drop the states and moves before the newest state, if that one is whole."""
+        states = self._listing().states
+        if states and self._drop_moves_before(states[-1], likes):
+            old, kept = states[:-1], numbered(self._store.names(self._place), "kept")
+            arrays = self._arrays(lambda k: k in old and k not in kept)
+            self._drop([f"state.{k}" for k in old] + arrays)
+
+    def drop_if_damaged(self, version: int, likes: Sequence[Any]) -> None:
+        """Drop a state that is not whole, so that it can be written again."""
+        try:
+            self.verify(f"state.{version}", likes)
+        except (Damaged, Dropped):
+            self._drop([f"state.{version}"])
 
     def _drop_moves_before(self, version: int, likes: Sequence[Any]) -> bool:
         """Drop the moves that a state contains if it is whole; return whether it is."""

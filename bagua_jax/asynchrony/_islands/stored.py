@@ -1,11 +1,12 @@
 """Read the model of a stored run, or return the run to an older version."""
 
 import ast
+import functools
 import logging
 import os
 import re
 import secrets
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -34,7 +35,7 @@ from bagua_jax.asynchrony.stores import Store, until_changed
 from bagua_jax.averaging import averaging
 
 _log = logging.getLogger("bagua_jax.asynchrony.islands")
-_LEASE_S = 10.0  # the default of `Island`; a run does not record its lease
+_LEASE_S = 10.0  # the default of `Island`; heartbeats of 0.3.1 do not state theirs
 _READER = (1 << 16) - 1  # the number under which a reader follows the records
 _CURE = "To save the newest, join with the run's settings, and leave at once."
 
@@ -112,9 +113,10 @@ def read_stored(
         _return_to(store, facts, arrays, version, caller)
     leaves: dict[int, np.ndarray] = {}
     versions = []
+    is_idle = functools.cache(lambda: running(store, _LEASE_S) is None)
     for p, indices in enumerate(model.divide(arrays, count)):
         part = [arrays[k] for k in indices]
-        reached, found = _read_fragment(store, str(p), part, facts, caller)
+        reached, found = _read_fragment(store, str(p), part, facts, is_idle, caller)
         leaves |= dict(zip(indices, found, strict=True))
         versions.append(reached)
     if version not in (None, min(versions)):
@@ -264,7 +266,12 @@ def _has_moves(store: Store, place: str, versions: range) -> bool:
 
 
 def _read_fragment(
-    store: "_Overlay", place: str, part: list[model.Array], facts: Facts, caller: str
+    store: "_Overlay",
+    place: str,
+    part: list[model.Array],
+    facts: Facts,
+    is_idle: Callable[[], bool],
+    caller: str,
 ) -> tuple[int, list[np.ndarray]]:
     """Return the newest version of a fragment that can be read, and its arrays."""
     version, heard, leaves = _read_newest_state(store, place, part, caller)
@@ -273,7 +280,7 @@ def _read_fragment(
     if version >= found.newest and not waiting:
         return version, leaves
     is_known = facts.schema or _leads_to(store, place, part, facts, version, leaves)
-    merged = _follow_records(store, place, part, facts) if is_known else None
+    merged = _follow_records(store, place, part, facts, is_idle) if is_known else None
     if merged and merged[0] >= version:
         if not facts.schema:
             _log.warning(
@@ -340,9 +347,16 @@ def _leads_to(
 
 
 def _follow_records(
-    store: "_Overlay", place: str, part: list[model.Array], facts: Facts
+    store: "_Overlay",
+    place: str,
+    part: list[model.Array],
+    facts: Facts,
+    is_idle: Callable[[], bool] = bool,
 ) -> tuple[int, list[np.ndarray]] | None:
-    """Merge the moves after a state like a learner; ``None`` if that cannot be done."""
+    """Merge the moves after a state like a learner; ``None`` if that cannot be done.
+
+    Moves without a record are merged if ``is_idle``, that is, if no learner is running.
+    """
     zeros = [np.zeros(x.shape, x.dtype) for x in _shapes(part)]
     if (steps := _arithmetic(zeros, part[0].is_statistic, facts)) is None:
         return None
@@ -353,7 +367,7 @@ def _follow_records(
         data = np.frombuffer(facts.data, np.uint8)
         chain = Chain(store, place, steps, zeros, data, members, rules)
         chain.join()
-        if chain.waiting() and members.is_alone():
+        if chain.waiting() and is_idle():
             chain.merge_rest()
         chain.finish_saving()
     except ValueError:  # the state has other arrays than these settings make

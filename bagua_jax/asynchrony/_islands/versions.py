@@ -182,7 +182,7 @@ class Chain:
         self._stuck: tuple[tuple[int, str], float] | None = None
         self._awaited: Offer | None = None  # the move whose record this learner awaits
         self._awaited_since, self._remind_at = 0.0, 0.0
-        self._room_at, self._was_full = 0.0, False
+        self._room_at, self._was_full, self._was_late = 0.0, False, False
         # Maps each learner to the count of its last merged move.
         self._merged_counts: dict[str, int] = {}
         self._last_digest = "start"  # digest of the last record
@@ -282,7 +282,9 @@ class Chain:
             if found.newest < base + self._rules.most_late:
                 self.retry(lambda: self._fetch_news(write=Write(move.name, data)))
             elif not (is_unknown and self._has_arrived(move, found)):
+                self._report_late(move, found.newest)
                 return False
+        self._stopped.renew()
         self._count, self._messages[move] = move.count, data
         self._last_move = move if self._is_synced and not is_unknown else None
         if not is_last:
@@ -558,6 +560,7 @@ class Chain:
                     self._fetch_news(wait_s)
                 self._has_new_listing = False
                 wait_s = self._advance(self._listing(self._names))
+                self._stopped.renew()
             except Unreachable as error:
                 self._after_failure(error)
                 wait_s = 0.0
@@ -732,6 +735,16 @@ class Chain:
             self.refusal = why
         _log.warning("learner %d: %s. It is refused as diverged.", self._number, why)
 
+    def _report_late(self, move: Offer, newest: int) -> None:
+        """Log the first move that is too late, and a last one."""
+        if move.is_last or not self._was_late:
+            _log.warning(
+                "learner %d: its %s is %d versions late, so its steps are lost. A "
+                "larger most_late accepts such moves.",
+                *(self._number, "last " * move.is_last + "move", newest - move.base),
+            )
+        self._was_late = True
+
     def _prefetch(self, moves: Sequence[Offer], wait_s: float) -> float:
         """Fetch one move before its record exists, if the memory budget allows.
 
@@ -852,6 +865,9 @@ class Chain:
         return self._states.save(version, head, until_left(), self._layout)
 
     def _save_unless_there(self) -> None:
+        if self.version in self._damaged:
+            self._states.drop_if_damaged(self.version, self._layout.full)
+            del self._damaged[self.version]
         if self.version not in Listing.of(self._store.names(self._place)).states:
             self._save(*self._state())
 

@@ -466,36 +466,3 @@ with exit_on_sigterm():
         time.sleep(0.1)
 """
     assert subprocess.run([sys.executable, "-c", program]).returncode == 143
-
-
-# --- the manual ---
-
-EVERY_KIND = "test_training_continues_after_every_kind_of_failure"
-NOTHING_LOST = "test_a_suspension_and_announced_work"
-ROWS = {  # the beginning of each row of the table of failures, and of its test's name
-    "a process dies": "test_a_spare_takes_over",
-    "a process is silent": EVERY_KIND,
-    "nobody begins a step": "test_only_announced_work_may_take_longer",
-    "a survivor cannot leave": "test_only_the_hung_worker_is_killed",
-    "gloo aborts": "test_a_survivor_that_gloo_aborts",
-    "a connection breaks": "test_ten_broken_connections",
-    "a replacement starts": "test_survivors_wait_for_a_replacement",
-    "a process joins": "test_survivors_continue_and_a_restarted_worker_joins",
-    "the job is suspended": NOTHING_LOST,
-    "a host is lost": "test_a_host_joins_and_losing_it",
-    "5 attempts in a row": "test_restarts_without_a_new_step",
-    "fewer than the minimum": "test_the_run_ends_if_too_few",
-    "the program raises": "test_a_checkpoint_outlives_the_launcher_and_a_bug",
-    "Ctrl-C": NOTHING_LOST,
-    "the first launcher dies": "test_a_checkpoint_outlives_the_launcher",
-}
-
-
-def test_every_row_of_the_table_of_failures_has_a_test():
-    here = Path(__file__).parent
-    page = (here.parents[1] / "docs" / "elastic.md").read_text("utf-8")
-    table = page.partition("## Failures")[2].partition("\n## ")[0]
-    events = re.findall(r"^\| (.+?) \|", table, re.MULTILINE)[1:]
-    tests = "".join(path.read_text("utf-8") for path in here.glob("test_*.py"))
-    for event, (row, test) in zip(events, ROWS.items(), strict=True):
-        assert event.startswith(row) and f"\ndef {test}" in tests

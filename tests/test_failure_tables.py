@@ -42,7 +42,7 @@ ISLANDS = {
     ),
     "SIGTERM or Ctrl-C": (
         "test_a_signal_makes_a_learner_leave test_a_signal_ends_a_wait "
-        "test_a_signal_while_the_store_is_down"
+        "test_a_signal_while_the_store_is_down test_steps_during_a_wait"
     ),
     "a second signal": "test_a_second_signal_stops_at_once",
     "the store is down": (

@@ -92,7 +92,10 @@ def test_a_kill_loses_the_steps_since_the_last_move(tmp_path, caplog, schedule):
 @every_schedule
 @pytest.mark.parametrize("steps", [12, 13])  # An exchange is running, or has ended.
 @pytest.mark.usefixtures("default_handlers")
-def test_a_signal_while_the_store_is_down_loses_nothing(tmp_path, schedule, steps):
+def test_a_signal_while_the_store_is_down_loses_nothing(
+    tmp_path, monkeypatch, schedule, steps
+):
+    monkeypatch.setattr(islands, "_NOTICE_S", 600.0)
     store = Down(tmp_path)
     with pytest.raises(SystemExit), training(store, schedule) as island:
         walk(island, steps - 1)

@@ -45,6 +45,7 @@ FORMS = {
 }
 
 
+@pytest.mark.filterwarnings("ignore:.*count as one category")
 @pytest.mark.parametrize("form", FORMS)
 def test_every_form_of_a_table_gives_the_same_samples(form, file):
     found = read_samples(file(FORMS[form], "utf-16" if form == "tabs" else "utf-8"))
@@ -66,6 +67,25 @@ def test_a_comma_separates_thousands_if_other_cells_have_decimal_points(file):
     assert found.x[:, 1].tolist() == [*range(9270, 9276)]
 
 
+@pytest.mark.parametrize("order", [range(1, 61), [*range(930, 960), *range(900, 930)]])
+def test_a_column_that_numbers_the_rows_is_named(order, file):
+    rows = (f"{i},{row}" for i, row in zip(order, ROWS, strict=True))
+    path = file("\n".join(["Id,a,b,kind", *rows]))
+    with pytest.warns(UserWarning, match=r"numbers the rows.*ignore=\[Id\]"):
+        assert read_samples(path).x.shape == (60, 3)
+    np.testing.assert_array_equal(read_samples(path, ignore="Id").x, X)
+
+
+def test_spellings_that_become_one_category_are_named(file):
+    with pytest.warns(UserWarning, match="'A[Aa]' and 'A[Aa]' count as one category"):
+        read_samples(file(relabeled("AA", "Aa")), label="a")
+
+
+def test_a_column_is_found_by_its_name_as_typed(file):
+    found = read_samples(file(CLEAN.replace("a,", "m²,", 1)), label="m²")
+    np.testing.assert_array_equal(found.y, X[:, 0])
+
+
 def with_row(row: str) -> str:
     return "\n".join(["a,b,kind", row, *ROWS])
 
@@ -81,6 +101,7 @@ def with_row(row: str) -> str:
         (with_row("1,2,3,0"), "line 2: has more cells than the header"),
         (relabeled("1", "1"), "all rows have the label 1"),
         ("a,n\n" + "".join(f"0.5,{i}\n" for i in range(40)), "predict=classes"),
+        ("a,n\n" + "".join(f"0.5,{7 * i}\n" for i in range(20)), "predict=numbers"),
         ("id,y\n" + "".join(f"r{i},{i % 2}\n" for i in range(9)), r"ignore=\[id\]"),
     ],
 )

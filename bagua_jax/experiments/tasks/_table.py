@@ -10,12 +10,14 @@ import jax
 import numpy as np
 
 from bagua_jax._internal import tabular
+from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config.messages import ConfigError, quote, unknown
 from bagua_jax.experiments.tasks import _supervised, networks
 from bagua_jax.experiments.tasks.base import Task, normal_init
 
 _MAX_CATEGORIES = 1_000
 _MAX_CERTAIN_CLASSES = 30  # more distinct integers may be classes or a quantity
+_MIN_NUMBERED_ROWS = 10  # fewer integers may be consecutive by chance
 _MISSING = re.compile(
     r"|[-?\u2013\u2014]|na|n/a|nan|null|#[a-z/0]+[!?]?", re.IGNORECASE
 )
@@ -60,7 +62,7 @@ def table(
         label: name of the column to predict, or its number from 1; by default the last.
         ignore: columns to leave out, such as [id, date].
         predict: whether the labels are classes or numbers. With auto, text and up to 30
-            distinct integers are classes, and fractions are numbers.
+            distinct integers that repeat are classes, and fractions are numbers.
         hidden: units of each hidden layer.
         layers: number of hidden layers; 0 gives a linear model.
 
@@ -169,7 +171,9 @@ def read_samples(
         raise ValueError(f"{place(i, numeric[j])}: {values[i, j]} is not finite.")
     arrays = iter(values.T)
     features = [
-        _one_hot(column, path) if column.is_text else next(arrays)[:, None]
+        _one_hot(column, path)
+        if column.is_text
+        else _feature(column, next(arrays), path)
         for column in used[:-1]
     ]
     y, classes = _read_labels(used[-1], next(arrays, None), predict, path)
@@ -243,7 +247,8 @@ def _is_index(name: str, cells: list[str]) -> bool:
 
 def _find_column(name: str | int, names: list[str], argument: str) -> int:
     folded = [each.casefold() for each in names]
-    for known, wanted in ((names, str(name)), (folded, str(name).casefold())):
+    text = unicodedata.normalize("NFKC", str(name))  # as the file
+    for known, wanted in ((names, text), (folded, text.casefold())):
         if known.count(wanted) > 1:
             raise ValueError(
                 f"{argument}: several columns have the name {quote(name)}. Give the "
@@ -266,14 +271,36 @@ def _categories(column: _Column, path: str, cure: str) -> tuple[np.ndarray, list
             f"in {len(folded):,} rows, such as {quote(column.cells[0])}. They are "
             f"neither plain numbers nor categories. {cure}"
         )
+    first: dict[str, str] = {}
+    for name, cell in zip(folded, column.cells, strict=True):
+        if first.setdefault(name, cell) != cell:
+            warn(
+                f"{path}, column {quote(column.name)}: {quote(first[name])} and "
+                f"{quote(cell)} count as one category. If they are two, rename one."
+            )
+            break
     names, indices = np.unique(folded, return_inverse=True)
     return indices.astype(np.int32), names.tolist()
 
 
 def _one_hot(column: _Column, path: str) -> np.ndarray:
-    cure = f"Leave the column out: table(path={path}, ignore=[{column.name}])."
-    indices, names = _categories(column, path, cure)
+    indices, names = _categories(column, path, _leave_out(column, path))
     return np.eye(len(names))[indices]
+
+
+def _feature(column: _Column, values: np.ndarray, path: str) -> np.ndarray:
+    """Return a column of numbers as [N, 1], and warn if it only numbers the rows."""
+    if len(values) >= _MIN_NUMBERED_ROWS and (np.diff(np.sort(values)) == 1).all():
+        warn(
+            f"{path}, column {quote(column.name)}: numbers the rows, and is used as a "
+            "feature. If the rows were sorted by label, it gives the label away. "
+            + _leave_out(column, path)
+        )
+    return values[:, None]
+
+
+def _leave_out(column: _Column, path: str) -> str:
+    return f"Leave the column out: table(path={path}, ignore=[{column.name}])."
 
 
 def _read_labels(
@@ -289,7 +316,8 @@ def _read_labels(
     else:
         distinct, y = np.unique(values, return_inverse=True)
         is_whole = bool((distinct == distinct.round()).all())
-        if predict == "auto" and is_whole and len(distinct) > _MAX_CERTAIN_CLASSES:
+        most = min(_MAX_CERTAIN_CLASSES, max(2, len(values) // 2))  # classes repeat
+        if predict == "auto" and is_whole and len(distinct) > most:
             raise ValueError(
                 f"{where}: its {len(distinct):,} different integers may be classes or "
                 f"a quantity. Write table(path={path}, predict=classes), or "

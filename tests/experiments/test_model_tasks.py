@@ -274,6 +274,7 @@ def test_a_regression_has_the_squared_error_without_broadcasting():
     [
         (X, Y - 1, "classes must be from 0 to 2; y has -1 to 1"),
         (X, Y + 1, "classes must be from 0 to 2; y has 1 to 3"),
+        (X, np.c_[Y, Y], r"classes must have the shape \(\); y has \(2,\)"),
         (X, Y[1:], "equally many samples"),
         (X, Y.astype(str), "must be numbers"),
         (np.where(X == X[7, 2], np.nan, X), Y, r"x has nan at index \[7, 2\]"),
@@ -282,6 +283,20 @@ def test_a_regression_has_the_squared_error_without_broadcasting():
 def test_data_that_do_not_fit_the_model_are_refused(x, y, message):
     with pytest.raises(ValueError, match=message):
         from_model(nn.Dense(3), x, y)
+
+
+@pytest.mark.parametrize("y", [Y[:, None], np.eye(3, dtype=bool)[Y]])
+def test_classes_may_be_a_column_or_one_hot_rows(y):
+    data = from_model(nn.Dense(3), X, y, test=(X[:9], y[:9])).data(0, 1)
+    np.testing.assert_array_equal(data.train["y"], Y)
+    np.testing.assert_array_equal(data.test["y"], Y[:9])
+
+
+def test_classes_that_would_not_be_trained_as_classes_are_named():
+    with pytest.warns(UserWarning, match=r"one-hot.*y\.argmax"):
+        from_model(nn.Dense(3), X, np.eye(3)[Y])
+    with pytest.raises(ValueError, match="an output for each class, also for two"):
+        from_model(nn.Dense(1), X, Y > 0)
 
 
 # --- mistakes in a task of the user ---

@@ -10,6 +10,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.tasks import _checks, _supervised
 from bagua_jax.experiments.tasks.base import Task
 from bagua_jax.experiments.tasks.data import Data
@@ -57,7 +58,8 @@ def from_model(
             one sample, then their ``eqx.nn.State`` if they have one, and ``key`` if
             they take it.
         x: inputs, an array or a tree of arrays with N samples along the first axis.
-        y: targets of the N samples: integer classes from 0, or floats.
+        y: targets of the N samples: integer classes from 0, or floats. With the default
+            loss, classes may also be a column [N, 1], or one-hot rows of integers.
         test: the share of samples that the run's seed sets aside for the evaluation;
             or the test set ``(x, y)``.
         loss: ``(outputs, y) -> loss``, which is averaged if it is an array. By default
@@ -86,8 +88,7 @@ def from_model(
         raise ValueError(
             f"from_model: test must be a share between 0 and 1, or (x, y); got {test}."
         )
-    x, y = sets[""]["x"], sets[""]["y"]
-    example = jax.tree.map(lambda array: array[:2], x)
+    example = jax.tree.map(lambda array: array[:2], sets[""]["x"])
     name, (init, apply) = _as_functions(model, example)
     params, state = jax.eval_shape(lambda: init(jax.random.key(0)))
     if loss is None:
@@ -95,7 +96,8 @@ def from_model(
             lambda p, s: apply(p, s, example, jax.random.key(0)), params, state
         )
         for which, samples in sets.items():
-            _check_samples(samples, outputs, which)
+            samples["y"] = _default_targets(samples, outputs, which)
+    x, y = sets[""]["x"], sets[""]["y"]
     criterion = loss or _supervised.default_loss
     has_state = bool(jax.tree.leaves(state))
     empty = None if has_state else state
@@ -153,8 +155,8 @@ def _samples(x: Any, y: Any, which: str) -> dict[str, Any]:
     return found
 
 
-def _check_samples(samples: dict[str, Any], outputs: Any, which: str) -> None:
-    """Refuse data for which the default loss would be wrong, or not finite."""
+def _default_targets(samples: dict[str, Any], outputs: Any, which: str) -> np.ndarray:
+    """Return the targets as the default loss takes them; refuse what it gets wrong."""
     if place := _checks.find_not_finite(samples):
         raise ValueError(f"from_model: {which}{place}. Remove or fill such values.")
     y = samples["y"]
@@ -163,13 +165,43 @@ def _check_samples(samples: dict[str, Any], outputs: Any, which: str) -> None:
             "from_model: the default loss needs one array of outputs and one of "
             "targets. Pass loss=lambda outputs, y: ..."
         )
-    if _supervised.are_classes(y) and not 0 <= y.min() <= y.max() < outputs.shape[-1]:
+    if not _supervised.are_classes(y):
+        if _is_one_hot(y):
+            warn(
+                f"from_model: {which}y is one-hot, but floats get the squared error "
+                "and no accuracy. For classes pass y.argmax(-1)."
+            )
+        return y
+    if outputs.ndim < 2 or outputs.shape[-1] < 2:
+        raise ValueError(
+            f"from_model: {which}y has integers, which are classes, but the model has "
+            "one output. Give it an output for each class, also for two classes; or "
+            "pass y.astype(float) for a regression."
+        )
+    if y.ndim == outputs.ndim and y.shape[-1] == 1:
+        y = y[..., 0]
+    elif y.shape[1:] == outputs.shape[1:] and _is_one_hot(y):
+        y = y.argmax(-1).astype(np.int32)
+    if y.shape[1:] != outputs.shape[1:-1]:
+        raise ValueError(
+            f"from_model: a sample has outputs of the shape {outputs.shape[1:]}, so "
+            f"its classes must have the shape {outputs.shape[1:-1]}; {which}y has "
+            f"{y.shape[1:]}. For other targets pass loss=lambda outputs, y: ..."
+        )
+    if not 0 <= y.min() <= y.max() < outputs.shape[-1]:
         raise ValueError(
             f"from_model: the model has {outputs.shape[-1]} outputs, so classes must "
             f"be from 0 to {outputs.shape[-1] - 1}; {which}y has {y.min()} to "
             f"{y.max()}. Number them from 0 with np.unique(y, return_inverse=True)[1], "
             "or pass floats for a regression."
         )
+    return y
+
+
+def _is_one_hot(y: np.ndarray) -> bool:
+    if y.ndim < 2 or y.shape[-1] < 2:
+        return False
+    return bool(((y == 0) | (y == 1)).all() and (y.sum(-1) == 1).all())
 
 
 # --- libraries ---

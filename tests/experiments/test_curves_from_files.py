@@ -170,3 +170,17 @@ def test_events_are_read_and_what_is_no_scalar_is_skipped(tmp_path):
             output.emit_scalar(tag=f"val/{data.ndim}", data=data, **more)
         output.close()
     assert ends(tmp_path) == dict.fromkeys(("keras", "torch", "my_test"), END)
+
+
+def test_a_run_may_have_the_name_of_a_split(file):
+    text = "Step,test - loss,a - loss,test - val/loss,a - val/loss\n5,1,2,3,4\n"
+    assert ends(file(text)) == {
+        "test": {"step": 5, "train/loss": 1, "eval/loss": 3},
+        "a": {"step": 5, "train/loss": 2, "eval/loss": 4},
+    }
+
+
+def test_the_evaluation_of_all_data_is_preferred_to_that_of_batches(file):
+    text = "step,val_loss_step,val_loss_epoch\n0,9,\n1,1,\n50,,5\n"
+    with pytest.warns(UserWarning, match="is 'val_loss_epoch', not 'val_loss_step'"):
+        assert read_curve(file(text)).summary["eval/loss"] == 5

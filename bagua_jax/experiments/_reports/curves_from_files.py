@@ -125,7 +125,11 @@ def _choose_series(log: _Log, where: str) -> dict[str, Points]:
     order = ("train/loss", "eval/accuracy", "eval/loss", *sorted(candidates))
     found = {}
     for ours in dict.fromkeys(name for name in order if name in candidates):
-        name, found[ours] = max(candidates[ours], key=lambda each: len(each[1]))
+        choices = candidates[ours]
+        if ours.startswith("eval/"):  # Lightning's val_loss_step is of single batches
+            whole = [c for c in choices if not {"step", "batch"} & {*names.words(c[0])}]
+            choices = whole or choices
+        name, found[ours] = max(choices, key=lambda each: len(each[1]))
         others = {other for other, _ in candidates[ours]} - {name}
         if others and ours.startswith("eval/"):
             warn(f"{where}: {ours} is {quote(name)}, not {quote(min(others))}.")
@@ -195,6 +199,11 @@ def _read_table(path: Path) -> dict[str, _Log]:
         for known in (_RUN_COLUMNS, _TAG_COLUMNS, _SPLIT_COLUMNS)
     )
     runs = [i for i in runs if len({row[i] for row in cells}) > 1]
+    # W&B puts the run first, as in `a - loss`. `test - loss` names a split instead,
+    # unless the other columns show that test is a run.
+    parts = [name.rpartition(" - ")[::2] for name in header]
+    if all(names.is_split(own) and not names.parse(x)[0] for own, x in parts if own):
+        parts = [("", name) for name in header]
 
     def entries(row: list[str]) -> list[tuple[int, str, str, str]]:
         """Return column, run, name and implied split of each value in a row."""
@@ -207,8 +216,7 @@ def _read_table(path: Path) -> dict[str, _Log]:
             elif plain[i] == "value":
                 found.append((i, run, *names.of_download(path.stem)))
             elif i != step and not name.endswith(("__MIN", "__MAX")):
-                own, _, name = name.rpartition(" - ")  # W&B puts the run first
-                own, name = ("", header[i]) if names.is_split(own) else (own, name)
+                own, name = parts[i]
                 is_main = names.parse(name)[1] in ("loss", "accuracy")
                 found.append((i, own or run, name, split if is_main else ""))
         return found

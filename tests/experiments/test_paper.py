@@ -113,6 +113,9 @@ def test_names_are_escaped_in_each_format():
     assert export.as_markdown(["run", "x"], rows, "").splitlines()[2] == (
         r"| =a\_b \& \[c\]%#\$x\$\|β | -1.5 ± 1e-05 |"
     )
+    assert export.as_latex(["Δλ ≥ 1"], [], "").splitlines()[3] == (
+        r"$\Delta$$\lambda$ $\geq$ 1 \\"
+    )
     names = [ODD, "+1", " @x", "-a", "a;=1", "a-b"]
     text = export.as_csv([{"run": name, "x": -1.5} for name in names])
     assert [*csv.reader(text.splitlines())][1:] == [

@@ -21,8 +21,14 @@ _LATEX = {
     "<": r"\textless{}",
     ">": r"\textgreater{}",
     "|": r"\textbar{}",
-    "±": r"$\pm$",
     "²": r"$^2$",
+    "\N{MINUS SIGN}": "$-$",
+}
+_MATH = {  # pdflatex refuses most of these characters
+    **dict(zip("±≤≥≠≈∞", ("pm", "leq", "geq", "neq", "approx", "infty"), strict=True)),
+    **{c: unicodedata.name(c).split()[-1].lower() for c in "αβγδεζηθικμνξπρστυφχψω"},
+    **{c: unicodedata.name(c).split()[-1].title() for c in "ΓΔΘΞΠΣΥΦΨΩ"},
+    **{"λ": "lambda", "Λ": "Lambda"},
 }
 
 
@@ -80,9 +86,8 @@ def _escape_latex(text: str) -> str:
     """
 
     def escape(character: str) -> str:
-        name = unicodedata.name(character, "")
-        if found := re.fullmatch(r"GREEK SMALL LETTER (?!OMICRON)([A-Z]+)", name):
-            return f"$\\{found[1].lower().replace('lamda', 'lambda')}$"
+        if character in _MATH:
+            return f"$\\{_MATH[character]}$"
         return _LATEX.get(character, character)
 
     return re.sub("-(?=-)", "-{}", "".join(map(escape, " ".join(text.split()))))

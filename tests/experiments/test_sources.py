@@ -3,6 +3,7 @@
 import importlib
 import json
 import sys
+from types import SimpleNamespace
 
 import pytest
 
@@ -109,6 +110,27 @@ def test_an_edit_does_not_count_until_the_module_is_imported_again(write, tmp_pa
     assert digests() == before
 
 
+def test_an_error_in_an_algorithm_names_the_users_line(write, lab):
+    write("own_algo.py", FILES["own_algo.py"].replace("scale(SCALE)", "scale()"))
+    status, _, err = lab.run("--check", algorithms=ALGORITHMS, where="simulate")
+    assert status == 2 and "own_algo.py, line 7)" in err
+
+
+def test_finished_runs_of_other_versions_are_named(write, tmp_path, monkeypatch):
+    monkeypatch.setattr(sources, "stored", lambda digests: digests)
+    runs = [SimpleNamespace(label="a", run=digests())]
+    write("own_parts/base.py", "SCALE=1.0  # the same")
+    assert sources.other_versions(runs) == []
+    write("seed0.txt", "2\n")
+    runs.append(SimpleNamespace(label="b", run=digests()))
+    (line,) = sources.other_versions(runs)
+    assert line.startswith("seed0.txt changed after runs of a began")
+    monkeypatch.chdir(tmp_path / "data")
+    assert sources.other_versions(runs) == [
+        "the runs of a, b used 2 versions of seed0.txt."
+    ]
+
+
 @pytest.mark.slow
 def test_only_the_runs_of_an_edited_algorithm_are_repeated(write, lab):
     def run(*flags):
@@ -119,6 +141,8 @@ def test_only_the_runs_of_an_edited_algorithm_are_repeated(write, lab):
     _, before = run()
     assert not (lab.folder() / "sources.json").exists()
     write("own_parts/base.py", "SCALE = 0.5\n")
+    status, _, err = lab.main("compare", str(lab.folder("scaled")))
+    assert status == 0 and "base.py changed after runs of scaled began" in err
     out, loss = run("--reuse")
     assert "base.py changed after the run began" in out and loss == before
     out, loss = run("--algorithms", "gradient_allreduce")

@@ -71,7 +71,8 @@ def console(*, quiet: bool = False) -> "Console":
 def read_runs(folders: Sequence[Path]) -> "list[Finished]":
     """Read all finished runs in or below the folders, and learning curves from files.
 
-    Runs that cannot be read are left out, with a message.
+    Runs that cannot be read are left out, with a message. Runs whose code or data have
+    changed are kept, with a message.
 
     Args:
         folders: folders of runs, CSV files, or folders of TensorBoard events.
@@ -95,6 +96,6 @@ def read_runs(folders: Sequence[Path]) -> "list[Finished]":
             found.append(finished.read(place))
         except (ConfigError, RunError) as error:
             complain(f"left out: {error}", FAILED)
-    for line in sources.mixed_versions(found):
+    for line in sources.other_versions(found):
         complain(line, 0)
     return [*found, *others] or finished.load(folders[0])

@@ -91,6 +91,14 @@ def _read_module(path: str, package: str) -> tuple[str, list[str]]:
 # --- data ---
 
 
+def of_path(path: str) -> set[str]:
+    """Return the digests of a file as data and as a module; none if it is missing."""
+    if not os.path.isfile(path):
+        return set()
+    as_module = {_read_module(path, "")[0]} if path.endswith(".py") else set()
+    return as_module | {of_file(os.path.abspath(path))}
+
+
 def of_file(path: str) -> str:
     """Digest a file; above 1 GiB, its size and 1,024 evenly spaced blocks of 1 MiB."""
     try:

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from bagua_jax._internal.own_code import last_own_frame
 from bagua_jax.experiments.config import _digests, check_value
 from bagua_jax.experiments.config.messages import (
     ConfigError,
@@ -88,7 +89,9 @@ def refusal(where: str, error: Exception) -> ConfigError:
     if isinstance(error, Warning):  # from python -W error
         raise error
     kind = "" if isinstance(error, ValueError) else f"{type(error).__name__}: "
-    return ConfigError(f"{where}: {kind}{error}")
+    own = last_own_frame(error)
+    at = f" ({own.filename}, line {own.lineno})" if own else ""
+    return ConfigError(f"{where}: {kind}{error}{at}")
 
 
 def signature(factory: Callable[..., Any]) -> dict[str, inspect.Parameter]:

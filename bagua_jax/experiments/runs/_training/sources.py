@@ -94,17 +94,28 @@ def is_outdated(
     return bool(files) and not reuse
 
 
-def mixed_versions(runs: Sequence[Finished]) -> list[str]:
-    """Name each label whose runs were trained with different versions of a file."""
-    versions: dict[tuple[str, str], set[str]] = {}
+def other_versions(runs: Sequence[Finished]) -> list[str]:
+    """Name each file that differs between finished runs, or has changed since.
+
+    No module is imported, so a file is found only at its path from this folder.
+    """
+    labels: dict[str, dict[str, set[str]]] = {}  # by file and digest
     for run in runs:
         for name, digest in (stored(run.run) or {}).items():
-            versions.setdefault((run.label, name), set()).add(digest)
-    return [
-        f"the runs of {label} were trained with {len(digests)} versions of {name}."
-        for (label, name), digests in versions.items()
-        if len(digests) > 1
-    ]
+            labels.setdefault(name, {}).setdefault(digest, set()).add(run.label)
+    lines = []
+    for name, versions in labels.items():
+        now = _digests.of_path(name)
+        old = [own for digest, own in versions.items() if digest not in now]
+        listed = ", ".join(sorted(set().union(*old)))
+        if now and old:
+            lines.append(
+                f"{name} changed after runs of {listed} began, so their results may be "
+                "outdated. The command that trained them repeats them."
+            )
+        elif len(old) > 1:
+            lines.append(f"the runs of {listed} used {len(old)} versions of {name}.")
+    return lines
 
 
 def record(run: Run, task: Task) -> None:

@@ -111,6 +111,7 @@ def test_the_pasted_lines_run_and_send_the_predicted_bytes(name, shape):
     params = {"matrix": jnp.zeros((256, 384))}
     asked = question(advice.Model(params, 256 * 384), shape=shape)
     setup, call = advice.lines(OPTIONS[name], asked).rsplit("\n", 1)
+    assert ("the first 25% of the steps" in setup) == OPTIONS[name].is_local
     scope = {"loss_fn": loss_fn, "train_step": train_step}
     exec(setup, scope)
     mesh = scope["workers"].mesh

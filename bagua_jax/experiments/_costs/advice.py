@@ -265,10 +265,13 @@ def lines(option: Option, question: Question) -> str:
         f"exchange = {option.algorithm}({arguments})\n"
     )
     if option.is_local:
+        share = question.synchronous
+        first = f"# Take the first {share:.0%} of the steps with train_step itself.\n"
         return head + (
             "step = bagua_jax.local_training(\n"
             "    train_step, exchange, workers, params=lambda state: state.params\n"
             ")\n"
+            f"{first if share else ''}"
             "# Instead of train_step, with the batch sharded by workers.spec:\n"
             "state, metrics = step(state, batch)"
         )

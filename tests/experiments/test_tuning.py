@@ -74,6 +74,13 @@ def test_the_search_picks_small_buckets_if_exchanges_overlap():
     assert found.chosen == {"overlap": True, path: 2**20}
 
 
+def test_the_nodes_of_the_cluster_are_tried_if_the_config_has_smaller_ones():
+    own = experiment(SENT, workers=8, per_node=2)
+    task = Task("leaf", lambda key: [jnp.zeros(9)], None, None, None)
+    assert search.how(own, task, per_node=4)["per_node"] == [2, 4]
+    assert "per_node" not in search.how(own, task, per_node=2)
+
+
 def test_placement_of_a_ring_is_searched_only_if_links_differ():
     own = experiment("decentralized", workers=5)
     task = Task("leaf", lambda key: [jnp.zeros(250_000)], None, None, None)

@@ -213,7 +213,7 @@ def how(
     Args:
         config: an experiment of one algorithm; settings that it specifies are skipped.
         task: determines the size of the parameters.
-        per_node: workers per node; if above 1, a hierarchy is tried.
+        per_node: workers per node; if the config has fewer, this hierarchy is tried.
         there: the network; if its links differ, a better placement of a ring is tried.
         on_cpus: whether workers are CPUs, where exchanges may overlap with compute.
 
@@ -232,8 +232,8 @@ def how(
             options["placement"] = ["", ",".join(map(str, best.device_of))]
     if on_cpus and not config.overlap:
         options["overlap"] = [False, True]
-    if per_node > 1 and config.per_node == 1:
-        options["per_node"] = [1, per_node]
+    if per_node > config.per_node:  # the config may be written for smaller nodes
+        options["per_node"] = [config.per_node, per_node]
     if "plan" in known:
         options[f"{prefix}.plan"] = list(typing.get_args(Plan))
     if "bucket_bytes" in known:

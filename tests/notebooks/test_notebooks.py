@@ -200,17 +200,21 @@ def test_a_page_explains_every_helper_that_a_notebook_uses():
 
 
 @pytest.mark.slow
-def test_the_template_holds_in_two_dimensions(tmp_path, monkeypatch):
+@pytest.mark.parametrize("flat", [0.5, 0.1])
+def test_the_template_holds_in_two_dimensions(flat, tmp_path, monkeypatch):
     text = (FOLDER / "_template.py").read_text("utf-8")
     assert "= [1.0]" in text
-    (tmp_path / "_template.py").write_text(text.replace("= [1.0]", "= [1.0, 0.5]"))
+    (tmp_path / "_template.py").write_text(text.replace("= [1.0]", f"= [1, {flat}]"))
     monkeypatch.setattr(studies, "_NOTEBOOKS", tmp_path)
     *_, last = studies._execute("template")[0]
     printed, figure = last["outputs"]
     # SGD leaves rate * sigma^2 / (n h (2 - rate * h)) in each dimension.
-    floor = sum(0.2 / (16 * h * (2 - 0.2 * h)) for h in (1.0, 0.5))
+    floor = sum(0.2 / (16 * h * (2 - 0.2 * h)) for h in (1.0, flat))
     found = re.search(r"predicted (.*), measured (.*)", printed["text"])
-    assert [*map(float, found.groups())] == pytest.approx([floor] * 2, rel=0.15)
+    last = floor + 9 * (1 - 0.2 * flat) ** 120  # the start fades in 60 steps
+    assert [*map(float, found.groups())] == pytest.approx([floor, last], rel=0.15)
+    early = re.findall(r"predicted for this step: (.*)", printed["text"])[:1]
+    assert [*map(float, early)] == pytest.approx([last] * (flat == 0.1), rel=0.02)
     assert "image/png" in figure["data"]
 
 

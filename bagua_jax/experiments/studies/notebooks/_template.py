@@ -61,6 +61,8 @@ for name, (make, options) in algorithms.items():
     floor = theory.predict(name, problem, options, **given).floor
     print(f"{name}: predicted {floor:.3g}, measured {distance.value[-1]:.3g}")
     assert abs(distance.value[-1] - path.total[-1]) < 5 * distance.error[-1]
+    if not np.isclose(path.total[-1], floor, rtol=0.05, atol=0):
+        print(f"  not at the floor yet; predicted for this step: {path.total[-1]:.3g}")
 
 plt.xlabel("steps")
 plt.title("squared distance to the optimum: lines predicted, dots measured")

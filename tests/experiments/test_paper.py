@@ -12,6 +12,7 @@ from bagua_jax.experiments._reports import (
     aligned,
     colors,
     export,
+    figures,
     ranking,
     report,
     seeds,
@@ -103,6 +104,25 @@ def test_a_label_keeps_its_color_among_other_runs_and_in_any_order(made, tmp_pat
         "z, rate 0.3": "#ff0000",
         "z, rate 0.1": "#ff5959",
     }
+
+
+@pytest.mark.parametrize("seeds", [1, 3])
+def test_a_curve_of_one_point_is_visible(seeds):
+    with figures.drawing() as plt:
+        figure, panel = plt.subplots(figsize=(1, 1))
+        values = np.arange(seeds, dtype=float)[:, None]
+        figures.band(panel, np.array([40]), values, {"color": "#ff0000"}, "a")
+        figure.canvas.draw()
+        pixels = np.asarray(figure.canvas.buffer_rgba())
+    assert (pixels == (255, 0, 0, 255)).all(-1).any()
+
+
+def test_a_cost_that_rests_on_the_first_evaluation_is_named(made):
+    run = made()
+    often = run._replace(metrics=[{"step": 5, "eval/loss": 2.0}, run.metrics[-1]])
+    for own, is_named in ((run, True), (often, False)):
+        _, note = aligned.table(aligned.align([own]), "eval/loss")
+        assert ("smaller eval_every" in note) == is_named
 
 
 def test_names_are_escaped_in_each_format():

@@ -253,6 +253,11 @@ def table(
         f"Steps, bytes and seconds: until the {words} first reaches "
         f"{_format_metric(metric, [target])} at an evaluation."
     )
+    if _is_reached_at_once([r for own in aligned for r in own.runs], metric, target):
+        note += (
+            " Some runs reach it by their first evaluation, so they may need much "
+            "less: train with a smaller eval_every, or choose a harder target."
+        )
     if math.isnan(target):
         note = "No run ended with finite numbers."
     note += " ± is the standard error over seeds." * several
@@ -263,6 +268,15 @@ def table(
     optional += [short_names["bytes"]] * ("predicted" in axes)
     optional += [ranking.DIFFERENCE]
     return Table(headers, rows, optional=optional), note
+
+
+def _is_reached_at_once(runs: Sequence[Finished], metric: str, target: float) -> bool:
+    """Return whether a run has the target at its first evaluation after step 1."""
+    for run, step in zip(runs, reached(runs, metric, target)[1], strict=True):
+        steps, _ = _metric_curve(run, metric)
+        if step > 1 and step == steps[steps > 0][0]:
+            return True
+    return False
 
 
 def _format_metric(name: str, values: Sequence[float]) -> str:

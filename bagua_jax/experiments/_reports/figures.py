@@ -12,6 +12,7 @@ import numpy as np
 
 STYLE = str(Path(str(resources.files("bagua_jax.experiments"))) / "bagua.mplstyle")
 """Path of the style sheet of all figures, for ``matplotlib.pyplot.style.use``."""
+_MAX_MARKERS = 10
 
 
 @contextlib.contextmanager
@@ -69,12 +70,17 @@ def legend_columns(labels: Sequence[str], figure: Any) -> int:
 def band(
     panel: Any, at: np.ndarray, values: np.ndarray, look: Mapping[str, Any], name: str
 ) -> None:
-    """Plot the mean of ``values`` [seeds, k] against ``at`` [k], ± 1 standard error."""
+    """Plot the mean of ``values`` [seeds, k] against ``at`` [k], ± 1 standard error.
+
+    Few points get markers: a line alone would hide one point, and suggest a curve.
+    """
     mean = values.mean(0)
-    panel.plot(at, mean, **look, label=name)
+    dots = {"marker": "o", "markersize": 3} if len(at) <= _MAX_MARKERS else {}
+    panel.plot(at, mean, **{**dots, **look}, label=name)
     if len(values) > 1:
         error = values.std(0, ddof=1) / math.sqrt(len(values))
-        shade = {"color": look["color"], "alpha": 0.2, "linewidth": 0}
+        width = 3 if len(at) == 1 else 0  # the band of one point is only its edge
+        shade = {"color": look["color"], "alpha": 0.2, "linewidth": width}
         panel.fill_between(at, mean - error, mean + error, **shade)
 
 

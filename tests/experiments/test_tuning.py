@@ -185,6 +185,7 @@ def test_tune_chooses_local_sgd_on_a_wan_and_writes_the_tuned_config(lab):
     facts = json.loads((lab.root / "runs" / "small" / "tune.json").read_text())
     assert facts["settings"][0]["workers"]["best"] in (2, 4)
     assert (lab.root / "runs" / "small" / "tune.png").exists()
+    assert "local_sgd" in (lab.root / "runs" / "colors.json").read_text()
 
 
 def test_the_measure_flag_uses_measured_step_times(lab):

@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Mapping, Sequence
-from importlib import resources
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -16,6 +15,7 @@ from bagua_jax.experiments._costs.search import (
     Workforce,
     metric_of,
 )
+from bagua_jax.experiments._reports import colors, figures
 from bagua_jax.experiments._reports.curves import words
 from bagua_jax.experiments._reports.report import human_bytes
 from bagua_jax.experiments._reports.terminal import Table
@@ -180,14 +180,8 @@ def draw(
         title: title of the figure.
         path: path of the PNG file.
     """
-    import matplotlib
-
-    matplotlib.use("Agg", force=False)
-    import matplotlib.pyplot as plt
-
-    style = Path(str(resources.files("bagua_jax.experiments"))) / "bagua.mplstyle"
     finalists = [row.scored for row in rows if row.scored]
-    with plt.style.context(str(style)):
+    with figures.drawing() as plt:
         count = 2 if finalists else 1
         figure, panels = plt.subplots(
             1, count, figsize=(4.4 * count + 0.6, 3.8), squeeze=False
@@ -195,12 +189,13 @@ def draw(
         left = panels[0][0]
         labels = list(dict.fromkeys(own.run.label for own in tried))
         points = [(1e3 * own.priced.step, own.priced.slow_bytes) for own in tried]
-        for i, label in enumerate(labels):
+        color = colors.in_folders(labels, [Path(tried[0].run.output)], keep=True)
+        for label in labels:
             own = [
                 p for p, c in zip(points, tried, strict=True) if c.run.label == label
             ]
             left.plot(
-                *zip(*own, strict=True), "o", color=f"C{i}", label=label, alpha=0.6
+                *zip(*own, strict=True), "o", color=color[label], label=label, alpha=0.6
             )
         best = [points[i] for i in front(points)]
         left.step(*zip(*best, strict=True), where="post", color="0.5", zorder=0)
@@ -213,7 +208,7 @@ def draw(
         times, sizes = np.array(points).T
         if times.max() > 5 * times.min():
             left.set_xscale("log")
-        if sizes.max() > 5 * sizes.min():
+        if sizes.max() > 100 * sizes.min():  # a shorter axis would have one label
             left.set_yscale("symlog", linthresh=1e3)  # a lone worker sends 0 bytes
         left.yaxis.set_major_formatter(lambda value, _: human_bytes(value))
         left.legend(fontsize=8)
@@ -227,12 +222,11 @@ def draw(
                 right.plot(
                     [scored.candidate.seconds(step) for step in steps],
                     values,
-                    color=f"C{labels.index(label)}",
+                    color=color[label],
                     alpha=1 if scored.steps.size > 1 else 0.4,
                 )
             right.axhline(target, color="0.5", linestyle=":")
             right.set(xlabel="seconds", ylabel=words(metric))
             right.set_xscale("log")
-        figure.suptitle(title)
+        figure.suptitle(title, wrap=True)
         figure.savefig(path)
-        plt.close(figure)

@@ -1,7 +1,7 @@
 """One color for each algorithm, the same in all figures and pages of a project.
 
-``run`` and ``sweep`` add new labels to ``colors.json`` in the output folder, such as
-``runs``. A user may edit the colors there.
+``run``, ``sweep`` and ``tune`` add new labels to ``colors.json`` in the output folder,
+such as ``runs``. A user may edit the colors there.
 """
 
 import colorsys
@@ -10,7 +10,7 @@ import itertools
 import json
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from bagua_jax.experiments._reports import ranking
@@ -31,13 +31,20 @@ def of_labels(runs: Sequence[Finished], *, keep: bool = False) -> dict[str, str]
         keep: whether to store the colors of new labels.
     """
     own = (run.folder for run in runs if run.settings["where"] != FROM_FILE)
-    files = [*dict.fromkeys(folder.resolve().parent.parent / _FILE for folder in own)]
+    outputs = [folder.resolve().parent.parent for folder in own]
+    return in_folders({run.label for run in runs}, outputs, keep=keep)
+
+
+def in_folders(
+    labels: Iterable[str], outputs: Sequence[Path], *, keep: bool = False
+) -> dict[str, str]:
+    """Return colors as :func:`of_labels` does, given the runs' output folders."""
+    files = [*dict.fromkeys(output / _FILE for output in outputs)]
     known = {_BASELINE: _BLACK}
     for file in reversed(files):
         known |= _read(file)
     found: dict[str, str] = {}
-    labels = sorted({run.label for run in runs}, key=lambda x: (x not in known, x))
-    for label in labels:
+    for label in sorted(labels, key=lambda x: (x not in known, x)):
         color = known.get(label)
         if color is None or color in found.values():
             uses = Counter(known.values())

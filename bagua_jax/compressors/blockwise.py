@@ -7,8 +7,10 @@ from typing import Literal, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax import lax
 
 from bagua_jax._internal.arguments import require, require_choice, require_integer
+from bagua_jax._internal.tracing import traced_once
 from bagua_jax.compressors.base import (
     Compressor,
     CompressorFacts,
@@ -17,10 +19,12 @@ from bagua_jax.compressors.base import (
 )
 from bagua_jax.compressors.numerics import (
     as_rows,
+    exponent,
     extrema,
     is_finite,
     joined,
     over_power,
+    power_of_two,
     randomly_up,
     row_shape,
     saturate,
@@ -71,6 +75,7 @@ class _Anchored(NamedTuple):
     up: jax.Array  # step between those above
 
 
+@traced_once
 def _anchored(low: jax.Array, high: jax.Array, top: int) -> _Anchored:
     """Make the grid with codes 0 .. top from low to high.
 
@@ -79,9 +84,11 @@ def _anchored(low: jax.Array, high: jax.Array, top: int) -> _Anchored:
     """
     anchor = jnp.clip(0, low, high)
     sides = anchor - low, high - anchor
-    _, power = unit_scale(low, jnp.maximum(*sides))
-    below, above = ((over_power(s, power) * 2**20).astype(jnp.int32) for s in sides)
-    code = -(-(top - 1) * below // jnp.maximum(below + above, 1))
+    # XLA's CPU compiler makes a kernel for each division, and two for `//`.
+    scale = power_of_two(-exponent(jnp.maximum(*sides)))
+    below, above = ((s * scale * 2**20).astype(jnp.int32) for s in sides)
+    total = jnp.maximum(below + above, 1)
+    code = lax.div((top - 1) * below + total - 1, total)  # rounds up
     code = jnp.where(sides[1] >= _TINY, jnp.maximum(code, 1), top)
     code = jnp.where(sides[0] >= _TINY, code, 0).astype(jnp.float32)
     steps = (

@@ -9,6 +9,7 @@ import dataclasses
 import difflib
 import functools
 import io
+import itertools
 import operator
 import os
 import sys
@@ -169,6 +170,13 @@ def parse(argv: list[str]) -> Any:
         if launched.elastic and inner[:1] != ["run"]:  # a custom program
             return launched
         return dataclasses.replace(launched, command=_parse_launched(inner))
+    if argv[:1] == ["launch"]:  # its flags have at most one value
+        for before, word in itertools.pairwise(argv):
+            if not (before.startswith("-") or word.startswith("-")):
+                raise ConfigError(
+                    f"launch: got {quote(word)}. Write the command after --, as in "
+                    "`bagua-jax launch -n 2 -- run demo`."
+                )
     if supervise.is_launched():
         supervise.tie()
         if argv[:1] not in (["async"], ["sweep"]):

@@ -672,3 +672,9 @@ def test_the_check_flag_gives_the_same_errors_as_a_run(lab, flags, changes, word
     assert status == 2 and out == "" and words in err
     assert lab.run(*flags, **changes)[::2] == (status, err)
     assert [path.name for path in lab.root.iterdir()] == ["config.yaml"]
+
+
+@pytest.mark.parametrize("words", ["demo -n 2 --steps 5", "-n 2 run demo"])
+def test_launch_without_the_two_dashes_shows_its_form(words, lab):
+    status, _, err = lab.main("launch", *words.split())
+    assert status == 2 and "launch -n 2 -- run demo" in err and len(err) < 200

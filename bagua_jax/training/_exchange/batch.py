@@ -113,20 +113,28 @@ def _named(grid: Grid, batch: Any, spec: Any, caller: str) -> dict[int, Rows | N
 # --- the default: first axes, unless the program says otherwise ---
 
 
-class _Axis:
-    """One dimension of one array, in a union of those that operations pair."""
+class _Member:
+    """A member of a set that can be united with others; its root names the set."""
 
     def __init__(self):
-        self._parent, self.is_scanned = self, False
+        self._parent = self
 
     @property
-    def root(self) -> "_Axis":
+    def root(self) -> "_Member":
         while self._parent is not self:
             self._parent = self = self._parent._parent
         return self
 
-    def unite(self, other: "_Axis") -> None:
+    def unite(self, other: "_Member") -> None:
         other.root._parent = self.root
+
+
+class _Axis(_Member):
+    """One dimension of one array, in the set of those that operations pair."""
+
+    def __init__(self):
+        super().__init__()
+        self.whole = _Member()  # in the set of those that are paired in full length
 
 
 _Axes = Sequence[_Axis]
@@ -140,6 +148,7 @@ def _unite(first: Sequence[_Axes], second: Sequence[_Axes]) -> None:
     for a, b in zip(first, second, strict=True):
         for x, y in zip(a, b, strict=True):
             x.unite(y)
+            x.whole.unite(y.whole)
 
 
 class _Pairing:
@@ -148,6 +157,7 @@ class _Pairing:
     def __init__(self):
         self.sums: list[tuple[_Axis, _Axes]] = []  # a summed axis, and the result's
         self.draws: list[tuple[int, _Axes]] = []  # an equation, and its result's axes
+        self.steps = _Member()  # the whole axes that any scan runs along
 
     def run(self, jaxpr: Any, args: Sequence[_Axes], consts: Any = None) -> list[_Axes]:
         jaxpr = getattr(jaxpr, "jaxpr", jaxpr)
@@ -174,8 +184,8 @@ class _Pairing:
             first, count = jaxprs.loop_sizes(eqn)
             scanned = ins[first + count :]
             steps = _Axis()
-            for axes in scanned:
-                axes[0].is_scanned = True
+            for axis in (steps, *(axes[0] for axes in scanned)):
+                self.steps.unite(axis.whole)
             args = [*ins[: first + count], *(axes[1:] for axes in scanned)]
             outs = self.run(params["jaxpr"], args)
             _unite(ins[first : first + count], outs[:count])
@@ -200,9 +210,9 @@ class _Pairing:
                 at = dimensions.follow(eqn, operand, dim, shape)
                 if at is None or old[dim] == 1:  # a broadcast pairs nothing
                     continue
-                # Only an axis that keeps its length is the same one to a later scan.
-                is_whole = shape[at] == old[dim]
-                found.setdefault(at, axis if is_whole else _Axis()).unite(axis)
+                axis.unite(found.setdefault(at, _Axis()))
+                if shape[at] == old[dim]:  # only then is it the same one to a scan
+                    axis.whole.unite(found[at].whole)
         return [found.get(dim) or _Axis() for dim in range(len(shape))]
 
 
@@ -217,14 +227,14 @@ def _assume(
     rows: dict[int, Rows] = {}
     for i, (var, axes) in enumerate(zip(jaxpr.constvars, inputs, strict=True)):
         own = first
-        if may_be_scanned and axes and axes[0].is_scanned:  # time, or micro-batches
-            own = Rows(1)
+        if may_be_scanned and axes and axes[0].whole.root is pairing.steps.root:
+            own = Rows(1)  # behind time, or micro-batches
         length = dimensions.shape_of(var)[own.axis :][:1]
         if length and length[0] and length[0] % (own.blocks * n) == 0:
             rows[i] = own
     roots = {i: inputs[i][own.axis].root for i, own in rows.items()}
 
-    def narrow(is_likely: Callable[[_Axis], bool]) -> None:
+    def narrow(is_likely: Callable[[_Member], bool]) -> None:
         """Keep the likely candidates, unless there are none."""
         if any(map(is_likely, roots.values())):
             for i in [i for i, root in roots.items() if not is_likely(root)]:

@@ -348,7 +348,8 @@ def _choose(
             "the function uses the sum in a way that is not linear (clipping, a norm, "
             "a custom backward pass), or it sums the activations of all workers first "
             "(a dispatch to experts; run that in a shard_map), or a kernel outside of "
-            "shard_map computes the sum, or its rows are not in batch=."
+            "shard_map computes the sum, or its rows are not in batch=, or are no "
+            f"multiple of {grid.n}."
         )
     return at
 

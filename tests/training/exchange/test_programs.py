@@ -69,6 +69,14 @@ def recurrent(p, xs):
     return jnp.mean(lax.scan(step, jnp.zeros_like(xs[0]), xs)[0] ** 2)
 
 
+def sequences(p, batch):
+    """Time comes first also in a mask and in targets that the scan does not read."""
+    xs, mask, targets = batch
+    step = lambda h, x: (jnp.tanh(net(p, h) + x),) * 2  # noqa: E731
+    _, hs = lax.scan(step, jnp.zeros(xs.shape[1:]), xs * mask[..., None])
+    return jnp.mean((hs - targets) ** 2)
+
+
 def mapped(block, check):
     def loss_fn(p, x):
         specs = {"in_specs": (P(), P("data")), "out_specs": P("data")}
@@ -143,6 +151,13 @@ CASES = {  # the loss, its parameters, its batch, the batch's specs, and options
     ),
     "time first": (mse, DENSE, draw(6, 8, 16, 64), SECOND, {"batch_spec": SECOND}),
     "scan over time": (recurrent, DENSE, draw(6, 4, 16, 64), SECOND, {}),
+    "targets over time": (
+        sequences,
+        DENSE,
+        (draw(6, 4, 16, 64), draw(7, 4, 16) > 0, draw(8, 4, 16, 64)),
+        SECOND,
+        {},
+    ),
     "concatenated": (preferences, DENSE, [ROWS[:4], ROWS[4:8]], ROW, {}),
     "two batches": (
         lambda p, b: mse(p, b[0]) + mse(p, b[1]),

@@ -38,11 +38,11 @@ def facts(gpt2):
         report.key(pair): {"cases": {case: row(case) for case in pair}}
         for pair in (*report.ALONE, *report.PAIRS)
     }
-    curves = {case: [(0, 4.0), (3, 3.5), (6, 3.1)] for case in gpt2.TRAINED}
+    curves = {c: [(0, 4.0), (3, 3.5), (6, 3.1)] for pair in report.PAIRS for c in pair}
     curves |= {case: [(0, 4.0), (3, 3.5)] for case in report.EXACT}
     curves["ddp"] = [(0, 4.0), (3, 3.5), (6, 3.0)]
     curves["diloco"] = [(0, 4.0), (3, 2.9), (6, None)]
-    curves["powersgd"] = [(0, 4.0), (3, 2.9), (6, 2.8)]
+    curves["ddp_powersgd"] = [(0, 4.0), (3, 2.9), (6, 2.8)]
     return {
         "settings": gpt2.problem.TINY._asdict(),
         "times": {network: dict(pairs) for network in report.NETWORKS},
@@ -67,9 +67,9 @@ def test_goals_use_medians_and_the_first_step_at_the_loss_of_ddp(gpt2, facts):
     goals = {(g.network, g.what): g[2:] for g in gpt2.report.goals(facts)}
     assert goals["1gbit", "step: fsdp_8bit / fsdp2_bf16"] == (0.5, 1.0)
     assert goals["100mbit", "step: fsdp_8bit / fsdp2_bf16"] == (0.5, 0.6)
-    # FSDP has DDP's curve. DiLoCo diverges, and PowerSGD pays for two exact steps.
+    # FSDP has DDP's curve. DiLoCo diverges, and the hook pays for two exact steps.
     assert goals["1gbit", "time to DDP's last loss: fsdp / fsdp2"] == (0.5, 1 / 1.5)
-    assert gpt2.report.seconds_to_target(facts, "1gbit", "powersgd") == 21.0
+    assert gpt2.report.seconds_to_target(facts, "1gbit", "ddp_powersgd") == 22.0
     assert gpt2.report.seconds_to_target(facts, "1gbit", "diloco") is None
 
 
@@ -80,12 +80,12 @@ def test_an_exact_case_with_other_losses_does_not_get_the_curve_of_ddp(gpt2, fac
     assert gpt2.report.last_loss(facts, "fsdp") is None
 
 
-def test_a_piece_runs_only_missing_jobs_and_names_no_winner_early(gpt2, facts):
-    assert gpt2.remaining(facts, gpt2.TRAINED) == []
-    del facts["times"]["100mbit"]["exact / ddp"], facts["curves"]["ddp_fp16"]
-    jobs = [("100mbit", ("exact", "ddp")), ("unshaped", ("ddp_fp16",))]
-    assert gpt2.remaining(facts, gpt2.TRAINED) == jobs
-    assert len(gpt2.remaining(facts, ["diloco"], again=True)) == 3
+def test_a_piece_runs_only_missing_pairs_and_names_no_winner_early(gpt2, facts):
+    assert gpt2.remaining(facts, gpt2.CASES) == []
+    for times in facts["times"].values():
+        del times["exact / ddp"]
+    assert gpt2.remaining(facts, gpt2.CASES) == [("exact", "ddp")]
+    assert len(gpt2.remaining(facts, ["post_local_sgd"], again=True)) == 2
     assert not [g for g in gpt2.report.goals(facts) if g.what.startswith("time")]
 
 
@@ -107,6 +107,39 @@ def test_what_if_predicts_the_time_of_the_bytes_on_the_link(gpt2, facts):
         assert found[case] == pytest.approx(1 + share * wire, rel=0.02)
 
 
+class Falling:
+    """Stands for the lab and two workers, whose loss is 9 / steps."""
+
+    def __init__(self):
+        self.steps, self.network, self.orders = 0, "", []
+
+    def reshape(self, network):
+        self.network = network.name
+
+    def order(self, case, steps=0, loss=False):
+        self.steps += steps
+        self.orders.append((steps or "loss", self.network))
+        answer = {"seconds": [self.steps] * steps, "bytes": 8, "peak_bytes": 9}
+        return [answer | {"loss": 9 / (self.steps or 1) + off} for off in (-0.5, 0.5)]
+
+
+def training(gpt2, case):
+    workers, console = Falling(), Console(file=io.StringIO())
+    one = gpt2.Training(case, workers, workers, gpt2.problem.TINY, console, True)
+    return one, workers
+
+
+def test_only_steps_on_a_slow_link_are_timed_and_no_loss_is_taken_there(gpt2):
+    one, workers = training(gpt2, "bytegrad")
+    one.advance(2)
+    one.advance(2, "100mbit")
+    fast, slow = "unshaped", "100mbit"
+    expected = [("loss", fast), (2, fast), (1, slow), ("loss", fast), (1, slow)]
+    assert workers.orders == expected
+    assert one.times == {slow: {"seconds": [3.5], "bytes": 8, "peak_bytes": 9}}
+    assert one.losses == [(0, 9), (3, 3)]
+
+
 @pytest.mark.parametrize(
     ("case", "target", "last"),
     [
@@ -118,13 +151,7 @@ def test_what_if_predicts_the_time_of_the_bytes_on_the_link(gpt2, facts):
     ],
 )
 def test_a_curve_continues_until_the_target_or_the_limit(gpt2, case, target, last):
-    class Falling:
-        steps = 0
-
-        def order(self, case, steps, loss):
-            self.steps += steps
-            return [{"loss": 9 / (self.steps or 1) + off} for off in (-0.5, 0.5)]
-
-    console = Console(file=io.StringIO())
-    losses = gpt2.train(Falling(), case, gpt2.problem.TINY, target, console)
-    assert losses[-1] == (last, 9 / last)
+    one, _ = training(gpt2, case)
+    one.advance(1)
+    one.finish(target)
+    assert one.losses[-1] == (last, 9 / last)

@@ -226,6 +226,22 @@ class Lab:
             delay = f"netem delay {self.network.delay:g}ms limit 10000"
             _sh(*add, *parent, *delay.split())
 
+    def reshape(self, network: Network) -> None:
+        """Change the rate of all links while workers run; they keep their connections.
+
+        Raises:
+            LabError: if one of the two networks has a delay.
+        """
+        if self.network.delay or network.delay:
+            raise LabError("Lab.reshape: a delay cannot change. Start another Lab.")
+        old, self.network = self.network, network
+        for i in range(self.n if network != old else 0):
+            within = ["ip", "netns", "exec", f"lab{i}"]
+            for where, device in ((within, "eth0"), ([], f"lab{i}")):
+                if old.rate is not None:
+                    _sh(*where, "tc", "qdisc", "del", "dev", device, "root")
+                self._shape(where, device)
+
     def _tear_down(self) -> None:
         for process in self._running:
             process.kill()  # jax.distributed traps SIGTERM

@@ -4,20 +4,19 @@ Two processes train on the King James Bible, from the same weights, on the same 
 with the same AdamW and without dropout. It needs torch, transformers, tokenizers and
 the requirements of the network lab.
 
-Step times: the two cases of a pair start in fresh processes, so that peak memory is
-their own, and take turns. A repeat of a case with local steps is one whole round. Bytes
-are counted at the network card. The cases named "alone" exchange nothing. Over gloo,
-FSDP2 sends 1.5 times the bytes of DDP, which it would not do over NCCL.
+The two cases of a pair start in fresh processes, so that peak memory is their own, and
+train once. After a warm-up they take turns on each slow link, where steps are timed; a
+repeat of a case with local steps is one whole round. All other steps use the unshaped
+network, because losses do not depend on the network. Bytes are counted at the network
+card. The cases named "alone" exchange nothing.
 
-Losses: each case trains once on the unshaped network, because losses do not depend on
-the network. A case that is still above DDP's last loss continues, up to a limit of
-steps. The model is the workers' mean, evaluated only at the ends of rounds. The time to
-a loss is its number of steps times the median step time.
+A case that is still above DDP's last loss continues, up to a limit of steps. The model
+is the workers' mean, evaluated only at the ends of rounds. The time to a loss is its
+number of steps times the median step time.
 
-Each pair and each curve is stored when it ends. Repeat the command until it prints
-"complete"; it then writes the figure. To measure a part again, pass --cases and
---again. Exits with status 1 if an exact case does not have DDP's losses, and 77 if
-namespaces are not allowed.
+Each pair is stored when it ends. Repeat the command until it prints "complete"; it then
+writes the figure. To measure a pair again, pass --cases and --again. Exits with status
+1 if an exact case does not have DDP's losses, and 77 if namespaces are not allowed.
 """
 
 import argparse
@@ -30,7 +29,7 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 from rich.console import Console
@@ -43,18 +42,12 @@ from benchmarks.network.versus_ddp import ROOT, Side, keep
 
 RESULTS = ROOT / "benchmarks" / "results" / "gpt2.json"
 FIGURE = ROOT / "docs" / "figures" / "gpt2.png"
-FAST = "unshaped"  # the network of the curves
+FAST = "unshaped"  # the network of all steps that are not timed
 WARM_UP = problem.EXACT_STEPS + 1  # covers compilation and PowerSGD's exact steps
-STEPS = 2  # per repeat, without local steps
-START_SECONDS = 120  # allowed for loading and compiling, in the estimate of a job
-TRAINED = list(dict.fromkeys(["ddp", *(c for pair in report.PAIRS for c in pair)]))
-
-
-class Job(NamedTuple):
-    """The step times of a pair on a shaped network, or the curve of one case."""
-
-    network: str
-    cases: tuple[Any, ...]
+START_SECONDS = 120  # allowed for loading and compiling, in the estimate of a pair
+PAIRS = (*report.ALONE, *report.PAIRS)
+CASES = list(dict.fromkeys(case for pair in PAIRS for case in pair))
+Pair = tuple[str, str]
 
 
 def is_local(case: str) -> bool:
@@ -62,97 +55,122 @@ def is_local(case: str) -> bool:
     return ours.CASES[case].local if case in ours.CASES else case == "post_local_sgd"
 
 
-def remaining(facts: dict, cases: list[str], again: bool = False) -> list[Job]:
-    """List the jobs with one of these cases that have no result, or all of them."""
-    jobs = [
-        Job(network, pair)
-        for network in report.NETWORKS
-        for pair in (*report.ALONE, *report.PAIRS)
-        if again or report.key(pair) not in facts["times"].get(network, {})
-    ]
-    jobs += [Job(FAST, (c,)) for c in TRAINED if again or c not in facts["curves"]]
-    return [job for job in jobs if set(job.cases) & set(cases)]
+def remaining(facts: dict, cases: list[str], again: bool = False) -> list[Pair]:
+    """List the pairs with one of these cases that have no result, or all of them."""
+    done = facts["times"].get(report.NETWORKS[0], {})
+    pairs = [pair for pair in PAIRS if again or report.key(pair) not in done]
+    return [pair for pair in pairs if set(pair) & set(cases)]
 
 
-def estimate(job: Job, facts: dict, settings: problem.Settings) -> float:
-    """Estimate a job's seconds from the times so far."""
-    seconds, first = START_SECONDS, report.NETWORKS[0]
-    alone = [report.step_seconds(facts, first, c) for p in report.ALONE for c in p]
-    compute = max(step or 0.0 for step in alone)
-    for case in job.cases:
-        step = report.step_seconds(facts, first, case) or 2 * compute
-        if rate := lab.NETWORKS[job.network].rate:
-            steps = WARM_UP + settings.repeats * _steps_of_a_repeat(case, settings)
-            exchanges = settings.repeats if is_local(case) else steps
-            seconds += steps * step + exchanges * 32e-6 * facts["parameters"] / rate
-        else:
-            # An evaluated batch takes a third of a step.
-            share = 1 + settings.held_out / settings.every / 3
-            seconds += share * step * _most_steps(case, settings)
-    return seconds
+def estimate(pair: Pair, facts: dict, settings: problem.Settings) -> float:
+    """Estimate a pair's seconds from the times so far, if it exchanges float32."""
+    step = 2 * (report.step_seconds(facts, report.NETWORKS[0], "alone") or 0.0)
+    if pair in report.ALONE:
+        return START_SECONDS
+    rates = [lab.NETWORKS[name].rate or math.inf for name in report.NETWORKS]
+    exchanges = settings.repeats * sum(32e-6 * facts["parameters"] / r for r in rates)
+    return START_SECONDS + len(pair) * (settings.most_steps * step + exchanges)
 
 
-def _steps_of_a_repeat(case: str, settings: problem.Settings) -> int:
-    return settings.local_steps if is_local(case) else STEPS
+class Training:
+    """One case in its processes, with its timings and its held-out losses.
 
+    Attributes:
+        turn: the steps of a timed repeat.
+        times: for each network the seconds per step, bytes and peak memory.
+        losses: pairs (step, loss), with ``None`` for a loss that is not finite.
+    """
 
-def _most_steps(case: str, settings: problem.Settings) -> int:
-    if case in report.EXACT:
-        return settings.every
-    return settings.steps if case == "ddp" else settings.most_steps
+    def __init__(
+        self,
+        case: str,
+        side: Side,
+        there: lab.Lab,
+        settings: problem.Settings,
+        console: Console,
+        evaluates: bool,
+    ) -> None:
+        self._case, self._side, self._there = case, side, there
+        self._settings, self._console, self._evaluates = settings, console, evaluates
+        self._step, self.turn = 0, settings.local_steps if is_local(case) else 1
+        self.times: dict[str, dict] = {}
+        self.losses: list[tuple[int, float | None]] = []
+        self._evaluate()
 
-
-def time_pair(sides: dict[str, Side], settings: problem.Settings, console) -> dict:
-    """Time two cases in turns; return seconds per step, bytes and peak memory."""
-    found: dict[str, dict] = {case: {"seconds": []} for case in sides}
-    for case, side in sides.items():
-        side.order(case, steps=WARM_UP)
-    for repeat in range(settings.repeats):
-        for case in list(sides)[:: -1 if repeat % 2 else 1]:
-            answers = sides[case].order(case, steps=_steps_of_a_repeat(case, settings))
+    def advance(self, steps: int, network: str = FAST) -> None:
+        """Train on a network, and evaluate at the end of each round."""
+        every, answers = self._settings.local_steps, []
+        while steps:
+            now = min(steps, every - self._step % every)
+            self._there.reshape(lab.NETWORKS[network])
+            answers += self._side.order(self._case, steps=now)
+            self._step, steps = self._step + now, steps - now
+            if self._step % every == 0:
+                self._evaluate()
+        if network != FAST:
+            found = self.times.setdefault(network, {"seconds": []})
             seconds = statistics.mean(s for a in answers for s in a["seconds"])
-            found[case]["seconds"].append(seconds)
-            found[case]["bytes"] = statistics.mean(a["bytes"] for a in answers)
-            found[case]["peak_bytes"] = max(a["peak_bytes"] for a in answers)
-            console.print(f"  {case}: {seconds:.3f} s per step")
-    return found
+            found["seconds"].append(seconds)
+            found["bytes"] = statistics.mean(a["bytes"] for a in answers)
+            found["peak_bytes"] = max(a["peak_bytes"] for a in answers)
+            self._console.print(f"  {self._case}: {seconds:.3f} s per step, {network}")
+
+    def finish(self, target: float | None) -> None:
+        """Train as long as DDP, and then until the target is reached, or the limit."""
+        settings = self._settings
+        while self._evaluates and self._step < settings.most_steps:
+            losses = [loss for _, loss in self.losses if loss is not None]
+            if len(losses) < len(self.losses):
+                return
+            if self._case in report.EXACT and len(losses) > 1:
+                return
+            reached = target is None or min(losses) <= target
+            if reached and self._step >= settings.steps:
+                return
+            self.advance(settings.local_steps - self._step % settings.local_steps)
+
+    def _evaluate(self) -> None:
+        if self._evaluates:
+            self._there.reshape(lab.NETWORKS[FAST])
+            answers = self._side.order(self._case, loss=True)
+            loss = statistics.fmean(a["loss"] for a in answers)
+            self.losses.append((self._step, loss if math.isfinite(loss) else None))
+            self._console.print(f"  {self._case}: loss {loss:.4f}, step {self._step}")
 
 
-def train(side: Side, case: str, settings: problem.Settings, target, console) -> list:
-    """Train a case; return (step, held-out loss), with None if it is not finite."""
-    every = settings.local_steps if is_local(case) else settings.every
-    losses, reached = [], target is None
-    for step in range(0, _most_steps(case, settings) + 1, every):
-        answers = side.order(case, steps=every if step else 0, loss=True)
-        loss = statistics.fmean(a["loss"] for a in answers)
-        losses.append((step, loss if math.isfinite(loss) else None))
-        console.print(f"  {case}: loss {loss:.4f} after {step} steps")
-        reached = reached or loss <= target
-        if not math.isfinite(loss) or (reached and step >= settings.steps):
-            break
-    return losses
-
-
-def run(job: Job, facts: dict, data: problem.Problem, console: Console) -> None:
-    """Run a job in fresh processes, and add its result to the facts."""
-    there = lab.Lab(problem.WORKERS, lab.NETWORKS[job.network])
+def run(pair: Pair, facts: dict, settings: problem.Settings, console: Console) -> None:
+    """Run a pair in fresh processes, and add its results to the facts."""
+    there = lab.Lab(problem.WORKERS, lab.NETWORKS[FAST])
     with there, tempfile.TemporaryFile("a+b") as log:
-        verified = {} if job.network == FAST else there.verify()
-        sides = {
-            case: Side(there, "gpt2.ours" if case in ours.CASES else "gpt2.theirs", log)
-            for case in job.cases
-        }
-        if job.network == FAST:
-            (case,), target = job.cases, report.last_loss(facts, "ddp")
-            losses = train(sides[case], case, data.settings, target, console)
-            facts["curves"][case] = losses
-            return
-        facts["times"].setdefault(job.network, {})[report.key(job.cases)] = {
-            **verified,
-            "cases": time_pair(sides, data.settings, console),
-            "date": time.strftime("%Y-%m-%d"),
-            "load_average": os.getloadavg(),
-        }
+        trainings = {}
+        for case in pair:
+            side = Side(
+                there, f"gpt2.{'ours' if case in ours.CASES else 'theirs'}", log
+            )
+            # A case of several pairs gets its losses in the first.
+            evaluates = next((p for p in report.PAIRS if case in p), None) == pair
+            trainings[case] = one = Training(
+                case, side, there, settings, console, evaluates
+            )
+            one.advance(max(WARM_UP, one.turn))
+        for network in report.NETWORKS:
+            there.reshape(lab.NETWORKS[network])
+            verified = there.verify()
+            for repeat in range(
+                settings.rounds if is_local(pair[0]) else settings.repeats
+            ):
+                for one in list(trainings.values())[:: -1 if repeat % 2 else 1]:
+                    one.advance(one.turn, network)
+            facts["times"].setdefault(network, {})[report.key(pair)] = {
+                **verified,
+                "cases": {case: one.times[network] for case, one in trainings.items()},
+                "date": time.strftime("%Y-%m-%d"),
+                "load_average": os.getloadavg(),
+            }
+        for case, one in trainings.items():
+            one.finish(None if case == "ddp" else report.last_loss(facts, "ddp"))
+            if one.losses:
+                facts["curves"][case] = one.losses
 
 
 def predict(facts: dict, model: advice.Model, settings: problem.Settings) -> dict:
@@ -173,10 +191,6 @@ def predict(facts: dict, model: advice.Model, settings: problem.Settings) -> dic
         for case, setting in ours.CASES.items():
             if setting.algorithm:
                 arguments = setting.arguments(settings)
-                if "compressor" in arguments:
-                    arguments["compressor"] = "{}({!r})".format(
-                        *arguments["compressor"]
-                    )
                 option = advice.Option(case, setting.algorithm, arguments)
                 found[name][case] = advice.predict(option, question, usual).step
     return found
@@ -187,9 +201,8 @@ def _arguments() -> tuple[argparse.ArgumentParser, argparse.Namespace]:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    cases = [*dict.fromkeys(c for pair in report.ALONE for c in pair), *TRAINED]
     add("--minutes", type=float, default=40, help="of this piece; 0 only reports")
-    add("--cases", nargs="+", choices=cases, default=cases, metavar="CASE")
+    add("--cases", nargs="+", choices=CASES, default=CASES, metavar="CASE")
     add("--again", action="store_true", help="replace the results of --cases")
     add("--tiny", action="store_true", help="a few steps of a tiny random model")
     add("--out", type=Path, default=RESULTS)
@@ -200,7 +213,7 @@ def _arguments() -> tuple[argparse.ArgumentParser, argparse.Namespace]:
 
 
 def main() -> int:
-    """Run the jobs that fit into this piece; print the tables."""
+    """Run the pairs that fit into this piece; print the tables."""
     (parser, arguments), start = _arguments(), time.monotonic()
     settings = problem.TINY if arguments.tiny else problem.Settings()
     try:
@@ -233,13 +246,13 @@ def main() -> int:
     console, data = Console(width=130, highlight=False), problem.Problem()
     shapes = jax.eval_shape(lambda w: w, data.weights())
     facts["parameters"] = sum(x.size for x in shapes.values())
-    jobs = remaining(facts, arguments.cases, arguments.again)
-    for k, job in enumerate(jobs if arguments.minutes else []):
-        end = time.monotonic() - start + estimate(job, facts, settings)
+    pairs = remaining(facts, arguments.cases, arguments.again)
+    for k, pair in enumerate(pairs if arguments.minutes else []):
+        end = time.monotonic() - start + estimate(pair, facts, settings)
         if k and end > 60 * arguments.minutes:
             break
-        console.print(f"{k + 1} of {len(jobs)}: {job.network}, {', '.join(job.cases)}")
-        run(job, facts, data, console)
+        console.print(f"{k + 1} of {len(pairs)}: {report.key(pair)}")
+        run(pair, facts, settings, console)
         keep(facts, arguments.out)
     model = advice.Model(shapes, facts["parameters"])
     facts["predicted"] = predict(facts, model, settings)
@@ -247,9 +260,9 @@ def main() -> int:
     report.show(facts, console)
     if facts["times"]:
         keep(facts, arguments.out)
-    if left := remaining(facts, ["alone", *TRAINED]):
-        minutes = sum(estimate(job, facts, settings) for job in left) / 60
-        console.print(f"{len(left)} jobs remain, roughly {minutes:.0f} minutes")
+    if left := remaining(facts, CASES):
+        minutes = sum(estimate(pair, facts, settings) for pair in left) / 60
+        console.print(f"{len(left)} pairs remain, at most {minutes:.0f} minutes")
     else:
         is_usual = arguments.out == RESULTS
         figure = FIGURE if is_usual else arguments.out.with_suffix(".png")

@@ -13,6 +13,7 @@ from jax.sharding import PartitionSpec as P
 
 import bagua_jax
 from bagua_jax import algorithms, compressors
+from bagua_jax.experiments.config import catalog
 from benchmarks.network import ours, process
 from benchmarks.network.gpt2 import problem
 
@@ -26,25 +27,30 @@ class Case(NamedTuple):
     fsdp: compressors.Compressor | None = None
 
     def arguments(self, settings: problem.Settings) -> dict[str, Any]:
-        """Return the algorithm's arguments; a compressor is (name, argument)."""
+        """Return the algorithm's arguments, as in a config."""
         period = {"local_steps": settings.local_steps} if self.local else {}
         return self.options | period
 
 
-HALF = {"compressor": ("cast", "bfloat16"), "plan": "ring", "error_feedback": "none"}
+# Between two workers, one all-gather sends as many bytes as a ring, in one message.
+HALF = {
+    "compressor": "cast(bfloat16)",
+    "plan": "all_gather",
+    "error_feedback": "none",
+}
 CASES = {
     "alone": Case(),
     "exact": Case("gradient_allreduce"),
     "bfloat16": Case("compressed_mean", HALF),
     "bytegrad": Case("bytegrad"),
-    "powersgd": Case(
-        "powersgd", {"rank": problem.RANK, "warmup_steps": problem.EXACT_STEPS}
-    ),
+    "powersgd": Case("powersgd", {"rank": problem.RANK}),
     "fsdp": Case(fsdp=compressors.identity()),
     "fsdp_8bit": Case(fsdp=compressors.blockwise(8, 128, keep_zero=True)),
     "diloco": Case("diloco", local=True),
     "streaming_diloco_4bit": Case(
-        "streaming_diloco", {"compressor": ("blockwise", 4), "fragments": 3}, local=True
+        "streaming_diloco",
+        {"compressor": "blockwise(4, keep_zero=True)", "fragments": 3},
+        local=True,
     ),
 }
 
@@ -159,8 +165,7 @@ class Trainer:
 def _algorithm(case: Case, settings: problem.Settings) -> optax.GradientTransformation:
     arguments = case.arguments(settings)
     if "compressor" in arguments:
-        name, argument = arguments["compressor"]
-        arguments["compressor"] = compressors.REGISTRY[name](argument)
+        arguments["compressor"] = catalog.compressor(arguments["compressor"])
     return algorithms.REGISTRY[case.algorithm].factory(axis_name="data", **arguments)
 
 

@@ -18,18 +18,18 @@ class Settings(NamedTuple):
     """Everything that stored results must have in common."""
 
     model: str = "distilbert/distilgpt2"
-    rows: int = 2  # windows per worker and step
+    rows: int = 1  # windows per worker and step
     length: int = 128  # predicted tokens per window
     learning_rate: float = 5e-5
-    local_steps: int = 30
-    steps: int = 150  # of DDP, whose last loss is the target
-    most_steps: int = 240  # of a case that has not reached the target
-    every: int = 10  # steps between evaluations
+    local_steps: int = 15  # also the steps between evaluations
+    steps: int = 90  # of DDP, whose last loss is the target
+    most_steps: int = 135  # of a case that has not reached the target
     held_out: int = 8  # batches of an evaluation
-    repeats: int = 3
+    repeats: int = 3  # timed steps on each link
+    rounds: int = 2  # timed rounds on each link, with local steps
 
 
-TINY = Settings(RANDOM, 2, 16, 3e-3, 3, 6, 12, 3, 2, 1)
+TINY = Settings(RANDOM, 2, 16, 3e-3, 3, 6, 12, 2, 1, 1)
 
 
 def prepare(settings: Settings, folder: Path) -> None:

@@ -12,7 +12,7 @@ from benchmarks.network.gpt2 import ours, problem
 from benchmarks.network.versus_ddp import steps_to
 
 NETWORKS = ("1gbit", "100mbit")
-ALONE = (("alone", "torch_alone"), ("alone", "torch_alone_bf16"))
+ALONE = (("alone", "torch_alone"),)
 PAIRS = (
     ("exact", "ddp"),
     ("bfloat16", "ddp_fp16"),
@@ -27,8 +27,8 @@ COMPRESSED_FSDP = ("fsdp_8bit", "fsdp2_bf16")
 # These cases compute DDP's losses. Their first evaluations are checked against DDP's,
 # and then DDP's curve is used for them.
 EXACT, ROUNDING = ("exact", "fsdp", "fsdp2"), 1e-4
-# The first steps of these cases are steps of the exact case.
-STARTS_AS = {"powersgd": "exact", "ddp_powersgd": "ddp"}
+# PyTorch's PowerSGD hook must start with exact steps; ours need not.
+STARTS_AS = {"ddp_powersgd": "ddp"}
 
 
 class Goal(NamedTuple):

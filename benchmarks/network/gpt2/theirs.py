@@ -3,6 +3,7 @@
 # PyTorch is needed only for this comparison, so it may not be installed.
 # pyright: reportMissingImports=false
 
+import contextlib
 import time
 from typing import Any
 
@@ -17,6 +18,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import (
 from torch.distributed.algorithms.model_averaging import averagers
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.optim import PostLocalSGDOptimizer
+from torch.utils._pytree import tree_map_only
 from transformers import GPT2LMHeadModel
 
 from benchmarks.network import process, theirs
@@ -24,14 +26,30 @@ from benchmarks.network.gpt2 import problem
 
 CASES: dict[str, dict[str, Any]] = {
     "torch_alone": {},
-    "torch_alone_bf16": {"fsdp": torch.bfloat16, "alone": True},
     "ddp": {"hook": None},
     "ddp_fp16": {"hook": "fp16"},  # DDP refuses its bfloat16 hook without NCCL
     "ddp_powersgd": {"hook": "powersgd"},
     "post_local_sgd": {"hook": "post_local"},
     "fsdp2": {"fsdp": torch.float32},
-    "fsdp2_bf16": {"fsdp": torch.bfloat16},  # it also computes in bfloat16
+    "fsdp2_bf16": {"fsdp": torch.bfloat16},
 }
+
+
+class _Float32(torch.overrides.TorchFunctionMode):
+    """Computes in float32 with weights that arrive as bfloat16.
+
+    FSDP2 computes in the dtype of its messages. On processors without instructions for
+    bfloat16, that would take several times as long as the messages.
+    """
+
+    def __torch_function__(self, func, types, args=(), kwargs=None):
+        functional = torch.nn.functional
+        if func in (torch.addmm, functional.linear, functional.layer_norm):
+            args, kwargs = tree_map_only(
+                torch.Tensor, torch.Tensor.float, (args, kwargs)
+            )
+        result = func(*args, **(kwargs or {}))
+        return result.float() if func is functional.embedding else result
 
 
 def load(data: problem.Problem) -> Any:
@@ -43,7 +61,7 @@ def load(data: problem.Problem) -> Any:
 def loss(model: Any, tokens: Any) -> Any:
     """Return the mean cross entropy on a NumPy array of tokens [rows, length + 1]."""
     tokens = torch.from_numpy(tokens).long()
-    logits = model(tokens[:, :-1]).logits.float().flatten(0, 1)
+    logits = model(tokens[:, :-1]).logits.flatten(0, 1)
     return torch.nn.functional.cross_entropy(logits, tokens[:, 1:].flatten())
 
 
@@ -55,8 +73,10 @@ class Trainer:
     def __init__(self, case: dict[str, Any], data: problem.Problem) -> None:
         self._data, self._count = data, 0
         self._module = self._model = load(data)
+        is_narrow = case.get("fsdp") == torch.bfloat16
+        self._mode = _Float32 if is_narrow else contextlib.nullcontext
         if "fsdp" in case:
-            _shard(self._module, case["fsdp"], case.get("alone", False))
+            _shard(self._module, case["fsdp"])
         elif "hook" in case:
             self._model = _replicate(self._module, case["hook"])
         adamw = problem.ADAMW
@@ -82,7 +102,9 @@ class Trainer:
             tokens = self._data.batch(self._count)[process.worker()]
             start = time.perf_counter()
             self._optimizer.zero_grad()
-            loss(self._model, tokens).backward()
+            with self._mode():
+                value = loss(self._model, tokens)
+            value.backward()
             self._optimizer.step()
             seconds.append(time.perf_counter() - start)
             self._count += 1
@@ -101,10 +123,9 @@ class Trainer:
         return float(torch.stack(losses).mean())
 
 
-def _shard(model: Any, dtype: Any, alone: bool) -> None:
-    group = dist.new_subgroups(1)[0] if alone else dist.group.WORLD
-    mesh = DeviceMesh.from_group(group, "cpu")
-    policy = fsdp.MixedPrecisionPolicy(dtype, dtype)
+def _shard(model: Any, dtype: Any) -> None:
+    mesh = DeviceMesh.from_group(dist.group.WORLD, "cpu")
+    policy = fsdp.MixedPrecisionPolicy(dtype, dtype, cast_forward_inputs=False)
     for part in (*model.transformer.h, model):
         # Weights stay for the backward pass, so that they are gathered only once.
         fsdp.fully_shard(part, mesh=mesh, mp_policy=policy, reshard_after_forward=False)

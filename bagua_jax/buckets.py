@@ -149,6 +149,9 @@ class Layout(NamedTuple):
         Returns:
             A tree for each result; ``None`` if the function returns ``None``.
 
+        Raises:
+            ValueError: if the function returns an array instead of a tuple.
+
         Example:
             >>> p = plan({"a": jnp.zeros(2), "b": jnp.zeros(2)}, bucket_bytes=8)
             >>> draw = lambda x, key: (jax.random.normal(key, x.shape),)
@@ -164,6 +167,11 @@ class Layout(NamedTuple):
             return fn(*vectors, key=jax.random.fold_in(keys, bucket))
 
         results = self.each(call_with_key, *trees)
+        if any(isinstance(result, jax.Array) for result in results):
+            raise ValueError(
+                "Layout.map: fn must return a tuple of vectors; got one array. Write "
+                "`return (x,)` and `(tree,) = plan.map(...)`."
+            )
         return tuple(map(self.unpack, zip(*results, strict=True)))
 
     def each(self, fn: Callable[..., Any], *trees: Any) -> list[Any]:

@@ -229,6 +229,12 @@ def test_map_applies_a_function_to_each_bucket():
     assert added["c"] is None
 
 
+def test_map_names_a_function_that_returns_no_tuple():
+    tree = {"a": jnp.arange(3.0)}
+    with pytest.raises(ValueError, match=r"got one array. Write `return \(x,\)`"):
+        buckets.plan(tree).map(lambda x: x, tree)
+
+
 def test_map_keeps_float32_inputs_under_a_bfloat16_plan():
     """A plan for bfloat16 leaves also packs float32 state of the same shapes."""
     params = {"a": jnp.ones(3, jnp.bfloat16), "b": jnp.ones(2, jnp.bfloat16)}

@@ -136,8 +136,9 @@ class _Plan(NamedTuple):
         if not all(callable(getattr(exchange, k, None)) for k in ("init", "update")):
             raise TypeError(
                 f"{caller}: exchange must be an algorithm, such as bytegrad(axis_name="
-                f"{workers.axis_name!r}), or a compressor, such as blockwise(8); got "
-                f"{exchange!r}. If it is the function itself, call it."
+                f"{workers.axis_name!r}), or a compressor, such as blockwise(8, 128, "
+                f"keep_zero=True); got {exchange!r}. If it is the function itself, "
+                "call it."
             )
 
         def init(params):

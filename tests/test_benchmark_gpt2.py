@@ -42,7 +42,7 @@ def facts(gpt2):
     curves |= {case: [(0, 4.0), (3, 3.5)] for case in report.EXACT}
     curves["ddp"] = [(0, 4.0), (3, 3.5), (6, 3.0)]
     curves["diloco"] = [(0, 4.0), (3, 2.9), (6, None)]
-    curves["ddp_powersgd"] = [(0, 4.0), (3, 2.9), (6, 2.8)]
+    curves["ddp_powersgd"] = [(0, 4.0), (3, 3.1), (6, 2.8)]
     return {
         "settings": gpt2.problem.TINY._asdict(),
         "times": {network: dict(pairs) for network in report.NETWORKS},
@@ -63,13 +63,15 @@ def test_exact_cases_have_the_loss_of_pytorch(gpt2, data, case, monkeypatch):
     assert (first + trainer.held_out_loss()) / 2 == pytest.approx(3.782667, rel=1e-4)
 
 
-def test_goals_use_medians_and_the_first_step_at_the_loss_of_ddp(gpt2, facts):
+def test_goals_use_medians_and_the_steps_to_the_loss_of_ddp(gpt2, facts):
     goals = {(g.network, g.what): g[2:] for g in gpt2.report.goals(facts)}
     assert goals["1gbit", "step: fsdp_8bit / fsdp2_bf16"] == (0.5, 1.0)
     assert goals["100mbit", "step: fsdp_8bit / fsdp2_bf16"] == (0.5, 0.6)
-    # FSDP has DDP's curve. DiLoCo diverges, and the hook pays for two exact steps.
+    # FSDP has DDP's curve. DiLoCo diverges. Two of the hook's four steps are exact.
     assert goals["1gbit", "time to DDP's last loss: fsdp / fsdp2"] == (0.5, 1 / 1.5)
-    assert gpt2.report.seconds_to_target(facts, "1gbit", "ddp_powersgd") == 22.0
+    assert gpt2.report.seconds_to_target(
+        facts, "1gbit", "ddp_powersgd"
+    ) == pytest.approx(24)
     assert gpt2.report.seconds_to_target(facts, "1gbit", "diloco") is None
 
 

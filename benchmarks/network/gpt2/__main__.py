@@ -12,7 +12,7 @@ card. The cases named "alone" exchange nothing.
 
 A case that is still above DDP's last loss continues, up to a limit of steps. The model
 is the workers' mean, evaluated only at the ends of rounds. The time to a loss is its
-number of steps times the median step time.
+number of steps, interpolated between evaluations, times the median step time.
 
 Each pair is stored when it ends. Repeat the command until it prints "complete"; it then
 writes the figure. To measure a pair again, pass --cases and --again. Exits with status
@@ -147,8 +147,7 @@ def run(pair: Pair, facts: dict, settings: problem.Settings, console: Console) -
             side = Side(
                 there, f"gpt2.{'ours' if case in ours.CASES else 'theirs'}", log
             )
-            # A case of several pairs gets its losses in the first.
-            evaluates = next((p for p in report.PAIRS if case in p), None) == pair
+            evaluates = pair in report.PAIRS and case not in facts["curves"]
             trainings[case] = one = Training(
                 case, side, there, settings, console, evaluates
             )
@@ -203,7 +202,7 @@ def _arguments() -> tuple[argparse.ArgumentParser, argparse.Namespace]:
     add = parser.add_argument
     add("--minutes", type=float, default=40, help="of this piece; 0 only reports")
     add("--cases", nargs="+", choices=CASES, default=CASES, metavar="CASE")
-    add("--again", action="store_true", help="replace the results of --cases")
+    add("--again", choices=["times", "all"], help="replace these results of --cases")
     add("--tiny", action="store_true", help="a few steps of a tiny random model")
     add("--out", type=Path, default=RESULTS)
     arguments = parser.parse_args()
@@ -246,12 +245,15 @@ def main() -> int:
     console, data = Console(width=130, highlight=False), problem.Problem()
     shapes = jax.eval_shape(lambda w: w, data.weights())
     facts["parameters"] = sum(x.size for x in shapes.values())
-    pairs = remaining(facts, arguments.cases, arguments.again)
+    pairs = remaining(facts, arguments.cases, bool(arguments.again))
     for k, pair in enumerate(pairs if arguments.minutes else []):
         end = time.monotonic() - start + estimate(pair, facts, settings)
         if k and end > 60 * arguments.minutes:
             break
         console.print(f"{k + 1} of {len(pairs)}: {report.key(pair)}")
+        if arguments.again == "all":
+            for case in set(pair) & set(arguments.cases):
+                facts["curves"].pop(case, None)
         run(pair, facts, settings, console)
         keep(facts, arguments.out)
     model = advice.Model(shapes, facts["parameters"])

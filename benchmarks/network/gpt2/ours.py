@@ -38,6 +38,8 @@ HALF = {
     "plan": "all_gather",
     "error_feedback": "none",
 }
+# The default outer momentum of 0.9 suits long runs. Here it gives a higher loss.
+OUTER = {"outer_learning_rate": 1.0, "outer_momentum": 0.3}
 CASES = {
     "alone": Case(),
     "exact": Case("gradient_allreduce"),
@@ -46,10 +48,10 @@ CASES = {
     "powersgd": Case("powersgd", {"rank": problem.RANK}),
     "fsdp": Case(fsdp=compressors.identity()),
     "fsdp_8bit": Case(fsdp=compressors.blockwise(8, 128, keep_zero=True)),
-    "diloco": Case("diloco", local=True),
+    "diloco": Case("diloco", OUTER, local=True),
     "streaming_diloco_4bit": Case(
         "streaming_diloco",
-        {"compressor": "blockwise(4, keep_zero=True)", "fragments": 3},
+        {"compressor": "blockwise(4, keep_zero=True)", "fragments": 3} | OUTER,
         local=True,
     ),
 }

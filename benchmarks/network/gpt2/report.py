@@ -1,5 +1,6 @@
 """Tables, goals and the figure, from stored results."""
 
+import itertools
 import statistics
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -9,7 +10,6 @@ from rich.table import Table
 
 from bagua_jax.experiments._reports.figures import drawing
 from benchmarks.network.gpt2 import ours, problem
-from benchmarks.network.versus_ddp import steps_to
 
 NETWORKS = ("1gbit", "100mbit")
 ALONE = (("alone", "torch_alone"),)
@@ -80,7 +80,23 @@ def last_loss(facts: dict, case: str) -> float | None:
     return dict(curve(facts, case)).get(facts["settings"]["steps"])
 
 
-def seconds_of(facts: dict, network: str, case: str, steps: int | None) -> float | None:
+def steps_to(losses: list, target: float) -> float | None:
+    """Return the steps to a loss, or None if it is never reached or training diverges.
+
+    Steps are interpolated between evaluations, or a case that misses the target by a
+    rounding error would pay for a whole round.
+    """
+    if any(loss is None for _, loss in losses):
+        return None
+    for (start, before), (end, after) in itertools.pairwise(losses):
+        if after <= target < before:
+            return start + (end - start) * (before - target) / (before - after)
+    return None
+
+
+def seconds_of(
+    facts: dict, network: str, case: str, steps: float | None
+) -> float | None:
     """Return the time of a case's first steps, or None if it cannot be computed."""
     own = step_seconds(facts, network, case)
     first = step_seconds(facts, network, STARTS_AS.get(case, case))

@@ -38,8 +38,11 @@ HALF = {
     "plan": "all_gather",
     "error_feedback": "none",
 }
-# The default outer momentum of 0.9 suits long runs. Here it gives a higher loss.
+# The default outer momentum of 0.9 suits long runs; here less gives a lower loss.
+# Without any, `diloco` would be post-local SGD.
 OUTER = {"outer_learning_rate": 1.0, "outer_momentum": 0.3}
+STREAMING = {"compressor": "blockwise(4, keep_zero=True)", "fragments": 3}
+STREAMING |= {"outer_learning_rate": 1.0, "outer_momentum": 0.0}
 CASES = {
     "alone": Case(),
     "exact": Case("gradient_allreduce"),
@@ -49,11 +52,7 @@ CASES = {
     "fsdp": Case(fsdp=compressors.identity()),
     "fsdp_8bit": Case(fsdp=compressors.blockwise(8, 128, keep_zero=True)),
     "diloco": Case("diloco", OUTER, local=True),
-    "streaming_diloco_4bit": Case(
-        "streaming_diloco",
-        {"compressor": "blockwise(4, keep_zero=True)", "fragments": 3} | OUTER,
-        local=True,
-    ),
+    "streaming_diloco_4bit": Case("streaming_diloco", STREAMING, local=True),
 }
 
 

@@ -141,10 +141,9 @@ $(BIN)/pip:
 	    exit 1; }; \
 	"$$python" -m venv $(VENV)
 
-# CI imports a small part of each environment, and compiling the rest takes minutes.
 define install
 @echo 'Installing bagua_jax[$(1)] into $(VENV). The first time takes a few minutes.'
-$(BIN)/python -m pip install --quiet $(if $(CI),--no-compile) --editable '.[$(1)]'
+$(BIN)/python -m pip install --quiet --editable '.[$(1)]'
 endef
 
 $(EXPERIMENTS): pyproject.toml | $(BIN)/pip

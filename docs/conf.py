@@ -57,7 +57,7 @@ SIDEBAR = {
     "Scale": "processes elastic asynchrony islands stores overlap wire planning "
     "gpu_traffic",
     "Reference": "algorithms compressors configs commands api glossary ../CHANGELOG",
-    "Results": "network_lab ../experiments/README",
+    "Results": "gpt2 network_lab ../experiments/README",
 }
 BELOW = {
     "docs/islands": "tutorials/islands",

@@ -11,7 +11,8 @@ from rich.table import Table
 from bagua_jax.experiments._reports.figures import drawing
 from benchmarks.network.gpt2 import ours, problem
 
-NETWORKS = ("1gbit", "100mbit")
+RATES = {"1gbit": "1 Gbit/s", "100mbit": "100 Mbit/s"}
+NETWORKS = tuple(RATES)
 ALONE = (("alone", "torch_alone"),)
 PAIRS = (
     ("exact", "ddp"),
@@ -146,7 +147,8 @@ def show(facts: dict, console: Console) -> None:
     columns = "s per step", "min to max", "what-if predicts", "MB sent", "peak GB"
     columns += f"loss after {facts['settings']['steps']} steps", "s to DDP's last loss"
     for network in facts["times"]:
-        table = Table("case", title=f"{facts['settings']['model']}, {network}")
+        table = Table(title=f"{facts['settings']['model']}, {RATES[network]}")
+        table.add_column("case", no_wrap=True)
         for column in columns:
             table.add_column(column, justify="right")
         for side in zip(*ALONE, *PAIRS, strict=True):
@@ -203,11 +205,14 @@ def draw(facts: dict, path: Path) -> None:
                     )
             if target := last_loss(facts, "ddp"):
                 lines["DDP's last loss"] = axes.axhline(target, color="grey", ls=":")
-            axes.set(title=network, xscale="log", xlabel="seconds (steps × step time)")
+            axes.set(title=RATES[network], xscale="log")
+            axes.set_xlabel("seconds (steps × step time)")
             axes.xaxis.set_major_locator(plt.LogLocator(subs=(1, 3)))
             axes.xaxis.set_major_formatter("{x:,g}")
             axes.xaxis.set_minor_formatter("")
         grid[0, 0].set_ylabel("held-out loss")
         figure.legend(lines.values(), lines, loc="outside right center")
-        figure.suptitle(f"{facts['settings']['model']}, {problem.WORKERS} processes")
+        figure.suptitle(
+            f"{facts['settings']['model']}, {problem.WORKERS} CPU processes"
+        )
         figure.savefig(path, dpi=150)

@@ -240,7 +240,7 @@ def test_commands_mentioned_in_the_docs_exist(page, monkeypatch):
     )
     for target in re.findall(r"(?:^|`)make ([a-z]+)", code, re.M):
         assert target in targets, target
-    for module in re.findall(r"python -m ([a-z][a-z_.]+)\b(?![A-Z])", code):
+    for module in re.findall(r"python -m ([a-z][a-z0-9_.]+)\b(?![A-Z])", code):
         assert importlib.util.find_spec(module), module
     # A script without a folder is the reader's own file, so it is not checked.
     for program in re.findall(r"python (\w+/[\w/]+\.py)", code):

@@ -40,6 +40,7 @@ from bagua_jax import (
 )
 from bagua_jax.experiments.tasks.gpt import GPT, GPT_1B, GPT_7B, recomputed
 from bagua_jax.training.sharding import state_specs
+from benchmarks.overlap import bfloat16_allreduce
 
 RESULTS = Path(__file__).parent / "results" / "large.json"
 AXIS, SHARDS = "workers", "fsdp"
@@ -92,6 +93,7 @@ def _exchanges() -> dict[str, tuple[str, Callable[..., Any]]]:
         return algorithms.demo(learning_rate=3e-4, **options)
 
     return {
+        "bfloat16 all-reduce, in the scan": ("inside", bfloat16_allreduce),
         "gradient_allreduce": ("before", algorithms.gradient_allreduce),
         "bytegrad, feedback": (
             "before",

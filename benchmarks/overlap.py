@@ -1,6 +1,6 @@
 """Overlapping exchanges with the backward pass: predicted step times.
 
-``python benchmarks/overlap.py`` compiles one training step of a transformer in several
+``python -m benchmarks.overlap`` compiles one training step of a transformer in several
 variants ("forms") for clusters of H100s, without the cluster. Each program gives the
 bytes sent per kind of link, and XLA's schedule gives the step time and the share of
 communication that overlaps with compute. Needs ``bagua-jax[plan]``; no GPU. Writes
@@ -17,17 +17,18 @@ A form is named ``PLACE-EXCHANGE``. The place says when gradients are exchanged:
 - ``stack``: like ``end``, for a model that stacks its layers and scans them;
 - ``scan0``, ``scan``: in that scan's backward pass, ``overlap.scan`` of lag 0 or 1.
 
-The exchange is ``f32`` (gradient_allreduce), ``u8`` (bytegrad) or ``ring`` (8 bits,
-encoded again at each hop of a ring; only with ``hier``). Suffixes add options: ``hier``
-runs the exchange between nodes only, with a reduce-scatter and a gather inside each
-node; ``remat`` recomputes each layer in the backward pass; ``nocombine`` keeps XLA from
-joining gathers and reduce-scatters of several buckets; ``joined`` makes XLA join
-all-reduces up to 60 MiB; ``note`` adds XLA's scheduling annotations.
+The exchange is ``bf16`` (the all-reduce of mixed-precision JAX: the baseline), ``f32``
+(gradient_allreduce), ``u8`` (bytegrad) or ``ring`` (8 bits, encoded again at each hop
+of a ring; only with ``hier``). Suffixes add options: ``hier`` runs the exchange between
+nodes only, with a reduce-scatter and a gather inside each node; ``remat`` recomputes
+each layer in the backward pass; ``nocombine`` keeps XLA from joining gathers and
+reduce-scatters of several buckets; ``joined`` makes XLA join all-reduces up to 60 MiB;
+``note`` adds XLA's scheduling annotations.
 
 Model: pre-LN decoder of width 1024, vocabulary 8192 with tied embedding, 8 sequences of
 512 tokens per device, bfloat16 compute, float32 parameters, SGD. For the size and
 number of layers of BERT-Large, pass ``--layers 24 --tokens 6x384 --clusters 16x8:h100
---forms end-f32 tie-u8-hier --gbit 25 100``.
+--forms end-bf16 tie-u8-hier --gbit 25 100``.
 """
 
 import argparse
@@ -210,9 +211,25 @@ def ring(*, axis_name: tuple[str, str], bucket_bytes: int):
 
 # --- formulations ---------------------------------------------------------------------
 
+
+def bfloat16_allreduce(**options):
+    """Make an all-reduce that sums float32 gradients in bfloat16."""
+
+    def cast(dtype):
+        return optax.stateless_with_tree_map(lambda g, _: g.astype(dtype))
+
+    exchange = gradient_allreduce(**options)
+    return optax.chain(cast(jnp.bfloat16), exchange, cast(jnp.float32))
+
+
 GROUPED = ("stablehlo.reduce_scatter", "stablehlo.all_gather")
 PLACES = ("end", "tie", "tie2", "stack", "scan0", "scan")
-EXCHANGES = {"f32": gradient_allreduce, "u8": bytegrad, "ring": ring}
+EXCHANGES = {
+    "bf16": bfloat16_allreduce,
+    "f32": gradient_allreduce,
+    "u8": bytegrad,
+    "ring": ring,
+}
 
 
 class Form(NamedTuple):
@@ -269,7 +286,7 @@ class Form(NamedTuple):
         factory = EXCHANGES[self.exchange]
         # For exchanges after the backward pass, use the bucket size at which that
         # exchange was found to be fastest.
-        cap = (32 if self.exchange == "f32" else 64) * MEBI
+        cap = (32 if self.exchange in ("bf16", "f32") else 64) * MEBI
         is_late = self.place in ("end", "stack")
         exchange = factory(axis_name=axis, bucket_bytes=cap if is_late else WHOLE)
 
@@ -432,8 +449,11 @@ def predict(
 
 
 FORMS = {
-    "8:h100": ["end-f32", "end-u8", "tie-f32", "tie-u8", "tie-u8-remat"],
+    "8:h100": ["end-bf16", "end-f32", "end-u8", "tie-f32", "tie-u8", "tie-u8-remat"],
     "16x8:h100": [
+        "end-bf16",
+        "end-bf16-joined",
+        "tie-bf16-hier",
         "end-f32",
         "end-f32-joined",
         "end-u8",

@@ -10,6 +10,7 @@ import numpy as np
 from jax import lax
 
 from bagua_jax._internal.arguments import require, require_choice, require_integer
+from bagua_jax._internal.fusion import materialize
 from bagua_jax._internal.tracing import traced_once
 from bagua_jax.compressors.base import (
     Compressor,
@@ -242,8 +243,10 @@ def blockwise(
         low, high = payload.ranges[:, :1], payload.ranges[:, 1:]
         finite = is_finite(low) & is_finite(high)
         low, high = (jnp.where(finite, end, jnp.nan) for end in (low, high))
-        rows = to_values(codes.astype(jnp.float32), low, high, max_code)
-        return joined(saturate(rows, like.dtype), count)
+        # XLA:CPU vectorizes the grid that keeps zero only in a kernel of its own.
+        apart = materialize if keep_zero and len(codes) > 1 else lambda x: x
+        rows = to_values(apart(codes).astype(jnp.float32), low, high, max_code)
+        return joined(apart(saturate(rows, like.dtype)), count)
 
     def payload_bytes(like):
         count = math.prod(like.shape)

@@ -11,6 +11,7 @@ import numpy as np
 from jax import lax
 
 from bagua_jax._internal import warning
+from bagua_jax._internal.tracing import traced_once
 from bagua_jax.compressors import numerics
 from bagua_jax.training._local import trees
 
@@ -40,13 +41,8 @@ def undo(
     """
     new, flags = list(new), []
     for k in params:
-        is_bad = ~numerics.is_finite(new[k])
-        # Without the barrier, XLA's GPU compiler moves the choice into the kernel of
-        # the reduction, which is one more pass over the model.
-        new[k], is_bad = lax.optimization_barrier(
-            (jnp.where(is_bad, old[k], new[k]), is_bad)
-        )
-        flags.append(jnp.any(is_bad))
+        new[k], flag = _finite_or_old(new[k], old[k])
+        flags.append(flag)
     failed = functools.reduce(jnp.logical_or, flags)
     shapes, others = {new[k].shape for k in params}, set(range(len(new))) - set(params)
     for k in [k for k in sorted(others) if stacked[k] and trees.is_float(new[k])]:
@@ -55,6 +51,23 @@ def undo(
             is_bad if new[k].shape in shapes else is_bad & failed, old[k], new[k]
         )
     return new, failed
+
+
+@traced_once
+def _finite_or_old(new: jax.Array, old: jax.Array) -> tuple[jax.Array, jax.Array]:
+    """Replace elements that are not finite; also return whether there were any."""
+
+    def on_cpu(new, old):  # `any` would write all flags to memory first
+        return jnp.where(numerics.is_finite(new), new, old), ~numerics.all_finite(new)
+
+    def elsewhere(new, old):
+        is_bad = ~numerics.is_finite(new)
+        # Without the barrier, XLA's GPU compiler moves the choice into the kernel of
+        # the reduction, which is one more pass over the model.
+        kept, is_bad = lax.optimization_barrier((jnp.where(is_bad, old, new), is_bad))
+        return kept, jnp.any(is_bad)
+
+    return lax.platform_dependent(new, old, cpu=on_cpu, default=elsewhere)
 
 
 class Watch:

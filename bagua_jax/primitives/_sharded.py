@@ -18,7 +18,7 @@ from jax import lax
 
 from bagua_jax._internal.replication import axis_size
 from bagua_jax.compressors import Compressor, identity
-from bagua_jax.primitives import collectives
+from bagua_jax.primitives import _two_workers, collectives
 from bagua_jax.primitives.payloads import narrow, pack, row_of, unpack, wide_dtype
 from bagua_jax.primitives.shards import pad
 
@@ -103,7 +103,8 @@ def gather(
     keys = [tuple(a for a in own if a in far) for own in owners]
     for axes, at in _groups(keys).items():
         if axes:
-            collect = functools.partial(lax.all_gather, axis_name=axes, tiled=True)
+            usual = functools.partial(lax.all_gather, axis_name=axes, tiled=True)
+            collect = functools.partial(_two_workers.all_gather, usual, axis=axes)
             found = _compressed_hop(collect, [rows[i] for i in at], compressor)
             for i, x in zip(at, found, strict=True):
                 rows[i] = narrow(x, dtypes[i])

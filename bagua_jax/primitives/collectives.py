@@ -17,6 +17,7 @@ from bagua_jax._internal.replication import (
     is_invariant,
     worker_local,
 )
+from bagua_jax.primitives import _two_workers
 
 __all__ = [
     "all_true",
@@ -55,8 +56,11 @@ def mean(x: jax.Array, axis: str) -> jax.Array:
 def all_gather(x: jax.Array, axis: str, *, tiled: bool = False) -> jax.Array:
     """Gather from all workers; the result is replicated."""
     if inside_shard_map(axis):
+        usual = functools.partial(
+            lax.all_gather, axis_name=axis, tiled=tiled, to="invarying"
+        )
         # jax 0.12 refuses an operand that is already replicated.
-        return lax.all_gather(worker_local(x, axis), axis, tiled=tiled, to="invarying")
+        return _two_workers.all_gather(usual, worker_local(x, axis), axis)
     return lax.all_gather(x, axis, tiled=tiled)
 
 
@@ -66,12 +70,15 @@ def all_to_all(rows: jax.Array, axis: str) -> jax.Array:
         # The vmap rule of all_to_all fails for rows that are equal on all workers, so
         # make them depend on the worker's index.
         rows = rows + (0 * lax.axis_index(axis)).astype(rows.dtype)
-    return lax.all_to_all(rows, axis, 0, 0, tiled=True)
+    usual = lambda rows: lax.all_to_all(rows, axis, 0, 0, tiled=True)  # noqa: E731
+    return _two_workers.all_to_all(usual, rows, axis)
 
 
 def permute(x: jax.Array, axis: str, pairs: tuple[tuple[int, int], ...]) -> jax.Array:
     """Send along pairs (source, target); workers that receive nothing get zeros."""
     n = axis_size(axis)
+    if sorted(map(tuple, pairs)) == [(0, 1), (1, 0)] and n == 2:
+        return _two_workers.permute(lambda x: lax.ppermute(x, axis, pairs), x, axis)
     if len(pairs) == n or inside_shard_map(axis):
         return lax.ppermute(x, axis, list(pairs))
     # vmap supports only full permutations. So add pairs to complete the permutation,

@@ -1,0 +1,101 @@
+"""Collectives between two workers over gloo, as all-reduces of as many bytes.
+
+Two workers share one connection. In gloo's other collectives a worker's notice that it
+can receive waits behind its own data, so the directions take turns, which takes up to
+twice as long. An all-reduce uses both at once. A worker gets the other's bits by
+subtracting its own from their sum, which is exact for integers that wrap around.
+"""
+
+from collections.abc import Callable
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+from jax.extend.core import Primitive
+from jax.interpreters import batching, mlir
+
+from bagua_jax._internal.replication import (
+    AxisName,
+    axis_names,
+    inside_shard_map,
+    vary_like,
+    worker_local,
+)
+from bagua_jax.processes import uses_gloo
+
+_Collective = Callable[[jax.Array], jax.Array]
+_LEAST_BYTES = 2**18  # smaller arrays would lose more by an all-reduce's second trip
+_DTYPES = ("int8", "uint8", "uint16", "uint32", "bfloat16", "float16", "float32")
+
+
+def permute(usual: _Collective, x: jax.Array, axis: AxisName) -> jax.Array:
+    """Compute ``usual(x)``, in which each of two workers gets the other's array."""
+    return _instead(usual, lambda x: _swap(x, axis), x, axis)
+
+
+def all_gather(usual: _Collective, x: jax.Array, axis: AxisName) -> jax.Array:
+    """Compute ``usual(x)``, an all-gather along the first dimension."""
+    return _instead(usual, lambda x: _in_order(x, _swap(x, axis), axis), x, axis)
+
+
+def all_to_all(usual: _Collective, rows: jax.Array, axis: AxisName) -> jax.Array:
+    """Compute ``usual(rows)``, an all-to-all along the first dimension."""
+
+    def by_swap(rows):
+        rows, index = rows.reshape(2, -1), lax.axis_index(axis)
+        return _in_order(rows[index], _swap(rows[1 - index], axis), axis)
+
+    return _instead(usual, by_swap, rows, axis)
+
+
+def _instead(
+    usual: _Collective, by_swap: _Collective, x: jax.Array, axis: AxisName
+) -> jax.Array:
+    """Apply ``by_swap`` to x's bits where that is faster, and else ``usual`` to x."""
+    if not (
+        uses_gloo()
+        and all(map(inside_shard_map, axis_names(axis)))
+        and lax.axis_size(axis) == 2
+        and x.dtype.name in _DTYPES
+        and x.size * x.dtype.itemsize >= _LEAST_BYTES
+    ):
+        return usual(x)
+
+    @jax.custom_jvp
+    def run(x):
+        like = jax.eval_shape(usual, x)
+        zeros = vary_like(jnp.zeros(like.shape, like.dtype), like)
+        bits = lax.bitcast_convert_type(x, jnp.dtype(f"uint{8 * x.dtype.itemsize}"))
+        result = lax.bitcast_convert_type(by_swap(bits).reshape(like.shape), x.dtype)
+        return _typed_as_p.bind(result, zeros)
+
+    run.defjvps(lambda tangent, *_: usual(tangent))
+    return run(worker_local(x, axis))
+
+
+def _swap(bits: jax.Array, axis: AxisName) -> jax.Array:
+    return lax.psum(bits, axis) - bits
+
+
+def _in_order(own: jax.Array, other: jax.Array, axis: AxisName) -> jax.Array:
+    """Stack two arrays in the order of their workers."""
+    is_first = lax.axis_index(axis) == 0
+    return jnp.stack([jnp.where(is_first, own, other), jnp.where(is_first, other, own)])
+
+
+# Returns its first argument with the type of the second. JAX cannot know that the
+# result of `_in_order` is equal on both workers in an all-gather.
+_typed_as_p = Primitive("typed_as")
+_typed_as_p.def_impl(lambda x, like: x)
+_typed_as_p.def_abstract_eval(lambda x, like: like)
+mlir.register_lowering(_typed_as_p, lambda _, x, like: [x])
+
+
+def _batched(_, args, dims):
+    (x, like), dim = args, dims[0]  # `like` is a constant
+    if dim is not None:
+        like = jnp.broadcast_to(jnp.expand_dims(like, dim), x.shape)
+    return _typed_as_p.bind(x, like), dim
+
+
+batching.fancy_primitive_batchers[_typed_as_p] = _batched

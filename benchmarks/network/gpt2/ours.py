@@ -42,7 +42,7 @@ HALF = {
 # Without any, `diloco` would be post-local SGD.
 OUTER = {"outer_learning_rate": 1.0, "outer_momentum": 0.3}
 STREAMING = {"compressor": "blockwise(4, keep_zero=True)", "fragments": 3}
-STREAMING |= {"outer_learning_rate": 1.0, "outer_momentum": 0.0}
+STREAMING |= {"plan": "all_gather", "outer_learning_rate": 1.0, "outer_momentum": 0.0}
 CASES = {
     "alone": Case(),
     "exact": Case("gradient_allreduce"),

@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import fusion, precision
+from bagua_jax._internal import fusion, precision, warning
 from bagua_jax.training._local import marks, not_finite, placing, trees
 from bagua_jax.training._local.batches import Input
 from bagua_jax.training._local.layout import Arrays, Layout
@@ -46,6 +46,8 @@ class Program:
             whole = trace_whole() if any(x.shape for x in types[size:]) else None
             if whole is not None and len(whole.out_avals) == len(types):
                 types = whole.out_avals
+            else:
+                _warn_if_rows(types[size:], found.outputs[size:], inputs)
             self._shapes = [x.shape for x in types[size:]]
         workers, shardings = layout.workers, None
         if workers.mesh is not None:
@@ -140,6 +142,20 @@ class Program:
 
 def _differs(found: Sequence[int]) -> list[bool]:
     return [bool(mark & marks.DIFFERS) for mark in found]
+
+
+def _warn_if_rows(types: Sequence[Any], found: Sequence[int], inputs: list[Input]):
+    """Warn about outputs that will be averaged, although they may be a batch's rows."""
+    divided = [x for x in inputs if x.own.shape != x.whole.shape]
+    rows = {x.own.shape[x.cut[0]] for x in divided if x.cut}
+    for x, differs in zip(types, _differs(found), strict=True):
+        if differs and rows & set(x.shape):
+            warning.warn(
+                f'local_training: metrics="mean" averages an output of shape {x.shape} '
+                "over the workers, although it may have an entry for each row. That "
+                "cannot be checked, because the step accepts only one worker's rows. "
+                'To keep all entries, pass metrics="each".'
+            )
 
 
 def _combined(x: jax.Array, shape: tuple[int, ...], blocks: int) -> jax.Array:

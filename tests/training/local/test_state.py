@@ -180,6 +180,19 @@ def test_mean_metrics_do_not_average_different_rows(where):
         np.testing.assert_array_equal(found[name], right[name])
 
 
+def test_mean_metrics_warn_if_a_step_for_one_worker_may_return_rows():
+    def train_step(state, x):
+        rows = x.reshape(4, 3)  # fails for the global batch
+        return state, {"rows": rows[:, 0], "columns": rows.mean(0)}
+
+    x, state = np.arange(24.0, dtype=np.float32).reshape(8, 3), {"params": jnp.ones(2)}
+    with pytest.warns(UserWarning, match=r"output of shape \(4,\)") as caught:
+        wrap(train_step, 2, metrics="mean")(state, x)
+    assert len(caught) == 1
+    found = wrap(train_step, 2, metrics="each")(state, x)[1]
+    np.testing.assert_array_equal(found["rows"].ravel(), x[:, 0])
+
+
 # --- changes between steps ---
 
 ROWS_OF_TWO = np.float32([2, 6])

@@ -246,7 +246,8 @@ def test_the_core_alone_runs_the_first_example(wheel: Path, tmp_path: Path):
     absent -= {"scipy"}  # jax 0.10 requires it
     run(python, "-c", IN_THE_CORE, *absent, cwd=tmp_path)
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    code, printed = re.findall(r"```(?:python|text)\n(.*?)```", readme, re.DOTALL)[:2]
+    blocks = r"```python\n(.*?)```\s*```text\n(.*?)```"
+    code, printed = re.findall(blocks, readme, re.DOTALL)[0]
     (tmp_path / "first.py").write_text(code)
     said = run(python, "-W", "error", "first.py", cwd=tmp_path)
     assert said == printed

@@ -333,7 +333,7 @@ def main() -> None:
     """Compile the steps, save the results, and print the table."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
     parser.add_argument("--size", choices=SIZES, default="1b")
-    parser.add_argument("--clusters", nargs="+", default=["16x8:h100", "64x8:h100"])
+    parser.add_argument("--clusters", nargs="+", default=["16x8:h100"])
     parser.add_argument("--exchanges", nargs="+", default=list(EXCHANGES))
     parser.add_argument("--gbit", nargs="+", type=float, default=[100.0, 10.0, 400.0])
     parser.add_argument("--output", type=Path, default=RESULTS)

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, primitives
-from bagua_jax._internal import checks
+from bagua_jax._internal import checks, remainders
 from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.algorithms import weights
 from bagua_jax.entries import Late, algorithm
@@ -60,7 +60,8 @@ def decentralized(
         neighbour, or one all-reduce for ``"complete"``.
 
     State:
-        A counter, equal on all workers.
+        A counter, equal on all workers. For parameters narrower than float32 also their
+        rounding errors, worker-local.
         If a worker fails (``gone=`` in ``resize``), its share of the mean model is
         lost.
 
@@ -91,7 +92,8 @@ def decentralized(
 
     def init_fn(params):
         checks.require_floats(params, caller)
-        return DecentralizedState(count=jnp.zeros([], jnp.int32))
+        state = DecentralizedState(count=jnp.zeros([], jnp.int32))
+        return remainders.start(state, params, axis_name)
 
     def update_fn(updates, state, params: Any = None, **extra_args):
         checks.require_weights(updates, params, axis_name, caller)
@@ -105,12 +107,19 @@ def decentralized(
             x = primitives.worker_local(x, axis_name)
             return branches.update_every(steps_since_exchange == 0, local_steps, mix, x)
 
-        if combine == "before":
-            moved = optax.tree.sub(mix_if_due(params), params)
-            new_updates = optax.tree.cast_like(optax.tree.add(moved, updates), updates)
-        else:
-            adapted = optax.apply_updates(params, updates)
-            new_updates = weights.updates_to(mix_if_due(adapted), params, updates)
-        return new_updates, DecentralizedState(branches.increment(state.count))
+        def step(state, x):
+            if combine == "before":
+                x = weights.adapt(mix_if_due(x), updates, axis_name)
+            else:
+                x = mix_if_due(weights.adapt(x, updates, axis_name))
+            return x, counted
+
+        counted = DecentralizedState(branches.increment(state.count))
+        if combine == "before" and not hasattr(state, "remainder"):
+            # Steps without an exchange return the optimizer's updates unchanged.
+            moves = optax.tree.add(optax.tree.sub(mix_if_due(params), params), updates)
+            return optax.tree.cast_like(moves, updates), counted
+        x, state = remainders.update(step, updates, state, params)
+        return weights.updates_to(x, params, updates), state
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)

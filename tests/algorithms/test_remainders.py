@@ -44,6 +44,13 @@ def test_a_mean_move_of_a_quarter_of_a_unit_adds_up(name, local_steps):
     assert np.all(final(tx, jnp.bfloat16)[0] == 1.421875)
 
 
+def test_every_algorithm_with_its_own_model_keeps_remainders():
+    params = jnp.ones((4, 8), jnp.bfloat16)
+    for row in ROWS:
+        init = jax.vmap(row.make("workers").init, axis_name="workers")
+        assert "remainder" in jax.eval_shape(init, params)._fields, row.algorithm
+
+
 @pytest.mark.slow
 @pytest.mark.sampled(5)
 @pytest.mark.parametrize("row", ROWS, ids=ids(ROWS))

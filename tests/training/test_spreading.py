@@ -91,8 +91,9 @@ def test_spread_gradient_allreduce_matches_plain_jax_training(kind, n):
     close(params, plain()[0], atol=2e-5)  # Adam divides by small gradients
 
 
-@pytest.mark.parametrize("kind", ["simulated", "explicit"])
-@pytest.mark.slow
+@pytest.mark.parametrize(
+    "kind", [pytest.param("simulated", marks=pytest.mark.slow), "explicit"]
+)
 def test_algorithms_match_the_same_step_written_per_worker(kind):
     """Check error feedback and local steps, with a loss that is a mean over rows."""
     workers, place = places(kind, 4)

@@ -153,7 +153,6 @@ def _of_models(grid: Grid, loss_fn: Any, params: Any, others: Any, *batch: Any) 
         )
 
     models = trees.trained(stacked)
-    one = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[1:], x.dtype), models)
     named, spec = batch
 
     def find_rows(closed):
@@ -162,7 +161,7 @@ def _of_models(grid: Grid, loss_fn: Any, params: Any, others: Any, *batch: Any) 
 
     loss, aux, parts, averaged = interpreter.of_models(loss_of, models, grid, find_rows)
     if grid.n > 1:
-        _warn_unless_local(grid, loss_of, one, averaged, batch)
+        _warn_unless_local(grid, loss_of, models, averaged, batch)
     parts, tree = jax.tree.flatten(parts)
     stacks, dtypes = [_times(grid.n, x) for x in parts], [x.dtype for x in parts]
     own = iter(tree.unflatten(_as_gradients(grid, stacks, dtypes, _LOCAL_TRAINING)))
@@ -171,7 +170,7 @@ def _of_models(grid: Grid, loss_fn: Any, params: Any, others: Any, *batch: Any) 
 
 
 def _warn_unless_local(
-    grid: Grid, loss_of: Any, one: Any, averaged: list[str], batch: tuple
+    grid: Grid, loss_of: Any, models: Any, averaged: list[str], batch: tuple
 ) -> None:
     """Say if the gradient of a worker is not that of its own model and rows alone."""
     if averaged:
@@ -184,7 +183,9 @@ def _warn_unless_local(
         return
     crossings = []
 
-    def inspect(model):
+    def inspect(models):
+        # A sum has the type of one model, also on a mesh with explicit axes.
+        model = jax.tree.map(lambda x: x.sum(0), models)
         call = _call(lambda model, _: loss_of(model), model, None, *batch)
         found = gradient.evaluate(call, Codecs(grid), None, lambda *_: None)
         needs = union((v.terms or v).needs for v in found.leaves)
@@ -192,7 +193,7 @@ def _warn_unless_local(
         if not found.crossings.has_sum:
             crossings.append("a batch that the workers cannot divide")
 
-    jax.eval_shape(inspect, one)
+    jax.eval_shape(inspect, models)
     if crossings:
         warning.warn(
             f"{_CALLER}: with Models, each worker's gradient depends on the rows of "

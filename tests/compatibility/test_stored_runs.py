@@ -17,7 +17,6 @@ import pytest
 import yaml
 from compatibility import stored_runs
 
-import bagua_jax
 from bagua_jax import experiments
 from bagua_jax._internal import formats
 from bagua_jax.algorithms import REGISTRY
@@ -341,15 +340,15 @@ def test_a_newer_format_is_refused(runs, name):
     (folder,) = runs.folder.glob("stored/bytegrad-*")
     if name == "seal.json":
         (folder / "summary.json").unlink()
-    version, number = bagua_jax.__version__, formats.FORMAT
+    number = formats.FORMAT
     for path in folder.rglob(name):
         text = path.read_text()
-        for old, new in (
-            (f"bagua-jax {version}, format {number}", "bagua-jax 9.8, format 99"),
-            (f'"version": "{version}"', '"version": "9.8"'),
+        for old, new in (  # earlier versions may have written the same format
+            (rf"bagua-jax \S+, format {number}", "bagua-jax 9.8, format 99"),
+            (r'"version": "\S+"', '"version": "9.8"'),
             (f'"format": {number}', '"format": 99'),
         ):
-            text = text.replace(old, new)
+            text = re.sub(old, new, text)
         path.write_text(text)
     before = texts(folder)
     status = cli.main(

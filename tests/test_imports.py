@@ -275,6 +275,7 @@ INTERNALS = {
         "experimental._grouping",
         "experimental._operations",
         "experimental.programs",
+        "primitives._two_workers",
         "training._exchange",
         "training._global_batch.batch_axes",
         "training._global_batch.custom_backward",
@@ -289,6 +290,7 @@ INTERNALS = {
     r"jax\.(extend\.mlir|interpreters).*": {
         "wire.stablehlo",
         "planning.child",
+        "primitives._two_workers",
         "training._exchange",
     },
     r"'.*(HloModule|op_name).*": {"wire.hlo", "planning.schedule"},

@@ -841,10 +841,11 @@ class Chain:
         if record["by"] == self._number:
             is_new = self.version > max(numbered(self._names, "state"), default=-1)
             if is_new and (self._saving is None or not self._saving.is_alive()):
-                self._saving = threading.Thread(
+                saving = threading.Thread(
                     target=self._save_and_tidy, args=self._state(), name="save"
                 )
-                self._saving.start()
+                saving.start()
+                self._saving = saving  # other threads can join it only from now on
         elif record["state"] != self._steps.digest(self.outer):
             self._differs_at = self.version
 

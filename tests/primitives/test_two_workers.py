@@ -1,14 +1,12 @@
 """Between two processes, large messages are all-reduces, and nothing else changes."""
 
-import os
-import socket
-import subprocess
 import sys
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.sharding import PartitionSpec as P
+from two_processes import run_two
 
 from bagua_jax import Workers, wire
 from bagua_jax.algorithms import bytegrad
@@ -34,21 +32,7 @@ KINDS = {
 
 
 def test_two_processes_exchange_the_same_bits_and_bytes_by_all_reduces():
-    with socket.create_server(("localhost", 0)) as server:
-        address = f"localhost:{server.getsockname()[1]}"
-    settings = {"JAX_NUM_CPU_DEVICES": "1", "JAX_PLATFORMS": "cpu", "XLA_FLAGS": ""}
-    settings["JAX_ENABLE_COMPILATION_CACHE"] = "false"
-    started = [
-        subprocess.Popen(
-            [sys.executable, __file__, address, str(k)], env=os.environ | settings
-        )
-        for k in range(2)
-    ]
-    try:
-        assert [process.wait(timeout=600) for process in started] == [0, 0]
-    finally:
-        for process in started:
-            process.kill()
+    run_two([__file__], devices=1)
 
 
 def mapped(fn, spec, x):

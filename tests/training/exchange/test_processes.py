@@ -1,16 +1,13 @@
 """Two processes with two devices each give the numbers of four simulated workers."""
 
-import os
-import socket
-import subprocess
 import sys
-from pathlib import Path
 
 import jax
 import numpy as np
 import pytest
 from exchanging import LAYERS, deep, draw, mesh_of
 from jax.sharding import PartitionSpec as P
+from two_processes import run_two
 
 import bagua_jax
 from bagua_jax import Workers, exchange_state
@@ -45,29 +42,7 @@ def norms(workers, place):
 
 @pytest.mark.slow
 def test_state_and_sharded_parameters_work_across_processes():
-    with socket.create_server(("localhost", 0)) as server:
-        address = f"localhost:{server.getsockname()[1]}"
-    paths = [str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH", "")]
-    settings = {
-        "JAX_NUM_CPU_DEVICES": "2",
-        "JAX_PLATFORMS": "cpu",
-        "JAX_ENABLE_COMPILATION_CACHE": "false",
-        "PYTHONPATH": os.pathsep.join(filter(None, paths)),
-    }
-    started = [
-        subprocess.Popen(
-            [sys.executable, __file__, address, str(k)],
-            env=os.environ | settings,
-            stdout=subprocess.PIPE,
-            text=True,
-        )
-        for k in range(2)
-    ]
-    try:
-        said = [process.communicate(timeout=1200)[0] for process in started]
-    finally:
-        for process in started:
-            process.kill()
+    said = run_two([__file__], devices=2)
     expected = norms(Workers.simulate(4, "data"), lambda x, spec: x)
     assert expected[0] != expected[1]  # the second step adds the errors of the first
     for text in said:

@@ -1,11 +1,7 @@
 """Run ``local_training`` in two processes, each of which is a worker of two devices."""
 
-import os
-import socket
-import subprocess
-import sys
-
 import pytest
+from two_processes import run_two
 
 PROGRAM = """
 import pathlib, sys, time, warnings
@@ -61,24 +57,4 @@ assert (moved > 0) == me
 
 @pytest.mark.slow
 def test_processes_take_local_steps_without_waiting_for_each_other(tmp_path):
-    with socket.create_server(("localhost", 0)) as server:
-        address = f"localhost:{server.getsockname()[1]}"
-    settings = {
-        "JAX_NUM_CPU_DEVICES": "2",
-        "JAX_PLATFORMS": "cpu",
-        "JAX_ENABLE_COMPILATION_CACHE": "false",
-        "PYTHONPATH": os.pathsep.join(sys.path),
-    }
-    command = [sys.executable, "-c", PROGRAM, address]
-    started = [
-        subprocess.Popen(
-            [*command, str(k), tmp_path / "done"], env=os.environ | settings
-        )
-        for k in range(2)
-    ]
-    try:
-        assert [process.wait(timeout=600) for process in started] == [0, 0]
-    finally:
-        for process in started:
-            process.kill()
-            process.wait()
+    run_two(["-c", PROGRAM], tmp_path / "done", devices=2)

@@ -1,9 +1,9 @@
 """Collectives between two workers over gloo, as all-reduces of as many bytes.
 
-Two workers share one connection. In gloo's other collectives a worker's notice that it
-can receive waits behind its own data, so the directions take turns, which takes up to
-twice as long. An all-reduce uses both at once. A worker gets the other's bits by
-subtracting its own from their sum, which is exact for integers that wrap around.
+Between two workers, gloo's other collectives send in one direction after the other,
+which takes up to twice as long. An all-reduce uses both at once. A worker gets the
+other's bits by subtracting its own from their sum, which is exact for integers that
+wrap around.
 """
 
 from collections.abc import Callable
@@ -24,7 +24,7 @@ from bagua_jax._internal.replication import (
 from bagua_jax.processes import uses_gloo
 
 _Collective = Callable[[jax.Array], jax.Array]
-_LEAST_BYTES = 2**18  # smaller arrays would lose more by an all-reduce's second trip
+_LEAST_BYTES = 2**18  # not tuned; an all-reduce adds a trip, so small arrays stay
 _DTYPES = ("int8", "uint8", "uint16", "uint32", "bfloat16", "float16", "float32")
 
 
@@ -56,6 +56,7 @@ def _instead(
         uses_gloo()
         and all(map(inside_shard_map, axis_names(axis)))
         and lax.axis_size(axis) == 2
+        and not jax.sharding.get_abstract_mesh().explicit_axes  # x would lose them
         and x.dtype.name in _DTYPES
         and x.size * x.dtype.itemsize >= _LEAST_BYTES
     ):

@@ -35,6 +35,10 @@ def test_two_processes_exchange_the_same_bits_and_bytes_by_all_reduces():
     run_two([__file__], devices=1)
 
 
+def test_arrays_stay_sharded_inside_each_of_two_workers():
+    run_two([__file__], "sharded", devices=2)
+
+
 def mapped(fn, spec, x):
     """Return this process's result of ``fn``, and the count of its program."""
     mesh = jax.sharding.Mesh(np.array(jax.devices()), ("w",))
@@ -86,8 +90,30 @@ def check_algorithm():
         assert np.mean(np.abs(found - np.asarray(expected)) > 1e-5) < 1e-3
 
 
+def check_sharded(kind, axis_type):
+    fn, spec, expected = KINDS[kind]
+    if kind == "all-gather":  # with explicit axes, jax 0.12 gathers only tiled
+        fn = lambda x: collectives.all_gather(x, "w", tiled=True)  # noqa: E731
+    mesh = jax.make_mesh((2, 2), ("w", "inner"), (axis_type,) * 2)
+    x = np.random.default_rng(0).normal(size=(2, 2, 2 * LARGE)).astype(np.float32)
+    sharding = jax.NamedSharding(mesh, P("w", None, "inner"))
+    placed = jax.make_array_from_callback(x.shape, sharding, lambda at: x[at])
+    with jax.set_mesh(mesh):
+        options = {"in_specs": P("w"), "out_specs": spec, "axis_names": {"w"}}
+        found = jax.jit(jax.shard_map(lambda x: fn(x[0]), **options))(placed)
+    whole = np.concatenate(x if kind == "all-gather" else expected(x))
+    for shard in found.addressable_shards:
+        assert shard.data.size == 2 * LARGE * (2 if kind == "all-gather" else 1), kind
+        np.testing.assert_array_equal(shard.data, whole[shard.index])
+
+
 if __name__ == "__main__":
     jax.distributed.initialize(sys.argv[1], 2, int(sys.argv[2]))
-    for kind in KINDS:
-        check_collective(kind, np.random.default_rng(0))
-    check_algorithm()
+    if sys.argv[3:]:
+        for kind in KINDS:
+            check_sharded(kind, jax.sharding.AxisType.Auto)
+            check_sharded(kind, jax.sharding.AxisType.Explicit)
+    else:
+        for kind in KINDS:
+            check_collective(kind, np.random.default_rng(0))
+        check_algorithm()

@@ -233,6 +233,7 @@ class Layout:
             started = self._start(list(map(placing.put, arrays, self.inner)))
         if not self.is_apart:
             return started
+        jax.block_until_ready(started)  # this frees the copies of NumPy arrays
         masters = [placing.copy(started.each[k], self.host) for k in self.ties.masters]
         with placing.context(self.host):
             return started._replace(exchange=self._start_exchange(masters))

@@ -210,7 +210,8 @@ def run(pair: Pair, facts: dict, settings: problem.Settings, console: Console) -
 def predict(facts: dict, model: advice.Model, settings: problem.Settings) -> dict:
     """Return `what-if`'s seconds per step, by network and case. It has no FSDP.
 
-    It gets the link's stated rate, and our measured step without an exchange.
+    It gets the link's stated rate, and our measured step without an exchange: that of
+    the case's own run, if it has one.
     """
     found: dict[str, dict] = {}
     for name in facts["times"]:
@@ -223,15 +224,17 @@ def predict(facts: dict, model: advice.Model, settings: problem.Settings) -> dic
                 f"between: {{latency: {latency:g} us, bandwidth: {rate} Mbit/s}}"
             )
             link = networks.load(file, problem.WORKERS)
-        question = advice.Question(model, link, "h100", compute, 0.0)
-        usual, found[name] = advice.usual(question), {}
+        found[name] = {}
         for case, setting in ours.CASES.items():
-            if setting.algorithm:
+            if setting.algorithm and report.rows_of(facts, name, case):
+                own = report.step_seconds(facts, name, "alone", beside=case) or compute
+                question = advice.Question(model, link, "h100", own, 0.0)
                 arguments = setting.arguments(settings)
                 option = advice.Option(
                     case, setting.algorithm, arguments, background=setting.background
                 )
-                found[name][case] = advice.predict(option, question, usual).step
+                row = advice.predict(option, question, advice.usual(question))
+                found[name][case] = row.step
     return found
 
 

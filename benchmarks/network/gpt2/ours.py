@@ -115,7 +115,8 @@ class Trainer:
         params: Any = data.weights()
         like = jax.eval_shape(tx.init, params)
         if case.background:  # `init` copies the state, so it is not placed twice
-            moments = jax.tree.map(lambda x: np.zeros(x.shape, x.dtype), like)
+            zeros = lambda x: np.broadcast_to(np.zeros((), x.dtype), x.shape)  # noqa: E731
+            moments = jax.tree.map(zeros, like)
         else:
             params = {k: self._place(w, spec(w)) for k, w in params.items()}
             moments = jax.jit(tx.init, out_shardings=shardings(like))(params)

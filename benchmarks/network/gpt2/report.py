@@ -59,15 +59,18 @@ def key(pair: tuple[str, str]) -> str:
     return " / ".join(pair)
 
 
-def rows_of(facts: dict, network: str, case: str) -> list[dict]:
-    """Return the measurements of a case on a network, one for each of its pairs."""
-    pairs = facts["times"].get(network, {}).values()
-    return [pair["cases"][case] for pair in pairs if case in pair["cases"]]
+def rows_of(facts: dict, network: str, case: str, beside: str = "") -> list[dict]:
+    """Return a case's measurements: one for each run, or for each with ``beside``."""
+    runs = [pair["cases"] for pair in facts["times"].get(network, {}).values()]
+    return [run[case] for run in runs if case in run and (beside or case) in run]
 
 
-def step_seconds(facts: dict, network: str, case: str) -> float | None:
+def step_seconds(
+    facts: dict, network: str, case: str, beside: str = ""
+) -> float | None:
     """Return the median of all repeats, or None if there are none."""
-    seconds = [s for row in rows_of(facts, network, case) for s in row["seconds"]]
+    rows = rows_of(facts, network, case, beside)
+    seconds = [s for row in rows for s in row["seconds"]]
     return statistics.median(seconds) if seconds else None
 
 

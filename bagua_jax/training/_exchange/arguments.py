@@ -3,13 +3,16 @@
 With automatic axes, shardings are unknown while a step is traced. They are known when
 it is lowered. So arrays pass through a primitive that compiles to nothing, and whose
 lowering reads the shardings of those that are arguments of the step. Arrays that the
-step has computed, or that an inner ``jit`` or ``scan`` gets, are not checked.
+step has computed, or that an inner ``jit`` or ``scan`` gets, are not checked. The
+primitive's first result is a constant: whether the check has warned.
 """
 
 import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+import jax
+import numpy as np
 from jax.core import Tracer
 from jax.extend.core import Primitive
 from jax.extend.mlir import ir
@@ -21,6 +24,8 @@ from bagua_jax.training._exchange.grid import Grid, Layout, Rows
 
 _Judge = Callable[[int, Layout], str | None]
 
+_REPEATED = 0.15  # of the parameters' bytes; the devices of a worker may repeat as many
+
 _expect_p = Primitive("expect_shardings")
 _expect_p.multiple_results = True
 _expect_p.def_impl(lambda *xs, check: xs)
@@ -29,9 +34,8 @@ ad.primitive_jvps[_expect_p] = lambda xs, tangents, check: (xs, tangents)
 batching.fancy_primitive_batchers[_expect_p] = lambda _, xs, dims, check: (xs, dims)
 
 
-def _lower(ctx: Any, *xs: Any, check: Callable[[list[Any]], None]) -> Sequence[Any]:
-    check(list(map(_spec_of_argument, xs)))
-    return xs
+def _lower(ctx: Any, _: Any, *xs: Any, check: Callable[[list], bool]) -> list[Any]:
+    return [mlir.ir_constant(np.bool_(check(list(map(_spec_of_argument, xs))))), *xs]
 
 
 mlir.register_lowering(_expect_p, _lower, cacheable=False)
@@ -53,31 +57,43 @@ def _spec_of_argument(x: Any) -> P | None:
     return P(*(tuple(re.findall(r'"(.*?)"', dim)) or None for dim in dims))
 
 
-def _expect(grid: Grid, arrays: Sequence[Any], judge: _Judge) -> list[Any]:
-    """Return the arrays, and warn with the first text that ``judge`` returns."""
+def _expect(grid: Grid, arrays: Sequence[Any], judge: _Judge) -> tuple[list[Any], Any]:
+    """Warn with the first text that ``judge`` returns.
+
+    Returns:
+        The arrays, and whether there is a warning: a bool, or [] bool if traced.
+    """
 
     def check(indices, specs):
         known = ((i, s) for i, s in zip(indices, specs, strict=True) if s is not None)
         texts = (judge(i, grid.layout(spec)) for i, spec in known)
         if text := next(filter(None, texts), None):
             warning.warn(text)
+        return bool(text)
 
     arrays = list(arrays)
     if grid.mesh is None or grid.n == 1:
-        return arrays
+        return arrays, False
+    specs = [_known_spec(grid, x) for x in arrays]
     traced = [i for i, x in enumerate(arrays) if isinstance(x, Tracer)]
-    others = [i for i in range(len(arrays)) if i not in traced]
-    check(others, [_concrete_spec(arrays[i]) for i in others])
-    if traced:
-        xs = [arrays[i] for i in traced]
-        xs = _expect_p.bind(*xs, check=lambda specs: check(traced, specs))
-        for i, x in zip(traced, xs, strict=True):
-            arrays[i] = x
-    return arrays
+    traced = [i for i in traced if specs[i] is None]
+    if (has_warned := check(range(len(arrays)), specs)) or not traced:
+        return arrays, has_warned
+    xs = np.False_, *(arrays[i] for i in traced)
+    has_warned, *xs = _expect_p.bind(*xs, check=lambda specs: check(traced, specs))
+    for i, x in zip(traced, xs, strict=True):
+        arrays[i] = x
+    return arrays, has_warned
 
 
-def _concrete_spec(x: Any) -> P | None:
-    return getattr(getattr(x, "sharding", None), "spec", None)
+def _known_spec(grid: Grid, x: Any) -> P | None:
+    """Return the spec of a concrete array, or that in a type with all mesh axes."""
+    if not isinstance(x, Tracer):
+        return getattr(getattr(x, "sharding", None), "spec", None)
+    sharding = jax.typeof(x).sharding
+    return (
+        sharding.spec if set(sharding.mesh.explicit_axes) == set(grid.sizes) else None
+    )
 
 
 def _written(layout: Layout) -> str:
@@ -107,49 +123,55 @@ def expect_rows(
             f"batch=(x, ...), batch_spec={_written(layout)}.{more}"
         )
 
-    checked = dict(zip(at, _expect(grid, [arrays[i] for i in at], judge), strict=True))
+    xs, _ = _expect(grid, [arrays[i] for i in at], judge)
+    checked = dict(zip(at, xs, strict=True))
     return [checked.get(i, x) for i, x in enumerate(arrays)]
 
 
 def expect_one_device_per_row(
     grid: Grid,
-    arrays: Sequence[Any],
-    rows: Sequence[Rows | None],
+    batch: Sequence[Any],
     params: Mapping[str, tuple[int, Layout]],
     caller: str,
-) -> list[Any]:
+    more: str,
+) -> tuple[list[Any], Any]:
     """Warn if a worker's devices divide its rows, and then all send the same gradients.
 
     Args:
         grid: the workers.
-        arrays: the inputs of the loss.
-        rows: the rows of each.
+        batch: the inputs of the loss that have rows.
         params: the bytes and the layout of each exchanged parameter, by name.
         caller: named in the warning.
+        more: the end of the warning.
+
+    Returns:
+        The batch, and whether there is a warning: a bool, or [] bool if traced.
     """
-    at = [i for i, own in enumerate(rows) if own]
 
     def judge(_, layout):
         found = grid.rows(P(*layout))
         inner = grid.without_workers(layout)[found.axis] if found else ()
-        whole = {
-            name: size
-            for name, (size, own) in params.items()
-            if inner and not set(inner) & set(sum(own, ()))
+        idle = {
+            name: tuple(a for a in inner if a not in sum(own, ()))
+            for name, (_, own) in params.items()
         }
-        if sum(whole.values()) <= sum(size for size, _ in params.values()) / 4:
+        repeated = {k: params[k][0] * (grid.size(idle[k]) - 1) for k in params}
+        if sum(repeated.values()) <= _REPEATED * sum(s for s, _ in params.values()):
             return None
-        name, both = max(whole, key=whole.__getitem__), (grid.axes[0], *inner[:1])
+        name = max(repeated, key=repeated.__getitem__)
+        axes, size = idle[name], sum(params[k][0] for k in params if idle[k])
         return (
-            f"{caller}: the batch is also divided over {inner}, and parameters such as "
-            f"{name or 'the array'!r} are not ({sum(whole.values()):,} bytes). So the "
-            f"{grid.size(inner)} devices of a worker first sum these gradients, and "
+            f"{caller}: the batch is also divided over {axes}, and parameters such as "
+            f"{name or 'the array'!r} are not ({size:,} bytes). So the "
+            f"{grid.size(axes)} devices of a worker first sum these gradients, and "
             "then each sends all of them. Make both axes the workers, so that each "
-            f"device sends its part: Workers.on(mesh, {both}, joined=None)."
+            f"device sends its part: Workers.on(mesh, {(grid.axes[0], axes[0])}, "
+            f"joined=None).{more}"
         )
 
-    checked = dict(zip(at, _expect(grid, [arrays[i] for i in at], judge), strict=True))
-    return [checked.get(i, x) for i, x in enumerate(arrays)]
+    if not judge(0, grid.layout(P(tuple(grid.sizes)))):  # not even on all axes
+        return list(batch), False
+    return _expect(grid, batch, judge)
 
 
 def expect_layouts(
@@ -168,7 +190,7 @@ def expect_layouts(
         )
         return text and f"{caller}: {where}. {text}"
 
-    return _expect(grid, params, judge)
+    return _expect(grid, params, judge)[0]
 
 
 def expect_stacked(grid: Grid, state: dict[str, Any], caller: str) -> dict[str, Any]:
@@ -185,4 +207,4 @@ def expect_stacked(grid: Grid, state: dict[str, Any], caller: str) -> dict[str, 
             "and out_shardings of the step and when you restore it."
         )
 
-    return dict(zip(names, _expect(grid, [*state.values()], judge), strict=True))
+    return dict(zip(names, _expect(grid, [*state.values()], judge)[0], strict=True))

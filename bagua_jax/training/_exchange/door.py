@@ -11,6 +11,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import optax
+from jax import lax
 from jax.core import Tracer
 
 from bagua_jax import buckets
@@ -164,6 +165,8 @@ def _make(
     for_weights = {id(x): x for x in jax.tree.leaves(gather_weights, is_leaf=is_leaf)}
     for compressor in for_weights.values():
         _check_compressor(compressor, "gather_weights", caller)
+    shares = price.share or 0, *map(plain_means.share_of, for_weights.values())
+    is_exact = min(shares) >= 1
 
     def run(grad_fn, params, /, *args, **kwargs):
         _require_global_view(grid, caller)
@@ -176,8 +179,10 @@ def _make(
         complain = functools.partial(_complain, grid, exchange, layouts, arrays)
         call = Call(grad_fn, params, args, kwargs, batch, batch_spec, caller)
         traced = gradient.trace(call, grid, layouts, complain, gathers)
-        if price.share is not None and len(grid.axes) == 1:
-            traced = _check_devices(grid, traced, trees.names(arrays), caller)
+        is_plain = False
+        if price.share is not None and len(grid.axes) == 1 and grid.mesh is not None:
+            names, is_idle = trees.names(arrays), is_exact and not state
+            traced, is_plain = _check_devices(grid, traced, names, is_idle, caller)
         if loss_scale is None and not price.codec and transforms.has_memory(state):
             _check_scale(traced, caller)
         _check_ranges(exchange, arrays, caller)
@@ -192,17 +197,25 @@ def _make(
             terms = {i: t for i in at if i not in sums and (t := found.leaves[i].terms)}
             return found.arrays, grads, terms
 
-        has_messages = grid.mesh is not None and (price.codec or for_weights)
-        value, grads, terms = pipeline.run(compute) if has_messages else compute()
-        new = {} if price.codec else dict(state or {})
-        if terms:
-            chosen = trees.select(arrays, [i in terms for i in range(len(grads))])
-            pure, own = trees.without_variables(chosen), [*terms.values()]
-            means, new = transforms.average(
-                grid, exchange, state, pure, own, loss_scale, caller
-            )
-            for (i, t), x in zip(terms.items(), means, strict=True):
-                grads[i] = t.with_rest(x.astype(grads[i].dtype), grads[i])
+        def with_exchange():
+            has_messages = grid.mesh is not None and (price.codec or for_weights)
+            value, grads, terms = pipeline.run(compute) if has_messages else compute()
+            new = {} if price.codec else dict(state or {})
+            if terms:
+                chosen = trees.select(arrays, [i in terms for i in range(len(grads))])
+                pure, own = trees.without_variables(chosen), [*terms.values()]
+                means, new = transforms.average(
+                    grid, exchange, state, pure, own, loss_scale, caller
+                )
+                for (i, t), x in zip(terms.items(), means, strict=True):
+                    grads[i] = t.with_rest(x.astype(grads[i].dtype), grads[i])
+            return value, grads, new
+
+        plain = lambda: (*traced.run_plain(), {})  # noqa: E731
+        if isinstance(is_plain, bool):
+            value, grads, new = plain() if is_plain else with_exchange()
+        else:  # a constant when the step is lowered, so XLA keeps only one branch
+            value, grads, new = lax.cond(is_plain, plain, with_exchange)
         results = traced.value(value), traced.structure.unflatten(grads)
         is_returned = state is not None and not transforms.is_in_place(state)
         return (*results, new) if is_returned else results
@@ -211,17 +224,25 @@ def _make(
 
 
 def _check_devices(
-    grid: Grid, traced: gradient.Traced, names: list[str], caller: str
-) -> gradient.Traced:
-    """Warn, once shardings are known, if several devices send the same gradients."""
-    if grid.mesh is None or grid.mesh.size == grid.n:
-        return traced
+    grid: Grid, traced: gradient.Traced, names: list[str], is_exact: bool, caller: str
+) -> tuple[gradient.Traced, Any]:
+    """Warn, once shardings are known, if several devices send the same gradients.
+
+    Returns:
+        The call, and whether to run it without its exchange. An exact one would only
+        send more than XLA's sum over all devices.
+    """
     triples = zip(names, traced.params, traced.layouts, strict=True)
     params = {name: (v.x.nbytes, layout) for name, v, layout in triples if not v.rows}
-    xs, rows = [v.x for v in traced.consts], [v.rows for v in traced.consts]
-    xs = arguments.expect_one_device_per_row(grid, xs, rows, params, caller)
-    pairs = zip(traced.consts, xs, strict=True)
-    return traced._replace(consts=[dataclasses.replace(v, x=x) for v, x in pairs])
+    batch = {i: v.x for i, v in enumerate(traced.consts) if v.rows}
+    more = " Until then, an exact exchange is left out, and XLA sums." * is_exact
+    xs, has_warned = arguments.expect_one_device_per_row(
+        grid, [*batch.values()], params, caller, more
+    )
+    consts = list(traced.consts)
+    for i, x in zip(batch, xs, strict=True):
+        consts[i] = dataclasses.replace(consts[i], x=x)
+    return traced._replace(consts=consts), is_exact and has_warned
 
 
 def _check_ranges(exchange: Any, params: Any, caller: str) -> None:

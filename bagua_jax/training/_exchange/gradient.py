@@ -55,16 +55,21 @@ class Traced(NamedTuple):
     value: Callable[[list[Any]], Any]
     structure: Any
 
+    def run_plain(self) -> tuple[list[Any], list[Any]]:
+        """Run the jaxpr as it is; return the value's arrays, and the gradients."""
+        consts, params = ([v.x for v in vs] for vs in (self.consts, self.params))
+        outs = eval_jaxpr(self.closed.jaxpr, consts, *params)
+        return outs[: -len(params)], [*map(jnp.asarray, outs[-len(params) :])]
+
     def run(self, codecs: Codecs) -> Gradient:
         """Run the jaxpr with the interpreter."""
         grid, jaxpr = codecs.grid, self.closed.jaxpr
         program = Interpreter(grid, Sums(grid), codecs, self.draws, control_flow.run)
         count = len(jaxpr.outvars) - len(self.params)
         if grid.n == 1:
-            consts, params = ([v.x for v in vs] for vs in (self.consts, self.params))
-            outs = list(map(Value, eval_jaxpr(jaxpr, consts, *params)))
+            value, grads = self.run_plain()
             bit = program.crossings.bit(None, None, 0, math.inf)
-            outs[count:] = [_alone(v.x, bit) for v in outs[count:]]
+            outs = [*map(Value, value), *(_alone(x, bit) for x in grads)]
             program.crossings.has_sum = True
         else:
             layouts = [*[None] * count, *self.layouts]
@@ -128,7 +133,6 @@ def trace(
 
 def _alone(x: Any, bit: int) -> Value:
     """Describe the gradient of a single worker: it is the only term."""
-    x = jnp.asarray(x)
     return Value(x, Terms(x[None], sums=bit, is_bfloat16=False))
 
 

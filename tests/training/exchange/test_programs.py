@@ -285,6 +285,23 @@ def test_the_workers_axis_may_be_the_second_of_a_dimension(kind):
             assert sent(compile_step(take, *args)) < share * sent(plain)
 
 
+@pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
+@pytest.mark.parametrize("exchange", [EXACT, identity()], ids=["algorithm", "codec"])
+def test_the_exact_mean_sends_no_more_if_a_workers_devices_divide_rows(kind, exchange):
+    mesh = mesh_of(kind, data=2, fsdp=4)
+    take = bagua_jax.value_and_grad(mse, Workers.on(mesh, "data"), exchange=exchange)
+    args = put(mesh, DENSE), put(mesh, ROWS, P(("data", "fsdp")))
+    with jax.set_mesh(mesh), pytest.warns(UserWarning, match="exchange is left out"):
+        plain, exact = (compile_step(f, *args) for f in (jax.value_and_grad(mse), take))
+    assert distance(exact(*args), plain(*args)) < 1e-6
+    assert sent(exact) == sent(plain)
+    with jax.set_mesh(mesh):  # with rows on the workers' axis alone, it is not left out
+        exact = compile_step(take, args[0], put(mesh, ROWS, P("data")))
+    assert (
+        "bagua_exchange" in exact.as_text() and " conditional(" not in exact.as_text()
+    )
+
+
 def test_embeddings_and_biases_on_explicit_axes():
     def loss_fn(p, tokens):
         h = p["table"].at[tokens].get(out_sharding=ROW) + p["bias"]

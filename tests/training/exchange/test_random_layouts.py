@@ -1,10 +1,12 @@
 """Seeded programs on seeded meshes: the exact mean is right, and no byte is hidden."""
 
 import functools
+import math
 import random
 import re
 import warnings
 from typing import NamedTuple
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -18,6 +20,7 @@ import bagua_jax
 from bagua_jax import Workers, wire
 from bagua_jax.algorithms import bytegrad, gradient_allreduce
 from bagua_jax.compressors import blockwise, identity
+from bagua_jax.training._exchange import arguments
 
 D, ROWS = 64, 256
 MESHES = [
@@ -203,17 +206,20 @@ def check(seed, is_counted):
         return compile_step(bagua_jax.value_and_grad(loss_fn, workers, **options))
 
     plain, _ = compile_step(jax.value_and_grad(loss_fn))
-    exact, _ = door(identity(), gradient_allreduce)
+    with mock.patch.object(arguments, "_REPEATED", math.inf):  # always rewrite
+        exact, _ = door(identity(), gradient_allreduce)
     assert distance(exact(*args), plain(*args)) < 1e-4, described
     if not is_counted:
         return
+    if len(at.rows) > 1:
+        exact, _ = door(identity(), gradient_allreduce)
+        assert distance(exact(*args), plain(*args)) < 1e-4, described
     small, warned = door(blockwise(8, 128, keep_zero=True), bytegrad)
     assert distance(small(*args), plain(*args)) < 0.05, described
     far, total = zip(
         *(count(step, mesh) for step in (plain, exact, small)), strict=True
     )
-    # XLA may move the plain step's gathers to an axis that the program does not use.
-    assert far[1] <= 1.05 * far[0] or total[1] <= 1.05 * total[0], described
+    assert total[1] <= 1.05 * total[0], described
     assert far[2] <= 0.35 * far[0] or warned, described
 
 

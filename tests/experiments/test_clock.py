@@ -56,7 +56,7 @@ def test_virtual_time_adds_the_slowest_worker_and_the_exchanges():
     assert timed.seconds({"wire": None}, local) is None
 
 
-def test_a_delayed_exchange_costs_only_the_time_that_outlasts_compute():
+def test_an_exchange_in_the_background_costs_only_the_time_that_outlasts_compute():
     timed = clock.parse("10gbit:0.001", 4)
     took = network.all_reduce(network.preset("10gbit", 4), 4_000_000).seconds
     records = {"collectives": all_reduces(0.25), "warmup_collectives": []}
@@ -64,7 +64,9 @@ def test_a_delayed_exchange_costs_only_the_time_that_outlasts_compute():
     late = run("async_model_average(local_steps=4, staleness=2)")
     assert took > 0.002
     wanted = 12 * 0.001 + 3 * (took - 2 * 0.001)
-    assert timed.seconds(facts, late)[-1] == pytest.approx(wanted)
+    hidden = dataclasses.replace(late, background=True)
+    assert timed.seconds(facts, hidden)[-1] == pytest.approx(wanted)
+    assert timed.seconds(facts, late)[-1] == pytest.approx(12 * 0.001 + 3 * took)
 
 
 def test_an_exchange_overlaps_with_the_backward_pass():

@@ -74,6 +74,19 @@ def test_the_search_picks_small_buckets_if_exchanges_overlap():
     assert found.chosen == {"overlap": True, path: 2**20}
 
 
+@pytest.mark.parametrize(("where", "per_node"), [("simulate", 1), ("devices", 2)])
+def test_a_delay_is_hidden_only_by_a_background_that_the_run_allows(where, per_node):
+    late = "[{name: async_model_average, local_steps: 4, staleness: 2}]"
+    own = experiment(late, workers=4, where=where, per_node=per_node)
+    task = Task("leaf", lambda key: [jnp.zeros(250_000)], None, None, None)
+    assert "background" not in search.how(own, task, per_node, is_predicted=False)
+    opened = {"background": search.how(own, task, per_node)["background"]}
+    there = clock.Clock("1gbit", ShiftedExponential(1e-2, 0), per_node=per_node)
+    price = search.predicted(there, search.counted(task))
+    found = search.descend(search.Candidate.of(own, {}, price), own, opened, price)
+    assert found.config.background == (per_node == 1)
+
+
 def test_the_nodes_of_the_cluster_are_tried_if_the_config_has_smaller_ones():
     own = experiment(SENT, workers=8, per_node=2)
     task = Task("leaf", lambda key: [jnp.zeros(9)], None, None, None)

@@ -138,8 +138,8 @@ def main(command: TuneCommand) -> int:
         grid = _build_grid(
             command, algorithm, search.what(own) if command.target else {}
         )
-        on_cpus = not gpu and not command.measure  # overlap needs processes
-        tunable = search.how(own, task, per_node or 1, network, on_cpus=on_cpus)
+        flags = {"on_cpus": not gpu, "is_predicted": not command.measure}
+        tunable = search.how(own, task, per_node or 1, network, **flags)
         with console.status(f"{algorithm.label}: {form} steps"):
             candidates += _search_grid(own, grid, tunable, price, tried)
         times = [c.priced.step for c in tried if c.run.label == algorithm.label]

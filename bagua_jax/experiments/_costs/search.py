@@ -25,9 +25,10 @@ from bagua_jax.experiments._catalog import survey
 from bagua_jax.experiments._costs import baseline
 from bagua_jax.experiments._reports import traffic
 from bagua_jax.experiments._reports.aligned import reached
-from bagua_jax.experiments._reports.clock import Clock
+from bagua_jax.experiments._reports.clock import OVERLAPPING, Clock
 from bagua_jax.experiments.config import ExperimentConfig, Run, catalog, sweep
 from bagua_jax.experiments.config.messages import ConfigError
+from bagua_jax.experiments.runs._training import background
 from bagua_jax.experiments.runs._training.program import build, gradient, wire_facts
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.experiments.tasks import Data, Shards, Task
@@ -90,6 +91,7 @@ class Candidate(NamedTuple):
         """
         config = sweep.expand(config, chosen)
         (run,) = catalog.resolve(config)
+        background.applies_to(run)  # it refuses some combinations
         return cls(run, config, chosen, price(run))
 
     def seconds(self, step: int) -> float:
@@ -207,6 +209,7 @@ def how(
     there: Network | None = None,
     *,
     on_cpus: bool = False,
+    is_predicted: bool = True,
 ) -> dict[str, list[Any]]:
     """List settings that change how an algorithm communicates, but not what it learns.
 
@@ -216,6 +219,7 @@ def how(
         per_node: workers per node; if the config has fewer, this hierarchy is tried.
         there: the network; if its links differ, a better placement of a ring is tried.
         on_cpus: whether workers are CPUs, where exchanges may overlap with compute.
+        is_predicted: whether times are predicted; one process cannot measure overlap.
 
     Returns:
         The values to try, by config path.
@@ -230,8 +234,10 @@ def how(
         if seconds.size and seconds.max() > (1 + _MIN_SPEEDUP) * seconds.min():
             best = network.embed(there, topologies.ring(config.workers), size)
             options["placement"] = ["", ",".join(map(str, best.device_of))]
-    if on_cpus and not config.overlap:
+    if is_predicted and on_cpus and not config.overlap:
         options["overlap"] = [False, True]
+    if is_predicted and algorithm.name in OVERLAPPING and not config.background:
+        options["background"] = [False, True]
     if per_node > config.per_node:  # the config may be written for smaller nodes
         options["per_node"] = [config.per_node, per_node]
     if "plan" in known:

@@ -62,7 +62,7 @@ class Clock(NamedTuple):
 
         Workers wait for each other at every exchange: at each step, or after the
         ``local_steps`` of the algorithm. All runs use the same random compute times. If
-        an exchange can run in the background (:func:`delay`), or overlaps with the
+        an exchange runs in the background (:func:`delay`), or overlaps with the
         backward pass (:func:`overlapped`), only the part that outlasts the compute is
         added.
 
@@ -73,7 +73,8 @@ class Clock(NamedTuple):
         if not facts or "collectives" not in facts:
             return None
         net = self.network_for(facts, run)
-        late = delay(run.algorithm.name, run.algorithm.arguments)
+        chosen = run.algorithm
+        late = delay(chosen.name, chosen.arguments) if run.background else None
         rng = np.random.default_rng(run.seed)
         # Draw step by step, so that runs of different lengths start with equal times.
         compute = self.compute.sample(rng, (run.steps, run.workers)).T
@@ -229,7 +230,7 @@ def caption(network: str, compute: float, parameters: int = 0) -> str:
     text = f"predicted s: communication on {network}"
     if compute:
         text += f", plus {compute:g} s per step (--compute)."
-        text += " Delayed averages of models overlap, as with background: true."
+        text += " Only runs with background: true hide a delayed exchange."
     else:
         text += (
             " alone. Without --compute SECONDS, this ranks by messages, and "

@@ -340,6 +340,42 @@ MUTATIONS = {
         "from bagua_jax.experiments.tasks.data import Data\n",
         "tests/test_imports.py -k rooms",
     ),
+    # --- the two doors
+    "a sum in groups is taken for a whole one": Mutation(
+        "exchange= ignores axis_index_groups",
+        "bagua_jax/training/_exchange/sums.py",
+        'is_psum(eqn) and eqn.params.get("axis_index_groups") is None',
+        "is_psum(eqn)",
+        "tests/training/exchange/test_numbers.py",
+    ),
+    "memory in the units of the loss scale": Mutation(
+        "exchange= ignores loss_scale",
+        "bagua_jax/training/_exchange/transforms.py",
+        "scale = None if loss_scale is None or not plan.names else",
+        "scale = None if True else",
+        "tests/training/exchange/test_numbers.py -k scale",
+    ),
+    "a layer gets the weights of the one before": Mutation(
+        "a rotated scan fetches for the current iteration",
+        "bagua_jax/training/_exchange/pipeline/rotation.py",
+        "fetch(state, k + 1)",
+        "fetch(state, k)",
+        "tests/training/exchange/test_pipeline.py -k numbers",
+    ),
+    "master weights undo the exchange": Mutation(
+        "no leaf is recognized as a copy of a parameter",
+        "bagua_jax/training/_local/ties.py",
+        "return not renamed and difference",
+        "return False and difference",
+        "tests/training/local/test_ties.py -k master",
+    ),
+    "one plan for all steps": Mutation(
+        "the background reuses a plan whatever the counters are",
+        "bagua_jax/training/_local/background/runner.py",
+        "if plan.graph.fits(now):",
+        "if True:",
+        "tests/training/local/test_background.py -k whole_trainer",
+    ),
 }
 
 

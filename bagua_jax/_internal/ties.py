@@ -19,19 +19,19 @@ def token_of(tree: Any) -> jax.Array:
 
 
 def after(token: jax.Array, tree: Any) -> Any:
-    """Return a tree whose floats are only available after the token.
+    """Return a tree whose floats are only available after the token."""
+    is_float = lambda x: jnp.issubdtype(x.dtype, jnp.floating)  # noqa: E731
+    # Integer and key leaves have no gradient.
+    return jax.tree.map(lambda x: held(token, x) if is_float(x) else x, tree)
 
-    The condition below is always false, because an odd number is never zero. XLA does
-    not know this when it schedules.
+
+def held(token: jax.Array, x: jax.Array) -> jax.Array:
+    """Return an array of numbers that is only available after the token.
+
+    The condition is always false, because an odd number is never zero. XLA does not
+    know this when it schedules, unless the token is a constant.
     """
-    never = (_bits(token) | 1) == 0
-
-    def wait(x):
-        if not jnp.issubdtype(x.dtype, jnp.floating):
-            return x  # integer and key leaves have no gradient
-        return jnp.where(never, jnp.zeros_like(x), x)
-
-    return jax.tree.map(wait, tree)
+    return jnp.where((_bits(token) | 1) == 0, jnp.zeros_like(x), x)
 
 
 def _bits(x: jax.Array) -> jax.Array:

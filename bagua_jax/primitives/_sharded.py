@@ -16,6 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from bagua_jax._internal import ties
 from bagua_jax._internal.replication import axis_size
 from bagua_jax.compressors import Compressor, identity
 from bagua_jax.primitives import _two_workers, collectives
@@ -32,6 +33,7 @@ def scatter_sum(
     compressor: Compressor,
     far: _Axes,
     near: _Axes,
+    gates: Sequence[jax.Array],
 ) -> list[jax.Array]:
     """Sum blocks over the workers; each worker gets the vector that it owns.
 
@@ -41,6 +43,7 @@ def scatter_sum(
         compressor: a stateless compressor.
         far: axes of the workers, each longer than 1.
         near: at most one more such axis.
+        gates: two tokens. The codes of each far hop are decoded only after its token.
 
     Returns:
         A vector [R] for each block, in float32 or wider.
@@ -68,9 +71,10 @@ def scatter_sum(
     if far:
         axis: Any = far[0] if len(far) == 1 else far
         swap = functools.partial(_all_to_all, axis=axis)
-        arrived = _compressed_hop(swap, tables, compressor, lax.axis_index(axis))
+        salt = lax.axis_index(axis)
+        arrived = _compressed_hop(swap, tables, compressor, gates[0], salt)
     sums = [rows.astype(wide_dtype(rows)).sum(0) for rows in arrived]
-    whole = gather(sums, others, compressor, far, [b.dtype for b in blocks])
+    whole = gather(sums, others, compressor, far, [b.dtype for b in blocks], gates[1])
     return [
         x.reshape(-1)[: block.shape[-1]].astype(wide_dtype(x)) if other else total
         for x, block, other, total in zip(whole, blocks, others, sums, strict=True)
@@ -83,6 +87,7 @@ def gather(
     compressor: Compressor,
     far: _Axes,
     dtypes: Sequence[Any],
+    gate: jax.Array,
 ) -> list[jax.Array]:
     """Gather the vectors of their owners. All get the same values, the owner included.
 
@@ -92,6 +97,7 @@ def gather(
         compressor: a stateless compressor.
         far: the axes over which messages are compressed.
         dtypes: the dtype of each result.
+        gate: a token; the codes are decoded only after it.
 
     Returns:
         A block for each vector.
@@ -105,7 +111,7 @@ def gather(
         if axes:
             usual = functools.partial(lax.all_gather, axis_name=axes, tiled=True)
             collect = functools.partial(_two_workers.all_gather, usual, axis=axes)
-            found = _compressed_hop(collect, [rows[i] for i in at], compressor)
+            found = _compressed_hop(collect, [rows[i] for i in at], compressor, gate)
             for i, x in zip(at, found, strict=True):
                 rows[i] = narrow(x, dtypes[i])
     keys = [tuple(a for a in own if a not in far) for own in owners]
@@ -150,6 +156,7 @@ def _compressed_hop(
     collective: Callable[[jax.Array], jax.Array],
     tables: list[jax.Array],
     compressor: Compressor,
+    gate: jax.Array,
     salt: Any = 0,
 ) -> list[jax.Array]:
     """Encode each row of some matrices, send all as one message, and decode them."""
@@ -162,7 +169,8 @@ def _compressed_hop(
 
     chosen = list(zip(map(choose, tables), tables, strict=True))
     payloads = [_encode(codec, table, salt) for codec, table in chosen]
-    arrived = unpack(collective(pack(payloads)), jax.eval_shape(row_of, payloads))
+    message = ties.held(gate, collective(pack(payloads)))
+    arrived = unpack(message, jax.eval_shape(row_of, payloads))
     return [
         _decode(codec, payload, table.shape[1], wide_dtype(table))
         for (codec, table), payload in zip(chosen, arrived, strict=True)

@@ -149,19 +149,19 @@ class Codecs:
             for like, layout in zip(likes, layouts, strict=True)
         ]
 
-        def on_worker(blocks):
+        def on_worker(blocks, gates):
             owners = [form.owners for form in forms]
             blocks = [
                 x.reshape(*x.shape[1 : 1 + len(own)], -1)
                 for x, own in zip(blocks, owners, strict=True)
             ]
-            return _sharded.scatter_sum(blocks, owners, compressor, *_hops(grid))
+            return _sharded.scatter_sum(blocks, owners, compressor, *_hops(grid), gates)
 
-        def send(parts):
+        def send(parts, gates):
             stacks = [f.cut(grid, x, True) for f, x in zip(forms, parts, strict=True)]
             ins = [(grid.axes, *form.layouts(True)[2]) for form in forms]
             outs = [form.layouts(False)[2] for form in forms]
-            sums, *tokens = _on_workers(grid, on_worker, stacks, ins, outs)
+            sums, *tokens = _on_workers(grid, on_worker, stacks, gates, ins, outs)
             triples = zip(sums, forms, likes, strict=True)
             return [
                 narrow(f.join(grid, x, False), y.dtype) for x, f, y in triples
@@ -198,32 +198,37 @@ class Codecs:
             for x, weight in zip(xs, weights, strict=True)
         ]
 
-        def on_worker(shards):
+        def on_worker(shards, gates):
             vectors, dtypes = [x.reshape(-1) for x in shards], [x.dtype for x in shards]
             owners = [form.owners for form in forms]
-            blocks = _sharded.gather(vectors, owners, compressor, grid.far, dtypes)
+            blocks = _sharded.gather(
+                vectors, owners, compressor, grid.far, dtypes, *gates
+            )
             return [
                 x.reshape(*x.shape[:-1], *[1] * len(form.others), -1)
                 for x, form in zip(blocks, forms, strict=True)
             ]
 
-        def fetch(xs):
+        def fetch(xs, gates):
             shards = [f.cut(grid, x, False) for f, x in zip(forms, xs, strict=True)]
             ins = [form.layouts(False)[2] for form in forms]
             outs = [form.layouts(True)[2] for form in forms]
-            whole, *tokens = _on_workers(grid, on_worker, shards, ins, outs)
+            whole, *tokens = _on_workers(grid, on_worker, shards, gates, ins, outs)
             pairs = zip(forms, whole, strict=True)
             return [form.join(grid, x, True) for form, x in pairs], *tokens
 
         with jax.named_scope(SCOPE):
             return messages.message(messages.FETCH, fetch, xs)
 
-    def probe(self, x: jax.Array, rows: Rows | None) -> jax.Array:
-        """Mark activations that meet a gathered weight, if they can give a token."""
+    def probe(
+        self, x: jax.Array, rows: Rows | None, is_result: bool = False
+    ) -> jax.Array:
+        """Mark an operand or the result of a product, if it can give a token."""
         grid = self.grid
         if (
             grid.mesh is None
             or rows is None
+            or jnp.iscomplexobj(x)
             or (rows.blocks > 1 and not grid.is_explicit)
         ):
             return x
@@ -241,7 +246,7 @@ class Codecs:
             axis_names={*grid.axes, *grid.explicit()},
             check_vma=False,
         )
-        return messages.probe(x, token_of)
+        return messages.probe(x, token_of, is_result)
 
     def scatter_here(self, rows: jax.Array) -> jax.Array:
         """Inside a ``shard_map``, sum arrays [n, ...]; worker k gets row k."""
@@ -251,8 +256,10 @@ class Codecs:
         block = rows.reshape(*(self.grid.sizes[axis] for axis in (*far, *near)), -1)
 
         @messages.with_tokens
-        def send(blocks):
-            (x,) = _sharded.scatter_sum(blocks, [far + near], compressor, far, near)
+        def send(blocks, gates):
+            (x,) = _sharded.scatter_sum(
+                blocks, [far + near], compressor, far, near, gates
+            )
             return [narrow(x, rows.dtype).reshape(rows.shape[1:])]
 
         with jax.named_scope(SCOPE):
@@ -265,8 +272,10 @@ class Codecs:
         far, near = _hops(self.grid)
 
         @messages.with_tokens
-        def fetch(flat):
-            (rows,) = _sharded.gather(flat, [far + near], compressor, far, [x.dtype])
+        def fetch(flat, gates):
+            (rows,) = _sharded.gather(
+                flat, [far + near], compressor, far, [x.dtype], *gates
+            )
             return [rows.reshape(self.grid.n, *x.shape)]
 
         with jax.named_scope(SCOPE):
@@ -304,8 +313,9 @@ def _hops(grid: Grid) -> tuple[tuple[str, ...], tuple[str, ...]]:
 
 def _on_workers(
     grid: Grid,
-    fn: Callable[[list[jax.Array]], list[jax.Array]],
+    fn: Callable[[list[jax.Array], list[jax.Array]], list[jax.Array]],
     arrays: list[jax.Array],
+    gates: list[jax.Array],
     ins: list[Layout],
     outs: list[Layout],
 ) -> tuple[Any, ...]:
@@ -315,8 +325,8 @@ def _on_workers(
     ``with_tokens`` follow; each device computes them from its own part.
     """
 
-    def on_worker(arrays):
-        pairs = zip(fn(arrays), outs, strict=True)
+    def on_worker(arrays, gates):
+        pairs = zip(fn(arrays, gates), outs, strict=True)
         return [x.reshape((1,) * (len(out) - x.ndim) + x.shape) for x, out in pairs]
 
     if grid.mesh is not None:
@@ -325,10 +335,10 @@ def _on_workers(
             return jax.shard_map(
                 messages.with_tokens(on_worker),
                 mesh=grid.mesh,
-                in_specs=(in_specs,),
+                in_specs=(in_specs, jax.P()),
                 out_specs=(out_specs, jax.P(), jax.P()),
                 check_vma=False,
-            )(arrays)
+            )(arrays, gates)
 
     def simulated():
         own = list(arrays)
@@ -336,7 +346,7 @@ def _on_workers(
             for dim, axes in filter(lambda pair: pair[1], enumerate(layout)):
                 index = lax.axis_index(axes)
                 own[i] = lax.dynamic_index_in_dim(own[i], index, dim)
-        return on_worker(own)
+        return on_worker(own, gates)
 
     for axis in reversed(grid.axes):
         size = grid.sizes[axis]

@@ -81,6 +81,15 @@ class Interpreter:
         """Whether this is the body of a ``shard_map`` over the workers."""
         return isinstance(self.sums, sums.ManualSums)
 
+    @property
+    def has_gates(self) -> bool:
+        """Whether products give tokens here: in loops, if a worker is one device."""
+        mesh, codecs = self.grid.mesh, self.codecs
+        is_whole = mesh is not None and mesh.size == self.grid.n
+        return (
+            is_whole and self.trips > 1 and bool(codecs.gradients or codecs.has_weights)
+        )
+
     def run(
         self, body: forms.Body, args: Sequence[Value], layouts: _Layouts = ()
     ) -> list[Value]:
@@ -195,6 +204,8 @@ class Interpreter:
             weight = (
                 weights.follow(eqn, known, var) if any(known) and not rows else None
             )
+            if name in dimensions.CONTRACTIONS and self.has_gates:
+                x = self.codecs.probe(x, rows, is_result=True)
             outs.append(Value(x, own, rows, weight, needs | bit, is_data, is_zero))
         if self.is_manual:
             moved = 0 if is_sum else moves.of_collective(eqn, self.grid)

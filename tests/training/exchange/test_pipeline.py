@@ -97,6 +97,18 @@ def test_numbers_and_bytes_are_those_of_the_program_for_cpus(name, layers, monke
 
 
 @pytest.mark.usefixtures("as_on_accelerators")
+@pytest.mark.parametrize("specs", [P(), FSDP], ids=["two hops", "one hop"])
+def test_sends_that_wait_for_products_have_the_right_gradients(specs):
+    loss_fn, mesh = SHARDED["remat"][0], mesh_of(data=4)
+    take = bagua_jax.grad(
+        loss_fn, Workers.on(mesh, "data"), exchange=identity(), shardings=specs
+    )
+    with jax.set_mesh(mesh):
+        args = put(mesh, LAYERS, specs), put(mesh, X, P("data"))
+        assert distance(jax.jit(take)(*args), jax.jit(jax.grad(loss_fn))(*args)) < 1e-5
+
+
+@pytest.mark.usefixtures("as_on_accelerators")
 def test_products_without_weights_between_layers_close_no_circle_of_ties():
     @jax.checkpoint
     def layer(h, w):
@@ -118,7 +130,7 @@ def test_products_without_weights_between_layers_close_no_circle_of_ties():
 
 
 def block(p, x):
-    """A transformer's layer. XLA's scheduler needs some kernels to put between hops."""
+    """A transformer's layer."""
     if jax.sharding.get_abstract_mesh().explicit_axes:
         p = jax.reshard(p, P())
     qkv = (jax.nn.standardize(x) @ p["qkv"]).reshape(*x.shape[:2], 3, -1, 128)
@@ -126,6 +138,11 @@ def block(p, x):
     mixed = jnp.einsum("bhts,bshd->bthd", shares, qkv[:, :, 2]).reshape(x.shape)
     y = mixed @ p["out"]
     return y + jax.nn.gelu(jax.nn.standardize(x + y) @ p["up"]) @ p["down"]
+
+
+def perceptron(p, x, net):
+    """Its layers have no small kernels that XLA could put between two hops."""
+    return scanned(p, x, lambda w, h: jax.nn.gelu(h @ w["up"]) @ w["down"])
 
 
 def scanned(p, x, net, wrap=jax.checkpoint):
@@ -150,6 +167,9 @@ SCHEDULES = {  # the loss, the cluster, the axes that shard weights, width and d
         1024,
         6,
     ),
+    "replicated perceptron": (perceptron, "2x4:h100", None, 1024, 16),
+    "fsdp perceptron": (perceptron, "4x8:h100", BOTH, 2048, 16),
+    "hybrid perceptron": (perceptron, "2x8:h100", "local", 1024, 16),
     "explicit": (scanned, "2x4:h200", BOTH, 1024, 8),
     "counted": (counted, "2x4:h100", BOTH, 1024, 8),
     "nested": (nested, "2x4:h100", BOTH, 1024, 16),
@@ -179,6 +199,8 @@ def test_products_run_between_the_start_and_the_end_of_messages(name):
         "up": (P(axes), width, 4 * width),
         "down": (P(None, axes), 4 * width, width),
     }
+    if loss_fn is perceptron:
+        shapes = {key: shapes[key] for key in ("up", "down")}
     params = {
         key: [array(spec, *shape)] * depth
         if name == "unscanned"
@@ -188,7 +210,7 @@ def test_products_run_between_the_start_and_the_end_of_messages(name):
     shardings = jax.tree.map(lambda x: x.sharding, params)
     take = bagua_jax.value_and_grad(
         functools.partial(loss_fn, net=block),
-        Workers.on(mesh, "node" if name == "hybrid" else BOTH),
+        Workers.on(mesh, "node" if axes == "local" else BOTH),
         exchange=CODEC,
         gather_weights=CODEC if axes == BOTH else None,
         shardings=shardings,

@@ -9,8 +9,8 @@ package gets the traced program, in which each message is one equation
             | fetch 1 | fetch 2 | ... |           |
             |         | send 0  | ... | send n-2  |
 
-In a ``scan`` it moves messages to other iterations (:mod:`.rotation`). Outside of loops
-it ties them to products (:mod:`.deadlines`). Neither changes a value. XLA's CPU backend
+In a ``scan`` it moves messages to other iterations (:mod:`.rotation`). It also ties
+them to products (:mod:`.deadlines`). Neither changes a value. XLA's CPU backend
 overlaps nothing, so it gets the program as it is.
 """
 

@@ -8,12 +8,18 @@ needed:
   completes the next send. Its sum inside the worker ends before the next layer's work.
 - A layer's fetches begin during the layer before: after its fetches, and after the
   first of its activations that meets a weight.
+
+Between two hops of a message, XLA runs any product that is ready, and may have none
+left for the next hop. So in an iteration of a loop, each hop gets its share of the
+layer's products: its codes are decoded only after them. That needs tokens of products,
+which cost no message only if a worker is one device.
 """
 
 import bisect
 import collections
 import itertools
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -26,6 +32,7 @@ from bagua_jax.training._exchange.pipeline.messages import (
     BEGIN,
     END,
     FETCH,
+    GATES,
     SEND,
     has_message,
     is_work,
@@ -36,19 +43,21 @@ from bagua_jax.training._exchange.pipeline.messages import (
 )
 
 _MATRICES = 4  # this many fetched weights count as a layer
+_PRODUCTS = 10  # in a shorter iteration, a tie holds back most of the work
 
 _Tie = tuple[int, int, int]
 """The place of an equation, that of one that it waits for, and the token's output."""
 
 
 def tied(
-    function: Callable[..., Any], sent_later: Callable[[Any], list] = lambda _: []
+    function: Callable[..., Any], sent_later: Callable[[Any], list] | None = None
 ) -> Callable[..., Any]:
     """Return a copy of a function of arrays, with its messages tied.
 
     Args:
         function: the function.
-        sent_later: chooses the results that the next iteration of a loop will send.
+        sent_later: if it is an iteration of a loop, chooses the results that the next
+            one will send.
     """
 
     def run(*args):
@@ -57,9 +66,15 @@ def tied(
         place = {v: k for k, eqn in enumerate(eqns) for v in eqn.outvars}
         work, waits = _last_work(eqns), collections.defaultdict(list)
         structure = jax.tree.structure(shapes)
-        waiting = variables(sent_later(structure.unflatten(closed.jaxpr.outvars)))
-        end = max((work.get(v, -1) for v in waiting), default=-1)
-        for k, *token in _ties(eqns, work, [end] * (end >= 0)):
+        gates = list(_gates(eqns)) if sent_later else []
+        chosen: Iterable[_Tie] = gates
+        if sent_later is None:
+            chosen = _ties(eqns, work, [])
+        elif not gates and sum(map(is_work, eqns)) >= _PRODUCTS:
+            waiting = variables(sent_later(structure.unflatten(closed.jaxpr.outvars)))
+            end = max((work.get(v, -1) for v in waiting), default=-1)
+            chosen = _ties(eqns, work, [end]) if end >= 0 else ()
+        for k, *token in chosen:
             waits[k].append(token)
         order, results, replaced = _in_time(eqns, place, waits), {}, {}
         places = iter(order)
@@ -73,9 +88,13 @@ def tied(
         def equation(eqn, xs):
             k = next(places)
             xs = [replaced.get(id(v), x) for v, x in zip(eqn.invars, xs, strict=True)]
-            for token in itertools.starmap(token_of, waits.get(k, ())):
-                if kind_of(eqn):
-                    xs = [_after(token, x) for x in xs]
+            for i, token in enumerate(itertools.starmap(token_of, waits.get(k, ()))):
+                if kind := kind_of(eqn):
+                    size = len(xs) - GATES[kind]
+                    if gates:
+                        xs[size + i] = token
+                    else:
+                        xs[:size] = [_after(token, x) for x in xs[:size]]
                     continue
                 # XLA fuses a tie into its operand's producer, so take the newer one.
                 # Its later uses wait, too, so that the next layers cannot run ahead.
@@ -101,6 +120,18 @@ def _last_work(eqns: Sequence[Any]) -> dict[Any, int]:
     return work
 
 
+def _gates(eqns: Sequence[Any]) -> Iterator[_Tie]:
+    """Divide the products among the messages' gates, and leave a share over."""
+    probes = [
+        k
+        for k, eqn in enumerate(eqns)
+        if eqn.primitive is probe_p and eqn.params["is_result"]
+    ]
+    gates = [k for k, e in enumerate(eqns) for _ in range(GATES.get(kind_of(e), 0))]
+    for share, k in enumerate(gates if probes else (), 1):
+        yield k, probes[math.ceil(share * len(probes) / (len(gates) + 1)) - 1], 0
+
+
 def _ties(
     eqns: Sequence[Any], work: Mapping[Any, int], ends: Sequence[int]
 ) -> Iterator[_Tie]:
@@ -116,7 +147,7 @@ def _ties(
             fetches.append(k)
         elif eqn.primitive.name in CONTRACTIONS and variables(eqn.invars[:2]):
             products.append(k)
-        elif eqn.primitive is probe_p:
+        elif eqn.primitive is probe_p and not eqn.params["is_result"]:
             probes.append(k)
         elif has_message(eqn):
             loops.append(k)
@@ -163,11 +194,12 @@ def _layers(
     count, part = 0, None
     for used, k in sorted((first(eqns[k].outvars), k) for k in fetches):
         part, before = bisect.bisect_left(ends, used), part
-        if part != before or count + len(eqns[k].invars) > _MATRICES:
+        size = len(eqns[k].invars) - GATES[FETCH]
+        if part != before or count + size > _MATRICES:
             layers.append((used, []))
             count = 0
         layers[-1][1].append(k)
-        count += len(eqns[k].invars)
+        count += size
     return layers
 
 

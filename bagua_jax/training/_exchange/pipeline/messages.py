@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import jax
+import numpy as np
 from jax.extend.core import Literal, Primitive
 from jax.interpreters import ad, batching, mlir
 
@@ -13,6 +14,10 @@ from bagua_jax.training._exchange.dimensions import CONTRACTIONS
 
 SEND, FETCH = "send_gradients", "fetch_weights"
 """The kinds of messages. They are also the names of their calls in the program."""
+
+GATES: dict[str | None, int] = {SEND: 2, FETCH: 1}
+"""The last inputs of a message: for each compressed hop, a token that its result waits
+for. They are constants until a tie replaces them."""
 
 BEGIN, END = -2, -1
 """The places of a message's two tokens among the outputs of its equation."""
@@ -35,34 +40,39 @@ arrived_p = _marker("arrived", 2)  # keeps two tokens from being removed as dead
 probe_p = _marker("probe", 0)
 
 
-def probe(x: jax.Array, token_of: Callable[[jax.Array], jax.Array]) -> jax.Array:
-    """Mark the input of a layer, which a fetch may wait for through ``token_of``."""
-    return probe_p.bind(x, token_of=token_of)[0]
+def probe(
+    x: jax.Array, token_of: Callable[[jax.Array], jax.Array], is_result: bool
+) -> jax.Array:
+    """Mark an operand or a result of a product, for messages to wait for its token."""
+    return probe_p.bind(x, token_of=token_of, is_result=is_result)[0]
 
 
-def with_tokens(communicate: Callable[[list], list]) -> Callable[[list], tuple]:
-    """Let a function also return a token of its arguments, and one of its results."""
+def with_tokens(communicate: Callable[[list, list], list]) -> Callable[..., tuple]:
+    """Let a function also return a token of its arrays, and one of its results.
 
-    def run(arrays):
-        results = communicate(arrays)
-        return results, ties.token_of(arrays), ties.token_of(results)
+    The second one reads all gates, so that none is removed as dead code.
+    """
+
+    def run(arrays, gates):
+        results = communicate(arrays, gates)
+        return results, ties.token_of(arrays), ties.token_of((results, gates))
 
     return run
 
 
 def message(
-    kind: str, communicate: Callable[[list], tuple], arrays: Sequence[Any]
+    kind: str, communicate: Callable[[list, list], tuple], arrays: Sequence[Any]
 ) -> list[jax.Array]:
     """Trace a message as one equation, which may be moved.
 
     Args:
         kind: ``SEND`` or ``FETCH``.
-        communicate: returns the arrays that arrive, and the tokens of
-            :func:`with_tokens`.
-        arrays: its argument.
+        communicate: takes the arrays and the gates. It returns the arrays that arrive,
+            and the tokens of :func:`with_tokens`.
+        arrays: the arrays to send.
     """
     communicate.__name__ = kind
-    results, *tokens = jax.jit(communicate)(list(arrays))
+    results, *tokens = jax.jit(communicate)(list(arrays), [np.float32(0)] * GATES[kind])
     return arrived_p.bind(*tokens, *results)
 
 

@@ -209,8 +209,8 @@ def run(
     steps = range(bool(stages.send), length - bool(stages.fetch))
     if steps:
         step = lambda state, k: (iteration(state, k), None)  # noqa: E731
-        # With a fetch, the iteration's end is the deadline that serves both best.
-        if not stages.fetch:
+        # Two messages fill each other's gaps, and the iteration's end serves both best.
+        if not (stages.fetch and stages.send):
             step = deadlines.tied(step, lambda results: results[0].waiting)
         ks = jnp.arange(steps.start, steps.stop, dtype=jnp.int32)
         state, _ = lax.scan(step, state, ks, unroll=form.unroll)

@@ -3,6 +3,7 @@
 import functools
 import itertools
 import re
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -82,6 +83,7 @@ class LocalStep:
         self._exchanges = Exchanges(host.blocked_by(workers.mesh) if self._host else "")
         self._runner: Runner | None = None
         self._restarts = 0  # consecutive calls with an ordinary state
+        self._last_others: list[weakref.ref] | None = None  # of the last call
 
     def init(self, state: Any, /, *inputs: Any, **named: Any) -> LocalState:
         """Give each worker a copy of an ordinary state. Nothing is communicated.
@@ -147,7 +149,9 @@ class LocalStep:
         else:
             check = None if self._undoes else self._watch.require_finite
             arrays = self._runner(arrays, train, check)
-        return program.result.rebuild(layout.wrap(arrays), layout.to_home(others))
+        others = layout.to_home(others)
+        self._last_others = list(map(weakref.ref, others))
+        return program.result.rebuild(layout.wrap(arrays), others)
 
     @property
     def waited(self) -> float:
@@ -174,7 +178,8 @@ class LocalStep:
         """Return the workers' mean as an ordinary state, in the trainer's shardings.
 
         Integers are rounded, and keys are those of the first worker. NNX objects are
-        new ones. The workers' state does not change.
+        new ones. The workers' state does not change. Before the first step, an ordinary
+        state is returned as it is.
 
         Raises:
             FloatingPointError: with ``not_finite="report"``, if the mean parameters are
@@ -183,6 +188,8 @@ class LocalStep:
         Communication:
             One all-reduce of all leaves that differ. Every process must call it.
         """
+        if self._last_others is None and not is_local_state(state):
+            return state
         _require_local_state("average", state)
         self._watch.report(wait=True)
         layout = self._layout
@@ -270,12 +277,23 @@ class LocalStep:
     def _prepare(self, state: Any, inputs: tuple, named: dict) -> tuple[Program, tuple]:
         """Return the program for a call, and its arguments on the workers' devices."""
         if not is_local_state(state):
+            self._require_no_other_result(state)
             state = self.init(state, *inputs, **named)
         _require_outside_jit((inputs, named))
         arrays = self._layout.unwrap(state)
         program, given = self._program(inputs, named)
         shardings = [x.sharding for x in program.inputs]
         return program, (arrays, list(map(placing.put, given, shardings)))
+
+    def _require_no_other_result(self, state: Any) -> None:
+        """Refuse the metrics of the last call in the place of its state."""
+        others = {id(ref()) for ref in self._last_others or ()}
+        if (leaves := jax.tree.leaves(state)) and others.issuperset(map(id, leaves)):
+            raise TypeError(
+                "local_training: the first argument must be the state, got the other "
+                "results of the last call. They come in the order of your own step, "
+                "such as: loss, state = step(state, batch)."
+            )
 
     def _program(self, inputs: tuple, named: dict) -> tuple[Program, list]:
         arrays, form = trees.flatten((inputs, named), constant=bool)

@@ -107,7 +107,7 @@ def trace_own_rows(
             traced = trace(step, ordinary, form, [x.own for x in inputs])
         except Exception as error:
             if not str(error).startswith("local_training:"):
-                error.add_note(_advice(error, inputs))
+                error.add_note(_advice(step, error, inputs))
             raise
         pairs = zip(ordinary.types, traced.jaxpr.out_avals, strict=False)
         types = [_settled(ordinary, k, *pair) for k, pair in enumerate(pairs)]
@@ -147,7 +147,13 @@ def _settled(ordinary: Ordinary, k: int, old: Any, new: Any) -> jax.ShapeDtypeSt
     )
 
 
-def _advice(error: Exception, inputs: list[Input]) -> str:
+def _advice(step: Any, error: Exception, inputs: list[Input]) -> str:
+    if hasattr(step, "__code__") and step.__code__.co_qualname.startswith("pmap."):
+        return (
+            "local_training: the step must not use jax.pmap. Pass the function inside "
+            "of it, without its collectives, with one copy of the state, and with a "
+            "batch that has no axis for the devices."
+        )
     if isinstance(error, NameError) and "axis name" in str(error):
         return (
             "local_training: the step is a program of its own, in which the workers' "

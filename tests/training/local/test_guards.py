@@ -73,12 +73,13 @@ def test_calls_in_the_wrong_order_or_place_are_refused():
         step(state, X)
     with pytest.raises(ValueError, match="cannot be called inside jax.jit"):
         jax.jit(step)(FIRST, X)
-    with pytest.raises(
-        TypeError, match="average: the state must be that of all workers"
-    ):
-        step.average(FIRST)
+    assert step.average(FIRST) is FIRST  # such as for an evaluation at step 0
     step.init(jax.eval_shape(lambda: FIRST), X)
-    step(state, X)
+    loss, state = step(state, X)  # the wrong order
+    with pytest.raises(TypeError, match="in the order of your own step"):
+        step(state, X)
+    with pytest.raises(TypeError, match="average: the state must be that of all"):
+        step.average(FIRST)  # it is not trained
 
 
 @pytest.mark.parametrize(
@@ -86,10 +87,11 @@ def test_calls_in_the_wrong_order_or_place_are_refused():
     [
         (lambda s, x: (s, x.reshape(12, 40)), r"\(12, 5, 8\) -> \(6, 5, 8\)"),
         (lambda s, x: (s, jax.lax.pmean(x, "data")), "Remove the collectives"),
+        (jax.pmap(descend), "Pass the function inside"),
     ],
 )
 def test_errors_of_the_step_get_a_note(train_step, words):
-    with pytest.raises((TypeError, NameError), match=words):
+    with pytest.raises((TypeError, NameError, ValueError), match=words):
         wrap(train_step, 2)(FIRST, X)
 
 

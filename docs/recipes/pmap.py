@@ -2,7 +2,7 @@
 
 Remove your `pmean`. Start all devices from equal parameters. After local steps or
 gossip use `Models.of(params).mean()` instead of `unreplicate` or `out_axes=None`, which
-return the first device's model.
+return the first device's model. Save checkpoints with the device axis.
 """
 
 import jax

@@ -2,6 +2,8 @@
 
 from typing import Any
 
+import numpy as np
+
 from bagua_jax import compressors
 from bagua_jax.experiments._costs.advice import Option, Question
 from bagua_jax.experiments.config import catalog, strict_yaml
@@ -31,6 +33,15 @@ def lines(option: Option, question: Question) -> str:
     text = (
         "import jax\n" * option.sharded + "import bagua_jax\n"
         f"from {module or 'bagua_jax.algorithms'} import {name}\n\n"
+    )
+    if option.background:
+        devices = np.prod(question.shape)
+        text += (
+            "# Before JAX starts, make one CPU device per GPU of a process.\n"
+            f"# For a trial on a CPU alone, make {2 * devices}.\n"
+            f'# jax.config.update("jax_num_cpu_devices", {question.per_node})\n'
+        )
+    text += (
         "# With a mesh of your own, use Workers.on(mesh, axes).\n"
         f"workers = bagua_jax.Workers.devices({question.shape}, {axis})\n"
     )
@@ -44,15 +55,12 @@ def lines(option: Option, question: Question) -> str:
         arguments = ["train_step, exchange, workers, params=lambda state: state.params"]
         if option.background:
             arguments.append("background=True")
-            text += (
-                "# Before JAX starts, make one CPU device per GPU of a process:\n"
-                f'# jax.config.update("jax_num_cpu_devices", {question.per_node})\n'
-            )
         first = f"# Take the first {share:.0%} of the steps with train_step itself.\n"
         return text + (
             f"step = {_call('bagua_jax.local_training', arguments)}\n"
             f"{first if share else ''}"
-            "# Instead of train_step, with the batch sharded by workers.spec:\n"
+            "# Instead of train_step, with results in its order, and with the batch\n"
+            "# sharded by workers.spec:\n"
             "state, metrics = step(state, batch)"
         )
     arguments, results = ["loss_fn, workers, exchange=exchange"], "loss, grads"

@@ -209,7 +209,7 @@ def _describe_agreement(both: str, limits: dict[Path, Tolerance], moved: Floats)
     if hidden := [k for k in limits if k not in decisive and moved[k].ndim]:
         text += (
             f" {len(hidden)} of {len(limits)} arrays did not move by more than "
-            "rounding; the largest is "
+            "rounding, and so were not checked; the largest is "
             f"{keystr(max(hidden, key=lambda k: moved[k].size))}."
         )
     large = [x for x in decisive.values() if x.plain.size > 8]

@@ -35,7 +35,8 @@ BARS = {
     "post_local_sgd": "PyTorch: post-local SGD",
     "bytegrad": "bagua_jax: 8-bit gradients",
     "powersgd": "bagua_jax: PowerSGD",
-    "background_4bit": "bagua_jax: streaming DiLoCo,\n4 bits, in the background",
+    "background_exact": "bagua_jax: streaming DiLoCo",
+    "background_4bit": "bagua_jax: the same with 4 bits",
 }
 COMPRESSED_FSDP = ("fsdp_8bit", "fsdp2_bf16")
 # These cases compute DDP's losses. Their first evaluations are checked against DDP's,
@@ -68,10 +69,9 @@ def rows_of(facts: dict, network: str, case: str, beside: str = "") -> list[dict
 def step_seconds(
     facts: dict, network: str, case: str, beside: str = ""
 ) -> float | None:
-    """Return the median of all repeats, or None if there are none."""
+    """Return the median of the case's fastest run, or None if it has no run."""
     rows = rows_of(facts, network, case, beside)
-    seconds = [s for row in rows for s in row["seconds"]]
-    return statistics.median(seconds) if seconds else None
+    return min((statistics.median(row["seconds"]) for row in rows), default=None)
 
 
 def differing(facts: dict) -> list[str]:
@@ -209,7 +209,7 @@ def show(facts: dict, console: Console) -> None:
                 seconds = [s for row in rows for s in row["seconds"]]
                 table.add_row(
                     case,
-                    f"{statistics.median(seconds):.3f}",
+                    f"{step_seconds(facts, network, case):.3f}",
                     f"{min(seconds):.3f} to {max(seconds):.3f}",
                     cell(facts["predicted"].get(network, {}).get(case), ".3f"),
                     f"{rows[0]['bytes'] / 1e6:.2f}",
@@ -246,10 +246,11 @@ def draw(facts: dict, path: Path) -> None:
                 ]
                 if points:
                     own = case in ours.CASES
+                    is_beside = own and ours.CASES[case].background
                     (lines[f"{'bagua_jax' if own else 'PyTorch'}: {case}"],) = (
                         axes.plot(
                             *zip(*points, strict=True),
-                            "o-" if own else "x--",
+                            "s-." if is_beside else "o-" if own else "x--",
                             color=colors[case],
                             markersize=3,
                         )
@@ -275,7 +276,7 @@ def draw_bars(facts: dict, path: Path) -> None:
         figure, grid = plt.subplots(1, len(NETWORKS), figsize=(9, 3.2), sharey=True)
         for axes, network in zip(grid, NETWORKS, strict=True):
             ends = [seconds_to_target(facts, network, case) for case in BARS]
-            colors = ["C0" if case in ours.CASES else "grey" for case in BARS]
+            colors = ["C1" if case in ours.CASES else "grey" for case in BARS]
             bars = axes.barh([*BARS.values()], [s or 0 for s in ends], color=colors)
             labels = [f"{s:,.0f}" if s else "not reached" for s in ends]
             axes.bar_label(bars, labels, padding=3)

@@ -1,5 +1,6 @@
 """Find the mesh of a program, and count the bytes along each of its axes."""
 
+import contextlib
 import math
 import re
 from collections.abc import Mapping
@@ -24,7 +25,10 @@ def mesh_of(step: Any) -> dict[str, int]:
         used = (m[1] for m in re.finditer(r"<@(\w+),", text) if m[1] in meshes)
         axes = re.findall(r'"(.*?)"=(\d+)', meshes.get(next(used, ""), ""))
         return {name: int(size) for name, size in axes}
-    ends = [getattr(step, f"{end}_shardings", None) for end in ("input", "output")]
+    ends = []
+    for end in ("input", "output"):
+        with contextlib.suppress(ValueError):  # JAX's, if the step closes over a Ref
+            ends.append(getattr(step, f"{end}_shardings", None))
     named = (x for x in jax.tree.leaves(ends) if isinstance(x, jax.NamedSharding))
     return next((dict(x.mesh.shape) for x in named if x.mesh.size > 1), {})
 

@@ -126,6 +126,19 @@ def test_unknown_weights_of_branches_and_loops_are_assumed_aloud():
     ]
 
 
+def test_a_step_may_close_over_a_ref():
+    mesh = jax.make_mesh((4,), ("data",), (AxisType.Auto,))
+    x = jax.device_put(jnp.ones((8, 100)), NamedSharding(mesh, P("data")))
+    total = jax.new_ref(jax.device_put(jnp.zeros(100), NamedSharding(mesh, P())))
+
+    def step(x):
+        total[...] += x.sum(0)
+        return 2 * x
+
+    steps = [jax.jit(f).lower(x).compile() for f in (lambda x: 2 * x, step)]
+    assert bagua_jax.audit(*steps).axes == {"data": (0, 600)}
+
+
 def test_wrong_arguments_are_refused():
     with pytest.raises(TypeError, match=r"audit: .* \w+\. Pass jax.jit\(step\).lower"):
         bagua_jax.audit(jax.jit(loss_fn), plain())

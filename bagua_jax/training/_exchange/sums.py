@@ -146,7 +146,7 @@ class Sums:
             terms = Terms(None, needs=needs, size=size, is_bfloat16=is_bfloat16)
             if name == "scatter-add":  # it adds the sum to its first operand
                 start = ins[0]
-                xs[0] = start.terms.parts if start.terms else self.zeros(start.x)
+                xs[0] = self.like(start.terms and start.terms.parts, start.x)
                 (parts,) = self.per_worker(eqn, xs)
                 return [combine([start, Value(None, terms)], parts, start.rest)]
             if name == "ragged_dot_general":
@@ -220,7 +220,7 @@ class Sums:
             if is_padding or i not in linear:  # the padding belongs to the rest
                 xs.append(self.shared(jnp.zeros_like(v.x) if is_padding else v.x))
             else:
-                xs.append(v.terms.parts if v.terms else self.zeros(v.x))
+                xs.append(self.like(v.terms and v.terms.parts, v.x))
             axes.append(None if is_padding or i not in linear else 0)
         parts = self.per_worker(eqn, xs, axes)
         rests = [None] * len(parts)

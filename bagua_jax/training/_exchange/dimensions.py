@@ -110,7 +110,7 @@ def follow_rows(
         dim = chosen[0] if chosen else None
     if dim is None or shape[dim] % (rows.blocks * n):
         return None
-    return Rows(dim, rows.blocks)
+    return Rows(int(dim), rows.blocks)  # parameters of primitives may be NumPy's
 
 
 def fits(rows: Rows | None, shape: tuple[int, ...], n: int) -> bool:

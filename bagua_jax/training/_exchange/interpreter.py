@@ -309,7 +309,8 @@ class Interpreter:
         line = jaxprs.describe(place[0])
         name = lambda: f"the exact gather of {weight.name or 'the array'} for {line()}"  # noqa: E731
         if not weight.is_kept_exact:
-            self.note((*place, "weight"), Traffic(name, size, size, WEIGHTS))
+            sent = size / weight.repeats
+            self.note((*place, "weight"), Traffic(name, sent, sent, WEIGHTS))
 
     def note_factors(self, eqn: Any, ins: list[Value]) -> None:
         """Account for the sharded weights that each worker's term is multiplied by."""

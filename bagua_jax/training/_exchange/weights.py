@@ -8,6 +8,7 @@ it is computed.
 import collections
 import dataclasses
 import itertools
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -44,6 +45,7 @@ class Weight:
         is_kept_exact: whether the user has asked for an exact gather.
         is_layer: whether it is one of several slices of the parameter.
         name: the parameter's name.
+        repeats: how often broadcasts have repeated each element; XLA gathers it once.
     """
 
     layout: Layout
@@ -52,6 +54,7 @@ class Weight:
     is_kept_exact: bool = False
     is_layer: bool = False
     name: str = dataclasses.field(default="", compare=False)
+    repeats: float = dataclasses.field(default=1, compare=False)
 
     def sliced(self) -> "Weight | None":
         """Describe one step of a ``scan`` over the first dimension."""
@@ -97,7 +100,8 @@ def _moved(eqn: Any, operand: int, weight: Weight, shape: tuple) -> Weight | Non
             return None
     is_layer = weight.is_layer or bool(np.prod(shape) < np.prod(old))
     changes = {"layout": tuple(layout), "order": tuple(order), "is_layer": is_layer}
-    return dataclasses.replace(weight, **changes)
+    repeats = weight.repeats * max(math.prod(shape) / max(math.prod(old), 1), 1)
+    return dataclasses.replace(weight, repeats=repeats, **changes)
 
 
 def factors(jaxpr: Any, layouts: Sequence[Layout | None]) -> dict[Any, list[Any]]:

@@ -236,6 +236,20 @@ def test_fsdp_names_exact_gathers_and_sends_terms_before_a_sharded_factor():
     step(dense, exchange=CODEC, gather_weights={"w": None})
 
 
+def test_a_gain_that_is_broadcast_to_the_rows_causes_no_warning():
+    def loss_fn(p, x):  # as in haliax and flax, with NumPy's integers for dimensions
+        x = lax.broadcast_in_dim(x, (1, *x.shape), np.arange(1, 1 + x.ndim))
+        return jnp.mean(jnp.tanh(x * jnp.broadcast_to(p["gain"], x.shape) @ p["w"]))
+
+    params = put(LINE(), {"w": W, "gain": W[0]}, P("data"))
+    args = params, put(LINE(), np.tile(X, (16, 1)), P("data"))
+    options = {"exchange": CODEC, "gather_weights": CODEC, "shardings": P("data")}
+    take = bagua_jax.value_and_grad(loss_fn, Workers.on(LINE(), "data"), **options)
+    plain, small = (compile_step(f, *args) for f in (jax.value_and_grad(loss_fn), take))
+    assert distance(small(*args), plain(*args)) < 0.05
+    assert sent(small) < 0.35 * sent(plain)
+
+
 @pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
 @pytest.mark.parametrize("is_named", [False, True])
 def test_a_batch_in_the_differentiated_tree_stays_on_its_workers(kind, is_named):

@@ -19,7 +19,7 @@ exact = gradient_allreduce(axis_name="data")  # new
 
 class Net(nnx.Module):
     def __init__(self, rngs):
-        self.first = nnx.Linear(8, 32, rngs=rngs)
+        self.first = nnx.Linear(64, 32, rngs=rngs)
         self.norm = nnx.BatchNorm(32, rngs=rngs)
         self.dropout = nnx.Dropout(0.1, rngs=rngs)
         self.last = nnx.Linear(32, 1, rngs=rngs)
@@ -45,7 +45,7 @@ optimizer = nnx.Optimizer(model, tx, wrt=nnx.Param)
 rng = np.random.default_rng(0)
 losses = []
 for _ in range(20):
-    x = np.float32(rng.normal(size=(64, 8)))
+    x = np.float32(rng.normal(size=(64, 64)))
     batch = jax.device_put((x, x.mean(1)), NamedSharding(mesh, P("data")))
     losses.append(float(train_step(model, optimizer, *batch)))
 print(f"loss {losses[0]:.3f}, then {losses[-1]:.3f}")

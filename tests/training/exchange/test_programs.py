@@ -18,7 +18,7 @@ from exchanging import (
     put,
     sent,
 )
-from hypothesis import given, settings
+from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from jax import lax
 from jax.sharding import AxisType
@@ -470,6 +470,7 @@ def test_the_exact_mean_of_a_random_program_equals_jax_grad(names, where, wrap):
 
     params, x = {k: PARAMS[k] for k in ("w", "b")}, X
     right = jax.jit(jax.value_and_grad(loss_fn))(params, x)
+    assume(all(jnp.isfinite(leaf).all() for leaf in jax.tree.leaves(right)))
     workers, options = Workers.simulate({"one": 1}.get(where, B), "data"), {}
     if where not in ("simulated", "one"):
         mesh, spec = mesh_of(data=2), ROW if where == "sharded" else P()

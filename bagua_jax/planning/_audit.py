@@ -22,6 +22,7 @@ MIN_GAIN = 1.05
 """The smallest predicted gain for which a change is advised."""
 
 _SPEEDS = np.geomspace(1e-3, 1e4, 701)  # Gbit/s per GPU at which steps are compared
+_FAST = 400.0  # Gbit/s per GPU
 _ROUNDS = 3  # the most further links for which both steps are compiled
 _TRACE = "Pass jax.jit(step).trace(*args); the arguments may be ShapeDtypeStructs."
 
@@ -208,12 +209,16 @@ def _times(
     known = [[step for step, _ in each] for each in tried]
     below = _pays_below(known[0], known[1], plain.gbit)
     # XLA orders the instructions differently for each link. That helps the plain step
-    # most, so the estimate is too high: compile for a slower link.
-    for _ in range(_ROUNDS):
+    # most, so the estimate is too high: compile for a slower link. A gain on every
+    # link is believed only if it holds for a fast one.
+    for _ in range(_ROUNDS * (cluster.num_nodes > 1)):
         links = [step.gbit for step in known[1]]
-        if not 0 < below < np.inf or any(0.8 < below / x < 1.25 for x in links):
+        if below == np.inf and max(links) < 0.8 * _FAST:
+            gbit = _FAST
+        elif not 0 < below < np.inf or any(0.8 < below / x < 1.25 for x in links):
             break
-        gbit = (below * max((x for x in links if x < below), default=below)) ** 0.5
+        else:
+            gbit = (below * max((x for x in links if x < below), default=below)) ** 0.5
         there = constants._replace(nic_speed_gbps=gbit / 8)
         known[0] += [compile(0, there, flags)[0] for flags in FLAGS]
         flags = min(known[1], key=lambda step: step.at(gbit)).flags

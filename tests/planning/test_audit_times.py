@@ -182,3 +182,15 @@ def test_a_compiled_step_is_refused_and_a_missing_compiler_is_named(monkeypatch)
     monkeypatch.setitem(planning.compiling._PLUGINS, "cuda", ("no-such-plugin",))
     with pytest.raises(planning.MissingCompiler, match=r"audit: .*\[plan-gpu\]"):
         bagua_jax.audit(*steps(), cluster="8:h100")
+
+
+def test_a_gain_on_every_link_is_checked_on_a_fast_one(monkeypatch):
+    def predict(name, cluster, links, flags):
+        """On slow links the plain step also waits for something that is no transfer."""
+        gbit = 8 * links.nic_speed_gbps
+        seconds = 1 + 0.5 * (name == "plain" and gbit < 100)
+        return Step(seconds, 0.0, 0, flags, gbit, (), ()), None
+
+    monkeypatch.setattr(_audit, "predict", predict)
+    times, _ = _audit._times(["plain", "new"], CLUSTER, planning.Constants(10 / 8))
+    assert times.gain == 1.5 and times.pays_below < 400

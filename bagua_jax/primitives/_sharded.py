@@ -51,7 +51,9 @@ def scatter_sum(
     Communication:
         A reduce-scatter over ``near``, and an all-to-all of codes over ``far``. The
         sums of blocks that some axes do not shard are then gathered over these axes, as
-        in :func:`gather`.
+        in :func:`gather`. If ``far`` has two workers and shards no block, one
+        all-gather of the codes has the bytes of both hops. Each worker then rounds the
+        sums as their owners would, so the numbers are the same.
     """
     axes = (*far, *near)
     others = [tuple(a for a in axes if a not in own) for own in owners]
@@ -67,14 +69,19 @@ def scatter_sum(
         scatter = functools.partial(lax.psum_scatter, scatter_dimension=1, tiled=True)
         tables = _exact_hop(lambda x: scatter(x, near), tables)
     tables = [table[:, 0] for table in tables]
-    arrived = tables
-    if far:
-        axis: Any = far[0] if len(far) == 1 else far
-        swap = functools.partial(_all_to_all, axis=axis)
-        salt = lax.axis_index(axis)
-        arrived = _compressed_hop(swap, tables, compressor, gates[0], salt)
-    sums = [rows.astype(wide_dtype(rows)).sum(0) for rows in arrived]
-    whole = gather(sums, others, compressor, far, [b.dtype for b in blocks], gates[1])
+    dtypes, salt = [b.dtype for b in blocks], lax.axis_index(far) if far else 0
+    if axis_size(far) == 2 and not any(a in far for own in owners for a in own):
+        both = _compressed_hop(_collect(far), tables, compressor, gates[0], salt)
+        sums = [x.astype(wide_dtype(x)).reshape(2, 2, -1).sum(0) for x in both]
+        rows = list(map(narrow, sums, dtypes))
+        rows = _compressed_hop(lambda codes: codes, rows, compressor, jnp.zeros([]))
+        whole = _gather_near(list(map(narrow, rows, dtypes)), others, far)
+    else:
+        if far:
+            swap = functools.partial(_all_to_all, axis=far[0] if len(far) == 1 else far)
+            tables = _compressed_hop(swap, tables, compressor, gates[0], salt)
+        sums = [rows.astype(wide_dtype(rows)).sum(0) for rows in tables]
+        whole = gather(sums, others, compressor, far, dtypes, gates[1])
     return [
         x.reshape(-1)[: block.shape[-1]].astype(wide_dtype(x)) if other else total
         for x, block, other, total in zip(whole, blocks, others, sums, strict=True)
@@ -109,11 +116,23 @@ def gather(
     keys = [tuple(a for a in own if a in far) for own in owners]
     for axes, at in _groups(keys).items():
         if axes:
-            usual = functools.partial(lax.all_gather, axis_name=axes, tiled=True)
-            collect = functools.partial(_two_workers.all_gather, usual, axis=axes)
-            found = _compressed_hop(collect, [rows[i] for i in at], compressor, gate)
+            found = _compressed_hop(
+                _collect(axes), [rows[i] for i in at], compressor, gate
+            )
             for i, x in zip(at, found, strict=True):
                 rows[i] = narrow(x, dtypes[i])
+    return _gather_near(rows, owners, far)
+
+
+def _collect(axes: _Axes) -> Callable[[jax.Array], jax.Array]:
+    usual = functools.partial(lax.all_gather, axis_name=axes, tiled=True)
+    return functools.partial(_two_workers.all_gather, usual, axis=axes)
+
+
+def _gather_near(
+    rows: list[jax.Array], owners: Sequence[_Axes], far: _Axes
+) -> list[jax.Array]:
+    """Complete a gather; each matrix has the vectors of its owners along ``far``."""
     keys = [tuple(a for a in own if a not in far) for own in owners]
     for axes, at in _groups(keys).items():
         if axes:

@@ -47,6 +47,14 @@ def in_mesh_of(x: Any) -> contextlib.AbstractContextManager:
     return jax.sharding.use_abstract_mesh(mesh)
 
 
+def for_this_mesh(x: Any) -> Any:
+    """Retype a scalar that a part with other types of axes has made."""
+    own, context = jax.typeof(x).sharding.mesh, jax.sharding.get_abstract_mesh()
+    if own.empty or own.explicit_axes == context.explicit_axes:
+        return x
+    return jax.reshard(x, NamedSharding(context, P()))
+
+
 @dataclasses.dataclass(frozen=True)
 class Grid:
     """The workers on the mesh of the user's program.

@@ -109,6 +109,21 @@ def test_sends_that_wait_for_products_have_the_right_gradients(specs):
 
 
 @pytest.mark.usefixtures("as_on_accelerators")
+@pytest.mark.parametrize("weights", [None, identity()], ids=["send", "fetch"])
+def test_the_products_of_a_scan_may_have_other_types_of_axes(weights):
+    auto = jax.sharding.auto_axes(net, out_sharding=P("data"))
+    layer = lambda h, w: (h + auto(w, h), None)  # noqa: E731
+    loss_fn = lambda p, x: jnp.mean(lax.scan(layer, x, p)[0] ** 2)  # noqa: E731
+    mesh = mesh_of(AxisType.Explicit, data=4)
+    take = bagua_jax.grad(
+        loss_fn, Workers.on(mesh, "data"), exchange=identity(), gather_weights=weights
+    )
+    with jax.set_mesh(mesh):
+        args = put(mesh, LAYERS, FSDP), put(mesh, X, P("data"))
+        assert distance(jax.jit(take)(*args), jax.jit(jax.grad(loss_fn))(*args)) < 1e-5
+
+
+@pytest.mark.usefixtures("as_on_accelerators")
 def test_products_without_weights_between_layers_close_no_circle_of_ties():
     @jax.checkpoint
     def layer(h, w):

@@ -27,7 +27,7 @@ import jax
 from bagua_jax._internal import jaxprs, replication, ties
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax.training._exchange.dimensions import CONTRACTIONS
-from bagua_jax.training._exchange.grid import in_mesh_of
+from bagua_jax.training._exchange.grid import for_this_mesh, in_mesh_of
 from bagua_jax.training._exchange.pipeline.messages import (
     BEGIN,
     END,
@@ -92,7 +92,8 @@ def tied(
                 if kind := kind_of(eqn):
                     size = len(xs) - GATES[kind]
                     if gates:
-                        xs[size + i] = token
+                        with eqn.ctx.manager:
+                            xs[size + i] = for_this_mesh(token)
                     else:
                         xs[:size] = [_after(token, x) for x in xs[:size]]
                     continue
@@ -233,8 +234,5 @@ def _after(token: jax.Array, x: Any) -> Any:
     """Make an array wait for a token, if that leaves its type as it is."""
     if not replication.varying_axes(token) <= replication.varying_axes(x):
         return x
-    mesh = jax.typeof(x).sharding.mesh
     with in_mesh_of(x):
-        if mesh.explicit_axes != jax.typeof(token).sharding.mesh.explicit_axes:
-            token = jax.reshard(token, jax.NamedSharding(mesh, jax.P()))
-        return ties.after(token, x)
+        return ties.after(for_this_mesh(token), x)

@@ -15,7 +15,7 @@ from jax.interpreters import ad
 
 from bagua_jax._internal import jaxprs
 from bagua_jax._internal.jaxprs import forms
-from bagua_jax.training._exchange.grid import in_mesh_of
+from bagua_jax.training._exchange.grid import for_this_mesh, in_mesh_of
 from bagua_jax.training._exchange.pipeline import deadlines
 from bagua_jax.training._exchange.pipeline.messages import (
     FETCH,
@@ -149,11 +149,10 @@ def run(
     fixed.update(zip(of_consts, consts, strict=True))
 
     def at_step(operation, stack, k, *args, **options):
+        k = length - 1 - k if form.reverse else k
         with in_mesh_of(stack):
-            k = length - 1 - k if form.reverse else k
-            return operation(
-                stack, *args, k, 0, allow_negative_indices=False, **options
-            )
+            at = for_this_mesh(k), 0
+            return operation(stack, *args, *at, allow_negative_indices=False, **options)
 
     def stage(eqns, k, known, wanted):
         """Evaluate a stage for step k; it reads only the inputs that it needs."""

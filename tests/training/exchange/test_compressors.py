@@ -279,11 +279,13 @@ def test_other_axes_of_the_mesh_keep_their_shards(name):
     right, small = jax.jit(jax.value_and_grad(deep()))(LAYERS, X[:16]), step(CODEC)
     assert distance(step(identity())(*args), right) < 1e-5
     assert distance(small(*args), right) < 0.03
-    codes = [c for c in wire.count(small).collectives if c.kind == "all-to-all"]
     n, size = workers.num_workers, LAYERS["up"].size
+    # Two replicas send the bytes of both hops in one.
+    kind, hops = ("all-gather", 2) if n == 2 and not is_fsdp else ("all-to-all", 1)
+    codes = [c for c in wire.count(small).collectives if c.kind == kind]
     own = size + size // sizes.get("model", 1)
     assert sum(c.weight * c.bytes_sent for c in codes if c.dtype == "u8") == (
-        pytest.approx(own * (n - 1) / n, rel=0.07)
+        pytest.approx(hops * own * (n - 1) / n, rel=0.07)
     )
 
 

@@ -170,3 +170,9 @@ def require_weights(
     _require_nonempty(updates, caller)
     _require_same_structure(updates, params, caller)
     replication.require_own_updates(updates, axis_name, caller)
+
+
+def is_pmapped(function: Any) -> bool:
+    """Return whether a function is a result of ``jax.pmap``, which has no own type."""
+    code = getattr(function, "__code__", None)
+    return code is not None and code.co_qualname.startswith("pmap.")

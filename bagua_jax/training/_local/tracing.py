@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from bagua_jax._internal import checks
 from bagua_jax.training._local import calling, explicit_axes, marks, objects, trees
 from bagua_jax.training._local.batches import Input
 from bagua_jax.training._local.marks import CHANGES, DIFFERS
@@ -148,7 +149,7 @@ def _settled(ordinary: Ordinary, k: int, old: Any, new: Any) -> jax.ShapeDtypeSt
 
 
 def _advice(step: Any, error: Exception, inputs: list[Input]) -> str:
-    if hasattr(step, "__code__") and step.__code__.co_qualname.startswith("pmap."):
+    if checks.is_pmapped(step):
         return (
             "local_training: the step must not use jax.pmap. Pass the function inside "
             "of it, without its collectives, with one copy of the state, and with a "

@@ -165,8 +165,8 @@ def _make(
     for_weights = {id(x): x for x in jax.tree.leaves(gather_weights, is_leaf=is_leaf)}
     for compressor in for_weights.values():
         _check_compressor(compressor, "gather_weights", caller)
-    shares = price.share or 0, *map(plain_means.share_of, for_weights.values())
-    is_exact = min(shares) >= 1
+    # A compressor that sends more than float32, such as topk(0.9), is not exact.
+    is_exact = {price.share, *map(plain_means.share_of, for_weights.values())} == {1}
 
     def run(grad_fn, params, /, *args, **kwargs):
         _require_global_view(grid, caller)
@@ -181,8 +181,8 @@ def _make(
         traced = gradient.trace(call, grid, layouts, complain, gathers)
         is_plain = False
         if price.share is not None and len(grid.axes) == 1 and grid.mesh is not None:
-            names, is_idle = trees.names(arrays), is_exact and not state
-            traced, is_plain = _check_devices(grid, traced, names, is_idle, caller)
+            names, may_skip = trees.names(arrays), is_exact and not state
+            traced, is_plain = _check_devices(grid, traced, names, may_skip, caller)
         if loss_scale is None and not price.codec and transforms.has_memory(state):
             _check_scale(traced, caller)
         _check_ranges(exchange, arrays, caller)

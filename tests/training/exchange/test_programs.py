@@ -302,6 +302,18 @@ def test_the_exact_mean_sends_no_more_if_a_workers_devices_divide_rows(kind, exc
     )
 
 
+def test_a_compressor_that_sends_more_than_float32_is_not_taken_for_exact():
+    mesh = mesh_of(AxisType.Explicit, data=2, fsdp=2)
+    args = put(mesh, DENSE), put(mesh, ROWS, P(("data", "fsdp")))
+    with jax.set_mesh(mesh), warnings.catch_warnings(record=True) as said:
+        warnings.simplefilter("always")
+        lossy = bagua_jax.compressors.topk(0.9)
+        take = bagua_jax.value_and_grad(mse, Workers.on(mesh, "data"), exchange=lossy)
+        jax.eval_shape(take, *args)
+    (text,) = [str(w.message) for w in said if "also divided" in str(w.message)]
+    assert "left out" not in text
+
+
 def test_embeddings_and_biases_on_explicit_axes():
     def loss_fn(p, tokens):
         h = p["table"].at[tokens].get(out_sharding=ROW) + p["bias"]

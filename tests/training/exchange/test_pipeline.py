@@ -96,30 +96,33 @@ def test_numbers_and_bytes_are_those_of_the_program_for_cpus(name, layers, monke
     assert sent(moved) <= (1.2 if name == "unrolled" else 1.001) * sent(as_it_is)
 
 
+def with_auto_axes(p, x):
+    auto = jax.sharding.auto_axes(net, out_sharding=P("data"))
+    return jnp.mean(lax.scan(lambda h, w: (h + auto(w, h), None), x, p)[0] ** 2)
+
+
+WAITING = {  # the loss, the type of the axis, the weights' specs, and further options
+    "two hops": (*SHARDED["remat"], P(), {"shardings": P()}),
+    "one hop": (*SHARDED["remat"], FSDP, {"shardings": FSDP}),
+    "auto_axes, send": (with_auto_axes, AxisType.Explicit, FSDP, {}),
+    "auto_axes, fetch": (
+        with_auto_axes,
+        AxisType.Explicit,
+        FSDP,
+        {"gather_weights": identity()},
+    ),
+}
+
+
 @pytest.mark.usefixtures("as_on_accelerators")
-@pytest.mark.parametrize("specs", [P(), FSDP], ids=["two hops", "one hop"])
-def test_sends_that_wait_for_products_have_the_right_gradients(specs):
-    loss_fn, mesh = SHARDED["remat"][0], mesh_of(data=4)
-    take = bagua_jax.grad(
-        loss_fn, Workers.on(mesh, "data"), exchange=identity(), shardings=specs
-    )
+@pytest.mark.parametrize("name", WAITING)
+def test_messages_that_wait_for_products_give_the_right_gradients(name):
+    loss_fn, kind, specs, options = WAITING[name]
+    mesh = mesh_of(kind, data=4)
+    workers = Workers.on(mesh, "data")
+    take = bagua_jax.grad(loss_fn, workers, exchange=identity(), **options)
     with jax.set_mesh(mesh):
         args = put(mesh, LAYERS, specs), put(mesh, X, P("data"))
-        assert distance(jax.jit(take)(*args), jax.jit(jax.grad(loss_fn))(*args)) < 1e-5
-
-
-@pytest.mark.usefixtures("as_on_accelerators")
-@pytest.mark.parametrize("weights", [None, identity()], ids=["send", "fetch"])
-def test_the_products_of_a_scan_may_have_other_types_of_axes(weights):
-    auto = jax.sharding.auto_axes(net, out_sharding=P("data"))
-    layer = lambda h, w: (h + auto(w, h), None)  # noqa: E731
-    loss_fn = lambda p, x: jnp.mean(lax.scan(layer, x, p)[0] ** 2)  # noqa: E731
-    mesh = mesh_of(AxisType.Explicit, data=4)
-    take = bagua_jax.grad(
-        loss_fn, Workers.on(mesh, "data"), exchange=identity(), gather_weights=weights
-    )
-    with jax.set_mesh(mesh):
-        args = put(mesh, LAYERS, FSDP), put(mesh, X, P("data"))
         assert distance(jax.jit(take)(*args), jax.jit(jax.grad(loss_fn))(*args)) < 1e-5
 
 

@@ -97,8 +97,11 @@ def _maps(closed: Any, state: set[tuple], inside: set[tuple]) -> Iterator[_Map]:
 
 def _first_mixing(body: forms.Body, given: list[_Mark], axes: set[str]) -> str:
     found: list[str] = []
+    counted = _counted_dimensions(body)
 
     def rule(eqn, inputs):
+        if dims := counted.get(id(eqn)):
+            inputs = _rows_in_indices(eqn, inputs, dims)
         outputs = _follow(eqn, inputs, axes)
         if outputs is None:
             found.append(
@@ -108,6 +111,48 @@ def _first_mixing(body: forms.Body, given: list[_Mark], axes: set[str]) -> str:
 
     jaxprs.propagate(body, given, lambda each: _NOTHING.union(*each), rule)
     return next(iter(found), "")
+
+
+def _counted_dimensions(body: forms.Body) -> dict[int, _Mark]:
+    """Find the dimensions that gathers index with 0, 1, 2, ..., by ``id(eqn)``.
+
+    Here a mark holds the columns of an array of indices that count in this way.
+    """
+    found: dict[int, _Mark] = {}
+    never = frozenset([-1])  # whether a count is negative, as all indexing asks
+
+    def rule(eqn, inputs):
+        name, mark = eqn.primitive.name, _NOTHING
+        if name == "iota":
+            mark = frozenset([0])
+        elif name in ("broadcast_in_dim", "convert_element_type", "pvary", "reshape"):
+            mark = inputs[0]
+        elif name == "lt" and inputs[0] and getattr(eqn.invars[1], "val", 1) == 0:
+            mark = never
+        elif name == "select_n" and inputs[0] == never:
+            mark = inputs[1]
+        elif name == "concatenate" and eqn.params["dimension"]:
+            mark = frozenset(k for k, x in enumerate(inputs) if 0 in x)
+        elif name == "gather":
+            ndim = len(shape_of(eqn.invars[0]))
+            columns = enumerate(eqn.params["dimension_numbers"].start_index_map)
+            dims = frozenset(d - ndim for k, d in columns if k in inputs[1])
+            found[id(eqn)] = dims & found.get(id(eqn), dims)
+        return [mark] * len(eqn.outvars)
+
+    nothing = [_NOTHING] * len(body.jaxpr.invars)
+    jaxprs.propagate(body, nothing, lambda each: _NOTHING.union(*each), rule)
+    return found
+
+
+def _rows_in_indices(eqn: Any, inputs: list[_Mark], counted: _Mark) -> list[_Mark]:
+    """In ``x[jnp.arange(len(x)), labels]`` each index reads its own row."""
+    source, indices = map(shape_of, eqn.invars)
+    for dim in inputs[0] & counted:
+        if source[dim] in indices[:-1]:
+            own = frozenset([indices.index(source[dim]) - len(indices)])
+            return [inputs[0] - {dim}, inputs[1] or own]
+    return inputs
 
 
 def _follow(eqn: Any, inputs: list[_Mark], axes: set[str]) -> list[_Mark] | None:

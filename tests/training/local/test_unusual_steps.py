@@ -37,6 +37,11 @@ def layers(w, x):
     return lax.scan(lambda h, _: (jnp.tanh(h @ w), None), x, length=2)[0]
 
 
+def picked(w, x, rows=lambda i: i, column=None):
+    labels = x.argmax(1) if column is None else column
+    return mean(jnp.sin((x @ w)[rows(jnp.arange(len(x))), labels]) * x[:, 0])
+
+
 BODIES = {  # a loss, and whether it depends on the size of the shards
     "rows": (lambda w, x: mean(jax.nn.softmax(layers(w, x)) ** 2), False),
     "reshaped": (lambda w, x: mean(jnp.sin((x @ w).reshape(-1, 4).T)), False),
@@ -44,6 +49,16 @@ BODIES = {  # a loss, and whether it depends on the size of the shards
     "global negatives": (
         lambda w, x: mean(jnp.sin(x @ w @ lax.all_gather(x, "data", tiled=True).T)),
         False,
+    ),
+    "labels": (picked, False),
+    "one column": (functools.partial(picked, column=2), False),
+    "labels of the next row": (
+        lambda w, x: picked(w, x, lambda i: (i + 1) % len(i)),
+        True,
+    ),
+    "labels of some first rows": (
+        lambda w, x: picked(w, x, lambda i: jnp.where(i > 0, 0, i)),
+        True,
     ),
     "mixup": (lambda w, x: mean(((x + jnp.roll(x, 1, 0)) @ w) ** 2), True),
     "local statistics": (lambda w, x: mean(((x - x.mean(0)[None]) @ w) ** 2), True),

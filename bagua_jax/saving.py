@@ -4,7 +4,7 @@ import contextlib
 import json
 import os
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -203,6 +203,14 @@ def _to_current_layout(arrays: Mapping[str, Any], like: Any) -> dict[str, Any]:
     return {paths.get(name, named.get(name, name)): x for name, x in found.items()}
 
 
+def _local_paths(like: Any, field: str, paths: set[str]) -> Iterator[list[str]]:
+    """Yield the paths in one field of each state of ``local_training`` in a tree."""
+    for place, node in jax.tree.leaves_with_path(like, is_leaf=is_local_state):
+        if is_local_state(node):
+            start = f"{jax.tree_util.keystr(place)}[{field!r}]"
+            yield [path for path in paths if path.startswith(start)]
+
+
 def _for_each_worker(
     arrays: Mapping[str, Any], likes: Mapping[str, Any], like: Any
 ) -> dict[str, Any]:
@@ -211,15 +219,12 @@ def _for_each_worker(
     These are frozen master weights, so the state has parameters of the same shape.
     """
     arrays = dict(arrays)
-    for place, node in jax.tree.leaves_with_path(like, is_leaf=is_local_state):
-        if is_local_state(node):
-            start = f"{jax.tree_util.keystr(place)}['each']"
-            own = [path for path in likes if path.startswith(start) and path in arrays]
-            stored = {np.shape(arrays[path]) for path in own}
-            for path in own:
-                x, shape = arrays[path], likes[path].shape
-                if shape in stored and shape and np.shape(x) == shape[1:]:
-                    arrays[path] = x[None].repeat(shape[0], 0)
+    for own in _local_paths(like, "each", likes.keys() & arrays):
+        stored = {np.shape(arrays[path]) for path in own}
+        for path in own:
+            x, shape = arrays[path], likes[path].shape
+            if shape in stored and shape and np.shape(x) == shape[1:]:
+                arrays[path] = x[None].repeat(shape[0], 0)
     return arrays
 
 
@@ -231,13 +236,11 @@ def _with_stored_rows(
     It takes a state with a row for each device, or with one for each node.
     """
     likes = dict(likes)
-    for place, node in jax.tree.leaves_with_path(like, is_leaf=is_local_state):
-        if is_local_state(node):
-            start = f"{jax.tree_util.keystr(place)}['exchange']"
-            for path in [p for p in likes if p.startswith(start) and p in arrays]:
-                shape, t = np.shape(arrays[path]), likes[path]
-                if len(shape) == t.ndim and shape[1:] == t.shape[1:]:
-                    likes[path] = jax.ShapeDtypeStruct(shape, t.dtype)
+    for own in _local_paths(like, "exchange", likes.keys() & arrays):
+        for path in own:
+            shape, t = np.shape(arrays[path]), likes[path]
+            if len(shape) == t.ndim and shape[1:] == t.shape[1:]:
+                likes[path] = jax.ShapeDtypeStruct(shape, t.dtype)
     return likes
 
 

@@ -10,6 +10,7 @@ import platform
 import re
 import subprocess
 import sys
+import threading
 from importlib import metadata
 
 import jax
@@ -110,6 +111,19 @@ def test_a_sharded_vmap_of_a_convolution_stays_on_each_device():
     right = jax.jit(jax.vmap(gradient))(*arguments)
     np.testing.assert_allclose(compiled(*arguments), right, atol=1e-3)
     assert not re.search(r" (all-[a-z-]+|collective-permute)\(", compiled.as_text())
+
+
+@fault("training._local.arrivals, which waits in a handler of XLA's FFI")
+def test_a_program_on_cpus_with_a_callback_is_started_without_waiting_for_it():
+    threads = []
+
+    def note(x):
+        threads.append(threading.current_thread())
+        return x
+
+    large = lambda x: jax.pure_callback(note, jax.typeof(x), x @ x) @ x  # noqa: E731
+    jax.jit(large)(np.ones((64, 64), "f")).block_until_ready()
+    assert threading.current_thread() not in threads
 
 
 # --- faults that end or stop a process ---

@@ -113,10 +113,8 @@ def abstract(layout: Layout, n: int) -> LocalState:
 
 
 def resize(layout: Layout, saved: LocalState, like: LocalState) -> LocalState:
-    """Convert a state of any number of workers; see ``LocalStep.resize``."""
+    """Convert a state of another number of workers; see ``LocalStep.resize``."""
     old, fresh = layout.arrays(saved), layout.unwrap(like)
-    if jax.tree.map(np.shape, old) == jax.tree.map(np.shape, fresh):
-        return layout.wrap(layout.put(old))
     nodes, n = len(layout.pick(old.each)[0]), layout.workers.shape[0]
     algorithm, peers = layout.exchange, layout.exchange.peers
     has_rows = [slot.spec[:1] == peers.spec[:] for slot in algorithm.slots]

@@ -42,8 +42,8 @@ from bagua_jax.training.workers import Workers
 
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 _CURE_OF_STATE = (
-    "This state is of version 0.5, or of background=False. To convert it, and average "
-    "the workers once: state = step.resize(state, step.abstract())."
+    "This state is of version 0.5, or of background=False. To convert it, start the "
+    "algorithm again from the workers' mean: state = step.average(state)."
 )
 _CURE_OF_LAYOUT = (
     "Only this library's algorithms are divided, and among several processes only if "
@@ -283,7 +283,7 @@ class LocalStep:
 
         Each new worker starts from the mean of the old ones. The algorithm's state,
         such as the outer momentum and the place in the round, is converted as by
-        :func:`bagua_jax.resize`.
+        :func:`bagua_jax.resize`. A state of as many workers as now stays as it is.
 
         Args:
             saved: the state of the old workers.
@@ -295,6 +295,10 @@ class LocalStep:
         _require_local_state("resize", saved)
         _require_local_state("resize", like)
         self._exchanges.finish()  # see `background.gate`
+        rows = len(self._layout.pick(self._layout.arrays(saved).each)[0])
+        layout = self._layout_of(saved) if rows == self.workers.shape[0] else None
+        if layout and layout.fits(saved):
+            return layout.wrap(layout.unwrap(saved))
         return changing.resize(self._layout, saved, like)
 
     @property

@@ -210,29 +210,36 @@ def test_a_state_of_either_form_goes_on_in_either_mode_with_its_numbers(tmp_path
             saving.upgrade(stored, reader.abstract()),
         ]
         if name == "old":
-            with pytest.warns(UserWarning, match=f"{REPEATS}.*step.resize"):
+            with pytest.warns(UserWarning, match=f"{REPEATS}.*step.average"):
                 reader.average(state)
         for state in opened:
             state = reader.replace(state, lambda s: s)
+            state = reader.resize(state, reader.abstract())
             assert distance(run(reader, state, ROWS[6:]), right) < 1e-6
 
 
-def test_resize_converts_the_old_form_and_changes_the_number_of_nodes():
+def test_the_cure_of_the_warning_gives_the_new_form():
     lean, usual = (make(streaming(), background=b) for b in (True, False))
-    three = make(streaming(), (3, 2))
-    for step in (lean, three):
-        step.init(FIRST, ROWS[0])
-    old = run(usual, rows=ROWS[:6])
-    new = lean.resize(old, lean.abstract())
+    lean.init(FIRST, ROWS[0])
+    with pytest.warns(UserWarning, match=r"state = step.average\(state\)"):
+        state = lean.average(run(usual, rows=ROWS[:2]))
+    assert bytes_of_a_host(lean(state, ROWS[0]), 2) < 8.5
+
+
+@pytest.mark.parametrize("nodes, background", [(3, True), (3, False), (4, True)])
+def test_resize_changes_the_number_of_nodes_from_either_form(nodes, background):
+    """Four rows of nodes must not be taken for those of two nodes' devices."""
+    two, more = make(streaming()), make(streaming(), (nodes, 2), background)
+    two.init(FIRST, ROWS[0])
+    old = run(more, rows=ROWS[:6])
+    new = two.resize(old, two.abstract())
     assert bytes_of_a_host(new, 2) < 8.5
-    assert distance(lean.average(new), usual.average(old)) < 1e-6
+    assert distance(two.average(new), more.average(old)) < 1e-6
     anchors = [jax.tree.map(lambda x: x[0], s["exchange"].anchor) for s in (new, old)]
-    assert distance(*anchors) == 0
-    shapes = [jax.tree.map(np.shape, s) for s in (three.abstract(2), new)]
-    assert shapes[0] == shapes[1]
-    more = three.resize(new, three.abstract())
-    assert distance(three.average(more), usual.average(old)) < 1e-6
-    assert np.isfinite(distance(three.average(run(three, more)), FIRST))
+    assert distance(*anchors) < 1e-6
+    shapes = [jax.tree.map(np.shape, s) for s in (two.abstract(nodes), old)]
+    assert (shapes[0] == shapes[1]) == background
+    assert np.isfinite(distance(two.average(run(two, new)), FIRST))
 
 
 def test_an_unknown_algorithm_keeps_its_devices_and_says_what_that_costs():

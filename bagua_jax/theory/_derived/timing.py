@@ -182,9 +182,15 @@ def _clocks_at(clocks: np.ndarray, period: int, times: np.ndarray) -> np.ndarray
     is_whole = (late == late.round()).all(0)
     is_monotone = (moves >= 0).all(0) | (moves <= 0).all(0)
     is_even = np.isclose(moves, moves[0], rtol=1e-3, atol=0).all(0)
-    slope = np.where((is_whole & is_monotone) | is_even, moves.mean(0), 0)
+    is_counter = (is_whole & is_monotone) | is_even
     base = count - 1 - (count - 1 - times) % period
-    ahead = np.outer((times - base) // period, slope)
+    periods = (times - base) // period
+    ahead = np.outer(periods, np.where(is_counter, moves.mean(0), 0))
+    if span := len(moves) // 2:  # a power such as beta^t approaches its limit
+        earlier, later = np.diff(late[::-span][2::-1], axis=0)
+        q = later / earlier
+        rest = later * q * (1 - q ** (periods[:, None] / span)) / (1 - q)
+        ahead = np.where(is_monotone & ~is_counter & (0 < q) & (q < 1), rest, ahead)
     return clocks[base] + np.where(is_whole, ahead.round(), ahead)
 
 

@@ -227,6 +227,16 @@ def test_random_steps_are_estimated_with_an_error():
     assert (abs(path.total - errors[:31, 0]) <= 4 * path.standard_error + 1e-9).all()
 
 
+def test_rounding_errors_do_not_reach_the_conserved_difference_of_replicas():
+    """They would outgrow a fast decay, and give the rate 1."""
+    make, h = averaged(optax.add_noise(0.1, 0.0, key=0)), SMALL.curvature.mean(0)
+    problem = theory.quadratic(6, h, zeta=1.0, sigma=0.3)
+    rates = np.array([0.5, 0.7, 1.0])
+    found = theory.predict(make, problem, learning_rate=rates, start=3.0)
+    assert found.rate == approx(((1 - np.outer(rates, h)) ** 2).max(1))
+    assert found.largest_learning_rate == approx(2 / h.max(), 2e-3)
+
+
 STREAMING = {"local_steps": 4, "fragments": 1, "staleness": 1}
 PRIVATE = compressors.randk(0.5, mask="private")
 
@@ -286,6 +296,13 @@ def signs_after(steps):
     return optax.GradientTransformation(lambda _: jnp.zeros((), jnp.int32), update)
 
 
+def signs_once_decayed(beta):
+    def update(g, power, _):
+        return jnp.where(power > 1e-3, g, jnp.sign(g)), beta * power
+
+    return optax.GradientTransformation(lambda _: jnp.ones(()), update)
+
+
 NOT_LINEAR = {
     "top-k": compressed(compressors.topk(0.5)),
     "top-k that keeps all of a tiny model": averaged(
@@ -302,6 +319,7 @@ NOT_LINEAR = {
     "adam": averaged(optax.scale_by_adam()),
     "signs after a warm-up": averaged(signs_after(100)),
     "signs after a long warm-up": averaged(signs_after(1_000_000)),
+    "signs when a power has decayed": averaged(signs_once_decayed(0.9999)),
 }
 
 

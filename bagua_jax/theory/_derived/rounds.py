@@ -247,16 +247,22 @@ def _span(
     """
     total, rank, quiet = source, -1, 0
     scale, basis = np.ones(len(source)), np.zeros((len(source), 0))
-    while total.any() and quiet < 2 and rank < len(source):
-        for _ in range(2 if len(matrices) == 1 else 8):
+    patience = 2 if len(matrices) == 1 else 8
+    while total.any() and quiet < patience and rank < len(source):
+        for _ in range(2):
             later = sandwich(matrices, total)
             # In an unstable round, growth must not drown the first directions.
             growth = _growth(later, total)
             total = total + later / max(growth, 1.0)
+        sizes = np.sqrt(total.diagonal().clip(0))
+        is_reached = sizes > 1e-13 * sizes.max()
         if rescale:
-            scale = np.sqrt(total.diagonal().clip(0))
-            scale = np.where(scale > 1e-13 * scale.max(), scale, scale.max())
+            scale = np.where(is_reached, sizes, sizes.max())
         values, axes = np.linalg.eigh(total / np.outer(scale, scale))
+        # Drop rounding errors: in a conserved direction they outgrow all that decays.
+        kept = values > 1e-13 * values[-1]
+        root = (scale * is_reached)[:, None] * axes[:, kept] * np.sqrt(values[kept])
+        total = root @ root.T
         basis = axes[:, values > _FAINT**2 * values[-1]]
         quiet = quiet + 1 if basis.shape[1] <= rank else 0
         rank = max(rank, basis.shape[1])

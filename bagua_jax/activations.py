@@ -6,12 +6,14 @@ do not affect one another. The gradient travels back compressed, too. See
 docs/activations.md.
 """
 
+import math
 import operator
 from collections.abc import Sequence
 from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.sharding import PartitionSpec as P
 from numpy.lib.array_utils import normalize_axis_index
 
 from bagua_jax._internal import replication
@@ -141,19 +143,30 @@ def all_to_all(
         rule += f"{'a multiple of ' * tiled}{n} elements"
         require(x.shape[at] % n == 0 if tiled else x.shape[at] == n, rule, x.shape)
         shape = *x.shape[:at], n, x.shape[at] // n, *x.shape[at + 1 :]
-        return jnp.moveaxis(x.reshape(shape), at, 0)
+        if (spec := _explicit(x)) is not None:  # each device holds a shard of each part
+            sizes = jax.typeof(x).sharding.mesh.shape
+            shards = math.prod(sizes[axis] for axis in jax.tree.leaves(spec[at]))
+            inner = None if shape[at + 1] % shards else spec[at]
+            spec = P(*spec[:at], None, inner, *spec[at + 1 :])
+        return jnp.moveaxis(jnp.reshape(x, shape, out_sharding=spec), at, 0)
 
-    def join(parts):
+    def join(parts, x):
         shape = [*parts.shape[1:]]
         at = normalize_axis_index(concat_axis, len(shape), f"{caller}: concat_axis")
         if not tiled:
             return jnp.moveaxis(parts.squeeze(1 + split_axis % len(shape)), 0, at)
         shape[at] *= n
-        return jnp.moveaxis(parts, 0, at).reshape(shape)
+        return jnp.reshape(jnp.moveaxis(parts, 0, at), shape, out_sharding=_explicit(x))
 
     move, parts = _moves.swap(axes, axis_index_groups), jax.tree.map(split, x)
     parts = _moved(caller, parts, axes, (move, move), compressor, backward, key)
-    return jax.tree.map(join, parts)
+    return jax.tree.map(join, parts, x)
+
+
+def _explicit(x: Any) -> P | None:
+    """Return how Explicit axes of a mesh divide an array, if any does."""
+    spec = jax.typeof(x).sharding.spec
+    return spec if any(spec) else None
 
 
 def _axis(caller: str, axis_name: AxisName) -> tuple[int, tuple[str, ...]]:

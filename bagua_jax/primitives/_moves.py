@@ -8,11 +8,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
+from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal.replication import axis_size, inside_shard_map
+from bagua_jax._internal.replication import axis_size, inside_shard_map, worker_key
 from bagua_jax.compressors import Compressor
 from bagua_jax.primitives import collectives
-from bagua_jax.primitives.payloads import pack, unpack
+from bagua_jax.primitives.payloads import as_row, pack, row_of, unpack
 
 Compressors = tuple[Compressor | None, Compressor | None]
 Keys = tuple[jax.Array | None, jax.Array | None]
@@ -90,16 +91,45 @@ def _send(
     move, compressor, key = moves[0], compressors[0], keys[0]
     if compressor is None:
         return move.send(x)
-    rows = x.reshape(-1, x.shape[-1])
-    like = jax.ShapeDtypeStruct(rows.shape[1:], rows.dtype)
-    own = None if key is None else jax.random.split(key, len(rows))
-    payload = jax.vmap(lambda k, row: compressor.compress(k, row, ())[0])(own, rows)
-    message = move.send(pack(payload))
-    one = jax.tree.map(lambda a: jax.ShapeDtypeStruct(a.shape[1:], a.dtype), payload)
-    rows = jax.vmap(lambda p: compressor.decompress(p, like))(unpack(message, one))
-    if move.has_arrived:  # a payload of zeros need not decode to zeros
-        rows = jnp.where(move.has_arrived(), rows, 0)
-    return rows.reshape(x.shape)
+    send = functools.partial(_send_payloads, move, compressor)
+    explicit = jax.sharding.get_abstract_mesh().explicit_axes
+    if not explicit:
+        return send(x, key)
+    # Each device compresses the shard that it holds, as if all axes were mapped.
+    spec = jax.typeof(x).sharding.spec
+    dividing = tuple(jax.tree.leaves(tuple(spec)))
+
+    def send_shard(x, key):
+        return send(
+            x, key if key is None or not dividing else worker_key(key, dividing)
+        )
+
+    specs = {"in_specs": (spec, P()), "out_specs": spec}
+    return jax.shard_map(send_shard, axis_names=set(explicit), **specs)(x, key)
+
+
+def _send_payloads(
+    move: Move, compressor: Compressor, x: jax.Array, key: jax.Array | None
+) -> jax.Array:
+    like = jax.ShapeDtypeStruct(x.shape[-1:], x.dtype)
+
+    def compress(key, row):
+        return compressor.compress(key, row, ())[0]
+
+    one = jax.eval_shape(compress, key, like)
+
+    def encode(key, row):
+        return pack(as_row(compress(key, row)))[0]
+
+    def decode(message):
+        return compressor.decompress(row_of(unpack(message[None], one)), like)
+
+    for _ in x.shape[:-1]:  # if these axes were merged, XLA would gather their shards
+        encode, decode = jax.vmap(encode), jax.vmap(decode)
+    keys = None if key is None else jax.random.split(key, x.shape[:-1])
+    x = decode(move.send(encode(keys, x)))
+    # A payload of zeros need not decode to zeros.
+    return jnp.where(move.has_arrived(), x, 0) if move.has_arrived else x
 
 
 def _forward(moves, compressors, x, keys):

@@ -222,6 +222,67 @@ def test_meshes_of_two_axes_and_replicated_arguments(axes):
     np.testing.assert_allclose(found[2], right[2], atol=5e-3)
 
 
+def partly_mapped(kind, spec, fn, x):
+    """Return fn's result and gradient, and their program, with only "i" mapped."""
+    own = lambda x: fn(x[0])[None]  # noqa: E731
+    specs = {"in_specs": P("i"), "out_specs": P("i"), "axis_names": {"i"}}
+
+    def both(x):
+        y, back = jax.vjp(jax.shard_map(own, **specs), x)
+        return y, back(y * 0.3)[0]
+
+    with jax.set_mesh(jax.make_mesh((4, 2), ("i", "model"), (kind,) * 2)):
+        x = jax.device_put(x, P("i", *spec))
+        program = jax.jit(both).lower(x).compile()
+        return program(x), program
+
+
+@pytest.mark.parametrize("kind", [AxisType.Explicit, AxisType.Auto])
+@pytest.mark.parametrize("divided", [0, 1, 2])
+@pytest.mark.parametrize(
+    "move",
+    [
+        lambda of, h, **codec: of.ppermute(h, "i", PATH, **codec),
+        lambda of, h, **codec: of.all_to_all(h, "i", 0, 0, tiled=True, **codec),
+        lambda of, h, **codec: of.all_to_all(h, "i", 1, 0, tiled=True, **codec),
+    ],
+    ids=["ppermute", "parts of one row", "parts of two rows"],
+)
+def test_an_axis_that_is_not_mapped_may_divide_the_array(kind, divided, move):
+    spec, x = [None] * divided + ["model"], draw(4, 4, 8, 256)
+    right, _ = partly_mapped(kind, spec, lambda h: move(lax, h), x)
+    found, _ = partly_mapped(kind, spec, lambda h: move(activations, h), x)
+    for ours, theirs in zip(found, right, strict=True):
+        np.testing.assert_allclose(ours, theirs, atol=0.02)
+        assert not np.array_equal(ours, theirs)
+
+
+@pytest.mark.parametrize(
+    ("kind", "divided"),
+    [(AxisType.Explicit, 1), (AxisType.Explicit, 2), (AxisType.Auto, 1)],
+)
+def test_a_device_sends_only_its_shard(kind, divided):
+    send = functools.partial(activations.ppermute, axis_name="i", perm=PATH)
+    spec = [None] * divided + ["model"]
+    _, program = partly_mapped(kind, spec, send, draw(4, 4, 8, 256))
+    shapes = re.findall(r"u8\[(\S+)\]\S* collective-permute\(", program.as_text())
+    sent = [np.prod([*map(int, shape.split(","))]) for shape in shapes]
+    assert sent == [4 * 8 * 128 * 8.5 / 8] * 2
+
+
+def test_shards_of_an_explicit_axis_draw_independently_and_its_copies_alike():
+    def send(h):
+        codec = {"compressor": compressors.randk(0.25), "key": jax.random.key(0)}
+        return activations.ppermute(h, "i", PATH, **codec)
+
+    x = np.ones((4, 2, 256), np.float32)
+    (y, _), _ = partly_mapped(AxisType.Explicit, ["model"], send, x)
+    assert not np.array_equal(*np.asarray(y)[1])
+    (y, _), _ = partly_mapped(AxisType.Explicit, [], send, x)
+    for shard in y.addressable_shards:
+        np.testing.assert_array_equal(shard.data, np.asarray(y)[shard.index])
+
+
 def test_a_second_derivative_passes_through_the_rounding():
     def curvature(move):
         loss = lambda x: jnp.sum(move(x, "i", [(0, 1), (1, 0)]) ** 2)  # noqa: E731

@@ -71,7 +71,9 @@ def find(
     reads = [sums.reads(x) for x in new[: len(types)]]
     others = [k for k, t in enumerate(types) if trees.is_float(t) and k not in params]
     constants = [k for k in params if new[k] == old[k]]
-    ties, lost = Ties([], [], [], []), {}
+    # The new values, unless the step is skipped.
+    updated = [[x for x in _outcomes(new[k]) if x != was] for k, was in enumerate(old)]
+    ties, lost, trained = Ties([], [], [], []), {}, sum(1 << k for k in params)
     for p in params:
         alike = [k for k in others if types[k].shape == types[p].shape]
         moments = [k for k in alike if reads[p] >> k & 1]
@@ -94,11 +96,14 @@ def find(
             not sums.carries(x) >> p & 1 and 1 in map(x.get, anchors)
             for x in _outcomes(new[p])
         )
-        is_read = any(reads[p] >> k & 1 for k in params)
-        if len(exact) == 1 and (is_rebuilt or not is_read):
-            large = [k for k in others if types[k].size >= types[p].size]
-            if sources := [k for k in large if reads[p] >> k & 1]:
-                lost[p] = sources
+        large = [k for k in others if types[k].size >= types[p].size]
+        sources = [k for k in large if reads[p] >> k & 1]
+        # An L2 term brings the old weights into the gradient, which a source adds to
+        # its own old value. That does not keep them.
+        added = {u for k in sources for x in updated[k] for u in sums.added(x, k)}
+        is_read = any(sums.reaches(trained, x, added) for x in updated[p] or [old[p]])
+        if len(exact) == 1 and sources and (is_rebuilt or not is_read):
+            lost[p] = sources
     for p, sources in itertools.islice(lost.items(), 1):
         warning.warn(
             f"local_training: the step computes state{names[p]} from "
@@ -154,10 +159,15 @@ def _choose(predicate: _Sum, no: _Sum, yes: _Sum) -> _Sum:
     return _add(no, _times(predicate, _add(yes, no, -1)))
 
 
+def _unknowns(*sums: _Sum) -> set[int]:
+    """Return the unknowns of sums, without the predicates."""
+    return {u for term in itertools.chain(*sums) for u in term if u >= 0}
+
+
 def _leaves(of_unknowns: Sequence[int], sums: Sequence[_Sum]) -> int:
     bits = 0
-    for unknown in frozenset().union(*itertools.chain(*sums)):
-        bits |= of_unknowns[unknown] if unknown >= 0 else 0
+    for unknown in _unknowns(*sums):
+        bits |= of_unknowns[unknown]
     return bits
 
 
@@ -167,10 +177,16 @@ class _Sums:
     def __init__(self):
         self._reads: list[int] = []  # of each unknown, with a bit for each leaf
         self._carries: list[int] = []
+        self._operands: list[set[int]] = []  # the unknowns that it is computed from
 
     def unknown(
-        self, reads: int, is_predicate: bool = False, carries: int = -1
+        self,
+        reads: int,
+        is_predicate: bool = False,
+        carries: int = -1,
+        operands: Sequence[_Sum] = (),
     ) -> _Sum:
+        self._operands.append(_unknowns(*operands))
         self._reads.append(reads)
         self._carries.append(reads & carries)
         number = len(self._reads) - 1
@@ -183,6 +199,23 @@ class _Sums:
     def carries(self, *sums: _Sum) -> int:
         """Return those of :meth:`reads` that are not multiplied by another array."""
         return _leaves(self._carries, sums)
+
+    def added(self, x: _Sum, leaf: int) -> set[int]:
+        """If a value reads a leaf, return its computed terms that do not."""
+        if not self.reads(x) >> leaf & 1:
+            return set()
+        computed = (u for u in _unknowns(x) if self._operands[u])
+        return {u for u in computed if not self._reads[u] >> leaf & 1}
+
+    def reaches(self, leaves: int, x: _Sum, avoided: set[int]) -> bool:
+        """Return whether a value reads one of the leaves, not through some unknowns."""
+        seen, found = set(avoided), _unknowns(x)
+        while found := {u for u in found - seen if self._reads[u] & leaves}:
+            if not all(self._operands[u] for u in found):  # the leaf itself
+                return True
+            seen |= found
+            found = set().union(*(self._operands[u] for u in found))
+        return False
 
     def run(self, body: forms.Body, inputs: Sequence[_Sum]) -> list[_Sum]:
         consts = [self.unknown(0) for _ in body.consts]
@@ -210,7 +243,7 @@ class _Sums:
         is_product = eqn.primitive.name in ("mul", "div") and all(map(self.reads, xs))
         is_product = is_product and all(v.aval.shape for v in eqn.invars)
         carries = 0 if is_product else self.carries(*xs)
-        return [self.unknown(reads, dtype == jnp.bool_, carries) for dtype in dtypes]
+        return [self.unknown(reads, t == jnp.bool_, carries, xs) for t in dtypes]
 
     def _exactly(self, eqn: Any, xs: list[_Sum]) -> list[_Sum] | None:
         name, form = eqn.primitive.name, forms.nested(eqn)

@@ -284,9 +284,14 @@ if hasattr(contrib, "madgrad"):  # optax 0.2.6 lacks it
     OPTIMIZERS["madgrad"] = contrib.madgrad(0.01), False
 
 
-def regression(tx):
+def gradient(w, x, l2):
+    penalty = lambda w: l2 * jnp.sum(w**2) if l2 else 0  # noqa: E731
+    return jax.grad(lambda w: jnp.mean((x @ w - 1) ** 2) + penalty(w))(w)
+
+
+def regression(tx, l2=0):
     def train_step(state, x):
-        grads = jax.grad(lambda w: jnp.mean((x @ w - 1) ** 2))(state["params"])
+        grads = gradient(state["params"], x, l2)
         updates, opt = tx.update(grads, state["opt"], state["params"])
         return {"params": optax.apply_updates(state["params"], updates), "opt": opt}
 
@@ -294,14 +299,69 @@ def regression(tx):
     return train_step, {"params": first, "opt": tx.init(first)}
 
 
-@pytest.mark.parametrize("name", OPTIMIZERS)
-def test_an_optimizer_that_would_undo_the_exchange_causes_a_warning(name):
-    tx, forgets = OPTIMIZERS[name]
-    train_step, state = regression(tx)
+def undoing_warnings(train_step, state):
     with warnings.catch_warnings(record=True) as said:
         warnings.simplefilter("always")
         wrap(train_step, 4, AVERAGE).init(jax.eval_shape(lambda: state), draw(8, 8))
-    assert ["undoes every exchange" in str(w.message) for w in said] == [True] * forgets
+    return ["undoes every exchange" in str(w.message) for w in said]
+
+
+@pytest.mark.parametrize("l2", [0, 1e-4])
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_an_optimizer_that_would_undo_the_exchange_causes_a_warning(name, l2):
+    tx, forgets = OPTIMIZERS[name]
+    assert undoing_warnings(*regression(tx, l2)) == [True] * forgets
+
+
+def flat_master(w, m, a, g):
+    m = m - 0.1 * g.ravel()
+    return m.reshape(w.shape), m, a
+
+
+def schedule_free(y, m, a, g):
+    m = m - 0.1 * g.ravel()
+    a = a + (m.reshape(a.shape) - a) / 7
+    return 0.9 * a + 0.1 * m.reshape(a.shape), m, a
+
+
+def decayed_momentum(w, m, a, g):
+    a = 0.9 * a + g
+    return 0.999 * w - 0.1 * a, m, a
+
+
+def fista(y, m, a, g):
+    new = jnp.clip(y - 0.1 * g, -1, 1)
+    return new + 0.9 * (new - a), m, new
+
+
+def heavy_ball(w, m, a, g):
+    new = jnp.clip(w - 0.1 * g + 0.9 * a, -1, 1)
+    return new, m, new - w
+
+
+RULES = {flat_master: True, schedule_free: True}
+RULES |= {decayed_momentum: False, fista: False, heavy_ball: False}
+
+
+@pytest.mark.parametrize("guard", ["none", "where", "cond"])
+@pytest.mark.parametrize("l2", [0, 1e-4])
+@pytest.mark.parametrize("rule", RULES)
+def test_a_handwritten_rule_warns_if_it_forgets_a_change_of_weights(rule, l2, guard):
+    def train_step(state, x):
+        g = gradient(state["params"], x, l2)
+        new = dict(zip(first, rule(*map(state.get, first), g), strict=True))
+        if guard == "where":
+            return jax.tree.map(lambda *x: jnp.where(g.sum() < 1e9, *x), new, state)
+        if guard == "cond":
+            return jax.lax.cond(g.sum() < 1e9, lambda: new, lambda: state)
+        return new
+
+    w = draw(8, 2) / 10
+    first = {"params": w, "m": w.ravel(), "a": w}
+    assert undoing_warnings(train_step, first) == [True] * RULES[rule]
+    x, moved = np.zeros((8, 8), np.float32), first | {"params": w + 0.01}
+    kept = train_step(moved, x)["params"] - train_step(first, x)["params"]
+    assert (np.abs(kept).max() < 1e-4) == RULES[rule]
 
 
 def test_an_exchange_lasts_if_the_optimizers_arrays_are_selected_too():

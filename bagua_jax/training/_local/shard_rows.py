@@ -6,6 +6,7 @@ adds up the rows and then sums over the shards. Mixup, local negatives and local
 statistics do change. A doubt costs a warning.
 """
 
+import functools
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -48,13 +49,31 @@ def warn_if_divided_twice(
     """
     n, shapes = workers.shape[0], {x.shape for x in state}
     inside = {*getattr(workers.mesh, "shape", {}).items()} - {(workers.axes[0], n)}
-    for found in _maps(jaxpr, shapes, inside) if n > 1 else ():
+    own = [*_shard_maps(jaxpr)] if n > 1 else []
+
+    @functools.cache
+    def with_all_rows(k: int) -> Any:
+        whole = trace_whole()
+        found = [] if whole is None else [*_shard_maps(whole)]
+        is_same = len(found) == len(own) and len(found[k].invars) == len(own[k].invars)
+        return found[k] if is_same else None
+
+    def has_rows(k: int, operand: int) -> bool:
+        """Tell a batch from an array of the state with the same shape: it grows."""
+        if (shape := shape_of(own[k].invars[operand])) not in shapes:
+            return True
+        whole = with_all_rows(k)
+        return whole is not None and shape_of(whole.invars[operand]) != shape
+
+    for k, eqn in enumerate(own):
+        is_batch = functools.partial(has_rows, k)
+        if (found := _analyse(eqn, is_batch, inside)) is None:
+            continue
         mixing = found.mixing
         if not mixing and found.rows == 1:  # JAX does not even trace a roll of one row
-            mixing = "its body"
-            if (whole := trace_whole()) is not None:
-                same = [x for x in _maps(whole, shapes, inside) if x.line == found.line]
-                mixing = next((x.mixing for x in same if x.mixing), "")
+            whole = with_all_rows(k)
+            again = whole and _analyse(whole, is_batch, inside)
+            mixing = again.mixing if again else "its body"
         if mixing:
             warning.warn(
                 "local_training: each worker divides its own rows again for the "
@@ -68,31 +87,41 @@ def warn_if_divided_twice(
             )
 
 
-def _maps(closed: Any, state: set[tuple], inside: set[tuple]) -> Iterator[_Map]:
-    """Analyse the forward pass; arrays with the shapes of the state have no rows."""
+def _shard_maps(closed: Any) -> Iterator[Any]:
+    """Yield the outermost ``shard_map`` equations of the forward pass."""
     for eqn in forms.Body.of(closed).jaxpr.eqns:
         if "transpose(" in str(eqn.source_info.name_stack):
             continue
-        if not isinstance(form := forms.nested(eqn), forms.ShardMap):
-            for inner in jaxprs.called(eqn):
-                yield from _maps(inner, state, inside)
+        if isinstance(forms.nested(eqn), forms.ShardMap):
+            yield eqn
             continue
-        axes = {a for a, size in {*form.mesh.shape.items()} - inside if size > 1}
-        given, rows, used = [], [], set()
-        for outer, var, spec in zip(
-            eqn.invars, form.body.jaxpr.invars, form.in_specs, strict=True
-        ):
-            cuts = {a: placing.dimension_of(spec, a) for a in axes & form.axes}
-            cuts = {a: d for a, d in cuts.items() if d is not None}
-            if not cuts or shape_of(outer) in state:
-                given.append(_NOTHING)
-                continue
-            given.append(frozenset([min(cuts.values()) - len(shape_of(var))]))
-            rows.append(shape_of(var)[min(cuts.values())])
-            used.update(cuts)
-        if rows:
-            mixing = _first_mixing(form.body, given, used)
-            yield _Map(marks.line(eqn) or "the step", used, rows[0], mixing)
+        for inner in jaxprs.called(eqn):
+            yield from _shard_maps(inner)
+
+
+def _analyse(
+    eqn: Any, has_rows: Callable[[int], bool], inside: set[tuple]
+) -> _Map | None:
+    """Describe a ``shard_map`` if it divides an operand that has rows."""
+    form = forms.nested(eqn)
+    assert isinstance(form, forms.ShardMap)
+    axes = {a for a, size in {*form.mesh.shape.items()} - inside if size > 1}
+    given, rows, used = [], [], set()
+    for i, (var, spec) in enumerate(
+        zip(form.body.jaxpr.invars, form.in_specs, strict=True)
+    ):
+        cuts = {a: placing.dimension_of(spec, a) for a in axes & form.axes}
+        cuts = {a: d for a, d in cuts.items() if d is not None}
+        if not cuts or not has_rows(i):
+            given.append(_NOTHING)
+            continue
+        given.append(frozenset([min(cuts.values()) - len(shape_of(var))]))
+        rows.append(shape_of(var)[min(cuts.values())])
+        used.update(cuts)
+    if not rows:
+        return None
+    mixing = _first_mixing(form.body, given, used)
+    return _Map(marks.line(eqn) or "the step", used, rows[0], mixing)
 
 
 def _first_mixing(body: forms.Body, given: list[_Mark], axes: set[str]) -> str:

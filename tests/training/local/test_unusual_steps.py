@@ -67,7 +67,7 @@ BODIES = {  # a loss, and whether it depends on the size of the shards
 }
 
 
-@pytest.mark.parametrize("rows", [1, 3])
+@pytest.mark.parametrize("rows", [1, 3, 4])  # with 4, the batch has the weights' shape
 @pytest.mark.parametrize("name", BODIES)
 def test_smaller_shards_cause_a_warning_if_they_change_the_result(name, rows):
     (body, differs), mesh = BODIES[name], make_mesh((2,), ("data",))
@@ -79,6 +79,20 @@ def test_smaller_shards_cause_a_warning_if_they_change_the_result(name, rows):
         )
     text = f"rows of a shard are {rows} instead of {2 * rows}"
     assert [text in str(w.message) for w in said] == [True] * differs
+
+
+def test_sharded_weights_with_the_shape_of_the_batch_have_no_rows():
+    mesh = make_mesh((2,), ("data",))
+
+    @functools.partial(jax.shard_map, mesh=mesh, in_specs=P("data"), out_specs=P())
+    def loss(w, x):
+        return mean(x @ lax.all_gather(w - w.mean(0)[None], "data", tiled=True))
+
+    step = wrap(lambda s, x: (s, loss(s["params"], x)), mesh, batch_axes=0)
+    with warnings.catch_warnings(record=True) as said:
+        warnings.simplefilter("always")
+        step.init({"params": jax.ShapeDtypeStruct((8, 8), "float32")}, draw(16, 8))
+    assert not [w for w in said if "rows of a shard" in str(w.message)]
 
 
 def test_on_an_axis_of_their_own_the_workers_keep_the_plain_shards():

@@ -6,7 +6,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.sharding import NamedSharding, SingleDeviceSharding
+from jax.sharding import NamedSharding, Sharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax.processes import shard_files
@@ -81,7 +81,7 @@ def _is_new(sources: list) -> bool:
     return all(isinstance(x, np.ndarray) and x.flags.writeable for x in sources)
 
 
-def _pinned(shard: jax.Array) -> SingleDeviceSharding:
+def _pinned(shard: jax.Array) -> Sharding:
     """Return the pinned memory of a shard's device, or else its own memory."""
     (device,) = shard.devices()
     kinds = {memory.kind for memory in device.addressable_memories()}

@@ -124,7 +124,11 @@ def _await_all(folder: str, status: int, limit: float = math.inf) -> dict[int, i
                 break
             if waited > patience:
                 patience = math.inf
-                _say(f"bagua_jax: waiting for the processes {late} to end too.")
+                _say(
+                    f"bagua_jax: waiting for the processes {late} to end too. If they "
+                    "still train, they wait for this one: all must call the step "
+                    "equally often. To end them all, use sys.exit(1)."
+                )
             time.sleep(min(_POLL_SECONDS, 0.01 + waited / 20))
     return found
 

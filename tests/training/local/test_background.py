@@ -1,7 +1,6 @@
 """Test ``background=True`` and ``not_finite="report"`` in one process."""
 
 import pickle
-import time
 
 import jax
 import jax.numpy as jnp
@@ -285,17 +284,14 @@ def test_a_slow_exchange_is_reported_once_and_changes_no_number(monkeypatch):
     monkeypatch.setattr(waiting, "_LARGEST_SHARE", 0.0)
     monkeypatch.setattr(waiting, "_LEAST_SECONDS", 0.1)
 
-    def slow(x):
-        time.sleep(0.6)
-        return x
+    def slow(move):  # no callback: jax 0.12 would wait for it when the program starts
+        y = jax.lax.fori_loop(0, 30_000_000, lambda _, y: jnp.sin(y), move.sum())
+        return jnp.where(y > 1, 0, -move)
 
     first = {"params": draw(8)}
     options = {"fragments": 1, "staleness": 1}
-    step = make(
-        streaming(outer_optimizer=with_callback(slow), **options),
-        (2, 1),
-        background=True,
-    )
+    outer = optax.stateless(lambda moves, _: jax.tree.map(slow, moves))
+    step = make(streaming(outer_optimizer=outer, **options), (2, 1), background=True)
     with pytest.warns(UserWarning, match="the steps have waited") as said:
         state = run(step, first, np.tile(ROWS, (2, 1)))
     right = make(streaming(outer_optimizer=optax.sgd(1.0), **options), (2, 1))

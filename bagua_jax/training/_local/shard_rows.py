@@ -58,22 +58,24 @@ def warn_if_divided_twice(
         is_same = len(found) == len(own) and len(found[k].invars) == len(own[k].invars)
         return found[k] if is_same else None
 
-    def has_rows(k: int, operand: int) -> bool:
-        """Tell a batch from an array of the state with the same shape: it grows."""
-        if (shape := shape_of(own[k].invars[operand])) not in shapes:
+    def has_rows(k: int, operand: int, shard: int) -> bool:
+        """Tell rows from weights of their shape, and from residuals: they grow."""
+        shape = shape_of(own[k].invars[operand])
+        if shape not in shapes and shard != 1:
             return True
-        whole = with_all_rows(k)
-        return whole is not None and shape_of(whole.invars[operand]) != shape
+        if (whole := with_all_rows(k)) is None:
+            return shape not in shapes
+        return shape_of(whole.invars[operand]) != shape
 
     for k, eqn in enumerate(own):
         is_batch = functools.partial(has_rows, k)
         if (found := _analyse(eqn, is_batch, inside)) is None:
             continue
         mixing = found.mixing
-        if not mixing and found.rows == 1:  # JAX does not even trace a roll of one row
+        if found.rows == 1:  # JAX traces no roll of one row, and may squeeze it away
             whole = with_all_rows(k)
             again = whole and _analyse(whole, is_batch, inside)
-            mixing = again.mixing if again else "its body"
+            mixing = again.mixing if again else mixing or "its body"
         if mixing:
             warning.warn(
                 "local_training: each worker divides its own rows again for the "
@@ -100,7 +102,7 @@ def _shard_maps(closed: Any) -> Iterator[Any]:
 
 
 def _analyse(
-    eqn: Any, has_rows: Callable[[int], bool], inside: set[tuple]
+    eqn: Any, has_rows: Callable[[int, int], bool], inside: set[tuple]
 ) -> _Map | None:
     """Describe a ``shard_map`` if it divides an operand that has rows."""
     form = forms.nested(eqn)
@@ -112,7 +114,7 @@ def _analyse(
     ):
         cuts = {a: placing.dimension_of(spec, a) for a in axes & form.axes}
         cuts = {a: d for a, d in cuts.items() if d is not None}
-        if not cuts or not has_rows(i):
+        if not cuts or not has_rows(i, shape_of(var)[min(cuts.values())]):
             given.append(_NOTHING)
             continue
         given.append(frozenset([min(cuts.values()) - len(shape_of(var))]))

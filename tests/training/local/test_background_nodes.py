@@ -144,7 +144,8 @@ def test_a_node_has_the_numbers_that_it_has_without_the_background(row):
     step = make(row.make(AXES))
     found = run(step, first)
     right = run(make(row.make(AXES), (2, 1 + is_exact), background=False), first)
-    assert step._layout.parts == 1 + is_exact
+    is_whole = not is_exact or "edit-" in ids([row])[0]  # shards would change its state
+    assert step._layout.parts == (1 if is_whole else 2)
     assert jax.tree.structure(found) == jax.tree.structure(right)
     # Another rounding can change a code.
     assert distance(found["each"], right["each"]) < (1e-5 if is_exact else 3e-4)

@@ -11,13 +11,14 @@ from typing import Any
 import jax
 import platformdirs
 
-from bagua_jax import processes
+from bagua_jax import Workers, processes
 from bagua_jax._internal import accelerators
 from bagua_jax.elastic import _compile_cache
-from bagua_jax.experiments.config import ExperimentConfig
+from bagua_jax.experiments.config import ExperimentConfig, Run
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.runs._processes import supervise
 from bagua_jax.experiments.runs._training import recovery
+from bagua_jax.processes.devices import evenly
 from bagua_jax.processes.joining import HEARTBEAT_SECONDS, SLOW_LINK_SECONDS
 
 _MAX_SIMULATED = 256
@@ -57,6 +58,17 @@ def prepare(config: ExperimentConfig) -> None:
             f"({found[0].device_kind}). Use another number of workers, or --where "
             "simulate."
         )
+
+
+def make_workers(run: Run) -> Workers:
+    """Return the workers of a run, on the devices that :func:`prepare` has found."""
+    if run.where == "simulate":
+        return Workers.simulate(run.shape)
+    used = evenly(run.workers)
+    placed = [used[i] for i in run.places]
+    if run.where == "processes" and len(used) < jax.device_count():
+        placed = placed or used
+    return Workers.devices(run.shape, devices=placed or None)
 
 
 def join_processes(
@@ -149,12 +161,12 @@ def prepare_host_devices(config: ExperimentConfig) -> None:
     """Make a host device for each worker, and cache compiled programs on disk.
 
     A simulation needs host devices too, because its step is also compiled for separate
-    devices to count its traffic.
+    devices to count its traffic: one for each worker that takes part in a step.
     """
     if config.where != "simulate":
         request_host_devices(config.workers)
-    elif config.workers <= _MAX_SIMULATED:
-        _set_host_devices(config.workers)
+    elif config.taking <= _MAX_SIMULATED:
+        _set_host_devices(config.taking)
     if jax.config.values["jax_compilation_cache_dir"] is None:
         home = os.environ.get("BAGUA_JAX_CACHE")
         home = Path(home or platformdirs.user_cache_dir("bagua-jax"))

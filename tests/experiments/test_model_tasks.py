@@ -14,7 +14,7 @@ from bagua_jax.experiments.config import catalog
 from bagua_jax.experiments.config.messages import RunError, describe_exception
 from bagua_jax.experiments.runs._files import checkpoint
 from bagua_jax.experiments.runs._training import program
-from bagua_jax.experiments.tasks import Data, Task, from_model
+from bagua_jax.experiments.tasks import Data, Task, _owners, from_model
 
 eqx = pytest.importorskip("equinox")
 
@@ -346,3 +346,32 @@ def test_an_error_inside_a_library_names_the_callers_line():
     assert f"({__file__}, line {caught.tb.tb_lineno})" in describe_exception(
         caught.value
     )
+
+
+@pytest.mark.parametrize(
+    "name", [lambda i: f"writer {i:03}", lambda i: 2**63 - 50 + i, lambda i: i / 2 - 7]
+)
+@pytest.mark.parametrize("test", [0.5, (X[:, :1], Y)])
+def test_every_client_keeps_a_training_sample(name, test):
+    owner = np.random.default_rng(0).permutation(np.minimum(np.arange(240), 99))
+    ids = [name(i) for i in owner.tolist()]
+    task = from_model(nn.Dense(3), 1.0 * owner[:, None], Y, test=test, clients=ids)
+    data = task.data(0, 100)
+    owners = _owners.owners_of(data._replace(test=None))
+    np.testing.assert_array_equal(owners, data.train["x"][:, 0])
+    assert set(owners) == set(range(100))
+    assert len(owners) + len(data.test["y"]) == (240 if test == 0.5 else 480)
+
+
+@pytest.mark.parametrize(
+    ("clients", "message"),
+    [
+        (10, "one id for each of the 240"),
+        (["a"] * 239 + [float("nan")], "sample 239 has nan"),
+        ([None] * 240, "sample 0 has None"),
+        (np.arange(240), "no test sample is left"),
+    ],
+)
+def test_bad_clients_are_named(clients, message):
+    with pytest.raises(ValueError, match=message):
+        from_model(nn.Dense(3), X, Y, clients=clients).data(0, 1)

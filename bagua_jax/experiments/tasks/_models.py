@@ -11,7 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from bagua_jax._internal.warning import warn
-from bagua_jax.experiments.tasks import _checks, _supervised
+from bagua_jax.experiments.tasks import _checks, _owners, _supervised
 from bagua_jax.experiments.tasks.base import Task
 from bagua_jax.experiments.tasks.data import Data
 
@@ -42,14 +42,16 @@ def from_model(
     test: float | tuple[Any, Any] = 0.2,
     loss: _supervised.Loss | None = None,
     title: str = "",
+    clients: Any = None,
 ) -> Task:
     """Make a task from a flax linen, flax NNX or Equinox model and its data.
 
-    Dropout gets a different key on each worker and step. Batch statistics stay on each
-    worker and are never sent; the evaluation uses their mean, with dropout turned off.
+    Dropout gets a different key on each worker and step. Each worker has its own batch
+    statistics; the evaluation uses their mean, with dropout turned off.
     NNX and Equinox modules are switched between these modes by their library. Any model
     also gets its arguments ``train``, ``training``, ``is_training``, ``deterministic``,
     ``use_running_average`` and ``inference``; a linen module may have them as fields.
+    A large test set passes through the model in chunks.
 
     Args:
         model: a linen module; or a function ``key -> module`` for NNX and Equinox, such
@@ -63,16 +65,20 @@ def from_model(
         test: the share of samples that the run's seed sets aside for the evaluation;
             or the test set ``(x, y)``.
         loss: ``(outputs, y) -> loss``, which is averaged if it is an array. By default
-            the cross-entropy for classes, and the mean squared error for floats.
+            the cross-entropy for classes, and the mean squared error for floats. An
+            evaluation calls your loss once, with the outputs of all test samples.
         title: shown in tables and figures; by default the name of the model's class.
+        clients: the owner of each of the N samples, as any numbers or strings; for
+            ``sharding: natural``. Clients are numbered in the sorted order of these
+            ids. The test split leaves each client at least one training sample.
 
     Returns:
         A task whose metrics are the accuracy (for classes) and the loss.
 
     Raises:
         TypeError: if the model is not of one of the three libraries.
-        ValueError: if inputs and targets differ in length; or, with the default loss,
-            if the data are not finite or a class has no output in the model.
+        ValueError: if inputs, targets and clients differ in length; or, with the
+            default loss, if the data are not finite or a class has no output.
 
     Example:
         >>> from flax import linen as nn
@@ -88,6 +94,9 @@ def from_model(
         raise ValueError(
             f"from_model: test must be a share between 0 and 1, or (x, y); got {test}."
         )
+    if clients is not None:
+        count = len(jax.tree.leaves(sets[""])[0])
+        clients = _owners.numbered(clients, count, "from_model: clients")
     example = jax.tree.map(lambda array: array[:2], sets[""]["x"])
     name, (init, apply) = _as_functions(model, example)
     params, state = jax.eval_shape(lambda: init(jax.random.key(0)))
@@ -107,22 +116,22 @@ def from_model(
         value = criterion(outputs, batch["y"]).mean()
         return (value, state) if has_state else value
 
-    def evaluate(params, test, state=empty):
-        outputs, _ = apply(params, state, test["x"], None)
-        return _supervised.metrics(outputs, test["y"], criterion)
+    def predict(params, samples, state=empty):
+        return apply(params, state, samples["x"], None)[0]
 
     def data(seed, workers):
         del workers
-        if isinstance(test, tuple | list):
-            return Data(sets[""], _supervised.groups(y), sets["test "])
-        return _supervised.split(x, y, test, seed)
+        if not isinstance(test, tuple | list):
+            return _supervised.split(x, y, test, seed, clients)
+        found = Data(sets[""], _supervised.groups(y), sets["test "])
+        return found if clients is None else _owners.with_owners(found, clients)
 
     return Task(
         title or name,
         lambda key: init(key)[0],
         batch_loss,
         data,
-        evaluate,
+        _supervised.evaluation(predict, loss),
         takes_key=True,
         init_state=(lambda key: init(key)[1]) if has_state else None,
     )

@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
+from bagua_jax.experiments.tasks import _chunks, _owners
 from bagua_jax.experiments.tasks.data import Data, generator, stratified_split
 
 Loss = Callable[[Any, Any], jax.Array]
@@ -22,24 +23,47 @@ def are_classes(y: Any) -> bool:
 
 def default_loss(outputs: jax.Array, y: jax.Array) -> jax.Array:
     """Return the cross-entropy for integer targets, else the mean squared error."""
+    return _default_losses(outputs, y).mean()
+
+
+def _default_losses(outputs: jax.Array, y: jax.Array) -> jax.Array:
     if are_classes(y):
-        return optax.softmax_cross_entropy_with_integer_labels(outputs, y).mean()
+        return optax.softmax_cross_entropy_with_integer_labels(outputs, y)
     if outputs.size != y.size:
         raise ValueError(
             f"the model's outputs have the shape {outputs.shape}, and the targets "
             f"{y.shape}. Classes must be integers: y.astype(int)"
         )
-    return jnp.mean((outputs.reshape(y.shape) - y) ** 2)
+    return (outputs.reshape(y.shape) - y) ** 2
 
 
-def metrics(outputs: Any, y: Any, loss: Loss) -> dict[str, jax.Array]:
-    """Return the loss, after the accuracy if the outputs are logits of classes."""
-    found = {"loss": jnp.mean(loss(outputs, y))}
-    shape: Any = getattr(outputs, "shape", ())
-    if are_classes(y) and shape[:-1] == y.shape and shape[-1] > 1:
-        right = jnp.argmax(outputs, -1) == y
-        return {"accuracy": jnp.mean(right.astype(jnp.float32))} | found
-    return found
+def evaluation(
+    predict: Callable[..., Any], loss: Loss | None = None, target: str = "y"
+) -> _chunks.Chunked:
+    """Make an ``evaluate``: the loss, after the accuracy if there are classes.
+
+    Args:
+        predict: ``(params, samples, *state) -> outputs``.
+        loss: a user's loss. It need not be a mean, so it gets all outputs at once.
+        target: the key of the targets in the samples.
+    """
+
+    def scores(outputs, y):
+        found = {"loss": (loss or _default_losses)(outputs, y)}
+        shape: Any = getattr(outputs, "shape", ())
+        if are_classes(y) and shape[:-1] == y.shape and shape[-1] > 1:
+            found["accuracy"] = (jnp.argmax(outputs, -1) == y).astype(jnp.float32)
+        return found
+
+    def per_sample(params, samples, *args, **kwargs):
+        outputs = predict(params, samples, *args, **kwargs)
+        return outputs if loss else scores(outputs, samples[target])
+
+    def summarize(results, test):
+        found = scores(results, test[target]) if loss else results
+        return {name: jnp.mean(found[name]) for name in sorted(found)}
+
+    return _chunks.Chunked(per_sample, summarize)
 
 
 def groups(y: Any) -> np.ndarray:
@@ -53,8 +77,12 @@ def groups(y: Any) -> np.ndarray:
     return ranks * min(_QUANTILES, 1 + len(y) // 20) // len(y)
 
 
-def split(x: Any, y: Any, test_share: float, seed: int) -> Data:
+def split(
+    x: Any, y: Any, test_share: float, seed: int, owners: np.ndarray | None = None
+) -> Data:
     """Split samples so that training and test set have equal shares of each group.
+
+    With ``owners``, the client of each sample, every client keeps a training sample.
 
     Raises:
         ValueError: if one of the sets is empty.
@@ -68,8 +96,18 @@ def split(x: Any, y: Any, test_share: float, seed: int) -> Data:
         raise ValueError(
             f"{len(labels)} samples are too few for a test share of {test_share:g}"
         )
+    if owners is not None:
+        clients, first = np.unique(owners[test], return_index=True)
+        kept = test[first[~np.isin(clients, owners[train])]]
+        train, test = np.union1d(train, kept), np.setdiff1d(test, kept)
+        if not len(test):
+            raise ValueError(
+                f"no test sample is left if each of the {owners.max() + 1:,} clients "
+                "keeps one for training. Pass test=(x, y)"
+            )
 
     def part(rows: np.ndarray) -> dict[str, Any]:
         return jax.tree.map(lambda array: array[rows], {"x": x, "y": y})
 
-    return Data(part(train), labels[train], part(test))
+    data = Data(part(train), labels[train], part(test))
+    return data if owners is None else _owners.with_owners(data, owners[train])

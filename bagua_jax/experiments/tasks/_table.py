@@ -103,9 +103,7 @@ def table(
     def loss(params, batch):
         return _supervised.default_loss(outputs(params, batch["x"]), batch["y"])
 
-    def evaluate(params, test):
-        found = outputs(params, test["x"])
-        return _supervised.metrics(found, test["y"], _supervised.default_loss)
+    evaluate = _supervised.evaluation(lambda params, test: outputs(params, test["x"]))
 
     def data(seed, workers):
         del workers

@@ -4,11 +4,9 @@ from importlib import resources
 from typing import Literal
 
 import jax
-import jax.numpy as jnp
 import numpy as np
-import optax
 
-from bagua_jax.experiments.tasks import networks
+from bagua_jax.experiments.tasks import _supervised, networks
 from bagua_jax.experiments.tasks.base import Task, normal_init
 from bagua_jax.experiments.tasks.data import Data, stratified_split
 
@@ -37,15 +35,8 @@ def _image_task(title: str, network: networks.Network, read) -> Task:
     def init(key):
         return normal_init(key, network.shapes, gain=2)
 
-    def cross_entropy(params, batch):
-        logits = network.apply({"params": params}, batch["image"])
-        losses = optax.softmax_cross_entropy_with_integer_labels(logits, batch["label"])
-        return logits, losses.mean()
-
-    def evaluate(params, test):
-        logits, loss = cross_entropy(params, test)
-        right = jnp.argmax(logits, -1) == test["label"]
-        return {"accuracy": jnp.mean(right.astype(jnp.float32)), "loss": loss}
+    def logits(params, batch):
+        return network.apply({"params": params}, batch["image"])
 
     def data(seed, workers):
         del workers
@@ -56,8 +47,9 @@ def _image_task(title: str, network: networks.Network, read) -> Task:
         return Data(part(train), labels[train], part(test))
 
     def loss(params, batch):
-        return cross_entropy(params, batch)[1]
+        return _supervised.default_loss(logits(params, batch), batch["label"])
 
+    evaluate = _supervised.evaluation(logits, target="label")
     return Task(title, init, loss, data, evaluate)
 
 

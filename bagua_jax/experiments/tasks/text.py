@@ -13,6 +13,7 @@ import numpy as np
 import optax
 
 from bagua_jax.experiments.config.messages import ConfigError, quote
+from bagua_jax.experiments.tasks import _chunks
 from bagua_jax.experiments.tasks.base import Task
 from bagua_jax.experiments.tasks.corpus import Corpus, read_corpus
 from bagua_jax.experiments.tasks.data import Data, generator
@@ -234,12 +235,17 @@ def verses() -> Task:
     def init(key):
         return network.init(key)["params"]
 
-    def truncated_loss(edge, params, batch):
+    def token_losses(edge, params, batch):
         tokens = batch["text"][:, : edge + 1].astype(jnp.int32)
         logits = network.apply({"params": params}, tokens[:, :-1])
-        losses = optax.softmax_cross_entropy_with_integer_labels(logits, tokens[:, 1:])
-        read = jnp.arange(edge)[None] < batch["length"][:, None]
+        return optax.softmax_cross_entropy_with_integer_labels(logits, tokens[:, 1:])
+
+    def mean(losses, batch):
+        read = jnp.arange(losses.shape[1])[None] < batch["length"][:, None]
         return jnp.where(read, losses, 0).sum() / read.sum()
+
+    def truncated_loss(edge, params, batch):
+        return mean(token_losses(edge, params, batch), batch)
 
     def loss(params, batch):
         # Workers may take different branches, because no branch has a collective.
@@ -271,20 +277,16 @@ def verses() -> Task:
     def weight(batch):
         return batch["length"].sum()
 
-    title = "King James Bible, verses"
-    return Task(title, init, loss, data, _make_evaluate(loss), weight)
+    evaluate = _chunks.Chunked(
+        functools.partial(token_losses, longest),
+        lambda losses, test: _metrics(mean(losses, test)),
+    )
+    return Task("King James Bible, verses", init, loss, data, evaluate, weight)
 
 
-def _make_evaluate(
-    loss: Callable[..., jax.Array], bytes_per_token: float | None = None
-) -> Callable[..., dict[str, jax.Array]]:
+def _metrics(nats: jax.Array, bytes_per_token: float = 0) -> dict[str, jax.Array]:
     name = "bits_per_byte" if bytes_per_token else "bits_per_character"
-
-    def evaluate(params, test):
-        nats = loss(params, test)
-        return {"loss": nats, name: nats / math.log(2) / (bytes_per_token or 1)}
-
-    return evaluate
+    return {"loss": nats, name: nats / math.log(2) / (bytes_per_token or 1)}
 
 
 def _ascii_to_token_table(alphabet: list[str]) -> np.ndarray:
@@ -327,12 +329,14 @@ def _next_token_task(
 ) -> Task:
     num_test = 512
 
-    def loss(params, batch):
+    def token_losses(params, batch):
         tokens = batch["text"].astype(jnp.int32)
-        losses = optax.softmax_cross_entropy_with_integer_labels(
+        return optax.softmax_cross_entropy_with_integer_labels(
             logits(params, tokens[:, :-1]), tokens[:, 1:]
         )
-        return losses.mean()
+
+    def loss(params, batch):
+        return token_losses(params, batch).mean()
 
     def data(seed, workers):
         del workers
@@ -352,5 +356,7 @@ def _next_token_task(
         test = test[np.linspace(0, len(test) - 1, num_test).astype(int)]
         return Data({"text": train}, labels, {"text": test})
 
-    evaluate = _make_evaluate(loss, corpus.bytes_per_token)
+    evaluate = _chunks.Chunked(
+        token_losses, lambda losses, _: _metrics(losses.mean(), corpus.bytes_per_token)
+    )
     return Task(title, init, loss, data, evaluate)

@@ -1,0 +1,98 @@
+"""Evaluate a model on a few samples at a time, inside one compiled program."""
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from bagua_jax._internal.jaxprs import sizes
+from bagua_jax._internal.warning import warn
+from bagua_jax.experiments.tasks.base import Task
+from bagua_jax.training._per_worker import convolutions
+
+_MAX_BYTES = 64 * 2**20  # of one array; a layer of ResNet-18 for 256 CIFAR images
+
+
+@dataclasses.dataclass(frozen=True)
+class Chunked:
+    """A task's ``evaluate``, of which only the part that is per sample is split.
+
+    The test set is one chunk if the model then computes no array above 64 MiB.
+
+    Attributes:
+        per_sample: ``(params, samples, *state) -> results``, a tree of arrays with an
+            axis of samples.
+        summarize: ``(results, test) -> metrics``; it gets the results of all samples,
+            so a metric need not be a mean.
+        samples: upper limit on the size of a chunk, if the test set is split.
+    """
+
+    per_sample: Callable[..., Any]
+    summarize: Callable[[Any, Any], dict[str, jax.Array]]
+    samples: int | None = None
+
+    def __call__(self, params: Any, test: Any, *args: Any, **kwargs: Any) -> Any:
+        """Return the metrics; further arguments are passed to ``per_sample``."""
+
+        def compute(samples):
+            return self.per_sample(params, samples, *args, **kwargs)
+
+        count = len(jax.tree.leaves(test)[0])
+        fit = max(1, count * _MAX_BYTES // max(1, sizes.largest_array(compute, test)))
+        if fit >= count:
+            return self.summarize(compute(test), test)
+        size = min(fit, self.samples or fit)
+        return self.summarize(_in_chunks(compute, test, count, size), test)
+
+
+def limited(task: Task, samples: int) -> Task:
+    """Let a task evaluate at most so many samples at once, unless all fit easily.
+
+    A user's own ``evaluate`` is never split, because it need not be a mean.
+    """
+    if not isinstance(task.evaluate, Chunked):
+        return task
+    return task._replace(evaluate=dataclasses.replace(task.evaluate, samples=samples))
+
+
+def _in_chunks(compute: Callable[[Any], Any], test: Any, count: int, size: int) -> Any:
+    """Compute the results of ``count`` samples in a loop, at most ``size`` at once."""
+    chunks = -(-count // size)
+    size = -(-count // chunks)
+
+    def of_chunk(start):
+        take = lambda x: jax.lax.dynamic_slice_in_dim(x, start, size)  # noqa: E731
+        return compute(jax.tree.map(take, test))
+
+    def sample_axis(whole, part):
+        for axis, length in enumerate(whole.shape):
+            cut = (*whole.shape[:axis], size, *whole.shape[axis + 1 :])
+            if length == count and cut == part.shape:
+                return axis
+        return -1
+
+    shapes = jax.eval_shape(compute, test), jax.eval_shape(of_chunk, 0)
+    axes = jax.tree.map(sample_axis, *shapes)
+    if -1 in jax.tree.leaves(axes):
+        if size == 1:  # a model's squeeze() drops the axis of a single sample
+            return _in_chunks(compute, test, count, 2)
+        warn(
+            f"task: all {count:,} test samples are evaluated at once, because an "
+            "output of the model has no axis of samples: "
+            f"{jax.tree.map(np.shape, shapes[0])}. To save memory, return one value "
+            "per sample, and reduce them in the loss."
+        )
+        return compute(test)
+
+    def joined(parts, axis):
+        parts = jnp.moveaxis(parts, axis + 1, 1)
+        rows = jax.lax.collapse(parts[:-1], 0, 2), parts[-1, chunks * size - count :]
+        return jnp.moveaxis(jnp.concatenate(rows), 0, axis)
+
+    # The last chunk overlaps the one before it, so the model is compiled only once.
+    starts = np.minimum(size * np.arange(chunks), count - size)
+    parts = jax.lax.map(convolutions.looped(of_chunk, 1), starts)
+    return jax.tree.map(joined, parts, axes)

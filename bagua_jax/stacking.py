@@ -9,6 +9,7 @@ from jax.tree_util import keystr
 from optax.contrib import MuonDimensionNumbers
 
 from bagua_jax._internal import warning
+from bagua_jax._internal.extra_args import on_parts
 
 __all__ = [
     "StackedState",
@@ -127,26 +128,26 @@ def stacked(
         return own_keys(jax.tree.unflatten(jax.tree.structure(like), leaves))
 
     def update_fn(updates, state, params=None, **extra_args):
-        del extra_args  # they may hold whole trees, which do not match a single layer
+        inner = on_parts(tx, extra_args, "stacked")
         *stacks, rest = split(updates)
         *owns, own = [None] * (len(names) + 1) if params is None else split(params)
         triples = zip(stacks, state.layers, owns, strict=True)
-        done = [update_layers(*triple) for triple in triples]
+        done = [update_layers(inner, *triple) for triple in triples]
         rest_state = state.rest
         if jax.tree.leaves(rest):
-            rest, rest_state = tx.update(rest, rest_state, own)
+            rest, rest_state = inner(rest, rest_state, own)
         parts = [*(new for new, _ in done), rest]
         merged = jax.tree.map(
             lambda _, *found: next(x for x in found if x is not None), updates, *parts
         )
         return merged, StackedState(tuple(s for _, s in done), rest_state)
 
-    def update_layers(updates, state, params):
+    def update_layers(inner, updates, state, params):
         leaves, structure = jax.tree.flatten(state)
         axes = [0 if jnp.ndim(x) else None for x in leaves]
 
         def update(updates, leaves, params):
-            new, state = tx.update(updates, structure.unflatten(leaves), params)
+            new, state = inner(updates, structure.unflatten(leaves), params)
             return new, jax.tree.leaves(state)
 
         try:

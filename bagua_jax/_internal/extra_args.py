@@ -1,7 +1,13 @@
 """The keyword arguments that an algorithm's ``update`` gets wherever we run it."""
 
+import functools
+import inspect
 from collections.abc import Callable, Mapping
 from typing import Any
+
+import optax
+
+from bagua_jax._internal.warning import warn
 
 GradientFn = Callable[[Any], Any]
 """``params -> gradient`` of one worker, a tree like ``params``."""
@@ -12,13 +18,13 @@ NAMES = ("gradient_fn", "full_gradient_fn")
 def extra_args(
     gradient_fn: GradientFn, full_gradient_fn: GradientFn | None = None
 ) -> dict[str, Any]:
-    """Returns the keywords for ``tx.update(grads, state, params, **keywords)``.
+    """Return the keywords for ``tx.update(grads, state, params, **keywords)``.
 
     Args:
-      gradient_fn: This worker's gradient at any parameters, with the batch and the
-        noise of ``grads``.
-      full_gradient_fn: Its gradient on all of its data, without noise. By default
-        ``gradient_fn``, which is right where there is no noise.
+        gradient_fn: This worker's gradient at any parameters, with the batch and the
+            noise of ``grads``.
+        full_gradient_fn: Its gradient on all of its data, without noise. By default
+            ``gradient_fn``, which is right where there is no noise.
     """
     return dict(zip(NAMES, (gradient_fn, full_gradient_fn or gradient_fn), strict=True))
 
@@ -26,7 +32,7 @@ def extra_args(
 def wrapped(
     extra: Mapping[str, Any], wrap: Callable[[GradientFn], GradientFn]
 ) -> dict[str, Any]:
-    """Returns ``extra`` with ``wrap`` around each gradient function that it holds.
+    """Return ``extra`` with ``wrap`` around each gradient function that it holds.
 
     This is for a wrapper that changes the gradients, or the form of the parameters.
     """
@@ -34,3 +40,57 @@ def wrapped(
         name: wrap(value) if name in NAMES and value is not None else value
         for name, value in extra.items()
     }
+
+
+def given_to(
+    step: Callable[..., Any], extra: Mapping[str, Any], caller: str
+) -> Callable[..., Any]:
+    """Bind the gradient functions that an algorithm's step has parameters for.
+
+    Raises:
+        ValueError: if it requires one that ``extra`` lacks.
+    """
+    parameters = inspect.signature(step).parameters
+    takes_all = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
+    given = {}
+    for name in NAMES:
+        if extra.get(name) is not None and (takes_all or name in parameters):
+            given[name] = extra[name]
+        elif name in parameters and parameters[name].default is inspect.Parameter.empty:
+            raise ValueError(
+                f"{caller}: needs {name}, which returns this worker's gradient at "
+                f"other parameters. Call tx.update(grads, state, params, {name}=...) "
+                "in a step of one worker; exchange= and local_training cannot pass it."
+            )
+    return functools.partial(step, **given)
+
+
+class _AskedError(Exception):
+    """A transform has called a gradient function that it cannot have."""
+
+
+def on_parts(
+    tx: optax.GradientTransformation, extra: Mapping[str, Any], caller: str
+) -> Callable[..., Any]:
+    """Return ``tx.update`` for a wrapper that calls it on parts of the model.
+
+    A part has no gradient of its own, so the transform gets no extra arguments. The
+    result warns if the transform would have called a gradient function.
+    """
+
+    def asked(params):
+        raise _AskedError
+
+    probes = {name: asked for name in NAMES if extra.get(name) is not None}
+
+    def update(*args):
+        try:
+            return optax.with_extra_args_support(tx).update(*args, **probes)
+        except _AskedError:
+            warn(
+                f"{caller}: its transform asks for a second gradient and gets none, "
+                f"because it sees only a part of the model. Use it without {caller}."
+            )
+        return tx.update(*args)
+
+    return update if probes else tx.update

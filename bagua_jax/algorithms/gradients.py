@@ -7,6 +7,7 @@ import optax
 
 from bagua_jax import buckets
 from bagua_jax._internal import checks
+from bagua_jax._internal.extra_args import given_to
 from bagua_jax.primitives import AxisName
 
 __all__ = ["transform"]
@@ -15,7 +16,7 @@ __all__ = ["transform"]
 def transform(
     caller: str,
     init: Callable[[Any], Any],
-    step: Callable[[Any, Any, Any, buckets.Layout], tuple[Any, Any]],
+    step: Callable[..., tuple[Any, Any]],
     axis_name: AxisName,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
 ) -> optax.GradientTransformationExtraArgs:
@@ -26,6 +27,8 @@ def transform(
         init: params -> state.
         step: (gradients, state, params, plan) -> (updates, new state). ``plan`` is the
             bucket layout of the gradients. The updates are cast to their dtypes.
+            It also gets ``gradient_fn`` and ``full_gradient_fn``, if it has parameters
+            of these names; see docs/own_algorithm.md.
         axis_name: the workers' axis.
         bucket_bytes: target bucket size in bytes.
     """
@@ -39,7 +42,8 @@ def transform(
         checks.require_gradients(updates, None, axis_name, caller)
         params = checks.params_for(updates, state, params, init, caller)
         plan = buckets.plan(updates, bucket_bytes, axis_name)
-        new_updates, state = step(updates, state, params, plan)
+        bound = given_to(step, extra_args, caller)
+        new_updates, state = bound(updates, state, params, plan)
         return optax.tree.cast_like(new_updates, updates), state
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)

@@ -19,6 +19,7 @@ from importlib import resources
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from bagua_jax._internal.extra_args import extra_args
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.entries import Entry, Example
 from bagua_jax.experiments._catalog.examples import EXAMPLES
@@ -224,7 +225,9 @@ def program(
 
     def step(state, grads):
         params, opt_state = state
-        updates, opt_state = tx.update(grads, opt_state, params)
+        # A stand-in that depends on both, so that XLA can drop no message.
+        extra = extra_args(lambda x: optax.tree.add(grads, x))
+        updates, opt_state = tx.update(grads, opt_state, params, **extra)
         return optax.apply_updates(params, updates), opt_state
 
     state = jax.eval_shape(place.spmd(init))

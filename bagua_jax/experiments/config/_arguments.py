@@ -10,6 +10,7 @@ class Arguments(dict[str, Any]):
     Attributes:
         given: names that the config sets. The others have defaults.
         earlier: names that have the default of the earlier version that began the run.
+        computed: the values of the formulas that gave whole numbers, by their text.
     """
 
     def __init__(
@@ -17,9 +18,11 @@ class Arguments(dict[str, Any]):
         values: Mapping[str, Any],
         given: Iterable[str] = (),
         earlier: Iterable[str] = (),
+        computed: Mapping[str, float] | None = None,
     ):
         super().__init__(values)
         self.given, self.earlier = frozenset(given), tuple(sorted(earlier))
+        self.computed = dict(computed or {})
 
 
 def of(values: Mapping[str, Any]) -> Arguments:

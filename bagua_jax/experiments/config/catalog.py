@@ -1,5 +1,6 @@
 """Build the algorithms, compressors and topologies that a config names."""
 
+import copy
 import dataclasses
 import inspect
 import os
@@ -14,6 +15,7 @@ import optax
 
 from bagua_jax import aggregators, compressors, stacking, topologies
 from bagua_jax._internal import renamed
+from bagua_jax._internal.extra_args import extra_args, wrapped
 from bagua_jax.algorithms import REGISTRY as ALGORITHMS
 from bagua_jax.algorithms import Memory
 from bagua_jax.compressors import Compressor
@@ -25,7 +27,10 @@ from bagua_jax.experiments.config import (
     ExperimentConfig,
     OptimizerConfig,
     Run,
+    _arguments,
     _baselines,
+    _formulas,
+    _kinds,
     _participation,
     _paths,
     check_value,
@@ -57,9 +62,6 @@ __all__ = [
 ]
 
 _AXIS_ARG = "axis_name"  # supplied by the runner, not by the config
-_OPTIMIZER_ARGS = ("outer_optimizer", "inner_optimizer", "others")
-_OBJECT_ARGS = ("compressor", "topology", "memory", "aggregator", "matrices")
-_OBJECT_ARGS += _OPTIMIZER_ARGS
 _COMPRESSORS = compressors.REGISTRY
 _MAX_TRACED_STEPS = 16  # limit on traced steps of a time-varying topology
 _MAX_ROUNDS = 256  # per step; each round of messages adds an operation to the program
@@ -133,7 +135,7 @@ def try_out(run: Run) -> None:
     tx = transform(run, axis_name="workers", turns=_MAX_TRACED_STEPS)
 
     def step(x):
-        return tx.update(x, tx.init(x), x)
+        return tx.update(x, tx.init(x), x, **extra_args(lambda x: x))
 
     try:
         vectors = jax.ShapeDtypeStruct((min(run.peers, run.taking), 2), jnp.float32)
@@ -141,15 +143,67 @@ def try_out(run: Run) -> None:
             vectors = dict.fromkeys([keys] if isinstance(keys, str) else keys, vectors)
         jax.eval_shape(jax.vmap(step, axis_name="workers"), vectors)
     except Exception as error:
-        raise names.refusal(f"algorithms.{run.label}", error) from None
+        raise _refusal(run, error) from None
     _warn_if_too_short(run)
     _require_one_rate(run)
+
+
+def _refusal(run: Run, error: Exception) -> ConfigError:
+    known, given = parameters(run.algorithm.name), run.algorithm.arguments
+    advice = "".join(_kinds.advice(known[k], given[k]) for k in given if k in known)
+    return ConfigError(f"{names.refusal(f'algorithms.{run.label}', error)}{advice}")
+
+
+def _argument_kinds(algorithm: AlgorithmConfig) -> dict[str, str]:
+    """Return the kind of each argument that has a value; see ``_kinds.of``."""
+    known = parameters(algorithm.name)
+    return {
+        name: _kinds.of(known[name], value)
+        for name, value in algorithm.arguments.items()
+        if name in known and (value is not None or name == "matrices")
+    }
+
+
+def _evaluate(run: Run) -> tuple[Run, dict[str, float]]:
+    """Compute the formulas of a run, such as ``1/L``.
+
+    Returns:
+        The run with numbers in their place, and the value of each formula by its text.
+        That run is for building programs: its identity and its folder are not its own.
+    """
+    values = dict(_arguments.of(run.algorithm.arguments).computed)
+
+    def numbers(written: Any, where: str) -> Any:
+        def number(text: str) -> float:
+            values[text] = _formulas.compute(text, run, where)
+            return values[text]
+
+        new = _formulas.replace(written, number)
+        is_rate = where.endswith("learning_rate") and _formulas.is_formula(written)
+        if is_rate and new <= 0:
+            raise ConfigError(f"{where}: must be positive; {written} is {new:g}.")
+        return new
+
+    rate = numbers(run.optimizer.learning_rate, "optimizer.learning_rate")
+    arguments = dict(run.algorithm.arguments)
+    for name, kind in _argument_kinds(run.algorithm).items():
+        if kind in ("formula", "learning_rate", "optimizer", "memory"):
+            arguments[name] = numbers(arguments[name], f"algorithms.{run.label}.{name}")
+    if not values:
+        return run, values
+    # Copies skip the checks of ranges, which the traced numbers of a sweep cannot pass.
+    new, chosen = copy.copy(run), copy.copy(run.optimizer)
+    vars(chosen).update(learning_rate=rate)
+    algorithm = dataclasses.replace(run.algorithm, arguments=arguments)
+    vars(new).update(algorithm=algorithm, optimizer=chosen)
+    vars(new).pop("identity", None)
+    return new, values
 
 
 def _require_one_rate(run: Run) -> None:
     """Refuse a proximal term that would be scaled by another rate than the gradient."""
     if run.algorithm.name == "slowmo" and run.algorithm.arguments.get("proximal"):
-        own, due = learning_rate(run), run.optimizer.learning_rate
+        own, due = learning_rate(run), _evaluate(run)[0].optimizer.learning_rate
         if own != due:
             raise ConfigError(
                 f"algorithms.{run.label}.learning_rate: with proximal it must be the "
@@ -158,8 +212,8 @@ def _require_one_rate(run: Run) -> None:
 
 
 def _require_no_codec_state(run: Run) -> None:
-    if written := run.algorithm.arguments.get("compressor"):
-        codec = compressor(written, f"algorithms.{run.label}.compressor")
+    built = relaxation(run, "workers", 1, factory=dict)
+    for codec in (x for x in built.values() if isinstance(x, Compressor)):
         if jax.tree.leaves(jax.eval_shape(codec.init, jnp.zeros(64))):
             raise ConfigError(
                 f"participation: {codec.facts.name} keeps a state that absent workers "
@@ -168,7 +222,8 @@ def _require_no_codec_state(run: Run) -> None:
 
 
 def learning_rate(run: Run) -> Any:
-    """Return the learning rate as written, of the algorithm or else the optimizer."""
+    """Return the learning rate or schedule of the algorithm, or else the optimizer."""
+    run, _ = _evaluate(run)
     return run.algorithm.arguments.get("learning_rate", run.optimizer.learning_rate)
 
 
@@ -276,7 +331,7 @@ def clipped(
 ) -> optax.GradientTransformationExtraArgs:
     """Clip all gradients that a transform receives to ``norm``; ``None`` disables it.
 
-    Gradients that an algorithm computes with ``gradient_fn`` are clipped, too.
+    Gradients that an algorithm computes itself are clipped, too.
     """
     tx = optax.with_extra_args_support(tx)
     if norm is None:
@@ -286,8 +341,7 @@ def clipped(
         return optax.clip_by_global_norm(norm).update(updates, optax.EmptyState())[0]
 
     def update(updates, state, params=None, **extra):
-        if gradient_fn := extra.get("gradient_fn"):
-            extra["gradient_fn"] = lambda params: clip(gradient_fn(params))
+        extra = wrapped(extra, lambda gradient: lambda x: clip(gradient(x)))
         return tx.update(clip(updates), state, params, **extra)
 
     return optax.GradientTransformationExtraArgs(tx.init, update)
@@ -305,44 +359,44 @@ def relaxation(
     Arguments and errors are the same as in :func:`transform`. If ``factory`` is given,
     it replaces the algorithm's own factory, and gets the arguments from the config.
     """
-    algorithm, where = run.algorithm, f"algorithms.{run.label}"
+    algorithm, where = _evaluate(run)[0].algorithm, f"algorithms.{run.label}"
     arguments = {k: _paths.expand(v) for k, v in algorithm.arguments.items()}
-    by_speed = None
-    if (written := arguments.get("compressor")) is not None:
+    kinds, by_speed = _argument_kinds(algorithm), None
+    is_compressed = "compressor" in (*arguments, *kinds.values())
+    if written := arguments.get("compressor"):
         path = f"{where}.compressor"
         if names.read_call(written, _COMPRESSORS, path)[0] == "by_speed":
             by_speed = _build_by_speed(written, path, algorithm)
-        else:
-            arguments["compressor"] = compressor(written, path)
-    if (written := arguments.get("memory")) is not None:
-        arguments["memory"] = check_value(written, Memory, f"{where}.memory")
-    if (written := arguments.get("aggregator")) is not None:
-        arguments["aggregator"] = names.build(
-            written,
-            aggregators.REGISTRY,
-            "aggregator",
-            f"{where}.aggregator",
-            aggregators.Aggregator,
-        )
-    for name in _OPTIMIZER_ARGS:
-        if (written := arguments.get(name)) is not None:
-            path = f"{where}.{name}"
-            chosen = check_value(written, OptimizerConfig, path)
-            arguments[name] = optimizers.build(chosen, run.steps, path, layers)
-    if algorithm.name in ALGORITHMS and "matrices" in arguments:
-        written = arguments["matrices"] or "matrices"
-        arguments["matrices"] = optimizers.mask(written, f"{where}.matrices", layers)
-    if "learning_rate" in arguments:
-        arguments["learning_rate"] = optimizers.rate(
-            arguments["learning_rate"], run.steps, f"{where}.learning_rate"
-        )
-    if "topology" in arguments:
-        graph = topology(arguments["topology"], run.peers, f"{where}.topology")
-        is_mean = all(step.is_mean for step in graph.steps)
-        # An uncompressed mean is a single all-reduce, so it has no rounds to limit.
-        if "compressor" in arguments or not is_mean:
-            _check_round_limit(graph, f"{where}.topology")
-        arguments["topology"] = graph._replace(steps=graph.steps[:turns])
+            del kinds["compressor"]
+
+    def build(name: str, written: Any) -> Any:
+        path = f"{where}.{name}"
+        match kind := kinds[name]:
+            case "compressor" | "topology" if name != kind and type(written) is list:
+                return [build(name, each) for each in written]
+            case "compressor":
+                return compressor(written, path)
+            case "topology":
+                graph = topology(written, run.peers, path)
+                # An uncompressed mean is one all-reduce, so it has no rounds to limit.
+                if is_compressed or not all(step.is_mean for step in graph.steps):
+                    _check_round_limit(graph, path)
+                return graph._replace(steps=graph.steps[:turns])
+            case "memory":
+                return check_value(written, Memory, path)
+            case "aggregator":
+                known = aggregators.REGISTRY
+                return names.build(written, known, kind, path, aggregators.Aggregator)
+            case "optimizer":
+                chosen = check_value(written, OptimizerConfig, path)
+                return optimizers.build(chosen, _updates(run, name), path, layers)
+            case "learning_rate":
+                return optimizers.rate(written, _updates(run, name), path)
+            case "matrices" if algorithm.name in ALGORITHMS:
+                return optimizers.mask(written or "matrices", path, layers)
+        return written
+
+    arguments |= {name: build(name, arguments[name]) for name in kinds}
     try:
         factory = factory or entry(algorithm.name).factory
         if by_speed is not None:
@@ -353,7 +407,19 @@ def relaxation(
                 warnings.simplefilter("ignore", UserWarning)
             return factory(**arguments, axis_name=axis_name)
     except Exception as error:
-        raise names.refusal(where, error) from None
+        raise _refusal(run, error) from None
+
+
+def _updates(run: Run, argument: str) -> int:
+    """Return how often a schedule in an algorithm's argument advances during a run."""
+    name, given = run.algorithm.name, run.algorithm.arguments
+    if name == "acco":  # it commits every second step
+        return max(1, run.steps // 2)
+    if argument != "outer_optimizer":
+        return run.steps
+    # Only DiLoCo's outer optimizer also follows the warm-up.
+    idle = 0 if name == "diloco" else given.get("warmup_steps") or 0
+    return max(1, (run.steps - idle) // max(1, given.get("local_steps") or 1))
 
 
 def _build_by_speed(
@@ -380,7 +446,7 @@ def optimizer(
     Raises:
         ConfigError: if the optimizer or one of its arguments is not valid.
     """
-    return optimizers.build(run.optimizer, run.steps, "optimizer", layers)
+    return optimizers.build(_evaluate(run)[0].optimizer, run.steps, "optimizer", layers)
 
 
 def _resolve_algorithm(
@@ -403,26 +469,42 @@ def _resolve_algorithm(
             what = f"argument of {algorithm.name}"
             raise unknown(f"{where}.{name} = {quote(value)}", name, known, what)
     resolved: dict[str, Any] = {}
+    computed: dict[str, float] = {}
     for name, parameter in known.items():
         if name in given:
-            value, hint = given[name], parameter.annotation
-            is_built = name in _OBJECT_ARGS or (
-                name == "learning_rate" and isinstance(value, str | dict)
-            )
-            checked = value if is_built else check_value(value, hint, f"{where}.{name}")
-            resolved[name] = checked
+            value, path = given[name], f"{where}.{name}"
+            kind = _kinds.of(parameter, value)
+            if kind == "whole formula":  # it shapes the program, so it is needed now
+                value = computed[given[name]] = _whole_number(value, config, path)
+            is_number = kind == "learning_rate" and not isinstance(value, str | dict)
+            if is_number or kind in ("", "whole formula"):
+                value = check_value(value, parameter.annotation, path)
+            resolved[name] = value
         elif name == "seed":
             resolved[name] = config.seed
         elif parameter.default is inspect.Parameter.empty:
             raise ConfigError(
                 f"{where}.{name}: is missing, and {algorithm.name} requires it."
             )
+        elif isinstance(parameter.default, Topology):
+            continue  # it has no text, and the factory knows it
         elif not isinstance(parameter.default, Compressor):
             default = parameter.default
             resolved[name] = list(default) if isinstance(default, tuple) else default
         elif (written := parameter.default.facts.name).split("(")[0] in _COMPRESSORS:
             resolved[name] = written
-    return dataclasses.replace(algorithm, arguments=Arguments(resolved, given))
+    arguments = Arguments(resolved, given, computed=computed)
+    return dataclasses.replace(algorithm, arguments=arguments)
+
+
+def _whole_number(formula: str, config: Conditions, where: str) -> int:
+    value = _formulas.compute(formula, config, where)
+    if not value.is_integer():
+        raise ConfigError(
+            f"{where}: must be a whole number, and {formula} is {value:g}. Write "
+            f"ceil({formula}) or floor({formula})."
+        )
+    return int(value)
 
 
 def parameters(name: str) -> dict[str, inspect.Parameter]:

@@ -1,7 +1,7 @@
 """Claims: comparisons of metrics that the finished runs of a config must satisfy.
 
-A claim is one line of numbers, names, ``+ - * /``, ``min max abs log`` and comparisons,
-which can be chained::
+A claim is one line of numbers, names, ``+ - * / **``,
+``min max abs log sqrt ceil floor`` and comparisons, which can be chained::
 
     claims:
       - choco.eval/distance_to_optimum < 1e-3 * naive.eval/distance_to_optimum
@@ -15,7 +15,6 @@ machine.
 """
 
 import ast
-import math
 import operator
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -25,6 +24,7 @@ from bagua_jax.experiments.config import (
     ConfigError,
     ExperimentConfig,
     Run,
+    _arithmetic,
     quote,
     unknown,
 )
@@ -32,12 +32,6 @@ from bagua_jax.experiments.config import (
 __all__ = ["Claim", "Name", "Verdict", "check", "check_metrics", "judge", "parse"]
 
 _NAME_PATTERN = re.compile(r"(\w[\w.+-]*)\.([a-z]\w*(?:/\w+)*)(?:@(\d+))?")
-_ARITHMETIC = {
-    ast.Add: operator.add,
-    ast.Sub: operator.sub,
-    ast.Mult: operator.mul,
-    ast.Div: operator.truediv,
-}
 _COMPARISONS = {
     ast.Lt: ("<", operator.lt),
     ast.LtE: ("<=", operator.le),
@@ -45,15 +39,7 @@ _COMPARISONS = {
     ast.GtE: (">=", operator.ge),
     ast.Eq: ("==", operator.eq),
 }
-_FUNCTIONS = {  # name -> (function, allowed numbers of arguments)
-    "min": (min, range(2, 100)),
-    "max": (max, range(2, 100)),
-    "abs": (abs, range(1, 2)),
-    "log": (math.log, range(1, 2)),
-}
 _MAX_LENGTH = 1_000  # characters of a claim
-_MAX_NODES = 200  # nodes of a claim's syntax tree
-_MAX_NUMBER = 1e300
 _BOOLEAN_METRICS = ("diverged",)  # metrics that are true or false
 _DIVERGED_RUN_METRICS = (*_BOOLEAN_METRICS, "steps")  # metrics that a diverged run has
 
@@ -123,15 +109,11 @@ def parse(text: str) -> Claim:
     if len(text) > _MAX_LENGTH:
         raise _claim_error(text, f"it is longer than {_MAX_LENGTH} characters")
     try:
-        tree = ast.parse(_quote_names(text), mode="eval").body
-    except (SyntaxError, ValueError, RecursionError, MemoryError):
-        raise _claim_error(text, "it is not an expression") from None
-    nodes = list(ast.walk(tree))
-    if len(nodes) > _MAX_NODES:
-        raise _claim_error(text, f"it has more than {_MAX_NODES} parts")
-    return Claim(
-        text, tuple(filter(None, map(_parse_name, nodes))), _compile_test(tree, text)
-    )
+        tree = _arithmetic.parse(_quote_names(text))
+        test = _compile_test(tree, text)
+    except _arithmetic.NotArithmeticError as why:
+        raise _claim_error(text, str(why)) from None
+    return Claim(text, tuple(filter(None, map(_parse_name, ast.walk(tree)))), test)
 
 
 def _quote_names(text: str) -> str:
@@ -193,35 +175,14 @@ def _compile_comparison(
 
 def _compile_term(node: ast.expr, text: str) -> Callable[[_Lookup], float]:
     """Make the function that computes one side of a comparison."""
-    name = _parse_name(node)
-    if name is not None:
-        if name.metric in _BOOLEAN_METRICS:
+
+    def number_of(node: ast.expr) -> Name | None:
+        name = _parse_name(node)
+        if name is not None and name.metric in _BOOLEAN_METRICS:
             raise _claim_error(text, f"{name.metric} is true or false, not a number")
-        return lambda read: float(read(name))
-    match node:
-        case ast.Constant(value=int() | float() as number) if not isinstance(
-            number, bool
-        ):
-            if not abs(number) <= _MAX_NUMBER:
-                raise _claim_error(text, f"{quote(number)} is too large a number")
-            return lambda read: number
-        case ast.UnaryOp(op=ast.USub(), operand=operand):
-            inner = _compile_term(operand, text)
-            return lambda read: -inner(read)
-        case ast.BinOp(left=left, op=op, right=right) if type(op) in _ARITHMETIC:
-            compute = _ARITHMETIC[type(op)]
-            a, b = _compile_term(left, text), _compile_term(right, text)
-            return lambda read: compute(a(read), b(read))
-        case ast.Call(func=ast.Name(id=known), args=args, keywords=[]) if (
-            known in _FUNCTIONS and len(args) in _FUNCTIONS[known][1]
-        ):
-            function, values = (
-                _FUNCTIONS[known][0],
-                [_compile_term(a, text) for a in args],
-            )
-            return lambda read: function(*(value(read) for value in values))
-    part = ast.get_source_segment(_quote_names(text), node)
-    raise _claim_error(text, f"{quote(part)} is not allowed")
+        return name
+
+    return _arithmetic.term(node, _quote_names(text), number_of)
 
 
 # --- before the runs ---

@@ -187,6 +187,8 @@ def build(
     Raises:
         ConfigError: if the name or an argument is not valid.
     """
+    if isinstance(value, kind):  # an algorithm builds what the config has built
+        return value
     name, given = read_call(value, registry, where)
     factory = find(name, registry, what, where)
     if isinstance(factory, kind) and not given:

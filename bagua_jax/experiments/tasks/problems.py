@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from bagua_jax.experiments.config.messages import ConfigError
+from bagua_jax.experiments.tasks import _curvature
 from bagua_jax.experiments.tasks.base import Task
 from bagua_jax.experiments.tasks.data import Data, generator
 
@@ -51,6 +52,11 @@ def quadratic() -> Task:
             "excess_loss": 0.5 * jnp.sum(test["curvature"] * difference**2),
         }
 
+    bounds = _curvature.Curvature(
+        largest=lambda batch: float(batch["curvature"].mean(0).max()),
+        smallest=lambda batch: float(batch["curvature"].mean(0).min()),
+    )
+    _curvature.declare(loss, bounds)
     return Task("heterogeneous quadratic", init, loss, data, evaluate)
 
 
@@ -163,6 +169,11 @@ def _logistic_task(title: str, dim: int, decay: float, data: Any) -> Task:
             "excess_loss": jnp.mean(excess) + 0.5 * decay * squared,
         }
 
+    def smoothness(batch):
+        rows = batch["rows"]
+        return _curvature.largest_eigenvalue(rows) / (4 * len(rows)) + decay
+
+    _curvature.declare(loss, _curvature.Curvature(smoothness, lambda batch: decay))
     return Task(title, init, loss, data, evaluate)
 
 

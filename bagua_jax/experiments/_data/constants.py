@@ -1,0 +1,74 @@
+"""L, mu and L_max of a run's problem, for the formulas of a config."""
+
+import functools
+import os
+from typing import Any
+
+import jax
+
+from bagua_jax.experiments import tasks
+from bagua_jax.experiments.config import Conditions, ConfigError, _paths, quote
+from bagua_jax.experiments.config.strict_yaml import read_call_text
+from bagua_jax.experiments.tasks import _curvature
+from bagua_jax.experiments.tasks.data import shard
+
+_known: dict[Any, float] = {}
+
+
+def of(config: Conditions, name: str, where: str) -> float:
+    """Return a constant, computed in float64 whatever the run computes in.
+
+    Args:
+        config: names the task and its partition.
+        name: ``L`` or ``mu``, the smoothness or the strong convexity of the loss on all
+            samples; or ``L_max``, the largest smoothness of a worker's loss.
+        where: the formula and its field, for the message.
+
+    Raises:
+        ConfigError: if the task does not have it.
+    """
+    source = config.task, os.getcwd(), _file_versions(config.task)
+    key = source, name, config.seed, config.workers, config.sharding
+    if key not in _known:
+        with jax.enable_x64(True):
+            _known[key] = _compute(_load(*source), config, name, where)
+    return _known[key]
+
+
+def _compute(task: tasks.Task, config: Conditions, name: str, where: str) -> float:
+    curvature = _curvature.of(task)
+    if curvature is None:
+        raise ConfigError(
+            f"{where} needs {name}, and the task {quote(config.task)} has no such "
+            "constant. Write a number, or use libsvm, logistic, quadratic, "
+            "breast_cancer or adult."
+        )
+    data = tasks.data_of(task, config.seed, config.workers)
+    if name == "L":
+        return curvature.largest(data.train)
+    if name == "L_max":
+        parts = shard(data.labels, config.workers, config.sharding, config.seed)
+        return max(
+            curvature.largest(jax.tree.map(lambda x, own=own: x[own], data.train))
+            for own in parts
+            if len(own)
+        )
+    if curvature.smallest is None:
+        raise ConfigError(
+            f"{where} needs mu, and the task {quote(config.task)} is not convex. Use L "
+            "or L_max."
+        )
+    return curvature.smallest(data.train)
+
+
+@functools.lru_cache(1)
+def _load(name: str, *version: Any) -> tasks.Task:
+    del version  # part of the cache's key
+    return tasks.load(name)
+
+
+def _file_versions(task: str) -> tuple[Any, ...]:
+    """Return size and time of the files in a task's arguments, which may be edited."""
+    values = map(_paths.expand, (read_call_text(task) or {}).values())
+    files = [os.stat(x) for x in values if isinstance(x, str) and os.path.isfile(x)]
+    return tuple((x.st_ino, x.st_size, x.st_mtime_ns) for x in files)

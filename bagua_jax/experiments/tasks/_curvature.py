@@ -1,0 +1,51 @@
+"""Bounds on the curvature of a task's loss, from which configs compute step sizes."""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from bagua_jax.experiments.tasks.base import Task
+
+_MAX_GRAM_SIZE = 500  # larger eigenvalue problems are solved iteratively
+
+
+class Curvature(NamedTuple):
+    """Functions of a batch that bound the eigenvalues of its loss's Hessian.
+
+    Attributes:
+        largest: the smoothness.
+        smallest: the strong convexity; ``None`` if the loss is not convex.
+    """
+
+    largest: Callable[[Any], float]
+    smallest: Callable[[Any], float] | None
+
+
+def declare(loss: Callable[..., Any], curvature: Curvature) -> None:
+    """Attach the bounds to a loss, so that a task with another loss has none."""
+    vars(loss)["_curvature"] = curvature
+
+
+def of(task: Task) -> Curvature | None:
+    """Return the bounds of a task's loss, if it has any."""
+    return getattr(task.loss, "_curvature", None)
+
+
+def gram(rows: Any) -> np.ndarray:
+    """Return A^T A as an array, for a dense or sparse matrix A."""
+    product = rows.T @ rows
+    return product if isinstance(product, np.ndarray) else product.toarray()
+
+
+def largest_eigenvalue(rows: Any) -> float:
+    """Return the largest eigenvalue of A^T A, for a dense or sparse matrix A."""
+    tall = rows if rows.shape[0] >= rows.shape[1] else rows.T
+    if tall.shape[1] <= _MAX_GRAM_SIZE:
+        return float(np.linalg.eigvalsh(gram(tall))[-1])
+    from scipy.sparse.linalg import svds
+
+    start = np.random.default_rng(0).normal(size=tall.shape[1])
+    if not (tall @ start).any():  # all rows are zero
+        return 0.0
+    return np.square(svds(tall, k=1, v0=start)[1]).item()

@@ -53,6 +53,7 @@ from bagua_jax.experiments.config import (
     _paths,
     claims,
 )
+from bagua_jax.experiments.config._experiment import LENGTHS, lengths
 from bagua_jax.experiments.config.messages import (
     ConfigError,
     RunError,
@@ -242,6 +243,7 @@ def _parse_with_config(where: str, argv: list[str]) -> Any:
             )
         loaded, positional = configs.load(argv[1]), argv[1]
         claims.check(map(claims.parse, loaded.claims), loaded)
+        loaded = _with_length_of_flags(loaded, argv)
         if argv[0] in ("sweep", "tune"):
             loaded = dataclasses.replace(loaded, sweep=grid_of(loaded))
         # Keep the runs of a sweep separate from those of `bagua-jax run`.
@@ -276,6 +278,17 @@ def _parse_with_config(where: str, argv: list[str]) -> Any:
             command, experiment=experiment, listed=loaded.algorithms
         )
     return command
+
+
+def _with_length_of_flags(
+    config: ExperimentConfig, argv: list[str]
+) -> ExperimentConfig:
+    """Let --steps, --epochs or --rounds replace a length in another unit."""
+    flags = [name for name in LENGTHS if name in idle_flags.given(argv)]
+    if not flags or (lengths(config) or ["steps"]) == flags:
+        return config
+    unset = {name: getattr(ExperimentConfig, name) for name in LENGTHS}
+    return dataclasses.replace(config, **unset | {flags[0]: 1})  # the flag follows
 
 
 def _with_flags_in_sweep(config: ExperimentConfig, argv: list[str]) -> ExperimentConfig:

@@ -82,8 +82,8 @@ def _valid_values(hint: Any, limits: tuple[float, float] | None) -> str:
     if typing.get_origin(hint) is Literal:
         return ", ".join(f"`{value}`" for value in typing.get_args(hint))
     if typing.get_origin(hint) is typing.Union:  # a number, or words
-        number, words = typing.get_args(hint)
-        return f"{_valid_values(number, limits)}, or {_valid_values(words, None)}"
+        parts = (_valid_values(x, limits) for x in typing.get_args(hint))
+        return ", or ".join(filter(None, parts))
     if isinstance(hint, types.UnionType):
         (hint, *_) = (x for x in typing.get_args(hint) if x is not type(None))
     if hint is bool:

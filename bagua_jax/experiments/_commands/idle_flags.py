@@ -13,7 +13,8 @@ _Rules = Iterator[tuple[str, str]]
 _RESTARTS = "restarts give-up-after backoff stuck-after start-within"
 _TRAINING = (
     "where overlap sharding eval-every checkpoint-every check-replicas-every "
-    "keep-checkpoints track resume-from start-from background heartbeat-seconds"
+    "keep-checkpoints track resume-from start-from background heartbeat-seconds "
+    "eval-workers"
 )
 
 
@@ -75,7 +76,7 @@ def _launch(command: Any) -> _Rules:
 def _async(command: Any) -> _Rules:
     yield (
         "where placement overlap background check-replicas-every keep-checkpoints "
-        "track heartbeat-seconds",
+        "track heartbeat-seconds eval-workers",
         "on asynchronous workers; it is for `bagua-jax run`",
     )
     if command.worker is not None:

@@ -39,13 +39,23 @@ def read(value: Any, workers: int) -> Participation:
     )
 
 
+def period(run: Any) -> int:
+    """Return the recorded steps of a round; with ``local_epochs`` that is one."""
+    return run.algorithm.arguments.get("local_steps", 1)
+
+
+def field_of(config: Any) -> str:
+    """Name the field that makes the workers of a config a server's clients."""
+    return "local_epochs" if config.local_epochs else "participation"
+
+
 def require_everyone(config: Any, command: str) -> None:
-    """Refuse a config with sampled workers for a command that does not simulate."""
-    if config.is_sampled:
+    """Refuse a config with a server's clients for a command that does not simulate."""
+    if config._has_server:
         raise ConfigError(
-            "participation: works only with `bagua-jax run` and `sweep`, in a "
-            f"simulation; `{command}` is about real workers, which all take part. "
-            "Remove the field."
+            f"{field_of(config)}: works only with `bagua-jax run` and `sweep`, in a "
+            f"simulation; `{command}` is about real workers, which all take part in "
+            "every step. Remove the field."
         )
 
 

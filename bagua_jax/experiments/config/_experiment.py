@@ -1,0 +1,230 @@
+"""An experiment, its runs, and the identity of a run."""
+
+import copy
+import dataclasses
+import functools
+import hashlib
+import json
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Annotated, Any
+
+from tyro.conf import Suppress
+from tyro.constructors import PrimitiveConstructorSpec
+
+from bagua_jax._internal.renamed import takes_old_names
+from bagua_jax.experiments.config import _participation
+from bagua_jax.experiments.config._conditions import Conditions
+from bagua_jax.experiments.config._fields import (
+    Default,
+)
+from bagua_jax.experiments.config._methods import (
+    AlgorithmConfig,
+    OptimizerConfig,
+    algorithm_to_dict,
+    optimizer_to_dict,
+    parse_algorithms,
+)
+from bagua_jax.experiments.config.messages import (
+    ConfigError,
+    quote,
+)
+
+_MAX_ALGORITHMS = 100
+
+LENGTHS = "steps", "epochs", "rounds"
+"""The fields that can give the length of a run."""
+
+
+@takes_old_names
+@dataclass(frozen=True)
+class ExperimentConfig(Conditions):
+    """An experiment: a task, its workers, and the algorithms to compare.
+
+    Attributes:
+        algorithms: Algorithms to compare, one run each: labels of the config, names
+            from `bagua-jax list algorithms`, or a YAML list with arguments.
+        optimizer: Optimizer for all algorithms that do not include one.
+        claims: Comparisons that the finished runs must satisfy, such
+            as ``topk.eval/loss < 0.1``.
+        sweep: Values that `bagua-jax sweep` varies, by field, such as ``{seed: 0..4}``.
+    """
+
+    algorithms: Annotated[
+        tuple[AlgorithmConfig, ...],
+        PrimitiveConstructorSpec(
+            nargs=1,
+            metavar="NAME,NAME,...",
+            instance_from_str=lambda words: parse_algorithms(words[0]),
+            is_instance=lambda value: isinstance(value, tuple),
+            str_from_instance=lambda value: [",".join(a.label for a in value)],
+        ),
+    ] = field(kw_only=True)
+    optimizer: OptimizerConfig = field(default_factory=OptimizerConfig)
+    claims: Suppress[tuple[str, ...]] = ()
+    sweep: Suppress[Mapping[str, Any]] = field(default_factory=dict)
+
+    def __post_init__(self):
+        super().__post_init__()
+        if len(given := lengths(self)) > 1:
+            raise ConfigError(
+                f"{given[1]}: is the length of the run, and so is {given[0]}. Remove "
+                "one of the two."
+            )
+        if not self.algorithms:
+            raise ConfigError(
+                "algorithms: must list at least one algorithm, got none. "
+                "`bagua-jax list algorithms` shows them."
+            )
+        if len(self.algorithms) > _MAX_ALGORITHMS:
+            raise ConfigError(
+                f"algorithms: may list at most {_MAX_ALGORITHMS}, got "
+                f"{len(self.algorithms)}. Split them into several experiments."
+            )
+        labels = [a.label for a in self.algorithms]
+        for label in labels:
+            if labels.count(label) > 1:
+                raise ConfigError(
+                    f"algorithms: {labels.count(label)} entries have the label "
+                    f"{quote(label)}; give each its own label."
+                )
+
+    def run(self, algorithm: AlgorithmConfig, optimizer: OptimizerConfig) -> "Run":
+        """Make the run of one algorithm whose arguments are all given."""
+        common = {f.name: getattr(self, f.name) for f in dataclasses.fields(Conditions)}
+        algorithm = dataclasses.replace(algorithm, optimizer=None)
+        common["steps"] = int(self.steps)
+        if self.rounds:
+            common["steps"] = self.rounds * algorithm.arguments.get("local_steps", 1)
+        return Run(**common, algorithm=algorithm, optimizer=optimizer)
+
+
+def lengths(config: Conditions) -> list[str]:
+    """Return those of :data:`LENGTHS` that the user has set."""
+    return [x for x in LENGTHS if not isinstance(getattr(config, x), Default | None)]
+
+
+_OLD_ARGUMENT_ORDER = (
+    "experiment task algorithms workers where sharding steps batch_size seed "
+    "eval_every checkpoint_every check_replicas_every on_nan keep_checkpoints output "
+    "optimizer claims"
+).split()
+
+
+def _accept_old_argument_order(init: Callable[..., None]) -> Callable[..., None]:
+    """Accept positional arguments as in version 2ad59cb: ``algorithms`` is third."""
+
+    @functools.wraps(init)
+    def call(self, *args, **kwargs):
+        if len(args) > 2 and isinstance(args[2], list | tuple):
+            kwargs |= dict(zip(_OLD_ARGUMENT_ORDER, args, strict=False))
+            args = ()
+        init(self, *args, **kwargs)
+
+    return call
+
+
+ExperimentConfig.__init__ = _accept_old_argument_order(ExperimentConfig.__init__)
+
+
+@dataclass(frozen=True)
+class Run(Conditions):
+    """One run of an experiment, with every argument of its algorithm.
+
+    :func:`bagua_jax.experiments.config.catalog.resolve` makes the runs of a config.
+
+    Attributes:
+        algorithm: The algorithm, with all arguments.
+        optimizer: Optimizer of the run, unless the algorithm includes one.
+    """
+
+    algorithm: AlgorithmConfig = field(kw_only=True)
+    optimizer: OptimizerConfig = field(default_factory=OptimizerConfig)
+
+    @property
+    def label(self) -> str:
+        """Name in tables, figures and folders."""
+        return self.algorithm.label
+
+    @property
+    def algorithms(self) -> tuple[AlgorithmConfig, ...]:
+        """The algorithm, in the same form as in :class:`ExperimentConfig`."""
+        return (self.algorithm,)
+
+    def _in_steps(self, interval: int) -> int:
+        """Convert ``eval_every`` or ``checkpoint_every``, which may count rounds."""
+        return interval * (_participation.period(self) if self.rounds else 1)
+
+    @functools.cached_property
+    def identity(self) -> dict[str, Any]:
+        """The settings that determine the results of the run.
+
+        Names, the output folder, the number of processes and the interval of
+        checkpoints are left out. On one machine, two runs with equal identity have
+        bit-identical metrics.
+        """
+        algorithm = algorithm_to_dict(self.algorithm)
+        del algorithm["label"]
+        chosen, always = {}, {}
+        for f in dataclasses.fields(Conditions):
+            value, identifies = getattr(self, f.name), f.metadata["identifies"]
+            if identifies is True:
+                always[f.name] = value
+            elif identifies and value != f.default:
+                chosen[f.name] = value
+        if self.on_nan == "drop":  # a run that has stopped may continue with it
+            del chosen["on_nan"]
+        optimizer = optimizer_to_dict(self.optimizer)
+        return chosen | always | {"optimizer": optimizer, "algorithm": algorithm}
+
+    @functools.cached_property
+    def key(self) -> str:
+        """Name of the run in its records: the hash of its identity.
+
+        A stored run keeps its key, even if a later version computes another hash: see
+        :func:`bagua_jax.experiments.runs._files.folders.find`.
+        """
+        return key_of(self.identity)
+
+    @functools.cached_property
+    def folder(self) -> Path:
+        """Folder of the run: ``<output>/<experiment>/<label>-<hash>-s<seed>``.
+
+        The hash does not include the seed, so runs that differ only in their seed sort
+        together.
+        """
+        facts = {k: v for k, v in self.identity.items() if k != "seed"}
+        name = f"{self.label}-{key_of(facts)}-s{self.seed}"
+        return Path(self.output) / self.experiment / name
+
+    def stored_in(self, folder: Path, key: str) -> "Run":
+        """Return a copy of the run with the folder and key that it has on disk."""
+        run = copy.copy(self)
+        vars(run).update(folder=folder, key=key)  # replaces the computed properties
+        return run
+
+
+def key_of(facts: Mapping[str, Any]) -> str:
+    """Return the first 8 hex digits of the SHA-256 of a run's identity."""
+    text = json.dumps(facts, sort_keys=True)
+    return hashlib.sha256(text.encode()).hexdigest()[:8]
+
+
+def select(
+    config: ExperimentConfig, wanted: Iterable[AlgorithmConfig]
+) -> tuple[AlgorithmConfig, ...]:
+    """Find algorithms in a config by label, or by name.
+
+    Args:
+        config: an experiment that lists algorithms with their arguments.
+        wanted: the selection. Entries with arguments, and names that the config does
+            not list, are returned unchanged.
+    """
+    chosen = []
+    for algorithm in wanted:
+        is_name = algorithm == AlgorithmConfig(algorithm.name)
+        by_label = [a for a in config.algorithms if a.label == algorithm.name]
+        by_name = [a for a in config.algorithms if a.name == algorithm.name]
+        chosen += (is_name and (by_label or by_name)) or [algorithm]
+    return tuple(chosen)

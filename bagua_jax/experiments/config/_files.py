@@ -1,0 +1,153 @@
+"""Read and write config files."""
+
+import dataclasses
+import importlib.resources
+import os
+from pathlib import Path
+from typing import Any
+
+from bagua_jax._internal.warning import warn
+from bagua_jax.experiments.config._experiment import ExperimentConfig, Run
+from bagua_jax.experiments.config._fields import Default
+from bagua_jax.experiments.config._methods import (
+    OptimizerConfig,
+    algorithm_to_dict,
+    optimizer_to_dict,
+    parse_algorithms,
+)
+from bagua_jax.experiments.config._types import parse_dataclass
+from bagua_jax.experiments.config.messages import (
+    ConfigError,
+    quote,
+    unknown,
+)
+from bagua_jax.experiments.config.strict_yaml import (
+    MAX_BYTES,
+    line_of,
+    read_yaml,
+    write_yaml,
+)
+
+
+def shipped() -> dict[str, Path]:
+    """Return the package's configs by name, such as ``demo`` or ``published/X``."""
+    folder = Path(str(importlib.resources.files("bagua_jax.experiments"))) / "configs"
+    paths = sorted(folder.glob("*.yaml")) + sorted(folder.glob("*/*.yaml"))
+    return {path.relative_to(folder).with_suffix("").as_posix(): path for path in paths}
+
+
+def load(source: str | Path) -> ExperimentConfig:
+    """Read a config.
+
+    Args:
+        source: path of a YAML file, or name of a config of the package, with or without
+            its folder.
+
+    Raises:
+        ConfigError: if there is no such config, or it is not valid.
+    """
+    path, known = Path(source), shipped()
+    short = {name.rpartition("/")[2]: file for name, file in known.items()}
+    exists = os.path.exists(source)  # Path.exists raises if a name is too long
+    if not exists and str(source) in short | known:
+        path = (short | known)[str(source)]
+    elif not exists:
+        raise unknown("CONFIG", str(source), known, "file or config of the package")
+    try:
+        with open(path, "rb") as file:  # the path may be /dev/zero: limit the size
+            text = file.read(MAX_BYTES + 1).decode("utf-8")
+    except (OSError, UnicodeDecodeError) as error:
+        raise ConfigError(f"{source}: cannot be read: {error}.") from None
+    raw = read_yaml(text, str(source))
+    try:
+        return parse_experiment(raw)
+    except ConfigError as error:
+        line = line_of(text, str(error))
+        raise ConfigError(f"{source}, line {line}: {error}") from None
+
+
+def load_run(path: Path) -> Run:
+    """Read the config of a run, ``config.yaml`` in its folder.
+
+    Raises:
+        ConfigError: if it is not valid, or has several algorithms.
+    """
+    return only_run(load(path), path)
+
+
+def only_run(config: ExperimentConfig, path: Path) -> Run:
+    """Return the run that a config describes, with the arguments that it states.
+
+    Raises:
+        ConfigError: if the config has several algorithms.
+    """
+    if len(config.algorithms) != 1:
+        raise ConfigError(
+            f"{path}: is an experiment with {len(config.algorithms)} algorithms, not "
+            "the config of one run."
+        )
+    (algorithm,) = config.algorithms
+    return config.run(algorithm, algorithm.optimizer or config.optimizer)
+
+
+def parse_experiment(raw: Any) -> ExperimentConfig:
+    """Make a config from the content of a YAML file; errors are as in :func:`load`."""
+    if isinstance(raw, str | list):
+        kind = "text" if isinstance(raw, str) else "a list"
+        raise ConfigError(
+            f"a config must be a mapping of fields, and this is {kind}: {quote(raw)}. "
+            "Write `name: value`, with a colon and a space, one field per line."
+        )
+    entries = raw.get("algorithms") if isinstance(raw, dict) else None
+    if isinstance(raw, dict) and "algorithms" in raw:
+        raw = raw | {"algorithms": parse_algorithms(entries)}
+    if isinstance(raw, dict) and "claims" in raw:
+        claims = raw["claims"]
+        if not isinstance(claims, list) or not all(isinstance(c, str) for c in claims):
+            raise ConfigError(f"claims: must be a list of lines, got {quote(claims)}.")
+        raw = raw | {"claims": tuple(claims)}
+    config = parse_dataclass(ExperimentConfig, raw, "")
+    if isinstance(entries, list):
+        for entry, algorithm in zip(entries, config.algorithms, strict=True):
+            if algorithm.optimizer and "name" not in OptimizerConfig._from_text(
+                entry["optimizer"]
+            ):
+                _warn_if_replaced(
+                    algorithm.label, algorithm.optimizer, config.optimizer
+                )
+    return config
+
+
+def _warn_if_replaced(
+    label: str, own: OptimizerConfig, shared: OptimizerConfig
+) -> None:
+    """Warn if an optimizer without a name looks like a change of the shared one."""
+    if shared.name != own.name or shared.given().keys() - own.given().keys():
+        merged = optimizer_to_dict(shared) | own.given()
+        merged["learning_rate"] = own.learning_rate
+        written = ", ".join(f"{key}: {value}" for key, value in merged.items())
+        warn(
+            f"algorithms.{label}.optimizer: has no name, so it is sgd, and takes "
+            f"nothing from the experiment's {shared.name}. Write {{{written}}}, or "
+            "`name: sgd` if that is meant."
+        )
+
+
+def dump(config: ExperimentConfig | Run) -> str:
+    """Write a config as YAML, from which :func:`load` reads an equal config.
+
+    A run becomes an experiment with one algorithm, which :func:`load_run` reads.
+    """
+    raw = {}
+    for f in dataclasses.fields(config):
+        value = getattr(config, f.name)
+        is_unset = f.metadata.get("optional") and value == f.default
+        if not is_unset and not isinstance(value, Default):
+            raw[f.name] = value
+    if config.rounds or config.epochs:
+        raw.pop("steps", None)
+    raw.pop("algorithm", None)
+    is_default = config.optimizer == OptimizerConfig()
+    raw["optimizer"] = {} if is_default else optimizer_to_dict(config.optimizer)
+    raw["algorithms"] = [algorithm_to_dict(a) for a in config.algorithms]
+    return write_yaml({k: v for k, v in raw.items() if v not in ({}, (), [])})

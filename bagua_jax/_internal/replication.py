@@ -120,6 +120,23 @@ def inside_shard_map(axis: str) -> bool:
     return axis in manual_axes()
 
 
+def packed_mark(axis: str) -> str:
+    """Name an axis that is bound while workers that share devices are traced.
+
+    Unlike a global flag, an axis is part of the keys of JAX's caches of traces.
+    """
+    return f"{axis}.packed"
+
+
+def is_simulated(axis: str) -> bool:
+    """Return whether an axis lies on one device, so that collectives send nothing."""
+    try:
+        lax.axis_size(packed_mark(axis))
+    except NameError:
+        return not inside_shard_map(axis)
+    return False
+
+
 def varying_axes(x: Any) -> frozenset[str]:
     """Return the axes over which a value is typed as varying.
 
@@ -129,6 +146,14 @@ def varying_axes(x: Any) -> frozenset[str]:
         kind = x.manual_axis_type
         return frozenset(kind.varying if kind else ())
     return frozenset((getattr(x, "mat", None) or jax.typeof(x).mat).varying)
+
+
+def with_varying_axes(aval: Any, axes: frozenset[str]) -> Any:
+    """Return a result of ``jax.typeof`` as varying over exactly these axes."""
+    sharding = aval.sharding.update(mesh=jax.sharding.get_abstract_mesh())
+    return aval.update(
+        sharding=sharding, manual_axis_type=aval.mat.update(varying=axes)
+    )
 
 
 def is_typed(axis_name: AxisName) -> bool:

@@ -26,6 +26,7 @@ from bagua_jax._internal.jaxprs import as_traced, called
 from bagua_jax._internal.replication import varying_axes
 from bagua_jax.experimental._grouping import Group, group_operations
 from bagua_jax.experimental._operations import FlatStep, TracedStep, condition_of
+from bagua_jax.training._per_worker import meshes
 from bagua_jax.training.workers import Workers
 from bagua_jax.wire import WireCount, count
 
@@ -111,6 +112,7 @@ def split(
         >>> [program.kind for program in several.programs(jnp.ones((1, 3)))]
         ['compute', 'exchange', 'compute']
     """
+    meshes.require_own_devices(workers, "programs.split")
     mesh = workers.mesh
     if not isinstance(mesh, Mesh) or len(mesh.axis_names) != len(workers.axes):
         raise ValueError(

@@ -13,6 +13,7 @@ from bagua_jax.compressors import Compressor
 from bagua_jax.network.calibration import Timing, swaps
 from bagua_jax.network.collectives import BOTH_WAYS
 from bagua_jax.primitives import bare_collective, worker_local
+from bagua_jax.training._per_worker import meshes
 from bagua_jax.training.workers import Workers
 
 __all__ = ["EXCHANGES", "LONGEST", "time_codecs", "time_exchanges"]
@@ -73,6 +74,7 @@ def time_exchanges(
         For each size, each collective runs 2 to 21 times per repeat; the faster it is,
         the more often it runs.
     """
+    meshes.require_own_devices(workers, "time_exchanges")
     n = workers.num_workers
     work = {kind: (*how, _ring_pairs(range(n), n)) for kind, how in EXCHANGES.items()}
     both = f"collective-permute {BOTH_WAYS}"
@@ -173,6 +175,7 @@ def time_codecs(
         Seconds per element to compress and decompress, by ``compressor.facts.name``;
         the key ``"copy"`` has the time of a plain copy.
     """
+    meshes.require_own_devices(workers, "time_codecs")
     axis = workers.axes[0]
 
     def make_input():

@@ -15,6 +15,7 @@ from bagua_jax._internal.replication import (
     axis_size,
     inside_shard_map,
     is_invariant,
+    is_simulated,
     worker_local,
 )
 from bagua_jax.primitives import _two_workers
@@ -37,13 +38,8 @@ def mean(x: jax.Array, axis: str) -> jax.Array:
     """Average over one axis by an all-reduce; the result is replicated."""
     if x.dtype == jnp.float16:  # divide first, because the sum may overflow
         return lax.psum(x / axis_size(axis), axis)
-    if not inside_shard_map(axis) and x.ndim and x.dtype in (jnp.float32, jnp.float64):
-        # In simulation pmean is a reduction. Gradients end with a batched matrix
-        # product, and XLA:CPU computes such a product element by element if a reduction
-        # follows it. So the mean is written as a product instead.
-        rows = lax.all_gather(x, axis)
-        ones = jnp.ones(len(rows), x.dtype)
-        return jnp.tensordot(ones, rows, 1, precision="highest") / len(rows)
+    if is_simulated(axis) and x.dtype in (jnp.float32, jnp.float64):
+        return _sum_on_device(x, axis) / axis_size(axis)
     mesh = jax.sharding.get_abstract_mesh()
     if x.dtype == jnp.bfloat16 and set(mesh.axis_names) - set(mesh.manual_axes):
         # Average in float32 on CPU, because XLA:CPU aborts on bfloat16 if the compiler
@@ -51,6 +47,18 @@ def mean(x: jax.Array, axis: str) -> jax.Array:
         wide = lambda x: lax.pmean(x.astype(jnp.float32), axis).astype(x.dtype)  # noqa: E731
         return lax.platform_dependent(x, cpu=wide, default=lambda x: lax.pmean(x, axis))
     return lax.pmean(x, axis)
+
+
+def _sum_on_device(x: jax.Array, axis: str) -> jax.Array:
+    """Sum over an axis of ``vmap``."""
+    x = jnp.asarray(x)
+    if not x.ndim or x.dtype not in (jnp.float32, jnp.float64):
+        return lax.psum(x, axis)
+    # Here psum is a reduction. Gradients end with a batched matrix product, and XLA:CPU
+    # computes such a product element by element if a reduction follows it. So the sum
+    # is written as a product instead.
+    rows = lax.all_gather(x, axis)
+    return jnp.tensordot(jnp.ones(len(rows), x.dtype), rows, 1, precision="highest")
 
 
 def all_gather(x: jax.Array, axis: str, *, tiled: bool = False) -> jax.Array:
@@ -79,7 +87,7 @@ def permute(x: jax.Array, axis: str, pairs: tuple[tuple[int, int], ...]) -> jax.
     n = axis_size(axis)
     if sorted(map(tuple, pairs)) == [(0, 1), (1, 0)] and n == 2:
         return _two_workers.permute(lambda x: lax.ppermute(x, axis, pairs), x, axis)
-    if len(pairs) == n or inside_shard_map(axis):
+    if len(pairs) == n or not is_simulated(axis):
         return lax.ppermute(x, axis, list(pairs))
     # vmap supports only full permutations. So add pairs to complete the permutation,
     # and discard the messages of the added pairs.

@@ -15,11 +15,13 @@ import optax
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import buckets, compressors, wire
+from bagua_jax._internal import warning
 from bagua_jax._internal.own_code import is_own_file
 from bagua_jax._internal.replication import AxisName, worker_local
 from bagua_jax.entries import Placement
 from bagua_jax.testing.base import chex, run_all
 from bagua_jax.traffic import Sends
+from bagua_jax.training._per_worker import meshes
 from bagua_jax.training.workers import Workers
 from bagua_jax.training.wrappers import accumulate, varying
 
@@ -345,6 +347,22 @@ def simulation_equals_devices(case: Case, n: int) -> None:
     chex.assert_trees_all_close(simulated[0], real[0], atol=case.tolerance, rtol=0)
 
 
+def devices_may_be_shared(case: Case, n: int) -> None:
+    """The transform gives the simulation's results with several workers per device."""
+    if n == 1:
+        return
+    count = max(d for d in range(1, n) if n % d == 0)
+    simulated = run(Workers.simulate(n), case, steps=25)
+    try:
+        shared = run(Workers.devices(n, devices=jax.devices()[:count]), case, steps=25)
+    except NotImplementedError as refusal:  # the library's limit, not the algorithm's
+        warning.warn(f"check_algorithm: devices_may_be_shared is skipped. {refusal}")
+    else:
+        chex.assert_trees_all_close(
+            simulated[0], shared[0], atol=case.tolerance, rtol=0
+        )
+
+
 def long_vectors_too(case: Case, n: int) -> None:
     """Simulation and devices also agree on a leaf of more than 4,096 elements."""
     simulated, real = (
@@ -632,6 +650,7 @@ CHECKS: Mapping[Callable[[Case, int], None], str] = {
     bytes_are_as_stated: "Correct the formula, or see what the compiler changed with "
     "bagua_jax.wire.compare.",
     the_oracle_agrees: "Compare the algorithm and the oracle step by step.",
+    devices_may_be_shared: "Communicate through bagua_jax.primitives only.",
 }
 """Every check, with the usual fix for its failure."""
 
@@ -676,8 +695,8 @@ def check_algorithm(
     if max(workers) > available:
         raise ValueError(
             f"check_algorithm: workers={list(workers)} needs {max(workers)} devices, "
-            f"and there are {available}. Before the first use of JAX call "
-            f'jax.config.update("jax_num_cpu_devices", {max(workers)}).'
+            f"and there are {available}. Test fewer workers, or "
+            f"{meshes.on_cpus(max(workers))}."
         )
     names = [check.__name__ for check in CHECKS]
     if wrong := sorted(set(skip) - set(names)):

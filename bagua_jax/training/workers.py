@@ -49,7 +49,8 @@ class Workers:
             ``("node", "local")``.
         mesh: the devices; an abstract mesh has none, and it is ``None`` in
             simulation. It may have further axes, which are left to GSPMD: each worker
-            is then a group of devices.
+            is then a group of devices. If workers share devices (:attr:`per_device`),
+            its axes are shorter than ``shape``.
         home: the user's mesh, for :meth:`on`. It has the same devices as ``mesh``.
             Arguments come from it, and results go back to it.
 
@@ -96,7 +97,10 @@ class Workers:
         devices: Any = None,
         shards: Mapping[str, int] | None = None,
     ) -> "Workers":
-        """Put one worker on each device, or group of devices, under ``jax.shard_map``.
+        """Put the workers on devices, or groups of devices, under ``jax.shard_map``.
+
+        With more workers than devices, each device runs :attr:`per_device` consecutive
+        workers under ``jax.vmap``. Results are the same up to rounding.
 
         Args:
             n: number of workers, or (nodes, devices per node). ``None`` uses every
@@ -108,16 +112,29 @@ class Workers:
                 over them (see :func:`bagua_jax.sharded`).
 
         Raises:
-            ValueError: if there are fewer devices than needed, or if two axes have the
-                same name.
+            ValueError: if two axes have the same name; or if there are too few devices,
+                and the workers cannot share them: their number must divide n, each must
+                hold whole nodes or an equal part of one, and ``shards`` must be empty.
+                A single CPU device is shared only if it is passed as ``devices``.
+
+        Example:
+            >>> import jax
+            >>> Workers.devices(16, devices=jax.devices()[:2]).per_device
+            8
         """
         shards = dict(shards or {})
+        found = list(jax.devices() if devices is None else devices)
         if n is None:
-            n = len(jax.devices() if devices is None else devices)
-            n //= math.prod(shards.values())
+            n = len(found) // math.prod(shards.values())
         shape, axis_name = _parse_shape_and_axis("Workers.devices", n, axis_name)
-        sizes, names = meshes.mesh_axes("Workers.devices", shape, axis_name, shards)
-        return cls(shape, axis_name, make_mesh(sizes, names, devices))
+        sizes, total = shape, math.prod(shape)
+        # One CPU device is JAX's default: the user has forgotten to make more.
+        is_unset = devices is None and len(found) == 1 and found[0].platform == "cpu"
+        if found and total % len(found) == 0 and not shards and not is_unset:
+            each = total // len(found)
+            sizes = meshes.packed_shape("Workers.devices", shape, each, shards)
+        sizes, names = meshes.mesh_axes("Workers.devices", sizes, axis_name, shards)
+        return cls(shape, axis_name, make_mesh(sizes, names, found))
 
     @classmethod
     def on(
@@ -195,6 +212,8 @@ class Workers:
         n: int | tuple[int, int],
         axis_name: AxisName | None = None,
         shards: Mapping[str, int] | None = None,
+        *,
+        per_device: int = 1,
     ) -> "Workers":
         """Describe workers without devices, to compile programs ahead of time.
 
@@ -202,21 +221,30 @@ class Workers:
             n: number of workers, or (nodes, devices per node).
             axis_name: ``None`` means ``"workers"``, or ``("node", "local")``.
             shards: further axes of the mesh, as in :meth:`devices`.
+            per_device: number of workers that share each device.
 
         Raises:
             ValueError: if n is not positive, does not match the axis names, or two axes
-                have the same name.
+                have the same name; or if the workers cannot share devices, as in
+                :meth:`devices`.
         """
         shape, axis_name = _parse_shape_and_axis("Workers.abstract", n, axis_name)
-        sizes, names = meshes.mesh_axes(
-            "Workers.abstract", shape, axis_name, shards or {}
-        )
+        shards = shards or {}
+        sizes = meshes.packed_shape("Workers.abstract", shape, per_device, shards)
+        sizes, names = meshes.mesh_axes("Workers.abstract", sizes, axis_name, shards)
         return cls(shape, axis_name, meshes.abstract_mesh(sizes, names))
 
     @property
     def num_workers(self) -> int:
         """Number of workers n."""
         return math.prod(self.shape)
+
+    @property
+    def per_device(self) -> int:
+        """Number of workers on each device; in simulation, all of them."""
+        if self.mesh is None:
+            return self.num_workers
+        return self.num_workers // math.prod(self.mesh.shape[a] for a in self.axes)
 
     @property
     def axes(self) -> tuple[str, ...]:
@@ -239,12 +267,11 @@ class Workers:
         if not isinstance(self.mesh, Mesh):
             return np.arange(self.num_workers)
         here = jax.process_index()
-        return np.flatnonzero(
-            [
-                any(d.process_index == here for d in group)
-                for group in meshes.device_groups(self.mesh, self.axes)
-            ]
-        )
+        are_here = [
+            any(d.process_index == here for d in group)
+            for group in meshes.device_groups(self.mesh, self.axes)
+        ]
+        return np.flatnonzero(np.repeat(are_here, self.per_device))
 
     def stack(self, tree: Any) -> Any:
         """Make global arrays [n, ...] from the rows that each process has.

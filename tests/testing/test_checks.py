@@ -7,6 +7,7 @@ import optax
 import pytest
 
 from bagua_jax import compressors, primitives, testing, topologies, traffic
+from bagua_jax._internal import replication
 from bagua_jax.algorithms import choco_sgd, ef21
 from bagua_jax.testing import algorithms as checks
 
@@ -42,6 +43,13 @@ def no_extra(*, axis_name):
     return optax.GradientTransformation(
         tx.init, lambda u, s, p=None: tx.update(u, s, p)
     )
+
+
+def assumes_one_device(grads, state, axis_name):
+    """Lose the gradients on devices that ``shard_map`` does not show."""
+    mapped = replication.inside_shard_map(axis_name)
+    scale = 1.0 if mapped or replication.is_simulated(axis_name) else 0.0
+    return mean(jax.tree.map(lambda g: scale * g, grads), state, axis_name)
 
 
 def hides(grads, state, axis_name):
@@ -155,6 +163,7 @@ def collective_init(*, axis_name):
 
 
 FAULTS = [
+    ("devices_may_be_shared", transform(assumes_one_device), {}),
     ("extra_arguments_are_ignored", no_extra, {}),
     ("init_needs_no_axis", collective_init, {}),
     ("one_compilation", transform(grows, lambda p: jnp.zeros(1)), {}),

@@ -437,7 +437,7 @@ def test_invalid_worker_counts_and_axis_names_are_refused(make, n, names):
         make(n, axis_name=names)
 
 
-@pytest.mark.parametrize("n", [9, 16, (3, 3), (4, 4)])
+@pytest.mark.parametrize("n", [9, 12, (3, 3), (4, 5)])
 def test_too_few_devices_are_refused_with_a_fix(n):
     needed = int(np.prod(n))
     with pytest.raises(ValueError) as error:

@@ -13,6 +13,7 @@ from jax.core import AbstractValue
 from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
+from bagua_jax.training._per_worker import meshes
 from bagua_jax.training.workers import Workers
 
 Layout = tuple[tuple[str, ...], ...]
@@ -74,7 +75,8 @@ class Grid:
 
     @classmethod
     def of(cls, workers: Workers) -> "Grid":
-        """Describe workers."""
+        """Describe workers; raise ``ValueError`` if they share devices."""
+        meshes.require_own_devices(workers, "a step on the global batch")
         if workers._source is not None:
             return cls(workers, *workers._source, ())
         mesh = workers.home if workers._is_explicit() else workers.mesh

@@ -1,10 +1,11 @@
-"""Run a per-worker function on all workers, by ``jax.vmap`` or ``jax.shard_map``.
+"""Run a per-worker function on all workers, by ``vmap``, ``shard_map``, or both.
 
 In this module, ``specs`` is a flat list with one spec for each leaf of the arguments;
 see :mod:`.specs`.
 """
 
 import contextlib
+import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -13,9 +14,10 @@ import jax.numpy as jnp
 from jax.sharding import AbstractMesh, Mesh
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import remainders
+from bagua_jax._internal import remainders, replication
 from bagua_jax._internal.fusion import are_buckets_ordered
-from bagua_jax.primitives import on_nodes, varying_axes, worker_local
+from bagua_jax._internal.jaxprs import forms
+from bagua_jax.primitives import _packed, on_nodes, varying_axes, worker_local
 from bagua_jax.training._per_worker import convolutions, meshes
 from bagua_jax.training._per_worker.specs import (
     BATCH,
@@ -71,7 +73,10 @@ def run(
 ) -> Any:
     """Run a per-worker function whose ``out_specs`` are known."""
     if workers.mesh is None:
-        return _run_vmap(workers, fn, args, specs, out_specs)
+        sizes = dict(zip(workers.axes, workers.shape, strict=True))
+        return _run_vmap(workers, fn, args, specs, out_specs, sizes)
+    if workers.per_device > 1:
+        return _run_packed(workers, fn, args, specs, out_specs)
     return _run_shard_map(workers, fn, args, specs, lambda out: out_specs)
 
 
@@ -79,11 +84,11 @@ def run_and_infer(
     workers: Any, fn: Callable[..., Any], args: tuple, specs: list
 ) -> tuple[Any, Any, Any]:
     """Run a per-worker function; return its output, and its specs and types."""
-    if workers.mesh is None:  # vmap does not track which values vary
+    if workers.mesh is None or workers.per_device > 1:  # vmap has no varying types
         out_specs, types, _ = trace(workers, fn, args, specs)
         if P() in remainders.find(out_specs):
             fn = _without_shared_remainders(fn, args, specs, types)
-        return _run_vmap(workers, fn, args, specs, out_specs), out_specs, types
+        return run(workers, fn, args, specs, out_specs), out_specs, types
     found: list[Any] = []
 
     def infer(out):
@@ -109,9 +114,9 @@ def _without_shared_remainders(
 
 
 def _abstract_mesh_of(workers: Any) -> AbstractMesh:
-    """Return an abstract mesh with the workers' axes."""
+    """Return an abstract mesh with the workers' axes, and their numbers as sizes."""
     mesh = workers.mesh
-    if mesh is None:
+    if mesh is None or workers.per_device > 1:
         return meshes.abstract_mesh(workers.shape, workers.axes)
     return mesh.abstract_mesh if isinstance(mesh, Mesh) else mesh
 
@@ -195,29 +200,73 @@ def _run_shard_map(
         return mapped(*jax.tree.leaves(args))[0]
 
 
-def _run_vmap(
+def _run_packed(
     workers: Any, fn: Callable[..., Any], args: tuple, specs: list, out_specs: Any
 ) -> Any:
-    """Run under nested vmaps, one for each axis, the first axis outermost."""
-    structure, depth = jax.tree.structure(args), len(workers.shape)
+    """Run several workers on each device, under vmap inside shard_map."""
+    leaves, structure = jax.tree.flatten(args)
+    mesh, sizes = workers.mesh, [*zip(workers.axes, workers.shape, strict=True)]
+    slots = {_packed.slots_of(axis): n // mesh.shape[axis] for axis, n in sizes}
+    trace_worker = jax.make_jaxpr(
+        lambda *own: _as_arrays(fn(*structure.unflatten(own))),
+        axis_env=sizes + [(replication.packed_mark(axis), 1) for axis in workers.axes],
+        return_shape=True,
+    )
+
+    def worker(*own):
+        types = [
+            jax.ShapeDtypeStruct(x.shape, x.dtype, weak_type=x.weak_type)
+            for x in map(jax.typeof, own)
+        ]
+        # Hide the devices: an algorithm that saw them would choose other buckets.
+        with meshes.tracing_on(AbstractMesh((), ())):
+            traced, out = trace_worker(*types)
+        results = _packed.run(workers.axes, forms.Body.of(traced), own)
+        return jax.tree.structure(out).unflatten(results)
+
+    ins, outs = jax.tree.map(
+        lambda s: mesh_spec(workers, s), (tuple(specs), out_specs), is_leaf=is_spec
+    )
+    mapped = jax.shard_map(
+        lambda *rows: _run_vmap(workers, worker, rows, specs, out_specs, slots),
+        mesh=mesh,
+        in_specs=ins,
+        out_specs=outs,
+        check_vma=False,  # vmap refuses an output with the spec P() that may vary
+    )
+    with meshes.tracing_on(mesh.abstract_mesh):
+        return mapped(*leaves)
+
+
+def _run_vmap(
+    workers: Any,
+    fn: Callable[..., Any],
+    args: tuple,
+    specs: list,
+    out_specs: Any,
+    sizes: dict[str, int],
+) -> Any:
+    """Run the workers of a device under one vmap per size, the first outermost."""
+    structure, shape = jax.tree.structure(args), tuple(sizes.values())
+    depth, n = len(shape), math.prod(shape)
 
     def split(leaf, spec):
         leaf = jnp.asarray(leaf)
         if spec == P():
             return leaf
         if spec == workers.spec:
-            return leaf.reshape(workers.shape + leaf.shape[1:])
+            return leaf.reshape(shape + leaf.shape[1:])
         at = batch_axis(workers, spec) or 0
-        rows = leaf.shape[at] // workers.num_workers
+        rows = leaf.shape[at] // n
         rest = leaf.shape[at + 1 :]
-        leaf = leaf.reshape(leaf.shape[:at] + workers.shape + (rows,) + rest)
+        leaf = leaf.reshape(leaf.shape[:at] + shape + (rows,) + rest)
         return jnp.moveaxis(leaf, range(at, at + depth), range(depth))
 
     def join(x, spec):
         if spec == P():
             return x
         if spec == workers.spec:
-            return x.reshape(workers.num_workers, *x.shape[depth:])
+            return x.reshape(n, *x.shape[depth:])
         return x.reshape(-1, *x.shape[depth + 1 :])
 
     def mapped(*leaves):
@@ -227,8 +276,8 @@ def _run_vmap(
     out_axes = jax.tree.map(
         lambda spec: None if spec == P() else 0, out_specs, is_leaf=is_spec
     )
-    for axis, size in zip(reversed(workers.axes), reversed(workers.shape), strict=True):
+    for axis, size in reversed(sizes.items()):
         mapped = jax.vmap(mapped, in_axes, out_axes, axis_name=axis, axis_size=size)
-    mapped = convolutions.looped(mapped, workers.num_workers)
+    mapped = convolutions.looped(mapped, n)
     out = mapped(*map(split, jax.tree.leaves(args), specs))
     return jax.tree.map(join, out, out_specs)

@@ -43,12 +43,60 @@ def make_mesh(
         wanted = " x ".join(map("{} {}".format, shape, axis_names))
         raise ValueError(
             f"Workers.devices: {wanted} need {needed} devices, and there are "
-            f"{len(devices)}{kind}. On a CPU call "
-            f'jax.config.update("jax_num_cpu_devices", {needed}) before the first use '
-            "of JAX, or use Workers.simulate."
+            f"{len(devices)}{kind}. Use Workers.simulate, or {on_cpus(needed)}. "
+            "Workers without shards can also share several devices, if they are a "
+            "multiple of them."
         )
     grid = np.asarray(devices[:needed]).reshape(shape)
     return Mesh(grid, axis_names, axis_types=(AxisType.Auto,) * len(shape))
+
+
+def on_cpus(count: int) -> str:
+    """Say how to get this many CPU devices, also on a machine with GPUs."""
+    return (
+        'make CPU devices before the first use of JAX: jax.config.update("jax_platforms'
+        f'", "cpu") and jax.config.update("jax_num_cpu_devices", {count})'
+    )
+
+
+def packed_shape(
+    caller: str, shape: tuple[int, ...], per_device: int, shards: Mapping[str, int]
+) -> tuple[int, ...]:
+    """Count the devices along each axis of workers, if consecutive ones share one.
+
+    Raises:
+        ValueError: if the workers cannot be divided in this way.
+    """
+    n, local = math.prod(shape), shape[-1]
+    if not isinstance(per_device, int | np.integer) or per_device < 1 or n % per_device:
+        raise ValueError(
+            f"{caller}: per_device must divide the {n} workers, got {per_device!r}."
+        )
+    if per_device > 1 and shards:
+        raise ValueError(
+            f"{caller}: workers that share a device cannot have shards; got "
+            f"per_device={per_device} and shards={dict(shards)}. Leave one out."
+        )
+    if local % per_device == 0:
+        return (*shape[:-1], local // per_device)
+    if per_device % local:
+        raise ValueError(
+            f"{caller}: a device must hold whole nodes, or an equal part of one; got "
+            f"{per_device} workers per device and {local} per node. Choose them so "
+            "that one number divides the other."
+        )
+    return n // per_device, 1
+
+
+def require_own_devices(workers: Any, caller: str) -> None:
+    """Raise ``ValueError`` if several workers share each device of a mesh."""
+    if workers.mesh is not None and workers.per_device > 1:
+        raise ValueError(
+            f"{caller}: each worker needs a device of its own; got "
+            f"{workers.num_workers} workers on {workers.mesh.size}. Use "
+            f"Workers.devices({workers.mesh.size}). Workers can share devices in "
+            "Workers.loop and Workers.spmd."
+        )
 
 
 def auto_mesh(mesh: AnyMesh) -> AnyMesh:

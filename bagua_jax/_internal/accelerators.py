@@ -154,6 +154,34 @@ def gpu_seats(each: int) -> list[Environment] | None:
     return [{LOCAL_IDS: group} for group in _groups(ids, each)]
 
 
+def offered() -> int | None:
+    """Count the GPUs or TPU devices of this host; ``None`` on CPUs, or if unknown."""
+    if (found := kind()) == "tpu":
+        return len(_tpu_chips()) * _devices_per_chip()
+    return (len(_listed(LOCAL_IDS)) or visible_gpus()) if found == "gpu" else None
+
+
+def devices_for(count: int, workers: int) -> int:
+    """Count the devices of a process whose workers may share them.
+
+    Args:
+        count: the number of processes on this host.
+        workers: workers per process.
+
+    Raises:
+        ValueError: if the workers cannot be divided equally among those devices.
+    """
+    if not (total := offered()):
+        return workers
+    each = min(workers, max(total // count, 1))
+    if workers % each:
+        raise ValueError(
+            f"the {workers} workers of a process cannot be divided equally among its "
+            f"{each} devices. Use a multiple of {count * each} workers on this host."
+        )
+    return each
+
+
 def for_one_program(count: int, each: int) -> list[Environment]:
     """Give own devices to the processes of one program of ``jax.distributed``.
 
@@ -175,10 +203,10 @@ def for_one_program(count: int, each: int) -> list[Environment]:
         return seats[:count]
     if found != "gpu" or visible_gpus() is None:
         return [{}] * count
-    gpus = len(_listed(LOCAL_IDS)) or visible_gpus()
+    gpus = offered()
     raise ValueError(
-        f"{count * each} workers that run collectives need a GPU each, and this host "
-        f"offers {gpus}. Use at most {gpus} on this host, simulate them with "
+        f"{count} processes that run collectives need {count * each} GPUs, and this "
+        f"host offers {gpus}. Start fewer on this host, simulate the workers with "
         f"`bagua-jax run --where simulate`, {_ON_CPUS}."
     )
 

@@ -516,8 +516,9 @@ def _join_world(entry: Entry, workers: int | None) -> set[tuple[int, Any]]:
     options: dict[str, Any] = {}
     if entry.rank == 0:  # JAX starts its own service, which is not used
         (options["coordinator_bind_address"],) = free_addresses(1)
+    # Beside GPUs, CPU devices count the bytes of workers that share a GPU.
+    jax.config.update("jax_num_cpu_devices", local_workers)
     if devices.are_cpus():
-        jax.config.update("jax_num_cpu_devices", local_workers)
         coordinator.gloo_listens_on(addresses.towards(entry.address))
         gpus = None
     else:

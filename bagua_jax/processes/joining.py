@@ -90,7 +90,8 @@ def start(
 
     The workers are divided equally among the processes. On CPUs each process creates
     one host device per worker. On GPUs it uses one GPU per worker: the ones that the
-    launcher assigned to it, or its share of the host's GPUs.
+    launcher assigned to it, or its share of the host's GPUs. If these are fewer,
+    ``Workers.devices(num_workers)`` puts several workers on each.
 
     Args:
         num_workers: number of workers of all processes together.

@@ -112,7 +112,7 @@ def test_the_users_share_is_kept_if_it_fits(host, variable):
 def test_processes_of_one_program_never_share_a_gpu(host):
     host(gpus=8, **{IDS: "4,5,6,7"})
     assert accelerators.for_one_program(2, 2) == [{IDS: "4,5"}, {IDS: "6,7"}]
-    with pytest.raises(ValueError, match=r"6 workers .* offers 4.*JAX_PLATFORMS=cpu"):
+    with pytest.raises(ValueError, match=r"6 GPUs.* offers 4.*JAX_PLATFORMS=cpu"):
         accelerators.for_one_program(3, 2)
 
 
@@ -192,6 +192,7 @@ class Started(BaseException):
     ("words", "variable"),
     [
         ("launch -n 4 -- run four.yaml", IDS),
+        ("launch -n 4 -- run four.yaml --workers 32", IDS),
         ("async four.yaml --exchange rounds", IDS),
         ("async four.yaml --exchange islands", VISIBLE),
         ("sweep four.yaml --grid seed=0..3 --launcher processes -n 4", VISIBLE),
@@ -218,6 +219,8 @@ def test_commands_give_each_process_a_gpu(host, monkeypatch, tmp_path, words, va
     ("found", "words", "message"),
     [
         ({"gpus": 1}, "-n 4 -- run demo --workers 4", "this host offers 1"),
+        ({"gpus": 4}, "-n 2 -- run demo --workers 6", "a multiple of 4 workers"),
+        ({"gpus": 2}, "-n 2 -- calibrate --workers 4", "need 4 GPUs"),
         ({"gpus": 2}, "--elastic 2:4 -- python x.py", "this host offers 2"),
         ({"gpus": 4}, "--elastic 2:4 -- run demo --workers 4", "must be fixed"),
         ({"chips": 4}, "--elastic 2:4 -- python x.py", "one process per host"),

@@ -5,10 +5,10 @@ import math
 import os
 import shutil
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, TypeVar
 
 import tyro
 
@@ -24,6 +24,7 @@ from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.runs._files.folders import require_writable
 from bagua_jax.experiments.runs._processes import supervise
 
+_T = TypeVar("_T")
 _COORDINATOR_VARIABLE = "JAX_COORDINATOR_ADDRESS"
 _CLI_COMMAND = (sys.executable, "-m", "bagua_jax.experiments")
 
@@ -33,7 +34,8 @@ class LaunchCommand:
     """Start a run in several processes of this host: `launch -n 4 -- run CONFIG`.
 
     The workers of the config are divided among the processes, which communicate with
-    gloo on CPUs and NCCL on GPUs. The output of the first process is shown; every
+    gloo on CPUs and NCCL on GPUs. If GPUs are fewer than workers, each runs several.
+    The output of the first process is shown; every
     process has a log in OUTPUT/EXPERIMENT/processes. If a process dies or hangs, all
     are stopped; with `--restarts` they start again from a copy of the state in memory.
     `launch -n 4 -- calibrate` measures the network between the processes.
@@ -108,7 +110,10 @@ def main(command: LaunchCommand) -> int:
             f"launch: {workers} workers cannot be divided equally among {n} processes. "
             "Choose a divisor of the number of workers."
         )
-    seats = _divide_devices(n, workers // n)
+    each = workers // n
+    if not isinstance(command.command, CalibrateCommand):  # it measures real links
+        each = _refusing(accelerators.devices_for, n, each)
+    seats = _refusing(accelerators.for_one_program, n, each)
     interruptible()
     require_writable(folder)
     words = [*_CLI_COMMAND, *command.words]
@@ -140,9 +145,10 @@ def main(command: LaunchCommand) -> int:
     return status
 
 
-def _divide_devices(count: int, each: int) -> list[dict[str, str]]:
+def _refusing(divide: Callable[[int, int], _T], count: int, each: int) -> _T:
+    """Divide this host's devices; turn a refusal into that of the command."""
     try:
-        return accelerators.for_one_program(count, each)
+        return divide(count, each)
     except ValueError as error:
         raise ConfigError(f"launch: {error}") from None
 
@@ -157,7 +163,8 @@ def _elastic_seats(count: int, each: int) -> list[dict[str, str]]:
         )
     if found != "gpu":
         return [{}] * (found == "tpu")
-    _divide_devices(count, each)  # refuses too many
+    each = _refusing(accelerators.devices_for, count, each)
+    _refusing(accelerators.for_one_program, count, each)  # refuses too many
     return accelerators.gpu_seats(each) or []
 
 
@@ -187,8 +194,8 @@ def _launch_elastic(command: LaunchCommand) -> int:
         )
     if command.command is not None and least < most and accelerators.kind() != "cpu":
         raise ConfigError(
-            "launch: every worker of a config needs its own GPU, so the number of "
-            "processes must be fixed, as in --elastic 4:4 --spares 1."
+            "launch: a config's workers are divided equally among GPUs, so the number "
+            "of processes must be fixed, as in --elastic 4:4 --spares 1."
         )
     here = command.processes if command.listen or command.join else most
     seats = _elastic_seats(min(here, most), math.ceil(workers / most))

@@ -14,11 +14,11 @@ import platformdirs
 from bagua_jax import Workers, processes
 from bagua_jax._internal import accelerators
 from bagua_jax.elastic import _compile_cache
-from bagua_jax.experiments.config import ExperimentConfig, Run
+from bagua_jax.experiments.config import Conditions, ExperimentConfig
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.runs._processes import supervise
 from bagua_jax.experiments.runs._training import recovery
-from bagua_jax.processes.devices import evenly
+from bagua_jax.processes.devices import are_cpus, evenly
 from bagua_jax.processes.joining import HEARTBEAT_SECONDS, SLOW_LINK_SECONDS
 
 _MAX_SIMULATED = 256
@@ -36,7 +36,8 @@ def prepare(config: ExperimentConfig) -> None:
     """Join the processes of a run or make its host devices, and start jax.
 
     Raises:
-        ConfigError: if there are too few devices, or the processes cannot be joined.
+        ConfigError: if the workers do not fit the devices, or the processes cannot be
+            joined.
         NotJoined: if a process does not answer.
     """
     if config.where == "processes":
@@ -50,25 +51,76 @@ def prepare(config: ExperimentConfig) -> None:
     else:
         prepare_host_devices(config)
     n, found = config.workers, jax.devices()
-    too_few = config.where == "devices" and len(found) < n
-    # With several processes, the numbers of devices and workers must be equal.
-    if too_few or (config.where == "processes" and len(found) != n):
+    if config.where == "processes" and len(found) > n:
         raise ConfigError(
-            f"workers: {n} workers need {n} devices, and there are {len(found)} "
-            f"({found[0].device_kind}). Use another number of workers, or --where "
-            "simulate."
+            f"workers: the processes have {len(found)} devices "
+            f"({found[0].device_kind}), and each needs a worker; got {n}. Use a "
+            f"multiple of {len(found)} workers, or --where simulate."
         )
+    each = make_workers(config).per_device
+    if config.where == "simulate":
+        if min(len(found), config.taking) > 1 and not are_cpus():
+            _say(_about_idle_devices(config))
+    elif each > 1 and processes.is_first():
+        _say(f"{n} workers share {n // each} x {found[0].device_kind}, {each} on each.")
 
 
-def make_workers(run: Run) -> Workers:
-    """Return the workers of a run, on the devices that :func:`prepare` has found."""
+def make_workers(run: Conditions) -> Workers:
+    """Return the workers of a run, on the devices that :func:`prepare` has found.
+
+    Raises:
+        ConfigError: if devices are fewer than workers, which cannot share them.
+    """
     if run.where == "simulate":
         return Workers.simulate(run.shape)
+    if jax.device_count() < run.workers:
+        return _on_shared_devices(run)
     used = evenly(run.workers)
     placed = [used[i] for i in run.places]
     if run.where == "processes" and len(used) < jax.device_count():
         placed = placed or used
     return Workers.devices(run.shape, devices=placed or None)
+
+
+def _on_shared_devices(run: Conditions) -> Workers:
+    found, n = jax.devices(), run.workers
+    there = f"{len(found)} devices ({found[0].device_kind})"
+    for name in ("placement", "overlap", "background"):
+        if getattr(run, name):
+            raise ConfigError(
+                f"{name}: needs a device for each worker; got {n} workers and {there}. "
+                f"Leave it out, or use {len(found)} workers."
+            )
+    if n % len(found):
+        raise ConfigError(
+            f"workers: {n} workers cannot be divided equally among {there}. Use a "
+            f"multiple of {len(found)}, or --where simulate."
+        )
+    try:
+        return Workers.devices(run.shape, devices=found)
+    except ValueError as error:
+        raise ConfigError(str(error).replace("Workers.devices", "per_node")) from None
+
+
+def _about_idle_devices(config: ExperimentConfig) -> str:
+    """Say that a simulation uses one of several accelerators, and what uses more."""
+    count, n = jax.device_count(), config.workers
+    cure = f"`where: devices` (--where devices) uses {min(count, n)}"
+    if config.is_sampled:
+        cure = (
+            "With participation it cannot use more; `bagua-jax sweep --launcher "
+            f"processes -n {count}` trains one run on each"
+        )
+    elif n > count and n % count:
+        cure += f", if the workers are a multiple of {count}"
+    kind = jax.devices()[0].device_kind
+    return (
+        f"the simulation leaves {count - 1} of {count} devices ({kind}) idle. {cure}."
+    )
+
+
+def _say(message: str) -> None:
+    print(f"bagua-jax: {message}", file=sys.stderr, flush=True)
 
 
 def join_processes(
@@ -139,20 +191,20 @@ def divide(
     Args:
         command: name of the command, in messages.
         count: number of processes.
-        each: devices per process.
+        each: devices per process. Separate programs get fewer if the host has fewer.
         are_joined: whether they are one program of ``jax.distributed``.
 
     Raises:
         ConfigError: if there are too many processes for the devices.
     """
-
-    def say(message: str) -> None:
-        print(f"bagua-jax: {command}: {message}", file=sys.stderr, flush=True)
-
     try:
         if are_joined:
             return accelerators.for_one_program(count, each)
-        return accelerators.for_separate_programs(count, each, say)
+        if each > (accelerators.offered() or each):
+            each = accelerators.devices_for(count, each)
+        return accelerators.for_separate_programs(
+            count, each, lambda message: _say(f"{command}: {message}")
+        )
     except ValueError as error:
         raise ConfigError(f"{command}: {error}") from None
 
@@ -161,9 +213,10 @@ def prepare_host_devices(config: ExperimentConfig) -> None:
     """Make a host device for each worker, and cache compiled programs on disk.
 
     A simulation needs host devices too, because its step is also compiled for separate
-    devices to count its traffic: one for each worker that takes part in a step.
+    devices to count its traffic: one for each worker that takes part in a step. So
+    do workers that share GPUs.
     """
-    if config.where != "simulate":
+    if config.where != "simulate" and (are_cpus() or config.workers <= _MAX_SIMULATED):
         request_host_devices(config.workers)
     elif config.taking <= _MAX_SIMULATED:
         _set_host_devices(config.taking)

@@ -17,6 +17,7 @@ import optax
 
 from bagua_jax import branches, buckets, primitives, topologies
 from bagua_jax._internal import checks, differences, precision, remainders
+from bagua_jax._internal.extra_args import given_to
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.primitives import AxisName, _whole_leaves
 from bagua_jax.topologies import MixingStep, Topology, needs
@@ -56,7 +57,7 @@ __all__ = [
 def transform(
     caller: str,
     init: Callable[[Any], Any],
-    step: Callable[[Any, Any, buckets.Layout], tuple[Any, Any]],
+    step: Callable[..., tuple[Any, Any]],
     axis_name: AxisName,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     warmup_steps: int = 0,
@@ -68,6 +69,8 @@ def transform(
         init: params -> state.
         step: (x, state, plan) -> (new x, new state). ``x`` is this worker's model after
             its own optimizer step, see :func:`adapt`; ``plan`` is its bucket layout.
+            It also gets ``gradient_fn`` and ``full_gradient_fn``, if it has parameters
+            of these names; see docs/own_algorithm.md.
         axis_name: the workers' axis.
         bucket_bytes: target bucket size in bytes.
         warmup_steps: number of initial steps in which the models are averaged instead
@@ -76,8 +79,9 @@ def transform(
             warm-up sets it to the mean model.
     """
 
-    def step_from_updates(updates, state, params, plan):
-        return step(adapt(params, updates, axis_name), state, plan)
+    def step_from_updates(updates, state, params, plan, **extra_args):
+        bound = given_to(step, extra_args, caller)
+        return bound(adapt(params, updates, axis_name), state, plan)
 
     return transform_updates(
         caller, init, step_from_updates, axis_name, bucket_bytes, warmup_steps
@@ -87,7 +91,7 @@ def transform(
 def transform_updates(
     caller: str,
     init: Callable[[Any], Any],
-    step: Callable[[Any, Any, Any, buckets.Layout], tuple[Any, Any]],
+    step: Callable[..., tuple[Any, Any]],
     axis_name: AxisName,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     warmup_steps: int = 0,
@@ -98,8 +102,6 @@ def transform_updates(
     optimizer's updates and the parameters before them.
     """
     checks.require_options(caller, bucket_bytes=bucket_bytes, warmup_steps=warmup_steps)
-    if warmup_steps:
-        step = _with_warmup(step, warmup_steps, axis_name)
 
     def init_fn(params):
         checks.require_floats(params, caller)
@@ -108,8 +110,11 @@ def transform_updates(
     def update_fn(updates, state, params=None, **extra_args):
         checks.require_weights(updates, params, axis_name, caller)
         plan = buckets.plan(params, bucket_bytes, axis_name)
+        bound = given_to(step, extra_args, caller)
+        if warmup_steps:
+            bound = _with_warmup(bound, warmup_steps, axis_name)
         x, state = remainders.update(
-            lambda state, params: step(updates, state, params, plan),
+            lambda state, params: bound(updates, state, params, plan),
             updates,
             state,
             params,

@@ -39,10 +39,6 @@ def changed(entry, point):
             {"algorithms.a.optimizer.b1": 0.5, "optimizer.weight_decay": 0.2},
             ADAMW | {"b1": 0.5, "weight_decay": 0.2},
         ),
-        (
-            {"algorithms.a.optimizer.b1": 0.5, "algorithms.a.optimizer.name": "lion"},
-            {"name": "lion", "learning_rate": 0.01, "b1": 0.5},
-        ),
         ({"optimizer": "sgd(0.2)"}, {"name": "sgd", "learning_rate": 0.2}),
         (
             {
@@ -62,7 +58,8 @@ def test_a_field_of_an_optimizer_leaves_the_others(point, optimizer):
     [
         ("randk(0.1, mask=private)", "ratio", 0.2, "randk(0.2, mask=private)"),
         ("topk", "ratio", 0.2, "topk(ratio=0.2)"),
-        ({"name": "topk", "ratio": 0.1}, "name", "sign", {"name": "sign"}),
+        ("topk(0.5)", "name", "randk", {"name": "randk", "ratio": 0.5}),
+        (None, "name", "sign", {"name": "sign"}),
         (None, "sparsifier.ratio", 0.2, "chain(topk(0.2), blockwise(bits=8, "),
     ],
 )
@@ -151,6 +148,53 @@ def test_whole_numbers_can_be_drawn_and_have_exponents():
         assert config.dump(run)
     with pytest.raises(ConfigError, match="steps: must be a whole number"):
         changed({"name": "diloco"}, {"steps": 1.5})
+
+
+@pytest.mark.parametrize("field", ["optimizer", "outer_optimizer"])
+def test_another_name_keeps_the_written_arguments_that_it_takes(field):
+    written = {"name": "adamw", "learning_rate": "cosine(0.3)", "b1": 0.5, "eps": 0.1}
+    at = f"algorithms.a.{field}"
+    point = {f"{at}.name": "lion", f"{at}.learning_rate.name": "linear"}
+    with pytest.warns(UserWarning, match="lion runs without eps=0.1"):
+        run = changed({"name": "diloco", field: written}, point)
+    assert (run.identity | run.algorithm.arguments)[field] == {
+        "name": "lion",
+        "learning_rate": {"name": "linear", "peak": 0.3},
+        "b1": 0.5,
+    }
+
+
+@pytest.mark.parametrize("at", ["optimizer", "algorithms.a.optimizer"])
+def test_another_name_for_the_experiments_optimizer_says_what_it_drops(at):
+    point = {f"{at}.b1": 0.5, f"{at}.name": "lion"}
+    with pytest.warns(UserWarning, match=f"add {at}.weight_decay=0.1"):
+        found = changed({"name": "bytegrad"}, point).identity["optimizer"]
+    assert found == {"name": "lion", "learning_rate": 0.01, "b1": 0.5}
+    changed({"name": "bytegrad"}, point | {f"{at}.weight_decay": 0.1})
+
+
+def test_listed_optimizers_stay_different():
+    grid = {"optimizer": [{"b1": 0.5}, {"b1": 0.5, "weight_decay": 0.1}]}
+    runs = [changed({"name": "bytegrad"}, x) for x in sweep.points(grid, 1, 0)]
+    assert [run.optimizer.weight_decay for run in runs] == [None, 0.1]
+
+
+def test_samples_stay_in_their_range(tmp_path, monkeypatch):
+    (tmp_path / "untyped.py").write_text("def f(rate, gamma=1, count: int = 1): ...")
+    monkeypatch.syspath_prepend(tmp_path)
+    entry = {"name": "bytegrad", "optimizer": {"name": "untyped:f"}}
+
+    def drawn(name, text):
+        points = sweep.points({f"algorithms.a.optimizer.{name}": text}, 12, 0)
+        return {changed(entry, x).optimizer.arguments[name] for x in points}
+
+    for text in ("uniform(0.1, 0.9)", "uniform(0, 1)", "log(1, 3.0)", "log(1e-2, 3)"):
+        assert len(drawn("gamma", text)) == 12
+    with pytest.warns(UserWarning, match="samples are rounded"):
+        assert drawn("gamma", "uniform(1, 3)") <= {1, 2, 3}
+    assert drawn("count", "uniform(0.1, 1.9)") == {1}
+    with pytest.raises(ConfigError, match="there is none from"):
+        drawn("count", "uniform(0.1, 0.9)")
 
 
 def listed(lab, *flags, **fields):

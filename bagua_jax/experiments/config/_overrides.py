@@ -6,6 +6,7 @@ as a mapping or as a call, and a path reaches into both.
 
 import inspect
 import json
+import math
 import typing
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -22,7 +23,32 @@ _SECTIONS = (*_OPTIMIZERS, *_CALLS, "memory")
 
 
 class Drawn(float):
-    """A random sample. It is rounded if its field is a whole number."""
+    """A random sample. It is rounded if its field is a whole number.
+
+    Attributes:
+        bounds: its range; a bound that was written as a whole number is an ``int``.
+    """
+
+    bounds: tuple[float, float]
+
+
+class _Alternative(dict[str, Any]):
+    """One of several listed sections; ``unset`` are the fields that only others set."""
+
+    unset: frozenset[str] = frozenset()
+
+
+def alternatives(listed: list[Any]) -> list[Any]:
+    """Keep listed sections apart: a field that only some set is unset in the others."""
+    found = [
+        _Alternative(x) if isinstance(x, dict) and "name" not in x else x
+        for x in listed
+    ]
+    parts = [x for x in found if isinstance(x, _Alternative)]
+    fields = frozenset().union(*parts) - {"learning_rate"}
+    for part in parts:
+        part.unset = fields.difference(part)
+    return found
 
 
 def algorithm_of(path: str, labels: Iterable[str]) -> str:
@@ -40,8 +66,9 @@ def algorithm_of(path: str, labels: Iterable[str]) -> str:
 def expand(config: ExperimentConfig, point: Mapping[str, Any]) -> ExperimentConfig:
     """Set fields of a config.
 
-    The other fields of a section stay, unless the section gets another ``name``. An
-    algorithm without an optimizer of its own starts from that of the experiment.
+    The other fields of a section stay; under another ``name``, those that it takes.
+    The experiment's optimizer then keeps only its rate, as with ``--optimizer.name``.
+    An algorithm without an optimizer of its own starts from that of the experiment.
 
     Args:
         config: the config.
@@ -59,7 +86,27 @@ def expand(config: ExperimentConfig, point: Mapping[str, Any]) -> ExperimentConf
         is_own = path.startswith("algorithms.")
         return is_own, path.count("."), not path.endswith(".name")
 
+    def shared(path: str) -> Any:
+        """Return the experiment's optimizer, as the start for the field at a path."""
+        old, name = raw["optimizer"], point[path]
+        if not path.endswith("optimizer.name"):
+            return old
+        old = _by_name("optimizer", old)
+        if old.get("name", "sgd") == name:
+            return old
+        taken = _parameters("optimizer", {"name": name}).keys() - {"learning_rate"}
+        above = path.removesuffix(".name")
+        if lost := [k for k in old if k in taken and f"{above}.{k}" not in point]:
+            warn(
+                f"{path}: {name} keeps only the rate of the experiment's optimizer. To "
+                f"keep more, add {' '.join(f'{above}.{k}={old[k]}' for k in lost)} to "
+                "the grid."
+            )
+        return _only_rate(old)
+
     for path in sorted(point, key=order):
+        if path == "optimizer.name":
+            raw["optimizer"] = shared(path)
         if not path.startswith("algorithms."):
             raw = _merged(raw, "config", path.split("."), point[path], path)
             continue
@@ -70,10 +117,12 @@ def expand(config: ExperimentConfig, point: Mapping[str, Any]) -> ExperimentConf
         if not keys:
             raise ConfigError(f"{path}: must also name an argument of the algorithm.")
         entry = entries[label]
-        if keys[0] == "optimizer":
-            entry = {"optimizer": raw["optimizer"]} | entry
+        if keys[0] == "optimizer" and "optimizer" not in entry:
+            entry = entry | {"optimizer": shared(path)}
         elif keys[0] == "outer_optimizer" and entry.get(keys[0]) is None:
             entry = entry | _outer_optimizer(entry)
+            if keys[1:] == ["name"] and point[path] != "sgd" and entry.get(keys[0]):
+                entry[keys[0]] = _only_rate(entry[keys[0]])
         entries[label] = _merged(entry, "algorithm", keys, point[path], path)
     for algorithm in config.algorithms:
         # slowmo and others are told the rate of their optimizer, and follow it.
@@ -87,6 +136,10 @@ def expand(config: ExperimentConfig, point: Mapping[str, Any]) -> ExperimentConf
     if "algorithms" not in point:
         raw["algorithms"] = [*entries.values()]
     return configs.parse_experiment(raw)
+
+
+def _only_rate(optimizer: Mapping[str, Any]) -> dict[str, Any]:
+    return {k: v for k, v in optimizer.items() if k == "learning_rate"}
 
 
 def _outer_optimizer(entry: Mapping[str, Any]) -> dict[str, Any]:
@@ -121,18 +174,16 @@ def _merged(old: Any, kind: str, keys: list[str], value: Any, path: str) -> Any:
     if not keys:
         is_part = isinstance(value, dict) and "name" not in value
         if not (is_part and old is not None and kind in _SECTIONS):
-            return value
+            return dict(value) if isinstance(value, _Alternative) else value
+        if isinstance(value, _Alternative) and value.unset:
+            old = {k: v for k, v in _by_name(kind, old).items() if k not in value.unset}
         for key, part in value.items():
             old = _merged(old, kind, [str(key)], part, path)
         return old
     key, *rest = keys
     section = read_call_text(old) if isinstance(old, str) and kind in _SECTIONS else old
     if key == "name" and kind in _SECTIONS:
-        section = section if isinstance(section, dict) else {}
-        if section.get("name") == value:
-            return old
-        kept = {k: v for k, v in section.items() if k == "learning_rate"}
-        return {"name": value} | kept
+        return _renamed(old, kind, value, path)
     if section is None and kind in _OPTIMIZERS:
         warn(
             f"{path}: the config names no {kind}, so this is a field of plain sgd, "
@@ -148,13 +199,34 @@ def _merged(old: Any, kind: str, keys: list[str], value: Any, path: str) -> Any:
     inner = section.get(place)
     if rest and inner is None and key in _CALLS:
         inner = _default(_parameters(kind, section).get(key))
+        if rest == ["name"] and _by_name(key, inner).get("name") != value:
+            inner = None  # the arguments of a default are not the user's
     if isinstance(value, Drawn) and not rest:
-        is_whole = _is_whole(_parameters(kind, section).get(key))
-        value = round(value) if is_whole else float(value)
+        value = _typed(value, _parameters(kind, section).get(key), path)
     is_nested_call = kind == "compressor" and rest
     inner = _merged(inner, kind if is_nested_call else key, rest, value, path)
     section = section | {place: inner}
     return _call_text(section) if isinstance(old, str) else section
+
+
+def _by_name(kind: str, written: Any) -> dict[Any, Any]:
+    """Return a section as a mapping, with names for the arguments of a call."""
+    section = read_call_text(written) if isinstance(written, str) else written
+    if not isinstance(section, dict):
+        return {}
+    positions = dict(enumerate(_parameters(kind, section)))
+    return {positions.get(key, key): value for key, value in section.items()}
+
+
+def _renamed(old: Any, kind: str, name: Any, path: str) -> Any:
+    """Give a section another name, and keep the arguments that this name takes."""
+    section = _by_name(kind, old)
+    if section.pop("name", "sgd") == name and old is not None:
+        return old
+    taken = {"learning_rate", *_parameters(kind, {"name": str(name)})}
+    if lost := [f"{k}={v}" for k, v in section.items() if k not in taken]:
+        warn(f"{path}: {name} runs without {', '.join(lost)}, which it does not take.")
+    return {"name": name} | {k: v for k, v in section.items() if k in taken}
 
 
 def _parameters(kind: str, section: Mapping[Any, Any]) -> dict[str, inspect.Parameter]:
@@ -188,14 +260,31 @@ def _default(parameter: inspect.Parameter | None) -> str | None:
     return name if isinstance(name, str) else None
 
 
-def _is_whole(parameter: inspect.Parameter | None) -> bool:
+def _typed(value: Drawn, parameter: inspect.Parameter | None, path: str) -> float:
+    """Round a sample within its range, if its field is a whole number."""
+    low, high = value.bounds
     hint = parameter.annotation if parameter else None
     options = (hint, *typing.get_args(hint))
     if typing.get_origin(hint) is typing.Annotated:
         options += typing.get_args(options[1])
-    if hint is inspect.Parameter.empty and parameter:
-        options = (type(parameter.default),)
-    return int in options and float not in options
+    is_whole = int in options and float not in options
+    if path == "participation":  # a count or a share
+        is_whole = low >= 1
+    elif hint is inspect.Parameter.empty and parameter:
+        numbers = parameter.default, low, high
+        is_whole = all(type(x) is int for x in numbers) and high - low > 1
+        if is_whole:
+            warn(
+                f"{path}: has no type, and its default and bounds are whole, so "
+                f"samples are rounded. For fractions write the bound {high:.1f}."
+            )
+    if not is_whole:
+        return float(value)
+    if math.ceil(low) > high:
+        raise ConfigError(
+            f"{path}: must be a whole number, but there is none from {low} to {high}."
+        )
+    return min(max(round(value), math.ceil(low)), math.floor(high))
 
 
 def _call_text(call: Mapping[Any, Any]) -> str:

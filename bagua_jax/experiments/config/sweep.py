@@ -19,7 +19,12 @@ from typing import Any
 
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments.config import AlgorithmConfig, ExperimentConfig
-from bagua_jax.experiments.config._overrides import Drawn, algorithm_of, expand
+from bagua_jax.experiments.config._overrides import (
+    Drawn,
+    algorithm_of,
+    alternatives,
+    expand,
+)
 from bagua_jax.experiments.config.messages import ConfigError, quote
 from bagua_jax.experiments.config.strict_yaml import split_at_commas
 
@@ -221,21 +226,31 @@ def points(grid: Mapping[str, Any], draws: int, seed: int) -> Iterator[dict[str,
         [{'workers': 4, 'seed': 0}, {'workers': 8, 'seed': 0}]
     """
     read = {key: values(written, key) for key, written in grid.items()}
-    listed = {key: found for key, found in read.items() if isinstance(found, list)}
+    listed = {key: alternatives(x) for key, x in read.items() if isinstance(x, list)}
     drawn = {key: found for key, found in read.items() if isinstance(found, tuple)}
     count = math.prod(map(len, listed.values())) * (draws if drawn else 1)
     if count > _MAX_POINTS:
         raise ConfigError(f"sweep: at most {_MAX_POINTS:,} settings, got {count:,}.")
     rngs = {key: random.Random(f"{seed} {key}") for key in drawn}
     for _ in range(draws if drawn else 1):
-        own = {key: _sample_value(rngs[key], *found) for key, found in drawn.items()}
+        own = {
+            key: _sample_value(rngs[key], grid[key], *found)
+            for key, found in drawn.items()
+        }
         for chosen in itertools.product(*listed.values()):
             yield own | dict(zip(listed, chosen, strict=True))
 
 
-def _sample_value(rng: random.Random, kind: str, low: float, high: float) -> float:
+def _sample_value(
+    rng: random.Random, written: str, kind: str, low: float, high: float
+) -> float:
     if kind == "log":
         value = math.exp(rng.uniform(math.log(low), math.log(high)))
     else:
         value = rng.uniform(low, high)
-    return Drawn(f"{value:.4g}")  # round to the four digits that tables show
+    drawn = Drawn(f"{value:.4g}")  # round to the four digits that tables show
+    if not low <= drawn <= high:
+        drawn = Drawn(value)
+    is_whole = "." not in written and low % 1 == high % 1 == 0
+    drawn.bounds = (int(low), int(high)) if is_whole else (low, high)
+    return drawn

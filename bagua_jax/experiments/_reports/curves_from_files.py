@@ -1,5 +1,6 @@
 """Read learning curves of other programs, to compare them with finished runs."""
 
+import itertools
 import math
 import re
 from collections import Counter, defaultdict
@@ -416,6 +417,7 @@ def _read_events(path: Path) -> dict[str, Log]:
     logs = {}
     for run, own in runs.items():
         log = logs["" if run == top else run.relative_to(top).as_posix()] = Log.empty()
+        own = _without_closing_evaluations(own, str(run))
         for (tag, split), points in _by_steps(own, str(run)).items():
             if names.is_gradient_norm(names.parse(tag)[1]):
                 log.finite_gradients.update((k, math.isfinite(x)) for k, _, x in points)
@@ -426,6 +428,50 @@ def _read_events(path: Path) -> dict[str, Log]:
                 log.seconds.clear()
                 log.seconds.update((step, time) for step, time, _ in points)
     return logs
+
+
+def _without_closing_evaluations(scalars: _Scalars, where: str) -> _Scalars:
+    """Drop a further evaluation of one step, unless a restart trained that step again.
+
+    After training, Megatron and Hugging Face's Trainer evaluate the test set or the
+    best model under the tag of the validation.
+    """
+    tested = [key for key in scalars if names.parse(*key)[0] == names.EVAL]
+    restarts = [
+        after[:2]
+        for key, points in scalars.items()
+        if key not in tested and _is_curve_name(*key)
+        for before, after in itertools.pairwise(points)
+        if after[0] <= before[0]
+    ]
+    found, notes = dict(scalars), []
+    for key in (x for x in tested if _is_curve_name(*x)):
+        kept, further = {}, {}
+        for step, time, value in scalars[key]:
+            _, then, first = kept.setdefault(step, (step, time, value))
+            if math.isnan(first) or any(
+                k <= step and then < t <= time for k, t in restarts
+            ):
+                kept[step] = step, time, value
+            elif value != first:
+                further[step] = value
+        if len(further) == 1:
+            ((step, value),) = further.items()
+            found[key] = [*kept.values()]
+            notes.append(
+                f"{quote(key[0])} repeats step {step:,}. Its first value, "
+                f"{kept[step][2]:g}, is used, because {value:g} may be of test data or "
+                "of the best model."
+            )
+        elif further:
+            notes.append(
+                f"{quote(key[0])} repeats {len(further):,} steps, up to step "
+                f"{max(further):,}. The last value of each is used."
+            )
+    if notes:
+        others = f" {len(notes) - 1} more tags repeat steps." * (len(notes) > 1)
+        warn(f"{where}: {notes[0]}{others}")
+    return found
 
 
 def _by_steps(scalars: _Scalars, where: str) -> _Scalars:

@@ -17,7 +17,7 @@ TWO = {
 }
 
 
-def curve(name: str, losses: list[float], sent: float, final: float) -> dict:
+def curve(name: str, accuracies: list[float], sent: float, final: float) -> dict:
     """Return the fields of a run that `page.summary` reads."""
     facts = {"steady": sent, "warmup": sent, "warmup_steps": 0}
     return {
@@ -28,21 +28,25 @@ def curve(name: str, losses: list[float], sent: float, final: float) -> dict:
         "simulated": True,
         "sent": facts,
         "networks": {"10gbit": facts, "wan": {**facts, "steady": 1.0}},
-        "loss": {"step": [1, 2, 3], "value": losses},
+        "judged": {"step": [0, 2, 3], "metrics": {"eval/accuracy": accuracies}},
     }
 
 
 def test_the_summary_names_the_best_run_by_accuracy_bytes_and_network():
     fast, small = (
-        curve("fast", [1.0, 0.5, 0.1], 9.0, 0.91),
-        curve("small", [1.0, 0.7, 0.5], 2.0, 0.88),
+        curve("fast", [0.1, 0.9, 0.91], 9.0, 0.91),
+        curve("small", [0.1, 0.7, 0.88], 2.0, 0.88),
     )
     best, bytes_, networks = page.summary([fast, small])
     assert best == "Of 2 settings, fast ended with the best test accuracy, 91.0 %."
-    # Both runs reach a loss of 0.5: `fast` after 2 steps of 9 bytes, `small` after 3
+    # Both runs reach 88 %: `fast` after 2 steps of 9 bytes, `small` after 3
     # steps of 2 bytes. On the network wan, every step of both runs costs 1.
-    assert "(0.5), small sent the fewest bytes" in bytes_
+    assert "(88.0 %), small sent the fewest bytes" in bytes_
     assert "small on 10gbit; fast on wan" in networks
+    cheap = curve("cheap", [0.1, 0.9, 0.41], 0.01, 0.41)
+    _, behind, bytes_, _ = page.summary([fast, small, cheap])
+    assert behind.endswith(": cheap.") and "(88.0 %), small sent" in bytes_
+    assert "fewest" not in " ".join(page.summary([fast, cheap]))
     diverged = {**fast, "summary": {"diverged": True}}
     assert page.summary([diverged]) == ["No run ended with finite numbers."]
 
@@ -116,6 +120,9 @@ def test_the_page_renders_and_sorts_in_a_browser_without_requests(lab, shown):
     shown.select_option("#against", "bytes")
     shown.wait_for_selector("body[data-drawn^=bytes]")
     assert shown.locator(".chart svg").first.inner_html() != before
+    for axis in ("rounds", "uplink+downlink"):
+        shown.select_option("#against", axis)
+        shown.wait_for_selector(f'body[data-drawn^="{axis}"]')
     button = shown.get_by_role("button", name=re.compile("^bytes.* per step"))
     orders = []
     for _ in range(2):

@@ -17,7 +17,15 @@ if TYPE_CHECKING:
     from bagua_jax.experiments.runs.finished import Finished
 
 _Axis = Literal[
-    "steps", "epochs", "bytes", "seconds", "predicted", "uplink", "downlink"
+    "steps",
+    "epochs",
+    "bytes",
+    "seconds",
+    "predicted",
+    "uplink",
+    "downlink",
+    "uplink+downlink",
+    "rounds",
 ]
 
 
@@ -35,6 +43,7 @@ class CompareCommand:
             other programs are read from CSV, JSON and TensorBoard files.
         against: Horizontal axes of the figure. `bytes` are sent between peers; `uplink`
             and `downlink` are a worker's bits to and from a server, as papers count.
+            `rounds` are the steps in which workers communicate.
         network: Also predict the training time on a network: a preset such as 10gbit,
             whose rate is per node, or a file; see docs/planning.md.
         compute: Compute time of a step on the predicted machine, in seconds.
@@ -44,7 +53,7 @@ class CompareCommand:
         parameters: Scale the messages of a small model to this many parameters, such
             as 350e6.
         metric: Metric to compare, such as accuracy. The default is the task's first
-            metric.
+            metric. accuracy_worker_mean is the mean over the workers' own models.
         until: Show the cost of reaching this value of the metric, instead of the best
             value that all runs reached.
         figure: File for the figure: PNG, SVG or PDF. By default compare.png in the
@@ -53,13 +62,15 @@ class CompareCommand:
             shows the best of each algorithm.
         best: Keep only the best setting of each algorithm, in tables and figures. If
             there is a target, it is the one that reaches it at the least cost, on the
-            figure's first axis.
+            figure's first axis. Fields that define the problem, such as sharding,
+            participation and workers, are not tuned: each value keeps its best.
         table: Also write the table to these files: .tex, .md or .csv. The first two
             have the costs on the axes of the figure only.
         panel: Draw only the metric against this axis, such as bytes, at the size of a
             paper's column. With training:bytes it shows the training loss.
         width: Width of the panel in inches.
         layout: Scales, limits and labels of the figure.
+        better: Which values of the metric are better. By default its name decides.
     """
 
     runs: Annotated[
@@ -79,6 +90,7 @@ class CompareCommand:
     panel: str = ""
     width: float = 3.25
     layout: Annotated[Layout, tyro.conf.arg(name="")] = Layout()
+    better: Literal["auto", "higher", "lower"] = "auto"
 
     def __post_init__(self):
         require_ranges(self, {"compute": (0, 10**9), "width": (1.5, 20)}, "--")
@@ -134,12 +146,15 @@ def _compare_task_runs(
     from bagua_jax.experiments._reports import (
         aligned,
         clock,
+        direction,
         export,
         ranking,
+        rounds,
         seeds,
         traffic,
     )
 
+    runs = [_with_worker_metric(run, f"eval/{command.metric}") for run in runs]
     common = [
         key.removeprefix("eval/")
         for key in runs[0].summary
@@ -153,24 +168,33 @@ def _compare_task_runs(
             "none. Name runs of one task."
         )
     if command.metric and command.metric not in common:
+        lacking = [r for r in runs if f"eval/{command.metric}" not in r.summary]
+        if len(lacking) < len(runs):
+            raise ConfigError(
+                f"--metric: {len(lacking)} of {len(runs)} runs did not record "
+                f"{command.metric}, such as {lacking[0].folder}. Leave them out, or "
+                f"use one of {', '.join(common)}."
+            )
         raise unknown("--metric", command.metric, common, "metric")
-    metric = f"eval/{command.metric or common[0]}"
+    metric = direction.stated(f"eval/{command.metric or common[0]}", command.better)
     # Put gradient_allreduce first, so that it is drawn in black.
     runs = sorted(runs, key=lambda run: run.label != "gradient_allreduce")
     cluster = _flags.parse_cluster(command.cluster)[:2] if command.cluster else None
     size = _flags.parse_parameters(command.parameters) if command.parameters else 0
+    runs = traffic.with_links_of_other_seeds(runs)
     runs = traffic.on_same_nodes(runs, cluster, command.network)
     runs = traffic.for_parameters(runs, size) if size else runs
     shown = aligned.align(runs, command.network, command.compute)
-    known = [axis for axis in aligned.AXES if any(axis in own.axes[0] for own in shown)]
+    known = aligned.known_axes(shown)
     of_training, _, axis = command.panel.rpartition(":")
     axes = [axis] if command.panel else [*command.against]
-    links = [link for link in traffic.LINKS if link in (*command.against, axis)]
+    links = [cost for cost in traffic.COUNTS if cost in (*command.against, axis)]
     unknown_links = dict.fromkeys(
-        f"The {link} of {run.label} is unknown: {traffic.why_unknown(run)}"
-        for link in links
+        f"The {cost} of {run.label} {'are' if cost == 'rounds' else 'is'} unknown: "
+        f"{traffic.why_unknown(run, cost)}"
+        for cost in links
         for run in runs
-        if not traffic.link_bits(run, link)
+        if not traffic.count(run, cost)
     )
     if unknown_links and not {*axes} & {*known}:
         raise ConfigError(next(iter(unknown_links)))
@@ -185,6 +209,7 @@ def _compare_task_runs(
             f"got {quote(command.panel)}. `predicted` needs --network."
         )
     groups = {own.name: own.runs for own in shown}
+    contenders = seeds.contenders(groups)
     by = next(axis for axis in axes if axis in known)
     best, notes = _choose_best(shown, metric, command.until, by)
     by = by if command.best and command.until is not None else ""
@@ -192,6 +217,8 @@ def _compare_task_runs(
         shown = [own for own in shown if own.name in best]
     console = base.console()
     costs = (*aligned.USUAL_AXES, *links)
+    if "rounds" in links and all(map(rounds.are_steps, runs)):
+        costs = tuple(cost for cost in costs if cost != "steps")
     is_wide = console.width >= 120 and not links
     table, caption = aligned.table(shown, metric, command.until, is_wide, costs, by)
     title = seeds.experiments_of(runs)
@@ -199,12 +226,14 @@ def _compare_task_runs(
     console.print(title, style="bold")
     console.print(table)
     if any("predicted" in axes for own in shown for axes in own.axes):
-        caption += f" {clock.caption(command.network, command.compute, size)}"
+        predicted = clock.caption(command.network, command.compute, size)
+        caption += f" {rounds.worded(predicted, runs)}"
     hint = " --until sets another target." * (command.until is None)
     hint += " --against uplink counts bits as papers with a server do." * (
         "uplink" in known and not links
     )
     console.print(caption + hint, style="dim")
+    console.print(direction.advice(metric), soft_wrap=True)
     edges = [
         *unknown_links,
         *notes * command.best,
@@ -213,9 +242,9 @@ def _compare_task_runs(
     for line in edges:
         console.print(line, soft_wrap=True)
     if command.best and (
-        lost := {run.label for run in runs} - {o.runs[0].label for o in shown}
+        lost := {*contenders.values()} - {contenders[own.name] for own in shown}
     ):
-        edges.append(f"Every setting diverged: {', '.join(sorted(lost))}.")
+        edges.append(f"Every setting diverged: {'; '.join(sorted(lost))}.")
         console.print(edges[-1], soft_wrap=True)
     for file in tables:
         whole, _ = aligned.table(shown, metric, command.until, against=axes, by=by)
@@ -231,28 +260,51 @@ def _compare_task_runs(
     if command.panel:
         key = "train/loss" if of_training else metric
         if command.best and best:  # the table has the settings
-            shown = [own._replace(name=own.runs[0].label) for own in shown]
+            shown = [own._replace(name=contenders[own.name]) for own in shown]
         aligned.draw_panel(shown, key, axis, path, network, command.width, layout)
     else:
         aligned.draw(shown, metric, command.against, path, network, title, layout)
     console.print(f"written: {path}", soft_wrap=True)
 
 
+def _with_worker_metric(run: "Finished", key: str) -> "Finished":
+    """Add a metric of the workers' own models to a run whose workers share a model."""
+    plain, _, statistic = key.rpartition("_worker_")
+    has_one_model = (
+        run.summary.get("consensus/distance_sq") == 0
+        and run.settings.get("eval_workers", True)
+        and run.summary.get(f"{plain}_worker_min")
+        == run.summary.get(f"{plain}_worker_max")
+        and not any(record.get("consensus/distance_sq") for record in run.metrics)
+    )
+    if statistic not in ("mean", "min", "max") or not has_one_model:
+        return run
+    summary, *records = (
+        own | {key: own.get(key, own[plain])} if plain in own else own
+        for own in (run.summary, *run.metrics)
+    )
+    return run._replace(summary=summary, metrics=records)
+
+
 def _choose_best(
     shown: "Sequence[Aligned]", metric: str, target: float | None, axis: str
 ) -> tuple[set[str], list[str]]:
     """Name the best setting of each algorithm, and say how they were chosen."""
-    from bagua_jax.experiments._reports import aligned, ranking
+    from bagua_jax.experiments._reports import aligned, ranking, seeds
 
     groups = {own.name: own.runs for own in shown}
     by_end = ranking.best_of_each(groups, metric)
+    who, notes = seeds.contenders(groups), []
+    if len(conditions := seeds.by_value(seeds.conditions(groups))) > 1:
+        listed = "; ".join(name or "the default" for name in conditions)
+        notes.append(f"Each algorithm is tuned separately for: {listed}.")
     if target is None:
-        return by_end, []
+        return by_end, notes
     cheapest = aligned.cheapest_of_each(shown, metric, target, axis)
-    others = {name for name in by_end if not cheapest[groups[name][0].label]}
-    notes = [f"Each algorithm has its setting with the least cost in {axis}."]
+    others = {name for name in by_end if not cheapest[who[name]]}
+    notes.append(f"Each algorithm has its setting with the least cost in {axis}.")
     if others:
-        labels = ", ".join(sorted(groups[name][0].label for name in others))
+        labels = "; ".join(sorted(who[name] for name in others))
         notes.append(
             f"No setting of {labels} is known to reach the target with every seed, so "
             "the best final value chose it."

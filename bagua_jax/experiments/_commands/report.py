@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 import tyro
 
@@ -23,6 +23,8 @@ class ReportCommand:
         html: File to write. By default report.html in the first folder.
         network: Also predict seconds on this network: a YAML file, such as `bagua-jax
             calibrate` writes.
+        better: Which values of the task's first metric are better. By default its name
+            decides.
     """
 
     runs: Annotated[
@@ -30,6 +32,7 @@ class ReportCommand:
     ]
     html: Path | None = None
     network: str = ""
+    better: Literal["auto", "higher", "lower"] = "auto"
 
 
 def main(command: ReportCommand) -> int:
@@ -46,6 +49,6 @@ def main(command: ReportCommand) -> int:
     note = " (replaced; --html names another file)" * (
         path.exists() and not command.html
     )
-    page.write(found, path, command.network)
+    page.write(found, path, command.network, command.better)
     console.print(f"{len(found)} runs: {path}{note}", soft_wrap=True)
     return 0

@@ -55,6 +55,8 @@ class SweepCommand(base.OnConfig):
         overwrite: Start the runs again, and move their old folders to the folder
             runs/EXPERIMENT/replaced.
         reuse: Keep existing runs although your own code or data have changed.
+        better: Which values of the task's first metric are better. By default its name
+            decides.
     """
 
     grid: tuple[str, ...] = ()
@@ -65,6 +67,7 @@ class SweepCommand(base.OnConfig):
     check: bool = False
     overwrite: bool = False
     reuse: bool = False
+    better: Literal["auto", "higher", "lower"] = "auto"
 
     def __post_init__(self):
         require_ranges(self, {"draws": (1, 10_000), "processes": (1, 4_096)})
@@ -155,7 +158,7 @@ def main(command: SweepCommand) -> int:
             if not (run.folder / SUMMARY).exists()
         ]
     if len(failures) < len(runs):
-        tables.write(config, grid, runs, console)
+        tables.write(config, grid, runs, console, command.better)
     for failure in failures:
         base.complain(f"failed: {failure}", base.FAILED)
     return base.FAILED if failures else 0

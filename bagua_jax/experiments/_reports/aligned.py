@@ -1,4 +1,4 @@
-"""Compare finished runs by steps, epochs, bytes, bits on a link, or seconds."""
+"""Compare finished runs by steps, epochs, rounds, bytes, bits on a link, or seconds."""
 
 import functools
 import math
@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from rich.text import Text
 
-from bagua_jax.experiments._reports import colors, ranking, traffic
+from bagua_jax.experiments._reports import colors, direction, ranking, rounds, traffic
 from bagua_jax.experiments._reports.clock import Clock
 from bagua_jax.experiments._reports.curves import cumulative, seconds, trailing_median
 from bagua_jax.experiments._reports.curves import words as metric_words
@@ -24,7 +24,13 @@ from bagua_jax.experiments._reports.figures import (
 )
 from bagua_jax.experiments._reports.layout import Layout
 from bagua_jax.experiments._reports.report import human_bytes
-from bagua_jax.experiments._reports.seeds import grouped, over_seeds, written
+from bagua_jax.experiments._reports.seeds import (
+    by_value,
+    contenders,
+    grouped,
+    over_seeds,
+    written,
+)
 from bagua_jax.experiments._reports.terminal import Table
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.network import ShiftedExponential
@@ -40,9 +46,11 @@ AXES = {
     "predicted": "seconds, predicted",
     "uplink": "uplink per worker",
     "downlink": "downlink per worker",
+    "uplink+downlink": "uplink + downlink per worker",
+    "rounds": "communication rounds",
 }
 """Axes on which runs can be compared. Uplink and downlink are in bits."""
-USUAL_AXES = tuple(axis for axis in AXES if axis not in traffic.LINKS)
+USUAL_AXES = tuple(axis for axis in AXES if axis not in traffic.COUNTS)
 _UNITS = {"bytes": "B", "seconds": "s", "predicted": "s"}
 _UNITS |= dict.fromkeys(traffic.LINKS, "bit")
 _LOGARITHMIC = ("bytes", "seconds", "predicted")
@@ -86,16 +94,25 @@ def align(
     ]
 
 
+def known_axes(aligned: Sequence[Aligned]) -> list[str]:
+    """Return the axes that all seeds of at least one setting have."""
+    return [x for x in AXES if any(all(x in a for a in own.axes) for own in aligned)]
+
+
+def _groups(aligned: Sequence[Aligned]) -> dict[str, list[Finished]]:
+    return {own.name: own.runs for own in aligned}
+
+
 def _available_axes(run: Finished, between: str, compute: float) -> dict[str, Axis]:
     axes: dict[str, Axis] = {"steps": lambda steps: steps}
-    if "epochs" in run.summary:
-        each = run.summary["epochs"] / run.summary["steps"]
+    if run.summary.get("epochs") is not None:
+        each = run.summary["epochs"] / max(1, run.summary["steps"])
         axes["epochs"] = lambda steps: each * steps
     if sent := traffic.sent(run):
         axes["bytes"] = lambda steps: cumulative(steps, sent)
-    for link in traffic.LINKS:
-        if bits := traffic.link_bits(run, link):
-            axes[link] = functools.partial(cumulative, facts=bits)
+    for cost in traffic.COUNTS:
+        if facts := traffic.count(run, cost):
+            axes[cost] = functools.partial(cumulative, facts=facts)
     if run.timing:
         axes["seconds"] = lambda steps: seconds(run.timing, steps)
     if between:
@@ -122,14 +139,14 @@ def reached(
 
     Args:
         runs: at least one run.
-        metric: a name such as ``eval/accuracy``. Accuracies are better if higher, all
-            other metrics if lower.
+        metric: a name such as ``eval/accuracy``; :func:`.direction.sign` says which
+            values are better.
         target: if ``None``, the best value that all runs reach.
 
     Returns:
         The target, and the step of each run; NaN if it never reaches the target.
     """
-    sign = 1 if "accuracy" in metric else -1
+    sign = direction.sign(metric)
     curves = [_metric_curve(run, metric) for run in runs]
     if target is None:
         ends = [
@@ -165,18 +182,15 @@ class _Row(NamedTuple):
 
 def _rows(
     aligned: Sequence[Aligned], metric: str, target: float | None, by: str = ""
-) -> tuple[list[_Row], float, ranking.Ranking]:
-    """Return a row for each setting, the target, and the ranking over seeds.
+) -> tuple[list[_Row], float, dict[str, ranking.Ranking]]:
+    """Return a row for each setting, the target, and the ranking of each condition.
 
     The ranking is by the cost on the axis ``by``, or else by the final metric.
     """
     target, steps = reached([r for own in aligned for r in own.runs], metric, target)
     target_steps = iter(steps)
-    several = any(len(own.runs) > 1 for own in aligned)
-    axes = [axis for axis in AXES if any(axis in own.axes[0] for own in aligned)]
-    finals = {own.name: ranking.by_seed(own.runs, metric) for own in aligned}
-    top = ranking.rank(finals if several and len(finals) > 1 else {}, metric)
-    differences, rows = ranking.from_best(finals, top), []
+    axes, rows = known_axes(aligned), []
+    tops, differences = ranking.standings(_groups(aligned), metric)
     for own in aligned:
         at = np.array([next(target_steps) for _ in own.runs])
         costs = {
@@ -189,10 +203,13 @@ def _rows(
         diverged = any(run.summary["diverged"] for run in own.runs)
         rows.append(_Row(own.name, ends, diverged, differences.get(own.name), costs))
     if by:
-        best = _cheapest(aligned, rows, metric, by)
-        top = ranking.Ranking(best * (len(rows) > 1), [], [])
+        tops = {}
+        for condition, names in ranking.contests(_groups(aligned)).items():
+            rivals = [row for row in rows if row.name in names]
+            if len(rivals) > 1 and (best := _cheapest(aligned, rivals, metric, by)):
+                tops[condition] = ranking.Ranking(best, [], [])
         rows = [row._replace(difference=None) for row in rows]
-    return rows, target, top
+    return rows, target, tops
 
 
 def _cheapest(
@@ -202,7 +219,7 @@ def _cheapest(
 
     Every seed must reach it, and none may diverge. A tie goes to the better end.
     """
-    sign = -1 if "accuracy" in metric else 1
+    sign = -direction.sign(metric)
     seeds = {own.name: [run.settings["seed"] for run in own.runs] for own in aligned}
     valid = [row for row in rows if row.costs.get(axis) and not row.diverged]
     costs = {
@@ -218,20 +235,18 @@ def cheapest_of_each(
     """Name the setting of each label that reaches a target at the least cost.
 
     Returns:
-        Names by label; empty for a label none of whose settings reaches the target.
+        Names by :func:`.seeds.contenders`; empty if no setting reaches the target.
     """
     rows = _rows(aligned, metric, target)[0]
-    labels = {own.name: own.runs[0].label for own in aligned}
     return {
-        label: _cheapest(
-            aligned, [row for row in rows if labels[row.name] == label], metric, axis
-        )
-        for label in dict.fromkeys(labels.values())
+        who: _cheapest(aligned, [r for r in rows if r.name in names], metric, axis)
+        for who, names in by_value(contenders(_groups(aligned))).items()
     }
 
 
 def _cost_headers(aligned: Sequence[Aligned]) -> dict[str, str]:
     names = {axis: axis for axis in AXES}
+    names["steps"] = rounds.worded("steps", (own.runs[0] for own in aligned))
     names["bytes"] = traffic.header([run for own in aligned for run in own.runs])
     names |= {link: f"{link} bits" for link in traffic.LINKS}
     return names | {"seconds": "measured s", "predicted": "predicted s"}
@@ -245,7 +260,8 @@ def records(
     by: str = "",
 ) -> list[dict[str, Any]]:
     """Return the rows of :func:`table` as plain numbers; unknown ones are NaN."""
-    rows, target, top = _rows(aligned, metric, target, by)
+    rows, target, tops = _rows(aligned, metric, target, by)
+    best = {top.best for top in tops.values()}
     headers, found = _cost_headers(aligned), []
     for row in rows:
         mean, margin, _ = row.difference or (math.nan, math.nan, False)
@@ -261,7 +277,7 @@ def records(
         for name, values in numbers.items():
             pair = over_seeds(values) if values else (math.nan, math.nan)
             record |= dict(zip((name, f"standard error of {name}"), pair, strict=True))
-        record |= {"target": target, "best": row.name == top.best}
+        record |= {"target": target, "best": row.name in best}
         record |= {
             ranking.DIFFERENCE: mean,
             "low": mean - margin,
@@ -293,7 +309,8 @@ def table(
     Returns:
         The table, and lines that explain it.
     """
-    found, target, top = _rows(aligned, metric, target, by)
+    found, target, tops = _rows(aligned, metric, target, by)
+    best = {top.best for top in tops.values()}
     several = any(len(row.ends) > 1 for row in found)
     is_ranked = any(row.difference for row in found)
     rows = []
@@ -306,7 +323,7 @@ def table(
             for axis, values in row.costs.items()
             if axis in against
         ]
-        rows.append([Text(row.name + top.mark(row.name), "bold"), *cells])
+        rows.append([Text(row.name + " *" * (row.name in best), "bold"), *cells])
     words, short_names = (
         metric.removeprefix("eval/").replace("_", " "),
         _cost_headers(aligned),
@@ -315,7 +332,8 @@ def table(
     headers = ["run", *["seeds"] * several, f"final {words}"]
     headers += [ranking.DIFFERENCE] * is_ranked + [short_names[axis] for axis in axes]
     has_links = bool({*axes} & {*traffic.LINKS})
-    costs = "Costs per worker" if has_links else "Steps, bytes and seconds"
+    costs = f"{short_names['steps'].capitalize()}, bytes and seconds"
+    costs = "Costs per worker" if {*axes} & {*traffic.COUNTS} else costs
     note = (
         f"{costs}: until the {words} first reaches "
         f"{_format_metric(metric, [target])} at an evaluation."
@@ -328,11 +346,14 @@ def table(
     if math.isnan(target):
         note = "No run ended with finite numbers."
     note += " ± is the standard error over seeds." * several
-    if top.best and by:
-        note += f" *: the fewest {short_names[by]}."
-    elif top.best:
-        note += f" *: the best final {words}." + f" {ranking.INTERVAL}" * is_ranked
-        note += " Single runs are not ranked against means." * bool(top.unranked)
+    among = " in its condition" * any(tops)
+    if best and by:
+        note += f" *: the fewest {short_names[by]}{among}."
+    elif best:
+        note += f" *: the best final {words}{among}."
+        note += f" {ranking.INTERVAL}" * is_ranked
+        if any(top.unranked for top in tops.values()):
+            note += " Single runs are not ranked against means."
     optional = ["epochs", "measured s", "steps", "seeds"]
     optional += [short_names["bytes"]] * ("predicted" in axes or has_links)
     optional += [ranking.DIFFERENCE]
@@ -386,7 +407,7 @@ def draw(
         title: title above the figure.
         layout: for the metric's row, and for all horizontal axes.
     """
-    shown = [axis for axis in against if any(axis in own.axes[0] for own in aligned)]
+    shown = [axis for axis in against if axis in known_axes(aligned)]
     with drawing() as plt:
         size = (3.6 * len(shown) + 0.6, 5.6 + 0.22 * math.ceil(len(aligned) / 2))
         figure, panels = plt.subplots(
@@ -394,7 +415,7 @@ def draw(
         )
         for row, key in zip(panels, ("train/loss", metric), strict=True):
             for panel, axis in zip(row, shown, strict=True):
-                _plot(panel, aligned, key, axis, layout)
+                _plot(panel, aligned, key, axis, layout, metric=metric)
             _label_metric(row[0], key, layout if key == metric else _DEFAULT)
         for panel, axis in zip(panels[1], shown, strict=True):
             _label_axis(panel, aligned, axis, between, layout)
@@ -430,7 +451,7 @@ def draw_panel(
     small |= {"xtick.labelsize": 7, "ytick.labelsize": 7}
     with drawing() as plt, plt.rc_context(small):
         figure, panel = plt.subplots()
-        _plot(panel, aligned, metric, axis, layout, _look_on_paper)
+        _plot(panel, aligned, metric, axis, layout, _look_on_paper, metric)
         _label_metric(panel, metric, layout)
         _label_axis(panel, aligned, axis, between, layout)
         handles, labels = panel.get_legend_handles_labels()
@@ -471,9 +492,12 @@ def _plot(
     axis: str,
     layout: Layout,
     look: Callable[[int, str], dict[str, Any]] = line_style,
+    metric: str = "",
 ) -> None:
     """Plot the settings that have this metric and axis, each as a mean over seeds."""
-    color = colors.of_settings({own.name: own.runs for own in aligned})
+    color = colors.of_settings(
+        _groups(aligned), "" if metric == "train/loss" else metric
+    )
     labels = [own.runs[0].label for own in aligned]
     renamed = dict(word.split("=", 1) for word in layout.legend)
     for i, (own, label) in enumerate(zip(aligned, labels, strict=True)):
@@ -501,7 +525,8 @@ def _label_metric(panel: Any, key: str, layout: Layout) -> None:
 def _label_axis(
     panel: Any, aligned: Sequence[Aligned], axis: str, between: str, layout: Layout
 ) -> None:
-    panel.set_xlabel(AXES[axis] + f" on {between}" * (axis == "predicted"))
+    name = rounds.worded(AXES[axis], (own.runs[0] for own in aligned))
+    panel.set_xlabel(name + f" on {between}" * (axis == "predicted"))
     if axis == "bytes":
         panel.set_xlabel(traffic.axis([own.runs[0] for own in aligned]))
     scale_costs(panel, _UNITS.get(axis, ""), _is_logarithmic(axis, layout))

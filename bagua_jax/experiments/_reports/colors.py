@@ -58,11 +58,13 @@ def in_folders(
     return found
 
 
-def of_settings(groups: Mapping[str, Sequence[Finished]]) -> dict[str, str]:
+def of_settings(
+    groups: Mapping[str, Sequence[Finished]], metric: str = ""
+) -> dict[str, str]:
     """Return a color for each setting: its label's for the best, lighter for others."""
     firsts = [runs[0] for runs in groups.values()]
     colors, counts = of_labels(firsts), Counter(run.label for run in firsts)
-    metric = next(key for key in firsts[0].summary if key.startswith("eval/"))
+    metric = metric or next(key for key in firsts[0].summary if key.startswith("eval/"))
     best, seen, found = ranking.best_of_each(groups, metric), Counter(), {}
     for name in sorted(groups, key=lambda name: name not in best):
         label = groups[name][0].label

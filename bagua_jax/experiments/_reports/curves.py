@@ -5,6 +5,7 @@ from typing import Any
 
 import numpy as np
 
+from bagua_jax.experiments._reports import direction
 from bagua_jax.experiments.runs.finished import Finished
 
 
@@ -93,6 +94,8 @@ def words(metric: str) -> str:
     ('test accuracy', 'distance to optimum')
     """
     name = metric.removeprefix("eval/").replace("_", " ")
+    if name.endswith(" worker mean"):
+        return f"{words(name.removesuffix(' worker mean'))}, mean of own models"
     return f"test {name}" if name in ("accuracy", "loss") else name
 
 
@@ -120,7 +123,7 @@ def ended_above(run: Finished) -> str:
         return ""
     first, last = losses[0], float(np.mean(losses[1:][-10:]))
     evals = [r for r in run.metrics if any(k.startswith("eval/") for k in r)]
-    errors = [k for r in evals[:1] for k in r if "eval/" in k and "accuracy" not in k]
+    errors = [k for r in evals[:1] for k in r if "eval/" in k and direction.sign(k) < 0]
     tested = [r[errors[0]] for r in evals if errors and errors[0] in r]
     if last <= first or (len(tested) > 1 and tested[-1] <= tested[0]):
         return ""

@@ -11,6 +11,8 @@ from typing import Any
 
 import numpy as np
 
+from bagua_jax.experiments._reports import direction
+
 STYLE = str(Path(str(resources.files("bagua_jax.experiments"))) / "bagua.mplstyle")
 """Path of the style sheet of all figures, for ``matplotlib.pyplot.style.use``."""
 _MAX_MARKERS = 10
@@ -106,7 +108,7 @@ def scale_losses(panel: Any, metric: str = "", scale: str = "auto") -> None:
     if scale == "auto":
         is_steep = decades > 1 or re.search(r"(\b|_)gap(\b|_)", metric)
         is_positive = values.size and values.min() > -_ROUNDING * values.max()
-        is_log = is_steep and is_positive and "accuracy" not in metric
+        is_log = is_steep and is_positive and direction.sign(metric) < 0
         scale = "log" if is_log else "linear"
     if scale == "log" and (values > 0).any():
         panel.set_yscale("log")

@@ -1,5 +1,6 @@
 """Write a self-contained HTML page about finished runs."""
 
+import functools
 import gzip
 import html
 import json
@@ -15,7 +16,7 @@ import numpy as np
 
 import bagua_jax
 from bagua_jax import network, wire
-from bagua_jax.experiments._reports import colors, ranking, traffic
+from bagua_jax.experiments._reports import colors, direction, ranking, rounds, traffic
 from bagua_jax.experiments._reports.clock import USUAL_NETWORKS, Clock
 from bagua_jax.experiments._reports.curves import (
     cumulative,
@@ -40,7 +41,9 @@ _MAIN_METRICS = ("accuracy", "distance_to_optimum", "gap", "loss")
 """Metrics that summaries use, in order of preference."""
 
 
-def write(runs: Sequence[Finished], path: Path, between: str = "") -> None:
+def write(
+    runs: Sequence[Finished], path: Path, between: str = "", better: str = "auto"
+) -> None:
     """Write the page: summary, table, interactive curves, settings, environment.
 
     The page contains all data and Vega-Lite, which draws the curves, so it works
@@ -50,12 +53,15 @@ def write(runs: Sequence[Finished], path: Path, between: str = "") -> None:
         runs: at least one run.
         path: path of the HTML file.
         between: a network for predicted seconds, besides the presets; empty for none.
+        better: "higher" or "lower" ranks by each task's first metric in this direction.
 
     Raises:
         ConfigError: if there is no such network.
     """
     most = max((late for run in runs for late in _staleness_counts(run)), default=0)
-    runs = traffic.on_same_nodes(runs, network=between)
+    runs = traffic.on_same_nodes(
+        traffic.with_links_of_other_seeds(runs), network=between
+    )
     tasks, shown = by_task(runs), []
     parts = dict.fromkeys(["summary", "table", "settings", "environment"], "")
     for task, members in tasks.items():
@@ -64,27 +70,32 @@ def write(runs: Sequence[Finished], path: Path, between: str = "") -> None:
             name: [_chart_data(run, name, most, between) for run in own]
             for name, own in groups.items()
         }
-        lead = _main_metric(members[0].summary)
+        lead = _main_metric(members, better)
         best = ranking.best_of_each(groups, lead)
-        for name, color in colors.of_settings(groups).items():
+        for name, color in colors.of_settings(groups, lead).items():
             look = {"light": color, "dark": colors.on_dark(color)}
             for run in replicas[name]:
-                run |= {"task": task, "best": name in best, "color": look}
+                run |= {"task": task, "lead": lead, "best": name in best, "color": look}
         shown += [run for own in replicas.values() for run in own]
         finals = {name: ranking.by_seed(own, lead) for name, own in groups.items()}
-        means = [_seed_mean(own) | {"finals": finals[k]} for k, own in replicas.items()]
         heading = f"<h3>Task {html.escape(task)}</h3>"
-        parts["summary"] += heading + _html_paragraph(
-            [*summary(means), *ranking.edges(groups, lead)]
-        )
+        parts["summary"] += heading
+        for condition, names in ranking.contests(groups).items():
+            means = [_seed_mean(replicas[k]) | {"finals": finals[k]} for k in names]
+            opening = [f"With {condition}:"] * bool(condition)
+            parts["summary"] += _html_paragraph([*opening, *summary(means)])
+        if len(groups) > 1:
+            rule = f"Ranked by {words(lead)}; {direction.said(lead)}."
+            parts["summary"] += _html_paragraph([rule, *ranking.edges(groups, lead)])
         heading *= len(tasks) > 1
-        parts["table"] += heading + _results_table(replicas, finals, lead)
+        parts["table"] += heading + _results_table(replicas, groups, lead)
         parts["settings"] += heading + _settings_tables(groups)
         parts["environment"] += heading + "".join(
             map(_environment_section, groups, groups.values())
         )
     parts |= {
         "title": html.escape(experiments_of(runs)),
+        **{x: rounds.worded(x, runs) for x in ("step", "steps", "optimizer steps")},
         "claims": _claims_table(runs),
         "data": json.dumps(shown, allow_nan=False).replace("<", "\\u003c"),
         "vega": gzip.decompress(_read_resource("vega.js.gz")).decode(),
@@ -124,13 +135,12 @@ def _chart_data(run: Finished, name: str, most: int, between: str) -> dict[str, 
     return {
         "name": name,
         "summary": {k: v for k, v in run.summary.items() if k not in _LARGE_KEYS},
-        "lead": _main_metric(run.summary),
         "rose": ended_above(run),
         "workers": run.settings.get("workers", 1),
         "simulated": run.settings["where"] == "simulate",
         "sent": traffic.sent(run),
         "bytes": traffic.axis([run]),
-        **{link: traffic.link_bits(run, link) for link in traffic.LINKS},
+        **{cost: traffic.count(run, cost) for cost in traffic.COUNTS},
         "networks": _seconds_by_network(run, between),
         "loss": {
             "step": steps.tolist(),
@@ -180,10 +190,14 @@ def _is_plotted(key: str) -> bool:
     return key.startswith(("eval/", "consensus/")) and not of_one_worker
 
 
-def _main_metric(summary: Mapping[str, Any]) -> str:
-    found = [k for k in summary if k.startswith("eval/") and _is_plotted(k)]
+def _main_metric(runs: Sequence[Finished], better: str) -> str:
+    """Choose the metric that ranks runs, if possible among those that all have."""
+    found = [k for k in runs[0].summary if k.startswith("eval/") and _is_plotted(k)]
+    found = [k for k in found if all(k in run.summary for run in runs)] or found
     ranked = [f"eval/{name}" for name in _MAIN_METRICS if f"eval/{name}" in found]
-    return [*ranked, *found][0]
+    if better != "auto" or not ranked:
+        return direction.stated(found[0], better)
+    return ranked[0]
 
 
 def _rounded(values: Iterable[float]) -> list[float]:
@@ -214,19 +228,29 @@ def _seconds_by_network(run: Finished, between: str) -> dict[str, dict[str, floa
 
 
 def _seed_mean(replicas: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Average final metrics and losses of runs that differ only in their seed."""
+    """Average the main metric of runs that differ only in their seed."""
     every = [run["summary"] for run in replicas]
     rose = next((run["rose"] for run in replicas if run["rose"]), "")
     first: dict[str, Any] = replicas[0] | {"rose": rose}
     if any(summary.get("diverged") for summary in every):
         return first | {"summary": {"diverged": True}}
-    kept = [k for k, v in every[0].items() if isinstance(v, float)]
-    curves = [run["loss"]["value"] for run in replicas]
-    if len({len(curve) for curve in curves}) == 1:
-        value = np.mean(curves, axis=0).tolist()
-        first |= {"loss": first["loss"] | {"value": value}}
-    means = {k: float(np.mean([summary[k] for summary in every])) for k in kept}
-    return first | {"summary": every[0] | means}
+    lead = first["lead"]
+    if not all(lead in summary for summary in every):
+        return first | {"summary": {}}
+    curves = [_held_out_curve(run) for run in replicas]
+    steps = sorted(set.intersection(*map(set, curves)))
+    means = [float(np.mean([curve[step] for curve in curves])) for step in steps]
+    return first | {
+        "summary": {lead: float(np.mean([summary[lead] for summary in every]))},
+        "judged": {"step": steps, "metrics": {lead: means}},
+    }
+
+
+def _held_out_curve(run: Mapping[str, Any]) -> dict[int, float]:
+    """Return a run's main metric by step."""
+    judged = run.get("judged", {"step": [], "metrics": {}})
+    points = zip(judged["step"], judged["metrics"].get(run["lead"], ()), strict=False)
+    return {step: value for step, value in points if value is not None}
 
 
 # --- summary ---
@@ -245,10 +269,10 @@ def summary(shown: Sequence[Mapping[str, Any]]) -> list[str]:
     lead = valid[0]["lead"]
     percent = "accuracy" in lead
 
-    def format_value(value: float) -> str:
-        return f"{100 * value:.1f} %" if percent else f"{value:.3g}"
-
+    format_value = functools.partial(_format_value, lead)
     means = {r["name"]: r["summary"][lead] for r in valid if lead in r["summary"]}
+    if not means:
+        return [f"No run ended with a {words(lead)}."]
     seeds = {r["name"]: r.get("finals") for r in valid}
     finals = {name: seeds[name] or {0: mean} for name, mean in means.items()}
     top = ranking.rank(finals, lead)
@@ -283,6 +307,10 @@ def summary(shown: Sequence[Mapping[str, Any]]) -> list[str]:
     ]
 
 
+def _format_value(metric: str, value: float) -> str:
+    return f"{100 * value:.1f} %" if "accuracy" in metric else f"{value:.3g}"
+
+
 def _inline_name(name: str) -> str:
     label, _, settings = name.partition(", ")
     return f"{label} ({settings})" if settings else label
@@ -301,15 +329,37 @@ def _join_names(names: Sequence[str]) -> str:
 
 
 def _compare_costs(runs: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Compare the bytes and predicted times to reach a loss that all runs reach."""
-    curves = {r["name"]: r["loss"] for r in runs if r["loss"]["value"]}
-    if len(curves) < 2:
-        return []
-    target = max(min(curve["value"]) for curve in curves.values())
-    needed = {  # steps that each run needs to reach the target
-        name: next(s for s, v in zip(c["step"], c["value"], strict=True) if v <= target)
-        for name, c in curves.items()
+    """Compare the bytes and predicted times to reach a value of the main metric.
+
+    The target is the best final value that all good settings have. A setting is good if
+    it made nine tenths of the best one's progress; otherwise a setting that hardly
+    learns would set the target, and win. Training losses are not used, because workers
+    with non-IID data fit their own batches while their average is bad.
+    """
+    lead = runs[0]["lead"]
+    sign = direction.sign(lead)
+    scores = {
+        run["name"]: {step: sign * value for step, value in curve.items()}
+        for run in runs
+        if (curve := _held_out_curve(run))
     }
+    if len(scores) < 2:
+        return []
+    ends = {name: own[max(own)] for name, own in scores.items()}
+    start, best = min(own[min(own)] for own in scores.values()), max(ends.values())
+    if best <= start:
+        return []
+    target = min(x for x in ends.values() if x >= best - 0.1 * (best - start))
+    needed = {  # steps that each run needs to reach the target
+        name: min(step for step, score in own.items() if score >= target)
+        for name, own in scores.items()
+        if ends[name] >= target
+    }
+    lines = []
+    if behind := [name for name in scores if name not in needed]:
+        lines.append(f"Too far behind to compare costs: {_join_names(behind)}.")
+    if len(needed) < 2 or not all(needed.values()):
+        return lines
 
     def cheapest(cost: Mapping[str, Mapping[str, float] | None]) -> str | None:
         known = {name: facts for name, facts in cost.items() if facts}
@@ -320,11 +370,10 @@ def _compare_costs(runs: Sequence[Mapping[str, Any]]) -> list[str]:
         )
 
     compared = [run for run in runs if run["name"] in needed]
-    lines = []
     if fewest := cheapest({run["name"]: run["sent"] for run in compared}):
         lines.append(
-            f"To a training loss that all reach ({target:.3g}), {fewest} sent the "
-            "fewest bytes."
+            f"To a {words(lead)} that {'the others' if behind else 'all'} reach "
+            f"({_format_value(lead, sign * target)}), {fewest} sent the fewest bytes."
         )
     wins: dict[str, list[str]] = {}
     for place in compared[0]["networks"]:
@@ -376,16 +425,16 @@ def _final_row(run: Mapping[str, Any]) -> dict[str, float | str | None]:
 
 def _results_table(
     replicas: Mapping[str, Sequence[Mapping[str, Any]]],
-    by_seed: Mapping[str, Mapping[int, float]],
+    groups: Mapping[str, Sequence[Finished]],
     metric: str,
 ) -> str:
     """Tabulate final metrics; ``data-value`` is the sort key of a cell."""
     finals = {name: [_final_row(run) for run in own] for name, own in replicas.items()}
     columns = dict.fromkeys(k for own in finals.values() for f in own for k in f)
     seeds = max(map(len, finals.values())) > 1
-    top = ranking.rank(by_seed, metric)
-    is_ranked = seeds and len(finals) - len(top.unranked) > 1
-    gaps = ranking.from_best(by_seed, top) if is_ranked else {}
+    tops, gaps = ranking.standings(groups, metric)
+    best = {top.best for top in tops.values() if gaps}
+    headers = [rounds.worded(x, (own[0] for own in groups.values())) for x in columns]
     gap_cells = dict.fromkeys(finals, "<td></td>" * bool(gaps)) | {
         name: f'<td data-value="{gap.mean!r}">{gap.text("")}</td>'
         for name, gap in gaps.items()
@@ -393,11 +442,11 @@ def _results_table(
     gap_header = [f"{words(metric)}: {ranking.DIFFERENCE}"] * bool(gaps)
     head = "".join(
         f'<th scope="col" aria-sort="none"><button>{html.escape(name)}</button></th>'
-        for name in ["run", *["seeds"] * seeds, *columns, *gap_header]
+        for name in ["run", *["seeds"] * seeds, *headers, *gap_header]
     )
     rose = {name: any(run["rose"] for run in own) for name, own in replicas.items()}
     mark = " <small>ended above its first loss</small>"
-    marks = {name: top.mark(name) * is_ranked + mark * rose[name] for name in finals}
+    marks = {name: " *" * (name in best) + mark * rose[name] for name in finals}
     rows = (
         f'<tr><th scope="row">{html.escape(name)}{marks[name]}</th>'
         f"{_mean_cell([len(own)]) if seeds else ''}"
@@ -405,7 +454,8 @@ def _results_table(
         f"{gap_cells[name]}</tr>"
         for name, own in finals.items()
     )
-    note = f'<p class="note">*: the best setting. {ranking.INTERVAL}</p>' * is_ranked
+    legend = f"*: the best setting{' in its condition' * any(tops)}. {ranking.INTERVAL}"
+    note = f'<p class="note">{legend}</p>' * bool(gaps)
     return (
         '<div class="scroll"><table aria-labelledby="results">'
         f"<thead><tr>{head}</tr></thead><tbody>{''.join(rows)}</tbody></table></div>{note}"

@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from statistics import fmean
 from typing import NamedTuple
 
+from bagua_jax.experiments._reports import direction, seeds
 from bagua_jax.experiments._reports.seeds import over_seeds, short_name, used_settings
 from bagua_jax.experiments.runs.finished import Finished
 
@@ -136,7 +137,7 @@ def rank(finals: Mapping[str, Mapping[int, float]], metric: str) -> Ranking:
 
     Args:
         finals: the result of :func:`by_seed` for each setting of one task.
-        metric: accuracies are better if higher, all other metrics if lower.
+        metric: its name; :func:`.direction.sign` says which values are better.
 
     Example:
         >>> rank({"a": {0: 2, 1: 4}, "b": {0: 3, 1: 3.5}, "lucky": {0: 1}}, "loss")
@@ -151,17 +152,45 @@ def rank(finals: Mapping[str, Mapping[int, float]], metric: str) -> Ranking:
         name: fmean(own[seed] for seed in (common if len(common) > 1 else own))
         for name, own in ranked.items()
     }
-    best, *others = sorted(means, key=means.__getitem__, reverse="accuracy" in metric)
+    best, *others = sorted(
+        means, key=means.__getitem__, reverse=direction.sign(metric) > 0
+    )
     ties = [name for name in others if is_tie(ranked[best], ranked[name])]
     return Ranking(best, ties, [name for name in valid if name not in ranked])
 
 
+def contests(groups: Mapping[str, Sequence[Finished]]) -> dict[str, list[str]]:
+    """Return the settings that are ranked against each other, by their condition.
+
+    If no two settings share a condition, the conditions are what is compared.
+    """
+    found = seeds.by_value(seeds.conditions(groups))
+    return found if len(found) < len(groups) else {"": [*groups]}
+
+
+def standings(
+    groups: Mapping[str, Sequence[Finished]], metric: str
+) -> tuple[dict[str, Ranking], dict[str, Difference]]:
+    """Rank each of the :func:`contests` that has several settings and seeds.
+
+    Returns:
+        Rankings by condition, and each setting's difference from its condition's best.
+    """
+    tops, behind = {}, {}
+    for condition, names in contests(groups).items():
+        finals = {name: by_seed(groups[name], metric) for name in names}
+        if len(names) > 1 and any(len(own) > 1 for own in finals.values()):
+            tops[condition] = rank(finals, metric)
+            behind |= from_best(finals, tops[condition])
+    return tops, behind
+
+
 def best_of_each(groups: Mapping[str, Sequence[Finished]], metric: str) -> set[str]:
-    """Name the best setting of each label, except for labels that always diverged."""
-    finals: dict[str, dict[str, dict[int, float]]] = {}
-    for name, runs in groups.items():
-        finals.setdefault(runs[0].label, {})[name] = by_seed(runs, metric)
-    return {rank(own, metric).best for own in finals.values()} - {""}
+    """Name the best setting of each label in each condition, unless all diverged."""
+    return {
+        rank({name: by_seed(groups[name], metric) for name in names}, metric).best
+        for names in seeds.by_value(seeds.contenders(groups)).values()
+    } - {""}
 
 
 def edges(
@@ -171,16 +200,16 @@ def edges(
 
     The best settings are ``chosen``, or else those of :func:`best_of_each`.
     """
-    lines = []
+    lines, who = [], seeds.contenders(groups)
     for name in sorted(chosen or best_of_each(groups, metric), key=list(groups).index):
         best = groups[name][0]
-        tried = [runs[0] for runs in groups.values() if runs[0].label == best.label]
+        tried = [groups[other][0] for other in groups if who[other] == who[name]]
         for key, rate in _rates(best).items():
             rates = {_rates(run).get(key, rate) for run in tried}
             if len(rates) > 1 and rate in (min(rates), max(rates)):
                 end = "larg" if rate == max(rates) else "small"
                 lines.append(
-                    f"{best.label}: its best {short_name(key)}, {rate:g}, is the "
+                    f"{who[name]}: its best {short_name(key)}, {rate:g}, is the "
                     f"{end}est tried; a {end}er one may be better."
                 )
     return lines

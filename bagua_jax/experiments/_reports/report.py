@@ -9,7 +9,7 @@ from rich.console import Console
 from rich.text import Text
 
 from bagua_jax.experiments._reports import clock as clocks
-from bagua_jax.experiments._reports import colors, page, ranking, traffic
+from bagua_jax.experiments._reports import colors, page, ranking, rounds, traffic
 from bagua_jax.experiments._reports.clock import Clock
 from bagua_jax.experiments._reports.comparison import Comparison, LeftOut, Result
 from bagua_jax.experiments._reports.curves import (
@@ -74,7 +74,8 @@ def _write_all(
     folder, results = Path(config.output) / config.experiment, compared.results
     console.print(f"\n{headline}", style="bold")
     console.print(_table(results, console.width))
-    console.print(_caption(config, _first_metric(results)), style="dim")
+    caption = _caption(config, _first_metric(results))
+    console.print(rounds.worded(caption, (r.found for r in results)), style="dim")
     if line := _describe_optimizers(results):
         console.print(line, soft_wrap=True)
     seconds = {r.label: clock.seconds(r.found.summary, r.run) for r in results if clock}
@@ -209,8 +210,9 @@ def _table(results: Sequence[Result], width: int) -> Table:
         "consensus distance²": _format_consensus,
         "steps /s": lambda s: written(float(f"{s['time/steps_per_s']:.3g}")),
     }
-    if not is_wide:
+    if not is_wide or not results[0].found.settings.get("eval_workers", True):
         del columns["workers' own models"]
+    if not is_wide:
         short = {"messages /step": "msgs /step", "consensus distance²": "cons. dist.²"}
         short["workers' training loss"] = "train loss"
         columns = {short.get(name, name): show for name, show in columns.items()}
@@ -219,7 +221,9 @@ def _table(results: Sequence[Result], width: int) -> Table:
         columns = {
             _BETWEEN if k == "bytes /step" else k: show for k, show in columns.items()
         }
-        columns[_BETWEEN] = lambda s: human_bytes((sent[s["label"]] or {})["steady"])
+        columns[_BETWEEN] = lambda s: (
+            human_bytes(own["steady"]) if (own := sent[s["label"]]) else "not counted"
+        )
     # Columns whose headers have these endings are also shown for diverged runs.
     always_valid = ("/step", "/s")
     rows = []
@@ -234,7 +238,8 @@ def _table(results: Sequence[Result], width: int) -> Table:
             for name, show in columns.items()
         )
         rows.append([Text(result.label, "bold"), *cells])
-    return Table(["algorithm", *columns], rows)
+    headers = (rounds.worded(x, (r.found for r in results)) for x in columns)
+    return Table(["algorithm", *headers], rows)
 
 
 def _wire_cell(summary: dict[str, Any], key: str, show: Callable[[float], str]) -> str:
@@ -252,7 +257,11 @@ def _format_worker_range(metric: str, summary: dict[str, Any]) -> str:
         _format_metric(metric, summary[f"eval/{metric}_worker_{end}"])
         for end in ("min", "max")
     )
-    return low if low == high else f"{low.removesuffix('%')}–{high}"
+    if low == high:
+        return low
+    span = f"{low.removesuffix('%')}–{high}"
+    mean = summary.get(f"eval/{metric}_worker_mean")  # recorded since version 0.7
+    return span if mean is None else f"{_format_metric(metric, mean)} ({span})"
 
 
 def _workers_agree(summary: dict[str, Any], metrics: Iterable[str]) -> bool:
@@ -273,8 +282,8 @@ def _format_consensus(summary: dict[str, Any]) -> str:
 def _caption(config: ExperimentConfig, metric: str) -> str:
     sent = "would send" if config.where == "simulate" else "sends"
     return (
-        f"{words(metric)}: of the averaged model. workers' own models: lowest and "
-        "highest value, if they differ. training loss: each worker's model on its "
+        f"{words(metric)}: of the averaged model. workers' own models: mean (lowest "
+        "to highest), if they differ. training loss: each worker's model on its "
         "own batches, mean over workers and the last 10 steps. bytes, messages: what a "
         f"worker {sent} per step after any warm-up, counted in the compiled program. "
         + "bytes between nodes: those of a whole node. "
@@ -322,7 +331,7 @@ def _draw_figures(
     metric = _first_metric(results)
     sent = "would have sent" if config.where == "simulate" else "sent"
     axes = {
-        "steps": "optimizer steps",
+        "steps": rounds.worded("optimizer steps", (r.found for r in results)),
         "bytes": f"bytes that a worker {sent}",
         "seconds": "virtual seconds",
     }

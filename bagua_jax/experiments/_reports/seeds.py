@@ -113,8 +113,61 @@ def differences(settings: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
     return [{k: own[k] for k in changing if k in own} for own in settings]
 
 
+_TUNED = ("algorithm", "optimizer", "batch_size", "accumulate", "compute", "on_nan")
+_TUNED += ("clip_before", "clip_after", "where", "overlap", "background")
+_TUNED += ("eval_every", "eval_workers")
+"""Fields among whose values the best is chosen. All others define the problem."""
+
+
+def conditions(
+    groups: Mapping[str, Sequence[Finished]], without: str = ""
+) -> dict[str, str]:
+    """Name the problem that each setting solves, such as ``sharding label``.
+
+    A name has the fields that define the problem and vary for some label, and always
+    a partition or cohort that differs. It is empty if there is one problem.
+
+    Args:
+        groups: the runs of each setting.
+        without: a field to leave out.
+    """
+    fields, by_label = {}, {}
+    for name, (run, *_) in groups.items():
+        own = {k: v for k, v in run.settings.items() if k.split(".")[0] not in _TUNED}
+        if own.get("epochs") or own.get("rounds"):  # steps follow from tuned fields
+            own.pop("steps", None)
+        if run.settings.get("where") != FROM_FILE:
+            fields[name] = own
+            by_label.setdefault(run.label, []).append(own)
+    keys = set().union(*differences([*fields.values()])) & {"sharding", "participation"}
+    keys = keys.union(*(x for own in by_label.values() for x in differences(own)))
+    keys.discard(without)
+    return dict.fromkeys(groups, "") | {
+        name: ", ".join(said(key, own[key]) for key in sorted(keys & own.keys()))
+        for name, own in fields.items()
+    }
+
+
+def contenders(
+    groups: Mapping[str, Sequence[Finished]], without: str = ""
+) -> dict[str, str]:
+    """Name each setting by its label and condition; those of one name are tuned."""
+    return {
+        name: ", ".join(filter(None, [groups[name][0].label, condition]))
+        for name, condition in conditions(groups, without).items()
+    }
+
+
+def by_value(values: Mapping[str, str]) -> dict[str, list[str]]:
+    """Return the keys that have each value."""
+    found: dict[str, list[str]] = {}
+    for key, value in values.items():
+        found.setdefault(value, []).append(key)
+    return found
+
+
 _PATH_KEYS = ("in", "folder")
-_MINOR_KEYS = ("where", "eval_every")
+_MINOR_KEYS = ("where", "eval_every", "eval_workers")
 _NAME_KEY_FILTERS: tuple[Callable[[str], bool], ...] = (
     lambda key: "." not in key and key not in (*_MINOR_KEYS, *_PATH_KEYS),
     lambda key: "." in key,

@@ -10,7 +10,14 @@ from rich.console import Console
 from rich.text import Text
 
 from bagua_jax._internal import formats
-from bagua_jax.experiments._reports import colors, page, ranking, traffic
+from bagua_jax.experiments._reports import (
+    colors,
+    direction,
+    page,
+    ranking,
+    rounds,
+    traffic,
+)
 from bagua_jax.experiments._reports.curves import trailing_median
 from bagua_jax.experiments._reports.figures import (
     band,
@@ -21,6 +28,8 @@ from bagua_jax.experiments._reports.figures import (
 )
 from bagua_jax.experiments._reports.report import human_bytes
 from bagua_jax.experiments._reports.seeds import (
+    by_value,
+    contenders,
     differences,
     over_seeds,
     said,
@@ -140,21 +149,27 @@ def _sort_key(setting: Setting) -> list[tuple[float, str]]:
 def best(found: Sequence[Setting]) -> dict[str, Setting]:
     """Choose the setting with the best mean over seeds for each algorithm.
 
-    The best accuracy is the highest; the best of any other metric is the lowest.
-
     Returns:
-        Settings by label. Settings with a diverged run are not chosen.
+        Settings by label, which is followed by the condition if the problem varies.
+        Settings with a diverged run are not chosen.
     """
-    chosen: dict[str, Setting] = {}
-    for own in found:
-        if own.diverged:
-            continue
-        mean = own.over_seeds(own.metric)[0]
-        sign = -1 if "accuracy" in own.metric else 1
-        other = chosen.get(own.label)
-        if other is None or sign * mean < sign * other.over_seeds(other.metric)[0]:
-            chosen[own.label] = own
-    return chosen
+
+    def score(own: Setting) -> float:
+        return direction.sign(own.metric) * own.over_seeds(own.metric)[0]
+
+    return {
+        who: max(valid, key=score)
+        for who, rivals in _by_contender(found).items()
+        if (valid := [own for own in rivals if not own.diverged])
+    }
+
+
+def _by_contender(
+    found: Sequence[Setting], without: str = ""
+) -> dict[str, list[Setting]]:
+    """Group settings by :func:`.seeds.contenders`."""
+    who = contenders({str(i): own.runs for i, own in enumerate(found)}, without)
+    return {name: [found[int(i)] for i in own] for name, own in by_value(who).items()}
 
 
 def write(
@@ -162,6 +177,7 @@ def write(
     grid: Mapping[str, Any],
     runs: Sequence[Run],
     console: Console,
+    better: str = "auto",
 ) -> None:
     """Print the table of a sweep, and save it with its page and its figure.
 
@@ -170,25 +186,28 @@ def write(
         grid: the fields that vary.
         runs: runs of the sweep; unfinished ones are left out.
         console: prints the table.
+        better: "higher" or "lower" states the direction of the task's first metric.
     """
     folder = Path(config.output) / config.experiment
     done = (run.folder for run in runs if (run.folder / SUMMARY).exists())
     found = settings([own for place in done for own in load(place)], grid)
-    chosen = best(found)
-    metric, groups = found[0].metric, {own.name: own.runs for own in found}
-    finals = {name: ranking.by_seed(own, metric) for name, own in groups.items()}
-    has_seeds = any(len(own) > 1 for own in finals.values())
-    top = ranking.rank(finals if has_seeds else {}, metric)
-    behind = ranking.from_best(finals, top)
+    metric = direction.stated(found[0].metric, better)
+    found = [own._replace(metric=metric) for own in found]
+    chosen, groups = best(found), {own.name: own.runs for own in found}
+    who = contenders(groups)
+    tops, behind = ranking.standings(groups, metric)
     console.print(_settings_table(found, chosen, behind))
-    rule = "highest" if "accuracy" in found[0].metric else "lowest"
+    rule = "highest" if direction.sign(metric) > 0 else "lowest"
+    among = " in its condition" * any(who[own.name] != own.label for own in found)
+    winners = "; ".join(top.best for top in tops.values())
     console.print(
-        "± is the standard error over seeds. *: the best setting of its algorithm, "
-        f"with the {rule} mean {_metric_name(found[0].metric)} and no diverged run."
-        + f" The best of all is {top.best}. {ranking.INTERVAL}"
-        * bool(behind),
+        "± is the standard error over seeds. *: the best setting of its algorithm"
+        f"{among}, with the {rule} mean {_metric_name(metric)} and no diverged run."
+        + f" The best of {'each condition' if any(tops) else 'all'} is {winners}. "
+        f"{ranking.INTERVAL}" * bool(behind),
         style="dim",
     )
+    console.print(direction.advice(metric), soft_wrap=True)
     for line in ranking.edges(groups, metric):
         console.print(line, soft_wrap=True)
     color = colors.of_labels([own.runs[0] for own in found], keep=True)
@@ -196,8 +215,8 @@ def write(
         {
             "algorithm": own.label,
             "settings": own.values,
-            "best": chosen.get(own.label) is own,
-            "tie": _is_tie(own, chosen),
+            "best": chosen.get(who[own.name]) is own,
+            "tie": _is_tie(own, chosen.get(who[own.name])),
             "difference": _interval(behind.get(own.name)),
             "diverged": own.diverged,
             "metric": own.metric,
@@ -216,7 +235,11 @@ def write(
         "earlier": [row for row in others if swept.isdisjoint(row["runs"])],
     }
     write_json(folder / "sweep.json", content)
-    page.write([run for own in found for run in own.runs], folder / "report.html")
+    page.write(
+        [run for own in found for run in own.runs],
+        folder / "report.html",
+        better=better,
+    )
     console.print(f"Open {folder / 'report.html'} in a browser.", soft_wrap=True)
     written = ["sweep.json", "report.html"]
     if chosen:
@@ -256,9 +279,9 @@ def _diverged_note(setting: Setting) -> str:
     return "diverged" + f" ({setting.diverged} of {count})" * (setting.diverged < count)
 
 
-def _is_tie(setting: Setting, chosen: Mapping[str, Setting]) -> bool:
+def _is_tie(setting: Setting, top: Setting | None) -> bool:
     """Return whether a setting may be as good as the best one of its algorithm."""
-    if setting.diverged or (top := chosen[setting.label]) is setting:
+    if setting.diverged or top is None or top is setting:
         return False
     finals = (ranking.by_seed(each.runs, setting.metric) for each in (setting, top))
     return ranking.is_tie(*finals)
@@ -281,7 +304,7 @@ def _settings_table(
     rows = []
     placed = traffic.on_same_nodes([own.runs[0] for own in found])
     for own, sent in zip(found, map(traffic.sent, placed), strict=True):
-        label = Text(own.label + " *" * (chosen.get(own.label) is own), "bold")
+        label = Text(own.label + " *" * any(own is x for x in chosen.values()), "bold")
         values = (_settings_of(own.runs[0]).get(key, "") for key in columns)
         cells = [f"{v:g}" if isinstance(v, float) else str(v) for v in values]
         gap = differences[own.name].text(metric) if own.name in differences else ""
@@ -298,7 +321,10 @@ def _settings_table(
             ]
         )
     numbers = ["seeds", _metric_name(metric), *[ranking.DIFFERENCE] * bool(differences)]
-    numbers += ["training loss", f"{traffic.header(placed)} /step"]
+    numbers += [
+        "training loss",
+        rounds.worded(f"{traffic.header(placed)} /step", placed),
+    ]
     return Table(
         ["algorithm", *columns.values(), *numbers],
         rows,
@@ -323,24 +349,36 @@ def _draw_figure(
         figure, panels = plt.subplots(1, 2 + bool(varies), squeeze=False)
         panels = panels[0]
         figure.set_figwidth(figure.get_figwidth() * len(panels) / 2)
-        labels = dict.fromkeys(own.label for own in found)
-        looks = {label: line_style(i, color[label]) for i, label in enumerate(labels)}
-        for own in chosen.values():
+        looks = _looks(_by_contender(found), color)
+        for who, own in chosen.items():
             for panel, key in zip(panels, ("train/loss", metric), strict=False):
-                _plot_mean(panel, own, key, looks[own.label])
+                _plot_mean(panel, own, key, looks[who])
         for panel, name in zip(
             panels, ("training loss", _metric_name(metric)), strict=False
         ):
-            panel.set_xlabel("optimizer steps")
+            panel.set_xlabel(rounds.worded("optimizer steps", found[0].runs))
             panel.set_title(f"{name}, best settings")
             scale_losses(panel, name)
         if varies:
-            _plot_metric_vs_field(panels[2], found, varies, metric, looks)
+            _plot_metric_vs_field(panels[2], found, varies, metric, color)
         figure.suptitle(f"{title}: mean over seeds, ± one standard error", fontsize=10)
         handles, labels = panels[0].get_legend_handles_labels()
         columns = legend_columns(labels, figure)
+        rows = math.ceil(len(labels) / columns)
+        figure.set_figheight(figure.get_figheight() + 0.22 * (rows - 1))
         figure.legend(handles, labels, loc="outside lower center", ncols=columns)
         figure.savefig(path)
+
+
+def _looks(
+    lines: Mapping[str, Sequence[Setting]], color: Mapping[str, str]
+) -> dict[str, dict[str, Any]]:
+    """Return the style of each line; further lines of a label are lighter."""
+    labels, looks = [own[0].label for own in lines.values()], {}
+    for i, (who, label) in enumerate(zip(lines, labels, strict=True)):
+        share = 0.7 * labels[:i].count(label) / labels.count(label)
+        looks[who] = line_style(i, colors.lighter(color[label], share))
+    return looks
 
 
 def _plot_mean(panel: Any, own: Setting, key: str, look: Mapping[str, Any]) -> None:
@@ -378,15 +416,15 @@ def _plot_metric_vs_field(
     found: Sequence[Setting],
     field: str,
     metric: str,
-    looks: Mapping[str, Mapping[str, Any]],
+    color: Mapping[str, str],
 ) -> None:
-    everything = []
-    for label, look in looks.items():
+    everything, lines = [], _by_contender(found, without=field)
+    for who, look in _looks(lines, color).items():
         rows = sorted(
             (value, *own.over_seeds(metric))
-            for own in found
+            for own in lines[who]
             for path, value in own.values.items()
-            if own.label == label and _key_of(path, label) == field and not own.diverged
+            if _key_of(path, own.label) == field and not own.diverged
         )
         if rows:
             at, means, errors = np.array(rows).T

@@ -12,12 +12,15 @@ import numpy as np
 
 from bagua_jax import wire
 from bagua_jax._internal.warning import warn
+from bagua_jax.experiments._reports import rounds, seeds
 from bagua_jax.experiments.config import Conditions
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.config.networks import network_of
 from bagua_jax.experiments.runs.finished import Finished
 
-LINKS = ("uplink", "downlink")
+LINKS = ("uplink", "downlink", "uplink+downlink")
+COUNTS = ("rounds", *LINKS)
+"""The costs that papers count."""
 _MIN_PROXY = 10_000  # parameters
 _PHASES = {"steady": "", "warmup": "warmup_"}  # prefixes of the stored keys
 
@@ -52,20 +55,50 @@ def of_worker(summary: Mapping[str, Any]) -> dict[str, float] | None:
 
 
 def link_bits(run: Finished, link: str) -> dict[str, float] | None:
-    """Return a worker's bits on "uplink" or "downlink", as :func:`sent` does."""
-    found: dict[str, Any] = {
-        phase: run.summary.get(f"{key}{link}_bytes_per_worker")
-        for phase, key in _PHASES.items()
-    }
-    if None in found.values():
+    """Return a worker's bits on one of :data:`LINKS`, as :func:`sent` does."""
+    found: dict[str, float] = {}
+    for phase, key in _PHASES.items():
+        names = (f"{key}{one}_bytes_per_worker" for one in link.split("+"))
+        sizes: list[Any] = [*map(run.summary.get, names)]
+        if None in sizes:
+            return None
+        found[phase] = 8 * sum(sizes)
+    return found | {"warmup_steps": _warmup_steps(run)}
+
+
+def count(run: Finished, cost: str) -> dict[str, float] | None:
+    """Return one of :data:`COUNTS` per step, as :func:`sent` does."""
+    if cost in LINKS:
+        return link_bits(run, cost)
+    warmup = _warmup_steps(run)
+    if (share := rounds.per_step(run, warmup)) is None:
         return None
+    return {"steady": share, "warmup": 1, "warmup_steps": warmup}
+
+
+def _warmup_steps(run: Finished) -> int:
     stated = run.settings.get("algorithm.warmup_steps") or 0
-    steps = (run.summary["wire"] or {}).get("warmup_steps", stated)
-    return {phase: 8 * size for phase, size in found.items()} | {"warmup_steps": steps}
+    return (run.summary["wire"] or {}).get("warmup_steps", stated)
 
 
-def why_unknown(run: Finished) -> str:
-    """Say why :func:`link_bits` has no result."""
+def with_links_of_other_seeds(runs: Sequence[Finished]) -> list[Finished]:
+    """Give runs of versions that counted no links those of another seed, if any."""
+
+    def setting(run: Finished) -> str:
+        return repr(seeds.used_settings(run) | {"seed": None})
+
+    known = {
+        setting(run): links
+        for run in runs
+        if (links := {k: v for k, v in run.summary.items() if "link_bytes" in k})
+    }
+    return [r._replace(summary=known.get(setting(r), {}) | r.summary) for r in runs]
+
+
+def why_unknown(run: Finished, cost: str = "uplink") -> str:
+    """Say why :func:`count` has no result."""
+    if cost == "rounds":
+        return "its records do not tell in which steps it communicates."
     return run.summary.get("unknown_uplink_or_downlink") or (
         "the run has no such record. `bagua-jax run` and `sweep` count both links "
         "since version 0.6; their --overwrite repeats an earlier run."
@@ -161,7 +194,7 @@ def for_parameters(runs: Sequence[Finished], parameters: float) -> list[Finished
         factors[name] = growth(sum(x.size for x in jax.tree.leaves(shapes)), parameters)
 
     def grown(run: Finished) -> Finished:
-        factor = factors.get(run.run.task, 1)
+        factor = factors.get(run.settings.get("task"), 1)
         if _is_counted(run):
             run = _with_traffic(run, scaled(run.summary["wire"], factor) | size)
         links = {

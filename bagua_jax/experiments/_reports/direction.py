@@ -1,0 +1,54 @@
+"""Whether higher or lower values of a metric are better."""
+
+import re
+
+_HIGHER = re.compile(
+    r"\b(acc|accuracy|top ?\d+|(roc|pr)?auc|auroc|auprc|m?ap|f1|fscore|precision|recall"
+    r"|sensitivity|specificity|mcc|kappa|r2|corr|correlation|pearsonr?|spearmanr?|m?iou"
+    r"|dice|jaccard|psnr|ssim|bleu|rougel?|meteor|em|exact match|correct|ndcg|mrr|hits?"
+    r"|rewards?|return|success|likelihood|elbo)\d*\b"
+)
+_LOWER = re.compile(r"\b(loss|err|error|gap|dist|distance|norm|neg|negative|minus)\b")
+
+
+class _Stated(str):
+    """The name of a metric whose direction the user has stated."""
+
+    sign: int
+
+
+def stated(metric: str, better: str) -> str:
+    """Return the name of a metric with a direction: "higher", "lower" or "auto"."""
+    if better == "auto":
+        return metric
+    name = _Stated(metric)
+    name.sign = 1 if better == "higher" else -1
+    return name
+
+
+def sign(metric: str) -> int:
+    """Return 1 if higher is better, else -1: as :func:`stated`, or by the name.
+
+    >>> [sign(x) for x in ("eval/valAcc", "top1_error", stated("score", "higher"))]
+    [1, -1, 1]
+    """
+    if isinstance(metric, _Stated):
+        return metric.sign
+    apart = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", metric)
+    words = f"{metric} {apart}".lower().replace("_", " ")
+    is_higher = _HIGHER.search(words) and not _LOWER.search(words)
+    return 1 if is_higher or "accuracy" in metric else -1
+
+
+def said(metric: str) -> str:
+    """Return "higher is better" or "lower is better"."""
+    return f"{'higher' if sign(metric) > 0 else 'lower'} is better"
+
+
+def advice(metric: str) -> str:
+    """State the direction, and the flag that reverses it."""
+    name, other = (
+        metric.removeprefix("eval/"),
+        "lower" if sign(metric) > 0 else "higher",
+    )
+    return f"{name}: {said(metric)} (--better {other} reverses this)."

@@ -1,0 +1,71 @@
+"""Communication rounds: the steps of a run in which its workers communicate."""
+
+import math
+import re
+from collections.abc import Iterable
+
+from bagua_jax.experiments.config import names
+from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
+
+
+def are_steps(run: Finished) -> bool:
+    """Return whether each recorded step of a run is a round of local epochs."""
+    return bool(run.settings.get("local_epochs"))
+
+
+def worded(text: str, runs: Iterable[Finished]) -> str:
+    """Say rounds instead of steps in a label, if the runs record rounds."""
+    kinds = {are_steps(run) for run in runs}
+    new = r"round\1" if all(kinds) else r"step\1 or round\1"
+    return re.sub(r"\b(?:optimizer )?step(s?)\b", new, text) if any(kinds) else text
+
+
+def per_step(run: Finished, warmup_steps: int) -> float | None:
+    """Return the mean rounds per step after the warm-up, or ``None`` if unknown."""
+    name = run.settings.get("algorithm.name")
+    if not name or run.settings.get("where") in (FROM_FILE, "async"):
+        return None
+    if are_steps(run):
+        return 1.0
+    # A period is exact at every step; a total has lost the run's last, partial round.
+    is_known = not names.is_own(name) or run.settings.get("algorithm.local_steps")
+    if is_known and (share := _by_arguments(run)):
+        return share
+    if (total := run.summary.get("rounds")) is not None:
+        return (total - warmup_steps) / max(1, run.summary["steps"] - warmup_steps)
+    return _by_collectives(run) if names.is_own(name) else None
+
+
+def _by_arguments(run: Finished) -> float | None:
+    def argument(name):
+        return run.settings.get(f"algorithm.{name}")
+
+    period = argument("local_steps") or 1
+    match argument("name"):
+        case "scaffnew" if argument("probability"):
+            return argument("probability")
+        case "streaming_diloco":
+            return min(1, argument("fragments") / period)
+        case "hierarchical_averaging":
+            at = "algorithm.periods."
+            keys = (key for key in run.settings if key.startswith(at))
+            return _of_nested([int(key.removeprefix(at)) for key in keys])
+        case "des_loc":
+            moments = filter(None, map(argument, ("mu_steps", "nu_steps")))
+            return _of_nested([period, *moments])
+        case "zero_one_adam":  # its period grows
+            return None
+    return 1 / period
+
+
+def _of_nested(periods: list[int]) -> float | None:
+    """Return the share of steps that end a period, if the shortest divides all."""
+    return None if any(x % min(periods) for x in periods) else 1 / min(periods)
+
+
+def _by_collectives(run: Finished) -> float | None:
+    """Read how often the collectives run. The records omit which run together."""
+    shares = [x["weight"] for x in (run.summary["wire"] or {}).get("collectives", ())]
+    if max(shares, default=0) >= 1 or math.isclose(sum({*shares}), 1):
+        return 1.0
+    return shares[0] if len(shares) == 1 else None

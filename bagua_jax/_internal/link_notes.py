@@ -1,12 +1,14 @@
 """Notes on collectives, for the count of uplink and downlink in ``wire._links``.
 
-A note is a name scope, so it changes no operation of a program.
+A note is a name scope or the name of a value, so it changes no operation of a program.
 """
 
 import re
 from contextlib import AbstractContextManager
+from typing import Any
 
 import jax
+from jax.ad_checkpoint import checkpoint_name
 
 
 def of_a_mean(dense_bytes: int) -> AbstractContextManager:
@@ -22,6 +24,11 @@ def in_a_ring() -> AbstractContextManager:
 def stands_for(kind: str, times: int = 1) -> AbstractContextManager:
     """Note that a collective replaces one of another kind, ``times`` as large."""
     return jax.named_scope(f"link(kind:{kind})/link(times:{times})")
+
+
+def on_value(x: Any, **notes: int | str) -> jax.Array:
+    """Return an array with notes in its name, which a count can follow."""
+    return checkpoint_name(x, "/".join(f"link({k}:{v})" for k, v in notes.items()))
 
 
 def read(path: str) -> dict[str, str]:

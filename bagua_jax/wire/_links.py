@@ -12,13 +12,15 @@ all-gather of the owners' results    nothing           all parts
 all-gather of payloads               one payload       the dense mean, or all payloads
                                                        if they are fewer bytes
 permute (gossip has no server)       what it sends     what it receives
+``from_server``                      nothing           its payload, in place of the
+                                                       means that only it needs
 ===================================  ================  ===============================
 
 In a hierarchy only the collectives between nodes count.
 """
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -26,6 +28,7 @@ import numpy as np
 from bagua_jax._internal import jaxprs, link_notes
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax._internal.jaxprs.collectives import is_collective
+from bagua_jax.wire import _flow
 from bagua_jax.wire.weights import in_warmup, scoped_shares, scoped_trips
 
 _KINDS = {
@@ -44,8 +47,8 @@ class Links(NamedTuple):
     reason: str = ""
 
 
-class _UnknownError(Exception):
-    """Neither link can be counted."""
+class UnknownError(Exception):
+    """A step cannot be counted; the message says why."""
 
 
 class _Message(NamedTuple):
@@ -53,6 +56,7 @@ class _Message(NamedTuple):
     down: float
     weight: float = 1.0  # executions per step
     is_bound: bool = False  # whether a server might send less than ``down``
+    place: int = 0  # the id of its equation
 
 
 def count_links(
@@ -68,12 +72,28 @@ def count_links(
             are more than this, a server would send something else.
         warmup: whether to count a step of the warm-up.
     """
-    count = _Count(axis, n, in_warmup if warmup else str, _owners_gathers(jaxpr, axis))
+    flow = _flow.follow(jaxpr, axis)
+    replaced = set().union(*flow.served.values()) - flow.needed
+    count = _Count(axis, n, warmup, _owners_gathers(jaxpr, axis), replaced)
     try:
         messages = [m for m in count.body(forms.Body.of(jaxpr), "") if m.weight]
-    except _UnknownError as error:
+    except UnknownError as error:
         return Links(None, None, str(error))
     up, down = _totals(messages)
+    if flow.serves_own:
+        return Links(
+            up,
+            None,
+            "from_server gets a vector that differs between workers, so its result "
+            "differs too. Pass a mean, such as the result of primitives.c_fp_s.",
+        )
+    if flow.served and _is_sometimes_served(jaxpr, axis, messages):
+        return Links(
+            up,
+            None,
+            "the workers get a mean through from_server in some steps, and also use it "
+            "directly. Write that as from_server(v, compressors.identity(), ...).",
+        )
     if sum(m.down for m in messages if m.is_bound) > model_bytes:
         return Links(
             up,
@@ -85,32 +105,48 @@ def count_links(
     return Links(up, down)
 
 
+def _is_sometimes_served(jaxpr: Any, axis: str, messages: list[_Message]) -> bool:
+    """Return whether a mean counts in full, although some steps may replace it."""
+    weights = {m.place: m.weight for m in messages if m.down}
+    return any(
+        0 < weights.get(server, 0) < weights.get(mean, 0)
+        for server, means in _flow.follow(jaxpr, axis, one_step=True).served.items()
+        for mean in means
+    )
+
+
 class _Count(NamedTuple):
     axis: str
     n: int
-    phase: Callable[[str], str]  # rewrites the shares of branches in a name stack
+    warmup: bool
     of_owners: set[int]
+    replaced: set[int]  # collectives whose results stay on the server
 
     def body(self, body: forms.Body, outer: str) -> Iterator[_Message]:
         for eqn in body.jaxpr.eqns:
-            scopes = str(eqn.source_info.name_stack)
-            form, path = forms.nested(eqn), f"{outer}/{scopes}"
+            form, path = forms.nested(eqn), f"{outer}/{eqn.source_info.name_stack}"
             if is_collective(eqn, [self.axis]):
-                yield self.message(eqn, link_notes.read(path))
+                message = self.message(eqn, path)._replace(place=id(eqn))
+                yield message._replace(down=0) if id(eqn) in self.replaced else message
+            elif "server" in (notes := _flow.notes_of(eqn)):
+                vectors = eqn.outvars[0].aval.size // int(notes["elements"])  # of vmap
+                size = vectors * int(notes["server"]) / int(notes["devices"])
+                yield _Message(0, size, place=id(eqn))
             elif isinstance(form, forms.Known):
                 parts = [list(self.body(inner, path)) for inner in form.bodies]
                 if any(parts):
-                    weights = _weights(form, parts, self.phase(f"{scopes}/it"))
+                    weights = executions(eqn, [*map(_totals, parts)], self.warmup)
                     for part, weight in zip(parts, weights, strict=True):
                         yield from (m._replace(weight=m.weight * weight) for m in part)
-            elif any(jaxprs.exchanges(x, [self.axis]) for x in forms.called(eqn)):
-                raise _UnknownError(f"{eqn.primitive.name} communicates inside.")
+            else:
+                require_silent(eqn, self.axis)
 
-    def message(self, eqn: Any, notes: dict[str, str]) -> _Message:
+    def message(self, eqn: Any, path: str) -> _Message:
+        notes = link_notes.read(path)
         size = _bytes(eqn.invars) * int(notes.get("times", 1))
         groups = eqn.params.get("axis_index_groups")
         gathered = size * (len(groups[0]) if groups else self.n)
-        match notes.get("kind", _KINDS.get(eqn.primitive.name)):
+        match kind_of(eqn, path):
             case "reduce":
                 return _Message(size, size)
             case "scatter":
@@ -126,32 +162,44 @@ class _Count(NamedTuple):
             case "permute":
                 sent = size * sum(a != b for a, b in eqn.params["perm"]) / self.n
                 return _Message(sent, sent)
-        raise _UnknownError(
+        raise UnknownError(
             f"there is no rule for {eqn.primitive.name}. Communicate through "
             "bagua_jax.primitives."
         )
 
 
-def _weights(form: forms.Known, parts: list[list[_Message]], path: str) -> list[float]:
-    """Return how often each body of a form runs; ``parts`` are their messages."""
-    match form:
+def kind_of(eqn: Any, path: str) -> str | None:
+    """Return what a collective stands for; ``path`` is its name stack."""
+    return link_notes.read(path).get("kind", _KINDS.get(eqn.primitive.name))
+
+
+def require_silent(eqn: Any, axis: str) -> None:
+    """Refuse an equation of an unknown form that communicates."""
+    if any(jaxprs.exchanges(x, [axis]) for x in forms.called(eqn)):
+        raise UnknownError(f"{eqn.primitive.name} communicates inside.")
+
+
+def executions(eqn: Any, totals: list[Any], warmup: bool) -> list[float]:
+    """Return how often each body of an equation runs; ``totals`` are their counts."""
+    path = f"{eqn.source_info.name_stack}/it"
+    path = in_warmup(path) if warmup else path
+    match form := forms.nested(eqn):
         case forms.Scan():
             return [form.length]
         case forms.While():
             if (trips := scoped_trips(path)) is not None:
                 return [trips + 1, trips]
-            raise _UnknownError(
-                "a loop of unknown length communicates. Use lax.scan, or "
+            raise UnknownError(
+                "the step has a loop of unknown length. Use lax.scan, or "
                 "bagua_jax.branches.update_if."
             )
         case forms.Cond():
             if shares := scoped_shares(path):
                 return shares
-            totals = [_totals(part) for part in parts]
             if form.platforms or np.allclose(totals, totals[0], rtol=1e-12):
-                return [0.0] * (len(parts) - 1) + [1.0]  # the default platform is last
-            raise _UnknownError(
-                "branches send different amounts, and it is unknown how often each is "
+                return [0.0] * (len(totals) - 1) + [1.0]  # the default platform is last
+            raise UnknownError(
+                "branches differ in their cost, and it is unknown how often each is "
                 "taken. Use bagua_jax.branches.switch(..., shares=...)."
             )
     return [1]
@@ -164,8 +212,7 @@ def _owners_gathers(jaxpr: Any, axis: str) -> set[int]:
     def rule(eqn, is_owned):
         result = any(is_owned)
         if is_collective(eqn, [axis]):
-            notes = link_notes.read(str(eqn.source_info.name_stack))
-            kind = notes.get("kind", _KINDS.get(eqn.primitive.name))
+            kind = kind_of(eqn, str(eqn.source_info.name_stack))
             if kind == "gather" and result:
                 found.add(id(eqn))
             result = kind in ("scatter", "ring")

@@ -1,7 +1,7 @@
-"""The uplink and the downlink of a run, for its summary."""
+"""Uplink, downlink, gradients and communication rounds of a run, for its summary."""
 
 import warnings
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 from jax.sharding import PartitionSpec as P
@@ -10,11 +10,20 @@ from bagua_jax import Workers, worker_local
 from bagua_jax._internal import warning
 from bagua_jax.experiments.config import Run, catalog
 from bagua_jax.experiments.tasks import Task
-from bagua_jax.wire._links import count_links
+from bagua_jax.wire import _flow, _work
+from bagua_jax.wire._links import Links, UnknownError, count_links
 
 _REASON = "unknown_uplink_or_downlink"
 _FREE = ("seed", "learning_rate")  # arguments that cost no bytes
-_known: dict[Any, dict[str, Any]] = {}  # runs of a sweep share most of their settings
+
+
+class _Step(NamedTuple):
+    links: Links
+    work: tuple[float | None, ...]  # batch gradients, full gradients, rounds
+    unknown: tuple[str, ...]  # a sentence for each part of the work that is None
+
+
+_known: dict[Any, list[_Step]] = {}  # runs of a sweep share most of their settings
 
 
 def link_facts(run: Run, task: Task, params: Any) -> dict[str, Any]:
@@ -35,43 +44,80 @@ def link_facts(run: Run, task: Task, params: Any) -> dict[str, Any]:
     Warns:
         UserWarning: if a value is unknown.
     """
+    facts = {}
+    for prefix, step in zip(("", "warmup_"), _steps(run, task, params), strict=True):
+        facts[f"{prefix}uplink_bytes_per_worker"] = step.links.uplink
+        facts[f"{prefix}downlink_bytes_per_worker"] = step.links.downlink
+        if step.links.reason:
+            facts.setdefault(_REASON, step.links.reason)
+    if reason := facts.get(_REASON):
+        known = facts["uplink_bytes_per_worker"] is not None
+        what = "downlink is" if known else "uplink and the downlink are"
+        warning.warn(f"{run.label}: the {what} unknown: {reason}")
+    return facts
+
+
+def work_facts(
+    run: Run, task: Task, params: Any, steps: range | None = None
+) -> tuple[float | None, ...]:
+    """Count a worker's batch gradients, full gradients and rounds in a mean step.
+
+    Branches and coins are weighted by their shares, as for bytes. A gradient whose
+    result is not used does not count. The arguments are those of :func:`link_facts`,
+    and ``steps``: those of the mean, by default all. It matters if there is a warm-up.
+
+    Warns:
+        UserWarning: if a value is unknown. It is then ``None``.
+    """
+    later, first = _steps(run, task, params)
+    for sentence in later.unknown:
+        warning.warn(f"{run.label}: {sentence}")
+    steps = steps or range(run.steps)
+    end = min(steps.stop, run.algorithm.arguments.get("warmup_steps") or 0)
+    share = max(0, end - steps.start) / len(steps)
+    return tuple(
+        None if a is None or b is None else a + share * (b - a)
+        for a, b in zip(later.work, first.work, strict=True)
+    )
+
+
+def _steps(run: Run, task: Task, params: Any) -> list[_Step]:
+    """Count a step after the warm-up, and one within it."""
     shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), params)
     entry, layers = catalog.entry(run.algorithm.name), task.stacks()
-    options = {k: v for k, v in run.algorithm.arguments.items() if k not in _FREE}
+    arguments = catalog._evaluate(run)[0].algorithm.arguments
+    options = {k: v for k, v in arguments.items() if k not in _FREE}
     key = entry.factory, repr((options, run.shape, jax.tree.flatten(shapes), layers))
     if key not in _known:
         _known[key] = _count(run, entry.own_params, layers, shapes)
-    if reason := _known[key].get(_REASON):
-        known = _known[key]["uplink_bytes_per_worker"] is not None
-        what = "downlink is" if known else "uplink and the downlink are"
-        warning.warn(f"{run.label}: the {what} unknown: {reason}")
-    return dict(_known[key])
+    return _known[key]
 
 
-def _count(run: Run, own_params: bool, layers: Any, shapes: Any) -> dict[str, Any]:
+def _count(run: Run, own_params: bool, layers: Any, shapes: Any) -> list[_Step]:
     workers = Workers.abstract(run.shape)
-    axis = workers.axis_name
+    axis, peers = workers.axis_name, workers.axes[0]
 
     def step(params):
-        def gradient(x):
-            return worker_local(x, axis)
-
         tx = catalog.transform(run, axis, layers=layers)
-        x = worker_local(params, axis) if own_params else params
-        tx.update(gradient(x), tx.init(x), x, gradient_fn=gradient)
+        _flow.noted_step(tx, worker_local(params, axis) if own_params else params, axis)
         return ()
 
     mapped = jax.shard_map(step, mesh=workers.mesh, in_specs=P(), out_specs=())
     with warnings.catch_warnings(action="ignore"):  # the run has shown them
         jaxpr = jax.make_jaxpr(mapped)(shapes)
     size = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(shapes))
-    facts = {}
-    for prefix in ("", "warmup_"):
-        links = count_links(
-            jaxpr, workers.axes[0], workers.shape[0], size, warmup=bool(prefix)
-        )
-        facts[f"{prefix}uplink_bytes_per_worker"] = links.uplink
-        facts[f"{prefix}downlink_bytes_per_worker"] = links.downlink
-        if links.reason:
-            facts.setdefault(_REASON, links.reason)
-    return facts
+
+    def count(warmup: bool) -> _Step:
+        links = count_links(jaxpr, peers, workers.shape[0], size, warmup=warmup)
+        gradients, rounds, unknown = (None, None), None, []
+        try:
+            gradients = _work.count_gradients(jaxpr, peers, warmup=warmup)
+        except UnknownError as error:
+            unknown.append(f"the epochs are unknown: {error}")
+        try:
+            rounds = _work.count_rounds(jaxpr, peers, warmup=warmup)
+        except UnknownError as error:
+            unknown.append(f"the communication rounds are unknown: {error}")
+        return _Step(links, (*gradients, rounds), tuple(unknown))
+
+    return [count(False), count(True)]

@@ -1,0 +1,119 @@
+"""Trace an algorithm's step, and follow its means and gradients over many steps.
+
+The counts of papers depend on who needs a value. A mean that only the server uses is
+not sent back, and a gradient that never reaches the model is not evaluated.
+"""
+
+import collections
+import functools
+import zlib
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from bagua_jax._internal import fusion, jaxprs, link_notes
+from bagua_jax._internal.extra_args import extra_args
+from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.jaxprs.collectives import is_collective
+from bagua_jax._internal.replication import AxisName, worker_local
+
+_OWN = frozenset({("own", 0)})  # the mark of values that differ between workers
+
+
+def noted_step(tx: Any, params: Any, axis_name: AxisName) -> None:
+    """Take one step with stand-ins for the gradients, and with notes for the counts."""
+
+    def gradient(kind):
+        def stand_in(x):
+            total = sum(jnp.sum(leaf).real.astype(float) for leaf in jax.tree.leaves(x))
+            noted = link_notes.on_value(total, gradient=kind)
+            own = jax.tree.map(lambda leaf: leaf + noted.astype(leaf.dtype), x)
+            return worker_local(own, axis_name)
+
+        return stand_in
+
+    def carried(path, x):
+        if not isinstance(x, jax.Array):
+            return x
+        place = zlib.crc32(jax.tree_util.keystr(path).encode())
+        return link_notes.on_value(x, carry=place, of=path[0].key)
+
+    old = jax.tree.map_with_path(carried, {"model": params, "state": tx.init(params)})
+    x, extra = old["model"], extra_args(gradient("batch"), gradient("full"))
+    with fusion.unordered_buckets():  # or buckets would seem to need each other
+        updates, state = tx.update(gradient("batch")(x), old["state"], x, **extra)
+    new = {"model": optax.apply_updates(x, updates), "state": state}
+    jax.tree.map_with_path(carried, new)
+
+
+def notes_of(eqn: Any) -> dict[str, str]:
+    """Return the notes that an equation puts on a value."""
+    return link_notes.read(forms.label(eqn) or "")
+
+
+class Flow(NamedTuple):
+    """Where values go. Equations are named by their ``id``.
+
+    Attributes:
+        served: for each ``from_server``, the collectives that its vector is made of.
+        needed: collectives whose results enter a later message of a worker.
+        used: gradients that reach the model.
+        serves_own: whether the vector of a ``from_server`` differs between workers.
+    """
+
+    served: dict[int, set[int]]
+    needed: set[int]
+    used: set[int]
+    serves_own: bool
+
+
+@functools.lru_cache(2)  # each count of a step asks for it
+def follow(jaxpr: Any, axis: str, *, one_step: bool = False) -> Flow:
+    """Follow the values of a traced step, by default also through its noted state."""
+    seen: dict[Any, frozenset] = collections.defaultdict(frozenset)
+    served: dict[int, frozenset] = collections.defaultdict(frozenset)
+
+    def join(marks):
+        return frozenset().union(*marks)
+
+    def only(kind, marks):
+        return frozenset(mark for mark in marks if mark[0] == kind)
+
+    def rule(eqn, inputs):
+        marks, notes = join(inputs), notes_of(eqn)
+        if eqn.primitive.name == "optimization_barrier":
+            return inputs
+        if is_collective(eqn, [axis]):
+            seen["sent"] |= marks
+            is_gossip = eqn.primitive.name == "ppermute" and not link_notes.read(
+                str(eqn.source_info.name_stack)
+            )
+            new = _OWN if is_gossip else {("mean", id(eqn))}
+            marks = only("gradient", marks) | new
+        elif "server" in notes:
+            served[id(eqn)] |= marks
+            marks = only("gradient", marks)
+        elif "gradient" in notes:
+            marks |= _OWN | {("gradient", id(eqn))}
+        elif "carry" in notes:
+            marks = seen[notes["carry"]] = seen[notes["carry"]] | marks
+            seen[notes["of"]] |= marks
+        return [marks] * len(eqn.outvars)
+
+    def ids(kind, marks):
+        return {place for _, place in only(kind, marks)}
+
+    inputs = [frozenset()] * len(forms.Body.of(jaxpr).jaxpr.invars)
+    while True:
+        before = dict(seen)
+        jaxprs.propagate(jaxpr, inputs, join, rule)
+        if one_step or seen == before:
+            break
+    return Flow(
+        served={server: ids("mean", marks) for server, marks in served.items()},
+        needed=ids("mean", seen["sent"]),
+        used=ids("gradient", seen["model"]),
+        serves_own=join(served.values()) >= _OWN,
+    )

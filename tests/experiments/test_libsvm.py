@@ -2,6 +2,7 @@
 
 import bz2
 import gzip
+import io
 import lzma
 import re
 
@@ -9,10 +10,13 @@ import jax
 import numpy as np
 import pytest
 from scipy.special import expit
+from sklearn.datasets import dump_svmlight_file
 from sklearn.linear_model import LogisticRegression
 
 from bagua_jax.experiments import tasks
-from bagua_jax.experiments.config import ConfigError
+from bagua_jax.experiments._data import partitions
+from bagua_jax.experiments.config import ConfigError, catalog, parse_experiment
+from bagua_jax.experiments.tasks import _libsvm, _libsvm_file, _libsvm_rows
 
 
 def problem(count=41, dim=6, scale=1.0):
@@ -87,7 +91,7 @@ def test_files_are_read_as_they_are_published(load, write):
         (b"PK\x03\x04...", "packed with zip. Unpack it"),
         (b"1 1:1\n-1 99999999999:1\n", "line 2: an index may be at most"),
         (gzip.compress(b"1 1:1\n" * 99)[:-9], "file cannot be read"),
-        (b"1 1:1\n-1 2000000000:1\n" * 500, "1,000 rows of 2,000,000,000.*16,000.0 GB"),
+        (b"1 1:1\n-1 2000000000:1\n" * 500, "1,000 rows of 2,000,000,000.*512.0 GB"),
     ],
     ids=range(10),
 )
@@ -177,3 +181,114 @@ def test_workers_with_all_their_rows_descend_as_numpy_does(lab):
     gaps = {r["step"]: r["eval/gap"] for r in lab.lines() if "eval/gap" in r}
     assert gaps == pytest.approx({t: values[t] - values[-1] for t in gaps}, abs=1e-15)
     assert abs(gaps[300]) < 1e-28
+
+
+def regression(x, y):
+    file = io.BytesIO()
+    dump_svmlight_file(x, y, file, zero_based=False)
+    return file.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("shape", "l2", "unit"),
+    [((141, 6), 0.0, 1e9), ((41, 6), 0.1, 1e-20), ((20, 90), 0.0, 1.0)],
+)
+def test_least_squares_has_numpys_gap_and_constants(load, shape, l2, unit):
+    x, _ = problem(*shape)
+    y = unit * np.random.default_rng(1).normal(size=len(x))
+    task = load(regression(x, y), f"l2={l2}, loss=squares, test=file")
+    hessian = x.T @ x / len(y) + l2 * np.eye(shape[1])
+    best = np.linalg.lstsq(hessian, x.T @ y / len(y))[0]
+    w, data = unit * np.linspace(-1, 1, shape[1]), task.data(0, 7)
+    right = {
+        "gap": (w - best) @ hessian @ (w - best) / 2,
+        "gradient_norm_sq": np.sum((hessian @ (w - best)) ** 2),
+        "test_loss": np.mean((x @ w - y) ** 2) / 2,
+    }
+    found = jax.tree.map(float, jax.jit(task.evaluate)(w, data.test))
+    assert found == pytest.approx(right, rel=1e-10, abs=0)
+    stated = [float(v) for v in re.findall(r"= ([\d.e+-]+)", task.title)]
+    assert stated[:2] == pytest.approx(np.linalg.eigvalsh(hessian)[[-1, 0]], rel=1e-3)
+    assert (np.diff(data.labels[np.argsort(data.train["targets"])]) >= 0).all()
+
+
+def ragged():
+    """Return rows with about five values; one has none, and two have many."""
+    x, y = problem(101, 600)
+    kept = np.random.default_rng(1).random(x.shape) < 0.012
+    kept[3], kept[7], kept[100] = False, True, True
+    x[7, -1] = 1
+    return x * kept, y
+
+
+@pytest.mark.parametrize("loss", ["logistic", "squares"])
+def test_sparse_rows_give_the_numbers_of_dense_rows(load, monkeypatch, loss):
+    def numbers():
+        task = load(text(*ragged()), f"l2=0.01, test=file, loss={loss}")
+        data, w = task.data(0, 4), np.linspace(-1, 1, 600)
+        batch = jax.tree.map(lambda x: x[[100, 3, 5, 7, 7]], data.train)
+        found = jax.jit(task.evaluate)(w, data.test)
+        found["slope"] = jax.jit(jax.grad(task.loss))(w, batch)
+        return found, sum(x.nbytes for x in data.train.values())
+
+    dense, size = numbers()
+    monkeypatch.setattr(_libsvm_rows, "_ALWAYS_DENSE", 0)
+    sparse, small = numbers()
+    assert small < size / 20
+    for name in dense:
+        np.testing.assert_allclose(sparse[name], dense[name], rtol=1e-11)
+
+
+@pytest.mark.parametrize("dense", [0, 10**6])
+def test_formulas_have_the_constants_of_the_file(load, monkeypatch, dense):
+    monkeypatch.setattr(_libsvm_rows, "_ALWAYS_DENSE", dense)
+    fields = {"experiment": "e", "workers": 4, "algorithms": ["gradient_allreduce"]}
+
+    def resolved(formula, arguments="l2=0.01"):
+        own = {
+            "task": f"libsvm(path=file, {arguments})",
+            "optimizer": f"sgd({formula})",
+        }
+        return catalog.resolve(parse_experiment(fields | own))[0]
+
+    def smoothness(x):
+        return pytest.approx(np.linalg.norm(x, 2) ** 2 / (4 * len(x)) + 0.01, rel=1e-12)
+
+    x, y = ragged()
+    load(text(x, y))  # 101 rows, of which three occur twice
+    assert catalog.learning_rate(resolved("L")) == smoothness(x)
+    data, run = load(text(x[:100], y[:100])).data(0, 4), resolved("L_max")
+    parts = [x[own] for own in partitions.split(run, data)]
+    steepest = max(parts, key=lambda x: np.linalg.norm(x, 2))
+    assert catalog.learning_rate(run) == smoothness(steepest)
+    with pytest.raises(ConfigError, match="is not convex"):
+        resolved("mu", "nonconvex=0.1")
+
+
+@pytest.mark.parametrize("where", ["simulate", "devices"])
+def test_a_sparse_file_trains_at_the_rate_of_a_formula(lab, monkeypatch, where):
+    monkeypatch.setattr(_libsvm_rows, "_ALWAYS_DENSE", 0)
+    x, y = ragged()
+    (lab.root / "file").write_bytes(text(x, y))
+    fields = {"batch_size": "full", "compute": "float64", "where": where}
+    task = f"libsvm(path={lab.root / 'file'}, l2=0.1)"
+    status, _, err = lab.run(
+        "--optimizer.learning-rate", "2/(L + mu)", task=task, optimizer="sgd", **fields
+    )
+    assert status == 0, err
+    w, rate = np.zeros(600), 2 / (np.linalg.norm(x, 2) ** 2 / 404 + 0.2)
+    for _ in range(12):
+        w = w - rate * gradient(w, x, y, 0.1)
+    norm = np.sum(gradient(w, x, y, 0.1) ** 2)
+    assert lab.summary()["eval/gradient_norm_sq"] == pytest.approx(norm, rel=1e-9)
+
+
+@pytest.mark.parametrize("pack", [bytes, gzip.compress, bz2.compress, lzma.compress])
+def test_too_large_a_file_is_refused_from_its_beginning(load, monkeypatch, pack):
+    monkeypatch.setattr(_libsvm, "_memory_bytes", lambda: 2 * 10**6)
+    monkeypatch.setattr(_libsvm_file, "_BLOCK_BYTES", 2**14)
+    monkeypatch.setattr(_libsvm_file, "_SAMPLE_BYTES", 2**16)
+    part = pack(text(*problem(1000)))  # 100 kB of text
+    load(part * 2)
+    with pytest.raises(ConfigError, match=r"GB of text.*Use fewer rows"):
+        load(part * 2 + part[:100] + part * 20)  # reading on would find the damage

@@ -7,10 +7,10 @@ from typing import Any
 import jax
 
 from bagua_jax.experiments import tasks
+from bagua_jax.experiments._data import partitions
 from bagua_jax.experiments.config import Conditions, ConfigError, _paths, quote
 from bagua_jax.experiments.config.strict_yaml import read_call_text
 from bagua_jax.experiments.tasks import _curvature
-from bagua_jax.experiments.tasks.data import shard
 
 _known: dict[Any, float] = {}
 
@@ -47,11 +47,9 @@ def _compute(task: tasks.Task, config: Conditions, name: str, where: str) -> flo
     if name == "L":
         return curvature.largest(data.train)
     if name == "L_max":
-        parts = shard(data.labels, config.workers, config.sharding, config.seed)
         return max(
             curvature.largest(jax.tree.map(lambda x, own=own: x[own], data.train))
-            for own in parts
-            if len(own)
+            for own in partitions.split(config, data)
         )
     if curvature.smallest is None:
         raise ConfigError(

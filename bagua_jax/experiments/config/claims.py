@@ -229,16 +229,17 @@ def check_metrics(
                 raise unknown(where, metric, valid, f"metric of {label}")
             if step is None:
                 continue
+            every = run._in_steps(run.eval_every)
             if metric.startswith("train/"):
                 is_measured = 0 < step <= run.steps
             else:
-                is_evaluated = step % run.eval_every == 0 or step == run.steps
+                is_evaluated = step % every == 0 or step == run.steps
                 is_measured = is_evaluated and step <= run.steps
             if not is_measured:
                 raise ConfigError(
                     f"{where}: {metric} of {label} is not measured on step {step} of "
                     f"{run.steps}. The training loss is recorded from step 1, and the "
-                    f"model is evaluated on every {run.eval_every}th step."
+                    f"model is evaluated on every {every}th step."
                 )
 
 

@@ -11,11 +11,11 @@ _MAX_GRAM_SIZE = 500  # larger eigenvalue problems are solved iteratively
 
 
 class Curvature(NamedTuple):
-    """Functions of a batch that bound the eigenvalues of its loss's Hessian.
+    """Bounds on the eigenvalues of the Hessian of a loss.
 
     Attributes:
-        largest: the smoothness.
-        smallest: the strong convexity; ``None`` if the loss is not convex.
+        largest: the smoothness, given any batch.
+        smallest: the strong convexity, given all samples; ``None`` if not convex.
     """
 
     largest: Callable[[Any], float]

@@ -8,7 +8,9 @@ import io
 import itertools
 import json
 import lzma
+import os
 import re
+import sys
 import zlib
 from collections.abc import Iterator
 from typing import IO, Any
@@ -22,15 +24,53 @@ _UNREADABLE = (OSError, EOFError, lzma.LZMAError, zlib.error)
 _ARCHIVES = {b"PK\x03\x04": "zip", b"\x28\xb5\x2f\xfd": "zstd", b"7z\xbc\xaf": "7z"}
 _LINES_TO_RECOGNIZE = 20
 _MAX_INDEX = 2**31 - 1
+_BLOCK_BYTES = 2**20
+_SAMPLE_BYTES = 2**24  # of text, after which the rest of a file is estimated
+_MARGIN = 1.25  # an estimate must exceed a limit by this factor
+_SLOW_BYTES = 10**8  # of text, which take many seconds to read
+
+
+def _unpacked(raw: io.BufferedReader) -> Any:
+    """Return the content of a file; its first bytes tell its compression."""
+    start = raw.peek(8)
+    opener = next((f for x, f in _OPENERS.items() if start.startswith(x)), None)
+    return opener(raw) if opener else raw
+
+
+def _require_size(path: str, max_bytes: int, max_values: int) -> None:
+    """Refuse too large a file without keeping it, and mostly without reading it all."""
+    size = values = 0
+    with open(path, "rb") as raw:
+        if not raw.seekable():  # a pipe can be read only once
+            return
+        file, packed = _unpacked(raw), os.fstat(raw.fileno()).st_size
+        while block := file.read(_BLOCK_BYTES):
+            size += len(block)
+            values += block.count(b":") + block.count(b"\n")
+            whole = max(1, packed / max(1, raw.tell()))
+            at_least = max(1, whole / _MARGIN) if size >= _SAMPLE_BYTES else 1
+            too_long = max(packed, size * at_least) > max_bytes
+            if too_long or values * at_least > max_values:
+                raise OSError(
+                    f"it has about {size * whole / 1e9:,.3g} GB of text with "
+                    f"{values * whole / 1e6:,.0f} million values, and this machine's "
+                    f"memory allows {max_bytes / 1e9:,.3g} GB and "
+                    f"{max_values / 1e6:,.0f} million. Use fewer rows"
+                )
+    if size > _SLOW_BYTES:
+        print(f"reading {size / 1e6:,.0f} MB of text from {path}", file=sys.stderr)
 
 
 @contextlib.contextmanager
-def _opened(path: str) -> Iterator[IO[bytes]]:
-    """Open a file after its byte order mark; its content tells its compression."""
+def _opened(path: str, only_start: bool = False) -> Iterator[IO[bytes]]:
+    """Open a file, or its first megabyte, after its byte order mark."""
     with open(path, "rb") as raw:
-        start = raw.peek(8)
-        opener = next((f for x, f in _OPENERS.items() if start.startswith(x)), None)
-        file: Any = opener(raw) if opener else raw
+        file = _unpacked(raw)
+        if only_start:
+            head = file.read(_BLOCK_BYTES)
+            if file.read(1):  # do not end inside a pair
+                head = head.rpartition(b" ")[0] or head
+            file = io.BufferedReader(io.BytesIO(head))  # type: ignore[arg-type]
         start = file.peek(3)
         for kind in (kind for x, kind in _ARCHIVES.items() if start.startswith(x)):
             raise OSError(f"it is packed with {kind}. Unpack it first")
@@ -45,9 +85,9 @@ def _opened(path: str) -> Iterator[IO[bytes]]:
         yield file
 
 
-def _lines(path: str) -> Iterator[tuple[int, bytes]]:
+def _lines(path: str, only_start: bool = False) -> Iterator[tuple[int, bytes]]:
     """Yield the number and the text of each line that is more than a comment."""
-    with _opened(path) as file:
+    with _opened(path, only_start) as file:
         for number, line in enumerate(file, 1):
             if text := line.partition(b"#")[0].strip():
                 yield number, text
@@ -56,7 +96,8 @@ def _lines(path: str) -> Iterator[tuple[int, bytes]]:
 def advice(path: str) -> str:
     """Name the task for a file that begins like one of LIBSVM; else return ``""``."""
     try:
-        first = [x for _, x in itertools.islice(_lines(path), _LINES_TO_RECOGNIZE)]
+        lines = _lines(path, only_start=True)
+        first = [x for _, x in itertools.islice(lines, _LINES_TO_RECOGNIZE)]
     except (*_UNREADABLE, ValueError):
         return ""
     if not (all(map(_LINE.fullmatch, first)) and any(b":" in x for x in first)):
@@ -66,8 +107,13 @@ def advice(path: str) -> str:
     return f"{path} has the format of LIBSVM. Write `task: libsvm(path={name})`."
 
 
-def read(*paths: str) -> list[tuple[Any, np.ndarray]]:
+def read(*paths: str, max_bytes: int, max_values: int) -> list[tuple[Any, np.ndarray]]:
     """Read files with the features of the first one; others could get no weight.
+
+    Args:
+        *paths: the files.
+        max_bytes: limit on the text of a file, after unpacking.
+        max_values: limit on its labels and pairs.
 
     Returns:
         For each file the features, a sparse matrix [N, d], and the labels, [N].
@@ -80,6 +126,7 @@ def read(*paths: str) -> list[tuple[Any, np.ndarray]]:
     found = []
     for path in paths:
         try:
+            _require_size(path, max_bytes, max_values)
             with _opened(path) as file:
                 x, y, *_ = load_svmlight_file(file, zero_based=True)  # type: ignore[arg-type]
         except _UNREADABLE as error:

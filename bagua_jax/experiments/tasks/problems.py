@@ -160,8 +160,8 @@ def _logistic_task(title: str, dim: int, decay: float, data: Any) -> Task:
         difference = x - test["optimum"]
         # To avoid floating-point cancellation, subtract each term's tangent at the
         # optimum. The result is the same, because the total gradient is 0 there.
-        slope = jax.nn.sigmoid(-test["rows"] @ test["optimum"])
-        change = -test["rows"] @ difference
+        slope = jax.nn.sigmoid(-(test["rows"] @ test["optimum"]))
+        change = -(test["rows"] @ difference)
         excess = jnp.log1p(slope * jnp.expm1(change)) - slope * change
         squared = jnp.sum(difference**2)
         return {

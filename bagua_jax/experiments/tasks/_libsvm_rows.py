@@ -1,0 +1,95 @@
+"""Store the rows of a sparse matrix as a task's samples: arrays with N rows.
+
+Small or well-filled matrices are dense. Of the others each row has K columns and K
+values, padded with zeros. The few rows with more than K values have the rest in one
+table, so that they do not widen all others.
+"""
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+_ALWAYS_DENSE = 2**22  # entries
+_SPARSE_COST = 8  # time of a stored value in a sparse product, in dense entries
+_LONG_SHARE = 1 / 32  # small, because every worker multiplies the whole table
+
+
+def stored(matrix: Any) -> "Dense | Padded":
+    """Choose the form of a CSR matrix; this allocates no samples."""
+    count, dim = matrix.shape
+    lengths = np.diff(matrix.indptr)
+    width = max(1, int(np.quantile(lengths, 1 - _LONG_SHARE, method="lower")))
+    if count * dim <= _ALWAYS_DENSE or dim <= _SPARSE_COST * width:
+        return Dense(matrix)
+    return Padded(matrix, width)
+
+
+class Dense:
+    """Samples ``{"rows": [N, d]}``."""
+
+    def __init__(self, matrix: Any):
+        self.matrix = matrix
+        self.nbytes = 8 * matrix.shape[0] * matrix.shape[1]
+
+    def samples(self, chosen: Any, dtype: Any) -> dict[str, np.ndarray]:
+        """Return some rows as samples."""
+        return {"rows": self.matrix[chosen].astype(dtype).toarray()}
+
+    def times(self, batch: Any, x: jax.Array) -> jax.Array:
+        """Multiply the rows of a batch by x."""
+        return batch["rows"] @ x
+
+    def matrix_of(self, batch: Any) -> Any:
+        """Return the rows of a batch as a dense or sparse matrix."""
+        return batch["rows"]
+
+
+class Padded:
+    """Samples ``{"columns": [N, K], "values": [N, K], "index": [N]}``."""
+
+    def __init__(self, matrix: Any, width: int):
+        self.matrix, self._width = matrix, width
+        rows, places = _positions(matrix)
+        is_rest = places >= width
+        self._rest = rows[is_rest], matrix.indices[is_rest], matrix.data[is_rest]
+        self.nbytes = 12 * matrix.shape[0] * width + 16 * int(is_rest.sum())
+
+    def samples(self, chosen: Any, dtype: Any) -> dict[str, np.ndarray]:
+        """Return some rows as samples."""
+        part = self.matrix[chosen]
+        rows, places = _positions(part)
+        fits, shape = places < self._width, (part.shape[0], self._width)
+        columns, values = np.zeros(shape, np.int32), np.zeros(shape, dtype)
+        at = rows[fits], places[fits]
+        columns[at], values[at] = part.indices[fits], part.data[fits]
+        return {"columns": columns, "values": values, "index": chosen.astype(np.int32)}
+
+    def times(self, batch: Any, x: jax.Array) -> jax.Array:
+        """Multiply the rows of a batch by x."""
+        products = jnp.sum(batch["values"] * _take(x, batch["columns"]), axis=-1)
+        rows, columns, values = self._rest
+        if not len(rows):
+            return products
+        long, owners = np.unique(rows, return_inverse=True)
+        slots = np.full(self.matrix.shape[0], len(long), np.int32)  # its sum is 0
+        slots[long] = np.arange(len(long))
+        terms = values.astype(products.dtype) * _take(x, columns)
+        sums = jax.ops.segment_sum(terms, owners.astype(np.int32), len(long) + 1)
+        return products + _take(sums, _take(slots, batch["index"]))
+
+    def matrix_of(self, batch: Any) -> Any:
+        """Return the rows of a batch as a dense or sparse matrix."""
+        return self.matrix[batch["index"]]
+
+
+def _take(x: Any, places: Any) -> jax.Array:
+    at = jnp.asarray(x).at[places]
+    return at.get(mode="promise_in_bounds", wrap_negative_indices=False)
+
+
+def _positions(matrix: Any) -> tuple[np.ndarray, np.ndarray]:
+    """Return the row of each stored value, and its place in that row."""
+    rows = np.arange(matrix.shape[0], dtype=np.int32).repeat(np.diff(matrix.indptr))
+    return rows, np.arange(matrix.nnz) - matrix.indptr[rows]

@@ -8,8 +8,9 @@ of its modules, ``tuples.txt`` the lengths of its tuples,
 ``structures.json.xz`` their structures and bytes in three dtypes, ``doors.msgpack.xz``
 the states of ``exchange_state`` and ``local_training``,
 ``runs.tar.xz`` its run folders, ``defaults.tar.xz`` runs whose defaults have changed
-since, and ``pages/`` the programs that it showed to users. The dependencies of that
-version must be installed, or on ``PYTHONPATH``.
+since, ``sampled.tar.xz`` runs that sample clients, and ``pages/`` the programs that it
+showed to users. The dependencies of that version must be installed, or on
+``PYTHONPATH``.
 """
 
 import ast
@@ -223,13 +224,14 @@ def commands() -> dict[str, list[str]]:
 
 
 def runnable() -> list[str]:
-    """Return the modules that ``python -m`` runs."""
+    """Return the public modules that ``python -m`` runs."""
     package = importlib.import_module(PACKAGE)
     found = []
     for each in pkgutil.walk_packages(package.__path__, f"{PACKAGE}."):
-        path = importlib.util.find_spec(each.name).origin
-        if '__name__ == "__main__"' in Path(path).read_text("utf-8"):
-            found.append(each.name.removesuffix(".__main__"))
+        name = each.name.removesuffix(".__main__")
+        source = Path(importlib.util.find_spec(each.name).origin).read_text("utf-8")
+        if '__name__ == "__main__"' in source and "._" not in name:
+            found.append(name)
     return found
 
 
@@ -294,5 +296,8 @@ if __name__ == "__main__":
             module.record(folder / module.FILE)
         importlib.import_module("stored_runs").record(folder)
         importlib.import_module("stored_runs").record_defaults(folder)
+        # In a new process, because commands make their devices before JAX starts.
+        sampled = Path(__file__).with_name("sampled_runs.py")
+        subprocess.run([sys.executable, sampled, folder], check=True)
     else:
         main(sys.argv[1])

@@ -19,14 +19,14 @@ FOLDER = Path(__file__).parent
 STORED = {
     file.parent.name: states.read(file) for file in FOLDER.glob("*/states.msgpack.xz")
 }
-LAST = "59addf52"
+LAST = "3b3712de"
 NARROW = {
     version: states.read(FOLDER / version / "bfloat16.msgpack.xz")
-    for version in ("b940e6ae", "9839bba4", LAST)
+    for version in ("b940e6ae", "9839bba4", "59addf52", LAST)
 }
 DOORS = {
     f"{version}-{name}": (name, run)
-    for version in ("9839bba4", LAST)
+    for version in ("9839bba4", "59addf52", LAST)
     for name, run in states.read(FOLDER / version / doors.FILE).items()
 }
 
@@ -57,7 +57,7 @@ def test_training_from_an_upgraded_state_matches_the_old_version(name):
     assert_continues_as_it_did(name, "2ad59cb")
 
 
-@pytest.mark.parametrize("name", STORED[LAST])
+@pytest.mark.parametrize("name", STORED[LAST], ids=f"{LAST}-{{}}".format)
 @pytest.mark.sampled(10)
 def test_training_from_a_state_of_the_last_release_matches_that_release(name):
     assert_continues_as_it_did(name, LAST)
@@ -100,8 +100,9 @@ def test_upgrade_keeps_every_value_of_states_for_bfloat16(version):
             assert all(".remainder" in k and not x.any() for k, x in found.items())
 
 
-@pytest.mark.parametrize("name", NARROW[LAST])
-@pytest.mark.parametrize("version", NARROW)
+@pytest.mark.parametrize(
+    ("version", "name"), [(version, x) for version in NARROW for x in NARROW[version]]
+)
 @pytest.mark.sampled(12)
 def test_a_pickled_state_for_bfloat16_goes_on_in_its_form(version, name):
     run = NARROW[version][name]

@@ -1,0 +1,84 @@
+"""Runs that sampled clients in 0.6.0 open, and continue where they were interrupted."""
+
+import shutil
+import sys
+from pathlib import Path
+
+import jax
+import numpy as np
+import pytest
+from compatibility import sampled_runs, stored_runs
+from compatibility.sampled_runs import RUNS, STEPS, STOPS
+
+from bagua_jax import experiments
+from bagua_jax.experiments import cli
+
+RELEASE = Path(__file__).parent / "3b3712de"
+OTHER_TRAINING = ("local_adam", "scaffold_cosine")
+"""0.6.0 shared Adam's counter between clients, and kept old rates in the controls."""
+OTHER_EVALUATION = (*OTHER_TRAINING, "batch_norm", "batch_norm_gradients")
+"""It also evaluated with the batch statistics of absent clients."""
+
+
+@pytest.fixture
+def run(tmp_path, capsys, devices, monkeypatch):
+    """Unpack the runs; give a function that runs a config and returns the output."""
+    del devices
+    stored_runs.unpack(RELEASE, tmp_path, sampled_runs.ARCHIVE)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+
+    def run(name: str, *flags: str) -> str:
+        with jax.numpy_rank_promotion("allow"):  # as outside of tests
+            status = cli.main(["run", f"{name}.yaml", "--no-figures", *flags])
+        said = " ".join(" ".join(capsys.readouterr()).split())
+        assert status == 0 and "Traceback" not in said, said
+        return said
+
+    yield run
+    sys.modules.pop("sampled_tasks", None)
+
+
+def curves(name: str) -> tuple[list[float], list[float]]:
+    """Return the training and test losses of the only run of an experiment."""
+    (found,) = experiments.load(Path("runs", name))
+    train, test = (
+        [x[key] for x in found.metrics if key in x]
+        for key in ("train/loss", "eval/loss")
+    )
+    return train, test
+
+
+def test_finished_runs_are_not_repeated(run):
+    for name in RUNS:
+        then = curves(name)
+        assert "finished before" in run(name)
+        assert curves(name) == then
+
+
+@pytest.mark.parametrize("stop", STOPS.values(), ids=STOPS)
+@pytest.mark.parametrize("name", RUNS)
+def test_an_interrupted_run_continues(run, name, stop):
+    train_then, test_then = curves(name)
+    (summary,) = Path("runs", name).glob("*/summary.json")
+    summary.unlink()
+    for later in (x for x in (*STOPS.values(), STEPS) if x > stop):
+        shutil.rmtree(summary.parent / "checkpoints" / str(later))
+    assert f"continues after step {stop}" in run(name)
+    train, test = curves(name)
+    assert train[:stop] == train_then[:stop]
+    # The first loss depends only on the stored models, so no correction changes it.
+    assert train[stop] == pytest.approx(train_then[stop], rel=1e-4)
+    for found, then, is_corrected in (
+        (train, train_then, name in OTHER_TRAINING),
+        (test, test_then, name in OTHER_EVALUATION),
+    ):
+        np.testing.assert_allclose(found, then, rtol=0.5 if is_corrected else 1e-4)
+
+
+@pytest.mark.parametrize("name", ["scaffold", "batch_norm"])
+def test_a_new_run_starts_from_a_stored_one(run, name):
+    (parent,) = experiments.load(Path("runs", name))
+    flags = "--experiment", "child", "--steps", "6", "--resume-from", str(parent.folder)
+    assert f"starts from step {STEPS}" in run(name, *flags)
+    assert curves("child")[1][-1] < curves(name)[1][0]

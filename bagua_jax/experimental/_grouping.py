@@ -7,7 +7,7 @@ import numpy as np
 
 from bagua_jax.experimental._operations import FlatStep, is_exchange
 
-_CASTS = ("pcast", "pvary")
+_CASTS = ("pcast", "pvary", "retype")
 _ALIASES = (*_CASTS, "reshape", "squeeze")  # these do not change the data
 
 

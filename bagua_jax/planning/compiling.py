@@ -54,6 +54,8 @@ class MissingCompiler(CompileError):
 class Constants(NamedTuple):
     """Constants of XLA's analytical ("SoL") model of the links between GPUs.
 
+    XLA gets each time rounded to whole microseconds, and at least one.
+
     Attributes:
         nic_speed_gbps: gigabytes per second between nodes, for each GPU.
         rtt_us: round-trip time between nodes, in microseconds.
@@ -157,6 +159,7 @@ def compile(
     axis_name: AxisName = "workers",
     shards: Mapping[str, int] | None = None,
     shard_specs: Any = P(),  # noqa: B008
+    per_device: int = 1,
     constants: Constants | None = None,
     options: Mapping[str, Any] | None = None,
     **jit: Any,
@@ -174,6 +177,8 @@ def compile(
             arrays, and their sizes, such as ``{"fsdp": 8}``. These devices are in the
             same node.
         shard_specs: how a worker shards its arguments, as in ``Workers.placed``.
+        per_device: number of workers that share each device; bytes are then those of a
+            device.
         constants: the constants of the link model that XLA's scheduler uses; ``None``
             for XLA's defaults. There is no such model for TPU and A100.
         options: compiler options, such as
@@ -206,6 +211,7 @@ def compile(
         axis_name=axis_name,
         shards=shards,
         shard_specs=shard_specs,
+        per_device=per_device,
         **jit,
     )
     return compile_lowered(lowered, cluster, constants=constants, options=options)
@@ -220,6 +226,7 @@ def lower(
     axis_name: AxisName = "workers",
     shards: Mapping[str, int] | None = None,
     shard_specs: Any = P(),  # noqa: B008
+    per_device: int = 1,
     **jit: Any,
 ) -> jax.stages.Lowered:
     """Lower a per-worker function for a cluster; needs no plugin and no device.
@@ -233,13 +240,13 @@ def lower(
             f"planning.lower: shards={shards} must divide the {cluster.per_node} "
             f"devices of a node, because a worker cannot span nodes of {cluster.text}."
         )
-    per_node = cluster.per_node // size
+    per_node = cluster.per_node // size * per_device
     is_flat = isinstance(axis_name, str)
     shape = cluster.num_nodes * per_node if is_flat else (cluster.num_nodes, per_node)
-    workers = Workers.abstract(shape, axis_name, shards)
+    workers = Workers.abstract(shape, axis_name, shards, per_device=per_device)
     program = workers.spmd(fn, in_specs, **jit)
     placed = workers.placed(args, in_specs, shard_specs)
-    with on_nodes(cluster.nodes[::size]):
+    with on_nodes(cluster.nodes[::size].repeat(per_device)):
         traced = program.trace(*placed)
     return traced.lower(lowering_platforms=(cluster.platform,))
 
@@ -354,8 +361,10 @@ def _link_flags(cluster: Cluster, constants: Constants | None) -> list[str]:
     flags = ["--xla_gpu_enable_analytical_sol_latency_estimator=true"]
     if constants is not None:
         gpus = constants.gpus_per_node or cluster.per_node
-        stated = constants._replace(gpus_per_node=gpus)._asdict().items()
-        written = ",".join(f"{name}={value:.9g}" for name, value in stated)
+        stated = constants._replace(gpus_per_node=gpus)._asdict()
+        written = f"nic_speed_gbps={stated.pop('nic_speed_gbps'):.9g}"
+        # XLA silently ignores the others unless they are positive integers.
+        written += "".join(f",{k}={max(1, round(x))}" for k, x in stated.items())
         flags.append(f"--xla_gpu_analytical_latency_estimator_options={written}")
     return flags
 

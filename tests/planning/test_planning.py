@@ -111,6 +111,16 @@ def test_nic_speed_and_round_trip_time_come_from_the_slowest_link():
     assert found.nic_speed_gbps == pytest.approx(0.3 / 8 * 1448 / 1538 / 2)
 
 
+def test_xla_gets_times_in_whole_microseconds():
+    """It ignores any other number, and predicts with its default."""
+    constants = Constants(1.25, 40000.6, chunk_prep_us=0.2, nccl_op_launch_us=5.4)
+    *_, flag = compiling._link_flags(Cluster.parse("2x8:h100"), constants)
+    assert flag.partition("=")[2] == (
+        "nic_speed_gbps=1.25,rtt_us=40001,chunk_prep_us=1,nccl_op_launch_us=5,"
+        "gpus_per_node=8"
+    )
+
+
 # --- schedules: dumps of XLA, see data/README.md ---
 
 

@@ -7,6 +7,7 @@ import optax
 from bagua_jax._internal import checks
 from bagua_jax.training._local import keras_fit
 from bagua_jax.training._local.step import LocalStep
+from bagua_jax.training._per_worker import meshes
 from bagua_jax.training.workers import Workers
 
 
@@ -118,6 +119,7 @@ def local_training(
         raise _wrong_type("algorithm", example, algorithm)
     if not isinstance(workers, Workers):
         raise _wrong_type("workers", "like bagua_jax.Workers.on(mesh, 'data')", workers)
+    meshes.require_own_devices(workers, "local_training")
     if not callable(params) and not (is_keras and params is None):
         raise _wrong_type("params", "a function such as lambda s: s.params", params)
     return (keras_fit.LocalFit if is_keras else LocalStep)(

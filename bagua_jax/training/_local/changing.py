@@ -97,9 +97,24 @@ def _require_same_shapes(layout: Layout, tree: Any) -> None:
 
 def abstract(layout: Layout, n: int) -> LocalState:
     """Return the types of a state of n workers, with shardings on the present ones."""
+    types = _types(layout, n)
+    if layout.parts:  # a checkpoint may have a row for each node, or for each device
+        pairs = zip(types.exchange, _has_rows(layout), strict=True)
+        types = types._replace(
+            exchange=[placing.AnyRows.like(t) if yes else t for t, yes in pairs]
+        )
+    return layout.wrap(types)
+
+
+def _has_rows(layout: Layout) -> list[bool]:
+    """Return for each array of the algorithm's state whether workers have their own."""
+    return [x.spec[:1] == layout.exchange.peers.spec[:] for x in layout.exchange.slots]
+
+
+def _types(layout: Layout, n: int) -> Arrays:
     workers = layout.workers
     if n == workers.shape[0]:
-        return layout.wrap(layout.types)
+        return layout.types
     uneven = {workers.axes[0]} if n % workers.shape[0] else set()
 
     def place(t, mesh):
@@ -109,7 +124,7 @@ def abstract(layout: Layout, n: int) -> LocalState:
 
     on = workers.mesh, layout.host, workers.mesh
     parts = zip(layout.for_number(n).types, on, strict=True)
-    return layout.wrap(Arrays._make([place(t, m) for t in part] for part, m in parts))
+    return Arrays._make([place(t, m) for t in part] for part, m in parts)
 
 
 def resize(layout: Layout, saved: LocalState, like: LocalState) -> LocalState:
@@ -117,7 +132,7 @@ def resize(layout: Layout, saved: LocalState, like: LocalState) -> LocalState:
     old, fresh = layout.arrays(saved), layout.unwrap(like)
     nodes, n = len(layout.pick(old.each)[0]), layout.workers.shape[0]
     algorithm, peers = layout.exchange, layout.exchange.peers
-    has_rows = [slot.spec[:1] == peers.spec[:] for slot in algorithm.slots]
+    has_rows = _has_rows(layout)
     specs = [peers.spec] * len(layout.params.indices)
     specs += [peers.spec if yes else P() for yes in has_rows]
 

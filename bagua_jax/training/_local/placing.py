@@ -82,6 +82,22 @@ def context(mesh: Any) -> contextlib.AbstractContextManager:
     return jax.set_mesh(mesh)
 
 
+class AnyRows(np.ndarray):
+    """Stands for a ``jax.ShapeDtypeStruct`` whose rows a checkpoint need not have.
+
+    Orbax compares no shapes if it restores into a NumPy array. This one has no memory.
+    """
+
+    sharding: Any = None
+
+    @classmethod
+    def like(cls, t: jax.ShapeDtypeStruct) -> "AnyRows":
+        """Return one with the shape, dtype and sharding of a type."""
+        new = np.broadcast_to(np.zeros((), t.dtype), t.shape).view(cls)
+        new.sharding = t.sharding
+        return new
+
+
 def put(x: Any, sharding: Any) -> Any:
     """Give an array a sharding; with ``None``, take it off any mesh.
 
@@ -89,7 +105,7 @@ def put(x: Any, sharding: Any) -> Any:
     checked, because a check would make the workers wait for each other.
     """
     now = getattr(x, "sharding", None)
-    if isinstance(x, jax.ShapeDtypeStruct):
+    if isinstance(x, jax.ShapeDtypeStruct) or (isinstance(x, AnyRows) and now):
         return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding)
     if sharding is None:
         with context(None):

@@ -269,6 +269,9 @@ class LocalStep:
     def abstract(self, num_workers: int | None = None) -> LocalState:
         """Return shapes, dtypes and shardings of a state, to restore a checkpoint into.
 
+        With ``background=True`` and a pair of axes, orbax restores the algorithm's
+        state as NumPy arrays, with as many rows as were saved.
+
         Args:
             num_workers: the number of workers (in a hierarchy, of nodes) that saved it.
                 ``None`` means the present number.

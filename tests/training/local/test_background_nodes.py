@@ -205,7 +205,9 @@ def test_a_state_of_either_form_goes_on_in_either_mode_with_its_numbers(tmp_path
             saver.save(tmp_path / name, state)
             saver.wait_until_finished()
             stored = saver.restore(tmp_path / name)
+            restored = saver.restore(tmp_path / name, lean.abstract())
         opened = [
+            restored,
             pickle.loads(pickle.dumps(state)),
             serialization.from_bytes(reader.abstract(), serialization.to_bytes(state)),
             saving.upgrade(stored, reader.abstract()),
@@ -217,6 +219,14 @@ def test_a_state_of_either_form_goes_on_in_either_mode_with_its_numbers(tmp_path
             state = reader.replace(state, lambda s: s)
             state = reader.resize(state, reader.abstract())
             assert distance(run(reader, state, ROWS[6:]), right) < 1e-6
+
+
+def test_the_abstract_state_has_shardings_and_can_be_lowered():
+    step = make(streaming())
+    state, abstract = step.init(FIRST, ROWS[0]), step.abstract()
+    for x, t in zip(*map(jax.tree.leaves, (state, abstract)), strict=True):
+        assert (x.shape, x.dtype, x.sharding) == (t.shape, t.dtype, t.sharding)
+    assert len({step.lower(x, ROWS[0]).as_text() for x in (state, abstract)}) == 1
 
 
 def test_the_cure_of_the_warning_gives_the_new_form():

@@ -92,11 +92,12 @@ def _address(hosts: int) -> str:
 
 def _client(count: int, address: str = "", *, node_id: int) -> Any:
     # With fewer than two threads per device, collectives can deadlock (jax 0.10).
-    given = os.environ.get("NPROC")
+    name = "PJRT_NPROC" if "PJRT_NPROC" in os.environ else "NPROC"  # as XLA chooses
+    given = os.environ.get(name)
     usual = int(given) if given and given.isdigit() else os.cpu_count() or 1
-    os.environ["NPROC"] = str(max(usual, 2 * count))
+    os.environ[name] = str(max(usual, 2 * count))
     try:
         return coordinator.cpu_client(count, node_id, address)
     finally:
-        del os.environ["NPROC"]
-        os.environ.update({} if given is None else {"NPROC": given})
+        del os.environ[name]
+        os.environ.update({} if given is None else {name: given})

@@ -1,6 +1,6 @@
-"""Correctness and speed of this package on one GPU, in at most eight minutes.
+"""Correctness and speed of this package on one GPU, in at most twelve minutes.
 
-``python -m benchmarks.gpu`` has four parts, each in a separate process, so that a
+``python -m benchmarks.gpu`` has six parts, each in a separate process, so that a
 crash, an out-of-memory error or a hang ends only one of them:
 
 - **contracts**: do simulated workers give the same numbers on the GPU and the CPU?
@@ -9,8 +9,10 @@ crash, an out-of-memory error or a hang ends only one of them:
 - **updates**: how long does one worker take to encode, decode and apply a gradient of
   a decoder of 1.3 billion parameters?
 - **predictions**: what times does XLA's cost model predict for the same programs?
+- **convolutions**: are the grouped convolutions of simulated workers slower than loops?
+- **sorts**: how long do the sorts of top-k take, against other ways to select?
 
-A fifth part needs several GPUs and up to 40 minutes, and runs only if it is named:
+A seventh part needs several GPUs and up to 40 minutes, and runs only if it is named:
 
 - **steps**: how long do the steps of ``benchmarks.hiding`` take, and what is predicted?
   On a cluster: ``srun python -m benchmarks.gpu --parts steps --gpus 32 --network ib400
@@ -23,6 +25,7 @@ alone.
 """
 
 import argparse
+import functools
 import importlib
 import json
 import math
@@ -52,6 +55,7 @@ from bagua_jax.experiments.runs._processes.machine import keep_freed_memory, pro
 from bagua_jax.experiments.tasks.gpt import GPT, GPT_1B, recomputed
 from bagua_jax.testing import Case
 from bagua_jax.testing import algorithms as checks
+from benchmarks import gpu_choices
 from benchmarks.codecs import CODECS
 from benchmarks.hiding import measured
 from benchmarks.hiding import model as hiding
@@ -73,10 +77,11 @@ class Size(NamedTuple):
     codecs: int  # the most codecs to time
     model: GPT
     length: int  # tokens of the backward pass
-    programs: int  # the most entries of PROGRAMS to time
+    programs: int  # the most programs of a part to time
     decoder: hiding.Size  # the model of the whole steps
     network: str = ""  # between the hosts
     ports: int = 1
+    images: tuple[int, int] = (2, 2)  # workers of a convolution, and the batch of each
 
 
 SIZES = {
@@ -100,7 +105,7 @@ SIZES = {
         99,
         hiding.Size(4, 256, 128, 128, 512),
     ),
-    "full": Size(1, 20, 2**28, 99, GPT_1B, 2048, 99, hiding.Size()),
+    "full": Size(1, 20, 2**28, 99, GPT_1B, 2048, 99, hiding.Size(), images=(16, 32)),
 }
 BACKWARD = "backward pass"
 # The programs of a step. Algorithms that encode only on one step in thirty, such as
@@ -390,6 +395,29 @@ def _predicted(name: str, size: Size, chip: str) -> dict[str, Any]:
     return {"chip": chip, "layers": size.model.layers, "seconds": busy}
 
 
+# --- the library's choices against their alternatives ---------------------------------
+
+
+def convolutions(size: Size) -> Iterator[dict[str, Any]]:
+    """Time the gradients of the convolutions of simulated workers, in several ways."""
+    for side, channels in gpu_choices.LAYERS[: size.programs]:
+        name = f"{size.images[0]} workers, {side} x {side} x {channels}"
+        yield tried(name, _raced, gpu_choices.convolution, *size.images, side, channels)
+
+
+def sorts(size: Size) -> Iterator[dict[str, Any]]:
+    """Time the selection of ``topk(0.01)`` for simulated workers, in several ways."""
+    elements = size.elements // 128
+    for rows in gpu_choices.ROWS[: size.programs]:
+        yield tried(f"{rows} x {elements:,}", _raced, gpu_choices.top_k, rows, elements)
+
+
+def _raced(make: Callable[..., gpu_choices.Ways], *sizes: int) -> dict[str, Any]:
+    args, ways = make(*sizes)
+    calls = {name: functools.partial(jax.jit(f), *args) for name, f in ways.items()}
+    return {"seconds": {name: seconds(call) for name, call in calls.items()}}
+
+
 # --- whole steps on all devices -------------------------------------------------------
 
 
@@ -510,6 +538,15 @@ def _predictions(rows: list[dict], parts: Mapping) -> tuple[Lines, str]:
     return lines, "A ratio is shown only if the predicted chip is this device."
 
 
+def _ways(rows: list[dict], parts: Mapping) -> tuple[Lines, str]:
+    ways = [*rows[0]["seconds"]]
+    lines: Lines = [("case", *(f"{way}, ms" for way in ways), "first / fastest")]
+    for row in rows:
+        ms = [1e3 * row["seconds"][way] for way in ways]
+        lines.append((row["name"], *(f"{x:.2f}" for x in (*ms, ms[0] / min(ms)))))
+    return lines, "On GPUs the library takes the first way."
+
+
 def _steps(rows: list[dict], parts: Mapping) -> tuple[Lines, str]:
     kinds = "measured", "predicted"
     best = {
@@ -567,11 +604,13 @@ class Part(NamedTuple):
 
 
 PARTS = {
-    "contracts": Part(contracts, _contracts, 0.35),
-    "codecs": Part(codecs, _codecs, 0.2),
-    "updates": Part(updates, _updates, 0.28),
-    "predictions": Part(predictions, _predictions, 0.17),
-    "steps": Part(steps, _steps, 5.0),
+    "contracts": Part(contracts, _contracts, 0.24),
+    "codecs": Part(codecs, _codecs, 0.13),
+    "updates": Part(updates, _updates, 0.19),
+    "predictions": Part(predictions, _predictions, 0.11),
+    "convolutions": Part(convolutions, _ways, 0.2),
+    "sorts": Part(sorts, _ways, 0.13),
+    "steps": Part(steps, _steps, 40 / 12),
 }
 
 
@@ -579,7 +618,7 @@ def main() -> None:
     """Run the parts one after the other, and save their results."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--size", choices=SIZES, help="full on a GPU, small on a CPU")
-    parser.add_argument("--minutes", type=float, default=8.0, help="total time limit")
+    parser.add_argument("--minutes", type=float, default=12.0, help="total time limit")
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=[*PARTS][:-1])
     parser.add_argument(
         "--gpus", type=int, default=0, help="of all processes, if several"

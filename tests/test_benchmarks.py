@@ -10,6 +10,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import jax
 import numpy as np
 import pytest
 from rich.console import Console
@@ -273,6 +274,16 @@ def test_the_gpu_benchmark_detects_bitwise_differences_between_states(gpu):
     assert gpu.differing(state, other) == (0.2, "['x']")
 
 
+def test_the_ways_that_the_gpu_benchmark_compares_have_equal_results(gpu):
+    (x,), ways = gpu.gpu_choices.top_k(3, 5000)
+    right = np.sort(np.argsort(-np.abs(x))[:, :50])
+    for way in ways.values():
+        np.testing.assert_array_equal(np.sort(jax.jit(way)(x)), right)
+    args, ways = gpu.gpu_choices.convolution(3, 2, 4, 5)
+    for first, *others in zip(*(jax.jit(f)(*args) for f in ways.values()), strict=True):
+        np.testing.assert_allclose(others, [first] * 2, atol=1e-5)
+
+
 def test_the_gpu_benchmark_runs_on_a_cpu(gpu):
     """Run the smallest size; a part in a subprocess is stopped when its time is up."""
     cut = gpu.start("updates", "tiny", minutes=0.001)
@@ -291,6 +302,8 @@ def test_the_gpu_benchmark_runs_on_a_cpu(gpu):
     assert [row["apart"] for row in rows["contracts"]] == [0.0, 0.0]
     assert all(row["encode"] > 0 and row["decode"] > 0 for row in rows["codecs"][1:])
     assert rows["updates"][1]["seconds"] > 0
+    for row in rows["convolutions"] + rows["sorts"]:
+        assert min(row["seconds"].values()) > 0
     (predicted,) = rows["predictions"]
     # Without XLA's compiler plugins, the row names the extra that is missing.
     assert predicted.get("seconds", 0) > 0 or "[plan-gpu]" in predicted["failed"]

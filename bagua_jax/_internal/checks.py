@@ -134,9 +134,15 @@ def _reject_local_decisions(axis_name: AxisName, caller: str) -> None:
 
 def _reject_multi_steps(scope, is_varying, axis_name, caller) -> None:
     """Reject ``optax.MultiSteps`` if it cannot work; ``scope`` holds its locals."""
-    skip = scope["self"]._should_skip_update_fn
-    name = getattr(skip, "__qualname__", repr(skip))
-    if not name.startswith("MultiSteps."):  # the default function never skips
+    # If optax renames what is read here, nothing is found, and nothing is rejected.
+    skip, default = (
+        getattr(x, "_should_skip_update_fn", None)
+        for x in (scope.get("self"), optax.MultiSteps(optax.identity(), 1))
+    )
+    if skip and getattr(skip, "__code__", type(skip)) != getattr(
+        default, "__code__", type(default)
+    ):
+        name = getattr(skip, "__qualname__", repr(skip))
         raise ValueError(
             f"{caller}: optax.MultiSteps with should_skip_update_fn={name} around an "
             "exchange decides on each worker separately: if one skips it, the others "
@@ -144,7 +150,7 @@ def _reject_multi_steps(scope, is_varying, axis_name, caller) -> None:
             "bagua_jax.skip_not_finite(bagua_jax.accumulate(tx, every_k), "
             f"{axis_name!r})."
         )
-    sums = jax.tree.leaves(scope["state"].acc_grads)
+    sums = jax.tree.leaves(getattr(scope.get("state"), "acc_grads", None))
     is_equal = any(replication.is_invariant(x, axis_name) for x in sums)
     if is_equal or (not is_varying and replication.is_typed(axis_name)):
         raise ValueError(

@@ -1,6 +1,10 @@
 """Algorithms among optax's chains, wrappers and tree tools. Any warning is an error."""
 
 import functools
+import inspect
+import re
+import sys
+import types
 
 import chex
 import jax
@@ -51,6 +55,10 @@ def stateless(function):
     return optax.stateless(lambda u, p: jax.tree.map(function, u, p))
 
 
+def times(factor):
+    return stateless(lambda u, p: u * jnp.broadcast_to(factor, u.shape))
+
+
 LAST, BEFORE, TWO = "must come last", "optimizer before it", "has another one"
 WRONG = {
     "local_sgd, sgd": (chain(LOCAL, SGD), LAST),
@@ -67,6 +75,16 @@ WRONG = {
     "accumulated": (chain(bagua_jax.accumulate(LOCAL, 2), SGD), LAST),
     "tracking, ema": (chain(TRACKING, optax.ema(0.9)), LAST),
     "adam, mean": (chain(ADAM, MEAN), BEFORE),
+    "adam in parts, mean": (
+        chain(optax.scale_by_adam(), optax.scale(-1), MEAN),
+        BEFORE,
+    ),
+    "own schedule, mean": (chain(optax.adam(lambda t: 1 / jnp.sqrt(t)), MEAN), BEFORE),
+    "impure, adam, mean": (
+        chain(stateless(lambda u, p: print() or u), ADAM, MEAN),
+        BEFORE,
+    ),
+    "weights last": (chain(SGD, LOCAL, times(np.linspace(0, 1, 6))), LAST),
     "scheduled, ef21": (chain(optax.adamw(WARMUP), TRACKED, optax.zero_nans()), BEFORE),
     "lion, clip, mean": (chain(optax.lion(0.1), optax.clip(1.0), MEAN), BEFORE),
     "injected, mean": (chain(optax.inject_hyperparams(optax.sgd)(0.1), MEAN), BEFORE),
@@ -92,6 +110,9 @@ RIGHT = {
     "observers": chain(SGD, LOCAL, optax.identity(), optax.zero_nans(), optax.scale(1)),
     "measured": chain(SGD, LOCAL, optax.snapshot("norm", optax.tree.norm)),
     "frozen": chain(SGD, LOCAL, optax.masked(optax.set_to_zero(), VECTOR)),
+    "a mask of booleans": chain(SGD, LOCAL, times(jnp.arange(6) > 2)),
+    "a mask of floats": chain(SGD, LOCAL, times(np.eye(6)[0])),
+    "clipped ascent": chain(optax.zero_nans(), optax.clip(1.0), optax.scale(-1), MEAN),
     "noise": chain(SGD, LOCAL, optax.add_noise(0.1, 0.5, key=jax.random.key(0))),
     "nonnegative": chain(SGD, LOCAL, optax.keep_params_nonnegative()),
     "projected": chain(SGD, LOCAL, stateless(lambda u, p: jnp.clip(p + u, -1, 1) - p)),
@@ -139,6 +160,72 @@ def test_a_custom_algorithm_knows_its_place(monkeypatch):
     with pytest.warns(UserWarning, match="^meet: it must come last"):
         trace(chain(meet(**ON), SGD))
     trace(chain(SGD, meet(**ON)))
+
+
+@pytest.mark.parametrize(
+    "algorithm", [MEAN, LOCAL, QADAM], ids=["mean", "local", "qadam"]
+)
+def test_neighbours_with_side_effects_are_called_once(algorithm, capsys):
+    log, calls = [], 0
+
+    def count(u, p):
+        nonlocal calls
+        calls += 1
+        return u
+
+    class Logger:
+        def __call__(self, u, p):
+            return log.append(u) or u
+
+    def through_an_argument(u, state, params, *, into):
+        return into.append(u) or u, state
+
+    notes = (
+        lambda u, p: log.append(u) or u,
+        lambda u, p, log=log: log.append(u) or u,
+        functools.partial(lambda log, u, p: log.append(u) or u, log),
+        Logger(),
+        Logger().__call__,
+        count,
+        lambda u, p: print("called") or u,
+    )
+    around = (
+        *map(optax.stateless, notes),
+        chain(
+            optax.masked(optax.scale_by_schedule(lambda t: log.append(t) or 1), True)
+        ),
+        optax.GradientTransformationExtraArgs(lambda _: (), through_an_argument),
+    )
+    tx = chain(*around, algorithm, *around)
+
+    def step(x):
+        return tx.update(x, tx.init(x), x, into=log)[0], log
+
+    jax.eval_shape(jax.vmap(step, axis_name=AXIS), jnp.ones((N, 3)))
+    assert (len(log), calls, capsys.readouterr().out) == (14, 2, "called\n" * 2)
+
+
+@pytest.mark.parametrize(
+    "name",
+    "self state new_state update_fns acc_grads _should_skip_update_fn".split(),
+)
+def test_valid_programs_run_whatever_optax_renames(name, monkeypatch):
+    def renamed(thing):
+        module = types.ModuleType("optax.renamed")
+        monkeypatch.setitem(sys.modules, module.__name__, module)
+        source = inspect.getsource(inspect.getmodule(thing))
+        exec(re.sub(rf"\b{name}\b", "another_name", source), vars(module))
+        return getattr(module, thing.__name__)
+
+    monkeypatch.setattr(optax, "MultiSteps", renamed(optax.MultiSteps))
+    tx = optax.MultiSteps(renamed(chain)(optax.clip(1.0), MEAN, SGD), 2)
+    chex.assert_tree_shape_prefix(trace(tx), (N,))
+
+
+def test_update_keeps_its_name_and_signature():
+    for tx in MEAN, LOCAL, QADAM:
+        assert "init" in tx.init.__name__ and "update" in tx.update.__name__
+        assert [*inspect.signature(tx.update).parameters][1:3] == ["state", "params"]
 
 
 # --- wrappers: the result is that on the mean gradient, or a message names the cure ---

@@ -1,7 +1,8 @@
 """What every registered algorithm does to fit among the transforms of optax.
 
 :mod:`.place` warns of a wrong place in a chain, :mod:`.effects` finds out what the
-other transforms do, and :mod:`.templates` serves ``optax.tree.map_params``.
+other transforms do, and :mod:`.purity` which of them it may trace. :mod:`.templates`
+serves ``optax.tree.map_params``, and :mod:`.injection` ``optax.inject_hyperparams``.
 """
 
 import functools
@@ -12,7 +13,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax._internal.in_optax import place, templates
+from bagua_jax._internal.in_optax import injection, place, templates
 
 
 def fitted(
@@ -33,10 +34,12 @@ def fitted(
             init=functools.partial(_fitted_init, tx.init, algorithm),
             update=functools.partial(_fitted_update, tx.update, algorithm),
         )
-        vars(new.update).update(getattr(tx.update, "__dict__", {}))  # its marks
+        functools.update_wrapper(new.init, tx.init)
+        functools.update_wrapper(new.update, tx.update)  # also copies its marks
         getattr(new, "__dict__", {}).update(getattr(tx, "__dict__", {}))
         return new
 
+    injection.hide_added_defaults(make)
     return make
 
 

@@ -1,7 +1,7 @@
 """Find out what transforms do to an update, by tracing them; nothing is computed.
 
-This works for any transform, also a user's own. The answers only decide on warnings:
-a transform that cannot be traced a second time counts as harmless.
+This works for any pure transform, also a user's own. The answers only decide on
+warnings: a transform that cannot be traced a second time counts as harmless.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
+from jax.core import Tracer
 from jax.extend.core import Literal
 
 from bagua_jax._internal import jaxprs
@@ -17,6 +18,7 @@ from bagua_jax._internal import jaxprs
 _EVEN = {"abs", "square", "sqrt", "rsqrt", "integer_pow", "pow", "exp"}
 _SCALING = {"mul", "div", "neg", "max", "min", "clamp", "sign", "tanh", "dot_general"}
 _SCALING |= _EVEN
+_KEEPING = {"broadcast_in_dim", "convert_element_type", "pvary", "reshape"}
 
 
 class Stretch(NamedTuple):
@@ -37,7 +39,7 @@ class Stretch(NamedTuple):
 def descends(stretch: Stretch) -> bool:
     """Return whether the transforms reverse the sign, as every optimizer does."""
     inputs = _Sign(True, False), _Sign(False, False), _Sign(False, False)
-    results, _ = _follow(stretch, inputs, _join_signs, _sign_rule)
+    results, _ = _follow(stretch, inputs, _join_signs, lambda _: _sign_rule)
     return any(sign.has_update and sign.is_negative for sign in results)
 
 
@@ -53,7 +55,7 @@ def only_negates(stretch: Stretch) -> bool:
 def distorts(stretch: Stretch) -> bool:
     """Return whether the transforms rescale a move of the model, or repeat it later.
 
-    Transforms that only observe, cast or freeze it do not. Nor do those that work on
+    Transforms that only observe, cast or mask it do not. Nor do those that work on
     the new model, such as a projection.
     """
     inputs = frozenset({"move"}), frozenset({"state"}), frozenset({"model"})
@@ -89,11 +91,30 @@ def _follow(stretch: Stretch, inputs: Sequence[Any], join: Any, rule: Any):
     jaxpr, (updates, _) = traced
     trees = zip(_arguments(stretch), inputs, strict=True)
     marks = [mark for tree, mark in trees for _ in jax.tree.leaves(tree)]
-    marks = jaxprs.propagate(jaxpr, marks, join, rule)
+    marks = jaxprs.propagate(jaxpr, marks, join, rule(jaxpr))
     paths = [path for path, _ in jax.tree.leaves_with_path(updates)]
     own = stretch.leaves if set(stretch.leaves) <= set(paths) else paths
     results = [mark for path, mark in zip(paths, marks, strict=False) if path in own]
     return results, marks[len(paths) :]
+
+
+def _masking(closed: Any) -> set[int]:
+    """Return the ids of the equations that multiply by zeros and ones."""
+    values = dict(zip(closed.jaxpr.constvars, closed.consts, strict=True))
+
+    def is_mask(v):
+        x = v.val if isinstance(v, Literal) else values.get(v)
+        is_known = x is not None and not isinstance(x, Tracer)
+        return v.aval.dtype == bool or (is_known and np.isin(x, (0, 1)).all())
+
+    found = set()
+    for eqn in closed.jaxpr.eqns:
+        name = eqn.primitive.name
+        if name in _KEEPING and is_mask(eqn.invars[0]):
+            values[eqn.outvars[0]] = 1
+        elif name == "mul" and any(map(is_mask, eqn.invars)):
+            found.add(id(eqn))
+    return found
 
 
 def _number(variable: Any) -> float | None:
@@ -144,11 +165,16 @@ def _union(marks: Sequence[frozenset[str]]) -> frozenset[str]:
     return frozenset().union(*marks)
 
 
-def _move_rule(eqn: Any, inputs: list[frozenset[str]]) -> list[frozenset[str]]:
-    name = eqn.primitive.name
-    marks = _union(inputs[1:] if name == "select_n" else inputs)
-    if name == "add" and "model" in marks:
-        marks -= {"move"}  # the sum is the new model
-    elif name in _SCALING and "move" in marks and _factor(eqn) != 1:
-        marks |= {"scaled"}
-    return [marks] * len(eqn.outvars)
+def _move_rule(jaxpr: Any) -> Callable[..., list[frozenset[str]]]:
+    masking = _masking(jaxpr)
+
+    def rule(eqn, inputs):
+        name = eqn.primitive.name
+        marks = _union(inputs[1:] if name == "select_n" else inputs)
+        if name == "add" and "model" in marks:
+            marks -= {"move"}  # the sum is the new model
+        elif name in _SCALING and "move" in marks and _factor(eqn) != 1:
+            marks |= set() if id(eqn) in masking else {"scaled"}
+        return [marks] * len(eqn.outvars)
+
+    return rule

@@ -7,9 +7,10 @@ from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 import jax
+import jax.numpy as jnp
 
 from bagua_jax._internal import replication, warning
-from bagua_jax._internal.in_optax import effects
+from bagua_jax._internal.in_optax import effects, purity
 from bagua_jax._internal.in_optax.effects import Stretch
 from bagua_jax._internal.in_optax.frames import callers
 
@@ -45,30 +46,41 @@ class Algorithm(NamedTuple):
 
 def check(algorithm: Algorithm, updates: Any) -> None:
     """Warn about the first fault among the transforms that called ``update``."""
-    frames = list(callers())
-    names = [name for name, _ in frames]
-    if names.count("bagua_jax:_fitted_update") > 1:  # it is a part of another algorithm
+    try:
+        fault = next(_faults(algorithm, updates), None)
+    except Exception:  # this optax is built differently; the program may well be valid
         return
-    leaves = {path for path, _ in jax.tree.leaves_with_path(updates)}
-    sides = [_sides(f.f_locals, leaves) for name, f in frames if name in _CHAINS]
-    before, after = [x[0] for x in sides if x], [x[1] for x in sides if x]
-    faults = _in_wrappers(algorithm, names), _in_chains(algorithm, before, after)
-    if fault := next((fault for each in faults for fault in each), None):
+    if fault:
         warning.warn(f"{algorithm.name}: {fault}")
 
 
+def _faults(algorithm: Algorithm, updates: Any) -> Iterator[str]:
+    names = [name for name, _ in callers()]
+    if names.count("bagua_jax:_fitted_update") > 1:  # it is a part of another algorithm
+        return
+    yield from _in_wrappers(algorithm, names)
+    leaves = {path for path, _ in jax.tree.leaves_with_path(updates)}
+    sides = [_sides(f.f_locals, leaves) for name, f in callers() if name in _CHAINS]
+    before, after = [x[0] for x in sides if x], [x[1] for x in sides if x]
+    yield from _in_chains(algorithm, before, after)
+
+
 def _sides(scope: Mapping[str, Any], leaves: Any) -> tuple[Stretch, Stretch] | None:
-    """Split a running chain into the transforms before and after the current one."""
-    try:
-        if "update_fns" in scope:
-            parts = list(zip(scope["update_fns"], scope["state"], strict=True))
-        else:
-            parts = [(tx.update, scope["state"][k]) for k, tx in scope["transforms"]]
-        at = len(scope["new_state"])
-        shared = scope["updates"], scope["params"], scope["extra_args"], leaves
-    except KeyError:
+    """Return the pure transforms of a running chain before and after this one."""
+    if "new_state" not in scope:
         return None
-    return Stretch(parts[:at], *shared), Stretch(parts[at + 1 :], *shared)
+    if "update_fns" in scope:
+        parts = list(zip(scope["update_fns"], scope["state"], strict=True))
+    else:
+        parts = [(tx.update, scope["state"][k]) for k, tx in scope["transforms"]]
+    extra_args = {k: x for k, x in scope["extra_args"].items() if purity.is_pure(x)}
+
+    def stretch(parts):
+        pure = [part for part in parts if purity.is_pure(part[0])]
+        return Stretch(pure, scope["updates"], scope["params"], extra_args, leaves)
+
+    at = len(scope["new_state"])
+    return stretch(parts[:at]), stretch(parts[at + 1 :])
 
 
 def _in_chains(
@@ -78,7 +90,7 @@ def _in_chains(
     if algorithm.placement == "gradient":
         if (
             not algorithm.takes_updates
-            and any(_has_optimizer(x, may_be_local=True) for x in before)
+            and any(map(_has_undeclared_optimizer, before))
             and not any(map(effects.descends, after))
         ):
             yield (
@@ -108,17 +120,31 @@ def _in_chains(
         )
 
 
-def _has_optimizer(stretch: Stretch, may_be_local: bool = False) -> bool:
+def _has_optimizer(stretch: Stretch) -> bool:
     """Return whether there is an optimizer; a mere -1 asks for gradient ascent."""
     if not effects.descends(stretch):
         return False
     parts = [
-        part
-        for part in stretch.parts
-        if not (may_be_local and _is_local(part[0]))
-        and not effects.only_negates(stretch._replace(parts=[part]))
+        x
+        for x in stretch.parts
+        if not effects.only_negates(stretch._replace(parts=[x]))
     ]
     return effects.descends(stretch._replace(parts=parts))
+
+
+def _has_undeclared_optimizer(stretch: Stretch) -> bool:
+    """Return whether there is one outside of ``local``, perhaps as moments and a -1."""
+    stretch = stretch._replace(parts=[x for x in stretch.parts if not _is_local(x[0])])
+    with_moments = [x for x in stretch.parts if _has_floats(x[1])]
+    return effects.descends(stretch) and (
+        _has_optimizer(stretch)
+        or effects.distorts(stretch._replace(parts=with_moments))
+    )
+
+
+def _has_floats(state: Any) -> bool:
+    dtypes = (getattr(x, "dtype", int) for x in jax.tree.leaves(state))
+    return any(jnp.issubdtype(dtype, jnp.floating) for dtype in dtypes)
 
 
 def _is_local(update: Any) -> bool:

@@ -16,6 +16,7 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax import buckets, compressors, wire
 from bagua_jax._internal import warning
+from bagua_jax._internal.extra_args import extra_args
 from bagua_jax._internal.own_code import is_own_file
 from bagua_jax._internal.replication import AxisName, worker_local
 from bagua_jax.entries import Placement
@@ -167,6 +168,18 @@ def training(
     return case._loops[key]
 
 
+def _gradient(target: jax.Array, axis: AxisName = AXIS, loss: Callable = loss) -> Any:
+    """Return the function that computes a worker's own gradient."""
+    return lambda x: jax.grad(loss)(worker_local(x, axis), target)
+
+
+def _update(tx: Any, gradient: Callable, state: Any, x: Any, **more: Any) -> Any:
+    """Call ``tx.update`` as a run does."""
+    if not isinstance(tx, optax.GradientTransformationExtraArgs):
+        return tx.update(gradient(x), state, x, **more)
+    return tx.update(gradient(x), state, x, **extra_args(gradient), **more)
+
+
 def _build_training(workers: Workers, case: Case, start: Any, tx, loss) -> Training:
     """Build a loop; parameters are worker-local if the algorithm needs that."""
     axis = workers.axis_name
@@ -178,8 +191,7 @@ def _build_training(workers: Workers, case: Case, start: Any, tx, loss) -> Train
 
     def step(state, target):
         x, opt = state
-        grads = jax.grad(loss)(worker_local(x, axis), target)
-        updates, opt = tx.update(grads, opt, x)
+        updates, opt = _update(tx, _gradient(target, axis, loss), opt, x)
         return optax.apply_updates(x, updates), opt
 
     specs = workers.specs(init)
@@ -212,7 +224,7 @@ def extra_arguments_are_ignored(case: Case, n: int) -> None:
     tx = case.make()
 
     def step(x):
-        return tx.update(x, tx.init(x), x, value=1.0, nonsense=object())[0]
+        return _update(tx, jnp.copy, tx.init(x), x, value=1.0, nonsense=object())[0]
 
     out = jax.eval_shape(jax.vmap(step, axis_name=AXIS), jnp.ones((n, 3)))
     chex.assert_shape(out, (n, 3))
@@ -251,8 +263,7 @@ def types_are_stable(case: Case, n: int) -> None:
 
         def step(carry, t):
             x, opt = carry
-            grads = jax.grad(loss)(worker_local(x, AXIS), target)
-            updates, new = tx.update(grads, opt, x)
+            updates, new = _update(tx, _gradient(target), opt, x)
             opt = jax.lax.cond(t < 100, lambda: new, lambda: opt)
             return (optax.apply_updates(x, updates), opt), None
 
@@ -333,8 +344,8 @@ def _traced_step(case: Case, start: Any, n: int) -> Any:
 
     def step(x):
         state = tx.init(start)
-        grads = jax.tree.map(lambda p: x.astype(p.dtype) * p, start)
-        updates, after = tx.update(grads, state, start)
+        gradient = functools.partial(jax.tree.map, lambda p: x.astype(p.dtype) * p)
+        updates, after = _update(tx, gradient, state, start)
         return state, after, updates
 
     return jax.eval_shape(jax.vmap(step, axis_name=AXIS), jnp.ones(n))
@@ -443,7 +454,7 @@ def summed_gradients_are_refused(case: Case, n: int) -> None:
     def step(target):
         x = awkward()
         grads = jax.grad(loss)(x, target)  # x is replicated: summed by JAX
-        return tx.update(grads, tx.init(x), x)[0]
+        return _update(tx, lambda _: grads, tx.init(x), x)[0]
 
     try:
         workers.spmd(step, in_specs=workers.spec)(targets(n))
@@ -493,7 +504,7 @@ def wrappers_compose(case: Case, n: int) -> None:
 
         def step(carry, _):
             x, opt = carry
-            updates, opt = tx.update(jax.grad(loss)(x, target), opt, x)
+            updates, opt = _update(tx, _gradient(target), opt, x)
             x = optax.apply_updates(x, updates)
             return worker_local((x, opt), AXIS), None
 
@@ -512,7 +523,7 @@ def wrappers_compose(case: Case, n: int) -> None:
     slow = optax.MultiSteps(varying(case.chain(), AXIS), every_k_schedule=2)
     wrapped = (
         optax.named_chain(*masked),
-        slow.gradient_transformation(),
+        optax.GradientTransformationExtraArgs(*slow.gradient_transformation()),
         accumulate(case.chain(), 2),
     )
     for tx in wrapped:

@@ -8,6 +8,7 @@ import optax
 
 from bagua_jax import buckets
 from bagua_jax._internal import checks, replication
+from bagua_jax._internal.extra_args import wrapped
 from bagua_jax._internal.replication import AxisName
 from bagua_jax.training.loops import shape_of
 
@@ -106,6 +107,9 @@ def flattened(
             )
         plan = plan_of(updates if params is None else params)
         vectors, own = pack(plan, updates), pack(plan, params)
+        extra_args = wrapped(
+            extra_args, lambda fn: lambda x: pack(plan, fn(plan.unpack(x[::-1])))
+        )
         try:
             result: Any = tx.update(vectors, state, own, **extra_args)
         except (TypeError, ValueError) as error:

@@ -10,6 +10,7 @@ from jax.typing import ArrayLike
 
 from bagua_jax import branches
 from bagua_jax._internal import checks
+from bagua_jax._internal.extra_args import wrapped
 from bagua_jax._internal.replication import AxisName
 from bagua_jax.training import guards
 
@@ -152,6 +153,9 @@ def dynamic_loss_scale(
             dtype = jnp.promote_types(g.dtype, jnp.float32)
             return g.astype(dtype) * (1 / state.scale).astype(dtype)
 
+        extra_args = wrapped(  # they are of the scaled loss, as the gradients are
+            extra_args, lambda fn: lambda x: jax.tree.map(unscale, fn(x))
+        )
         updates, inner_state = guarded.update(
             jax.tree.map(unscale, updates), state.inner_state, params, **extra_args
         )

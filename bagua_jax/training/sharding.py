@@ -8,6 +8,7 @@ import optax
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import checks
+from bagua_jax._internal.extra_args import on_parts
 from bagua_jax._internal.renamed import takes_old_names
 
 __all__ = ["ShardedState", "sharded", "state_specs"]
@@ -146,30 +147,32 @@ def sharded(
         return ShardedState(_stack_states(states), tx.init(select(params, False)))
 
     def update_fn(updates, state, params=None, **extra_args):
-        del extra_args  # they may contain whole trees
+        inner = on_parts(tx, extra_args, "sharded")
         whole, whole_state = select(updates, False), state.whole
         if jax.tree.leaves(whole):
             own = None if params is None else select(params, False)
-            whole, whole_state = tx.update(whole, whole_state, own)
+            whole, whole_state = inner(whole, whole_state, own)
 
         parts, shard_states = select(updates, True), state.shards
         if jax.tree.leaves(parts):
             own = None if params is None else select(params, True)
-            parts, shard_states = _update_shards(parts, shard_states, own, updates)
+            parts, shard_states = _update_shards(
+                inner, parts, shard_states, own, updates
+            )
 
         merged = jax.tree.map(
             lambda _, a, b: a if b is None else b, updates, whole, parts
         )
         return merged, ShardedState(shard_states, whole_state)
 
-    def _update_shards(parts, states, params, like):
+    def _update_shards(inner, parts, states, params, like):
         sizes = dict(jax.sharding.get_abstract_mesh().shape)
         if shard_axis not in sizes:
             done = []
             for k in range(num_shards):
                 state = jax.tree.map(lambda x, k=k: x[k], states)
                 own = None if params is None else shard(params, k)
-                done.append(tx.update(shard(parts, k), state, own))
+                done.append(inner(shard(parts, k), state, own))
             news = [new for new, _ in done]
             join = lambda dim, *pieces: jnp.concatenate(pieces, axis=dim)  # noqa: E731
             dims = map_sharded(lambda _, dim: dim, like)
@@ -181,7 +184,7 @@ def sharded(
             )
 
         def body(parts, states, params):
-            new, states = tx.update(parts, jax.tree.map(lambda x: x[0], states), params)
+            new, states = inner(parts, jax.tree.map(lambda x: x[0], states), params)
             return new, jax.tree.map(lambda x: x[None], states)
 
         placed = map_sharded(lambda _, dim: P(*(None,) * dim, shard_axis), like)

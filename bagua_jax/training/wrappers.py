@@ -176,6 +176,8 @@ def accumulate(
         - ``flush=True``: take a step with the micro-batches that are left over at the
           end of a run, if there are any. The gradients of this call are ignored.
 
+        Others go to ``tx``, so a ``gradient_fn`` must cover all k micro-batches.
+
     Communication:
         That of ``tx``, once every k calls.
 

@@ -12,7 +12,7 @@ from bagua_jax import branches
 from bagua_jax._internal.fusion import compile_separately, no_fuse
 from bagua_jax._internal.replication import (
     AxisName,
-    inside_shard_map,
+    is_simulated,
     num_peers,
     peer_axis,
     worker_key,
@@ -242,7 +242,7 @@ def exchange_compressed(
         return (worker_local(x, axis_name),) * (1 + len(mixing.sends))
     own = None if key is None else worker_key(key, axis_name)
     payload, _ = compressor.compress(own, x, ())
-    if not inside_shard_map(axis_name):
+    if is_simulated(axis_name):
         # In simulation each vector is decoded once, instead of by each neighbour.
         decoded = no_fuse(compressor.decompress(payload, x))
         rows = [decoded, *neighbours(decoded, mixing, axis_name=axis_name)]

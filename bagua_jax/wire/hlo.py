@@ -33,7 +33,8 @@ def count(
     The optimized HLO shows the communication that really happens: a backend may widen
     (bfloat16 is sent as float32 on CPU), combine, move and remove collectives. Each
     collective is weighted with the trip counts of loops and the shares of branches
-    around it.
+    around it. If workers share devices (``Workers.per_device``), these are the bytes of
+    a device.
 
     With S operand bytes in a group of n workers, each worker sends 2S(n-1)/n in an
     all-reduce, S(n-1)/n in a reduce-scatter, all-to-all or broadcast, S(n-1) in an

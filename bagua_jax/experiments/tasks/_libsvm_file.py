@@ -52,7 +52,8 @@ def _require_size(path: str, max_bytes: int, max_values: int) -> None:
             too_long = max(packed, size * at_least) > max_bytes
             if too_long or values * at_least > max_values:
                 raise OSError(
-                    f"it has about {size * whole / 1e9:,.3g} GB of text with "
+                    "judging by its beginning, it has at least "
+                    f"{size * whole / 1e9:,.3g} GB of text with "
                     f"{values * whole / 1e6:,.0f} million values, and this machine's "
                     f"memory allows {max_bytes / 1e9:,.3g} GB and "
                     f"{max_values / 1e6:,.0f} million. Use fewer rows"

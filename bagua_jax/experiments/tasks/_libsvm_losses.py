@@ -143,7 +143,7 @@ def minimize(
         x = x + rate * step
     if left > 1e-16:
         warn(
-            f"task: the optimum is known only up to a gap of about {left * unit**2:.0e}. "
-            "Use a larger l2, or scale the features."
+            f"task: the optimum is known only up to a gap of about "
+            f"{left * unit**2:.0e}. Use a larger l2, or scale the features."
         )
     return unit * x

@@ -45,8 +45,8 @@ def gradient_tracking(
         y_t = W y_{t-1} + g_t - g_{t-1},\qquad x_{t+1} = W (x_t - \gamma_t\, y_t)
 
     with :math:`y_0 = g_0`. x stacks the workers' models, g their gradients, and y their
-    estimates of the mean gradient. The method is also called DIGing or DSGT; here
-    models are mixed after the step.
+    estimates of the mean gradient. Models are mixed after the step. DIGing mixes
+    before it, and needs far smaller rates.
 
     Args:
         topology: W, doubly stochastic; a name or a ``Topology``. It may be directed and

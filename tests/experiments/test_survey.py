@@ -46,7 +46,7 @@ def test_an_algorithm_without_stored_counts_is_listed_with_question_marks():
     numbers = survey.read()
     del numbers["signum(learning_rate=0.0001)"]
     page = survey.to_markdown(numbers)
-    assert "| `signum(learning_rate=0.0001)` |  | optimizer | ? | ? | ? |" in page
+    assert "signum.py)<br>(learning_rate=0.0001) | ? | ? | ? |" in page
 
 
 def test_every_example_states_its_peers_and_its_invariant():

@@ -192,7 +192,7 @@ EXAMPLES: Mapping[str, tuple[Example, ...]] = {
     "gradient_tracking": (
         Example(
             {"learning_rate": 0.1},
-            known_as="DIGing, DSGT",
+            known_as="DSGT. DIGing mixes before the step, and needs far smaller rates",
             peers="BlueFog, epfml",
             invariant="mean of y = mean gradient",
         ),

@@ -19,7 +19,6 @@ from importlib import resources
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from bagua_jax._internal.extra_args import extra_args
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.entries import Entry, Example
 from bagua_jax.experiments._catalog.examples import EXAMPLES
@@ -176,6 +175,9 @@ def compiled(
     algorithm: str, options: Mapping[str, Any], params: Any, place: Workers
 ) -> jax.stages.Compiled:
     """Compile one step of an algorithm without running it; see :func:`count`."""
+    from bagua_jax.training._per_worker import meshes
+
+    meshes.require_own_devices(place, "counting bytes")
     step, args, specs = program(algorithm, options, params, place)
     return place.spmd(step, in_specs=specs).lower(*args).compile()
 
@@ -206,6 +208,7 @@ def program(
     import optax
 
     from bagua_jax import worker_local
+    from bagua_jax._internal.extra_args import extra_args
     from bagua_jax.experiments.config import AlgorithmConfig, ExperimentConfig, catalog
 
     chosen = AlgorithmConfig(algorithm, arguments=dict(options), may_diverge=True)
@@ -324,7 +327,7 @@ def costs(results: Path = _RESULTS) -> dict[str, Costs]:
 _PAGE = """\
 # All algorithms
 
-*Written by `make tables`; do not edit it.*
+<!-- Written by `make tables`; do not edit it. -->
 
 {families}
 
@@ -355,13 +358,19 @@ the optimizer included:
 - **Compile time** for 300 leaves, relative to `optax.adam` after `lax.pmean`; **flat** is the
   same with `bagua_jax.flattened` (XLA for CPUs, AMD EPYC, 2 cores, December 2026).
 
+| algorithm | MB sent | share | messages | growth | memory | compile time | flat |
+|---|---:|---:|---:|---:|---:|---:|---:|
+{rows}
+
+## Other names and other libraries
+
 Libraries in brackets implement a part of the algorithm. The list was made from their source code
 and documentation; please report omissions. Tests compare each algorithm with its NumPy version
 in `tests/oracles`.
 
-| algorithm | known as | placement | MB sent | share | messages | growth | memory | compile time | flat | other libraries |
-|---|---|---|---:|---:|---:|---:|---:|---:|---:|---|
-{rows}
+| algorithm | known as | placement | other libraries |
+|---|---|---|---|
+{names}
 
 ## More workers
 
@@ -433,15 +442,12 @@ def to_markdown(
             )
         own = known.get(label(row), Costs())
         cells = (
-            f"`{label(row)}`",
-            row.known_as,
-            row.entry.placement,
+            _linked(label(row)),
             *sent,
             _format_cell(own.growth, ".3g"),
             _format_cell(own.memory, ".1f"),
             _format_cell(own.compiling, ".1f"),
             _format_cell(own.compiling_flattened, ".1f"),
-            row.peers,
         )
         lines.append(f"| {' | '.join(cells)} |")
     mean = known.get("gradient_allreduce", Costs())
@@ -457,13 +463,24 @@ def to_markdown(
         parameters=dense["parameters"],
         dense=dense["bytes_per_worker"] / 1e6,
         rows="\n".join(lines),
+        names="\n".join(
+            f"| {_linked(label(x))} | {x.known_as} | {x.entry.placement} | {x.peers} |"
+            for x in rows
+        ),
         growing="\n".join(
-            f"| `{name}` | {workers:,.0f} workers |"
+            f"| {_linked(name)} | {workers:,.0f} workers |"
             for workers, name in growing
             if workers < math.inf
         ),
         slower=", ".join(slower) or "none",
     )
+
+
+def _linked(configuration: str) -> str:
+    """Link a name to its file. Arguments get a line of their own, to save width."""
+    name, _, options = configuration.partition("(")
+    link = f"[`{name}`](../{REGISTRY[name].factory.__module__.replace('.', '/')}.py)"
+    return f"{link}<br>({options}" if options else link
 
 
 def _format_cell(number: float, form: str) -> str:
@@ -478,8 +495,8 @@ def write_page(path: Path = _PAGE_PATH, results: Path = _RESULTS) -> None:
 def families(rows: Sequence[Surveyed] = SURVEY) -> str:
     """Return the table of names by family.
 
-    >>> families().splitlines()[2][:37]
-    '| gradient side | `adasum`, `bytegrad'
+    >>> families().splitlines()[2][:63]
+    '| gradient side | [`adasum`](../bagua_jax/algorithms/adasum.py)'
     """
     places = {"gradient": "gradient side", "weight": "local steps"}
     found: dict[str, list[str]] = {
@@ -494,7 +511,7 @@ def families(rows: Sequence[Surveyed] = SURVEY) -> str:
         else:
             found[places[entry.placement]].append(name)
     lines = [
-        f"| {family} | {', '.join(f'`{name}`' for name in sorted(names))} |"
+        f"| {family} | {', '.join(map(_linked, sorted(names)))} |"
         for family, names in found.items()
     ]
     return "\n".join(("| family | names |", "|---|---|", *lines))

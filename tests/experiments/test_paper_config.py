@@ -98,9 +98,12 @@ def blocks(language):
 
 
 def test_the_tutorial_shows_the_shipped_files():
-    assert blocks("python") == [SHIPPED.with_name("_locodl.py").read_text("utf-8")]
+    code = SHIPPED.with_name("_locodl.py").read_text("utf-8").replace("REGISTRY, ", "")
+    assert blocks("python") == [code.partition("\n\n# Stored runs")[0]]
     shipped = SHIPPED.read_text("utf-8").split("\n", 4)[4]
-    assert blocks("yaml")[0] == shipped.replace("bagua_jax.experiments.configs._", "")
+    assert blocks("yaml")[0] == shipped.replace(
+        "bagua_jax.experiments.configs._locodl:entry", "locodl:locodl"
+    )
 
 
 def test_one_changed_line_names_a_file(tmp_path, monkeypatch):

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs" / "own_algorithm.md").read_text()
 
 ORACLE = '''"""Round-robin sparsification, and what it is tested with."""
 
@@ -66,7 +65,7 @@ def copy(tmp_path_factory):
         )
     for name in ("README.md", "pyproject.toml"):
         shutil.copy(ROOT / name, root / name)
-    source = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)[0]
+    source = Path(__file__).with_name("strided.txt").read_text()
     (root / "bagua_jax" / "algorithms" / "strided.py").write_text(source)
     (root / "tests" / "oracles" / "strided.py").write_text(ORACLE)
     registry = root / "bagua_jax" / "algorithms" / "__init__.py"
@@ -118,7 +117,7 @@ def test_a_new_algorithm_is_listed_and_runs_before_its_bytes_are_counted(copy):
 def test_generated_pages_include_the_new_algorithm(copy):
     python(copy, "bagua_jax.experiments._catalog.survey")
     page = (copy / "docs" / "algorithms.md").read_text()
-    assert "| `strided` |" in page
+    assert "| [`strided`](../bagua_jax/algorithms/strided.py) |" in page
     assert "`strided`" in page.partition("\n\n| gossip")[0]
     listed = python(copy, "bagua_jax.experiments", "list", "algorithms")
     # strided sends a quarter of the 7 bytes per element of the exact mean.

@@ -1,6 +1,5 @@
 """Test that the code and the commands of docs/own_algorithm.md work."""
 
-import importlib.util
 import json
 import re
 import shlex
@@ -11,11 +10,13 @@ from pathlib import Path
 import jax
 import numpy as np
 import pytest
+from sklearn.datasets import dump_svmlight_file
 
 from bagua_jax import testing
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.experiments import cli, load, tasks
 from bagua_jax.experiments.runs._files import checkpoint
+from bagua_jax.experiments.tasks.data import shard
 
 PAGE = (Path(__file__).parents[2] / "docs" / "own_algorithm.md").read_text()
 BLOCKS = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
@@ -32,6 +33,7 @@ COMMANDS = [
 def folder(tmp_path, monkeypatch):
     for name, text in FILES.items():
         (tmp_path / name).write_text(text)
+    (tmp_path / "mine.yaml").write_text(re.findall("(?s)```yaml\n(.*?)```", PAGE)[0])
     (tmp_path / "own_parts.py").write_text(
         "from bagua_jax import compressors, topologies\n"
         "def coarse(share: float = 0.5):\n    return compressors.topk(share)\n"
@@ -52,7 +54,7 @@ def folder(tmp_path, monkeypatch):
 
 
 def forget_the_modules():
-    for name in ("strided", "one_bit", "rare_mean", "motef", "own_parts"):
+    for name in ("ef21_bc", "sarah", "one_bit", "rare_mean", "motef", "own_parts"):
         sys.modules.pop(name, None)
         REGISTRY.pop(f"{name}:{name}", None)
 
@@ -65,36 +67,76 @@ def test_the_commands_of_the_guide_run_its_custom_algorithm(folder, capsys):
     for command in COMMANDS:
         assert bagua_jax(command) == 0, command
     shown = capsys.readouterr().out
-    assert "strided" in shown
+    assert "ef21_bc" in shown
     results = json.loads((folder / "runs" / "mine" / "results.json").read_text())
-    assert "strided" in json.dumps(results)
+    assert "ef21_bc" in json.dumps(results)
 
 
-def test_the_algorithm_of_the_guide_passes_check_algorithm(folder, devices):
-    spec = importlib.util.spec_from_file_location("strided", "strided.py")
-    assert spec and spec.loader
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    assert "testing.check_algorithm(strided" in TEST
-    testing.check_algorithm(
-        module.strided, "gradient", {"stride": 2}, floor=0.2, workers=[8]
+@pytest.mark.parametrize("name", re.findall(r"def test_(\w+)", TEST))
+def test_the_algorithms_of_the_guide_pass_their_checks(folder, devices, name):
+    sys.path.append(str(folder))
+    names = {}
+    code = re.sub("jax.config.*", "", TEST)
+    exec(code.replace("topk(0.5)})", "topk(0.5)}, workers=[8])"), names)
+    names[f"test_{name}"]()
+
+
+def least_squares(folder, n):
+    """Write a file; return its flags, 1/L, and functions for gradients and the gap."""
+    rng = np.random.default_rng(0)
+    a, b = rng.normal(size=(96, 64)), rng.normal(size=96)
+    dump_svmlight_file(a, b, str(folder / "file"), zero_based=False)
+    best, own = np.linalg.lstsq(a, b)[0], shard(b, n, "iid", 0)
+    flags = f"--task libsvm(path=file,l2=0,loss=squares) --workers {n} --steps 30"
+    flags += " --eval-every 1 --no-figures"
+    rate = 96 / np.linalg.norm(a, 2) ** 2
+
+    def gradients(x, rows=own):
+        return np.einsum("nm,nmd->nd", a[rows] @ x - b[rows], a[rows]) / rows.shape[1]
+
+    return flags, rate, gradients, lambda x: np.mean((a @ (x - best)) ** 2) / 2
+
+
+@pytest.mark.parametrize(("where", "n"), [("simulate", 16), ("devices", 3)])
+def test_ef21_bc_has_the_curve_and_the_bits_of_numpy(folder, devices, where, n):
+    flags, rate, gradients, gap = least_squares(folder, n)
+    assert bagua_jax(f"run mine.yaml --algorithms ef21_bc --where {where} {flags}") == 0
+    (run,) = load(folder / "runs" / "mine")
+
+    def top(z, k):
+        return z * (abs(z) >= np.sort(abs(z))[..., [-k]])
+
+    x, g, g_i, gaps = np.zeros(64), np.zeros(64), np.zeros((n, 64)), []
+    for _ in range(31):
+        gaps.append(gap(x))
+        g_i += (up := top(gradients(x) - g_i, 4))
+        g += (down := top(g_i.mean(0) - g, 12))
+        x -= rate * g
+    assert [r["eval/gap"] for r in run.metrics] == pytest.approx(gaps, rel=1e-10)
+    for link, sent in (("uplink", up[0]), ("downlink", down)):
+        bits = (64 + 8) * np.count_nonzero(sent)  # a value and its index
+        assert 8 * run.summary[f"{link}_bytes_per_worker"] == bits
+    assert run.summary["formulas"] == {"1/L": pytest.approx(rate)}
+    assert run.summary["rounds"] == 30
+
+
+def test_sarah_has_the_curve_and_the_epochs_of_numpy(folder):
+    flags, rate, gradients, gap = least_squares(folder, 4)
+    assert (
+        bagua_jax(f"run mine.yaml --algorithms sarah:sarah --batch-size 8 {flags}") == 0
     )
-
-
-def test_the_compressor_and_the_local_steps_of_the_guide_pass_their_checks(
-    folder, devices
-):
-    sys.path.append(str(folder))
-    names = {"testing": testing}
-    exec(BLOCKS[-3], names)
-    names["test_one_bit_in_rare_mean"]()
-
-
-def test_motef_of_the_guide_passes_its_checks(folder, devices):
-    sys.path.append(str(folder))
-    names = {"testing": testing}
-    exec(BLOCKS[-1], names)
-    names["test_motef"]()
+    (run,) = load(folder / "runs" / "mine")
+    batches = tasks.Shards.deal(tasks.Data((), np.zeros(96), ()), 4, "iid", 8, 0)
+    x = last = v = np.zeros(64)
+    gaps, evaluated = [gap(x)], 0
+    for t in range(30):
+        rows = batches.indices(t)
+        v = v + gradients(x, rows) - gradients(last, rows) if t % 10 else gradients(x)
+        evaluated += 8 + (8 if t % 10 else 24)
+        x, last = x - rate * v.mean(0), x
+        gaps.append(gap(x))
+    assert [r["eval/gap"] for r in run.metrics] == pytest.approx(gaps, rel=1e-10)
+    assert run.summary["epochs"] == pytest.approx(evaluated / 24)
 
 
 def test_motef_from_a_config_equals_its_paper(folder):
@@ -180,20 +222,20 @@ def test_an_invalid_custom_optimizer_is_refused_with_an_explanation(
         ("own_parts:coarse", "must be a function below @algorithm.*got a function"),
         ("own_parts:three", "must be a function below @algorithm.*got a int"),
         (
-            "strided:stridded",
-            "unknown name in strided 'stridded'; did you mean 'strided'",
+            "sarah:sarrah",
+            "unknown name in sarah 'sarrah'; did you mean 'sarah'",
         ),
         (
-            "stridded:strided",
-            "'stridded:strided' cannot be imported: ModuleNotFound",
+            "sarrah:sarah",
+            "'sarrah:sarah' cannot be imported: ModuleNotFound",
         ),
         (
-            "'{name: strided:strided, strid: 3}'",
-            "unknown argument.*did you mean 'stri",
+            "'{name: sarah:sarah, perio: 3}'",
+            "unknown argument.*did you mean 'peri",
         ),
         (
-            "'{name: strided:strided, stride: x}'",
-            "stride: must be a whole number",
+            "'{name: sarah:sarah, period: x}'",
+            "period: must be a whole number",
         ),
         (
             "'{name: ef21, compressor: own_parts:corse}'",
@@ -226,9 +268,8 @@ def test_an_invalid_algorithm_import_path_is_refused_with_an_explanation(
 
 def test_the_test_file_of_the_guide_passes_under_pytest(folder):
     """Run the page's test file in a new process, with only the first two checks."""
-    quick = TEST.replace("floor=0.2", "floor=0.2, workers=[2], skip=SLOW")
-    quick = quick.replace("workers=[8]", "workers=[2], skip=SLOW")
-    quick = quick.replace("floor=0.3", "floor=0.3, skip=SLOW")
+    quick = TEST.replace("topk(0.5)})", "topk(0.5)}, workers=[2])")
+    quick = re.sub(r"workers=\[\d]", "workers=[2], skip=SLOW", quick)
     quick = quick.replace("testing.check_compressor(one_bit())", "")
     slow = [c.__name__ for c in list(testing.CHECKS)[2:]]
     (folder / "test_mine.py").write_text(f"SLOW = {slow}\n{quick}")

@@ -1,32 +1,29 @@
 """LoCoDL (Condat et al., arXiv 2403.04348), as an example of a method of your own."""
 
-from typing import Any, NamedTuple
+from collections import namedtuple
+from functools import partial
 
 import jax
-import jax.numpy as jnp
 import optax
 
-from bagua_jax import branches, buckets, primitives
-from bagua_jax.entries import Entry
+from bagua_jax import primitives
+from bagua_jax.algorithms import weights
+from bagua_jax.entries import REGISTRY, algorithm
+
+# y is the shared model. u and v are dual variables, times the learning rate.
+_State = namedtuple("_State", "count key y u v")
 
 
-class _State(NamedTuple):
-    count: jax.Array  # [] int32, steps so far
-    key: jax.Array
-    y: Any  # the shared model
-    u: Any  # this worker's dual variable, times the learning rate
-    v: Any  # the shared dual variable, times the learning rate
-
-
+@algorithm("weight", "local steps")  # it stands after the optimizer
 def locodl(compressor, *, axis_name: str, local_steps: int, seed: int = 0):
     """Take local steps, and compress the difference to a shared model (g = 0)."""
 
     def init(params):
-        zeros = jax.tree.map(jnp.zeros_like, params)
-        own = primitives.worker_local((params, zeros, zeros), axis_name)
-        return _State(jnp.zeros([], jnp.int32), jax.random.key(seed), *own)
+        y = weights.worker_copy(params, axis_name)
+        u, v = optax.tree.zeros_like((y, y))
+        return _State(jax.numpy.int32(0), jax.random.key(seed), y, u, v)
 
-    def exchange(x, y, u, v, key):  # of one bucket: flat vectors
+    def exchange(x, y, u, v, key):  # on flat vectors
         omega = compressor.facts.omega(x.size)
         rho = 1 / (1 + omega / jax.lax.axis_size(axis_name))
         dual = rho / (local_steps * (1 + 2 * omega))
@@ -37,19 +34,15 @@ def locodl(compressor, *, axis_name: str, local_steps: int, seed: int = 0):
         x = (1 - rho) * x + rho * (y + half)
         return x, y + rho * half, u + dual * (half - d), v + dual * half
 
-    def update(updates, state, params=None, **extra_args):
-        count, plan = state.count + 1, buckets.plan(params, axis_name=axis_name)
-        x = jax.tree.map(lambda x, step, u: x + step + u, params, updates, state.u)
-        key = jax.random.fold_in(state.key, count)
-        x, y, u, v = branches.update_every(
-            count % local_steps == 0,
-            local_steps,
-            lambda carry: plan.map(exchange, *carry, keys=key),
-            (x, optax.tree.add(state.y, state.v), state.u, state.v),
-        )
-        return optax.tree.sub(x, params), _State(count, state.key, y, u, v)
+    def step(x, state, plan):  # x is this worker's model after its step of SGD
+        count, key, y, u, v = state
+        x, y = optax.tree.add((x, y), (u, v))
+        talk = partial(plan.map, exchange, keys=jax.random.fold_in(key, count + 1))
+        x, y, u, v = weights.every_h_steps(talk, count, local_steps, x, y, u, v)
+        return x, _State(count + 1, key, y, u, v)
 
-    return optax.GradientTransformationExtraArgs(init, update)
+    return weights.transform("locodl", init, step, axis_name)
 
 
-entry = Entry(locodl, "weight", "local steps")  # it stands after the optimizer
+# Stored runs have this name, and lists of algorithms should not show an example.
+entry = REGISTRY.pop(f"{__name__}:locodl")

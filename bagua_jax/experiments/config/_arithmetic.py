@@ -8,7 +8,7 @@ from typing import Any
 
 from bagua_jax.experiments.config.messages import quote
 
-FUNCTIONS: dict[str, tuple[Callable[..., float], range]] = {
+FUNCTIONS: dict[str, tuple[Callable[..., Any], range]] = {
     "min": (min, range(2, 100)),
     "max": (max, range(2, 100)),
     **{

@@ -79,7 +79,7 @@ def libsvm(
         parts = _with_signs(parts, path, test)
     (features, labels), *held_out = parts
     count, dim = features.shape
-    l2 = (0.0 if nonconvex else 1 / count) if l2 is None else l2
+    ridge = (0.0 if nonconvex else 1 / count) if l2 is None else l2
     matrix, per_row = kind.prepare(features, labels)
     rows = _libsvm_rows.stored(matrix)
     test_rows = [_libsvm_rows.stored(x) for x, _ in held_out]
@@ -87,12 +87,14 @@ def libsvm(
 
     def objective(x, batch):
         losses = batch["weights"] * kind.terms(rows.times(batch, x), batch)
-        penalty = l2 / 2 * jnp.sum(x**2)
+        penalty = ridge / 2 * jnp.sum(x**2)
         if nonconvex:
             penalty += nonconvex * jnp.sum(x**2 / (1 + x**2))
         return jnp.mean(losses) + penalty
 
-    optimum = functools.cache(lambda: _libsvm_losses.minimize(kind, matrix, labels, l2))
+    optimum = functools.cache(
+        lambda: _libsvm_losses.minimize(kind, matrix, labels, ridge)
+    )
 
     @functools.lru_cache(1)
     def arrays(workers, dtype):
@@ -118,7 +120,7 @@ def libsvm(
             # nearly f(x). The tangents add up to zero.
             best = known["optimum"]
             excess = kind.excess(rows.times(train, best), rows.times(train, x - best))
-            penalty = l2 / 2 * jnp.sum((x - best) ** 2)
+            penalty = ridge / 2 * jnp.sum((x - best) ** 2)
             found["gap"] = jnp.mean(train["weights"] * excess) + penalty
         for other in test_rows:
             samples, y = known["test"]
@@ -127,14 +129,14 @@ def libsvm(
 
     def smoothness_of(matrix):
         largest = _curvature.largest_eigenvalue(matrix) / matrix.shape[0]
-        return kind.largest_curvature * largest + l2 + 2 * nonconvex
+        return kind.largest_curvature * largest + ridge + 2 * nonconvex
 
     def of_batch(batch):
         from scipy.sparse import diags
 
         return smoothness_of(diags(np.sqrt(batch["weights"])) @ rows.matrix_of(batch))
 
-    smoothness, mu = smoothness_of(matrix), l2 + kind.strong_convexity(matrix)
+    smoothness, mu = smoothness_of(matrix), ridge + kind.strong_convexity(matrix)
     bounds = _curvature.Curvature(of_batch, None if nonconvex else lambda _: mu)
     _curvature.declare(objective, bounds)
     constants = "nonconvex" if nonconvex else f"mu = {mu:.4g}"

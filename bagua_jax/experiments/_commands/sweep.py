@@ -211,12 +211,13 @@ def _largest_config(
     config: ExperimentConfig, grid: dict[str, Any], draws: int
 ) -> ExperimentConfig:
     """Return a config with enough workers and devices for every run of a sweep."""
-    own = {k: v for k, v in grid.items() if k in ("workers", "per_node", "where")}
+    sizes = ("workers", "participation", "per_node", "where")
+    own = {k: v for k, v in grid.items() if k in sizes}
     tried = [
         sweep.expand(config, point) for point in sweep.points(own, draws, config.seed)
     ]
     where = max((each.where for each in tried), key=_WHERE_ORDER.index)
-    widest = max(tried, key=lambda each: each.workers)
+    widest = max(tried, key=lambda each: each.taking)
     return dataclasses.replace(widest, where=where)
 
 

@@ -208,8 +208,11 @@ def edges(
             rates = {_rates(run).get(key, rate) for run in tried}
             if len(rates) > 1 and rate in (min(rates), max(rates)):
                 end = "larg" if rate == max(rates) else "small"
+                written = best.settings[key]
+                is_formula = seeds.computed(best, written) != written
+                shown = written if is_formula else f"{rate:g}"
                 lines.append(
-                    f"{who[name]}: its best {short_name(key)}, {rate:g}, is the "
+                    f"{who[name]}: its best {short_name(key)}, {shown}, is the "
                     f"{end}est tried; a {end}er one may be better."
                 )
     return lines
@@ -219,6 +222,7 @@ def _rates(run: Finished) -> dict[str, float]:
     """Return a run's learning rates by setting; of a schedule, its first number."""
     found = {}
     for key, value in used_settings(run).items():
+        value = seeds.computed(run, value)
         number = re.search(r"(?<![\w.])\d*\.?\d+(e[-+]?\d+)?", str(value))
         if key.endswith("learning_rate") and number:
             found[key] = float(number[0])

@@ -96,6 +96,18 @@ def used_settings(run: Finished) -> dict[str, Any]:
     }
 
 
+def computed(run: Finished, setting: Any) -> Any:
+    """Return a setting with values in place of its formulas, such as ``1/L``."""
+    formulas = run.summary.get("formulas") or {}
+    if not isinstance(setting, str):
+        return setting
+    if setting in formulas:
+        return formulas[setting]
+    for text in sorted(formulas, key=len, reverse=True):  # the arguments of a schedule
+        setting = setting.replace(text, str(formulas[text]))
+    return setting
+
+
 def differences(settings: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
     """Return the settings of each run, except the seed, that differ between runs.
 

@@ -29,6 +29,7 @@ from bagua_jax.experiments._reports.figures import (
 from bagua_jax.experiments._reports.report import human_bytes
 from bagua_jax.experiments._reports.seeds import (
     by_value,
+    computed,
     contenders,
     differences,
     over_seeds,
@@ -139,10 +140,14 @@ def _columns(found: Sequence[Setting]) -> dict[str, str]:
     }
 
 
+def _numbers(setting: Setting) -> dict[str, Any]:
+    return {k: computed(setting.runs[0], v) for k, v in setting.values.items()}
+
+
 def _sort_key(setting: Setting) -> list[tuple[float, str]]:
     return [
         (value, "") if isinstance(value, int | float) else (math.inf, str(value))
-        for value in setting.values.values()
+        for value in _numbers(setting).values()
     ]
 
 
@@ -401,7 +406,7 @@ def _varying_numeric_field(found: Sequence[Setting]) -> str:
     """Return the numeric field that varies; empty unless there is exactly one."""
     tried: dict[str, list[Any]] = {}
     for own in found:
-        for path, value in own.values.items():
+        for path, value in _numbers(own).items():
             tried.setdefault(_key_of(path, own.label), []).append(value)
     numeric = [
         key
@@ -423,7 +428,7 @@ def _plot_metric_vs_field(
         rows = sorted(
             (value, *own.over_seeds(metric))
             for own in lines[who]
-            for path, value in own.values.items()
+            for path, value in _numbers(own).items()
             if _key_of(path, own.label) == field and not own.diverged
         )
         if rows:
@@ -438,6 +443,6 @@ def _plot_metric_vs_field(
     along = np.log(at) if panel.get_xscale() == "log" else at
     if len(at) == 1 or np.diff(along).min() > (along[-1] - along[0]) / 8:
         # The values are far enough apart to label each one.
-        panel.set_xticks(at, [f"{x:g}" for x in at])
+        panel.set_xticks(at, [f"{x:.4g}" for x in at])
     panel.set_xlabel(_short(field))
     panel.set_title(f"final {_metric_name(metric)}")

@@ -14,6 +14,7 @@ from typing import Any
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments.config import ExperimentConfig
+from bagua_jax.experiments.config._experiment import LENGTHS
 from bagua_jax.experiments.config.messages import ConfigError, unknown
 from bagua_jax.experiments.config.strict_yaml import read_call_text
 
@@ -78,6 +79,8 @@ def expand(config: ExperimentConfig, point: Mapping[str, Any]) -> ExperimentConf
         ConfigError: if there is no such field, or a value is not valid.
     """
     raw = configs.read_yaml(configs.dump(config))
+    if point.keys() & {*LENGTHS}:  # it replaces a length in another unit
+        raw = {k: v for k, v in raw.items() if k not in LENGTHS}
     raw.setdefault("optimizer", {"name": config.optimizer.name})
     entries = {entry["label"]: entry for entry in raw["algorithms"]}
 
@@ -197,16 +200,28 @@ def _merged(old: Any, kind: str, keys: list[str], value: Any, path: str) -> Any:
         positions = enumerate(_parameters(kind, section))
         place = next((i for i, x in positions if x == key and i in section), key)
     inner = section.get(place)
-    if rest and inner is None and key in _CALLS:
+    below = _kind_of(key, kind, section) if rest or isinstance(value, dict) else key
+    if rest and inner is None and below in _CALLS:
         inner = _default(_parameters(kind, section).get(key))
-        if rest == ["name"] and _by_name(key, inner).get("name") != value:
+        if rest == ["name"] and _by_name(below, inner).get("name") != value:
             inner = None  # the arguments of a default are not the user's
     if isinstance(value, Drawn) and not rest:
         value = _typed(value, _parameters(kind, section).get(key), path)
     is_nested_call = kind == "compressor" and rest
-    inner = _merged(inner, kind if is_nested_call else key, rest, value, path)
+    inner = _merged(inner, kind if is_nested_call else below, rest, value, path)
     section = section | {place: inner}
     return _call_text(section) if isinstance(old, str) else section
+
+
+def _kind_of(key: str, kind: str, section: Mapping[Any, Any]) -> str:
+    """Return the kind of a field; an algorithm may take a compressor under any name."""
+    if kind != "algorithm" or key in _SECTIONS:
+        return key
+    from bagua_jax.experiments.config import _kinds  # imports jax
+
+    parameter = _parameters(kind, section).get(key)
+    found = _kinds.of(parameter, section.get(key)) if parameter else key
+    return found if found in _SECTIONS else key
 
 
 def _by_name(kind: str, written: Any) -> dict[Any, Any]:
@@ -221,11 +236,13 @@ def _by_name(kind: str, written: Any) -> dict[Any, Any]:
 def _renamed(old: Any, kind: str, name: Any, path: str) -> Any:
     """Give a section another name, and keep the arguments that this name takes."""
     section = _by_name(kind, old)
-    if section.pop("name", "sgd") == name and old is not None:
+    if (before := section.pop("name", "sgd")) == name and old is not None:
         return old
     taken = {"learning_rate", *_parameters(kind, {"name": str(name)})}
+    if "sgd" in (name, before):  # only its weight decay is coupled
+        taken -= {"weight_decay", "mask"}
     if lost := [f"{k}={v}" for k, v in section.items() if k not in taken]:
-        warn(f"{path}: {name} runs without {', '.join(lost)}, which it does not take.")
+        warn(f"{path}: {name} runs without {', '.join(lost)}, which is for {before}.")
     return {"name": name} | {k: v for k, v in section.items() if k in taken}
 
 

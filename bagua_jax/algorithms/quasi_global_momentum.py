@@ -55,7 +55,8 @@ def quasi_global_momentum(
         learning_rate: gamma of the preceding optimizer, a number or a schedule of the
             steps already taken. As m is in units of gradients, it stays valid when the
             rate falls. Pass the schedule itself: if a number is changed between steps,
-            as by ``optax.inject_hyperparams``, its earlier values are unknown.
+            as by ``optax.inject_hyperparams``, its earlier values are unknown. In a
+            config it is the optimizer's by default.
         topology: W, doubly stochastic; a name or a ``Topology``. It may change with
             time.
         momentum: beta in [0, 1), the weight of m in a step.

@@ -201,7 +201,23 @@ def _evaluate(run: Run) -> tuple[Run, dict[str, float]]:
 
 
 def _require_one_rate(run: Run) -> None:
-    """Refuse a proximal term that would be scaled by another rate than the gradient."""
+    """Name an algorithm's rate that should be its optimizer's, and is not."""
+    if run.algorithm.name == "quasi_global_momentum":
+        own, due = learning_rate(run), _evaluate(run)[0].optimizer.learning_rate
+        if own != due:
+            warnings.warn(
+                f"algorithms.{run.label}.learning_rate: is {quote(own)}, but the "
+                f"optimizer's is {quote(due)}. The method assumes one rate: leave its "
+                "learning_rate out, and it takes the optimizer's.",
+                stacklevel=2,
+            )
+        if run.optimizer.momentum:
+            warnings.warn(
+                f"algorithms.{run.label}: its momentum comes on top of the optimizer's "
+                f"{run.optimizer.momentum}. For the paper's method, give it an "
+                "optimizer without momentum.",
+                stacklevel=2,
+            )
     if run.algorithm.name == "slowmo" and run.algorithm.arguments.get("proximal"):
         own, due = learning_rate(run), _evaluate(run)[0].optimizer.learning_rate
         if own != due:
@@ -450,7 +466,7 @@ def optimizer(
 
 
 def _resolve_algorithm(
-    algorithm: AlgorithmConfig, config: Conditions
+    algorithm: AlgorithmConfig, config: ExperimentConfig | Run
 ) -> AlgorithmConfig:
     where = f"algorithms.{algorithm.label}"
     entry(algorithm.name)
@@ -482,6 +498,8 @@ def _resolve_algorithm(
             resolved[name] = value
         elif name == "seed":
             resolved[name] = config.seed
+        elif (algorithm.name, name) == ("quasi_global_momentum", "learning_rate"):
+            resolved[name] = (algorithm.optimizer or config.optimizer).learning_rate
         elif parameter.default is inspect.Parameter.empty:
             raise ConfigError(
                 f"{where}.{name}: is missing, and {algorithm.name} requires it."

@@ -2,7 +2,8 @@
 
 import functools
 import inspect
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -40,7 +41,43 @@ def _find_optax_optimizers() -> dict[str, Callable[..., Any]]:
     return dict(sorted(found.items()))
 
 
-OPTIMIZERS = _find_optax_optimizers()
+def _sgd(
+    learning_rate: optax.ScalarOrSchedule,
+    momentum: float | None = None,
+    nesterov: bool = False,
+    accumulator_dtype: Any = None,
+    weight_decay: float | None = None,
+    mask: Any = None,
+) -> optax.GradientTransformationExtraArgs:
+    """Stochastic gradient descent, with momentum and PyTorch's weight decay.
+
+    Args:
+        learning_rate: a number or a schedule.
+        momentum: decay rate of the momentum; by default there is none.
+        nesterov: whether to use Nesterov momentum.
+        accumulator_dtype: dtype of the momentum; by default that of the parameters.
+        weight_decay: coupled (L2) decay. This multiple of the parameters is added to
+            the gradient, before the momentum.
+        mask: selects the leaves that decay, such as ``matrices``; by default all.
+    """
+    plain = optax.sgd(learning_rate, momentum, nesterov, accumulator_dtype)
+    if weight_decay is None:
+        if mask is not None:
+            raise ValueError(
+                "sgd: mask selects the leaves that decay. Set weight_decay."
+            )
+        return plain
+    decay = optax.add_decayed_weights(weight_decay, mask)
+
+    # A chain would change the state, and runs could not continue with another decay.
+    def update(updates, state, params: Any = None, **extra):
+        updates, _ = decay.update(updates, decay.init(params), params)
+        return plain.update(updates, state, params, **extra)
+
+    return optax.GradientTransformationExtraArgs(plain.init, update)
+
+
+OPTIMIZERS = _find_optax_optimizers() | {"sgd": _sgd}
 """All optimizers of optax and optax.contrib that a config can name."""
 
 
@@ -114,17 +151,71 @@ def wsd(
     )
 
 
-def _with_warmup(
-    peak: float, warmup_steps: int, rest: optax.Schedule
+def _step_decay(
+    peak: float,
+    warmup_steps: int = 0,
+    milestones: Sequence[float] = (0.5, 0.75),
+    factor: float = 0.1,
+    warmup_share: float = 0.0,
+    start: float | None = None,
+    *,
+    steps: int,
 ) -> optax.Schedule:
-    """Add a linear warm-up to a schedule; the first learning rate is above 0."""
+    """Warm up linearly to the peak, then multiply by a factor at each milestone.
+
+    Args:
+        peak: learning rate between the warm-up and the first milestone.
+        warmup_steps: steps before the peak.
+        milestones: shares of the whole run; epoch 150 of 300 is 0.5.
+        factor: multiplies the learning rate at each milestone.
+        warmup_share: the warm-up as a share of the run, instead of ``warmup_steps``.
+        start: first learning rate of the warm-up; by default peak / (its steps + 1).
+        steps: steps of the run. A config does not set it.
+
+    Example:
+        >>> rates = rate("step_decay(1.0, warmup_steps=1)", 8, "learning_rate")
+        >>> [round(float(rates(t)), 2) for t in range(8)]
+        [0.5, 1.0, 1.0, 1.0, 0.1, 0.1, 0.01, 0.01]
+    """
+    shares = milestones if isinstance(milestones, list | tuple) else [milestones]
+    if not all(isinstance(x, float) and 0 < x < 1 for x in shares):
+        raise ValueError(
+            "step_decay: milestones must be shares of the run between 0 and 1, such as "
+            f"[0.5, 0.75] for epochs 150 and 225 of 300; got {quote(milestones)}."
+        )
+    if min(peak, factor) <= 0 or min(warmup_steps, start or 0) < 0:
+        raise ValueError(
+            "step_decay: peak and factor must be positive, and warmup_steps and start "
+            f"at least 0; got {peak}, {factor}, {warmup_steps} and {start}."
+        )
+    if not 0 <= warmup_share < 1 or (warmup_share and warmup_steps):
+        raise ValueError(
+            "step_decay: set either warmup_steps, or a warmup_share between 0 and 1; "
+            f"got {warmup_steps} and {warmup_share}."
+        )
+    if start is not None and not (warmup_steps or warmup_share):
+        raise ValueError("step_decay: start needs warmup_steps or warmup_share.")
+    at = [math.ceil(round(share * steps, 6)) for share in shares]
+    drops = optax.piecewise_constant_schedule(
+        1.0, {k: factor ** at.count(k) for k in at}
+    )
+    warmup = warmup_steps or round(warmup_share * steps)
+    rise = _with_warmup(peak, warmup, optax.constant_schedule(peak), start)
+    return lambda count: rise(count) * drops(count)
+
+
+def _with_warmup(
+    peak: float, warmup_steps: int, rest: optax.Schedule, start: float | None = None
+) -> optax.Schedule:
+    """Add a linear warm-up to a schedule; by default it starts above 0."""
     if not warmup_steps:
         return rest
-    rise = optax.linear_schedule(peak / (warmup_steps + 1), peak, warmup_steps)
+    start = peak / (warmup_steps + 1) if start is None else start
+    rise = optax.linear_schedule(start, peak, warmup_steps)
     return optax.join_schedules([rise, rest], [warmup_steps])
 
 
-SCHEDULES = {"cosine": cosine, "linear": linear, "wsd": wsd}
+SCHEDULES = {"cosine": cosine, "linear": linear, "wsd": wsd, "step_decay": _step_decay}
 """Schedules by name; ``optax:NAME`` selects a schedule of optax."""
 
 

@@ -47,7 +47,7 @@ from bagua_jax.experiments.config.messages import (
     quote,
 )
 from bagua_jax.experiments.config.strict_yaml import read_call_text
-from bagua_jax.experiments.tasks import _checks, _files_read, _libsvm_file
+from bagua_jax.experiments.tasks import _checks, _files_read, _images, _libsvm_file
 from bagua_jax.experiments.tasks._libsvm import libsvm
 from bagua_jax.experiments.tasks._models import from_model
 from bagua_jax.experiments.tasks._table import table
@@ -98,6 +98,7 @@ __all__ = [
 TASKS = {
     "mnist5k": mnist5k,
     "digits": digits,
+    "images": _images.images,  # the attribute `images` of this package is a module
     "kjv": kjv,
     "kjv_gpt": kjv_gpt,
     "kjv_gpt_1b": kjv_gpt_1b,

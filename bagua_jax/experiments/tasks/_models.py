@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.core import Tracer
 
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.tasks import _checks, _owners, _supervised
@@ -99,6 +100,7 @@ def from_model(
         clients = _owners.numbered(clients, count, "from_model: clients")
     example = jax.tree.map(lambda array: array[:2], sets[""]["x"])
     name, (init, apply) = _as_functions(model, example)
+    init = _traced_once(init)
     params, state = jax.eval_shape(lambda: init(jax.random.key(0)))
     if loss is None:
         outputs, _ = jax.eval_shape(
@@ -135,6 +137,12 @@ def from_model(
         takes_key=True,
         init_state=(lambda key: init(key)[1]) if has_state else None,
     )
+
+
+def _traced_once(init: Callable[[jax.Array], Any]) -> Callable[[jax.Array], Any]:
+    """Reuse the trace of ``init``, which runs the model; eager calls stay eager."""
+    cached = jax.jit(init)
+    return lambda key: cached(key) if isinstance(key, Tracer) else init(key)
 
 
 # --- data ---
@@ -216,22 +224,22 @@ def _is_one_hot(y: np.ndarray) -> bool:
 # --- libraries ---
 
 
-def _is_module(model: Any, library: str) -> bool:
+def is_module(model: Any, library: str) -> bool:
     return isinstance(model, getattr(sys.modules.get(library), "Module", ()))
 
 
 def _as_functions(model: Any, example: Any) -> tuple[str, _Functions]:
     """Return the name of a model's class, and the model as pure functions."""
-    if _is_module(model, "flax.linen"):
+    if is_module(model, "flax.linen"):
         return type(model).__name__, _of_linen(model, example)
-    is_built = _is_module(model, "flax.nnx") or _is_module(model, "equinox")
+    is_built = is_module(model, "flax.nnx") or is_module(model, "equinox")
     make = (lambda key: model) if is_built or not callable(model) else model
     found = []
     jax.eval_shape(lambda: found.append(make(jax.random.key(0))))
     module = found[0][0] if isinstance(found[0], tuple) else found[0]
-    if _is_module(module, "flax.nnx"):
+    if is_module(module, "flax.nnx"):
         return type(module).__name__, _of_nnx(make)
-    if _is_module(module, "equinox"):
+    if is_module(module, "equinox"):
         return type(module).__name__, _of_equinox(make)
     raise TypeError(
         "from_model: model must be a flax linen module, or a function of a key that "

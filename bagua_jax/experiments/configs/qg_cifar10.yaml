@@ -1,0 +1,31 @@
+# Claim: None. This is the CIFAR-10 protocol of quasi-global momentum (Lin et al., 2021), for a ring of 16 workers on 8 GPUs.
+# Expected: unknown; it has not been run to its end. The paper ranks by accuracy_worker_mean.
+# Cost: not measured. A run has 300 epochs of 50,000 images.
+# Command: bagua-jax run qg_cifar10
+#
+# The settings follow the README of epfml/quasi-global-momentum, with two differences. Their
+# momentum is Nesterov's, and here both methods use the heavy ball. They draw Dir(1) per class and
+# cut equal shards, which dirichlet(10) approximates. They also use GroupNorm (norm=group) and EvoNorm.
+experiment: qg_cifar10
+task: images(path=~/data/cifar-10-batches-py, model=resnet20, augment=true)
+workers: 16
+where: devices
+sharding: dirichlet(10)
+epochs: 300
+batch_size: 32
+eval_every: 970 # ten epochs
+optimizer:
+  name: sgd
+  learning_rate: step_decay(0.8, warmup_share=0.01667, start=0.1) # five epochs of warm-up
+  weight_decay: 1.0e-4
+algorithms:
+  - {name: quasi_global_momentum, label: qg_dsgdm, topology: ring}
+  - name: decentralized
+    label: dsgdm
+    topology: ring
+    combine: after
+    optimizer:
+      name: sgd
+      learning_rate: step_decay(0.8, warmup_share=0.01667, start=0.1)
+      momentum: 0.9
+      weight_decay: 1.0e-4

@@ -1,0 +1,49 @@
+"""The recipes of docs/own_task.md for data that have no reader in the package."""
+
+import re
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from bagua_jax.experiments import tasks
+
+PAGE = (Path(__file__).parents[2] / "docs/own_task.md").read_text("utf-8")
+
+
+@pytest.fixture
+def accuracy(lab, monkeypatch):
+    def train(name, arguments, **fields):
+        code = re.search(rf"# {name}\.py\n(.*?)```", PAGE, re.S)[1]
+        (lab.root / f"{name}.py").write_text(code)
+        monkeypatch.syspath_prepend(lab.root)
+        fields |= {"task": f"{name}:task({arguments})", "optimizer": "adam(0.03)"}
+        status, _, err = lab.run(where="simulate", **fields)
+        assert status == 0, err
+        return lab.summary()["eval/accuracy"]
+
+    return train
+
+
+def test_a_mapped_file_of_tokens_trains_without_a_copy(lab, accuracy):
+    (np.arange(5000) % 11).astype(np.uint16).tofile(lab.root / "train.bin")
+    arguments = f"path={lab.root}/train.bin, vocabulary=11, window=8"
+    assert accuracy("tokens", arguments) == 1
+    data = tasks.load(f"tokens:task({arguments})").data(0, 4)
+    assert all(x.filename for x in data.train.values())
+
+
+def test_a_data_set_of_hugging_face_trains_on_its_writers(lab, accuracy, monkeypatch):
+    monkeypatch.setenv("HF_HOME", str(lab.root / "cache"))
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    datasets = pytest.importorskip("datasets")
+    from PIL import Image
+
+    labels = np.arange(120) % 3
+    images = 255 * np.eye(16, dtype=np.uint8)[labels].reshape(-1, 4, 4)
+    rows = {"image": [*map(Image.fromarray, images)], "label": labels}
+    rows["writer"] = [*"abcd"] * 30
+    (lab.root / "set").mkdir()
+    datasets.Dataset.from_dict(rows).to_parquet(lab.root / "set/train.parquet")
+    arguments = f"path={lab.root}/set, client=writer"
+    assert accuracy("hub", arguments, sharding="natural") == 1

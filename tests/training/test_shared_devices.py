@@ -8,6 +8,7 @@ import optax
 import pytest
 from jax import lax
 from jax.sharding import PartitionSpec as P
+from two_processes import run_two
 
 import bagua_jax
 from bagua_jax import Workers, compressors, primitives, saving, topologies, wire
@@ -133,6 +134,21 @@ def test_a_state_continues_on_other_devices_and_workers(tmp_path):
     chex.assert_trees_all_close(*jax.device_get(after), atol=1e-6)
 
 
+IN_PROCESSES = """
+import sys, jax, numpy as np
+from bagua_jax import Workers
+jax.distributed.initialize(sys.argv[1], 2, int(sys.argv[2]))
+workers, pairs = Workers.devices(8), [(i, (i + 1) % 8) for i in range(8)]
+step = lambda x: jax.lax.ppermute(x, "workers", pairs) + jax.lax.psum(x, "workers")
+print(workers.rows(workers.spmd(step, workers.spec)(workers.stack(workers.own))))
+"""
+
+
+def test_each_process_feeds_and_reads_its_own_workers():
+    first, second = run_two(["-c", IN_PROCESSES], devices=2)
+    assert "[35 28 29 30]" in first and "[31 32 33 34]" in second
+
+
 def test_consecutive_workers_share_a_device():
     workers, x = Workers.devices(24), normal(24, 5)
     assert (workers.per_device, workers.own.tolist()) == (3, [*range(24)])
@@ -149,6 +165,12 @@ def test_consecutive_workers_share_a_device():
     [
         (lambda x: primitives.c_fp_s(x, axis_name=AXIS), 2 * 7 / 8),
         (lambda x: primitives.d_fp_s(x, topologies.ring(64), axis_name=AXIS), 2),
+        (
+            lambda x: primitives.d_lp_s(
+                x, compressors.minmax_uint8(), topologies.ring(64), axis_name=AXIS
+            ),
+            2 / 4,
+        ),
     ],
 )
 def test_a_device_sends_only_what_other_devices_need(exchange, vectors):
@@ -183,6 +205,7 @@ def test_workers_that_cannot_share_devices_are_refused(call, message):
         lambda w: bagua_jax.exchange_state(signs(AXIS), w, jnp.ones(3)),
         lambda w: bagua_jax.spread(signs(AXIS), w),
         lambda w: bagua_jax.Models(jnp.ones(3), w),
+        lambda w: bagua_jax.local_training(jnp.add, gossip(AXIS), w, params=abs),
         lambda w: programs.split(w, jnp.sum, in_specs=w.spec),
         lambda w: measuring.time_exchanges(w, [64]),
         lambda w: measuring.time_codecs(w, []),

@@ -8,8 +8,8 @@
 #   make docs       build the documentation site: docs/_build/index.html
 #   make test       lint, then run a sample of the tests of every part, in ten minutes
 #   make test-core  run one part whole; also test-steps, test-processes, test-lab, test-release
-#   make test-all   lint, then run all parts, with every case of every sweep
-#   make test-rest  run what CI adds to the sample; COMMIT=HASH repeats its choice of cases
+#   make test-all   lint, and run all five parts whole; ARGS=... passes options to pytest
+#   make test-ci    run the required cases, then further ones until LIMIT_S seconds are over
 #   make test-gpu   compile for GPUs, without one: plans, overlap and memory traffic
 #   make check      lint, and run the fast tests at the same time
 #   make users      install as the README says, on the newest Python; run demo, doors, background
@@ -31,8 +31,9 @@ PLAN := $(VENV)/.installed-plan
 GPU := $(VENV)/.installed-gpu
 # Two processes, because tracing and compiling use one core each.
 IN_TWO := -q -n 2 --dist worksteal
-# Chooses the cases that CI has no time to run for every commit: see tests/selection.py.
+# Orders the further cases, of which CI runs as many as it has time for: see tests/selection.py.
 COMMIT ?= $(shell git rev-parse --short=8 HEAD 2>/dev/null || date +%Y%m%d)
+LIMIT_S ?= 0
 
 # The parts of the tests, by what they protect. Each has the examples of its docstrings.
 PARTS := test-core test-steps test-processes test-lab test-release
@@ -52,7 +53,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 
-.PHONY: help demo published notebooks tables trainers docs test test-all test-rest test-gpu \
+.PHONY: help demo published notebooks tables trainers docs test test-all test-ci test-gpu \
     gpu-tests check fast users newest lint format clean $(PARTS)
 
 help:
@@ -67,18 +68,19 @@ published: $(EXPERIMENTS)
 	done
 
 test: lint
-	@echo 'This is a sample. `make test-all` runs every test, in about two hours.'
+	@echo 'This is a sample. `make test-all` runs every test, in two to three hours.'
 	$(BIN)/pytest $(IN_TWO) --doctest-modules --sample="" tests bagua_jax
 
-test-rest: $(DEV)
-	@echo 'To repeat this choice of cases: make test-rest COMMIT=$(COMMIT)'
-	$(BIN)/pytest $(IN_TWO) --doctest-modules --rest=$(COMMIT) $(LIMIT_S:%=--seconds=%) tests bagua_jax
+# This scheduler keeps the order, so the required cases come first.
+test-ci: $(DEV)
+	@echo 'To repeat this order of cases: make test-ci COMMIT=$(COMMIT) LIMIT_S=$(LIMIT_S)'
+	$(BIN)/pytest -q -n 2 --dist load --maxschedchunk 40 --doctest-modules --required --rest=$(COMMIT) --seconds=$(LIMIT_S) tests bagua_jax
 
-test-all: lint
-	$(BIN)/pytest $(IN_TWO) --doctest-modules --all tests bagua_jax
+test-all:
+	@$(MAKE) --no-print-directory --keep-going lint $(PARTS)
 
 $(PARTS): $(DEV)
-	$(BIN)/pytest $(IN_TWO) --doctest-modules $(PATHS)
+	$(BIN)/pytest $(IN_TWO) --doctest-modules --all $(ARGS) $(PATHS)
 
 # Uses a separate environment, because jax loads the CUDA plugin in every process. The two
 # tests for TPUs are skipped unless that environment also has the extra plan-tpu.
@@ -96,8 +98,7 @@ check: $(DEV)
 fast: $(DEV)
 	$(BIN)/pytest -q -m fast $$(grep -rl --include='*.py' 'mark\.fast' tests)
 
-# Both always make a new environment. They are skipped if there is no newer Python, or no
-# binary packages for it: some take an hour to compile.
+# Both always make a new environment. They are skipped only if there is no newer Python.
 users newest:
 	@echo 'To repeat this choice of cases: make $@ COMMIT=$(COMMIT)'
 	@.ci/as-users $@ $(COMMIT)

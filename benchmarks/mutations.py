@@ -427,9 +427,14 @@ def run(mutation: Mutation) -> dict[str, Any]:
         except subprocess.TimeoutExpired:
             problem = f"took longer than {PATIENCE_S} s"
         else:
-            failed = re.search(r"^FAILED (\S+)", ran.stdout, re.MULTILINE)
+            failed = re.search(
+                r"^FAILED ([^\s\[]+(?:\[.*?\])?)(?: - |$)", ran.stdout, re.M
+            )
             if ran.returncode == 1 and failed:
                 noticed = failed[1]
+                listing = [*words, "--collect-only", noticed]
+                if subprocess.run(listing, cwd=ROOT, capture_output=True).returncode:
+                    noticed = noticed.partition("[")[0]  # the mutation renamed the case
             elif ran.returncode:  # an import failed, or no test was selected
                 problem = "\n".join(ran.stdout.splitlines()[-5:]) or ran.stderr[-500:]
     return {

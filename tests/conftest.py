@@ -8,6 +8,8 @@ import sys
 from collections.abc import Iterator
 from importlib import metadata
 
+# A GPU would be the default backend, which has not the eight devices that tests need.
+os.environ["JAX_PLATFORMS"] = "cpu"
 # Use twice as many threads as host devices. With fewer threads, jax 0.10 can deadlock
 # if two steps overlap.
 os.environ.setdefault("NPROC", "16")
@@ -32,7 +34,9 @@ import pytest
 import selection
 from hypothesis import HealthCheck, settings
 
+jax.config.update("jax_platforms", "cpu")  # a plugin may have imported jax before
 jax.config.update("jax_num_cpu_devices", 8)
+jax.config.update("jax_platforms", "cpu")  # a plugin may have imported jax before
 jax.config.update("jax_numpy_rank_promotion", "raise")
 # Programs without source locations are lowered and compiled 10% faster.
 jax.config.update("jax_traceback_in_locations_limit", 0)

@@ -1,19 +1,21 @@
-"""Choose the cases that ``make test`` and CI have time for, by stored durations.
+"""Choose the cases that ``make test`` and CI run, by stored durations.
 
-``pytest --sample`` gives every function the same fraction of a second. A function that
-needs more runs some of its cases, or has a chance to run one. ``pytest --rest COMMIT``
-runs what CI adds: at least one case of every function, and more as its part allows.
-The hash of the commit chooses them, so that all get their turn.
+``--sample`` gives every function the same fraction of a second. ``--required`` runs the
+sample and more: the same cases for every commit, however long they take. ``--rest
+COMMIT`` runs all other cases, in an order that the commit chooses. ``--seconds`` cuts
+only these, and counts what it cut.
 
-A function without a stored duration runs whole. The choice for one function does not
-depend on other functions, so it can be repeated on a single file.
+A function without a stored duration is in the sample. The choice in one file does not
+depend on other files, so it can be repeated on that file.
 """
 
 import collections
 import hashlib
 import json
 import math
+import statistics
 import time
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import pytest
@@ -23,51 +25,30 @@ DURATIONS = ROOT / "tests" / "durations.json"  # seconds per case, by file and f
 MUTATIONS = ROOT / "benchmarks" / "results" / "mutations.json"
 
 SAMPLE_S = 0.3  # for each function in the sample
-# What CI adds for each function. The first prefix that matches counts.
-CI_S = {"tests/training": 2.0, "tests/experiments": 0.2, "tests/theory": 0.2, "": 0.5}
+SLOW_S = 10.0  # the sample has no slower case
+QUICK_S = 1.0  # one case of every function up to this is required
 
-LAB = ("tests/experiments", "tests/theory", "tests/notebooks", "tests/test_benchmark")
-
-# CI runs all cases of these files and functions.
-WHOLE = (
-    "tests/algorithms/test_contracts.py::test_every_algorithm_passes_check_algorithm",
+LAST_RELEASE = "3b3712de"
+# A case is required if its name contains one of these.
+REQUIRED = (
+    LAST_RELEASE,
     "tests/algorithms/test_equations.py::test_oracle",
-    "tests/training/exchange/test_compressors.py::test_fsdp",
-    "tests/training/exchange/test_programs.py",
-    "tests/training/exchange/test_random_layouts.py",
-    "tests/training/local/test_keras.py",
-    "tests/training/local/test_random_steps.py",
-    "tests/training/test_keras_exchange.py",
-    "tests/test_docs.py",
-    "tests/test_recipes.py::test_recipe_matches_the_plain_program",
+    "tests/compatibility/test_injection.py",
+    "tests/compatibility/test_names.py",
+    "tests/compatibility/test_sampled_runs.py",
+    "tests/test_ci.py",
+    "tests/test_docs.py::test_a_tutorial_prints",
+    "tests/test_docs.py::test_doctest_examples",
+    "tests/test_imports.py",
+    "tests/test_public.py",
+    "tests/test_readme.py",
+    "tests/test_site.py",
+    "test_the_first_example_of_a_page_runs_in_a_fresh_python[tutorials/",
 )
+CUT = "NOT RUN: a further case that would begin after the limit of --seconds"
 
-# The only functions that CI does not run for every commit, but for one in TURNS.
-TURNS = 4
-IN_TURN = {
-    "kills or cuts off processes, and waits for half a minute or more": (
-        "test_training_continues_after_every_kind_of_failure",
-        "test_a_host_joins_and_losing_it_discards_only_its_workers_state",
-        "test_ten_broken_connections_kill_no_process_and_leak_nothing",
-        "test_a_config_gives_the_same_metrics_whichever_process_dies",
-        "test_a_suspension_and_announced_work_end_no_world_and_ctrl_c_says_what_is_lost",
-        "test_all_steps_are_taken_despite_random_failures",
-        "test_survivors_continue_and_a_restarted_worker_resumes_from_a_peer",
-        "test_learners_agree_although_connections_are_cut_mid_message",
-        "test_a_link_that_is_lost_ends_training_with_a_message",
-        "test_a_killed_run_resumes_with_another_number_of_processes",
-        "test_killed_multi_process_and_asynchronous_runs_resume",
-        "test_a_worker_that_is_late_for_the_first_exchange_only_delays",
-    ),
-    "measures the memory of a large model": (
-        "test_memory_grows_neither_with_the_workers_nor_with_the_buckets",
-        "test_peak_host_memory_is_below_three_times_the_model_size",
-    ),
-    "downloads GPT-2": ("test_gpt2_matches_the_plain_program",),
-    "takes a minute, and `make users` runs the same demo": (
-        "test_the_shipped_demo_reaches_its_stated_results",
-    ),
-}
+collected: set[str] = set()
+"""All cases that pytest found, before any choice."""
 
 
 def draw(*words: str) -> float:
@@ -80,8 +61,16 @@ def function_of(case: str) -> str:
     return case.partition("[")[0]
 
 
-def takes_turns(function: str) -> bool:
-    return any(function.rpartition("::")[2] in names for names in IN_TURN.values())
+def file_of(case: str) -> str:
+    return case.partition("::")[0]
+
+
+def grouped(cases: Iterable[str], by: Callable, seed: str = "") -> dict[str, list[str]]:
+    """Group cases by function or file, each group in the order of a seed."""
+    groups = collections.defaultdict(list)
+    for case in sorted(cases, key=lambda case: draw(seed, case)):
+        groups[by(case)].append(case)
+    return groups
 
 
 def stored_seconds() -> dict[str, float]:
@@ -90,104 +79,116 @@ def stored_seconds() -> dict[str, float]:
     return {f"{file}::{k}": x for file, own in files.items() for k, x in own.items()}
 
 
-def sample(cases: list[str], seconds: float | None, seed: str = "") -> set[str]:
-    """Return the cases of one function, of ``seconds`` each, that the sample has."""
-    function = function_of(cases[0])
-    if takes_turns(function):
-        return set()
-    if not seconds:
-        return set(cases)
-    count = math.floor(SAMPLE_S / seconds + draw(seed, function))
-    return set(sorted(cases, key=lambda case: draw(seed, case))[:count])
-
-
-def rest(cases: list[str], seconds: float | None, commit: str) -> set[str]:
-    """Return the cases of one function that CI runs after the sample."""
-    function = function_of(cases[0])
-    others = sorted(set(cases) - sample(cases, seconds), key=lambda x: draw(commit, x))
-    if takes_turns(function):
-        return set(others[: draw(commit, function) < 1 / TURNS])
-    if not seconds or function.startswith(WHOLE):
-        return set(others)
-    allowed = next(x for prefix, x in CI_S.items() if function.startswith(prefix))
-    count = math.floor(allowed / seconds + draw(commit, function))
-    return set(others[: max(count, len(others) == len(cases))])
-
-
 def noticing_mutations() -> set[str]:
-    """Return the cases that noticed a mutation. CI runs them for every commit."""
+    """Return the cases, or whole functions, that noticed a mutation."""
     rows = json.loads(MUTATIONS.read_text("utf-8"))["mutations"].values()
     return {row["noticed_by"] for row in rows}
 
 
-def choose(cases: list[str], seed: str | None, commit: str | None) -> set[str]:
-    """Return the cases that ``--sample seed`` or ``--rest commit`` runs."""
-    seconds, needed = stored_seconds(), noticing_mutations()
-    functions = collections.defaultdict(list)
-    for case in cases:
-        functions[function_of(case)].append(case)
-    chosen = set()
-    for function, own in functions.items():
-        each = seconds.get(function)
-        if seed is not None:
-            chosen |= sample(own, each, seed)
-        if commit is not None:
-            chosen |= rest(own, each, commit)
-            chosen |= needed.intersection(own) - sample(own, each)
+def thinned(cases: dict[str, int], seed: str = "") -> set[str]:
+    """Keep one in k cases of each function; ``cases`` has the k of ``sampled(k)``."""
+    functions = grouped(cases, function_of, seed).values()
+    return {x for own in functions for x in own[: math.ceil(len(own) / cases[own[0]])]}
+
+
+def sample(cases: dict[str, int], seed: str = "") -> set[str]:
+    """Return the sample. A function that needs more than its time has a chance."""
+    seconds, chosen = stored_seconds(), set()
+    for function, own in grouped(thinned(cases, seed), function_of, seed).items():
+        if function not in seconds:
+            chosen.update(own)
+        elif seconds[function] <= SLOW_S:
+            count = SAMPLE_S / seconds[function] + draw(seed, "count", function)
+            chosen.update(own[: int(count)])
     return chosen
+
+
+def required(cases: dict[str, int]) -> set[str]:
+    """Return the cases that CI runs for every commit."""
+    stored, noticing = stored_seconds(), noticing_mutations()
+    firsts = {
+        own[0]: stored.get(function, 0.0)
+        for function, own in grouped(cases, function_of).items()
+    }
+    return sample(cases).union(
+        (x for x in cases if any(part in x for part in REQUIRED)),
+        (x for x in cases if {x, function_of(x)} & noticing),
+        (x for x in firsts if firsts[x] <= QUICK_S),
+        (min(own, key=firsts.get) for own in grouped(firsts, file_of).values()),
+    )
+
+
+def rest(cases: dict[str, int], commit: str) -> list[str]:
+    """Return all further cases in the order of a commit. Any of them can be first.
+
+    The more cases of its function run before it, the later a case tends to come.
+    """
+    done, place = required(cases), {}
+    for own in grouped(cases, function_of, commit).values():
+        others = [x for x in own if x not in done]
+        for number, case in enumerate(others, 1 + len(own) - len(others)):
+            place[case] = number * draw(commit, "place", case)
+    return sorted(place, key=place.get)
 
 
 def add_options(parser: pytest.Parser) -> None:
     add = parser.getgroup("bagua_jax").addoption
     add("--all", action="store_true", help="all cases of tests marked `sampled`")
     add("--sample", nargs="?", const="", metavar="SEED", help="a quick sample of cases")
-    add("--rest", metavar="COMMIT", help="what CI runs after the sample")
-    add("--seconds", type=float, help="skip the cases that begin later than this")
+    add("--required", action="store_true", help="what CI runs for every commit")
+    add("--rest", metavar="COMMIT", help="all further cases, in this commit's order")
+    add("--seconds", type=float, help="skip the cases of --rest that begin later")
     add("--store-durations", action="store_true", help="update tests/durations.json")
 
 
 def thin_out(config: pytest.Config, items: list) -> None:
-    """Apply the marks ``sampled(k)``, and then ``--sample`` and ``--rest``.
+    """Keep the cases that the options choose.
 
-    A mark keeps one case in k, by a hash of its name, because every k-th case would
-    often have the same value of some argument. ``--all``, or a test that is named with
-    ``::``, turns the marks off.
+    Without any, ``sampled(k)`` keeps one case in k, unless a test is named with ``::``.
     """
-    kept = {item.nodeid for item in items}
-    if not config.getoption("all") and not any("::" in word for word in config.args):
-        marked = collections.defaultdict(list)
-        for item in items:
-            if mark := item.get_closest_marker("sampled"):
-                marked[function_of(item.nodeid), *mark.args].append(item.nodeid)
-        for (_, k), cases in marked.items():
-            cases.sort(key=lambda case: hashlib.md5(case.encode()).digest())
-            kept -= set(cases[math.ceil(len(cases) / k) :])
-    seed, commit = config.getoption("sample"), config.getoption("rest")
-    if seed is not None or commit is not None:
-        kept = choose(sorted(kept), seed, commit)
-    config.hook.pytest_deselected(items=[x for x in items if x.nodeid not in kept])
-    items[:] = [item for item in items if item.nodeid in kept]
-    if commit is not None:
-        items.sort(key=lambda item: urgency(item.nodeid, commit))
-
-
-def urgency(case: str, commit: str) -> tuple[int, float]:
-    """Order files, in case time runs out: the doors first, the lab last."""
-    file = case.partition("::")[0]
-    is_first = file.startswith("tests/training") or any(file in x for x in WHOLE)
-    return 0 if is_first else 1 + file.startswith(LAB), draw(commit, file)
+    option, by_name = config.getoption, {item.nodeid: item for item in items}
+    collected.update(by_name)
+    is_whole = option("all") or any("::" in word for word in config.args)
+    marks = {k: x.get_closest_marker("sampled") for k, x in by_name.items()}
+    cases = {k: x.args[0] if x and not is_whole else 1 for k, x in marks.items()}
+    if option("required"):
+        kept = required(cases)
+    elif option("sample") is not None:
+        kept = sample(cases, option("sample"))
+    else:
+        kept = set() if option("rest") else thinned(cases)
+    further = rest(cases, option("rest")) if option("rest") else []
+    for case in further:
+        by_name[case].is_further = True
+    left_out = by_name.keys() - kept.union(further)
+    config.hook.pytest_deselected(items=[by_name[x] for x in left_out])
+    items[:] = [x for x in items if x.nodeid in kept] + [by_name[x] for x in further]
 
 
 class Deadline:
-    """A plugin that skips the cases that begin too late."""
+    """A plugin that skips the further cases that begin too late, and counts them."""
 
     def __init__(self, seconds: float) -> None:
         self.end = time.monotonic() + seconds
+        self.counts = collections.Counter()
 
     @pytest.hookimpl(tryfirst=True)
-    def pytest_runtest_setup(self) -> None:
-        if time.monotonic() > self.end:
-            pytest.skip("NOT RUN: this machine is too slow for the limit of --seconds")
+    def pytest_runtest_setup(self, item: pytest.Item) -> None:
+        if getattr(item, "is_further", False):
+            is_late = time.monotonic() > self.end
+            item.user_properties.append(("turn", "cut" if is_late else "further"))
+            if is_late:
+                pytest.skip(CUT)
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        if report.when == "setup":
+            self.counts[dict(report.user_properties).get("turn", "required")] += 1
+
+    def pytest_terminal_summary(self, terminalreporter) -> None:
+        line = (
+            "{required} required cases, {further} further ones; {cut} cut by the clock"
+        )
+        terminalreporter.write_line(line.format_map(self.counts))
 
 
 class Stopwatch:
@@ -205,7 +206,11 @@ class Stopwatch:
 
     def pytest_sessionfinish(self) -> None:
         means = {k: self.seconds[k].total() / len(self.seconds[k]) for k in self.passed}
-        store(stored_seconds() | means)
+        # Keep the unit of the stored ones, so that the choice is the same on any machine.
+        old = stored_seconds()
+        ratios = [x / old[k] for k, x in means.items() if old.get(k, 0) >= SAMPLE_S]
+        slowness = statistics.median(ratios) if len(ratios) >= 10 else 1.0
+        store(old | {k: x / slowness for k, x in means.items()})
 
 
 def store(seconds: dict[str, float]) -> None:

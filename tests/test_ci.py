@@ -1,6 +1,7 @@
 """Test ``make`` and CI on machines that lack some tools; nothing is installed."""
 
 import ast
+import json
 import os
 import re
 import shutil
@@ -24,7 +25,7 @@ case "$*" in
         printf '#!/bin/sh\\necho "$FAILED failed"; exit $FAILED' > "$4/bin/pytest"
         printf '#!/bin/sh\\necho "trained"' > "$4/bin/bagua-jax"
         chmod +x "$4/bin/"* ;;
-    "-m pip install"*) exit "$MISSING" ;;
+    "-m pip install"*"$MISSING"*) echo "no package"; exit 1 ;;
 esac
 """
 
@@ -47,7 +48,7 @@ def run(*command: str, cwd: Path, **environment: object) -> tuple[int, list[str]
     return ran.returncode, ran.stdout.splitlines()
 
 
-@pytest.mark.parametrize("failing", ["none", "newest", "test-gpu", "test", "test-rest"])
+@pytest.mark.parametrize("failing", ["none", "newest", "test-gpu", "lint", "test-ci"])
 def test_ci_prints_the_test_count_last_and_fails_if_any_part_fails(
     tmp_path: Path, failing: str
 ):
@@ -59,27 +60,38 @@ def test_ci_prints_the_test_count_last_and_fails_if_any_part_fails(
         [ -z "$status" ] || echo "make: *** Error" >&2
         exit ${{status:-0}}""",
     )
+    script(tmp_path / "bin" / "micromamba", "#!/bin/sh\nexit 1")
     path = f"{tmp_path / 'bin'}:{os.environ['PATH']}"
     found, lines = run(".ci/run", cwd=tmp_path, PATH=path, HOME=tmp_path)
     assert (found == 0) == (failing == "none")
-    assert {"ran newest", "ran test-gpu", "ran test"} < set(lines)
-    assert lines[-1] == "ran test-rest"
+    assert {"ran newest", "ran test-gpu", "ran lint"} < set(lines)
+    assert lines[-1] == "ran test-ci"
 
 
 @pytest.mark.parametrize(
     ("python", "missing", "failed", "status", "last"),
     [
-        (False, 0, 0, 0, "make newest: skipped, there is no Python above 3.11."),
-        (True, 1, 0, 0, r"make newest: skipped, .*python cannot have all packages."),
-        (True, 0, 1, 2, "1 failed"),
+        (
+            False,
+            "nothing",
+            0,
+            0,
+            "make newest: skipped, there is no Python above 3.11.",
+        ),
+        *(
+            (True, x, 0, 2, "no package")
+            for x in ("[experiments]", "--upgrade", "[plan")
+        ),
+        (True, "nothing", 1, 2, "1 failed"),
         # The last line comes from the planning tests, which run after the demo.
-        (True, 0, 0, 0, "0 failed"),
+        (True, "nothing", 0, 0, "0 failed"),
     ],
 )
 def test_the_newest_python_is_skipped_only_if_it_is_unavailable(
-    tmp_path: Path, python: bool, missing: int, failed: int, status: int, last: str
+    tmp_path: Path, python: bool, missing: str, failed: int, status: int, last: str
 ):
-    for name in ("Makefile", "pyproject.toml"):
+    (tmp_path / "bagua_jax").mkdir()
+    for name in ("Makefile", "pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, tmp_path)
     shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
     script(tmp_path / "python", PYTHON)
@@ -90,13 +102,14 @@ def test_the_newest_python_is_skipped_only_if_it_is_unavailable(
     )
     assert found == status
     assert re.fullmatch(last, lines[-1])
-    assert ("trained" in lines) == last.endswith("failed")
+    assert ("trained" in lines) == (python and missing != "[experiments]")
 
 
 def test_every_test_and_example_is_in_one_part_that_the_workflow_runs():
     workflow = yaml.safe_load((ROOT / ".github/workflows/tests.yml").read_text("utf-8"))
     parts = workflow["jobs"]["part"]["strategy"]["matrix"]["part"]
     commands = [run("make", "-n", f"test-{x}", cwd=ROOT)[1][-1] for x in parts]
+    assert all("--all" in line.split() for line in commands)
     paths = [ROOT / x for line in commands for x in line.split()]
     files = [*ROOT.glob("tests/**/test_*.py"), *ROOT.glob("bagua_jax/**/*.py")]
     times = {file: sum(map(file.is_relative_to, paths)) for file in files}
@@ -121,59 +134,96 @@ def functions_of_the_tests() -> list[str]:
 
 
 @pytest.fixture(scope="module")
-def cases() -> list[str]:
-    functions = sorted(functions_of_the_tests())
-    return [f"{name}[{i}]" for name in functions for i in range(3)]
+def cases() -> dict[str, int]:
+    """Three cases of every function, with the mark ``sampled(2)``."""
+    return {f"{name}[{i}]": 2 for name in functions_of_the_tests() for i in range(3)}
 
 
-def run_by_ci(cases: list[str], commit: str) -> set[str]:
-    """Return the cases that the Makefile's two commands for CI select."""
-    found = set()
-    for target in ("test", "test-rest"):
-        words = run("make", "-n", target, f"COMMIT={commit}", cwd=ROOT)[1][-1].split()
-        assert not {"-k", "-m", "--deselect", "--ignore"} & set(words)
-        options = dict(x.replace('"', "").split("=") for x in words if "=" in x)
-        given = [x for x in cases if x.startswith(tuple(words))]
-        chosen = selection.choose(given, options.get("--sample"), options.get("--rest"))
-        assert not chosen & found
-        found |= chosen
-    return found
+def test_the_required_cases_have_every_file_and_the_last_release(cases):
+    function = (
+        "tests/compatibility/test_stored_runs.py::test_overwrite_moves_the_folder"
+    )
+    stored = f"{function}_aside[{selection.LAST_RELEASE}]"
+    required = selection.required(cases | {stored: 2})
+    assert selection.sample(cases) | {stored} <= required
+    assert set(map(selection.file_of, required)) == set(map(selection.file_of, cases))
+    for part in selection.REQUIRED:
+        assert any(selection.function_of(part) in x for x in (stored, *cases)), part
+    versions = {
+        x.parent.name: [*map(int, json.loads(x.read_bytes())["version"].split("."))]
+        for x in ROOT.glob("tests/compatibility/*/names.json")
+    }
+    assert max(versions, key=versions.get) == selection.LAST_RELEASE
 
 
-def test_ci_runs_every_function_that_is_not_listed_with_a_reason(cases):
-    ran = run_by_ci(cases, "59addf52")
+def test_every_case_is_required_or_further_and_a_commit_repeats_its_order(cases):
+    further = selection.rest(cases, "a")
+    assert sorted([*selection.required(cases), *further]) == sorted(cases)
+    assert further == selection.rest(dict(reversed(cases.items())), "a")
+
+
+def test_every_further_case_comes_first_for_some_commit(monkeypatch):
+    monkeypatch.setattr(selection, "stored_seconds", lambda: {"x::a": 1, "x::b": 60})
+    cases = {f"x::a[{i}]": 4 for i in range(12)} | {"x::b": 1}
+    firsts = {selection.rest(cases, str(commit))[0] for commit in range(300)}
+    assert firsts == cases.keys() - selection.required(cases) and len(firsts) == 12
+
+
+def test_every_mutation_names_a_test_that_exists(cases):
+    """The name of a case is known only if its function was collected, as in CI."""
+    collected = set(map(selection.function_of, selection.collected))
     functions = set(map(selection.function_of, cases))
-    listed = set(filter(selection.takes_turns, functions))
-    assert functions - set(map(selection.function_of, ran)) <= listed
-    assert len(listed) == sum(map(len, selection.IN_TURN.values())) <= 20
-    for prefix in selection.WHOLE:
-        assert set() < {x for x in cases if x.startswith(prefix)} <= ran, prefix
-
-
-def test_every_case_gets_its_turn_and_a_commit_repeats_its_choice(cases):
-    for first in range(0, len(cases), 150):
-        own = cases[first : first + 3]
-        choices = [selection.rest(own, 5.0, f"commit {i}") for i in range(600)]
-        assert selection.sample(own, 5.0).union(*choices) == set(own)
-        assert choices[0] == selection.rest(own[::-1], 5.0, "commit 0")
+    for name in selection.noticing_mutations():
+        function = selection.function_of(name)
+        assert function in functions
+        if name != function:
+            assert name.endswith("]")
+            assert name in selection.collected or function not in collected, name
 
 
 def test_the_sample_touches_every_folder_and_nearly_all_durations_are_stored(cases):
     def folders(names):
-        return {Path(name.partition("::")[0]).parent for name in names}
+        return {Path(selection.file_of(name)).parent for name in names}
 
-    assert folders(selection.choose(cases, "", None)) == folders(cases)
-    files = {name.partition("::")[0] for name in cases}
-    stored = {name.partition("::")[0] for name in selection.stored_seconds()}
+    assert folders(selection.sample(cases)) == folders(cases)
+    files = set(map(selection.file_of, cases))
+    stored = set(map(selection.file_of, selection.stored_seconds()))
     assert len(files - stored) < len(files) / 5, "run pytest --store-durations"
 
 
-def test_the_lab_runs_last_and_is_skipped_aloud_when_time_is_up():
-    files = ["tests/experiments/test_cli.py", "tests/core/x.py", "tests/training/x.py"]
-    assert sorted(files, key=lambda x: selection.urgency(x, "59addf52")) == files[::-1]
-    selection.Deadline(1e6).pytest_runtest_setup()
-    with pytest.raises(pytest.skip.Exception, match="NOT RUN"):
-        selection.Deadline(-1).pytest_runtest_setup()
+CONFTEST = """
+import selection
+selection.stored_seconds = lambda: {"tests/test_x.py::test_fails": 60}
+pytest_addoption = selection.add_options
+pytest_collection_modifyitems = selection.thin_out
+def pytest_configure(config):
+    config.pluginmanager.register(selection.Deadline(config.getoption("seconds")))
+"""
+FAILING = """
+import pytest
+@pytest.mark.parametrize("case", range(4))
+def test_fails(case):
+    assert False
+"""
+
+
+@pytest.mark.parametrize(("limit", "further"), [(-1, 0), (10**6, 3)])
+def test_the_clock_cuts_only_further_cases_and_counts_them(tmp_path, limit, further):
+    script(tmp_path / "tests/conftest.py", CONFTEST)
+    script(tmp_path / "tests/test_x.py", FAILING)
+    (tmp_path / "bagua_jax").mkdir()
+    _, *words = run("make", "-n", "test-ci", f"LIMIT_S={limit}", cwd=ROOT)[1][
+        -1
+    ].split()
+    status, lines = run(
+        *(sys.executable, "-m", "pytest", "-p", "xdist.plugin", *words),
+        cwd=tmp_path,
+        PYTHONPATH=ROOT / "tests",
+        PYTEST_DISABLE_PLUGIN_AUTOLOAD=1,
+    )
+    assert status == 1 and lines[-1].startswith(f"{1 + further} failed")
+    said = f"1 required cases, {further} further ones; {3 - further} cut by the clock"
+    assert said in lines
 
 
 def test_ci_pins_the_oldest_versions_that_pyproject_allows():

@@ -21,10 +21,10 @@ jobs:
     env:
       PIP_CONSTRAINT: ${{ github.workspace }}/.ci/oldest.txt
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           fetch-depth: 0
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
       - run: make test-${{ matrix.part }} PYTHON=python3.11
@@ -38,8 +38,8 @@ jobs:
       matrix:
         target: [lint, test-gpu, newest]
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
         with:
           python-version: |
             3.13

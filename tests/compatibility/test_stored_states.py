@@ -11,6 +11,7 @@ import orbax.checkpoint as ocp
 import pytest
 from compatibility import doors, states
 from flax import serialization
+from selection import LAST_RELEASE as LAST
 
 from bagua_jax import saving
 from bagua_jax.testing import algorithms as checks
@@ -19,15 +20,14 @@ FOLDER = Path(__file__).parent
 STORED = {
     file.parent.name: states.read(file) for file in FOLDER.glob("*/states.msgpack.xz")
 }
-LAST = "3b3712de"
 NARROW = {
-    version: states.read(FOLDER / version / "bfloat16.msgpack.xz")
-    for version in ("b940e6ae", "9839bba4", "59addf52", LAST)
+    file.parent.name: states.read(file)
+    for file in sorted(FOLDER.glob("*/bfloat16.msgpack.xz"))
 }
 DOORS = {
-    f"{version}-{name}": (name, run)
-    for version in ("9839bba4", "59addf52", LAST)
-    for name, run in states.read(FOLDER / version / doors.FILE).items()
+    f"{file.parent.name}-{name}": (name, run)
+    for file in sorted(FOLDER.glob(f"*/{doors.FILE}"))
+    for name, run in states.read(file).items()
 }
 
 

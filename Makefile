@@ -74,7 +74,7 @@ test: lint
 # This scheduler keeps the order, so the required cases come first.
 test-ci: $(DEV)
 	@echo 'To repeat this order of cases: make test-ci COMMIT=$(COMMIT) LIMIT_S=$(LIMIT_S)'
-	$(BIN)/pytest -q -n 2 --dist load --maxschedchunk 40 --doctest-modules --required --rest=$(COMMIT) --seconds=$(LIMIT_S) tests bagua_jax
+	$(BIN)/pytest -q -n 2 --dist load --maxschedchunk 40 --doctest-modules --rest=$(COMMIT) --seconds=$(LIMIT_S) tests bagua_jax
 
 test-all:
 	@$(MAKE) --no-print-directory --keep-going lint $(PARTS)

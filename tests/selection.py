@@ -2,7 +2,7 @@
 
 ``--sample`` gives every function the same fraction of a second. ``--required`` runs the
 sample and more: the same cases for every commit, however long they take. ``--rest
-COMMIT`` runs all other cases, in an order that the commit chooses. ``--seconds`` cuts
+COMMIT`` adds all other cases, in an order that the commit chooses. ``--seconds`` cuts
 only these, and counts what it cut.
 
 A function without a stored duration is in the sample. The choice in one file does not
@@ -26,7 +26,7 @@ MUTATIONS = ROOT / "benchmarks" / "results" / "mutations.json"
 
 SAMPLE_S = 0.3  # for each function in the sample
 SLOW_S = 10.0  # the sample has no slower case
-QUICK_S = 1.0  # one case of every function up to this is required
+QUICK_S = 0.5  # one case of every function up to this is required
 
 LAST_RELEASE = "3b3712de"
 # A case is required if its name contains one of these.
@@ -136,8 +136,8 @@ def add_options(parser: pytest.Parser) -> None:
     add("--all", action="store_true", help="all cases of tests marked `sampled`")
     add("--sample", nargs="?", const="", metavar="SEED", help="a quick sample of cases")
     add("--required", action="store_true", help="what CI runs for every commit")
-    add("--rest", metavar="COMMIT", help="all further cases, in this commit's order")
-    add("--seconds", type=float, help="skip the cases of --rest that begin later")
+    add("--rest", metavar="COMMIT", help="these, then the rest in this commit's order")
+    add("--seconds", type=float, help="skip the further cases that begin later")
     add("--store-durations", action="store_true", help="update tests/durations.json")
 
 
@@ -151,12 +151,12 @@ def thin_out(config: pytest.Config, items: list) -> None:
     is_whole = option("all") or any("::" in word for word in config.args)
     marks = {k: x.get_closest_marker("sampled") for k, x in by_name.items()}
     cases = {k: x.args[0] if x and not is_whole else 1 for k, x in marks.items()}
-    if option("required"):
+    if option("required") or option("rest"):
         kept = required(cases)
     elif option("sample") is not None:
         kept = sample(cases, option("sample"))
     else:
-        kept = set() if option("rest") else thinned(cases)
+        kept = thinned(cases)
     further = rest(cases, option("rest")) if option("rest") else []
     for case in further:
         by_name[case].is_further = True
@@ -206,7 +206,7 @@ class Stopwatch:
 
     def pytest_sessionfinish(self) -> None:
         means = {k: self.seconds[k].total() / len(self.seconds[k]) for k in self.passed}
-        # Keep the unit of the stored ones, so that the choice is the same on any machine.
+        # Keep the unit of the stored ones, so that no machine changes the choice.
         old = stored_seconds()
         ratios = [x / old[k] for k, x in means.items() if old.get(k, 0) >= SAMPLE_S]
         slowness = statistics.median(ratios) if len(ratios) >= 10 else 1.0

@@ -44,7 +44,7 @@ def test_the_pipeline_has_the_loss_and_the_gradient_of_the_whole_model(
 
 @pytest.mark.parametrize(
     ("seconds", "verdict"),
-    [(0.98, "**Nothing beats bfloat16**"), (0.9, "faster than bfloat16: 8 bits.")],
+    [(0.98, "**Nothing beats bfloat16**"), (0.8, "faster than bfloat16: 8 bits.")],
 )
 def test_the_table_says_whether_anything_beats_bfloat16(load, seconds, verdict):
     main = load("__main__")

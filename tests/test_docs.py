@@ -17,6 +17,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import yaml
+from newcomer import environment
 
 from bagua_jax.experiments import config, studies
 from bagua_jax.experiments._catalog import fields
@@ -56,17 +57,21 @@ def test_the_first_example_of_a_page_runs_in_a_fresh_python(name, tmp_path):
     code = code.replace("steps(20_000)", "steps(2)").replace(
         "version < 100", "version < 1"
     )
-    unset = "JAX_NUM_CPU_DEVICES", "XLA_FLAGS"
-    env = {key: value for key, value in os.environ.items() if key not in unset}
     (tmp_path / "pasted.py").write_text(code, "utf-8")
     ran = subprocess.run(
         [sys.executable, "pasted.py"],
         cwd=tmp_path,
-        env=env | {"MPLBACKEND": "Agg"},
+        env=environment(gpus=1),
         capture_output=True,
         text=True,
     )
     assert ran.returncode == 0, ran.stderr[-2000:]
+
+
+def test_a_page_that_makes_cpu_devices_also_chooses_the_cpu():
+    """Otherwise its mesh takes the GPUs of a machine, and finds too few."""
+    pages = {k: x.lower() for k, x in PAGES.items() if "num_cpu_devices" in x.lower()}
+    assert pages and [k for k, x in pages.items() if "jax_platforms" not in x] == []
 
 
 def test_quoted_error_messages_exist():
@@ -108,7 +113,7 @@ def test_a_tutorial_prints_its_documented_output(name, tmp_path):
         ran = subprocess.run(
             [sys.executable, "-c", program],
             cwd=tmp_path,
-            env=os.environ | {"MPLBACKEND": "Agg"},
+            env=environment(gpus=2),
             capture_output=True,
             text=True,
         )

@@ -1,7 +1,8 @@
 """Test that every code block in the README works when a newcomer pastes it.
 
 - ``python`` blocks run separately, in a fresh process and an empty folder, with
-  warnings as errors.
+  warnings as errors, on a machine that seems to have a GPU. They must print the
+  ``text`` block that follows them.
 - ``bash`` and ``console`` blocks run line by line, in the order of the README, in one
   folder, with this environment's commands first on the path. Lines that set up a
   checkout (git, pip, make, ...) are not run but checked otherwise: see ``CHECKED``.
@@ -9,7 +10,6 @@
 - ``text`` blocks are output or drawings. No other language is allowed.
 """
 
-import os
 import re
 import shlex
 import shutil
@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+from newcomer import environment
 
 from bagua_jax.experiments import config
 
@@ -85,27 +86,19 @@ def of(*languages: str) -> list[Block]:
     return [block for block in BLOCKS if block.language in languages]
 
 
-def environment() -> dict[str, str]:
-    """Return a newcomer's environment, without variables of the tests or of JAX."""
-    ours = re.compile(r"(XLA|JAX|PYTHON|PYTEST|BAGUA)_?|NPROC$|VIRTUAL_ENV$")
-    env = {key: value for key, value in os.environ.items() if not ours.match(key)}
-    path = [str(Path(sys.executable).parent), env.get("PATH", "")]
-    return env | {"PATH": os.pathsep.join(path)}
-
-
-def run(command: list[str], folder: Path, where: str) -> None:
-    """Run a command of the README; show its output if it fails."""
+def run(command: list[str], folder: Path, where: str, gpus: int = 1) -> str:
+    """Run a command of the README, and return what it prints."""
     ran = subprocess.run(
         command,
         cwd=folder,
-        env=environment(),
+        env=environment(gpus),
         stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
+        capture_output=True,
         text=True,
         timeout=SECONDS,
     )
-    assert ran.returncode == 0, f"{where} fails:\n{ran.stdout}"
+    assert ran.returncode == 0, f"{where} fails:\n{ran.stdout}{ran.stderr}"
+    return ran.stdout
 
 
 # --- lines that set up a checkout: checked instead of run ---
@@ -204,25 +197,55 @@ def test_every_block_names_a_known_language():
     assert unknown == []
 
 
+def printed(code: str, folder: Path, gpus: int = 1) -> str:
+    (folder / "pasted.py").write_text(code, encoding="utf-8")
+    return run([sys.executable, "-W", "error", "pasted.py"], folder, code, gpus)
+
+
+def output_of(block: Block) -> str:
+    return next(x.text for x in of("text") if x.line > block.line)
+
+
 @pytest.mark.parametrize("block", of("python"), ids=lambda b: f"line{b.line}")
 def test_each_python_block_runs_as_a_standalone_script(block: Block, tmp_path: Path):
-    file = tmp_path / "pasted.py"
-    file.write_text(block.text, encoding="utf-8")
-    command = [sys.executable, "-W", "error", str(file)]
-    run(command, tmp_path, f"README.md:{block.line}")
+    assert printed(block.text, tmp_path) == output_of(block)
+
+
+def test_the_first_program_has_the_stated_results_with_the_exact_mean(tmp_path: Path):
+    block = of("python")[0]
+    exact = block.text.replace("bytegrad", "gradient_allreduce")
+    _, loss, sent, *_ = printed(exact, tmp_path, gpus=0).split()
+    assert loss == output_of(block).split()[1]
+    assert f"sends {sent} bytes" in README.read_text("utf-8")
+
+
+def test_the_first_program_uses_the_gpus_without_its_two_settings(tmp_path: Path):
+    block = of("python")[0]
+    code = re.sub("jax.config.update.*", "", block.text) + "print(mesh.size)"
+    _, loss, *_, devices = printed(code, tmp_path, gpus=3).split()
+    assert (loss, devices) == (output_of(block).split()[1], "3")
+
+
+def test_the_table_is_what_the_command_prints(tmp_path: Path):
+    """Another processor may round differently, and so classify some more images."""
+    said = run(["bagua-jax", "run", "digits", "--no-figures"], tmp_path, "run digits")
+    (table,) = (x.text for x in of("text") if "accuracy" in x.text)
+    row = r"^(\w+) +([\d.]+)% .*? ([\d.]+) +([\d.]+ kB) +([\d.]+)"
+    stated, found = (re.findall(row, text, re.M) for text in (table, said))
+    assert len(stated) == len(table.splitlines()) - 2
+    for (name, accuracy, loss, *sent), own in zip(stated, found, strict=True):
+        assert (name, *sent) == (own[0], *own[3:])
+        assert float(own[1]) == pytest.approx(float(accuracy), abs=0.6), name
+        assert float(own[2]) == pytest.approx(float(loss), rel=0.1), name
 
 
 def test_shell_blocks_run_in_order(tmp_path: Path):
+    for block in of("yaml"):
+        (tmp_path / "pasted.yaml").write_text(block.text, encoding="utf-8")
+        config.load(tmp_path / "pasted.yaml")
     for block in of("bash", "console"):
         for number, line in commands(block):
             run_or_check(line, tmp_path, f"README.md:{number}")
-
-
-@pytest.mark.parametrize("block", of("yaml"), ids=lambda b: f"line{b.line}")
-def test_each_yaml_block_loads_as_a_config(block: Block, tmp_path: Path):
-    file = tmp_path / "pasted.yaml"
-    file.write_text(block.text, encoding="utf-8")
-    config.load(file)
 
 
 # --- tests of the helpers above ---

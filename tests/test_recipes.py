@@ -150,19 +150,3 @@ def test_the_two_processes_recipe_prints_the_losses_of_the_plain_program(monkeyp
     losses = run(PAGE["plain"](text_of("two_processes")))
     line = f"loss {losses[0]:.3f}, then {losses[-1]:.3f}"
     assert all(line in text for text in said), said
-
-
-def test_the_first_readme_program_prints_its_documented_output(capsys):
-    """Run the README's first program, with and without its bagua_jax lines."""
-    page = (ROOT / "README.md").read_text(encoding="utf-8")
-    found = re.search(r"```python\n(.*?)```\n\n```text\n(.*?)```", page, re.S)
-    assert found
-    program, said = found.groups()
-    for text in (program, PAGE["plain"]('"""README."""\n' + program)):
-        exec(compile(text, "README.md", "exec"), {"__name__": "readme"})
-        printed = capsys.readouterr().out
-        assert printed and printed in said
-    exact = re.sub(r"blockwise\(.*\)", "bagua_jax.compressors.identity()", program)
-    exec(compile(exact, "README.md", "exec"), {"__name__": "readme"})
-    number = capsys.readouterr().out.splitlines()[-1].split()[0]
-    assert f"the workers send {number} bytes" in page

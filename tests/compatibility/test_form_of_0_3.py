@@ -137,8 +137,8 @@ def test_a_known_break_works_after_the_line_of_the_changelog(
     saving.use_remainders(True)
     with pytest.raises((ValueError, TypeError, AttributeError, AssertionError)):
         program(tmp_path / "before")
-    changelog = (Path(__file__).parents[2] / "CHANGELOG.md").read_text("utf-8")
-    exec(re.search(r"import bagua_jax; .*use_remainders\(False\)", changelog)[0], {})
+    page = (Path(__file__).parents[2] / "docs/upgrading.md").read_text("utf-8")
+    exec(re.search(r"import bagua_jax; .*use_remainders\(False\)", page)[0], {})
     program(tmp_path / "after")
 
 

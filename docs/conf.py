@@ -55,17 +55,18 @@ SIDEBAR = {
     "Train": "choose adopt local_training trainers per_worker model_state own_task "
     "sweeps errors own_algorithm theory",
     "Scale": "processes elastic asynchrony islands stores activations overlap wire "
-    "planning gpu_traffic",
-    "Reference": "algorithms compressors configs commands api glossary ../CHANGELOG "
-    "../CONTRIBUTING",
-    "Results": "gpt2 network_lab ../experiments/README",
+    "planning",
+    "Reference": "algorithms compressors configs commands api glossary",
+    "Project": "../experiments/README upgrading ../CHANGELOG ../CONTRIBUTING",
 }
 BELOW = {
     "docs/adopt": "other_systems",
     "docs/islands": "tutorials/islands",
-    "docs/network_lab": "../benchmarks/README",
+    "CONTRIBUTING": "benchmarks/README",
+    "benchmarks/README": "../docs/gpt2 ../docs/network_lab ../docs/gpu_traffic "
+    "../experiments/reproduce ../experiments/predictions ../experiments/studies",
     "docs/processes": "../SECURITY",
-    "experiments/README": "* findings/*",
+    "experiments/README": "what_if virtual_time findings/*",
 }
 
 myst_enable_extensions = ["colon_fence", "deflist", "dollarmath"]
@@ -178,6 +179,12 @@ def add_contents(app: object, name: str, source: list[str]) -> None:
         source[0] += "\n".join(["", "```{toctree}", ":hidden:", *lines, "```", ""])
 
 
+def link_algorithms(app: object, name: str, source: list[str]) -> None:
+    """Let names that link to an algorithm's file link to its API entry instead."""
+    link = r"\[`(\w+)`\]\(\.\./bagua_jax/algorithms/\w+\.py\)"
+    source[0] = re.sub(link, r"{obj}`~bagua_jax.algorithms.\1`", source[0])
+
+
 def add_protocol(app: object, name: str, source: list[str]) -> None:
     """Append the protocol of islands, which a private module describes, to the API."""
     if name == "docs/api":
@@ -200,4 +207,5 @@ def setup(app: object) -> None:
     app.connect("builder-inited", write_commands)
     app.connect("source-read", add_contents)
     app.connect("source-read", add_protocol)
+    app.connect("source-read", link_algorithms)
     app.connect("build-finished", finish)

@@ -10,8 +10,8 @@ after two thirds of the steps. The time to it is the number of steps, interpolat
 between evaluations, times the median step time.
 
 It needs tokenizers, the requirements of the network lab, and an idle machine. It writes
-its results and the table of docs/activations.md. Exits with status 77 if namespaces are
-not allowed.
+its results and the table of benchmarks/README.md. Exits with status 77 if namespaces
+are not allowed.
 """
 
 import argparse
@@ -30,9 +30,11 @@ from benchmarks.network.gpt2 import problem, report
 from benchmarks.network.versus_ddp import ROOT, keep
 
 RESULTS = ROOT / "benchmarks" / "results" / "stages.json"
-PAGE = ROOT / "docs" / "activations.md"
+PAGE = ROOT / "benchmarks" / "README.md"
 BATCHES, EPOCHS, EVALUATIONS = 16, 3, 12
-CLEAR = 0.95  # a time counts as shorter if it is at most this share of another
+# A time counts as shorter if it is at most this share of another. Step times of equal
+# messages differ by 4%, and a loss may cross the target a step earlier by chance.
+CLEAR = 0.9
 
 
 def measure(network: lab.Network, batches: int) -> dict:

@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from bagua_jax._internal.jaxprs.weighting import weighted
 from bagua_jax._internal.replication import (
     AxisName,
     axis_names,
@@ -58,7 +59,8 @@ def _sum_on_device(x: jax.Array, axis: str) -> jax.Array:
     # computes such a product element by element if a reduction follows it. So the sum
     # is written as a product instead.
     rows = lax.all_gather(x, axis)
-    return jnp.tensordot(jnp.ones(len(rows), x.dtype), rows, 1, precision="highest")
+    ones = weighted(jnp.ones(len(rows), x.dtype))
+    return jnp.tensordot(ones, rows, 1, precision="highest")
 
 
 def all_gather(x: jax.Array, axis: str, *, tiled: bool = False) -> jax.Array:

@@ -10,6 +10,7 @@ from jax import lax
 
 from bagua_jax._internal import link_notes, precision
 from bagua_jax._internal.fusion import materialize, zeros_after
+from bagua_jax._internal.jaxprs.weighting import is_weighted, weighted
 from bagua_jax._internal.replication import AxisName, axis_names, axis_size, peer_axis
 from bagua_jax.compressors import Compressor, Payload
 from bagua_jax.primitives.collectives import all_gather
@@ -123,9 +124,9 @@ def gathered_mean(
 
     def add(sender, total):
         payload = unpack_one(messages, sender)
-        if compressor.add is not None:
+        if compressor.add is not None and not is_weighted():
             return compressor.add(total, payload)
-        return total + compressor.decompress(payload, like)
+        return total + weighted(compressor.decompress(payload, like), sender)
 
     n = messages.shape[0]
     start = zeros_after(like.shape, like.dtype, messages)

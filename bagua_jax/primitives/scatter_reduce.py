@@ -15,6 +15,7 @@ from bagua_jax import resizing
 from bagua_jax._internal import link_notes, warning
 from bagua_jax._internal.cut_marks import mark
 from bagua_jax._internal.fusion import keep_apart, materialize, zeros_after
+from bagua_jax._internal.jaxprs.weighting import weighted
 from bagua_jax._internal.replication import (
     AxisName,
     axis_names,
@@ -185,7 +186,7 @@ def _scatter_reduce(x, compressor, errors, axis_name, key):
     if len(axis_names(axis_name)) == 1:
         nbytes = message[0].size * message.dtype.itemsize
         _warn_if_flat(n, total, x.dtype.itemsize, nbytes, compressor.facts.name)
-    mean = _mean_of_rows(decode(unpack(all_to_all(message, axis), like)))
+    mean = _mean_of_rows(weighted(decode(unpack(all_to_all(message, axis), like))))
     is_part = errors.owner is not None and errors.owner.shape == (length,) != (total,)
     if errors.owner is not None:
         owner = errors.owner
@@ -287,7 +288,7 @@ def ring_mean(
         return empty_like(x), error
     axis, padding = peer_axis(axis_name), compressor.facts.padding
     shard = node_shard(x, axis_name, "ring_mean", padding)
-    value = shard.value.astype(wide_dtype(x))
+    value = weighted(shard.value.astype(wide_dtype(x)), lax.axis_index(axis))
     if error is not None:
         value = value + shard.take(error)
     n, total = axis_size(axis), value.shape[0]

@@ -8,6 +8,7 @@ import optax
 
 from bagua_jax import branches, buckets
 from bagua_jax._internal import checks, restarts
+from bagua_jax._internal.local_steps import counts_per_round
 from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.algorithms import rates, weights
 from bagua_jax.entries import Sampling, algorithm
@@ -128,9 +129,10 @@ def slowmo(
             mean = weights.average(x, plan, axis_name)
             taken = warmup_steps + state.count
             rate = rates.at(learning_rate, taken)
-            decay = outer_momentum ** (1 / local_steps)
+            period = counts_per_round(local_steps)
+            decay = outer_momentum ** (1 / period)
             factor = restarts.momentum_factor(
-                learning_rate, taken, decay, since=local_steps, interval=local_steps
+                learning_rate, taken, decay, since=period, interval=period
             )
             move = optax.tree.sub(anchor, mean)
             decayed = optax.tree.scale(outer_momentum * factor, velocity)

@@ -79,7 +79,7 @@ class Clock(NamedTuple):
         chosen, host = run.algorithm, _host_of(facts, run, net)
         rng = np.random.default_rng(run.seed)
         # Draw step by step, so that runs of different lengths start with equal times.
-        compute = self.compute.sample(rng, (run.steps, run.workers)).T
+        compute = self.compute.sample(rng, (run.steps, run.taking)).T
         warm = min(facts["warmup_steps"], run.steps)
         ends = np.zeros(run.steps + 1)
         local = run.algorithm.arguments.get("local_steps", 1)

@@ -72,4 +72,6 @@ def network_between(
     """
     per_node = per_node or (run.per_node if run.per_node > 1 else None)
     options |= {"per_node": per_node, "places": run.places}
-    return network_of(name, run.workers, **options)
+    # A preset's links are all alike, so absent clients need none.
+    is_flat = name in network.PRESETS and per_node is None
+    return network_of(name, run.taking if is_flat else run.workers, **options)

@@ -1,5 +1,6 @@
 """SCAFFOLD: local steps with control variates, also for sampled workers."""
 
+import functools
 from typing import NamedTuple
 
 import jax
@@ -8,7 +9,8 @@ import optax
 
 from bagua_jax import branches, buckets, resizing
 from bagua_jax._internal import checks
-from bagua_jax.algorithms import weights
+from bagua_jax._internal.local_steps import counts_per_round
+from bagua_jax.algorithms import rates, weights
 from bagua_jax.entries import Sampling, algorithm
 from bagua_jax.primitives import AxisName
 
@@ -41,23 +43,27 @@ def scaffold(
     warmup_steps: int = 0,
     outer_learning_rate: float = 1.0,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
+    schedule: optax.Schedule | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Correct the drift of local steps with control variates (SCAFFOLD).
 
-    Each step sets :math:`y_i \leftarrow y_i + u_i - c_i + c`. After every H-th step:
+    Each step sets :math:`y_i \leftarrow y_i + u_i + s_t (c - c_i)`. After every H-th
+    step:
 
     .. math::
-        c_i \leftarrow c_i - c + \tfrac1H (y_i - x);\qquad
+        c_i \leftarrow c_i - c + \frac{y_i - x}{\sum_t s_t};\qquad
         c \leftarrow \tfrac1n \sum_j c_j;\qquad
         y_i, x \leftarrow x + \eta\, (\bar y - x)
 
     y_i is the model of worker i, and u_i is the update from its optimizer. x is the
     server's model. The *control* c_i is the worker's mean update in its last round.
-    With ``participation`` in a config, the mean model is that of the round's workers,
-    and c stays the mean of all n controls.
+    s_t is ``schedule``, or 1. With ``participation`` in a config, the mean model is
+    that of the cohort, and c stays the mean of all n controls.
 
     Args:
         outer_learning_rate: eta > 0, the paper's global step size.
+        schedule: the learning rate of the preceding optimizer, if it changes. A config
+            passes it by itself.
 
     Returns:
         All workers must start from equal params.
@@ -79,10 +85,9 @@ def scaffold(
         for half the bytes.
 
     Differences from the paper:
-        After SGD at a constant rate this is Algorithm 1 with option II, from controls
-        of 0. Controls are in units of updates, the paper's times minus the learning
-        rate. So any optimizer may come before it; but when the rate falls, a control is
-        too large until the end of its worker's next round.
+        After SGD this is Algorithm 1 with option II, from controls of 0. Controls are
+        in units of updates, so any optimizer may come before it. They are the paper's
+        times minus the constant learning rate, or with ``schedule`` times -1.
 
     References:
         Karimireddy et al., `SCAFFOLD: Stochastic Controlled Averaging for Federated
@@ -106,10 +111,18 @@ def scaffold(
         zeros = optax.tree.zeros_like(x), optax.tree.zeros_like(x)
         return ScaffoldState(jnp.zeros([], jnp.int32), x, *zeros)
 
-    def end_round(y, x, c_i, c):
-        c_i = jax.tree.map(
-            lambda c_i, c, y, x: c_i - c + (y - x) / local_steps, c_i, c, y, x
-        )
+    def rate(count):
+        return 1 if schedule is None else schedule(warmup_steps + count)
+
+    def end_round(count, y, x, c_i, c):
+        def control(c_i, c, y, x):
+            if schedule is None:
+                return c_i - c + (y - x) / local_steps
+            counts = count - jnp.arange(counts_per_round(local_steps))
+            total = (jax.vmap(rate)(counts).mean() * local_steps).astype(x.dtype)
+            return jnp.where(total == 0, c_i, c_i - c + rates.divide(y - x, total))
+
+        c_i = jax.tree.map(control, c_i, c, y, x)
         sent = optax.tree.sub(y, x), c_i
         plan = buckets.plan(sent, bucket_bytes, axis_name)
         move, c = weights.average(sent, plan, axis_name)
@@ -118,8 +131,12 @@ def scaffold(
 
     def step(y, state, plan):
         count, x, c_i, c = state
-        y = jax.tree.map(lambda y, c_i, c: y + (c - c_i), y, c_i, c)
-        y, *rest = weights.every_h_steps(end_round, count, local_steps, y, x, c_i, c)
+        s = rate(count)
+        y = jax.tree.map(
+            lambda y, c_i, c: y + (s * (c - c_i)).astype(y.dtype), y, c_i, c
+        )
+        end = functools.partial(end_round, count)
+        y, *rest = weights.every_h_steps(end, count, local_steps, y, x, c_i, c)
         return y, ScaffoldState(branches.increment(count), *rest)
 
     return weights.transform(caller, init, step, axis_name, bucket_bytes, warmup_steps)

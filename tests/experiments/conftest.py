@@ -1,16 +1,19 @@
 """Small experiments, run through the command line in this process."""
 
+import importlib
 import json
+import sys
 import textwrap
 from pathlib import Path
 
 import pytest
 import yaml
 
+from bagua_jax.algorithms import REGISTRY
 from bagua_jax.experiments._reports import report
 from bagua_jax.experiments.cli import main
 from bagua_jax.experiments.runs._files import checkpoint
-from bagua_jax.experiments.runs._training import train
+from bagua_jax.experiments.runs._training import loop
 
 SMALL = {
     "experiment": "small",
@@ -37,7 +40,10 @@ class Lab:
 
     def config(self, **changes) -> str:
         path = self.root / "config.yaml"
-        path.write_text(yaml.safe_dump(SMALL | changes, sort_keys=False))
+        fields = SMALL | changes
+        if changes.keys() & {"rounds", "epochs"} and "steps" not in changes:
+            del fields["steps"]
+        path.write_text(yaml.safe_dump(fields, sort_keys=False))
         return str(path)
 
     def text(self, text: str) -> str:
@@ -83,11 +89,22 @@ class Lab:
 
 
 @pytest.fixture
+def plain(monkeypatch):
+    """Return the runner's oracle, and let configs name it and ``own_federated``."""
+    monkeypatch.syspath_prepend(Path(__file__).parent)
+    before = dict(REGISTRY)
+    yield importlib.import_module("plain_trainer")
+    sys.modules.pop("own_federated", None)
+    for name in REGISTRY.keys() - before:
+        del REGISTRY[name]
+
+
+@pytest.fixture
 def lab(tmp_path, capsys, monkeypatch, devices) -> Lab:
     del devices  # JAX has already started, so commands cannot change the device count
     own, figures = Lab(tmp_path, capsys), report._draw_figures
     # Make records independent of the machine's speed.
-    monkeypatch.setattr(train, "_WRITE_EVERY_S", 1e9)
+    monkeypatch.setattr(loop, "_WRITE_EVERY_S", 1e9)
     monkeypatch.setattr(
         report, "_draw_figures", lambda *a: figures(*a) if own.draws else []
     )

@@ -9,9 +9,9 @@ import pytest
 from oracles import Oracle, scaffnew, scaffold, trajectory
 
 from bagua_jax.experiments import load, tasks
+from bagua_jax.experiments._data import cohorts
 from bagua_jax.experiments.config._baselines import BASELINES
 from bagua_jax.experiments.runs._files import checkpoint
-from bagua_jax.experiments.runs._training import participation
 
 N, RATE, H, STEPS, SEED = 6, 0.1, 10, 40, 1
 COMMON = {
@@ -85,7 +85,7 @@ def test_the_printed_line_runs_the_method_of_the_paper(lab, name):
     status, _, complaint = lab.run(algorithms=[line], seed=SEED, **COMMON | sampled)
     assert status == 0, complaint
     (found,) = load(lab.root / "runs")
-    assert_equals(PAPERS[name](lambda k: participation.of_round(found.run, k)), found)
+    assert_equals(PAPERS[name](lambda k: cohorts.of_round(found.run, k)), found)
 
 
 def test_each_seed_of_a_sweep_has_its_own_coin(lab):

@@ -19,7 +19,7 @@ from bagua_jax import algorithms
 from bagua_jax.experiments import cli, config, tasks
 from bagua_jax.experiments._catalog import lists, manual, stored_lists
 from bagua_jax.experiments.runs._files import checkpoint, integrity
-from bagua_jax.experiments.runs._training import progress, train
+from bagua_jax.experiments.runs._training import loop, progress
 
 
 def python(*argv: str, cwd, **env: str) -> subprocess.CompletedProcess:
@@ -374,7 +374,7 @@ def test_an_interrupt_explains_how_to_resume(lab, monkeypatch):
     def interrupt(*args, **kwargs):
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(train, "build", interrupt)
+    monkeypatch.setattr(loop, "build", interrupt)
     status, _, err = lab.run()
     assert status == 1 and "same command continues" in err
 
@@ -389,12 +389,12 @@ def test_ctrl_c_checkpoints_the_current_step_before_exiting(lab, monkeypatch):
         if what == "step" and details[-1] == 7:
             os.kill(os.getpid(), signal.SIGINT)
 
-    beat = train.beat
-    monkeypatch.setattr(train, "beat", strike)
+    beat = loop.beat
+    monkeypatch.setattr(loop, "beat", strike)
     status, _, err = lab.run(**rare)
     assert status == 1 and "same command continues" in err
     assert checkpoint.newest(lab.folder() / "checkpoints")[0] == 7
-    monkeypatch.setattr(train, "beat", beat)
+    monkeypatch.setattr(loop, "beat", beat)
     assert lab.run(**rare)[0] == 0
     assert lab.lines() == lab.lines(output="whole")
     signal.signal(signal.SIGINT, before)

@@ -17,7 +17,7 @@ from jax.sharding import PartitionSpec as P
 from bagua_jax import Workers
 from bagua_jax.experiments.config.messages import RunError
 from bagua_jax.experiments.runs._files import checkpoint
-from bagua_jax.experiments.runs._training import program, train
+from bagua_jax.experiments.runs._training import loop, program
 from bagua_jax.experiments.tasks import TASKS
 from bagua_jax.experiments.tasks.data import Shards
 
@@ -167,15 +167,15 @@ def test_a_replica_that_drifts_is_named():
         return program.Program(workers, state, None, check, None, False)
 
     sound = {"shared": jax.device_put(same, sharding), "own": own}
-    train._require_equal_replicas(5, made(sound), sound)
+    loop._require_equal_replicas(5, made(sound), sound)
     state = {"shared": drifted, "own": own}
     with pytest.raises(RunError, match="at step 5: worker 2 differ from the other 3"):
-        train._require_equal_replicas(5, made(state), state)
+        loop._require_equal_replicas(5, made(state), state)
 
 
 def test_replicas_are_compared_at_the_configured_interval(lab, monkeypatch):
     seen = []
-    monkeypatch.setattr(train, "_require_equal_replicas", lambda s, *_: seen.append(s))
+    monkeypatch.setattr(loop, "_require_equal_replicas", lambda s, *_: seen.append(s))
     lab.run("--check-replicas-every", "5")
     lab.run("--check-replicas-every", "5", "--where", "simulate")
     assert seen == [5, 10]

@@ -10,9 +10,11 @@ from oracles import scaffold, trajectory
 from bagua_jax import virtual
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.experiments import config, load, tasks
+from bagua_jax.experiments._data import cohorts
 from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments.config._participation import period
 from bagua_jax.experiments.runs._files import checkpoint
-from bagua_jax.experiments.runs._training import participation, stepping
+from bagua_jax.experiments.runs._training import stepping
 
 N, M, H, RATE, STEPS = 6, 2, 3, 0.3, 12
 SAMPLED = {
@@ -33,8 +35,8 @@ def trained(lab, algorithm, output="runs", **changes):
     )
     assert status == 0, complaint
     (found,) = load(lab.folder(algorithm["name"], output))
-    rounds = range(STEPS // participation.period(found.run))
-    mask = [np.isin(range(N), participation.of_round(found.run, k)) for k in rounds]
+    rounds = range(STEPS // period(found.run))
+    mask = [np.isin(range(N), cohorts.of_round(found.run, k)) for k in rounds]
     return checkpoint.newest(found.folder / "checkpoints")[1], np.transpose(mask)
 
 
@@ -62,7 +64,7 @@ def test_fedavgm_equals_the_simulation_with_clocks(
     table = virtual.turns(virtual.participation(np.ones((N, STEPS)), mask))
     server = optax.sgd(1.0, 0.9, nesterov=True)
     due = virtual.simulate(table, local, params=jnp.zeros(32), server=server).params
-    np.testing.assert_allclose(state[".params"], np.tile(due, (N, 1)), atol=1e-5)
+    np.testing.assert_allclose(state[".params"], due, atol=1e-5)
 
 
 def test_diana_keeps_the_mean_of_all_trackers(lab, problem):
@@ -82,7 +84,7 @@ def test_scaffold_equals_its_paper(lab, problem):
     state, mask = trained(lab, own)
     paper, (h, b) = scaffold.oracle(RATE, H, 1.5, lambda k: mask[:, k]), problem
     due = trajectory(paper, np.zeros((N, 32)), lambda x, t: h * (x - b), STEPS)
-    np.testing.assert_allclose(state[".params"], due[-1], rtol=1e-11)
+    np.testing.assert_allclose(state[".params"], due[-1][0], rtol=1e-11)
     for link in ("uplink", "downlink"):  # a model and a control
         sent = lab.summary("scaffold")[f"{link}_bytes_per_worker"]
         assert sent == pytest.approx(2 * 32 * 8 / H * M / N)

@@ -8,7 +8,7 @@ import pytest
 
 from bagua_jax.experiments import config, load, tasks
 from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs._training import batched, train
+from bagua_jax.experiments.runs._training import batched, loop
 
 SMALL = {
     "where": "simulate",
@@ -64,7 +64,7 @@ def test_a_batched_run_matches_the_same_run_trained_alone(lab, algorithm):
 
 def test_interrupted_batched_runs_resume(lab, monkeypatch):
     assert sweep(lab, "whole")[0] == 0
-    gather, calls = train._gather, []
+    gather, calls = loop._gather, []
 
     def interrupted(*args):
         calls.append(args)
@@ -73,7 +73,7 @@ def test_interrupted_batched_runs_resume(lab, monkeypatch):
         return gather(*args)
 
     with monkeypatch.context() as patch:
-        patch.setattr(train, "_gather", interrupted)
+        patch.setattr(loop, "_gather", interrupted)
         assert sweep(lab, "cut")[0] == 1
     assert not [*(lab.root / "cut").rglob("summary.json")]
     status, out = sweep(lab, "cut")

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from bagua_jax.experiments.runs._files import checkpoint
-from bagua_jax.experiments.runs._training import stepping, train
+from bagua_jax.experiments.runs._training import loop, stepping
 from bagua_jax.experiments.tasks import Shards
 
 LONG = {"where": "simulate", "steps": 60, "eval_every": 25, "checkpoint_every": 50}
@@ -22,7 +22,7 @@ def test_data_on_the_device_give_the_steps_of_batches_from_the_host(
     monkeypatch.setattr(stepping.Many, "take", lambda *x: calls.append(1) or take(*x))
     common = LONG | {"batch_size": batch_size, "algorithms": [DIANA]}
     assert lab.run(**common)[0] == 0
-    monkeypatch.setattr(stepping, "_MAX_DATA_BYTES", 0)
+    monkeypatch.setattr(stepping, "choose", stepping.Single)
     many = len(calls)
     assert lab.run(output="host", **common)[0] == 0
     assert many and len(calls) == many
@@ -41,7 +41,7 @@ def test_ctrl_c_ends_a_call_and_the_run_continues_bit_for_bit(lab, monkeypatch):
 
     with monkeypatch.context() as patch:
         patch.setattr(stepping, "_CALL_S", 0)  # as if each step took long
-        patch.setattr(train, "beat", strike)
+        patch.setattr(loop, "beat", strike)
         assert lab.run(**LONG)[0] == 1
     signal.signal(signal.SIGINT, before)
     assert checkpoint.newest(lab.folder() / "checkpoints")[0] == 7
@@ -51,14 +51,25 @@ def test_ctrl_c_ends_a_call_and_the_run_continues_bit_for_bit(lab, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("every", "seconds", "saved"),
-    [(50, 1e9, [60]), (50, 0, [60, 50]), (40, 1e9, [60, 40])],
+    ("every", "seconds", "factor", "saved"),
+    [
+        (None, 1e9, 0, [160]),
+        (None, 0, 0, [160, 150, 100, 50]),
+        (None, 0, 1e12, [160, 50]),  # as if saving were slow
+        (50, 1e9, 1e12, [160, 150, 100, 50]),
+    ],
 )
 def test_only_the_default_interval_of_checkpoints_yields_to_the_clock(
-    lab, monkeypatch, every, seconds, saved
+    lab, monkeypatch, every, seconds, factor, saved
 ):
-    monkeypatch.setattr(train, "_SAVE_EVERY_S", seconds)
-    assert lab.run(**LONG | {"checkpoint_every": every})[0] == 0
+    monkeypatch.setattr(loop, "_SAVE_EVERY_S", seconds)
+    monkeypatch.setattr(loop, "_SAVE_FACTOR", factor)
+    path = lab.text(
+        "{experiment: small, task: quadratic, algorithms: [gradient_allreduce]}"
+    )
+    flags = f"--steps 160 --keep-checkpoints 9 --output {lab.root / 'runs'}".split()
+    flags += ["--checkpoint-every", str(every)] if every else []
+    assert lab.main("run", path, *flags)[0] == 0
     assert checkpoint.complete_steps(lab.folder() / "checkpoints") == saved
 
 

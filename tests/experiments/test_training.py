@@ -13,7 +13,7 @@ import bagua_jax
 from bagua_jax import Workers
 from bagua_jax.experiments import config, tasks
 from bagua_jax.experiments.config import ConfigError, catalog, optimizers
-from bagua_jax.experiments.runs._training import program, train
+from bagua_jax.experiments.runs._training import member, program, train
 from bagua_jax.experiments.tasks.data import Shards, shard
 
 N, STEPS, BATCH = 3, 5, 8
@@ -97,7 +97,7 @@ def test_advice_on_a_diverged_run_points_out_a_learning_rate_near_zero():
     for rate in (0.1, ends):
         algorithm = {"name": "slowmo", "learning_rate": rate, "local_steps": 2}
         run = resolved([algorithm], {"learning_rate": rate})
-        advice[rate] = [train._divergence_advice(run, step) for step in (15, 23)]
+        advice[rate] = [member._divergence_advice(run, step) for step in (15, 23)]
     plain = "Lower the learning rate, or compress less."
     assert advice[0.1] == [plain, plain]
     assert advice[ends][0] == plain

@@ -127,21 +127,8 @@ def main(command: AsyncCommand) -> int:
     from bagua_jax.experiments import tasks
     from bagua_jax.experiments.config import catalog
     from bagua_jax.experiments.runs._training import asynchronous as runs
+    from bagua_jax.experiments.runs._training import checks
 
-    if config.start_from:
-        raise ConfigError("start_from: works only with `bagua-jax run` and `sweep`.")
-    if config.resume_from:
-        raise ConfigError(
-            "resume_from: works only with `bagua-jax run`; a worker of `async` resumes "
-            "from its own checkpoint."
-        )
-    if config.compute == "float64":
-        raise ConfigError("compute: workers of `async` need float32 or bfloat16.")
-    if config.per_node > 1:
-        raise ConfigError(
-            "per_node: works only with `bagua-jax run`, because workers of `async` are "
-            f"not grouped into nodes; got {config.per_node}."
-        )
     chosen = catalog.resolve(config)
     if command.addresses:
         raise ConfigError(
@@ -157,11 +144,8 @@ def main(command: AsyncCommand) -> int:
     for run in chosen:
         runs.require_suitable(run, _make_setting(command))
     task, data = tasks.with_data(config.task, config.seed, config.workers)
-    shards = tasks.Shards.deal(
-        data, config.workers, config.sharding, config.samples, config.seed
-    )
-    tasks.try_out(task, shards, data.test)
     console = base.console()
+    checks.try_out(chosen, task, data, console.print)
     failed = False
     for run in chosen:
         folder = _run_folder(run, command)

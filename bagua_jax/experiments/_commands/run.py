@@ -51,24 +51,29 @@ def main(command: RunCommand) -> int:
         from bagua_jax.experiments._reports import clock
 
         flags = command.clock, command.network, command.gradient_seconds
-        timed = clock.from_flags(*flags, config.workers)
+        is_file = Path(command.network or command.clock.rpartition(":")[0]).is_file()
+        timed = clock.from_flags(*flags, config.workers if is_file else config.taking)
     if command.check:
         return _check_and_list_runs(config)
 
     from bagua_jax import processes
     from bagua_jax.experiments.config import catalog
     from bagua_jax.experiments.runs._processes import supervise
-    from bagua_jax.experiments.runs._training import devices, program, progress, train
-    from bagua_jax.experiments.tasks import Shards, try_out, with_data
+    from bagua_jax.experiments.runs._training import (
+        checks,
+        devices,
+        program,
+        progress,
+        train,
+    )
+    from bagua_jax.experiments.tasks import with_data
 
     devices.prepare(config)
     console = base.console(quiet=not processes.is_first())
     runs = catalog.resolve(config)
     task, data = with_data(config.task, config.seed, config.workers)
-    shards = Shards.deal(
-        data, config.workers, config.sharding, config.samples, config.seed
-    )
-    eval_metrics = try_out(task, shards, data.test)
+    notes: list[str] = []
+    eval_metrics = checks.try_out(runs, task, data, notes.append)
 
     stated = [claims.parse(text) for text in config.claims]
     for run in runs if stated else ():
@@ -78,6 +83,8 @@ def main(command: RunCommand) -> int:
     processes.from_first(lambda: require_writable(folder), RunError)
 
     console.print(title := headline(config, task.title))
+    for note in notes:
+        console.print(note, soft_wrap=True)
     if config.sweep:
         console.print(
             "`run` leaves out the config's `sweep:` section. For that, use "
@@ -140,15 +147,14 @@ def main(command: RunCommand) -> int:
 
 
 def _check_and_list_runs(config: ExperimentConfig) -> int:
-    """Check config and flags, and list the run folders. Custom tasks are not loaded."""
-    from bagua_jax.experiments import tasks
-    from bagua_jax.experiments.config import catalog, names
+    """Check config and flags, and list the run folders."""
+    from bagua_jax.experiments.config import catalog
     from bagua_jax.experiments.runs._files import folders
+    from bagua_jax.experiments.runs._training import checks
 
     runs = catalog.resolve(config)
-    if not names.is_own(config.task):
-        tasks.load(config.task)
     console = base.console()
+    checks.without_training(runs, console.print)
     for run in map(folders.find, runs):
         state = "finished" if (run.folder / "summary.json").exists() else "to run"
         console.print(f"{run.folder}: {state}", soft_wrap=True)
@@ -164,6 +170,8 @@ def headline(config: ExperimentConfig, title: str) -> str:
     """
     import jax
 
+    from bagua_jax.experiments.runs._training import devices
+
     machine = processor()
     n, device = config.workers, jax.devices()[0]
     workers = "1 worker" if n == 1 else f"{n} workers"
@@ -176,7 +184,8 @@ def headline(config: ExperimentConfig, title: str) -> str:
         place = f"{workers} on host devices"
         place += " of one machine" if config.where == "devices" else ""
     else:
-        place = f"{workers} on {n} x {device.device_kind}"
+        used = n // devices.make_workers(config).per_device
+        place = f"{workers} on {used} x {device.device_kind}"
     if config.where == "processes":
         place += f" in {jax.process_count()} processes"
     return f"{config.experiment}: {title}, {place} ({machine})"

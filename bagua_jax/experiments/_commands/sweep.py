@@ -92,7 +92,8 @@ def main(command: SweepCommand) -> int:
 
     from bagua_jax.experiments import tasks
     from bagua_jax.experiments._reports import sweep as tables
-    from bagua_jax.experiments.config import catalog, names
+    from bagua_jax.experiments.config import catalog
+    from bagua_jax.experiments.runs._training import checks
 
     found: dict[Path, Run] = {}
     tried: set[str] = set()
@@ -123,8 +124,7 @@ def main(command: SweepCommand) -> int:
     )
     folder = Path(config.output) / config.experiment
     if command.check:
-        if not names.is_own(config.task):
-            tasks.load(config.task)
+        checks.without_training(runs, console.print)
         for place, name in _display_names(runs).items():
             state = "finished" if (place / SUMMARY).exists() else "to run"
             console.print(f"{name}: {state}", soft_wrap=True)
@@ -279,7 +279,7 @@ def _replace_old_runs(
 
 def _train_runs(runs: Sequence[Run], load: "Load", console) -> list[str]:
     """Train runs, several at once if possible; return a line for each failure."""
-    from bagua_jax.experiments.runs._training import batched
+    from bagua_jax.experiments.runs._training import batched, checks
     from bagua_jax.experiments.runs._training.progress import duration
 
     kinds: dict[str, list[Run]] = {}
@@ -291,8 +291,8 @@ def _train_runs(runs: Sequence[Run], load: "Load", console) -> list[str]:
             failures += [end] if isinstance(end, str) else []
         else:
             kinds.setdefault(batched.kind(run), []).append(run)
-    for run, *_ in [*kinds.values()][:1]:  # report mistakes in the task once
-        _try_out(run, load(run.task))
+    if firsts := [own[0] for own in kinds.values()]:  # report mistakes once
+        checks.try_out_settings(firsts, load(firsts[0].task), console.print)
     begun, done, names = time.monotonic(), 0, _display_names(runs)
     for own in kinds.values():
         for ended in _train_batched(own, load(own[0].task), console):
@@ -313,15 +313,6 @@ def _train_runs(runs: Sequence[Run], load: "Load", console) -> list[str]:
                 seconds = (time.monotonic() - begun) / done * left
                 console.print(f"{duration(seconds)} left for all", soft_wrap=True)
     return failures
-
-
-def _try_out(run: Run, task: "Task") -> None:
-    from bagua_jax.experiments import tasks
-
-    data = tasks.data_of(task, run.seed, run.workers)
-    size = len(data.labels) // run.workers if run.samples == "full" else run.batch_size
-    size = max(1, min(int(size), len(data.labels)))
-    tasks.try_out(task, tasks.Shards.deal(data, 1, "iid", size, run.seed), data.test)
 
 
 def _train_batched(

@@ -9,6 +9,7 @@ import numpy as np
 
 from bagua_jax import Workers, planning
 from bagua_jax.experiments import tasks
+from bagua_jax.experiments._data.feed import feed
 from bagua_jax.experiments.config import ExperimentConfig, Run, catalog
 from bagua_jax.experiments.config.messages import (
     ConfigError,
@@ -101,8 +102,13 @@ def lower_each(
     runs = catalog.resolve(dataclasses.replace(config, workers=place.peers, per_node=1))
     task, data = tasks.with_data(config.task, config.seed, place.workers)
     params = jax.eval_shape(task.init, jax.random.key(config.seed))
-    each = len(data.labels) // place.workers
-    shape = (place.workers, each if config.samples == "full" else config.samples)
+    size = config.samples
+    if size == "full":
+        there = dataclasses.replace(
+            config, workers=place.workers, per_node=1, placement=""
+        )
+        size = feed(there, data).batch_size
+    shape = place.workers, size
     batch = jax.tree.map(
         lambda x: jax.ShapeDtypeStruct((*shape, *x.shape[1:]), x.dtype), data.train
     )

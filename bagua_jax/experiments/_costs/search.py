@@ -19,11 +19,13 @@ import jax
 import numpy as np
 
 from bagua_jax import Workers, network, topologies, wire
+from bagua_jax._internal.jaxprs import seeded
 from bagua_jax.averaging import Plan
 from bagua_jax.compressors import Compressor
 from bagua_jax.experiments._catalog import survey
 from bagua_jax.experiments._costs import baseline
-from bagua_jax.experiments._reports import hosts, traffic
+from bagua_jax.experiments._data.feed import feed
+from bagua_jax.experiments._reports import direction, hosts, traffic
 from bagua_jax.experiments._reports.aligned import reached
 from bagua_jax.experiments._reports.clock import OVERLAPPING, Clock
 from bagua_jax.experiments.config import ExperimentConfig, Run, catalog, sweep
@@ -31,7 +33,7 @@ from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs._training import background
 from bagua_jax.experiments.runs._training.program import build, gradient, wire_facts
 from bagua_jax.experiments.runs.finished import Finished
-from bagua_jax.experiments.tasks import Data, Shards, Task
+from bagua_jax.experiments.tasks import Data, Task
 from bagua_jax.network import Network
 from bagua_jax.theory import scaling
 
@@ -172,7 +174,7 @@ def measured(task: Task, data: Data, count: Count) -> Price:
 
 
 def _measure_step_seconds(run: Run, task: Task, data: Data, repeats: int = 7) -> float:
-    shards = Shards.deal(data, run.workers, run.sharding, run.samples, run.seed)
+    shards = feed(run, data)
     workers = Workers.devices(run.shape)
     batch = workers.stack(shards.batch(0, workers.own))
     program = build(run, task, workers, shards.batch(0, workers.own))
@@ -190,10 +192,10 @@ def _measure_step_seconds(run: Run, task: Task, data: Data, repeats: int = 7) ->
 
 def time_gradient(run: Run, task: Task, data: Data, repeats: int = 20) -> float:
     """Measure the time of one worker's gradient on this machine, in seconds."""
-    shards = Shards.deal(data, run.workers, run.sharding, run.samples, run.seed)
+    shards = feed(run, data)
     batch = jax.tree.map(lambda x: x[0], shards.batch(0))
     grad_fn = jax.jit(gradient(run, task, jax.value_and_grad))
-    params, seconds = jax.jit(task.init)(jax.random.key(run.seed)), []
+    params, seconds = seeded.call(task.init, jax.random.key(run.seed)), []
     for _ in range(1 + repeats):
         begin = time.perf_counter()
         jax.block_until_ready(grad_fn(params, batch))
@@ -473,7 +475,7 @@ def metric_of(trial: Finished) -> str:
 
 def _as_score(trial: Finished, value: float) -> float:
     """Return the value with the sign that makes larger values better."""
-    return value if "accuracy" in metric_of(trial) else -value
+    return direction.sign(metric_of(trial)) * value
 
 
 def _score_trials(own: Candidate, trials: list[Finished], target: float) -> Scored:

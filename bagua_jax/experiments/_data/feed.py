@@ -145,13 +145,13 @@ def _of_equal_shards(run: Conditions, data: Data, order_matters: bool) -> Feed:
     members, sizes = [*shards.members], np.full(run.workers, shards.members.shape[1])
     if size == sizes[0] and not is_balanced:
         if run.samples == "full" or not order_matters:
-            return Feed(run, data.train, members, sizes, size, None)
+            return Feed(run, shards.train, members, sizes, size, None)
         shards = Shards.seeded(*shards[:3], run.seed)
     draw: Any = lambda step, clients: shards.indices(step)[clients]  # noqa: E731
     if run.is_sampled and not is_balanced and sizes.sum() > _MAX_SHARED:
         # The same batches, without an order for each absent client.
         draw = _cycling(run, members, size, sizes // size * size)
-    return Feed(run, data.train, members, sizes, size, draw)
+    return Feed(run, shards.train, members, sizes, size, draw)
 
 
 def _cycling(

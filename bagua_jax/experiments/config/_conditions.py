@@ -49,10 +49,10 @@ class Conditions:
             workers.
         per_node: Workers per node. Workers of one node average in full precision, and
             the algorithm communicates between nodes.
-        where: How the workers run: `simulate` all on one device, or one per device,
+        where: How the workers run: `simulate` all on one device, or on several devices,
             either in this process (`devices`) or in several (`processes`, started
-            by `bagua-jax launch`, mpiexec or srun). Without a GPU, devices are CPU
-            threads.
+            by `bagua-jax launch`, mpiexec or srun). With fewer GPUs than workers, each
+            GPU has several. Without a GPU, devices are CPU threads.
         placement: Device of each worker, such as 0,3,1,2, for devices whose links
             differ. `bagua-jax tune` finds a good order. By default worker i is on
             device i.

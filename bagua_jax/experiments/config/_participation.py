@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 from bagua_jax.experiments.config.messages import ConfigError, quote
 
 _TEXT = re.compile(r"(?:(sampled|cyclic)\()?(\d+|\d*\.\d+|[\d.]+e-\d+)(%?)(?(1)\))")
+_WITH_EPOCHS = "local_sgd, diloco, slowmo or scaffold"
 
 
 class Participation(NamedTuple):
@@ -59,38 +60,61 @@ def require_everyone(config: Any, command: str) -> None:
         )
 
 
+def require_rounds(algorithm: Any, entry: Any, known: Any, given: Any) -> None:
+    """Refuse an algorithm for ``local_epochs``, by its known and given arguments."""
+    if entry.placement != "weight" or "local_steps" not in known:
+        raise ConfigError(
+            f"local_epochs: {algorithm.name} does not exchange models after local "
+            f"steps of an optimizer. Use {_WITH_EPOCHS}; or remove local_epochs, and "
+            "clients may still differ in size."
+        )
+    if given.get("local_steps", 1) != 1:
+        raise ConfigError(
+            f"algorithms.{algorithm.label}.local_steps: local_epochs sets the steps of "
+            f"each client; got {quote(given['local_steps'])}. Remove one of the two."
+        )
+
+
 def require_suitable(run: Any, entry: Any) -> None:
-    """Refuse a run whose workers cannot be sampled.
+    """Refuse a run whose workers cannot be a server's clients.
 
     Args:
-        run: a run with ``participation``.
+        run: a run with ``participation`` or ``local_epochs``.
         entry: the entry of its algorithm.
 
     Raises:
         ConfigError: with the reason.
     """
     name, arguments = run.algorithm.name, run.algorithm.arguments
+    field = field_of(run)
     if entry.sampling is None:
         why = "its state and its update assume that every worker is in every exchange"
         if entry.family == "gossip":
             why = "its workers mix with fixed neighbours, and no server samples them"
         cure = "Use gradient_allreduce, compressed_mean, diana, local_sgd or diloco."
+        cure = f"Use {_WITH_EPOCHS}." if run.local_epochs else cure
         if ":" in name:
             cure = "If it is, say so with @algorithm(..., sampling=Sampling(...))."
         raise ConfigError(
-            f"participation: {name} is not defined for sampled workers: {why}. {cure}"
+            f"{field}: {name} is not defined for a server's clients: {why}. {cure}"
         )
-    has_rounds = arguments.get("local_steps", 1) > 1
+    has_rounds = period(run) > 1 or run.local_epochs
     reasons = dict.fromkeys(entry.sampling.unless, "needs every worker in every round")
     if has_rounds:
         reasons["warmup_steps"] = "exchanges inside of rounds"
     for argument, why in reasons.items():
         if arguments.get(argument):
             raise ConfigError(
-                f"participation: {name} with {argument} {why}. Remove one of the two."
+                f"{field}: {name} with {argument} {why}. Remove one of the two."
             )
+    is_robust = arguments.get("aggregator") or name == "sparse_loco"
+    if run.local_epochs and run.weighting != "equal" and is_robust:
+        raise ConfigError(
+            f"local_epochs: {name} combines the clients by an aggregator, which their "
+            "sizes cannot weight. Write weighting: equal."
+        )
     if has_rounds and run.on_nan == "skip":
         raise ConfigError(
-            "participation: with on_nan: skip, a skipped step would move the exchange "
+            f"{field}: with on_nan: skip, a skipped step would move the exchange "
             f"of {name} into the next round. Use on_nan: stop."
         )

@@ -98,6 +98,10 @@ def written_out(algorithm: AlgorithmConfig, config: ExperimentConfig) -> Run:
     It raises the same errors as :func:`resolve`, but does not build the transform.
     """
     algorithm = _resolve_algorithm(algorithm, config)
+    if config.epochs:
+        from bagua_jax.experiments._data.lengths import steps_of  # it needs the task
+
+        config = dataclasses.replace(config, steps=steps_of(config), epochs=None)
     used = algorithm.optimizer or config.optimizer
     return config.run(
         algorithm, used if uses_optimizer(algorithm) else OptimizerConfig()
@@ -128,24 +132,40 @@ def try_out(run: Run) -> None:
     """
     if run.resume_from:  # its schedules and rounds also count its ancestor's steps
         run = dataclasses.replace(run, steps=max(run.steps, 2**30))
-    if run.is_sampled:
+    if run._has_server:
         _participation.require_suitable(run, entry(run.algorithm.name))
         _require_no_codec_state(run)
     transform(run, axis_name="workers")
+    _trace(run, lambda x: x)
+    _warn_if_too_short(run)
+    _require_one_rate(run)
+
+
+def _needs_full_gradient(run: Run) -> bool:
+    """Return whether an algorithm calls ``full_gradient_fn``; none of ours does."""
+    calls = []
+    if names.is_own(run.algorithm.name):
+        with warnings.catch_warnings(action="ignore"):  # try_out has shown them
+            _trace(
+                dataclasses.replace(run, steps=2**30), lambda x: calls.append(1) or x
+            )
+    return bool(calls)
+
+
+def _trace(run: Run, full_gradient_fn: Callable[[Any], Any]) -> None:
     tx = transform(run, axis_name="workers", turns=_MAX_TRACED_STEPS)
 
     def step(x):
-        return tx.update(x, tx.init(x), x, **extra_args(lambda x: x))
+        return tx.update(x, tx.init(x), x, **extra_args(lambda x: x, full_gradient_fn))
 
     try:
-        vectors = jax.ShapeDtypeStruct((min(run.peers, run.taking), 2), jnp.float32)
+        dtype = jnp.result_type(float) if run.compute == "float64" else jnp.float32
+        vectors = jax.ShapeDtypeStruct((min(run.peers, run.taking), 2), dtype)
         if keys := run.algorithm.arguments.get("layers"):
             vectors = dict.fromkeys([keys] if isinstance(keys, str) else keys, vectors)
         jax.eval_shape(jax.vmap(step, axis_name="workers"), vectors)
     except Exception as error:
         raise _refusal(run, error) from None
-    _warn_if_too_short(run)
-    _require_one_rate(run)
 
 
 def _refusal(run: Run, error: Exception) -> ConfigError:
@@ -232,8 +252,9 @@ def _require_no_codec_state(run: Run) -> None:
     for codec in (x for x in built.values() if isinstance(x, Compressor)):
         if jax.tree.leaves(jax.eval_shape(codec.init, jnp.zeros(64))):
             raise ConfigError(
-                f"participation: {codec.facts.name} keeps a state that absent workers "
-                "would miss. Use a compressor without one, such as topk or randk."
+                f"{_participation.field_of(run)}: {codec.facts.name} keeps a state "
+                "that absent clients would miss. "
+                "Use a compressor without one, such as topk or randk."
             )
 
 
@@ -413,6 +434,10 @@ def relaxation(
         return written
 
     arguments |= {name: build(name, arguments[name]) for name in kinds}
+    if algorithm.name == "scaffold":
+        written = _evaluate(run)[0].optimizer.learning_rate
+        rate = optimizers.rate(written, run.steps, "optimizer.learning_rate")
+        arguments["schedule"] = rate if callable(rate) else None
     try:
         factory = factory or entry(algorithm.name).factory
         if by_speed is not None:
@@ -484,6 +509,9 @@ def _resolve_algorithm(
         if name not in known:
             what = f"argument of {algorithm.name}"
             raise unknown(f"{where}.{name} = {quote(value)}", name, known, what)
+    if config.local_epochs:
+        _participation.require_rounds(algorithm, entry(algorithm.name), known, given)
+        given = {**given, "local_steps": 1}  # a round is one recorded step
     resolved: dict[str, Any] = {}
     computed: dict[str, float] = {}
     for name, parameter in known.items():
@@ -531,9 +559,9 @@ def parameters(name: str) -> dict[str, inspect.Parameter]:
     Args:
         name: an algorithm's name in the registry, or ``module:name``.
     """
-    return {
-        k: p for k, p in names.signature(entry(name).factory).items() if k != _AXIS_ARG
-    }
+    supplied = (_AXIS_ARG, "schedule") if name == "scaffold" else (_AXIS_ARG,)
+    known = names.signature(entry(name).factory)
+    return {k: p for k, p in known.items() if k not in supplied}
 
 
 # --- compressors and topologies ---

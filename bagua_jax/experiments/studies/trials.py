@@ -20,6 +20,7 @@ from jax.sharding import PartitionSpec as P
 from rich.console import Console
 
 from bagua_jax import Workers
+from bagua_jax._internal.jaxprs import seeded
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments.config import (
     AlgorithmConfig,
@@ -28,15 +29,19 @@ from bagua_jax.experiments.config import (
     catalog,
     optimizers,
 )
+from bagua_jax.experiments.config._participation import require_everyone
 from bagua_jax.experiments.runs._files import folders, integrity
 from bagua_jax.experiments.runs._processes import machine
 from bagua_jax.experiments.runs._training import (
     ancestry,
     batched,
+    checks,
     evaluation,
     program,
+    stepping,
     train,
 )
+from bagua_jax.experiments.runs._training.step import model_state
 
 __all__ = ["OutOfTime", "Trial", "Trials", "climb", "neighbors", "peak_rate"]
 
@@ -147,6 +152,8 @@ class Trials:
             algorithms=(AlgorithmConfig("gradient_allreduce", "start"),),
             optimizer=dataclasses.replace(self.config.optimizer, learning_rate=rate),
             steps=steps,
+            epochs=None,
+            rounds=None,
             seed=seed,
         )
 
@@ -157,15 +164,16 @@ class Trials:
         train.execute(run, self._task, data, Console())
         return ancestry.find(dataclasses.replace(run, start_from=str(run.folder))), data
 
-    def _shards(self, run: Run) -> tasks.Shards:
+    def _shards(self, run: Run) -> stepping.Source:
+        require_everyone(run, "Trials")
         _, data = self._common_start(run.seed)
-        own = tasks.Shards.deal(data, run.workers, run.sharding, run.samples, run.seed)
-        return own._replace(first=self.start_steps)
+        checks.try_out([run], self._task, data, print)
+        return stepping.source_of(run, self._task, data, skipped=self.start_steps)
 
-    def _compile(self, run: Run) -> tuple[Any, Callable[..., Any], tasks.Shards]:
+    def _compile(self, run: Run) -> tuple[Any, Callable[..., Any], stepping.Source]:
         """Return the initial state, ``step(state, batch, factor)``, and the batches."""
         workers, task = Workers.simulate(run.shape), self._task
-        part, schedule = _rate_schedule(run)
+        shards, (part, schedule) = self._shards(run), _rate_schedule(run)
 
         def scaled(factor):
             rate = {(part, "learning_rate"): lambda count: factor * schedule(count)}
@@ -179,7 +187,6 @@ class Trials:
         init, _ = program.functions(scaled(1.0), task, workers.axis_name)
         specs = workers.specs(init, jax.eval_shape(task.init, jax.random.key(0)))
         mapped = workers.spmd(step, in_specs=(specs, workers.spec, P()))
-        shards = self._shards(run)
         lowered = mapped.lower(state, shards.batch(0), np.float32(1))
         return state, program.compile_once(lowered), shards
 
@@ -189,16 +196,16 @@ class Trials:
         if self._last_compiled[0] != run.key:
             self._last_compiled = run.key, self._compile(run)
         state, step, shards = self._last_compiled[1]
-        evaluate = evaluation.compile_judge(self._task)
+        judge = evaluation.judge_of(run, self._task, shards.feed.batch_size)
+        stacked = catalog.entry(run.algorithm.name).own_params
         steps, losses, loss = [], [], math.nan
-        for end in [*range(0, run.steps, run.eval_every), run.steps]:
+        for end in [*range(0, run.steps, run._in_steps(run.eval_every)), run.steps]:
             for count in range(steps[-1] if steps else 0, end):
                 state = step(state, shards.batch(count), np.float32(factor))
-            params = jax.device_get(evaluation.judged_params(state))
-            if catalog.entry(run.algorithm.name).own_params:
-                params = jax.tree.map(lambda x: x.mean(0), params)
-            own = evaluation.mean_of_workers(jax.device_get(program.model_state(state)))
-            loss = float(evaluate(params, data.test, own)["loss"])
+            params, own = evaluation.judged_params(state), model_state(state)
+            loss = evaluation.measure(
+                judge, params, data.test, own, stacked=stacked, each_worker=False
+            )["eval/loss"]
             if not math.isfinite(loss):
                 break
             steps.append(end)
@@ -214,7 +221,7 @@ class Trials:
         return Trial(rate, steps, losses, diverged, seconds, where)._asdict()
 
     def _count_traffic(self, run: Run) -> dict[str, Any]:
-        params = jax.device_get(jax.jit(self._task.init)(jax.random.key(0)))
+        params = jax.device_get(seeded.call(self._task.init, jax.random.key(0)))
         batch = self._shards(run).batch(0)
         text = program.host_text(run, self._task, params, batch)
         facts = program.wire_facts(text, run.algorithm.arguments, params)
@@ -228,7 +235,7 @@ class Trials:
 def _rate_schedule(run: Run) -> tuple[str, Callable[[Any], Any]]:
     """Return where the rate is set ("algorithm" or "optimizer"), and its schedule."""
     own = run.algorithm.arguments.get("learning_rate")
-    written = own or run.optimizer.learning_rate
+    written = catalog.learning_rate(run)
     rate = optimizers.rate(written, run.steps, "learning_rate")
     schedule = rate if callable(rate) else lambda count: rate
     return "algorithm" if own else "optimizer", schedule

@@ -138,10 +138,13 @@ def complete_steps(folder: Path) -> list[int]:
 
 def _hash_files(place: Path) -> dict[str, str]:
     """Hash every file of a checkpoint."""
+
+    def digest(path: Path) -> str:
+        with open(path, "rb") as file:
+            return hashlib.file_digest(file, "sha256").hexdigest()
+
     return {
-        path.relative_to(place).as_posix(): hashlib.sha256(
-            path.read_bytes()
-        ).hexdigest()
+        path.relative_to(place).as_posix(): digest(path)
         for path in sorted(place.rglob("*"))
         if path.is_file() and path.name not in (_SEAL, _OLD_COMMIT_MARKER)
     }
@@ -155,6 +158,7 @@ def restore(
     trouble: Callable[[dict[str, Mark]], str] = lambda marks: "",
     say: Callable[[str], None],
     run: str = "",
+    convert: Callable[[Any, int, Any], Any] | None = None,
 ) -> tuple[int, Any, dict[str, Mark]]:
     """Read the newest usable checkpoint, and delete newer ones.
 
@@ -168,6 +172,8 @@ def restore(
             Returns why the run's records do not match them, or an empty string.
         say: prints a message about each checkpoint that is skipped.
         run: the run's key.
+        convert: ``(arrays, step, like) -> state``, for a state that is saved in another
+            form. It raises ``ValueError`` if the arrays do not fit.
 
     Returns:
         Step, state and marks; ``(0, like, {})`` if there is no complete checkpoint.
@@ -182,6 +188,18 @@ def restore(
     if not step:
         return 0, like, {}
     stored, placed = folder / str(step) / _ARRAYS_FOLDER, to_arrays(like)
+    if convert:
+        try:
+            return (
+                step,
+                convert(_read_arrays(shard_files.read, stored), step, like),
+                marks,
+            )
+        except ValueError as error:
+            raise RunError(
+                f"the checkpoint {stored.parent} does not fit this run's state: "
+                f"{str(error).rstrip('.')}. {AGAIN}"
+            ) from None
     if difference(_read_arrays(shard_files.find, stored), placed) is None:
         arrays = _read_arrays(shard_files.read, stored, placed)
     else:  # an earlier version had other fields: convert them in each process's memory

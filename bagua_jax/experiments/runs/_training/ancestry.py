@@ -25,9 +25,12 @@ from jax.tree_util import keystr
 from bagua_jax import Workers, resize
 from bagua_jax._internal import warning
 from bagua_jax.experiments.config import Run, _paths, catalog, optimizers
+from bagua_jax.experiments.config._participation import period
 from bagua_jax.experiments.config.messages import AGAIN, ConfigError, RunError
+from bagua_jax.experiments.runs._federated.population import Population
+from bagua_jax.experiments.runs._federated.roles import of_cohort
 from bagua_jax.experiments.runs._files import checkpoint, folders, integrity
-from bagua_jax.experiments.runs._training import float64, participation
+from bagua_jax.experiments.runs._training import float64
 from bagua_jax.experiments.runs._training.program import (
     TrainState,
     functions,
@@ -165,7 +168,8 @@ def _warn_of_the_rate(run: Run, source: Run, counter: int) -> None:
             return
         cure = "For a new schedule use --start-from."
         if counter < planned:
-            cure = f"To finish it as planned, use --steps {planned - counter}."
+            flag = "--rounds" if run.local_epochs else "--steps"
+            cure = f"To finish it as planned, use {flag} {planned - counter}."
         warning.warn(
             f"resume_from: the schedule was made for {planned:,} steps, and now spans "
             f"{counter:,} + {run.steps:,}. Step {counter + 1:,} has the learning rate "
@@ -186,8 +190,13 @@ def inherit(run: Run, task: Task, like: TrainState) -> tuple[Ancestor, TrainStat
 
 
 def convert(
-    ancestor: Ancestor, run: Run, task: Task, like: TrainState, before: Before
-) -> TrainState:
+    ancestor: Ancestor,
+    run: Run,
+    task: Task,
+    like: Any,
+    before: Before,
+    clients: Population | None = None,
+) -> Any:
     """Convert the state of the run that ``resume_from`` or ``start_from`` names.
 
     Args:
@@ -196,6 +205,7 @@ def convert(
         task: the task to train.
         like: initial train state of the new run, on its devices.
         before: the steps before the new run.
+        clients: the population of the new run, if it has a server.
 
     Returns:
         A state with the structure and placement of ``like``.
@@ -204,7 +214,14 @@ def convert(
         RunError: if the state does not fit.
     """
     try:
-        if run.start_from:
+        if run.resume_from and run.algorithm.name == "scaffold":
+            ancestor = _with_controls_for(run, ancestor)
+        if clients and run.resume_from:
+            return clients.from_checkpoint(ancestor.arrays, 0, like)
+        if clients:
+            state = jax.jit(clients.roles.arrange)(started(ancestor, run, task))
+            clients.begin(state)
+        elif run.start_from:
             state = started(ancestor, run, task)
         else:
             state = _resumed(ancestor, run, task, like, before.steps)
@@ -218,6 +235,20 @@ def convert(
             f"{str(error).rstrip('.')}.{cure}"
         ) from None
     return like._make(placed)
+
+
+def _with_controls_for(run: Run, ancestor: Ancestor) -> Ancestor:
+    """Rescale SCAFFOLD's controls: updates at the constant rate, or else at rate 1."""
+    rates = map(catalog.learning_rate, (run, ancestor.run))
+    new, old = (1.0 if isinstance(x, str | dict) else x for x in rates)
+    return ancestor._replace(
+        arrays=ancestor.arrays
+        | {
+            path: np.asarray(x * (new / old))
+            for path, x in ancestor.arrays.items()
+            if "[1].control" in path or "[1].mean_control" in path
+        }
+    )
 
 
 def _resumed(
@@ -275,14 +306,14 @@ def started(ancestor: Ancestor, run: Run, task: Task) -> TrainState:
     Raises:
         ValueError: if the parameters are those of another model.
     """
-    source = ancestor.run
+    source, arrays = ancestor.run, dict(ancestor.arrays)
+    for old, new in (".server[0]", ".params"), (".server[1]", ".task.model"):
+        inside = (path for path in ancestor.arrays if path.startswith(old))  # a round
+        arrays |= {path.replace(old, new, 1): arrays[path] for path in inside}
 
     def mean(name: str, like: Any) -> np.ndarray:
-        found = ancestor.arrays.get(name)
-        if found is None or found.shape not in (
-            like.shape,
-            (source.workers, *like.shape),
-        ):
+        found = arrays.get(name)
+        if found is None or like.shape not in (found.shape, found.shape[1:]):
             raise ValueError(f"it has no {name} of shape {like.shape}.")
         if found.shape != like.shape:
             found = found.mean(0, dtype=np.float64)
@@ -315,7 +346,7 @@ def started(ancestor: Ancestor, run: Run, task: Task) -> TrainState:
         old = moments.get(keystr(path))
         return new if old is None else jax.device_put(np.broadcast_to(old, new.shape))
 
-    workers = Workers.simulate(run.shape)
+    workers = Workers.simulate(of_cohort(run).shape)
     init, _ = functions(run, task, workers.axis_name)
     return jax.tree.map_with_path(keep_moment, workers.spmd(init)(params))
 
@@ -352,15 +383,22 @@ def find(run: Run) -> Ancestor:
                 f"is {here}. They must be equal: use --{flag} {there}. To take only "
                 "the parameters, use --start-from."
             )
-    if run.resume_from and (own.is_sampled or run.is_sampled):
+    if run.resume_from and (own._has_server or run._has_server):
         for name, of in (
             ("workers", lambda x: x.workers),
             ("participation", lambda x: x.participation),
-            ("local_steps", participation.period),
+            ("local_epochs", lambda x: x.local_epochs),
+            ("local_steps", period),
+            ("weighting", lambda x: x.local_epochs and (x.weighting or "size")),
+            (
+                "client_optimizer",
+                lambda x: x.local_epochs and (x.client_optimizer or "reset"),
+            ),
+            ("sharding", lambda x: x.local_epochs and x.sharding),
         ):
             if of(own) != of(run):
                 raise ConfigError(
-                    f"resume_from: sampled workers continue their rounds, so {name} "
+                    f"resume_from: clients continue their rounds, so {name} "
                     f"must be {of(own)} as in {folder}; got {of(run)}. To take only "
                     "the parameters, use --start-from."
                 )

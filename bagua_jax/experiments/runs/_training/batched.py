@@ -12,7 +12,7 @@ import dataclasses
 import json
 import math
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import Any, cast
 
 import jax
 import jax.numpy as jnp
@@ -20,10 +20,13 @@ import numpy as np
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import Workers
+from bagua_jax.experiments._data.feed import feed
 from bagua_jax.experiments.config import Run, catalog
-from bagua_jax.experiments.runs._training import participation
+from bagua_jax.experiments.config.messages import RunError
+from bagua_jax.experiments.runs._federated import rounds
+from bagua_jax.experiments.runs._federated.roles import Roles
+from bagua_jax.experiments.runs._federated.rounds import Turn
 from bagua_jax.experiments.runs._training.gradients import gradient, is_stateful
-from bagua_jax.experiments.runs._training.participation import Turn
 from bagua_jax.experiments.runs._training.program import (
     Program,
     TrainState,
@@ -48,6 +51,7 @@ _ArgumentKey = tuple[str, str]  # ("run", "algorithm" or "optimizer", argument n
 
 def _traceable_arguments(run: Run) -> dict[_ArgumentKey, int | float]:
     """Return the seed and the float arguments of a run, which can be program inputs."""
+    run, _ = catalog._evaluate(run)
     own = {("algorithm", k): v for k, v in run.algorithm.arguments.items()}
     own |= {("optimizer", k): v for k, v in vars(run.optimizer).items()}
     return {
@@ -69,7 +73,7 @@ def cannot_batch_reason(run: Run, task: Task) -> str:
     """Return why a run cannot share a program with others, or "" if it can."""
     if run.where != "simulate":
         return f"where is {run.where}"
-    for name in ("track", "resume_from", "start_from"):
+    for name in ("track", "resume_from", "start_from", "local_epochs"):
         if getattr(run, name):
             return f"{name} is set"
     like = jax.eval_shape(task.init, jax.random.key(0))
@@ -91,7 +95,7 @@ def flops(run: Run, task: Task) -> float:
     """Return XLA's estimate of the FLOPs of a step's gradients, or 0 if unknown."""
     params = jax.eval_shape(task.init, jax.random.key(0))
     data = data_of(task, run.seed, run.workers)
-    size = len(data.labels) // run.workers if run.samples == "full" else run.batch_size
+    size = feed(run, data).batch_size // run.accumulate
     batch = jax.tree.map(
         lambda x: jax.ShapeDtypeStruct((size, *x.shape[1:]), x.dtype), data.train
     )
@@ -123,7 +127,13 @@ def splits(runs: Sequence[Run]) -> list[Sequence[Run]]:
 
 
 def build(
-    runs: Sequence[Run], task: Task, workers: Workers, batches: Sequence[Any]
+    runs: Sequence[Run],
+    task: Task,
+    workers: Workers,
+    batches: Sequence[Any],
+    *,
+    roles: Roles | None = None,
+    shared: Sequence[int] | None = None,
 ) -> Program:
     """Make one program of several runs with the same :func:`kind`.
 
@@ -132,12 +142,17 @@ def build(
         task: the task to train.
         workers: simulated workers.
         batches: one batch per run, with leaves [workers, batch size, ...].
+        roles: for runs with a server. The workers are then one cohort.
+        shared: for each run, the index of its batch among those that a step gets. By
+            default a step gets one for each run.
 
     Raises:
         Exception: if the algorithm needs the concrete value of an argument that is
             traced here, for example to check its range.
     """
     run, listed = runs[0], [_traceable_arguments(run) for run in runs]
+    if roles and roles.is_hosted:
+        raise RunError("the state of their clients is on the host")
     if is_stateful(task):  # its key and its model state depend on the seed
         for own, each in zip(listed, runs, strict=True):
             own["run", "seed"] = each.seed
@@ -150,7 +165,9 @@ def build(
     ]
 
     def init_and_step(numbers):
-        own = with_inputs(run, dict(zip(differ, numbers, strict=True)))
+        own = with_inputs(
+            catalog._evaluate(run)[0], dict(zip(differ, numbers, strict=True))
+        )
         return functions(own, task, workers.axis_name)
 
     def init_run(params, numbers):
@@ -160,31 +177,56 @@ def build(
         return init_and_step(numbers)[1](state, batch)
 
     initial = [initial_params(run, task) for run in runs]
-    specs = workers.specs(init_run, initial[0], numbers[0])
-    start = workers.spmd(init_run, in_specs=P())
+    start = of_workers = workers.spmd(init_run, in_specs=P())
+    batch, batch_axes = batches[0], cast(Any, 0)
+    if roles is None:
+        specs = workers.specs(init_run, initial[0], numbers[0])
+        step = workers.spmd(step_run, in_specs=(specs, workers.spec, P()))
+    else:  # the rounds of all runs end together
+        start = jax.jit(lambda *args: roles.arrange(of_workers(*args)))
+        step = rounds.spmd(roles, workers, step_run, P())
+        batch, batch_axes = (
+            Turn(batch, np.zeros(run.taking, np.int32), None),
+            Turn(0, 0, None),
+        )
     states = [start(*own) for own in zip(initial, numbers, strict=True)]
-    step = participation.spmd(run, workers, step_run, specs, P())
-    batch, table = (
-        jax.tree.map(lambda *x: np.stack(x), *each) for each in (batches, numbers)
-    )
-    batch_axes: Any = 0
-    if run.is_sampled:  # the rounds of all runs end together
-        who = np.zeros((len(runs), run.taking), np.int32)
-        batch = Turn(jax.tree.map(lambda x: x[:, : run.taking], batch), who, np.True_)
-        batch_axes = Turn(0, 0, None)
+    table = jax.tree.map(lambda *x: np.stack(x), *numbers)
+    batch = jax.tree.map(lambda x: np.broadcast_to(x, (len(runs), *x.shape)), batch)
+    batch = batch._replace(is_last=np.True_) if roles else batch
     own = _per_run_leaves(step, states, (batch_axes, 0), batch, table)
     axes = _vmap_axes(own)
 
     @jax.jit
     def step_all_runs(table, state, batch):
-        mapped = jax.vmap(step, in_axes=(axes, batch_axes, 0), out_axes=(axes, 1))
-        return mapped(state, batch, table)
+        if shared is None:
+            return jax.vmap(step, (axes, batch_axes, 0), (axes, 1))(state, batch, table)
+        grid, back = _grid(shared)
+        of_batch = jax.vmap(step, (axes, None, 0), (axes, 1), axis_size=grid.shape[1])
+        state = jax.tree.map(lambda is_own, x: x[grid] if is_own else x, own, state)
+        state, reports = jax.vmap(of_batch, (axes, batch_axes, 0), (axes, 1))(
+            state, batch, [x[grid] for x in table]
+        )
+        state = jax.tree.map(lambda is_own, x: x[back] if is_own else x, own, state)
+        return state, reports[:, *back]
 
-    text = host_text(run, task, initial[0], batches[0])
+    text = host_text(run, task, initial[0])
     stacked = catalog.entry(run.algorithm.name).own_params
     program = Program(workers, states[0], step, None, text, stacked, own)
     of_all = jax.tree_util.Partial(step_all_runs, jax.device_put(table))
     return program._replace(state=program.join(states), step=of_all)
+
+
+def _grid(shared: Sequence[int]) -> tuple[np.ndarray, tuple[np.ndarray, np.ndarray]]:
+    """Arrange runs in a row for each batch; also return where each run is.
+
+    >>> grid, back = _grid([0, 1, 0])
+    >>> grid.tolist(), grid[back].tolist()
+    ([[0, 2], [1, 1]], [0, 1, 2])
+    """
+    rows = [np.flatnonzero(np.equal(shared, k)) for k in range(max(shared) + 1)]
+    grid = np.array([np.resize(row, max(map(len, rows))) for row in rows])
+    columns = [shared[:i].count(k) for i, k in enumerate(shared)]
+    return grid, (np.array(shared), np.array(columns))
 
 
 def with_inputs(run: Run, numbers: dict[_ArgumentKey, Any]) -> Run:

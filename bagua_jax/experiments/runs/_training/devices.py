@@ -106,9 +106,9 @@ def _about_idle_devices(config: ExperimentConfig) -> str:
     """Say that a simulation uses one of several accelerators, and what uses more."""
     count, n = jax.device_count(), config.workers
     cure = f"`where: devices` (--where devices) uses {min(count, n)}"
-    if config.is_sampled:
+    if config._has_server:
         cure = (
-            "With participation it cannot use more; `bagua-jax sweep --launcher "
+            "With a cohort it cannot use more; `bagua-jax sweep --launcher "
             f"processes -n {count}` trains one run on each"
         )
     elif n > count and n % count:

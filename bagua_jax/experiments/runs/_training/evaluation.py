@@ -10,9 +10,11 @@ import numpy as np
 from optax.contrib import ScheduleFreeState, schedule_free_eval_params
 
 from bagua_jax import processes
+from bagua_jax.experiments.config import Run
 from bagua_jax.experiments.config.messages import Diverged, RunError
 from bagua_jax.experiments.runs._training.program import Program, TrainState
 from bagua_jax.experiments.tasks import Task
+from bagua_jax.experiments.tasks._chunks import limited
 
 
 @functools.lru_cache(maxsize=4)
@@ -30,6 +32,12 @@ def compile_judge(task: Task) -> Callable[..., dict]:
         return dict(zip(names, metric_values(params, test, state), strict=True))
 
     return judge
+
+
+def judge_of(run: Run, task: Task, batch_size: int) -> Callable[..., dict]:
+    """Return the task's ``evaluate``, for at most as many samples at once as a step."""
+    at_once = run.taking if run.where == "simulate" and not run.local_epochs else 1
+    return compile_judge(limited(task, at_once * batch_size // run.accumulate))
 
 
 def judged_params(state: TrainState) -> Any:
@@ -52,60 +60,103 @@ def evaluate(
     test: Any,
     state: Any = None,
 ) -> dict[str, float]:
+    """Call :func:`measure` for a program's workers, and :func:`require_finite`."""
+    return require_finite(measure(judge, params, test, state, stacked=program.stacked))
+
+
+def measure(
+    judge: Callable[..., dict],
+    params: Any,
+    test: Any,
+    state: Any,
+    *,
+    stacked: bool,
+    each_worker: bool = True,
+) -> dict[str, float]:
     """Evaluate a model on the test data.
 
     Args:
-        program: states whether each worker has its own parameters.
         judge: the task's ``evaluate``, compiled.
         params: parameters, with a leading worker axis if each worker has its own model.
         test: test data of the task.
         state: the model states, with a leading worker axis, if the task has one. The
             average model is evaluated with their mean.
+        stacked: whether each worker has its own parameters.
+        each_worker: whether to evaluate the workers' own models, too.
 
     Returns:
         ``eval/<name>`` for each metric of the task. If workers have their own
-        parameters, these are metrics of the average model. ``eval/<name>_worker_min``
-        and ``_max`` are then the extremes over workers, and ``consensus/distance_sq``
-        is the mean squared distance of the workers' models from their average.
+        parameters, these are metrics of the average model. ``eval/<name>_worker_min``,
+        ``_max`` and ``_mean`` are then those of the workers' own models, and
+        ``consensus/distance_sq`` is their mean squared distance from the average.
 
     Raises:
-        Diverged: if a metric is not finite.
         RunError: if the task returns no metric.
     """
-    params, state = processes.fetch((params, state))
+    if not _stays_on_devices():
+        params, state = processes.fetch((params, state))
 
-    def judged(params, state):
-        return judge(params, test) if state is None else judge(params, test, state)
+    def judged(*model):
+        params, state = jax.device_put(model, jax.local_devices()[0])
+        found = judge(params, test) if state is None else judge(params, test, state)
+        if not found:
+            raise RunError(
+                "the task's evaluate must return at least one number; got none."
+            )
+        return {f"eval/{name}": float(value) for name, value in found.items()}
 
-    if not program.stacked:
-        return _to_eval_metrics(judged(params, mean_of_workers(state)))
-    of_mean = judged(*mean_of_workers((params, state)))
-    metrics, each = _to_eval_metrics(of_mean), [of_mean]
-    leaves, structure = jax.tree.flatten((params, state))
-    if not all((x == x[0]).all() for x in leaves):  # they are equal after an average
-        each = [judged(*structure.unflatten(own)) for own in zip(*leaves, strict=True)]
-    for name in each[0]:
-        values = [float(worker[name]) for worker in each]
-        metrics[f"eval/{name}_worker_min"] = min(values)
-        metrics[f"eval/{name}_worker_max"] = max(values)
-    squares = jax.tree.map(
-        lambda x: np.sum((x - x.mean(0, dtype=np.float64)) ** 2) / len(x), params
-    )
-    metrics["consensus/distance_sq"] = float(sum(jax.tree.leaves(squares)))
-    return metrics
+    state_mean, _, are_equal = _reduced(state)
+    if not stacked:
+        return judged(params, state_mean)
+    mean, distance, are_params_equal = _reduced(params)
+    each = [judged(mean, state_mean)]
+    metrics = dict(each[0])
+    if each_worker and not (are_equal and are_params_equal):
+        leaves, structure = jax.tree.flatten((params, state))
+        rows = range(len(leaves[0]))
+        each = [judged(*structure.unflatten(x[i] for x in leaves)) for i in rows]
+    for name in each[0] if each_worker else ():
+        values = [worker[name] for worker in each]
+        metrics[f"{name}_worker_min"] = min(values)
+        metrics[f"{name}_worker_max"] = max(values)
+        metrics[f"{name}_worker_mean"] = sum(values) / len(values)
+    return metrics | {"consensus/distance_sq": distance}
 
 
-def mean_of_workers(tree: Any) -> Any:
-    """Average NumPy arrays over their leading axis, and keep their dtypes."""
-    return jax.tree.map(lambda x: x.mean(0, dtype=np.float64).astype(x.dtype), tree)
-
-
-def _to_eval_metrics(numbers: dict[str, Any]) -> dict[str, float]:
-    metrics = {f"eval/{name}": float(value) for name, value in numbers.items()}
-    if not metrics:
-        raise RunError("the task's evaluate must return at least one number; got none.")
+def require_finite(metrics: dict[str, float]) -> dict[str, float]:
+    """Return the metrics; raise ``Diverged`` if one is not finite."""
     if not all(map(math.isfinite, metrics.values())):
         raise Diverged(
             f"the evaluation gives {metrics}, but all values must be finite."
         )
     return metrics
+
+
+def _stays_on_devices() -> bool:
+    """On a CPU NumPy reads the same memory, and compiles nothing."""
+    return processes.count() == 1 and jax.default_backend() != "cpu"
+
+
+def _reduced(tree: Any) -> tuple[Any, float, bool]:
+    """Return the workers' mean, their mean squared distance, and if they are equal."""
+    leaves, structure = jax.tree.flatten(tree)
+    with jax.enable_x64(True), np.errstate(invalid="ignore", over="ignore"):
+        found = [
+            (jax.jit(_of_leaf) if isinstance(x, jax.Array) else _of_leaf)(x)
+            for x in leaves
+        ]
+        distance = float(sum(np.float64(own[1]) for own in found))
+    return (
+        structure.unflatten(own[0] for own in found),
+        distance,
+        all(own[2] for own in found),
+    )
+
+
+def _of_leaf(x: Any) -> tuple[Any, Any, Any]:
+    mean = x.mean(0, dtype=np.float64)
+    return (
+        mean.astype(x.dtype),
+        ((x - mean[None]) ** 2).sum() / len(x),
+        (x == x[:1]).all(),
+    )

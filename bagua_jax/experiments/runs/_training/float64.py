@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from bagua_jax import Workers
+from bagua_jax._internal.extra_args import extra_args
 from bagua_jax._internal.jaxprs import casts
 from bagua_jax.experiments.config import Conditions, Run, catalog
 from bagua_jax.experiments.tasks import Task
@@ -55,7 +56,7 @@ def narrow_parts(run: Run, task: Task, batch: Any) -> list[str]:
 
     def one_step(tx):
         def step(params, grads):
-            extra = {"gradient_fn": lambda params: grads}
+            extra = extra_args(lambda params: grads)
             return tx.update(grads, tx.init(params), params, **extra)
 
         for name, size in zip(workers.axes[::-1], workers.shape[::-1], strict=True):

@@ -7,8 +7,11 @@ import jax
 import jax.numpy as jnp
 
 from bagua_jax import primitives
-from bagua_jax._internal import replication
+from bagua_jax._internal import precision, replication
+from bagua_jax._internal.untyped import untyped
+from bagua_jax.experiments._data.feed import Padded
 from bagua_jax.experiments.config import Run
+from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs._training import float64
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.primitives import AxisName
@@ -17,7 +20,7 @@ _LOSS_STREAM = 0x6C6F7373  # separates the keys of the loss from the key of `ini
 
 
 class TaskState(NamedTuple):
-    """The state of a task besides its parameters. It is never communicated.
+    """The state of a task besides its parameters.
 
     Attributes:
         key: data of the next step's PRNG key, equal on all workers.
@@ -38,7 +41,7 @@ def initial_state(task: Task, seed: Any) -> TaskState | None:
     if not is_stateful(task):
         return None
     key = jax.random.key(seed)
-    model = task.init_state(key) if task.init_state else None
+    model = untyped(task.init_state)(key) if task.init_state else None
     return TaskState(jax.random.key_data(jax.random.fold_in(key, _LOSS_STREAM)), model)
 
 
@@ -47,6 +50,8 @@ def stateful_gradient(
     task: Task,
     take: Callable[..., Callable[..., Any]],
     axis_name: AxisName | None = None,
+    *,
+    parts: int = 0,
 ) -> Callable[[Any, Any, TaskState | None, Any], tuple[jax.Array, Any, Any]]:
     """Make the function that computes a worker's loss and gradient for one step.
 
@@ -56,6 +61,7 @@ def stateful_gradient(
         take: ``jax.value_and_grad``, or ``bagua_jax.value_and_grad`` with the axis.
         axis_name: axis of the workers over which the results will be averaged, or
             ``None`` for a single worker.
+        parts: the number of micro-batches, if it is not the run's.
 
     Returns:
         ``(params, batch, state, worker) -> loss, gradient, state``. Loss and gradient
@@ -63,14 +69,15 @@ def stateful_gradient(
         samples. Each worker, step and micro-batch has its own key; the model state
         passes through the micro-batches in order.
     """
-    once = _of_micro_batch(run, task, take)
-    is_whole = run.accumulate == 1 and (task.weight is None or axis_name is None)
+    once, pieces = _of_micro_batch(run, task, take), parts or run.accumulate
+    is_whole = pieces == 1 and (task.weight is None or axis_name is None)
 
     def weights_and_divisor(parts):
         """Return each micro-batch's weight, and the divisor of the weighted sum."""
         if task.weight is None:
-            return None, run.accumulate
-        weights = float64.cast(run, jax.vmap(task.weight)(parts).astype(jnp.float32))
+            return None, pieces
+        weights = jax.vmap(lambda part: _weights(task, part).sum())(parts)
+        weights = float64.cast(run, weights.astype(jnp.float32))
         count = weights.sum()
         if axis_name is not None:  # divide by the workers' mean total weight
             _, total = primitives.sample_weight_and_total(count, axis_name, "weight")
@@ -79,11 +86,11 @@ def stateful_gradient(
 
     def accumulated(params, batch, model, key):
         parts = jax.tree.map(
-            lambda x: x.reshape(run.accumulate, len(x) // run.accumulate, *x.shape[1:]),
+            lambda x: x.reshape(pieces, len(x) // pieces, *x.shape[1:]),
             batch,
         )
         weights, count = weights_and_divisor(parts)
-        keys = None if key is None else jax.random.split(key, run.accumulate)
+        keys = None if key is None else jax.random.split(key, pieces)
 
         def weighted(model, part, weight, key):
             means, new = once(params, part, model, key)
@@ -136,6 +143,43 @@ def gradient(
     return loss_and_grad
 
 
+def _weights(task: Task, batch: Any) -> jax.Array:
+    """Return the weight of a batch; or of each sample, if it is padded."""
+    weight = task.weight or (lambda batch: jnp.ones((), int))
+    if not isinstance(batch, Padded):
+        return jnp.asarray(weight(batch))
+    return batch.mask * jax.vmap(weight)(_one_by_one(batch))
+
+
+def _one_by_one(batch: Padded) -> Any:
+    return jax.tree.map(lambda x: x[:, None], batch.rows)
+
+
+def require_paddable(task: Task) -> None:
+    """Refuse a task whose loss cannot leave out the filling of a batch."""
+    if task.init_state is not None:
+        raise ConfigError(
+            "batch_size: a full batch of unequal clients is computed sample by sample, "
+            "which a model state such as BatchNorm's rules out. Use a number as "
+            "batch_size, or a sharding into equal parts."
+        )
+
+
+def _loss_and_state(task: Task, params: Any, batch: Any, model: Any, key: Any) -> Any:
+    """Call the task's loss; on a padded batch, average it over the true samples."""
+    if not isinstance(batch, Padded):
+        return task.loss_and_state(params, batch, model, key)
+    require_paddable(task)
+    weights = _weights(task, batch)
+    # The loss of a sample without weight may be NaN, so another takes its place.
+    places = jnp.where(weights > 0, jnp.arange(len(weights)), jnp.argmax(weights))
+    rows = _one_by_one(batch)
+    rows = jax.tree.map(lambda x: x[places], rows) if task.weight else rows
+    keys = None if key is None else jax.random.split(key, len(weights))
+    each = jax.vmap(lambda row, key: task.loss_and_state(params, row, None, key)[0])
+    return jnp.sum(weights * precision.wide(each(rows, keys))) / weights.sum(), None
+
+
 def _of_micro_batch(run: Run, task: Task, take: Callable[..., Any]) -> Callable:
     """Make ``(params, batch, model state, key) -> (loss, gradient), model state``."""
 
@@ -144,9 +188,9 @@ def _of_micro_batch(run: Run, task: Task, take: Callable[..., Any]) -> Callable:
 
     def loss(params, batch, model, key):
         if run.compute != "bfloat16":
-            return task.loss_and_state(params, float64.cast(run, batch), model, key)
+            return _loss_and_state(task, params, float64.cast(run, batch), model, key)
         params, batch = jax.tree.map(narrow, (params, batch))
-        value, new = task.loss_and_state(params, batch, model, key)
+        value, new = _loss_and_state(task, params, batch, model, key)
         return value.astype(jnp.float32), new
 
     def once(params, batch, model, key):
@@ -154,6 +198,6 @@ def _of_micro_batch(run: Run, task: Task, take: Callable[..., Any]) -> Callable:
             return take(lambda *args: loss(*args)[0])(params, batch, None, key), None
         (value, new), grads = take(loss, has_aux=True)(params, batch, model, key)
         new = jax.tree.map(lambda x, y: jnp.asarray(x, y.dtype), new, model)
-        return (value, grads), replication.vary_like(new, model)
+        return (value, grads), new
 
-    return once
+    return untyped(once)

@@ -54,7 +54,9 @@ _CURRENT_SERIES: ContextVar[Series | None] = ContextVar("series", default=None)
 
 
 @contextlib.contextmanager
-def progress(console: Console, label: str, done: int, steps: int) -> Iterator[Show]:
+def progress(
+    console: Console, label: str, done: int, steps: int, unit: str = "step"
+) -> Iterator[Show]:
     """Show the progress of a run.
 
     Args:
@@ -62,12 +64,13 @@ def progress(console: Console, label: str, done: int, steps: int) -> Iterator[Sh
         label: label of the run.
         done: steps already taken, if the run is resumed.
         steps: number of steps of the whole run.
+        unit: what a step is called.
 
     Yields:
         A function that updates the progress.
     """
     if not console.is_terminal or console.is_dumb_terminal:
-        yield _make_line_printer(console, label, done, steps)
+        yield _make_line_printer(console, label, done, steps, unit)
         return
     counts = len(f"{steps}/{steps}")
     columns = (  # a narrow terminal truncates the last column
@@ -92,7 +95,7 @@ def progress(console: Console, label: str, done: int, steps: int) -> Iterator[Sh
 
         def show(step: int, loss: float, rate: float, note: str) -> None:
             left = duration((steps - step) / rate)
-            numbers = f"loss {loss:.4f}  {rate:.1f} steps/s  {left} left  {note}"
+            numbers = f"loss {loss:.4f}  {_speed(rate, unit)}  {left} left  {note}"
             bars.update(task, completed=step, numbers=numbers)
             if series and whole is not None:
                 bars.update(whole, numbers=series.left((steps - step) / rate))
@@ -102,7 +105,9 @@ def progress(console: Console, label: str, done: int, steps: int) -> Iterator[Sh
             bars.remove_task(whole)
 
 
-def _make_line_printer(console: Console, label: str, done: int, steps: int) -> Show:
+def _make_line_printer(
+    console: Console, label: str, done: int, steps: int, unit: str
+) -> Show:
     tenth, series = done * 10 // steps, _CURRENT_SERIES.get()
 
     def show(step: int, loss: float, rate: float, note: str) -> None:
@@ -113,12 +118,16 @@ def _make_line_printer(console: Console, label: str, done: int, steps: int) -> S
             if series:
                 note = f"{note}  ({series.place}, {series.left(seconds)})".lstrip()
             console.print(
-                f"{label}: step {step}/{steps}  loss {loss:.4f}  {rate:.1f} steps/s  "
-                f"{duration(seconds)} left  {note}".rstrip(),
+                f"{label}: {unit} {step}/{steps}  loss {loss:.4f}  "
+                f"{_speed(rate, unit)}  {duration(seconds)} left  {note}".rstrip(),
                 soft_wrap=True,
             )
 
     return show
+
+
+def _speed(rate: float, unit: str) -> str:
+    return f"{rate:.1f} {unit}s/s" if rate >= 0.1 else f"{1 / rate:.0f} s/{unit}"
 
 
 def duration(seconds: float) -> str:

@@ -1,5 +1,6 @@
 """Feed a program its batches: step by step from the host, or many steps in one call."""
 
+import functools
 import os
 import time
 from collections.abc import Sequence
@@ -9,15 +10,17 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from bagua_jax.experiments.config import Run
-from bagua_jax.experiments.runs._training import float64, participation
-from bagua_jax.experiments.runs._training.participation import Turn
-from bagua_jax.experiments.runs._training.program import (
-    Program,
-    TrainState,
-    compile_once,
-)
-from bagua_jax.experiments.tasks import Shards
+from bagua_jax.experiments._data import cohorts
+from bagua_jax.experiments._data.feed import Feed, feed
+from bagua_jax.experiments.config import Run, catalog
+from bagua_jax.experiments.config._participation import period
+from bagua_jax.experiments.runs._federated.rounds import Turn
+from bagua_jax.experiments.runs._training import float64
+from bagua_jax.experiments.runs._training.compiling import compile_once
+from bagua_jax.experiments.runs._training.gradients import is_stateful
+from bagua_jax.experiments.runs._training.program import Program
+from bagua_jax.experiments.runs._training.step import TrainState, WithWhole
+from bagua_jax.experiments.tasks import Data, Task
 
 _MAX_DATA_BYTES = 2**28
 """Data up to this size are kept on the device."""
@@ -36,33 +39,72 @@ class Source(NamedTuple):
 
     Attributes:
         run: the run.
-        shards: its data.
+        feed: its data.
         counter: the step counter in the state before the run's first step.
+        has_whole: whether a batch comes with all samples of its worker.
     """
 
     run: Run
-    shards: Shards
+    feed: Feed
     counter: int = 0
+    has_whole: bool = False
+
+    def cohort(self, step: int) -> tuple[np.ndarray, int]:
+        """Return who takes the step after ``step``, and its position in the round."""
+        length = period(self.run)
+        number, position = divmod(self.counter + step, length)
+        skipped = (self.feed.first - self.counter) // length
+        return cohorts.of_round(self.run, skipped + number), position
 
     def turn(self, step: int) -> Turn:
-        """Return who takes the step after ``step``; the batch is sample indices."""
-        indices = self.shards.indices(step)
-        if not self.run.is_sampled:
-            return Turn(indices, None, None)
-        length = participation.period(self.run)
-        number, position = divmod(self.counter + step, length)
-        skipped = (self.shards.first - self.counter) // length
-        who = participation.of_round(self.run, skipped + number)
-        return Turn(indices[who], who, np.bool_(position == length - 1))
+        """Return the step after ``step``, with sample indices if they change."""
+        who = is_last = None
+        if self.run.is_sampled:
+            who, position = self.cohort(step)
+            is_last = np.bool_(position == period(self.run) - 1)
+        rows = slice(None) if who is None else who
+        indices = self.feed.draw and self.feed.indices(step, rows).astype(np.int32)
+        return Turn(indices, who, is_last)
+
+    def batch(self, step: int, clients: Any = slice(None)) -> Any:
+        """Return the batches of some clients for the step after ``step``."""
+        batch = self.feed.batch(step, clients)
+        return WithWhole(batch, self.feed.whole(clients)) if self.has_whole else batch
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether batches hold all data, so that runs of one seed get only one."""
+        return self.feed.draw is None or self.has_whole
+
+
+def source_of(
+    run: Run, task: Task, data: Data, counter: int = 0, skipped: int = 0
+) -> Source:
+    """Return the batches of a run; ``skipped`` are those that earlier runs took."""
+    # The order inside a full batch matters to micro-batches, and to random keys.
+    own = feed(run, data, order_matters=run.accumulate > 1 or is_stateful(task))
+    has_whole = own.draw is not None and catalog._needs_full_gradient(run)
+    return Source(run, own._replace(first=skipped), counter, has_whole)
 
 
 def choose(program: Program, sources: Sequence[Source]) -> "Single | Many":
     """Compile the fastest way to take the steps of a program's runs."""
-    trains = [own.shards.train for own in _distinct(sources)[0]]
-    if program.workers.mesh is None and is_small(trains):
+    first, trains = sources[0], _trains(distinct(sources)[0])
+    needs_all = first.is_shared and not first.run.is_sampled
+    held = trains
+    if first.is_shared:  # every client is filled up to the largest
+        held = trains * round(first.feed.sizes.max() / first.feed.sizes.mean())
+    if program.workers.mesh is None and (needs_all or is_small(held)):
         if len({str(jax.tree.map(np.shape, train)) for train in trains}) == 1:
             return Many(program, sources)
     return Single(program, sources)
+
+
+def _trains(sources: Sequence[Source]) -> list[Any]:
+    """Return the training data of each source, or only one if they are the same."""
+    trains = [own.feed.train for own in sources]
+    arrays = {tuple(map(id, jax.tree.leaves(train))) for train in trains}
+    return trains[:1] if len(arrays) == 1 else trains
 
 
 def is_small(data: Any) -> bool:
@@ -76,6 +118,7 @@ class Single:
     """Takes one step in each call, with a batch from the host."""
 
     def __init__(self, program: Program, sources: Sequence[Source]):
+        sources = distinct(sources)[0] if sources[0].is_shared else sources
         self._program, self._sources, self._step = program, sources, program.step
         if program.workers.mesh is None:  # compile before steps are timed
             args = _as_argument(program.step), program.state, self._batch(0)
@@ -86,10 +129,10 @@ class Single:
         program, sources = self._program, self._sources
         if not sources[0].run.is_sampled:
             rows = program.workers.own
-            return program.feed([own.shards.batch(step, rows) for own in sources])
+            return program.feed([own.batch(step, rows) for own in sources])
         turns = [own.turn(step) for own in sources]
         batches = [
-            (own.shards.batch(step, turn.who), turn.who)
+            (own.batch(step, turn.who), turn.who)
             for own, turn in zip(sources, turns, strict=True)
         ]
         batch, who = program.feed(batches)
@@ -103,7 +146,7 @@ class Single:
         # On CPU, wait for each step to finish: with more host devices than cores, two
         # concurrent steps deadlock.
         if jax.default_backend() == "cpu":
-            jax.block_until_ready((state.params, reports))
+            jax.block_until_ready((getattr(state, "params", state), reports))
         return state, [reports]
 
 
@@ -115,36 +158,40 @@ class Many:
     """
 
     def __init__(self, program: Program, sources: Sequence[Source]):
-        self._sources, which = _distinct(sources)
-        run, shards, _ = sources[0]
-        is_fixed = not run.is_sampled and shards.order(0) is shards.members
-        if is_fixed:  # a full batch needs no indices
-            data = program.feed([own.shards.batch(0) for own in sources])
-        else:
-            trains = (own.shards.train for own in self._sources)
-            data = jax.tree.map(lambda *x: np.stack(x), *trains)
-        self._data = jax.device_put(float64.cast(run, data))
+        self._sources, which = distinct(sources)
+        first, run = sources[0], sources[0].run
+        trains = _trains(self._sources) if first.feed.draw else [None]
+        size = max(own.feed.sizes.max() for own in sources)
+        wholes = [
+            own.feed.whole(size=size) if first.is_shared else None
+            for own in self._sources
+        ]
+        self._data = jax.device_put(float64.cast(run, (_stack(trains), _stack(wholes))))
         self._step, self._pace = _as_argument(program.step), 1
-        self._room, self._turns = _MAX_STEPS, None
-        if not is_fixed:
-            first = self._turn(0)
-            self._room = min(_MAX_STEPS, max(1, _MAX_INDICES // first.batch.size))
-            self._turns = jax.tree.map(
-                lambda x: np.zeros((self._room, *x.shape), x.dtype), first
-            )
-        of_run = which[0] if program.own is None else np.array(which, np.int32)
+        turn = self._turn(0)
+        self._room = min(_MAX_STEPS, max(1, _MAX_INDICES // np.size(turn.batch)))
+        self._turns = jax.tree.map(
+            lambda x: np.zeros((self._room, *x.shape), x.dtype), turn
+        )
+        of_run: Any = 0 if program.own is None else np.array(which, np.int32)
         shape = (run.taking, *np.shape(of_run), 3)
+        of_run = slice(None) if first.is_shared and np.ndim(of_run) else of_run
         dtype = np.float64 if run.compute == "float64" else np.float32
 
+        def rows(data, at):
+            """Index each source's data: [sources or 1, N, ...] by [sources, ...]."""
+            each = jax.vmap(lambda x, at: x[at])
+            return jax.tree.map(
+                lambda x: x[0][at] if len(x) == 1 else each(x, at), data
+            )
+
         def batch_of(data, turns, i):
-            if turns is None:
-                return data
-            turn = jax.tree.map(lambda x: x[i], turns)
-            rows = jax.vmap(lambda data, at: jax.tree.map(lambda x: x[at], data))
-            batch = jax.tree.map(lambda x: x[of_run], rows(data, turn.batch))
-            if turn.who is None:
-                return batch
-            return Turn(batch, turn.who[of_run], turn.is_last)
+            indices, who, is_last = jax.tree.map(lambda x: x[i], turns)
+            whole = data[1] if who is None else rows(data[1], who)
+            batch = whole if indices is None else rows(data[0], indices)
+            batch = WithWhole(batch, whole) if first.has_whole else batch
+            batch, who = jax.tree.map(lambda x: x[of_run], (batch, who))
+            return batch if who is None else Turn(batch, who, is_last)
 
         def steps(step, state, data, turns, count):
             def one(i, carry):
@@ -155,7 +202,8 @@ class Many:
             return jax.lax.fori_loop(0, count, one, (state, table))
 
         args = self._step, program.state, self._data, self._turns, np.int32(1)
-        self._steps = compile_once(jax.jit(steps).lower(*args), **_options(program))
+        lowered = jax.jit(steps, donate_argnums=1).lower(*args)
+        self._steps = compile_once(lowered, **_options(program))
 
     def _turn(self, step: int) -> Turn:
         """Stack the turns of all distinct sources."""
@@ -163,15 +211,15 @@ class Many:
             *(own.turn(step) for own in self._sources), strict=True
         )
         who = None if who[0] is None else np.array(who)
-        return Turn(np.array(indices, np.int32), who, is_last[0])
+        return Turn(None if indices[0] is None else np.array(indices), who, is_last[0])
 
     def take(
         self, state: TrainState, step: int, most: int
     ) -> tuple[TrainState, Sequence[Any]]:
         """Take one to ``most`` steps after ``step``; return the reports of each."""
         begun, count = time.perf_counter(), min(most, self._pace, self._room)
-        for i in range(count if self._turns else 0):
-            for rows, row in zip(self._turns or (), self._turn(step + i), strict=False):
+        for i in range(count if jax.tree.leaves(self._turns) else 0):
+            for rows, row in zip(self._turns, self._turn(step + i), strict=True):
                 if rows is not None:
                     rows[i] = row
         state, table = self._steps(
@@ -185,7 +233,8 @@ class Many:
 
 def _options(program: Program) -> dict[str, Any]:
     """Compile a small model for a CPU with less effort: it runs just as fast."""
-    params = program.part(program.state, 0).params
+    state = program.part(program.state, 0)
+    params = getattr(state, "cohort", state).params
     size = sum(x.size for x in jax.tree.leaves(params))
     size //= program.workers.num_workers if program.stacked else 1
     is_quick = size <= _MAX_QUICK_PARAMETERS and jax.default_backend() == "cpu"
@@ -193,7 +242,11 @@ def _options(program: Program) -> dict[str, Any]:
     return {"xla_backend_optimization_level": 1} if is_quick and not is_chosen else {}
 
 
-def _distinct(sources: Sequence[Source]) -> tuple[list[Source], list[int]]:
+def _stack(trees: Sequence[Any]) -> Any:
+    return jax.tree.map(lambda *x: np.stack(x) if x[1:] else x[0][None], *trees)
+
+
+def distinct(sources: Sequence[Source]) -> tuple[list[Source], list[int]]:
     """Return a source for each seed, and for each run the position of its source.
 
     Runs that share a program have the same batches if they have the same seed.
@@ -208,6 +261,6 @@ def _as_argument(step: Any) -> jax.tree_util.Partial:
     return step if is_tree else jax.tree_util.Partial(step)
 
 
-@jax.jit
+@functools.partial(jax.jit, donate_argnums=1)
 def _call(step: Any, state: TrainState, batch: Any) -> Any:
     return step(state, batch)

@@ -1,0 +1,167 @@
+"""Count the traffic between the workers of a run."""
+
+import functools
+from collections.abc import Mapping
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.sharding import PartitionSpec as P
+
+from bagua_jax import (
+    Workers,
+    branches,
+    buckets,
+    primitives,
+    wire,
+    worker_local,
+)
+from bagua_jax._internal import warning
+from bagua_jax.experiments.config import Run
+from bagua_jax.experiments.config._participation import period
+from bagua_jax.experiments.config.messages import describe_exception
+from bagua_jax.experiments.runs._federated.roles import of_cohort
+from bagua_jax.experiments.runs._training.compiling import compile_once
+from bagua_jax.experiments.runs._training.step import functions, model_state
+from bagua_jax.experiments.tasks import Task
+
+WIRE_METRICS = (
+    "bytes_per_worker",
+    "messages_per_worker",
+    "warmup_bytes_per_worker",
+    "warmup_steps",
+)
+
+
+def host_text(run: Run, task: Task, initial: Any, batch: Any = None) -> str | None:
+    """Compile the step of a simulated run for host devices, to count its traffic.
+
+    A cheap loss stands in for the task's, which may compile slowly, or only for GPUs.
+
+    Args:
+        run: the run.
+        task: the task to train.
+        initial: initial parameters.
+        batch: is not needed.
+
+    Returns:
+        Optimized HLO. If there are too few host devices: StableHLO for a server's
+        cohort, and otherwise ``None``.
+
+    Warns:
+        UserWarning: if the step cannot be compiled so. The result is then ``None``.
+    """
+    del batch
+    host = _host_devices()
+    if len(host) < run.taking and not run._has_server:
+        return None
+    try:
+        if len(host) < run.taking:
+            lowered = _lower(run, task, initial, Workers.abstract(run.taking))
+            return lowered.as_text(debug_info=True)
+        workers = Workers.devices(of_cohort(run).shape, devices=host)
+        lowered = _lower(run, task, initial, workers)
+        # It never runs, and the level of optimization does not affect its collectives.
+        return compile_once(lowered, host, xla_backend_optimization_level=0).as_text()
+    except Warning:
+        raise
+    except Exception as error:
+        warning.warn(
+            f"{run.label}: bytes are not counted: {describe_exception(error)}."
+        )
+        return None
+
+
+def _lower(run: Run, task: Task, initial: Any, workers: Workers) -> jax.stages.Lowered:
+    axis = workers.axis_name
+    init, step = functions(of_cohort(run), _stand_in(task), axis)
+
+    def mean(tree):
+        return worker_local(
+            primitives.exact_mean(tree, buckets.plan(tree), axis_name=axis), axis
+        )
+
+    def with_model_state(state, batch, is_last):
+        state, report = step(state, batch)
+        sent = jax.tree.leaves(model_state(state)) if run._has_server else []
+        sent = [x for x in sent if jnp.issubdtype(x.dtype, jnp.floating)]
+        return (
+            state,
+            report,
+            sent and branches.update_every(is_last, period(run), mean, sent),
+        )
+
+    in_specs = workers.specs(init, initial), workers.spec, P()
+    batch = jax.ShapeDtypeStruct((run.taking, run.accumulate), jnp.float32)
+    state = jax.eval_shape(workers.spmd(init), initial)
+    args = workers.placed((state, batch, jax.ShapeDtypeStruct((), bool)), in_specs)
+    traced = workers.spmd(with_model_state, in_specs=in_specs).trace(*args)
+    return traced.lower(lowering_platforms=("cpu",))
+
+
+def _stand_in(task: Task) -> Task:
+    """Return a task with the same parameters and state, whose samples are numbers."""
+
+    def loss(params, batch, key=None, state=None):
+        value = sum(jnp.sum(abs(x - batch[0]) ** 2) for x in jax.tree.leaves(params))
+        return value if task.init_state is None else (value, state)
+
+    return task._replace(loss=loss, weight=task.weight and jnp.sum)
+
+
+def _host_devices() -> list[Any]:
+    try:
+        return jax.devices("cpu")
+    except RuntimeError:  # JAX_PLATFORMS leaves the CPU out
+        return []
+
+
+def wire_facts(
+    text: str | None, arguments: Mapping[str, Any], params: Any
+) -> dict[str, Any] | None:
+    """Count the traffic of a worker per step, during and after the warm-up.
+
+    Args:
+        text: the step as :func:`host_text` returns it.
+        arguments: arguments of the algorithm.
+        params: parameters of one worker, or their shapes.
+
+    Returns:
+        A dict with the bytes and messages per worker and step after the warm-up, the
+        bytes during the warm-up, and the length of the warm-up. It also lists all
+        collectives of both phases, from which the time on any network can be predicted.
+        Its key ``parts`` is the number of buckets of a gradient. ``None``, with a
+        warning, if the step cannot be counted.
+    """
+    if text is None:
+        return None
+    try:
+        steady, first = _count_phases(text)
+    except ValueError as error:
+        warning.warn(f"bytes are not counted: {error}")
+        return None
+    facts = (
+        steady.bytes_per_worker,
+        steady.messages_per_worker,
+        first.bytes_per_worker,
+        warmup_steps(arguments),
+    )
+    parts = len(jax.tree.leaves(params))
+    if "bucket_bytes" in arguments:
+        parts = len(buckets.plan(params, arguments["bucket_bytes"]).buckets)
+    return dict(zip(WIRE_METRICS, facts, strict=True)) | {
+        "collectives": steady.records(),
+        "warmup_collectives": first.records(),
+        "parts": parts,
+    }
+
+
+@functools.lru_cache(maxsize=1)  # runs that share a program have the same text
+def _count_phases(text: str) -> tuple[wire.WireCount, wire.WireCount]:
+    count = wire.count if text.lstrip().startswith("HloModule") else wire.intended
+    return count(text), count(wire.in_warmup(text))
+
+
+def warmup_steps(arguments: Mapping[str, Any]) -> int:
+    """Return the number of warm-up steps from an algorithm's arguments."""
+    return arguments.get("warmup_steps", 0)

@@ -1,0 +1,348 @@
+"""The training loop: take steps, and record, evaluate and save at intervals."""
+
+import contextlib
+import functools
+import math
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import jax
+import numpy as np
+from rich.console import Console
+
+from bagua_jax import Workers, processes
+from bagua_jax._internal import warning
+from bagua_jax.experiments.config._fields import Default
+from bagua_jax.experiments.config.messages import (
+    RunError,
+)
+from bagua_jax.experiments.runs._federated import roles
+from bagua_jax.experiments.runs._federated.epochs import Epochs
+from bagua_jax.experiments.runs._federated.population import Population
+from bagua_jax.experiments.runs._files.folders import (
+    as_begun,
+    log,
+)
+from bagua_jax.experiments.runs._processes.supervise import beat
+from bagua_jax.experiments.runs._training import (
+    batched,
+    checks,
+    devices,
+    evaluation,
+    float64,
+    recovery,
+    stepping,
+)
+from bagua_jax.experiments.runs._training.member import Member, name_workers
+from bagua_jax.experiments.runs._training.program import Program, build
+from bagua_jax.experiments.runs._training.progress import progress
+from bagua_jax.experiments.runs._training.step import TrainState
+from bagua_jax.experiments.tasks import Task
+
+_MAX_PENDING = 256
+"""Maximum number of per-step reports kept on device before they are written out."""
+_WRITE_EVERY_S = 0.2
+"""Approximate seconds between two writes of metrics."""
+_SAVE_EVERY_S = 5.0
+"""Least seconds between checkpoints of a simulation with the default interval."""
+_SAVE_FACTOR = 10
+"""With the default interval, training between checkpoints takes this many savings."""
+
+
+def train(members: Sequence[Member], task: Task, console: Console) -> None:
+    """Train one run, or several as one program, from the newest checkpoint to the end.
+
+    Args:
+        members: the runs; each has an ``end`` when this returns. All must have the same
+            :func:`bagua_jax.experiments.runs._training.batched.kind`.
+        task: the task to train.
+        console: shows progress.
+
+    Raises:
+        RunError: if the folder of a run is damaged or belongs to another run, if
+            replicas differ, or if several runs have checkpoints of different steps.
+    """
+    run = members[0].run  # all members have the same program
+    task = as_begun(task, run.folder)
+    label = run.label if len(members) == 1 else f"{run.label}, {len(members)} runs"
+    unit = "round" if run.local_epochs else "step"
+    beat("compiling", run.label)
+    with console.status(f"{label}: compiling"):
+        loop = _Loop(members, task)
+    start = loop.restore()
+    with (
+        contextlib.ExitStack() as files,
+        progress(console, label, start, run.steps, unit) as show,
+        _defer_interrupt() as interrupted,
+    ):
+        loop.open(files, start)
+        loop.run_from(start, show, interrupted)
+
+
+class _Loop:
+    """The compiled program of one run or several, and the phases of their training."""
+
+    def __init__(self, members: Sequence[Member], task: Task):
+        self.members, self.task, self.run = members, task, members[0].run
+        sources = [member.source(task) for member in members]
+        run, first = members[0].before.whole(self.run), sources[0]
+        found = roles.find(run, task) if run._has_server else None
+        for member, source in zip(members, sources, strict=True):
+            member.population = found and Population(found, source)
+        _place_test_data(members)
+        cohort, self.copies = roles.of_cohort(run), recovery.current()
+        self.workers = workers = devices.make_workers(cohort)
+        batch = first.batch(0, slice(run.taking) if found else workers.own)
+        if len(members) > 1:
+            runs = [member.run for member in members]
+            shared = stepping.distinct(sources)[1] if first.is_shared else None
+            self.program = batched.build(
+                runs, task, workers, [batch], roles=found, shared=shared
+            )
+        else:
+            self.program = build(run, task, workers, batch, roles=found, donate=True)
+        del batch  # a full one is a copy of the data
+        self.take = self._compile(sources)
+        self.judge = evaluation.judge_of(run, task, first.feed.batch_size)
+        rows = first.feed.take(first.feed.indices(0, [0]))
+        doubts = checks.doubts(run, task, first.feed)
+        for sentence in doubts + float64.narrow_parts(cohort, task, rows):
+            warning.warn(sentence)
+            for member in members if processes.is_first() else ():
+                log(member.folder.path, sentence)
+        # Only the loop holds the state, so that a step can overwrite it.
+        self.state: Any = self.program.state
+        self.program = self.program._replace(state=None)
+
+    def _compile(self, sources: Sequence[stepping.Source]) -> Callable[..., Any]:
+        """Return ``(state, step, most) -> state, reports``, which takes some steps."""
+        clients = self.members[0].population
+        if clients and self.run.local_epochs:
+            return Epochs(clients, self.task, self.program.state).take
+        steps = stepping.choose(self.program, sources)
+        if clients and clients.roles.is_hosted:
+            return functools.partial(clients.take, steps)
+        return steps.take
+
+    def restore(self) -> int:
+        """Restore the state, and return the step from which all runs continue."""
+        restored = [
+            member.restore(self.task, self.program.part(self.state, i))
+            for i, member in enumerate(self.members)
+        ]
+        (start, *others), states = zip(*restored, strict=True)
+        if any(other != start for other in others):
+            raise RunError("the runs have checkpoints of different steps.")
+        self.state = self.program.join(states)
+        return start
+
+    def open(self, files: contextlib.ExitStack, start: int) -> None:
+        """Open the files of each run, and evaluate a new run's initial model."""
+        for i, member in enumerate(self.members):
+            member.open(files)
+            if start:
+                member.folder.say(f"continues after step {start}")
+                continue
+            model = member.model(self.program, self.program.part(self.state, i))
+            found = member.evaluate(self.program, self.judge, *model)
+            member.write([{"step": 0} | found])
+
+    def run_from(
+        self,
+        start: int,
+        show: Callable[..., None],
+        interrupted: Callable[[], bool],
+    ) -> None:
+        """Take the remaining steps, and record them in groups."""
+        run = self.run
+        pending, note, stride = [], "", 1 if run.local_epochs else 8
+        step, since, saving = start, time.perf_counter(), _Saving(self.members)
+        eval_every = run._in_steps(run.eval_every)
+        while step < run.steps:
+            ends = (x - step % x for x in (eval_every, saving.every))
+            most = min(run.steps - step, stride - len(pending), *ends)
+            beat("step", run.label, step + 1)
+            self.state, reports = self.take(self.state, step, most)
+            step += len(reports)
+            pending += reports
+            if run.where != "simulate" and step % run.check_replicas_every == 0:
+                _require_equal_replicas(step, self.program, self.state)
+            last = step == run.steps
+            evaluated = last or step % eval_every == 0
+            stop = interrupted()
+            saved = last or stop or saving.is_due(step)
+            if not evaluated and not saved and len(pending) < stride:
+                continue
+            votes = self.copies.votes() if self.copies else (0.0, 0.0)
+            table, agreed = _gather(self.workers, pending, since, votes)
+            newest = self._record(step, self.state, table, agreed, evaluated, saved)
+            if not newest:
+                return
+            note = _format_first_metric(newest) if evaluated else note
+            steps_per_s = len(pending) / agreed[0]
+            show(step, newest.get("train/loss", math.nan), steps_per_s, note)
+            if stop and not last:
+                raise KeyboardInterrupt
+            wanted = _WRITE_EVERY_S * len(self.members) * steps_per_s
+            stride = max(1, min(_MAX_PENDING, round(wanted)))
+            pending, since = [], time.perf_counter()
+            if saved:
+                saving.restart()
+        for member in self.members:
+            if not member.end:
+                member.finish(self.program, diverged=False)
+
+    def _record(
+        self,
+        step: int,
+        state: TrainState,
+        table: np.ndarray,
+        agreed: tuple[float, float, float],
+        evaluated: bool,
+        saved: bool,
+    ) -> dict[str, Any]:
+        """Record, evaluate and save the group of steps that :func:`_gather` returned.
+
+        Returns:
+            The last record of a run that continues; empty if all runs have ended.
+        """
+        # Divide the measured time equally among the runs that share the program.
+        stretch = {"steps": len(table), "seconds": agreed[0] / len(self.members)}
+        newest: dict[str, Any] = {}
+        for i, member in enumerate(self.members):
+            if member.end:
+                continue
+            own = self.program.part(state, i) if evaluated or saved else state
+            params, model = (
+                member.model(self.program, own) if evaluated else (None, None)
+            )
+            record = member.digest(
+                self.program, self.judge, step, table[:, :, i], params, stretch, model
+            )
+            if member.end:
+                continue
+            newest = record
+            if saved:
+                member.save(step, own)
+            if self.copies and step < self.run.steps:
+                self.copies.keep(
+                    member.folder, self.workers, step, state, member.marks, agreed
+                )
+        return newest
+
+
+def _place_test_data(members: Sequence[Member]) -> None:
+    """Put small test data on the device, once for all runs that have the same."""
+    placed: dict[tuple[int, ...], Any] = {}
+    tests = [member.data.test for member in members]
+    for member, test in zip(members, tests, strict=True):
+        if (key := tuple(map(id, jax.tree.leaves(test)))) not in placed:
+            placed[key] = float64.cast(member.run, test)
+            if processes.count() == 1 and stepping.is_small(test):
+                placed[key] = jax.device_put(placed[key])
+        member.data = member.data._replace(test=placed[key])
+
+
+class _Saving:
+    """Decides when to save: as the config says, or by default as time allows."""
+
+    def __init__(self, members: Sequence[Member]):
+        self._members, run = members, members[0].run
+        self._is_timed = isinstance(run.checkpoint_every, Default)
+        self.every = run._in_steps(run.checkpoint_every)
+        if self._is_timed:
+            self.every = 1 if run.local_epochs else int(run.checkpoint_every)
+        self._least_s = _SAVE_EVERY_S * (run.where == "simulate")
+        self._spent_s = 0.0
+        self.restart()
+
+    def restart(self) -> None:
+        """Begin the pause after a checkpoint."""
+        spent = sum(member.seconds["saving"] for member in self._members)
+        pause = max(self._least_s, _SAVE_FACTOR * (spent - self._spent_s))
+        self._spent_s, self._next = spent, time.perf_counter() + pause
+
+    def is_due(self, step: int) -> bool:
+        """Return whether to save after a step; all processes get the same answer."""
+        return step % self.every == 0 and (
+            not self._is_timed
+            or processes.from_first(lambda: time.perf_counter() >= self._next)
+        )
+
+
+@contextlib.contextmanager
+def _defer_interrupt() -> Iterator[Callable[[], bool]]:
+    """Delay the first Ctrl-C until a checkpoint is saved; a second one acts at once.
+
+    With several processes Ctrl-C always acts at once, because they would not stop at
+    the same step.
+
+    Yields:
+        A function that returns whether Ctrl-C was pressed.
+    """
+    pressed = threading.Event()
+
+    def on_interrupt(number: int, frame: Any) -> None:
+        if pressed.is_set():
+            raise KeyboardInterrupt
+        pressed.set()
+
+    is_default = signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    in_main = threading.current_thread() is threading.main_thread()
+    if processes.count() > 1 or not is_default or not in_main:
+        yield pressed.is_set
+        return
+    signal.signal(signal.SIGINT, on_interrupt)
+    try:
+        yield pressed.is_set
+    finally:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+# --- reports of steps ---
+
+
+def _gather(
+    workers: Workers, pending: list[jax.Array], since: float, votes: tuple[float, float]
+) -> tuple[np.ndarray, tuple[float, float, float]]:
+    """All-gather the per-step reports (loss, finite flag, skips) of all workers.
+
+    The message has the same shape for any number of steps, so it compiles once.
+
+    Returns:
+        The reports, [steps, workers, runs, 3], and three numbers: the seconds since
+        ``since``, and the two ``votes``. Each number is the maximum over all processes,
+        so that all processes end the next group of steps together.
+    """
+    rows = [x.reshape(len(x), -1, 3) for x in map(workers.rows, pending)]
+    if processes.count() == 1:
+        return np.stack(rows), (time.perf_counter() - since, *votes)
+    shape = len(rows[0]), _MAX_PENDING + 1, *rows[0].shape[1:]
+    message = np.zeros(shape, rows[0].dtype)
+    message[:, : len(rows)] = np.stack(rows, 1)
+    message[:, -1] = time.perf_counter() - since, *votes
+    message = processes.fetch(workers.stack(message))
+    agreed = tuple(message[:, -1].max((0, 1)).tolist())
+    return message[:, : len(pending)].swapaxes(0, 1), agreed
+
+
+def _require_equal_replicas(step: int, program: Program, state: TrainState) -> None:
+    """Raise if leaves that all workers share differ between workers."""
+    assert program.checksums is not None  # None only if several runs share a program
+    sums = processes.fetch(program.checksums(state))
+    values, counts = np.unique(sums, return_counts=True)
+    if len(values) > 1:
+        strays = sums != values[np.argmax(counts)]
+        raise RunError(
+            f"replicas differ at step {step}: {name_workers(program.workers, strays)} "
+            f"differ from the other {int((~strays).sum())}. The training code cannot "
+            "cause this: suspect the hardware, or a bug in a library."
+        )
+
+
+def _format_first_metric(record: dict[str, Any]) -> str:
+    name = next(k for k in record if k.startswith("eval/"))
+    return f"{name.removeprefix('eval/').replace('_', ' ')} {record[name]:.4g}"

@@ -1,0 +1,314 @@
+"""One run in training: its data, records and checkpoints."""
+
+import contextlib
+import math
+import time
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import jax
+import numpy as np
+from jax.sharding import Mesh
+
+from bagua_jax import Workers, processes
+from bagua_jax.experiments.config import Run, catalog, optimizers
+from bagua_jax.experiments.config.messages import (
+    Diverged,
+    RunError,
+)
+from bagua_jax.experiments.runs._federated.population import Population
+from bagua_jax.experiments.runs._files import checkpoint
+from bagua_jax.experiments.runs._files.folders import (
+    METRICS,
+    TIMING,
+    RunFolder,
+)
+from bagua_jax.experiments.runs._files.integrity import Mark
+from bagua_jax.experiments.runs._processes.supervise import beat
+from bagua_jax.experiments.runs._training import (
+    ancestry,
+    evaluation,
+    recovery,
+    stepping,
+)
+from bagua_jax.experiments.runs._training.program import Program
+from bagua_jax.experiments.runs._training.step import model_state
+from bagua_jax.experiments.runs._training.summary import SKIP_METRIC, summarize
+from bagua_jax.experiments.runs.trackers import track
+from bagua_jax.experiments.tasks import Data, Task
+
+_DIVERGED_RATIO = 1e6
+"""A run with ``may_diverge`` ends if its loss exceeds this times max(1, first loss)."""
+_MAX_SKIPS = 10
+"""Consecutive skipped steps after which the run fails."""
+
+
+class Member:
+    """One of the runs that a program trains, with the files that it writes.
+
+    Args:
+        run: the run.
+        data: data of the task.
+        folder: folder of the run.
+
+    Attributes:
+        end: ``None`` during training; afterwards the run's summary with its
+            :attr:`marks`, or the error that ended the run. Only the first process has
+            the summary.
+        population: the clients, if the run has a server.
+        seconds: the time of steps, evaluation and saving in this process.
+    """
+
+    def __init__(self, run: Run, data: Data, folder: RunFolder):
+        self.run, self.folder, self.data = run, folder, data
+        self.population: Population | None = None
+        self.seconds = dict.fromkeys(("steps", "evaluation", "saving"), 0.0)
+        self._ancestor, self.before = ancestry.begin(run)
+        self.end: tuple[dict[str, Any], dict[str, Mark]] | RunError | None = None
+        self._marks: dict[str, Mark] = {}
+        self._source: stepping.Source | None = None
+
+    @property
+    def _checkpoint_folder(self) -> Path:
+        return self.folder.path / "checkpoints"
+
+    def source(self, task: Task) -> stepping.Source:
+        """Return the batches of the run, after those of its ancestors."""
+        if self._source is None:
+            self._source = stepping.source_of(self.run, task, self.data, *self.before)
+        return self._source
+
+    def restore(self, task: Task, state: Any) -> tuple[int, Any]:
+        """Return the step and state of the newest checkpoint or in-memory copy."""
+        self._task, clients = task, self.population
+        if clients:
+            clients.begin(state)
+        start, state, self._marks = checkpoint.restore(
+            self._checkpoint_folder,
+            state,
+            self.run.identity,
+            trouble=self.folder.differ_from,
+            say=self.folder.say,
+            run=self.run.key,
+            convert=clients and clients.from_checkpoint,
+        )
+        if copies := recovery.current():
+            found = copies.restore(self.folder, start, state, self._marks)
+            start, state, self._marks = found
+        if (ancestor := self._ancestor) and not start:
+            state = ancestry.convert(
+                ancestor, self.run, task, state, self.before, clients
+            )
+            self.folder.say(
+                f"starts from step {ancestor.step} of {ancestor.folder}, which was "
+                f"trained on {ancestor.run.workers} workers"
+            )
+        self._ancestor = None  # frees its arrays
+        return start, state
+
+    def open(self, files: contextlib.ExitStack) -> None:
+        """Open the metrics and timing files, to append from the checkpoint's step."""
+        self._journals = files.enter_context(self.folder.journals(self._marks))
+        before = self._journals[METRICS].reread() if processes.is_first() else []
+        self._log_to_trackers = files.enter_context(track(self.run, before))
+        losses = (line["train/loss"] for line in before if "train/loss" in line)
+        self._first_loss = processes.from_first(lambda: next(losses, None))
+
+    def write(
+        self, records: list[dict[str, Any]], stretch: Mapping[str, Any] | None = None
+    ) -> None:
+        """Write the metrics of a group of steps, and how long the steps took."""
+        if processes.is_first():
+            self._journals[METRICS].append(records)
+            self._log_to_trackers(records)
+            if stretch:
+                self._journals[TIMING].append([stretch])
+
+    def model(self, program: Program, state: Any) -> tuple[Any, Any]:
+        """Return the parameters and the workers' model states to evaluate."""
+        if self.population is None:
+            return evaluation.judged_params(state), model_state(state)
+        # The server counts as the only worker.
+        params, own = jax.tree.map(
+            lambda x: x[None], self.population.roles.model(state)
+        )
+        return params if program.stacked else evaluation.judged_params(
+            state.cohort
+        ), own
+
+    def evaluate(
+        self, program: Program, judge: Callable[..., dict], params: Any, state: Any
+    ) -> dict[str, float]:
+        """Test what :meth:`model` returns; raise ``Diverged`` if that is not finite."""
+        options = {"stacked": program.stacked, "each_worker": self.run.eval_workers}
+        with self._timed("evaluation"):
+            found = evaluation.measure(judge, params, self.data.test, state, **options)
+        return evaluation.require_finite(found)
+
+    @contextlib.contextmanager
+    def _timed(self, phase: str) -> Iterator[None]:
+        begun = time.perf_counter()
+        yield
+        self.seconds[phase] += time.perf_counter() - begun
+
+    def digest(
+        self,
+        program: Program,
+        judge: Callable[..., dict],
+        step: int,
+        table: np.ndarray,
+        model: Any,
+        stretch: Mapping[str, Any],
+        state: Any = None,
+    ) -> dict[str, Any]:
+        """Record the results of a group of steps, and end the run if it has diverged.
+
+        Args:
+            program: the program that took the steps.
+            judge: the task's ``evaluate``, compiled.
+            step: the last step of the group.
+            table: loss, finite flag and skip count of each worker, [steps, workers, 3].
+            model: parameters to evaluate, or ``None``.
+            stretch: the number of steps in the group, and the seconds they took.
+            state: the workers' model states, if the task has one.
+
+        Returns:
+            The last record, or an empty dict if the run has ended.
+        """
+        records, end = [], None
+        self.seconds["steps"] += stretch["seconds"]
+        try:
+            # Rows are contiguous, so that a mean does not depend on the group's length.
+            with np.errstate(invalid="ignore", over="ignore"):
+                means = np.ascontiguousarray(table[..., 0], np.float64).mean(1).tolist()
+            are_skipped = table[:, 0, 2].tolist()
+            for i, taken in enumerate(range(step + 1 - len(table), step + 1)):
+                if are_skipped[i]:
+                    records.append(self._skipped(program.workers, taken, table[i]))
+                else:
+                    self._require_bounded(program.workers, taken, table[i], means[i])
+                    records.append({"step": taken, "train/loss": means[i]})
+                if self._first_loss is None:
+                    self._first_loss = records[-1].get("train/loss")
+            if model is not None:
+                beat("evaluating", self.run.label, step)
+                records[-1] |= self.evaluate(program, judge, model, state)
+        except Diverged as error:
+            end = error
+        self.write(records, {"step": step, **stretch})
+        if end is None:
+            return records[-1]
+        self.end = end
+        if self.run.algorithm.may_diverge:
+            self.folder.say(f"diverged: {end}")
+            self.finish(program, diverged=True)
+        return {}
+
+    def _skipped(self, workers: Workers, step: int, reports: np.ndarray) -> dict:
+        """Report a skipped step, and return its metrics; it may have no loss."""
+        losses, is_ok, skips = reports.T
+        cause = "the update is not finite, though every gradient is"
+        if not is_ok.all():
+            cause = f"not finite on {self._name(workers, step, is_ok == 0)}"
+        self.folder.say(f"step {step} is skipped: {cause}")
+        if skips[0] > _MAX_SKIPS:
+            raise Diverged(f"{int(skips[0])} steps in a row were skipped.")
+        record: dict[str, Any] = {"step": step, SKIP_METRIC: int((is_ok == 0).sum())}
+        if (finite := np.isfinite(losses)).any():
+            record["train/loss"] = float(np.mean(losses[finite], dtype=np.float64))
+        return record
+
+    def _require_bounded(
+        self, workers: Workers, step: int, reports: np.ndarray, loss: float
+    ) -> None:
+        """Raise ``Diverged`` if the mean loss of a step is too large or not finite."""
+        limit = math.inf
+        if self.run.algorithm.may_diverge and self._first_loss is not None:
+            limit = _DIVERGED_RATIO * max(1, self._first_loss)
+        if math.isfinite(loss) and loss <= limit:
+            return
+        bad = ~np.isfinite(reports[:, 0])
+        first = f", first on {self._name(workers, step, bad)}" if bad.any() else ""
+        raise Diverged(
+            f"the training loss is {loss:.6g} on step {step}{first}. "
+            f"{_divergence_advice(self.run, step, self.before.steps)}"
+        )
+
+    def _name(self, workers: Workers, step: int, which: np.ndarray) -> str:
+        """Name some of the workers that took a step."""
+        who = self.source(self._task).turn(step - 1).who
+        if who is not None:
+            return ", ".join(f"worker {i}" for i in who[which])
+        return name_workers(workers, which)
+
+    @property
+    def marks(self) -> dict[str, Mark]:
+        """The number of records so far and their last checksum, by file name."""
+        return {name: journal.mark for name, journal in self._journals.items()}
+
+    def save(self, step: int, state: Any) -> None:
+        """Write a checkpoint."""
+        beat("saving", self.run.label, step)
+        with self._timed("saving"):
+            for journal in self._journals.values():  # a checkpoint names their records
+                journal.save()
+            checkpoint.save(
+                self._checkpoint_folder,
+                step,
+                self.population.to_checkpoint(state, step)
+                if self.population
+                else state,
+                self.run.identity,
+                self.marks,
+                keep=self.run.keep_checkpoints,
+                run=self.run.key,
+            )
+
+    def finish(self, program: Program, *, diverged: bool) -> None:
+        """End the run, and store its summary in ``end``."""
+        for journal in self._journals.values():
+            journal.save()
+        self.folder.say(", ".join(f"{k} {x:,.1f} s" for k, x in self.seconds.items()))
+        self.end = summarize(
+            self.run,
+            self.before,
+            self._task,
+            program,
+            self.source(self._task).feed,
+            self._journals,
+            diverged=diverged,
+        )
+
+
+def _divergence_advice(run: Run, step: int, before: int = 0) -> str:
+    """Suggest a fix for a loss that is not finite."""
+    general = "Lower the learning rate, or compress less."
+    rate = optimizers.rate(
+        catalog.learning_rate(run), before + run.steps, "learning_rate"
+    )
+    if not callable(rate):
+        return general
+    counts = range(max(0, step - 100), step)
+    rates = {t + 1: float(np.asarray(rate(np.int32(before + t)))) for t in counts}
+    lowest = min(rates, key=lambda t: rates[t])
+    if rates[lowest] > 1e-3 * max(rates.values()):
+        return general
+    return (
+        f"The learning rate is {rates[lowest]:.3g} on step {lowest}, and some "
+        "algorithms divide by it: use a schedule that stays above 0, such as "
+        f"cosine(0.1, end=0.001). If that does not help: {general}"
+    )
+
+
+def name_workers(workers: Workers, which: np.ndarray) -> str:
+    """Name workers, with process and host if there are several processes."""
+    numbers = np.arange(workers.num_workers)[which]
+    if processes.count() == 1 or not isinstance(workers.mesh, Mesh):
+        return ", ".join(f"worker {i}" for i in numbers)
+    hosts, devices = processes.hosts(), workers.mesh.devices.flat
+    at = [devices[int(i) // workers.per_device].process_index for i in numbers]
+    return ", ".join(
+        f"worker {i} (process {p}, host {hosts[p]})"
+        for i, p in zip(numbers, at, strict=True)
+    )

@@ -1,0 +1,147 @@
+"""The train state, and the step of one worker."""
+
+import functools
+from collections.abc import Callable
+from typing import Any, NamedTuple, cast
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from bagua_jax import (
+    skip_not_finite,
+    value_and_grad,
+    worker_local,
+)
+from bagua_jax._internal import replication
+from bagua_jax._internal.extra_args import extra_args
+from bagua_jax.compressors import numerics
+from bagua_jax.experiments.config import Run, catalog
+from bagua_jax.experiments.config.messages import ConfigError
+from bagua_jax.experiments.runs._training import float64, gradients
+from bagua_jax.experiments.tasks import Task
+from bagua_jax.primitives import AxisName
+from bagua_jax.training.guards import SkipNotFiniteState
+
+
+class TrainState(NamedTuple):
+    """Everything that the next step needs, apart from the data."""
+
+    params: optax.Params  # has a worker axis if each worker has its own model
+    opt_state: optax.OptState  # worker-local leaves have a worker axis
+
+
+class StatefulTrainState(NamedTuple):
+    """A :class:`TrainState` of a task with a random key or a model state."""
+
+    params: optax.Params
+    opt_state: optax.OptState
+    task: gradients.TaskState  # its model state has a worker axis
+
+
+def model_state(state: Any) -> Any:
+    """Return the workers' model states, such as batch statistics; or ``None``."""
+    return state.task.model if isinstance(state, StatefulTrainState) else None
+
+
+class WithWhole(NamedTuple):
+    """A batch, and all samples of its worker, for an algorithm's full gradients."""
+
+    batch: Any
+    whole: Any
+
+
+def functions(
+    run: Run, task: Task, axis_name: AxisName, *, exchanges: bool = True
+) -> tuple[Callable[..., Any], Callable[..., tuple[Any, jax.Array]]]:
+    """Make the functions that initialize a worker and take one step.
+
+    Args:
+        run: the run.
+        task: the task to train.
+        axis_name: axis of the workers.
+        exchanges: if false, a weight-side algorithm is left out.
+
+    Returns:
+        ``params -> state`` and ``(state, batch) -> state, report``, per-worker
+        functions for ``Workers.specs`` and ``Workers.spmd``. Leaves of the batch are
+        [batch size, ...]. The report has three numbers. The first is the loss
+        of the worker's batch. The second is 1 if loss and gradient are finite, else 0.
+        The third is the number of consecutive skipped steps up to this one. Unless
+        ``on_nan`` is "skip", the last two are always 1 and 0.
+
+    Raises:
+        ConfigError: if ``on_nan`` is "drop".
+    """
+    if run.on_nan == "drop":
+        raise ConfigError(
+            "on_nan: drop works only with `bagua-jax async --exchange pairs` or "
+            "`islands`; here every step needs all workers. Use stop or skip."
+        )
+    tx = catalog.transform(run, axis_name, layers=task.stacks())
+    if not exchanges:
+        alone = optax.chain(catalog.optimizer(run, task.stacks()), optax.identity())
+        tx = catalog.clipped(alone, run.clip_before)
+    skips = run.on_nan == "skip"
+    if skips:
+        tx = skip_not_finite(tx, axis_name)  # train() counts skipped steps
+    stacked = catalog.entry(run.algorithm.name).own_params
+    # Comparing the weights of the workers' batches costs a message in every step.
+    weighed = None if task.weight and takes_local_steps(run) else axis_name
+
+    def init(params):
+        params = float64.cast(run, params)
+        if stacked:
+            params = worker_local(params, axis_name)
+        own = gradients.initial_state(task, run.seed)
+        if own is None:
+            return TrainState(params, tx.init(params))
+        own = own._replace(model=worker_local(float64.cast(run, own.model), axis_name))
+        return StatefulTrainState(params, tx.init(params), own)
+
+    def step(state, batch):
+        differentiate = functools.partial(value_and_grad, axis_name=axis_name)
+        compute, compute_whole = (
+            gradients.stateful_gradient(run, task, differentiate, weighed, parts=parts)
+            for parts in (run.accumulate, 1)
+        )
+        batch, whole = batch if isinstance(batch, WithWhole) else (batch, batch)
+        before = state.task if gradients.is_stateful(task) else None
+        worker = None if before is None else replication.axis_index(axis_name)
+        loss, grads, after = compute(state.params, batch, before, worker)
+        is_finite, in_a_row = jnp.ones([], bool), jnp.zeros([], jnp.int32)
+        if skips:
+            # A NaN or infinite loss can have a finite gradient. Set the gradient to
+            # NaN in that case, so that the step is skipped.
+            grads = jax.tree.map(
+                lambda g: jnp.where(numerics.is_finite(loss), g, jnp.nan), grads
+            )
+            finite = [numerics.all_finite(g) for g in jax.tree.leaves(grads)]
+            is_finite = jnp.stack(finite).all()
+        extra = extra_args(
+            lambda params: compute(params, batch, before, worker)[1],
+            lambda params: compute_whole(params, whole, before, worker)[1],
+        )
+        updates, opt_state = tx.update(grads, state.opt_state, state.params, **extra)
+        if skips:
+            in_a_row = cast(SkipNotFiniteState, opt_state).consecutive
+        params = optax.apply_updates(state.params, updates)
+        dtype = jnp.float64 if run.compute == "float64" else jnp.float32
+        report = jnp.stack([jnp.asarray(x, dtype) for x in (loss, is_finite, in_a_row)])
+        if before is None:
+            return TrainState(params, opt_state), report
+        if skips:  # the statistics of a skipped batch may not be finite
+            keep = functools.partial(jnp.where, in_a_row > 0)
+            after = after._replace(model=jax.tree.map(keep, before.model, after.model))
+        return StatefulTrainState(params, opt_state, after), report
+
+    return init, step
+
+
+def takes_local_steps(run: Run) -> bool:
+    """Return whether a run's workers take steps in which they exchange no models."""
+    entry, given = catalog.entry(run.algorithm.name), run.algorithm.arguments
+    steps = given.get("local_steps", 2 if entry.family == "local steps" else 1)
+    coin = given.get("probability")  # a sweep traces it
+    is_rare = steps > 1 or isinstance(coin, jax.Array) or coin not in (None, 1)
+    return entry.own_params and bool(is_rare or run.local_epochs)

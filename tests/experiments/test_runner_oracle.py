@@ -1,0 +1,155 @@
+"""Every pair of the runner's options equals a plain trainer, or is refused."""
+
+import itertools
+import random
+import shutil
+from types import SimpleNamespace
+
+import jax
+import numpy as np
+import pytest
+
+from bagua_jax.experiments.runs._federated import roles
+from bagua_jax.experiments.runs._training import stepping
+
+OPTIONS = {
+    "algorithm": (
+        *("FedAvg", "FedAvgM top-k", "FedAdam", "FedProx"),
+        *("SCAFFOLD", "own FedNova", "FedSGD"),
+    ),
+    "sampling": (None, 2, "cyclic(3)"),
+    "split": ("iid", "plain_trainer:unequal"),
+    "epochs": (None, 2),
+    "weighting": (None, "equal"),
+    "client_optimizer": (None, "keep"),
+    "optimizer": ("sgd", "momentum", "adam"),
+    "schedule": (False, True),
+    "state": (False, True),
+    "weights": (False, True),
+    "batch": (1, 2, "full"),  # the number of accumulated batches
+    "clip": (None, 1.5),
+    "resuming": (None, "killed", "resume_from"),
+    "is_large": (False, True),  # data and the clients' state stay on the host
+}
+
+
+def refusal(c):
+    if c["epochs"] and c["algorithm"] == "FedSGD":
+        return "does not exchange models"
+    is_padded = c["batch"] == "full" and c["split"] != "iid"
+    return "sample by sample" if is_padded and c["state"] else ""
+
+
+def pairs(c):
+    return {*itertools.combinations(c.items(), 2)}
+
+
+def covering(seed):
+    """Choose configs until each pair is in one that runs; add one for each refusal."""
+    rng = random.Random(seed)
+    drawn = [{k: rng.choice(x) for k, x in OPTIONS.items()} for _ in range(600)]
+    valid = [(c, pairs(c)) for c in drawn if not refusal(c)]
+    left, chosen = set().union(*(own for _, own in valid)), []
+    while left:
+        best, own = max(valid, key=lambda x: len(x[1] & left))
+        chosen.append(best)
+        left -= own
+    return chosen + [*{refusal(c): c for c in drawn if refusal(c)}.values()]
+
+
+CONFIGS = covering(seed=0)
+
+
+def test_the_configs_have_every_pair():
+    two = itertools.combinations(OPTIONS.values(), 2)
+    assert len(set().union(*map(pairs, CONFIGS))) == sum(
+        len(a) * len(b) for a, b in two
+    )
+
+
+def written(c, plain):
+    rate = (
+        f"optax:exponential_decay({plain.RATE}, 1, 0.75)" if c.schedule else plain.RATE
+    )
+    algorithm = {
+        "FedAvg": {"name": "local_sgd"},
+        "FedAvgM top-k": {
+            "name": "diloco",
+            "compressor": "topk(0.5)",
+            "plan": "all_gather",
+            "outer_optimizer": "sgd(1.0, momentum=0.5)",
+        },
+        "FedAdam": {"name": "diloco", "outer_optimizer": "adam(0.1, eps=0.01)"},
+        "FedProx": {
+            "name": "slowmo",
+            "learning_rate": rate,
+            "outer_momentum": 0,
+            "proximal": plain.PROXIMAL,
+        },
+        "SCAFFOLD": {"name": "scaffold"},
+        "own FedNova": {"name": "own_federated:fednova"},
+        "FedSGD": {"name": "gradient_allreduce"},
+    }[c.algorithm] | {"label": "it"}
+    if not c.epochs and c.algorithm != "FedSGD":
+        algorithm["local_steps"] = plain.LOCAL_STEPS
+    length = plain.ROUNDS * algorithm.get("local_steps", 1)
+    optimizer = (
+        {"momentum": 0.9} if c.optimizer == "momentum" else {"name": c.optimizer}
+    )
+    return {
+        "task": f"own_federated:task(has_state={c.state}, weighted={c.weights})",
+        "workers": plain.N,
+        "where": "simulate",
+        "seed": plain.SEED,
+        "compute": "float64",
+        "participation": c.sampling,
+        "sharding": c.split,
+        "local_epochs": c.epochs,
+        "weighting": c.weighting,
+        "client_optimizer": c.client_optimizer,
+        "batch_size": "full" if c.batch == "full" else 2,
+        "accumulate": 1 if c.batch == "full" else c.batch,
+        "clip_before": c.clip,
+        "optimizer": optimizer | {"learning_rate": rate},
+        "algorithms": [algorithm],
+        "eval_every": 1,
+        "checkpoint_every": length - 2,  # inside a round, if that has several steps
+        "rounds" if c.epochs else "steps": length,
+    }
+
+
+@pytest.mark.filterwarnings("ignore:it. the .* unknown|bytes are not")  # lax.cond
+@pytest.mark.filterwarnings("ignore:.*slowmo computes some values in float32")
+@pytest.mark.parametrize("options", CONFIGS, ids=lambda c: c["algorithm"])
+def test_a_config_equals_the_plain_trainer(lab, plain, monkeypatch, options):
+    c = SimpleNamespace(**options)
+    config, unit = written(c, plain), "rounds" if c.epochs else "steps"
+    if c.is_large:
+        monkeypatch.setattr(roles, "_MAX_TABLE_BYTES", 0)
+        monkeypatch.setattr(stepping, "_MAX_DATA_BYTES", 0)
+    if words := refusal(options):
+        status, _, complaint = lab.run(**config)
+        assert status == 2 and words in complaint and not (lab.root / "runs").exists()
+        return
+
+    def run(output="runs", **changes):
+        status, _, complaint = lab.run(output=output, **config | changes)
+        assert status == 0, complaint
+        return lab.lines("it", output)[1:]
+
+    if c.resuming == "resume_from":
+        lines = run(**{unit: config[unit] - 2})
+        lines += run("rest", resume_from=str(lab.folder("it")), **{unit: 2})
+    else:
+        lines = run()
+    if c.resuming == "killed":
+        state = lab.state("it")
+        for summary in lab.folder("it").rglob("summary.json"):
+            summary.unlink()
+        shutil.rmtree(lab.folder("it") / "checkpoints" / str(config[unit]))
+        assert (run(), lab.state("it")) == (lines, state)
+        assert "continues after" in (lab.folder("it") / "log.txt").read_text()
+    steps = len(lines) // plain.ROUNDS
+    found = [[x[f"eval/x{i}"] for i in range(8)] for x in lines[steps - 1 :: steps]]
+    with jax.enable_x64():
+        np.testing.assert_allclose(found, plain.train(c), rtol=1e-9, atol=1e-12)

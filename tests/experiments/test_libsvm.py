@@ -87,13 +87,14 @@ def test_files_are_read_as_they_are_published(load, write):
         (b"a,b\n1,2\n", "file, line 1: must be a label and pairs"),
         (b"1 1:1\n-1 1:nan\n", "file, line 2"),
         (b"1 1:1\n-1 2:1 1:1\n", "line 2: its indices must increase"),
+        (gzip.compress(bytes(2**21)), "megabytes without a line"),
         (b"", "has no line like"),
         (b"PK\x03\x04...", "packed with zip. Unpack it"),
         (b"1 1:1\n-1 99999999999:1\n", "line 2: an index may be at most"),
         (gzip.compress(b"1 1:1\n" * 99)[:-9], "file cannot be read"),
         (b"1 1:1\n-1 2000000000:1\n" * 500, "1,000 rows of 2,000,000,000.*512.0 GB"),
     ],
-    ids=range(10),
+    ids=range(11),
 )
 def test_other_files_are_refused_with_the_cause(load, content, words):
     with pytest.raises(ConfigError, match=words):

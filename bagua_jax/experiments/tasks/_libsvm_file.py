@@ -10,6 +10,7 @@ import json
 import lzma
 import os
 import re
+import stat
 import sys
 import zlib
 from collections.abc import Iterator
@@ -39,14 +40,16 @@ def _unpacked(raw: io.BufferedReader) -> Any:
 
 def _require_size(path: str, max_bytes: int, max_values: int) -> None:
     """Refuse too large a file without keeping it, and mostly without reading it all."""
+    if stat.S_ISFIFO(os.stat(path).st_mode):  # a pipe can be read only once
+        return
     size = values = 0
     with open(path, "rb") as raw:
-        if not raw.seekable():  # a pipe can be read only once
-            return
         file, packed = _unpacked(raw), os.fstat(raw.fileno()).st_size
         while block := file.read(_BLOCK_BYTES):
             size += len(block)
             values += block.count(b":") + block.count(b"\n")
+            if size > (values + 1) * _BLOCK_BYTES:
+                raise OSError("it has megabytes without a line like `+1 3:0.5 7:1`")
             whole = max(1, packed / max(1, raw.tell()))
             at_least = max(1, whole / _MARGIN) if size >= _SAMPLE_BYTES else 1
             too_long = max(packed, size * at_least) > max_bytes

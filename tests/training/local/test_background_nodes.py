@@ -296,3 +296,23 @@ for devices, first, parts in (
 
 def test_nodes_in_two_processes_between_two_backends():
     run_two(["-c", IN_PROCESSES], os.path.dirname(__file__), devices=2)
+
+
+WITH_ORBAX = """
+import orbax.checkpoint as orbax
+mesh = Mesh(grid, AXES)
+lean, usual = (make(streaming(), background=b, mesh=mesh) for b in (True, False))
+right = fetch(run(usual, rows=ROWS[:6])["each"])
+with orbax.StandardCheckpointer() as saver:
+    for k, writer in enumerate((lean, usual)):
+        saver.save(f"{sys.argv[4]}/{k}", run(writer, rows=ROWS[:2]))
+        saver.wait_until_finished()
+        state = saver.restore(f"{sys.argv[4]}/{k}", lean.abstract())
+        assert distance(fetch(run(lean, state, ROWS[2:6])["each"]), right) < 1e-5
+"""
+
+
+def test_orbax_restores_either_form_in_two_processes(tmp_path):
+    pytest.importorskip("orbax.checkpoint", exc_type=ImportError)
+    program = IN_PROCESSES.partition("# A process for each")[0] + WITH_ORBAX
+    run_two(["-c", program], os.path.dirname(__file__), str(tmp_path), devices=2)

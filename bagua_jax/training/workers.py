@@ -119,7 +119,7 @@ class Workers:
 
         Example:
             >>> import jax
-            >>> Workers.devices(16, devices=jax.devices()[:2]).per_device
+            >>> Workers.devices(8, devices=jax.devices()[:1]).per_device
             8
         """
         shards = dict(shards or {})

@@ -35,22 +35,24 @@ class PlanCommand(base.OnConfig):
 
     Attributes:
         cluster: NODESxGPUS:CHIP such as 16x8:h100 (the default chip), or a TPU slice
-            CHIP:XxY such as v5e:4x4. Each device is a worker.
+            CHIP:XxY such as v5e:4x4.
         network: Networks between the nodes, separated by commas: presets or YAML files.
             By default 10gbit,25gbit,100gbit.
         ports: Network cards per node, each with the bandwidth of the network. The
             default is the number in the network's YAML file, or 1.
         hierarchy: Communicate in full precision inside a node, and use the algorithm
             only between nodes.
+        per_device: Workers on each device. The config's number of workers is not used.
     """
 
     cluster: str = "16x8:h100"
     network: str = ""
     ports: int | None = None
     hierarchy: bool = False
+    per_device: int = 1
 
     def __post_init__(self):
-        require_ranges(self, {"ports": (1, 1024)})
+        require_ranges(self, {"ports": (1, 1024), "per_device": (1, 4096)})
 
 
 def main(command: PlanCommand) -> int:
@@ -77,10 +79,12 @@ def main(command: PlanCommand) -> int:
     console = base.console()
     form = "hierarchical exchange" if command.hierarchy else "flat exchange"
     title = f"{config.experiment} on {cluster.text}, {form}"
+    each = command.per_device
+    title += f", {each} workers per device" * (each > 1)
     console.print(f"{title} ({cluster})")
     total = len(config.algorithms) * len(networks)
     with _show_progress(console, total) as say:
-        place = Place.of(cluster, hierarchy=command.hierarchy)
+        place = Place.of(cluster, hierarchy=command.hierarchy, per_device=each)
         rows, failures = plan.make(config, place, networks, say)
     if rows:
         console.print(f"\nPREDICTION, not measured: {title}", style="bold")
@@ -88,7 +92,7 @@ def main(command: PlanCommand) -> int:
         console.print(plan.table(rows, cluster, usual))
         console.print(_table_caption(cluster), style="dim")
         name = f"plan-{cluster.text}".replace(":", "-")
-        name += "-hierarchy" * command.hierarchy
+        name += "-hierarchy" * command.hierarchy + f"-{each}-per-device" * (each > 1)
         path = folder / f"{name}.json"
         facts = {"title": title, "form": form, "plans": plan.facts(rows)}
         usual_facts = {name: own._asdict() for name, own in usual.items()}
@@ -127,7 +131,7 @@ def _load_networks(command: PlanCommand, cluster: "Cluster") -> "list[Network]":
 def _table_caption(cluster: "Cluster") -> str:
     """Explain the columns."""
     sent = (
-        "inside, between: bytes that a worker sends per step inside its node and "
+        "inside, between: bytes that a device sends per step inside its node and "
         "between nodes, counted from the compiled program. memory: per device. "
         "bfloat16 all-reduce: what mixed-precision JAX sends without this library. "
     )

@@ -26,23 +26,27 @@ class Place(NamedTuple):
     Attributes:
         cluster: target of ahead-of-time compilation; ``None`` for host devices.
         workers: number of workers.
-        nodes: the node of each worker, [n]; ``None`` if all links are equal.
+        nodes: the node of each device; ``None`` if all links are equal.
         hierarchy: whether workers of a node average in full precision, so that the
             algorithm applies between nodes only.
+        per_device: workers that share each device of a cluster.
     """
 
     cluster: Cluster | None
     workers: int
     nodes: np.ndarray | None
     hierarchy: bool
+    per_device: int = 1
 
     @classmethod
-    def of(cls, cluster: Cluster, *, hierarchy: bool) -> "Place":
-        """Place one worker on each device of a cluster."""
+    def of(cls, cluster: Cluster, *, hierarchy: bool, per_device: int = 1) -> "Place":
+        """Place ``per_device`` workers on each device of a cluster."""
         nodes = None
         if cluster.num_nodes > 1:
             nodes = np.repeat(np.arange(cluster.num_nodes), cluster.per_node)
-        return cls(cluster, cluster.num_devices, nodes, hierarchy)
+        return cls(
+            cluster, cluster.num_devices * per_device, nodes, hierarchy, per_device
+        )
 
     @property
     def shape(self) -> int | tuple[int, int]:
@@ -127,6 +131,7 @@ def lower_each(
             place.cluster,
             in_specs=in_specs,
             axis_name=workers.axis_name,
+            per_device=place.per_device,
             **options,
         )
 

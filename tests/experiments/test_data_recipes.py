@@ -37,13 +37,18 @@ def test_a_data_set_of_hugging_face_trains_on_its_writers(lab, accuracy, monkeyp
     monkeypatch.setenv("HF_HOME", str(lab.root / "cache"))
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     datasets = pytest.importorskip("datasets")
+    import pyarrow.parquet
     from PIL import Image
 
     labels = np.arange(120) % 3
     images = 255 * np.eye(16, dtype=np.uint8)[labels].reshape(-1, 4, 4)
+    kinds = {"label": datasets.Value("int64"), "writer": datasets.Value("string")}
+    features = datasets.Features(image=datasets.Image(), **kinds)
     rows = {"image": [*map(Image.fromarray, images)], "label": labels}
-    rows["writer"] = [*"abcd"] * 30
+    rows = features.encode_batch(rows | {"writer": [*"abcd"] * 30})
+    table = pyarrow.table(rows, features.arrow_schema)
     (lab.root / "set").mkdir()
-    datasets.Dataset.from_dict(rows).to_parquet(lab.root / "set/train.parquet")
-    arguments = f"path={lab.root}/set, client=writer"
+    pyarrow.parquet.write_table(table, lab.root / "set/train.parquet")
+    datasets.load_dataset(str(lab.root / "set")).save_to_disk(lab.root / "saved")
+    arguments = f"path={lab.root}/saved, client=writer"
     assert accuracy("hub", arguments, sharding="natural") == 1

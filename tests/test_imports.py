@@ -182,6 +182,7 @@ FLOORS = (
     ("_costs",),
     ("_reports", "_catalog"),
     ("runs",),
+    ("_data",),
     ("tasks",),
     ("config",),
 )
@@ -209,6 +210,11 @@ def test_imports_between_the_rooms_of_experiments_point_down():
     rooms = {_room(m) for m in MODULES if _layer(m) == 2} - {"", "configs"}
     assert rooms == set(floor)
     arrows = _arrows()
+    # Formulas such as 1/L, and epochs, need the task's data. Both import them lazily.
+    lazy = {
+        x.partition(":")[0].rpartition(".")[2] for x in arrows.pop(("config", "_data"))
+    }
+    assert lazy == {"_formulas", "catalog"}
     assert {a: w for a, w in arrows.items() if floor[a[0]] >= floor[a[1]]} == {}
 
 
@@ -292,9 +298,11 @@ INTERNALS = {
     r"\.(eqns|get_bind_params|ctx|source_info|primitive)|jax\.extend\.core.*": {
         "_internal.in_optax",
         "_internal.jaxprs",
+        "_internal.untyped",
         "experimental._grouping",
         "experimental._operations",
         "experimental.programs",
+        "primitives._packed",
         "primitives._two_workers",
         "theory._derived.step",
         "theory._derived.traffic",
@@ -311,7 +319,9 @@ INTERNALS = {
         "training._local.worker",
         "training._per_worker.mistakes",
         "training._per_worker.sample_weights",
+        "wire._flow",
         "wire._links",
+        "wire._work",
     },
     # The parameters of the primitives that hold a jaxpr.
     r"'((call|cond|body)_jaxpr|(cond|body)_nconsts|branches_platforms|prevent_cse"
@@ -320,15 +330,21 @@ INTERNALS = {
     },
     r"jax\.(extend\.mlir|interpreters).*": {
         "_internal.jaxprs",
+        "_internal.untyped",
         "wire.stablehlo",
         "planning.child",
         "primitives._two_workers",
         "training._exchange",
     },
-    r"'.*(HloModule|op_name).*": {"wire.hlo", "planning.schedule"},
+    r"'.*(HloModule|op_name).*": {
+        "wire.hlo",
+        "planning.schedule",
+        "experiments.runs._training.counting",
+    },
     r"(jax\._src|jaxlib).*": {
         "_internal.jaxprs.forms",
         "_internal.loaded_programs",
+        "_internal.untyped",
         "processes.coordinator",
         "elastic._compile_cache",
         "elastic._supervisor",

@@ -70,6 +70,7 @@ class Sampling(NamedTuple):
     A round has ``local_steps`` steps, or one. The algorithm runs on the round's workers
     alone, and must leave their models equal. Each worker keeps the worker-local fields
     of the state until its next round, except for those that are named here.
+    For ``local_epochs``, see docs/federated.md.
 
     Attributes:
         server: fields that are equal on all workers, and pass from round to round.

@@ -53,7 +53,7 @@ SIDEBAR = {
     "Start": "install tutorials/first_transform tutorials/first_comparison "
     "tutorials/first_study tutorials/paper",
     "Train": "choose adopt local_training trainers per_worker model_state own_task "
-    "sweeps errors own_algorithm theory",
+    "sweeps federated errors own_algorithm theory",
     "Scale": "processes elastic asynchrony islands stores activations overlap wire "
     "planning",
     "Reference": "algorithms compressors configs commands api glossary",

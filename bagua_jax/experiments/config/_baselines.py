@@ -36,8 +36,7 @@ BASELINES = (
         "FedProx",
         "slowmo(learning_rate=0.1, local_steps=10, outer_momentum=0, proximal=0.01)",
         "Li et al., arXiv 1812.06127",
-        "The paper's mu is proximal, and learning_rate must be the optimizer's. "
-        "All workers take equally many steps.",
+        "The paper's mu is proximal, and learning_rate must be the optimizer's.",
     ),
     Baseline(
         "SCAFFOLD",
@@ -56,8 +55,8 @@ BASELINES = (
 
 IN_COMMON = (
     "Each line is an entry of `algorithms`, with plain SGD as the optimizer. "
-    "`participation` samples the workers. A round has a number of steps, not of "
-    "epochs, and all workers have the same weight in a mean."
+    "`participation` samples a cohort of clients. With `local_epochs` in the config, "
+    "leave out local_steps: clients then count by their size (not for ProxSkip)."
 )
 
 

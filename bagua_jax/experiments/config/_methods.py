@@ -48,8 +48,8 @@ class OptimizerConfig:
             or a custom package.module:function that returns an optax transform.
         learning_rate: A number, or a schedule over the steps of the run: cosine(0.1,
             warmup_steps=100), linear(0.1), wsd(0.1), step_decay(0.1), or one of optax,
-            such as optax:exponential_decay. `bagua-jax list schedules` shows them. A number
-            may be a formula of the problem's L, mu and L_max, such as 1/L.
+            such as optax:exponential_decay. `bagua-jax list schedules` shows them. A
+            number may be a formula of the problem's L, mu and L_max, such as 1/L.
         momentum: Momentum of sgd-type optimizers, from 0 to 1.
         nesterov: Whether sgd- and adam-type optimizers use Nesterov momentum.
         b1: Decay rate of the first moment in adam-type optimizers.

@@ -27,7 +27,8 @@ class Task(NamedTuple):
             ``Data.test``. Tables show the first metric.
         weight: ``batch -> []``, the number of samples or tokens that ``loss`` averages
             over, if it differs between batches. Means over micro-batches and workers
-            are weighted by it. ``None`` if all batches have the same weight.
+            are weighted by it. ``None`` if all batches have the same weight. With
+            local steps, it weights only the micro-batches of each worker.
         layers: the key, or keys, below which the leaves of all layers are stacked,
             ``[L, ...]``; ``()`` if there are none. If ``None``, the key is ``"layers"``
             if :func:`bagua_jax.stacking.find_layers` finds a stack there.
@@ -36,7 +37,8 @@ class Task(NamedTuple):
         init_state: ``key -> state``, a tree of arrays that are not trained, such as
             batch statistics. ``loss`` then gets the argument ``state`` and returns
             ``(loss, new state)``, and ``evaluate`` gets ``state``, too. Each worker
-            keeps its own state and never sends it; their mean is evaluated.
+            keeps its own state, and their mean is evaluated. With ``participation`` or
+            ``local_epochs`` it is averaged with the model in each round.
     """
 
     title: str

@@ -1,5 +1,6 @@
 """The names of asynchronous runs that commands and released programs use."""
 
+from bagua_jax.experiments.config.messages import Diverged as Diverged
 from bagua_jax.experiments.runs._asynchronous.records import (
     Left,
     Recorder,

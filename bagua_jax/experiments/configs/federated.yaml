@@ -1,0 +1,20 @@
+# Claim: FedAvg and its variants train on unequal, non-IID clients, with a cohort of 5 of 30 in each round.
+# Expected: test accuracy 91 to 97% for all; SCAFFOLD sends twice the bytes.
+# Cost: 50 s of CPU time on an Intel Xeon at 2.0 GHz.
+# Command: bagua-jax run federated
+experiment: federated
+task: digits
+workers: 30
+participation: 5
+sharding: dirichlet_classes(0.2)
+local_epochs: 2
+rounds: 60
+batch_size: 10
+eval_every: 5
+optimizer: {name: sgd, learning_rate: 0.05}
+algorithms:
+  - {name: local_sgd, label: FedAvg}
+  - {name: diloco, label: FedAvgM, outer_optimizer: "sgd(1.0, momentum=0.9)"}
+  - {name: diloco, label: FedAdam, outer_optimizer: "adam(0.03, b2=0.99, eps=0.001)"}
+  - {name: slowmo, label: FedProx, learning_rate: 0.05, outer_momentum: 0, proximal: 0.1}
+  - {name: scaffold, label: SCAFFOLD}

@@ -1,0 +1,192 @@
+"""CPU seconds and memory of a federated round, against a program by hand and FedJAX.
+
+FedAdam trains a CNN of 1,206,590 parameters on 10 of 3,400 synthetic clients with the
+sizes of federated EMNIST. All programs get the same cohorts and batches, each in its
+own process. The first round compiles, and is left out.
+
+With FedJAX (`pip install fedjax`) it also compares the models after five rounds of
+FedAvg and of FedAdam, without dropout, whose keys would differ.
+"""
+
+import argparse
+import importlib.util
+import json
+import resource
+import subprocess
+import sys
+import tempfile
+import time
+
+import jax
+import numpy as np
+import optax
+from flax import linen as nn
+from rich.console import Console
+
+from bagua_jax.experiments import config, tasks
+from bagua_jax.experiments._data import cohorts
+from bagua_jax.experiments._data.feed import feed
+from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments.runs._processes import machine
+from bagua_jax.experiments.runs._training import train
+
+RATE = 0.03
+SERVERS = {
+    "FedAvg": ("local_sgd", optax.sgd(1.0)),
+    "FedAdam": (
+        "diloco(outer_optimizer=adam(0.003, b2=0.99, eps=0.0001))",
+        optax.adam(0.003, b2=0.99, eps=0.0001),
+    ),
+}
+
+
+class CNN(nn.Module):
+    """The network of Reddi et al., arXiv 2003.00295, for EMNIST."""
+
+    @nn.compact
+    def __call__(self, x, train):
+        """Return the logits of 62 classes."""
+        x = nn.relu(nn.Conv(32, (3, 3), padding="VALID")(x / 255))
+        x = nn.relu(nn.Conv(64, (3, 3), padding="VALID")(x))
+        x = nn.Dropout(0.25)(nn.max_pool(x, (2, 2), (2, 2)), not train)
+        x = nn.relu(nn.Dense(128)(x.reshape(len(x), -1)))
+        return nn.Dense(62)(nn.Dropout(0.5)(x, not train))
+
+
+def make_task(model, clients):
+    rng = np.random.default_rng(0)
+    sizes = np.clip(rng.lognormal(5.22, 0.4, clients), 20, 420).astype(int)
+    y = rng.integers(62, size=sizes.sum(), dtype=np.int32)
+    x = rng.integers(0, 64, (len(y), 28, 28, 1), np.uint8)
+    x[np.arange(len(y)), 3 * (y % 8)] = x[np.arange(len(y)), :, 3 * (y // 8)] = 255
+    owners = np.repeat(np.arange(clients), sizes)
+    return tasks.from_model(model, x, y, test=(x[:20], y[:20]), clients=owners)
+
+
+def each_round(run, task):
+    """Yield the size and the batches of each client of a round."""
+    data = feed(run, task.data(run.seed, run.workers))
+    for number in range(run.steps):
+        who = cohorts.of_round(run, number)
+        yield [(data.sizes[i], [*data.local_batches(number, i)]) for i in who]
+
+
+def ours(run, task, server, report):
+    def evaluate(params, test):
+        jax.debug.callback(report, params)
+        return task.evaluate(params, test)
+
+    data = task.data(run.seed, run.workers)
+    train.execute(run, task._replace(evaluate=evaluate), data, Console(quiet=True))
+
+
+def by_hand(run, task, server, report):
+    @jax.jit
+    def local(params, batch, seed):
+        grads = jax.grad(task.loss)(params, batch, jax.random.key(seed))
+        return optax.tree.add_scale(params, -RATE, grads)
+
+    @jax.jit
+    def serve(model, delta, state):
+        updates, state = server.update(delta, state)
+        return optax.apply_updates(model, updates), state
+
+    model, add = jax.jit(task.init)(jax.random.key(0)), jax.jit(optax.tree.add_scale)
+    state, rng = server.init(model), np.random.default_rng(0)
+    for cohort in each_round(run, task):
+        delta, total = model, sum(size for size, _ in cohort)
+        for size, batches in cohort:
+            params = model
+            for batch in batches:
+                params = local(params, batch, rng.integers(2**31))
+            delta = add(delta, -size / total, params)
+        model, state = jax.block_until_ready(serve(model, delta, state))
+        report(model)
+
+
+def with_fedjax(run, task, server, report):
+    jax.tree_map = jax.tree.map  # FedJAX 0.0.17 uses this removed name
+    import fedjax
+
+    class Client:
+        def __init__(self, size, batches):
+            self.size, self.shuffle_repeat_batch = size, lambda hparams: batches
+
+        def __len__(self):
+            return self.size
+
+    method = fedjax.algorithms.fed_avg.federated_averaging(
+        jax.grad(task.loss),
+        fedjax.optimizers.sgd(RATE),
+        fedjax.optimizers.create_optimizer_from_optax(server),
+        None,
+    )
+    state = method.init(jax.jit(task.init)(jax.random.key(0)))
+    for cohort in each_round(run, task):
+        own = [(i, Client(*x), jax.random.PRNGKey(i)) for i, x in enumerate(cohort)]
+        state, _ = jax.block_until_ready(method.apply(state, own))
+        report(state.params)
+
+
+PROGRAMS = {"by hand": by_hand, "bagua_jax": ours, "FedJAX": with_fedjax}
+
+
+def execute(program, task, clients, rounds, method, report):
+    algorithm, server = SERVERS[method]
+    with tempfile.TemporaryDirectory() as output:
+        fields = dict(experiment="e", task="emnist", output=output, workers=clients)
+        fields |= dict(participation=10, sharding="natural", local_epochs=1)
+        fields |= dict(rounds=rounds, eval_every=1, batch_size=20)
+        fields |= dict(optimizer=f"sgd({RATE})", algorithms=[algorithm])
+        (run,) = catalog.resolve(config.parse_experiment(fields))
+        program(run, task, server, report)
+
+
+def measure(name, clients, rounds):
+    """Return the CPU seconds of a round, and the peak memory in GB."""
+    machine.keep_freed_memory()  # as the command line does
+    task, times = make_task(CNN(), clients), []
+    report = lambda params: times.append(time.process_time())  # noqa: E731
+    execute(PROGRAMS[name], task, clients, rounds + 1, "FedAdam", report)
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    unit = 1 if sys.platform == "darwin" else 1024
+    return (times[-1] - times[-1 - rounds]) / rounds, peak * unit / 1e9
+
+
+def compare_models():
+    flat = lambda x: x.reshape(len(x), -1) / 255  # noqa: E731
+    task = make_task(nn.Sequential([flat, nn.Dense(16), nn.tanh, nn.Dense(62)]), 30)
+    for method in SERVERS:
+        models, theirs = [], []
+        execute(ours, task, 30, 5, method, models.append)
+        execute(with_fedjax, task, 30, 5, method, theirs.append)
+        apart, moved = (
+            optax.tree.norm(optax.tree.sub(models[-1], x))
+            for x in (theirs[-1], models[0])
+        )
+        print(f"{method}: moved by {moved:.2f}, and ended {apart:.0e} from FedJAX's")
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--clients", type=int, default=3400)
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--only", choices=PROGRAMS, help="print one result as JSON")
+    flags = parser.parse_args()
+    if flags.only:
+        return print(json.dumps(measure(flags.only, flags.clients, flags.rounds)))
+    has_fedjax, first = importlib.util.find_spec("fedjax") is not None, None
+    print(f"{machine.processor()}\nprogram    CPU s per round  ratio  peak GB")
+    for name in [*PROGRAMS][: 2 + has_fedjax]:
+        words = [sys.executable, "-m", "benchmarks.federated", *sys.argv[1:]]
+        seconds, peak = json.loads(subprocess.check_output([*words, "--only", name]))
+        first = first or seconds
+        print(
+            f"{name:10} {seconds:15.2f} {seconds / first:6.2f} {peak:8.2f}", flush=True
+        )
+    if has_fedjax:
+        compare_models()
+
+
+if __name__ == "__main__":
+    main()

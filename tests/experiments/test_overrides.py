@@ -173,6 +173,12 @@ def test_another_name_for_the_experiments_optimizer_says_what_it_drops(at):
     changed({"name": "bytegrad"}, point | {f"{at}.weight_decay": 0.1})
 
 
+def test_a_length_in_a_grid_replaces_one_in_another_unit():
+    own = config.parse_experiment(BASE | {"algorithms": ["local_sgd"], "epochs": 3})
+    own = sweep.expand(own, {"rounds": 5})
+    assert (own.epochs, own.rounds) == (None, 5)
+
+
 def test_listed_optimizers_stay_different():
     grid = {"optimizer": [{"b1": 0.5}, {"b1": 0.5, "weight_decay": 0.1}]}
     runs = [changed({"name": "bytegrad"}, x) for x in sweep.points(grid, 1, 0)]

@@ -112,6 +112,14 @@ def test_rounds_of_runs_that_recorded_none(made, compare, arguments, rounds):
     assert float(row["rounds to target"]) == rounds
 
 
+def test_batch_sizes_are_tuned_at_equal_epochs_but_lengths_are_not(made, compare):
+    for batches, kept in (((20, 10), 1), ((10, 10), 2)):
+        runs = [
+            made(k, {"steps": k, "batch_size": b}) for k, b in enumerate(batches, 1)
+        ]
+        assert len(compare(runs, "--best")[0]) == kept
+
+
 def test_runs_with_local_epochs_say_rounds(made, compare):
     run = made(1.0, {"local_epochs": 2, "algorithm.local_steps": 5})
     for axis in ("steps", "rounds"):

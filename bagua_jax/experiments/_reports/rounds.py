@@ -28,12 +28,15 @@ def per_step(run: Finished, warmup_steps: int) -> float | None:
     if are_steps(run):
         return 1.0
     # A period is exact at every step; a total has lost the run's last, partial round.
-    is_known = not names.is_own(name) or run.settings.get("algorithm.local_steps")
-    if is_known and (share := _by_arguments(run)):
+    is_own = names.is_own(name)
+    if not is_own and (share := _by_arguments(run)):
         return share
     if (total := run.summary.get("rounds")) is not None:
         return (total - warmup_steps) / max(1, run.summary["steps"] - warmup_steps)
-    return _by_collectives(run) if names.is_own(name) else None
+    if not is_own:
+        return None
+    period = run.settings.get("algorithm.local_steps")
+    return _by_collectives(run) or (1 / period if period else None)
 
 
 def _by_arguments(run: Finished) -> float | None:

@@ -143,17 +143,22 @@ def conditions(
         groups: the runs of each setting.
         without: a field to leave out.
     """
-    fields, by_label = {}, {}
+    fields, by_label, lengths = {}, {}, {}
     for name, (run, *_) in groups.items():
         own = {k: v for k, v in run.settings.items() if k.split(".")[0] not in _TUNED}
-        if own.get("epochs") or own.get("rounds"):  # steps follow from tuned fields
+        if own.get("rounds"):  # steps follow from local_steps
             own.pop("steps", None)
         if run.settings.get("where") != FROM_FILE:
             fields[name] = own
             by_label.setdefault(run.label, []).append(own)
+            batch = [*map(run.settings.get, ("batch_size", "accumulate"))]
+            alike = repr((run.label, batch, own | {"steps": 0, "seed": 0}))
+            lengths.setdefault(alike, set()).add(own.get("steps"))
     keys = set().union(*differences([*fields.values()])) & {"sharding", "participation"}
     keys = keys.union(*(x for own in by_label.values() for x in differences(own)))
     keys.discard(without)
+    if all(len(own) == 1 for own in lengths.values()):
+        keys.discard("steps")  # they follow from other fields, as with `epochs`
     return dict.fromkeys(groups, "") | {
         name: ", ".join(said(key, own[key]) for key in sorted(keys & own.keys()))
         for name, own in fields.items()

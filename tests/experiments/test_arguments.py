@@ -11,8 +11,9 @@ import pytest
 from bagua_jax import compressors, primitives
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import Entry
-from bagua_jax.experiments import tasks
+from bagua_jax.experiments import load, tasks
 from bagua_jax.experiments.config import ConfigError, catalog, dump, parse_experiment
+from bagua_jax.experiments.runs._training import batched
 from bagua_jax.topologies import Topology
 
 SIGN = compressors.sign()
@@ -163,3 +164,30 @@ def test_formulas_stand_in_schedules_and_in_numeric_arguments():
 def test_a_wrong_formula_is_refused(fields, message):
     with pytest.raises(ConfigError, match=message):
         resolved(**fields)
+
+
+def test_a_grid_of_formulas_is_one_program_with_a_rate_for_each_seed(lab, monkeypatch):
+    sizes, build = [], batched.build
+
+    def counted(runs, *args, **kwargs):
+        program = build(runs, *args, **kwargs)
+        sizes.append(len(runs))
+        return program
+
+    monkeypatch.setattr(batched, "build", counted)
+    fields = {"where": "simulate", "batch_size": "full", "optimizer": "sgd", "steps": 2}
+    path = lab.config(output=str(lab.root), **fields)
+    grid = "seed=0,1", "optimizer.learning_rate=1/L_max,2/(L + mu),0.5"
+    assert lab.main("sweep", path, "--grid", *grid)[0] == 0
+    assert sizes == [6]
+    for run in load(lab.root / "small"):
+        data = tasks.quadratic().data(run.settings["seed"], 4)
+        h, steepest = data.test["curvature"], data.train["curvature"].max()
+        rates = {
+            "1/L_max": 1 / steepest,
+            "2/(L + mu)": 2 / (h.max() + h.min()),
+            0.5: 0.5,
+        }
+        rate = rates[run.settings["optimizer.learning_rate"]]
+        due = np.linalg.norm((1 - rate * h) ** 2 * data.test["optimum"])
+        assert run.summary["eval/distance_to_optimum"] == pytest.approx(due, rel=1e-4)

@@ -30,7 +30,7 @@ COMMANDS = [
 
 
 @pytest.fixture
-def folder(tmp_path, monkeypatch):
+def folder(tmp_path, monkeypatch, devices):
     for name, text in FILES.items():
         (tmp_path / name).write_text(text)
     (tmp_path / "mine.yaml").write_text(re.findall("(?s)```yaml\n(.*?)```", PAGE)[0])

@@ -188,6 +188,16 @@ def test_an_own_model_gets_scaled_images_and_tests_are_not_augmented(
     )
 
 
+def test_a_class_of_nnx_gets_its_arguments():
+    nnx = pytest.importorskip("flax.nnx", exc_type=ImportError)
+
+    class Net(nnx.Module):
+        def __init__(self, num_classes, *, rngs):
+            self.bias = nnx.Param(jnp.zeros(num_classes))
+
+    assert _images._build(Net, "", 7, {})(jax.random.key(0)).bias.shape == (7,)
+
+
 def test_a_config_trains_on_images(lab):
     npz(lab.root, X[:, :16, :16])
     status, _, err = lab.run(

@@ -3,6 +3,7 @@
 import math
 import re
 from collections.abc import Iterable
+from typing import Any
 
 from bagua_jax.experiments.config import names
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
@@ -40,7 +41,7 @@ def per_step(run: Finished, warmup_steps: int) -> float | None:
 
 
 def _by_arguments(run: Finished) -> float | None:
-    def argument(name):
+    def argument(name: str) -> Any:
         return run.settings.get(f"algorithm.{name}")
 
     period = argument("local_steps") or 1

@@ -8,6 +8,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 
 from bagua_jax import stacking
@@ -177,7 +178,7 @@ def _step_decay(
         >>> [round(float(rates(t)), 2) for t in range(8)]
         [0.5, 1.0, 1.0, 1.0, 0.1, 0.1, 0.01, 0.01]
     """
-    shares = milestones if isinstance(milestones, list | tuple) else [milestones]
+    shares = np.ravel(milestones).tolist()
     if not all(isinstance(x, float) and 0 < x < 1 for x in shares):
         raise ValueError(
             "step_decay: milestones must be shares of the run between 0 and 1, such as "

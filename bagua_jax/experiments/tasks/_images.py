@@ -97,7 +97,9 @@ def _build(factory: Any, name: str, classes: int, options: dict[str, Any]) -> An
     is_built = not callable(factory) or any(
         _models.is_module(factory, x) for x in libraries
     )
-    taken = {} if is_built else names.signature(factory)
+    # The metaclass of NNX hides the signature of a class.
+    called = factory.__init__ if isinstance(factory, type) else factory
+    taken = {} if is_built else names.signature(called)
     for option in options.keys() - taken.keys():
         raise ConfigError(f"task.{option}: {name} has no such argument. Leave it out.")
     options = options | dict.fromkeys(

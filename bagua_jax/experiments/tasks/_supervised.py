@@ -26,7 +26,7 @@ def default_loss(outputs: jax.Array, y: jax.Array) -> jax.Array:
     return _default_losses(outputs, y).mean()
 
 
-def _default_losses(outputs: jax.Array, y: jax.Array) -> jax.Array:
+def _default_losses(outputs: jax.Array, y: jax.Array) -> Any:
     if are_classes(y):
         return optax.softmax_cross_entropy_with_integer_labels(outputs, y)
     if outputs.size != y.size:

@@ -36,7 +36,6 @@ from hypothesis import HealthCheck, settings
 
 jax.config.update("jax_platforms", "cpu")  # a plugin may have imported jax before
 jax.config.update("jax_num_cpu_devices", 8)
-jax.config.update("jax_platforms", "cpu")  # a plugin may have imported jax before
 jax.config.update("jax_numpy_rank_promotion", "raise")
 # Programs without source locations are lowered and compiled 10% faster.
 jax.config.update("jax_traceback_in_locations_limit", 0)

@@ -24,7 +24,7 @@ from bagua_jax.experiments.runs._training import loop, progress
 
 def python(*argv: str, cwd, **env: str) -> subprocess.CompletedProcess:
     """Run Python outside this process, on its own host devices."""
-    drop = ("JAX_PLATFORMS", "XLA_FLAGS", "NPROC")
+    drop = ("XLA_FLAGS", "NPROC")
     clean = {k: v for k, v in os.environ.items() if k not in drop}
     return subprocess.run(
         [sys.executable, *argv],

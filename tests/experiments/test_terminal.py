@@ -16,7 +16,7 @@ RUN = "run quadratic --steps 20 --workers 2 --algorithms bytegrad".split()
 
 
 def environment(**changes: str | None) -> dict[str, str]:
-    drop = ("JAX_PLATFORMS", "XLA_FLAGS", "NPROC", "COLUMNS")
+    drop = ("XLA_FLAGS", "NPROC", "COLUMNS")
     clean = {k: v for k, v in os.environ.items() if k not in drop} | changes
     return {k: v for k, v in clean.items() if v is not None}
 

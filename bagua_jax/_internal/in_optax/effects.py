@@ -103,9 +103,10 @@ def _masking(closed: Any) -> set[int]:
     values = dict(zip(closed.jaxpr.constvars, closed.consts, strict=True))
 
     def is_mask(v):
+        if v.aval.dtype == bool:
+            return True
         x = v.val if isinstance(v, Literal) else values.get(v)
-        is_known = x is not None and not isinstance(x, Tracer)
-        return v.aval.dtype == bool or (is_known and np.isin(x, (0, 1)).all())
+        return x is not None and not isinstance(x, Tracer) and np.isin(x, (0, 1)).all()
 
     found = set()
     for eqn in closed.jaxpr.eqns:

@@ -98,6 +98,12 @@ class AnyRows(np.ndarray):
         return new
 
 
+def _is_type(x: Any) -> bool:
+    # An array that is computed from AnyRows has that class, but values and no sharding.
+    has_no_values = isinstance(x, AnyRows) and x.sharding is not None
+    return has_no_values or isinstance(x, jax.ShapeDtypeStruct)
+
+
 def put(x: Any, sharding: Any) -> Any:
     """Give an array a sharding; with ``None``, take it off any mesh.
 
@@ -105,7 +111,7 @@ def put(x: Any, sharding: Any) -> Any:
     checked, because a check would make the workers wait for each other.
     """
     now = getattr(x, "sharding", None)
-    if isinstance(x, jax.ShapeDtypeStruct) or (isinstance(x, AnyRows) and now):
+    if _is_type(x):
         return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding)
     if sharding is None:
         with context(None):

@@ -36,7 +36,9 @@ class Epochs:
         self._index = index = roles.structure.unflatten(range(len(roles.leaves)))
         self._exchanged = jax.tree.leaves((index.params, index.opt_state[1]))
         self._counters = {i for i, leaf in enumerate(roles.leaves) if leaf.is_counter}
-        self._step = jax.jit(convolutions.looped(self._local_step, 1))
+        step = self._local_step  # convolutions are slow in a loop over micro-batches
+        is_loop = run.accumulate > 1
+        self._step = jax.jit(convolutions.looped(step, 1) if is_loop else step)
         self._begin, self._end = jax.jit(self._begin_round), jax.jit(self._end_round)
 
         # One step compiles the program, and shows which leaves clients change.

@@ -122,8 +122,8 @@ def _describe(data: Feed) -> str:
 def doubts(run: Run, task: Task, data: Feed) -> list[str]:
     """Return a warning for each way in which a run is not what its config suggests."""
     found, count = [], len(jax.tree.leaves(data.train)[0])
-    unused = count - len(np.unique(np.concatenate(data.members)))
-    if unused and run.samples == "full":
+    is_full = run.samples == "full"
+    if unused := is_full and count - len(np.unique(np.concatenate(data.members))):
         found.append(
             f"batch_size: full leaves out {unused:,} of the {count:,} samples, which "
             f"sharding: {run.sharding} gives to none of the {run.workers:,} workers. "

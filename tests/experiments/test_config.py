@@ -30,6 +30,13 @@ BASE = ExperimentConfig(
 SHIPPED = [name for name in config.shipped() if "/" not in name]
 
 
+def shipped_runs(name):
+    loaded = config.load(name)
+    if loaded.task.startswith("images"):  # `epochs` needs data, and these do not ship
+        loaded = dataclasses.replace(loaded, task="digits")
+    return catalog.resolve(loaded)
+
+
 @pytest.mark.parametrize("name", SHIPPED)
 def test_shipped_configs_resolve_and_have_a_header(name):
     path = config.shipped()[name]
@@ -39,10 +46,7 @@ def test_shipped_configs_resolve_and_have_a_header(name):
     ):
         assert line.startswith(f"# {word}: ")
     assert comments[3].endswith((f"bagua-jax run {name}", f"bagua-jax sweep {name}"))
-    loaded = config.load(name)
-    if loaded.task.startswith("images"):  # `epochs` needs data, and these do not ship
-        loaded = dataclasses.replace(loaded, task="digits")
-    runs = catalog.resolve(loaded)
+    runs = shipped_runs(name)
     assert len(runs) == len(config.load(path).algorithms)
 
 
@@ -412,7 +416,7 @@ def test_scientific_notation_is_a_number(tmp_path):
 
 @pytest.mark.parametrize("name", SHIPPED)
 def test_a_resolved_config_round_trips_through_yaml(tmp_path, name):
-    for run in catalog.resolve(config.load(name)):
+    for run in shipped_runs(name):
         path = tmp_path / "config.yaml"
         path.write_text(config.dump(run))
         (again,) = catalog.resolve(config.load(path))

@@ -176,11 +176,11 @@ def test_a_grid_of_formulas_is_one_program_with_a_rate_for_each_seed(lab, monkey
 
     monkeypatch.setattr(batched, "build", counted)
     fields = {"where": "simulate", "batch_size": "full", "optimizer": "sgd", "steps": 2}
-    path = lab.config(output=str(lab.root), **fields)
+    path = lab.config(output=str(lab.root / "runs"), **fields)
     grid = "seed=0,1", "optimizer.learning_rate=1/L_max,2/(L + mu),0.5"
     assert lab.main("sweep", path, "--grid", *grid)[0] == 0
     assert sizes == [6]
-    for run in load(lab.root / "small"):
+    for run in load(lab.root / "runs"):
         data = tasks.quadratic().data(run.settings["seed"], 4)
         h, steepest = data.test["curvature"], data.train["curvature"].max()
         rates = {

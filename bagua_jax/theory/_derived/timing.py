@@ -107,7 +107,13 @@ def _repeats(prober: Prober, prints: np.ndarray) -> tuple[int, int | None]:
     """Return the warm-up and the period of fingerprints."""
     count = len(prints)
     back = _same(prober, prints[-2 : -2 - count // 4 : -1], prints[-1], prints)
+    late, scale = np.arange(count // 2, count), abs(prints).max(0, keepdims=True)
+    # A few unusual steps, such as those of a rare coin, rule out most periods.
+    rare = late[~_same(prober, prints[late], prints[-1], scale)][:64]
     for period in (1 + np.flatnonzero(back)).tolist():
+        due = prints[count - 1 - (count - 1 - rare) % period]
+        if not _same(prober, prints[rare], due, scale).all():
+            continue
         # Compare with the last period, so that a slow drift adds up.
         last = count - 1 - (count - 1 - np.arange(count)) % period
         differing = np.flatnonzero(~_same(prober, prints, prints[last], prints))
@@ -119,7 +125,7 @@ def _repeats(prober: Prober, prints: np.ndarray) -> tuple[int, int | None]:
 def _is_random(prober: Prober, rate: float) -> tuple[bool, bool]:
     """Return whether steps draw their matrices, and whether a run draws them once."""
     if prober.step.has_draws:
-        for horizon in (512, HORIZONS[-1]):
+        for horizon in (512, *HORIZONS):
             a, b = (
                 prober.run(rate, np.arange(horizon), probes.salted(salt)).prints
                 for salt in (0, _SALTS[0])

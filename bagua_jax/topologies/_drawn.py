@@ -6,19 +6,26 @@ Random graphs are drawn on the host, so a traced program does not show them.
 import contextlib
 import contextvars
 import dataclasses
-from collections.abc import Iterator
+import functools
+import inspect
+from collections.abc import Callable, Iterator
+from typing import ParamSpec, TypeVar
 
 import numpy as np
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 _RANDOM = ("random_matching", "erdos_renyi")
 
 
 @dataclasses.dataclass
 class Graphs:
-    """The names of the random graphs that were drawn, and of those that were used."""
+    """The names of the random graphs made without a seed, made with one, and used."""
 
     salt: tuple[int, ...]
     drawn: set[str] = dataclasses.field(default_factory=set)
+    seeded: set[str] = dataclasses.field(default_factory=set)
     used: set[str] = dataclasses.field(default_factory=set)
 
 
@@ -29,7 +36,7 @@ _WATCHED: contextvars.ContextVar[Graphs | None] = contextvars.ContextVar(
 
 @contextlib.contextmanager
 def watching(*salt: int) -> Iterator[Graphs]:
-    """Record random graphs, and add the salt to their seeds unless it is all zeros."""
+    """Record random graphs, and seed them with the salt unless it is all zeros."""
     graphs = Graphs(salt)
     token = _WATCHED.set(graphs)
     try:
@@ -38,15 +45,21 @@ def watching(*salt: int) -> Iterator[Graphs]:
         _WATCHED.reset(token)
 
 
-def generator(name: str, seed: int) -> np.random.Generator:
-    """Return the generator from which a random graph is drawn."""
-    rng = np.random.default_rng(seed)
-    if (graphs := _WATCHED.get()) is None:
-        return rng
-    graphs.drawn.add(name)
-    if not any(graphs.salt):
-        return rng
-    return np.random.default_rng([int(rng.integers(2**32)), *graphs.salt])
+def unless_seeded(factory: Callable[P, T]) -> Callable[P, T]:
+    """Let a study choose the seed of a random graph, unless the caller wrote one."""
+    position = list(inspect.signature(factory).parameters).index("seed")
+
+    @functools.wraps(factory)
+    def draw(*args: P.args, **kwargs: P.kwargs) -> T:
+        if graphs := _WATCHED.get():
+            is_seeded = len(args) > position or "seed" in kwargs
+            (graphs.seeded if is_seeded else graphs.drawn).add(factory.__name__)
+            if not is_seeded and any(graphs.salt):
+                first = int(np.random.default_rng(0).integers(2**32))
+                kwargs["seed"] = [first, *graphs.salt]
+        return factory(*args, **kwargs)
+
+    return draw
 
 
 def note_use(name: str) -> None:

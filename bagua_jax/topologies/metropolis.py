@@ -233,6 +233,7 @@ def binary_tree(n: int) -> Topology:
     return from_edges(n, (((i - 1) // 2, i) for i in range(1, n)), name="binary_tree")
 
 
+@_drawn.unless_seeded
 def erdos_renyi(n: int, p: float | None = None, seed: int = 0) -> Topology:
     r"""Mix over a random graph G(n, p), which has each edge with probability p.
 
@@ -266,7 +267,7 @@ def erdos_renyi(n: int, p: float | None = None, seed: int = 0) -> Topology:
         p = min(1.0, 2 * math.log(n) / n) if n > 1 else 1.0
     why = "It is the probability of an edge; the default is 2 ln(n)/n."
     require_share("erdos_renyi", "p", p, why)
-    rng = _drawn.generator("erdos_renyi", seed)
+    rng = np.random.default_rng(seed)
     draws = max(10, min(_MAX_DRAWS, _MAX_DRAWN_ENTRIES // n**2))
     for _ in range(draws if n * (1 - p) ** (n - 1) < _MAX_EXPECTED_ISOLATED else 0):
         rows = (min(_CHUNK_ROWS, n - start) for start in range(0, n, _CHUNK_ROWS))

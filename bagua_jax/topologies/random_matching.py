@@ -14,6 +14,7 @@ from bagua_jax.topologies.base import (
 __all__ = ["random_matching"]
 
 
+@_drawn.unless_seeded
 def random_matching(
     n: int, period: int = 8, seed: int = 0, *, pairs: int | None = None
 ) -> Topology:
@@ -69,7 +70,7 @@ def random_matching(
                 f"random_matching: {name} must be an integer {limit}, got {value!r}."
             )
     require_few("random_matching", 2 * pairs * period)
-    rng = _drawn.generator("random_matching", seed)
+    rng = np.random.default_rng(seed)
 
     def draw_matching() -> MixingStep:
         drawn = rng.permutation(n)[: 2 * pairs].reshape(pairs, 2).tolist()

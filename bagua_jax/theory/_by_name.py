@@ -31,3 +31,15 @@ def with_sgd(
         options.setdefault("learning_rate", learning_rate)
     sgd, tx = optax.sgd(learning_rate, momentum), entry.factory(**options)
     return optax.chain(*((tx, sgd) if entry.placement == "gradient" else (sgd, tx)))
+
+
+def update(tx: Any, grads: Any, state: Any, params: Any, extra: dict[str, Any]) -> Any:
+    """Call ``tx.update`` with those of the extra arguments that it accepts."""
+    try:
+        return tx.update(grads, state, params, **extra)
+    except TypeError as error:  # a chain hides the signatures of its members
+        refused = "unexpected keyword argument {!r}".format
+        fewer = {k: v for k, v in extra.items() if refused(k) not in str(error)}
+        if len(fewer) == len(extra):
+            raise
+    return update(tx, grads, state, params, fewer)

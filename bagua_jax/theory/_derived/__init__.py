@@ -26,7 +26,7 @@ from bagua_jax.theory._derived.step import Make, NoPredictionError
 from bagua_jax.theory.problems import Quadratic
 from bagua_jax.topologies import _drawn
 
-__all__ = ["Make", "NoPredictionError", "paths", "predictions"]
+__all__ = ["Make", "NoPredictionError", "paths", "predictions", "reading"]
 
 Found = tuple[np.ndarray, np.ndarray | None]
 """Values, and their standard errors if they are estimates."""
@@ -41,7 +41,7 @@ def predictions(
 ) -> list[Found]:
     """Return the first six fields of a ``Prediction`` for each learning rate."""
     code, found = Code(make, problem, start), {}
-    with _reading() as notes:
+    with reading("predict") as notes:
         for rate in sorted(set(rates), reverse=True):
             found[rate] = code.at(rate, lambda model: _limit(model, target, notes))
         is_random = any(errors is not None for _, errors, _ in found.values())
@@ -78,12 +78,12 @@ def paths(
         }
 
     code = Code(make, problem, start)
-    with _reading() as notes:
+    with reading("predict") as notes:
         return [code.at(rate, use, steps=steps) for rate in rates]
 
 
 @contextlib.contextmanager
-def _reading() -> Iterator[set[str]]:
+def reading(caller: str) -> Iterator[set[str]]:
     """Compute in float64, allow overflows, and warn once of each note at the end."""
     notes: set[str] = set()
     with (
@@ -97,12 +97,12 @@ def _reading() -> Iterator[set[str]]:
         yield notes
     for name in graphs.drawn:
         notes.add(
-            f"the prediction is exact for one draw of the graph {name}: the one that a "
+            f"the result is exact for one draw of the graph {name}: the one that a "
             "training run uses. simulate draws a graph for each replica, unless you "
-            "make the graph beforehand and pass it."
+            "give the graph a seed."
         )
     for note in sorted(notes):
-        warn(f"predict: {note}")
+        warn(f"{caller}: {note}")
 
 
 def _note_fixed_draw(model: Model, notes: set[str]) -> None:

@@ -139,7 +139,10 @@ class Reader:
         slopes = out[..., :-2] - constant[..., None]
         miss = (slopes @ self._mixed[..., None])[..., 0] + constant - out[..., -2]
         scale = abs(out).sum(-1) + 1e-3 * abs(out).max()
-        if not (abs(miss) <= 4 * probes.tolerance(self._step) * scale).all():
+        cancelled = 1e-14 * (1 + self._step.offset)  # all results may be rounding
+        if not (
+            abs(miss) <= 4 * probes.tolerance(self._step) * scale + cancelled
+        ).all():
             if len(self.entries) > 1:
                 raise CoupledError
             raise NoPredictionError(

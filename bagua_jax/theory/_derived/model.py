@@ -44,9 +44,9 @@ class Code:
     def _prober(self, rate: float) -> Prober:
         fixed = None if self._is_traced else rate
         if fixed not in self._probers:
-            n, d = self.x.shape
+            d = self.problem.d
             try:
-                step = Step(self.make, n, (d,), fixed)
+                step = Step(self.make, self.problem, fixed)
             except NameError as error:
                 if "axis" not in str(error) or error.name:  # a misspelled variable
                     raise
@@ -108,12 +108,12 @@ class Code:
         times |= {t + period - 1 for t in (0, found.warmup, *numbers)}
         times = sorted(t for t in times if steps is None or t < steps)
         for shape in [(side, side + 1), (side * (side + 1),)] if side**2 > d else []:
-            try:
-                step = Step(self.make, n, shape, rate)
-            except Exception:  # the code is written for the shape of its problem
-                continue
             target = np.random.default_rng(0).standard_normal((n, *shape))
             large = Quadratic(self.problem.curvature.min() + 0 * target, target)
+            try:
+                step = Step(self.make, large, rate)
+            except Exception:  # the code is written for the shape of its problem
+                continue
             prober = Prober(step, large, 0 * target, chunk=4)
             try:
                 timing.visit(prober, rate, times)

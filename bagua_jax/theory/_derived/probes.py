@@ -167,7 +167,7 @@ def _scan(step: Step, rate, given, first, carry, inputs):
             miss = abs(kept[i + 1] - kept[i] - parts.sum(0))
             terms = abs(kept[i]) + abs(parts).sum(0) + abs(factors).sum() * abs(kept[0])
             of_state = largest(points[i + 1], is_input & ~of_gradient)
-            of_all = largest(points[i + 1], is_input)
+            of_all = largest(points[i + 1], is_input) + step.offset
             # A small learning rate must not hide what happens to the gradients.
             of_update = of_state + 1e-3 * rate * of_all
             result = jnp.where(

@@ -14,8 +14,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax.core import eval_jaxpr
 
+from bagua_jax._internal.extra_args import extra_args
 from bagua_jax._internal.jaxprs import draws, forms, rewriting
-from bagua_jax.theory._by_name import AXIS
+from bagua_jax.theory._by_name import AXIS, update
+from bagua_jax.theory.problems import Quadratic
 
 Make = Callable[[Any], Any]
 """learning rate -> the whole update, as an optax transform on the axis ``AXIS``."""
@@ -36,7 +38,7 @@ def quick_jit(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 class Step:
-    """The traced step of n workers whose parameters are one array of this shape.
+    """The traced step of n workers whose parameters are shaped like their targets.
 
     The learning rate is an input of the trace, unless ``fixed_rate`` is given.
 
@@ -48,11 +50,14 @@ class Step:
         has_draws: whether the step draws random numbers.
         starts_with_draws: whether ``init`` does.
         is_single: whether it computes anything in less than float64.
+        offset: the size of the full gradients at 0, if it uses them. They may cancel,
+            and leave their rounding errors.
     """
 
-    def __init__(
-        self, make: Make, n: int, shape: tuple[int, ...], fixed_rate: float | None
-    ):
+    def __init__(self, make: Make, problem: Quadratic, fixed_rate: float | None):
+        n, shape = len(problem.target), problem.target.shape[1:]
+        self.offset = 0.0
+        self._losses = np.broadcast_arrays(problem.curvature, problem.target)
         self.n, self.shape, self.params = n, shape, n * math.prod(shape)
         self._make = make if fixed_rate is None else lambda _: make(fixed_rate)
         try:
@@ -67,19 +72,26 @@ class Step:
         def init(rate, x):
             return x, jax.vmap(self._make(rate).init, axis_name=AXIS)(x)
 
-        def update(rate, both, gradients):
-            x, state = both
-            return jax.vmap(self._make(rate).update, axis_name=AXIS)(
-                gradients, state, x
-            )
+        def step(rate, both, gradients):
+            def worker(x, state, g, h, target):
+                def full_gradient(y):
+                    self.offset = float(abs(np.prod(self._losses, 0)).max())
+                    return h * (y - target)
+
+                # The noise is in g, so a second gradient has the same.
+                extra = extra_args(lambda y: g + h * (y - x), full_gradient)
+                return update(tx, g, state, x, extra)
+
+            tx, losses = self._make(rate), (np.asarray(a, dtype) for a in self._losses)
+            return jax.vmap(worker, axis_name=AXIS)(*both, gradients, *losses)
 
         rate = jax.ShapeDtypeStruct((), dtype, weak_type=True)
         x = jax.ShapeDtypeStruct((self.n, *self.shape), dtype)
         self._init, first = jax.make_jaxpr(init, return_shape=True)(rate, x)
-        closed, second = jax.make_jaxpr(update, return_shape=True)(rate, first, x)
+        closed, second = jax.make_jaxpr(step, return_shape=True)(rate, first, x)
         if _types(first[1]) != _types(second[1]):  # a float32 state may become wider
             first = x, second[1]
-            closed = jax.make_jaxpr(update)(rate, first, x)
+            closed = jax.make_jaxpr(step)(rate, first, x)
         paths, leaves = zip(*jax.tree.leaves_with_path(first), strict=True)
         if len(closed.out_avals) != len(self._init.out_avals) or [
             a.shape for a in closed.out_avals
@@ -89,7 +101,7 @@ class Step:
                 "and the state of init"
             )
         self._dtype, self._leaves = dtype, leaves
-        self._live, self._body = _prune(closed)
+        self._live, self._body = prune(closed, skipped=1)
         self._names = [jax.tree_util.keystr(path[1:]) for path in paths]
         raw = [jax.eval_shape(_to_numbers, leaves[i]) for i in self._live]
         if any(jnp.issubdtype(a.dtype, jnp.complexfloating) for a in raw):
@@ -99,9 +111,9 @@ class Step:
         floats = [jnp.issubdtype(a.dtype, jnp.floating) for a in raw]
         self.is_float = np.repeat(floats, [a.size for a in raw])
         self.element = np.concatenate([_elements(a.shape, x.shape[1]) for a in raw])
-        eqns = list(_equations(self._body.jaxpr))
+        eqns = list(equations(self._body.jaxpr))
         self.has_draws = any(map(forms.is_generator, eqns))
-        self.starts_with_draws = any(map(forms.is_draw, _equations(self._init.jaxpr)))
+        self.starts_with_draws = any(map(forms.is_draw, equations(self._init.jaxpr)))
         dtypes = {getattr(v.aval, "dtype", bool) for e in eqns for v in e.outvars}
         self.is_single = any(
             jnp.issubdtype(t, jnp.floating) and t != jnp.float64 for t in dtypes
@@ -143,7 +155,7 @@ class Step:
 
         With ``compared``, leave out the literals that no comparison reads.
         """
-        eqns = _equations(self._body.jaxpr)
+        eqns = equations(self._body.jaxpr)
         eqns = (e for e in eqns if not compared or e.primitive.name in _COMPARISONS)
         atoms = (v for eqn in eqns for v in eqn.invars)
         values = [*(v.val for v in atoms if hasattr(v, "val")), *self._body.consts]
@@ -156,19 +168,28 @@ class Step:
         return sorted(int(a) for a in found if 1 < a < 2**30 and a == int(a))
 
 
-def _prune(closed: Any) -> tuple[list[int], forms.Body]:
-    """Return the leaves that can influence the parameters, and their part of a step."""
-    live = {0}
+def prune(
+    closed: Any, params: int = 1, skipped: int = 0
+) -> tuple[list[int], forms.Body]:
+    """Return the leaves that can influence the parameters, and their part of a step.
+
+    The step reads ``skipped`` inputs, the leaves, and the gradients of the first
+    ``params`` leaves.
+    """
+    live = set(range(params))
     while True:
         wanted = [i in live for i in range(len(closed.out_avals))]
         body, reads = rewriting.only_outputs(closed, wanted)
-        needed = live | {i for i, is_read in enumerate(reads[1:-1]) if is_read}
+        needed = live | {
+            i for i, is_read in enumerate(reads[skipped:-params]) if is_read
+        }
         if needed == live:
             return sorted(live), body
         live = needed
 
 
-def _equations(jaxpr: Any) -> Iterator[Any]:
+def equations(jaxpr: Any) -> Iterator[Any]:
+    """Yield the equations at any depth."""
     for eqn in jaxpr.eqns:
         yield eqn
         yield from forms.equations_in(eqn)

@@ -13,9 +13,10 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax import branches, wire
 from bagua_jax._internal import jaxprs
+from bagua_jax._internal.extra_args import extra_args
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax._internal.warning import warn
-from bagua_jax.theory._by_name import AXIS
+from bagua_jax.theory._by_name import AXIS, update
 
 # (form, inputs, a function that runs a body, whether this code runs) -> outputs
 _Choose = Callable[[forms.Cond, list[Any], Callable[..., Any], Any], list[Any]]
@@ -37,6 +38,10 @@ def bytes_per_step(make: Callable[[], Any], n: int, d: int, times: range) -> flo
         return math.nan
 
 
+def _update(tx: Any) -> Callable[..., Any]:
+    return lambda g, state, x: update(tx, g, state, x, extra_args(lambda y: g + y))
+
+
 def _count(make: Callable[[], Any], n: int, d: int, shares: list[Any] | None) -> float:
     remaining = iter(shares or ())
 
@@ -47,8 +52,8 @@ def _count(make: Callable[[], Any], n: int, d: int, shares: list[Any] | None) ->
 
     def step(x):
         tx = make()
-        update = tx.update if shares is None else _with_branches(tx.update, weighted)
-        return update(x, tx.init(x), x)
+        run = _update(tx) if shares is None else _with_branches(_update(tx), weighted)
+        return run(x, tx.init(x), x)
 
     mesh = AbstractMesh((n,), (AXIS,), (AxisType.Auto,))
     mapped = jax.shard_map(
@@ -71,7 +76,7 @@ def _shares(tx: Any, n: int, d: int, times: range) -> list[tuple[float, ...]]:
             results = [run(b, own[k], operands) for k, b in enumerate(form.bodies)]
             return [jax.lax.select_n(index, *xs) for xs in zip(*results, strict=True)]
 
-        return _with_branches(tx.update, select)(x, state, x)[1], taken
+        return _with_branches(_update(tx), select)(x, state, x)[1], taken
 
     def run(x):
         return jax.lax.scan(functools.partial(step, x), tx.init(x), length=times.stop)[

@@ -11,6 +11,7 @@ from jax.experimental import io_callback
 from table import ROWS, ids
 
 from bagua_jax import algorithms, compressors, primitives, topologies
+from bagua_jax._internal import slow_loops
 from bagua_jax._internal.jaxprs import forms, rewriting
 from bagua_jax.experiments.studies import _replicas
 from bagua_jax.experiments.studies.measure import (
@@ -223,6 +224,43 @@ def test_each_replica_draws_its_own_random_graph():
     np.testing.assert_array_equal(x[0], topologies.random_matching(8).mixing_matrix())
     assert len(np.unique(x, axis=0)) == 4
     np.testing.assert_array_equal(x @ x, x)  # each is a matching
+
+
+@pytest.mark.parametrize(
+    "graph",
+    [
+        lambda: topologies.erdos_renyi(8, 0.3, seed=3),
+        lambda: topologies.erdos_renyi(8, 0.3, seed=0),
+        lambda: topologies.random_matching(8, 1, 0),
+    ],
+)
+def test_a_graph_with_a_written_seed_is_not_drawn_again(graph):
+    def make():
+        return with_sgd("decentralized", 0.0, topology=graph())()
+
+    for x in simulate(make, steps=1, start=np.eye(8), replicas=3, seed=1)[:, 1]:
+        np.testing.assert_allclose(x, graph().mixing_matrix(), atol=1e-6)
+
+
+def test_matchings_share_a_compilation_and_show_progress(monkeypatch, capsys):
+    monkeypatch.setattr(_replicas, "_PROGRAMS", {})
+    monkeypatch.setattr(slow_loops, "QUIET_SECONDS", 0)
+    make = with_sgd("decentralized", 0.0, topology="random_matching")
+    simulate(make, steps=1, start=np.eye(8), replicas=4)
+    assert len(_replicas._PROGRAMS) == 2  # the first replica's, and that of the others
+    assert capsys.readouterr().err.endswith("3 of 3\n")
+
+
+def test_simulate_runs_without_jit():
+    with jax.disable_jit():
+        x = simulate(lambda: optax.sgd(0.5), steps=2, start=np.ones((1, 1)))
+    assert x.ravel().tolist() == [1.0, 0.5, 0.25]
+
+
+def test_with_sgd_explains_an_unknown_name():
+    for kind in ValueError, KeyError:
+        with pytest.raises(kind, match="did you mean 'local_sgd'.*as keywords"):
+            with_sgd("local_sgd(local_steps=5)")
 
 
 def test_randomness_that_cannot_be_reseeded_is_named():

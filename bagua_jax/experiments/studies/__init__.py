@@ -90,18 +90,19 @@ def choose(full: T, fast: T) -> T:
 
 
 def need_devices(count: int) -> None:
-    """Request `count` devices (host devices on CPU); no effect once JAX has started."""
+    """Use `count` CPU devices, even next to a GPU; no effect once JAX has started."""
     import jax
 
     try:
         jax.config.update("jax_num_cpu_devices", count)
+        jax.config.update("jax_platforms", "cpu")
     except RuntimeError:  # JAX is already initialized
         pass
     found = len(jax.devices())
     if found < count:
         raise RuntimeError(
             f"studies: {count} devices are needed, JAX has started with {found}. "
-            "Restart the kernel, and call need_devices first."
+            "Restart the kernel, and call need_devices first: it then uses the CPU."
         )
 
 

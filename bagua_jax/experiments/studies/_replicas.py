@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import optax
 from jax.core import eval_jaxpr
 
-from bagua_jax._internal.jaxprs import draws, forms
+from bagua_jax._internal.jaxprs import draws, forms, running
 from bagua_jax._internal.warning import warn
 
 _MAX_PROGRAMS = 64
@@ -23,6 +23,8 @@ def run_now(function: Callable[..., Any], *args: Any) -> Any:
     ``jax.jit`` keeps the trace of a function object, also after a global or a
     closed-over value has changed.
     """
+    if jax.config.values["jax_disable_jit"]:
+        return function(*args)
     closed, shapes = jax.make_jaxpr(lambda *xs: function(*xs), return_shape=True)(*args)
     body = forms.Body.of(closed)
     inputs = list(body.consts), jax.tree.leaves(args)
@@ -41,6 +43,29 @@ def run_now(function: Callable[..., Any], *args: Any) -> Any:
         if len(_PROGRAMS) > _MAX_PROGRAMS:
             del _PROGRAMS[next(iter(_PROGRAMS))]
     return jax.tree.structure(shapes).unflatten(compiled(*inputs))
+
+
+def with_outer_constants(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a copy whose loops and branches hold no arrays of their own.
+
+    :func:`run_now` passes outer constants as arguments. So graphs that differ only in
+    who sends to whom, and with which weights, share a compilation.
+    """
+
+    def enter(body, args):
+        return running.evaluate(*body, args, equation)
+
+    def equation(eqn, inputs):
+        if isinstance(form := forms.nested(eqn), forms.Scan | forms.While | forms.Cond):
+            return running.rebuild(form, enter, inputs)
+        return running.apply(eqn, *inputs)
+
+    def run(*args):
+        closed, shapes = jax.make_jaxpr(function, return_shape=True)(*args)
+        outputs = enter(forms.Body.of(closed), jax.tree.leaves(args))
+        return jax.tree.structure(shapes).unflatten(outputs)
+
+    return run
 
 
 def with_key(state: Any, key: jax.Array) -> Any:

@@ -7,7 +7,9 @@ second ``vmap``), each with its own noise, keys and hyperparameters, and records
 parameters of every worker at every step. NumPy computes the statistics in float64.
 """
 
+import difflib
 import functools
+import operator
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -16,13 +18,16 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
+from bagua_jax._internal.extra_args import extra_args
 from bagua_jax._internal.jaxprs import draws
+from bagua_jax._internal.slow_loops import counted
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.studies._replicas import (
     draws_depend_on_key,
     independent,
     run_now,
     with_key,
+    with_outer_constants,
 )
 from bagua_jax.theory import _by_name
 from bagua_jax.theory.problems import quadratic_gradient
@@ -33,6 +38,12 @@ __all__ = ["AXIS", "Estimate", "average", "mean_square_rate", "simulate", "with_
 AXIS = _by_name.AXIS
 """Axis name of the simulated workers."""
 _MIN_BURN = 8
+
+
+class _UnknownNameError(ValueError, KeyError):
+    """Also a ``KeyError``, which earlier versions raised."""
+
+    __str__ = ValueError.__str__
 
 
 class Estimate(NamedTuple):
@@ -77,8 +88,17 @@ def with_sgd(
         **options: arguments of the algorithm.
 
     Raises:
-        ValueError: if an optimizer gets two different rates.
+        ValueError: if the name is unknown, or an optimizer gets two different rates.
     """
+    if name not in _by_name.REGISTRY:
+        near = difflib.get_close_matches(
+            str(name).partition("(")[0], _by_name.REGISTRY, 1
+        )
+        hint = f" (did you mean {near[0]!r}?)" if near else ""
+        raise _UnknownNameError(
+            f"with_sgd: no algorithm is called {name!r}{hint}. Pass the bare name, and "
+            'options as keywords, as in with_sgd("local_sgd", local_steps=5).'
+        )
     own_rate = None
     if _by_name.REGISTRY[name].is_optimizer:
         own_rate = options.pop("learning_rate", None)
@@ -119,7 +139,11 @@ def simulate(
 
     Replicas are independent. Every draw of ``jax.random`` in the transform gets the
     replica's seed, wherever its key comes from. A random graph that is given by name or
-    made inside ``make`` is drawn for each replica, which then needs its own trace.
+    made inside ``make`` is drawn for each replica, which then needs its own trace. If
+    you give that graph a ``seed``, all replicas use the graph of this seed.
+
+    As in a training run, ``update`` gets ``gradient_fn(params)``, the gradient with the
+    step's noise, and ``full_gradient_fn(params)``, the gradient without noise.
 
     Args:
         make: knobs -> transform for the axis ``AXIS``, with the optimizer. It is traced
@@ -163,22 +187,22 @@ def simulate(
     train = functools.partial(_train, make, observe or _get_params, gradient)
     inputs = keys, tuple(each), *whole, noise
 
-    def run(first: int, last: int):
-        part = jax.tree.map(lambda a: a[first:last], inputs)
-        return jax.vmap(independent("simulate", train)), *part
-
     with _drawn.watching(seed, 0) as graphs:
-        seen = [run_now(*run(0, replicas))]
+        seen = [run_now(jax.vmap(independent("simulate", train)), *inputs)]
     if graphs.drawn and replicas > 1:
         seen = [jax.tree.map(lambda a: a[:1], seen[0])]
-        for replica in range(1, replicas):
+        for replica in counted(range(1, replicas), "simulate: further graph {} of {}"):
+            own = jax.tree.map(operator.itemgetter(replica), inputs)
             with _drawn.watching(seed, replica):
-                seen.append(run_now(*run(replica, replica + 1)))
-    for name in graphs.used - graphs.drawn if replicas > 1 else ():
+                one = run_now(
+                    with_outer_constants(independent("simulate", train)), *own
+                )
+            seen.append(jax.tree.map(lambda a: np.asarray(a)[None], one))
+    for name in graphs.used - graphs.drawn - graphs.seeded if replicas > 1 else ():
         warn(
             f"simulate: all replicas share the graph {name}, which was drawn before "
             "the call, so the result holds for this draw only. To draw one for each "
-            "replica, pass its name or make it inside of `make`."
+            "replica, pass its name or make it inside of `make` without a seed."
         )
     return jax.tree.map(lambda *a: np.moveaxis(np.concatenate(a), 1, 2), *seen)
 
@@ -201,7 +225,13 @@ def _train(make, observe, gradient, key, knobs, curvature, target, start, noise)
 
         def step(carry, xi):
             x, state = carry
-            updates, new_state = tx.update(gradient(x, h, b, xi), state, x)
+            extra = extra_args(
+                lambda y: gradient(y, h, b, xi),
+                lambda y: gradient(y, h, b, jnp.zeros_like(xi)),
+            )
+            updates, new_state = _by_name.update(
+                tx, gradient(x, h, b, xi), state, x, extra
+            )
             return (optax.apply_updates(x, updates), new_state), observe(x, state)
 
         last, path = jax.lax.scan(step, (x, state), noise)
@@ -306,7 +336,8 @@ def _log_growth_factors(make, sizes, knobs, curvature, keys):
 
         def update(carry, push: Any = 0.0):
             x, state = carry
-            updates, state = tx.update(curvature * x + push, state, x)
+            extra = extra_args(lambda y: curvature * y + push)
+            updates, state = _by_name.update(tx, curvature * x + push, state, x, extra)
             return optax.apply_updates(x, updates), state
 
         workers = {"axis_size": n, "axis_name": AXIS}

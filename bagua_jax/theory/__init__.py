@@ -1,9 +1,10 @@
 """Exact predictions and bounds for the algorithms, on simple problems.
 
-There are three kinds:
+There are four kinds:
 
 - exact values on quadratics: ``predict`` for an algorithm by name or from its code,
   ``modes`` for deterministic linear recursions, ``moments`` for random linear ones;
+- ``worst_case``, a rate for all smooth, strongly convex losses, proved from the code;
 - constants of compressors (``compression``) and of topologies (``mixing``);
 - bounds from the literature: ``rates``.
 """
@@ -18,6 +19,7 @@ from bagua_jax.theory import (
     rates,
     scaling,
 )
+from bagua_jax.theory._worst_case import WorstCase, worst_case
 from bagua_jax.theory.datasets import adult, breast_cancer, stored_optimum
 from bagua_jax.theory.predict import (
     COVERED,
@@ -33,6 +35,7 @@ __all__ = [
     "Prediction",
     "Quadratic",
     "Trajectory",
+    "WorstCase",
     "adult",
     "asynchrony",
     "breast_cancer",
@@ -47,5 +50,6 @@ __all__ = [
     "scaling",
     "stored_optimum",
     "trajectory",
+    "worst_case",
 ]
 __dir__ = __all__.copy  # tab completion shows public names only

@@ -203,7 +203,8 @@ def test_the_template_holds_in_two_dimensions(flat, tmp_path, monkeypatch):
     assert "= [1.0]" in text
     (tmp_path / "_template.py").write_text(text.replace("= [1.0]", f"= [1, {flat}]"))
     monkeypatch.setattr(studies, "_NOTEBOOKS", tmp_path)
-    *_, last = studies._execute("template")[0]
+    *_, last, _, proof = studies._execute("template")[0]
+    assert "Rate 0.96" in proof["outputs"][0]["text"]
     printed, figure = last["outputs"]
     # SGD leaves rate * sigma^2 / (n h (2 - rate * h)) in each dimension.
     floor = sum(0.2 / (16 * h * (2 - 0.2 * h)) for h in (1.0, flat))
@@ -213,6 +214,28 @@ def test_the_template_holds_in_two_dimensions(flat, tmp_path, monkeypatch):
     early = re.findall(r"predicted for this step: (.*)", printed["text"])[:1]
     assert [*map(float, early)] == pytest.approx([last] * (flat == 0.1), rel=0.02)
     assert "image/png" in figure["data"]
+
+
+@pytest.mark.sampled(3)
+@pytest.mark.parametrize(
+    "edit",
+    [
+        "problems.quadratic(n, np.linspace(0.5, 2, n)[:, None], zeta=1.0, sigma=1.0)",
+        "problems.quadratic(n, [1.0], zeta=0.0, sigma=0.0)",
+        "problems.quadratic(n, [1.0], targets=np.arange(n)[:, None], sigma=0.0)",
+    ],
+)
+def test_the_template_survives_other_problems(edit, tmp_path, monkeypatch):
+    text = (FOLDER / "_template.py").read_text("utf-8")
+    text, count = re.subn(r"(?m)^problem = .*", f"problem = {edit}", text)
+    (tmp_path / "_template.py").write_text(text)
+    monkeypatch.setattr(studies, "_NOTEBOOKS", tmp_path)
+    monkeypatch.setitem(sys.modules, "cvxpy", None)
+    *_, last, _, proof = studies._execute("template")[0]
+    printed = last["outputs"][0]["text"]
+    assert count == 1 and printed.count("measured") == 3
+    assert "standard errors" not in printed and "not at the floor" not in printed
+    assert "bagua-jax[proofs]" in proof["outputs"][0]["text"]
 
 
 def test_committed_pages_match_the_notebooks():

@@ -40,28 +40,41 @@ algorithms = ["gradient_allreduce", "decentralized", halfway]
 # %% [markdown]
 # **Measurement.** One program simulates 200 independent runs (replicas) of all workers.
 # From them we estimate the mean squared distance to the optimum, and its standard
-# error. The optimum is at 0. `simulate` returns the models as [replica, step, worker,
-# dimension].
+# error. `simulate` returns the models as [replica, step, worker, dimension].
 
 # %%
-start = np.full((n, len(curvatures)), given["start"])
-data = {"curvature": problem.curvature, "target": problem.target, "sigma": sigma}
+start = np.full(problem.target.shape, given["start"])
+data = problem._asdict()  # curvature, target and sigma
 for algorithm in algorithms:
     name = getattr(algorithm, "__name__", algorithm)
     make = with_sgd(algorithm) if isinstance(algorithm, str) else algorithm
     path = theory.trajectory(algorithm, problem, steps=steps, **given)
     x = simulate(make, steps=steps, start=start, knobs=(rate,), replicas=200, **data)
-    distance = average((x**2).sum(3).mean(2))  # sum of dimensions, mean of workers
+    distance = average(((x - problem.optimum) ** 2).sum(3).mean(2))
     (line,) = plt.semilogy(path.steps, path.total)
     look = {"fmt": ".", "color": line.get_color(), "label": name}
     plt.errorbar(range(steps + 1), distance.value, 2 * distance.error, **look)
     floor = theory.predict(algorithm, problem, **given).floor
     print(f"{name}: predicted {floor:.3g}, measured {distance.value[-1]:.3g}")
-    assert abs(distance.value[-1] - path.total[-1]) < 5 * distance.error[-1]
-    if not np.isclose(path.total[-1], floor, rtol=0.05, atol=0):
-        print(f"  not at the floor yet; predicted for this step: {path.total[-1]:.3g}")
+    t, due = path.steps[-1], path.total[-1]  # the end of the last whole period
+    if not np.isclose(due, floor, rtol=0.05, atol=1e-9):
+        print(f"  not at the floor yet; predicted for this step: {due:.3g}")
+    if not np.isclose(distance.value[t], due, 1e-3, 5 * distance.error[t] + 1e-9):
+        print(f"  step {t} is more than 5 standard errors from {due:.3g}")
 
 plt.xlabel("steps")
 plt.title("squared distance to the optimum: lines predicted, dots measured")
 plt.legend()
 plt.show()
+
+# %% [markdown]
+# **Beyond quadratics.** `theory.worst_case` proves a rate for all smooth, strongly
+# convex losses, with exact gradients. It needs the extra `proofs`. `halfway` stays at
+# the optimum only if the workers share it, so that is assumed here.
+
+# %%
+losses = {"smoothness": 1.0, "strong_convexity": 0.1, "shared_optimum": True}
+try:
+    print(theory.worst_case(algorithms[-1], workers=4, learning_rate=rate, **losses))
+except (ImportError, ValueError) as reason:  # no extra, or a method that is not covered
+    print(reason)

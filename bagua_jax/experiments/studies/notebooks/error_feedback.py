@@ -33,6 +33,7 @@ from bagua_jax.experiments.studies.measure import (
     average,
     mean_square_rate,
     simulate,
+    with_sgd,
 )
 from bagua_jax.experiments.studies.predictions.channels import bernoulli
 from bagua_jax.theory import modes, moments, problems
@@ -171,6 +172,61 @@ growth = float((without[100, 0] / without[0, 0]) ** 0.01)
 last = float(np.linalg.norm(with_memory[-1]))
 
 # %% [markdown]
+# **Worst cases.** EF21 and DIANA compress the difference from a learned gradient. Their
+# theorems hold for all smooth, strongly convex losses and all compressors of a class.
+# `theory.worst_case` proves such rates from the code; it needs the extra `proofs`. Here
+# two workers have L = 1 and $\mu$ = 0.1, and send a quarter of the elements. The
+# theorems' constants are those of `theory.rates`, which marks them as unconfirmed.
+
+# %%
+n, mu, bounds = 2, 0.1, theory.rates
+classes = {"ef21": {"delta": q}, "diana": {"omega": 1 / q - 1}}
+codecs = {"ef21": compressors.topk(q), "diana": compressors.randk(q, mask="private")}
+tried = np.array(studies.choose(np.arange(1, 17) * 0.03, [0.09]))
+ends = (
+    bounds.ef21_learning_rate(q, 1, 1, mu),
+    bounds.diana_learning_rate(1, 1 / q - 1, n),
+)
+theorems = {
+    "ef21": [(g, bounds.ef21_rate(g, mu).value) for g in (0, ends[0].value)],
+    "diana": [(g, bounds.diana_rate(g, mu, q).value) for g in (0, ends[1].value)],
+}
+losses = {"workers": n, "smoothness": 1, "strong_convexity": mu, "learning_rate": tried}
+try:
+    proved = {k: theory.worst_case(k, **losses, **c).rate for k, c in classes.items()}
+except ImportError as missing:
+    print(missing)
+    proved = dict.fromkeys(classes, np.inf * tried)
+
+
+# %%
+def log_cosh(x, h, target, noise):
+    """Gradient of a loss whose curvature moves between mu and h."""
+    return mu * (x - target) + (h - mu) * jnp.tanh(x - target)
+
+
+targets = np.outer([1, -1], np.linspace(2, 0, d))  # by symmetry, the optimum is 0
+given = {"start": np.full((n, d), 3.0), "target": targets, "gradient": log_cosh}
+given |= {"curvature": np.linspace(mu, 1, d), "knobs": (tried,), "replicas": len(tried)}
+measured = {}
+for name, codec in codecs.items():
+    x = simulate(with_sgd(name, compressor=codec), steps=200, **given)
+    squares = (x[:, [100, 200], 0].astype(np.float64) ** 2).sum(2)
+    measured[name] = (squares[:, 1] / squares[:, 0]) ** 0.01
+
+# %%
+figure, panels = plt.subplots(1, 2, sharey=True)
+titles = r"EF21, $\delta$ = 1/4; run: top-k", r"DIANA, $\omega$ = 3; run: rand-k"
+for axes, name, title in zip(panels, classes, titles, strict=True):
+    axes.plot(*zip(*theorems[name], strict=True), "--", label="the paper's theorem")
+    axes.plot(tried, proved[name], label="proved from the code")
+    axes.plot(tried, measured[name], "o", label="measured on one problem")
+    axes.set(xlabel="learning rate", title=title)
+panels[0].set_ylabel("factor of the squared distance per step")
+panels[0].legend()
+studies.show(figure, "worst_case")
+
+# %% [markdown]
 # **Try it.** How much can a worker leave out, with and without error feedback?
 
 
@@ -192,7 +248,8 @@ studies.explore(paths, ratio=(0.125, 0.25, 0.5, 1.0), error_feedback=("none", "w
 
 # %% [markdown]
 # **The claim.** The growth factors and steady-state errors are as predicted. Top-1
-# diverges without error feedback, and converges with it.
+# diverges without error feedback, and converges with it. No run of EF21 or DIANA is
+# slower than its proved rate.
 
 # %%
 Row = studies.Row
@@ -230,6 +287,7 @@ for name, feedback in kinds.items():  # the recursions must match the closed for
     assert np.isclose(model(tuned, feedback).rate, best[name], atol=1e-6)
     assert model(0.999 * edge[name], feedback).stable
     assert not model(1.001 * edge[name], feedback).stable
+assert all((measured[k] <= proved[k] + 1e-3).all() for k in classes)
 assert best["unbiased"] < best["error feedback"]
 assert np.allclose(floor(1e-3, True) / 5e-4, 1, atol=0.01)
 assert np.allclose(floor(1e-3, False) * q / 5e-4, 1, atol=0.01)

@@ -306,6 +306,7 @@ INTERNALS = {
         "primitives._two_workers",
         "theory._derived.step",
         "theory._derived.traffic",
+        "theory._proofs",
         "training._exchange",
         "training._global_batch.batch_axes",
         "training._global_batch.custom_backward",
@@ -334,6 +335,7 @@ INTERNALS = {
         "wire.stablehlo",
         "planning.child",
         "primitives._two_workers",
+        "theory._proofs",
         "training._exchange",
     },
     r"'.*(HloModule|op_name).*": {

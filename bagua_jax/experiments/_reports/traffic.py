@@ -195,7 +195,7 @@ def for_parameters(runs: Sequence[Finished], parameters: float) -> list[Finished
         factors[name] = growth(sum(x.size for x in jax.tree.leaves(shapes)), parameters)
 
     def grown(run: Finished) -> Finished:
-        factor = factors.get(run.settings.get("task"), 1)
+        factor = factors.get(run.run.task, 1) if run.run else 1  # none for a file
         if _is_counted(run):
             run = _with_traffic(run, scaled(run.summary["wire"], factor) | size)
         links = {

@@ -96,8 +96,9 @@ def measure(
     if not _stays_on_devices():
         params, state = processes.fetch((params, state))
 
-    def judged(*model):
-        params, state = jax.device_put(model, jax.local_devices()[0])
+    def judged(params, state):
+        if _stays_on_devices():  # for small models this takes longer than `judge`
+            params, state = jax.device_put((params, state), jax.local_devices()[0])
         found = judge(params, test) if state is None else judge(params, test, state)
         if not found:
             raise RunError(

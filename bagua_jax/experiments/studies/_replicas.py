@@ -53,7 +53,7 @@ def with_outer_constants(function: Callable[..., Any]) -> Callable[..., Any]:
     """
 
     def enter(body, args):
-        return running.evaluate(*body, args, equation)
+        return running.evaluate(body.jaxpr, body.consts, args, equation)
 
     def equation(eqn, inputs):
         if isinstance(form := forms.nested(eqn), forms.Scan | forms.While | forms.Cond):

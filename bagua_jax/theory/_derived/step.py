@@ -73,7 +73,9 @@ class Step:
             return x, jax.vmap(self._make(rate).init, axis_name=AXIS)(x)
 
         def step(rate, both, gradients):
-            def worker(x, state, g, h, target):
+            def worker(both, g, h, target):
+                x, state = both
+
                 def full_gradient(y):
                     self.offset = float(abs(np.prod(self._losses, 0)).max())
                     return h * (y - target)
@@ -83,7 +85,7 @@ class Step:
                 return update(tx, g, state, x, extra)
 
             tx, losses = self._make(rate), (np.asarray(a, dtype) for a in self._losses)
-            return jax.vmap(worker, axis_name=AXIS)(*both, gradients, *losses)
+            return jax.vmap(worker, axis_name=AXIS)(both, gradients, *losses)
 
         rate = jax.ShapeDtypeStruct((), dtype, weak_type=True)
         x = jax.ShapeDtypeStruct((self.n, *self.shape), dtype)

@@ -125,7 +125,7 @@ def _repeats(prober: Prober, prints: np.ndarray) -> tuple[int, int | None]:
 def _is_random(prober: Prober, rate: float) -> tuple[bool, bool]:
     """Return whether steps draw their matrices, and whether a run draws them once."""
     if prober.step.has_draws:
-        for horizon in (512, *HORIZONS):
+        for horizon in (512, HORIZONS[0], HORIZONS[-1]):
             a, b = (
                 prober.run(rate, np.arange(horizon), probes.salted(salt)).prints
                 for salt in (0, _SALTS[0])

@@ -57,7 +57,7 @@ class Conditions(NamedTuple):
         """Return whether all are positive by more than rounding can explain."""
         *matrices, numbers = self.at(unknowns)
         *bounds, bound = Conditions(*map(abs, self)).at(_ROUNDING * abs(unknowns))
-        return (numbers > bound).all() and all(map(_is_definite, matrices, bounds))
+        return all(numbers > bound) and all(map(_is_definite, matrices, bounds))
 
 
 def _is_definite(matrix: np.ndarray, error: np.ndarray) -> bool:
@@ -227,4 +227,4 @@ def _solve(
         return None, -math.inf
     if x.value is None or margin.value is None:
         return None, -math.inf
-    return to_unknowns @ x.value, float(margin.value)
+    return to_unknowns @ x.value, np.asarray(margin.value).item()

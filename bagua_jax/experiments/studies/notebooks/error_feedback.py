@@ -33,7 +33,6 @@ from bagua_jax.experiments.studies.measure import (
     average,
     mean_square_rate,
     simulate,
-    with_sgd,
 )
 from bagua_jax.experiments.studies.predictions.channels import bernoulli
 from bagua_jax.theory import modes, moments, problems
@@ -191,6 +190,8 @@ theorems = {
     "ef21": [(g, bounds.ef21_rate(g, mu).value) for g in (0, ends[0].value)],
     "diana": [(g, bounds.diana_rate(g, mu, q).value) for g in (0, ends[1].value)],
 }
+
+# %%
 losses = {"workers": n, "smoothness": 1, "strong_convexity": mu, "learning_rate": tried}
 try:
     proved = {k: theory.worst_case(k, **losses, **c).rate for k, c in classes.items()}
@@ -210,7 +211,8 @@ given = {"start": np.full((n, d), 3.0), "target": targets, "gradient": log_cosh}
 given |= {"curvature": np.linspace(mu, 1, d), "knobs": (tried,), "replicas": len(tried)}
 measured = {}
 for name, codec in codecs.items():
-    x = simulate(with_sgd(name, compressor=codec), steps=200, **given)
+    tx = getattr(algorithms, name)(codec, axis_name=AXIS)
+    x = simulate(lambda g, tx=tx: optax.chain(tx, optax.sgd(g)), steps=200, **given)
     squares = (x[:, [100, 200], 0].astype(np.float64) ** 2).sum(2)
     measured[name] = (squares[:, 1] / squares[:, 0]) ** 0.01
 

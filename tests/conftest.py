@@ -50,6 +50,9 @@ settings.register_profile(
 )
 settings.load_profile("any machine")
 
+# A user's module, which can be imported only from its own folder.
+collect_ignore = ["experiments/own_federated.py"]
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     selection.add_options(parser)

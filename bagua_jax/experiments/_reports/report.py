@@ -216,7 +216,15 @@ def _table(results: Sequence[Result], width: int) -> Table:
         short = {"messages /step": "msgs /step", "consensus distance²": "cons. dist.²"}
         short["workers' training loss"] = "train loss"
         columns = {short.get(name, name): show for name, show in columns.items()}
-    if traffic.has_nodes([result.found for result in results]):
+    if results[0].found.run._has_server:  # it has one model, and no peers
+        columns = {
+            words(metric): columns[words(metric)],
+            "clients' training loss": lambda s: f"{s['train/loss_last_10']:.3g}",
+            "uplink /step": lambda s: _link_cell(s, "uplink"),
+            "downlink /step": lambda s: _link_cell(s, "downlink"),
+            "steps /s": columns["steps /s"],
+        }
+    elif traffic.has_nodes([result.found for result in results]):
         sent = {r.found.summary["label"]: traffic.sent(r.found) for r in results}
         columns = {
             _BETWEEN if k == "bytes /step" else k: show for k, show in columns.items()
@@ -244,6 +252,11 @@ def _table(results: Sequence[Result], width: int) -> Table:
 
 def _wire_cell(summary: dict[str, Any], key: str, show: Callable[[float], str]) -> str:
     return show(summary["wire"][key]) if summary["wire"] else "not counted"
+
+
+def _link_cell(summary: dict[str, Any], link: str) -> str:
+    size = summary.get(f"{link}_bytes_per_worker")
+    return "not counted" if size is None else human_bytes(size)
 
 
 def _has_traffic(summary: dict[str, Any]) -> bool:
@@ -280,6 +293,12 @@ def _format_consensus(summary: dict[str, Any]) -> str:
 
 
 def _caption(config: ExperimentConfig, metric: str) -> str:
+    if config._has_server:
+        return (
+            f"{words(metric)}: of the server's model. training loss: mean over the "
+            "cohorts of the last 10 steps. uplink, downlink: bytes per step, as a mean "
+            "over all clients, also the absent ones. steps/s: on this machine."
+        )
     sent = "would send" if config.where == "simulate" else "sends"
     return (
         f"{words(metric)}: of the averaged model. workers' own models: mean (lowest "

@@ -27,7 +27,7 @@ def of(config: Conditions, name: str, where: str) -> float:
     Raises:
         ConfigError: if the task does not have it.
     """
-    source = config.task, os.getcwd(), _file_versions(config.task)
+    source = source_of(config)
     key = source, name, config.seed, config.workers, config.sharding
     if key not in _known:
         with jax.enable_x64(True):
@@ -63,6 +63,11 @@ def _compute(task: tasks.Task, config: Conditions, name: str, where: str) -> flo
 def _load(name: str, *version: Any) -> tasks.Task:
     del version  # part of the cache's key
     return tasks.load(name)
+
+
+def source_of(config: Conditions) -> tuple[Any, ...]:
+    """Return a key that changes with a config's task, or with its files."""
+    return config.task, os.getcwd(), _file_versions(config.task)
 
 
 def _file_versions(task: str) -> tuple[Any, ...]:

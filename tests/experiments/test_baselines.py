@@ -71,7 +71,8 @@ def assert_equals(paper, found):
     due = trajectory(paper, np.zeros((N, 32)), lambda x, t: h * (x - b), STEPS)
     assert (np.ptp(due[1:], axis=1).max(1) == 0).any(), "there was no exchange"
     state = checkpoint.newest(found.folder / "checkpoints")[1]
-    np.testing.assert_allclose(state[".params"], due[-1], rtol=0, atol=1e-11)
+    rows = 1 if found.run.is_sampled else len(due[-1])  # the server's model once
+    np.testing.assert_allclose(state[".params"], due[-1][:rows], rtol=0, atol=1e-11)
 
 
 @pytest.mark.parametrize("name", [x.name for x in BASELINES])

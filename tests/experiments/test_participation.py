@@ -64,7 +64,7 @@ def test_fedavgm_equals_the_simulation_with_clocks(
     table = virtual.turns(virtual.participation(np.ones((N, STEPS)), mask))
     server = optax.sgd(1.0, 0.9, nesterov=True)
     due = virtual.simulate(table, local, params=jnp.zeros(32), server=server).params
-    np.testing.assert_allclose(state[".params"], due, atol=1e-5)
+    np.testing.assert_allclose(state[".params"], [due], atol=1e-5)
 
 
 def test_diana_keeps_the_mean_of_all_trackers(lab, problem):
@@ -84,7 +84,7 @@ def test_scaffold_equals_its_paper(lab, problem):
     state, mask = trained(lab, own)
     paper, (h, b) = scaffold.oracle(RATE, H, 1.5, lambda k: mask[:, k]), problem
     due = trajectory(paper, np.zeros((N, 32)), lambda x, t: h * (x - b), STEPS)
-    np.testing.assert_allclose(state[".params"], due[-1][0], rtol=1e-11)
+    np.testing.assert_allclose(state[".params"], due[-1][:1], rtol=1e-11)
     for link in ("uplink", "downlink"):  # a model and a control
         sent = lab.summary("scaffold")[f"{link}_bytes_per_worker"]
         assert sent == pytest.approx(2 * 32 * 8 / H * M / N)

@@ -24,7 +24,7 @@ from bagua_jax.saving import from_arrays, to_arrays
 
 
 class _Checkpoint(NamedTuple):
-    """A train state with the server's leaves once; inside a round, one per worker."""
+    """A train state with one row of the server's leaves; inside a round, with m."""
 
     params: Any
     opt_state: Any
@@ -88,7 +88,7 @@ class Population:
 
         def kept(leaf: Leaf, x: Any) -> Any:
             if leaf.role in (Role.SERVER, Role.AVERAGED) and leaf.rows and not position:
-                return x[0]
+                return x[:1]
             return None if self._is_left_out(leaf, step) else x
 
         leaves = map(kept, self.roles.leaves, jax.tree.leaves(state.cohort))
@@ -124,8 +124,8 @@ class Population:
                 found[leaf.path] = np.int32(self.source.counter + step)
             else:
                 x = read(leaf.path)
-                is_once = x.ndim < found[leaf.path].ndim
-                found[leaf.path] = x[None].repeat(leaf.rows, 0) if is_once else x
+                is_once = leaf.rows and x.shape[:1] == (1,)
+                found[leaf.path] = x.repeat(leaf.rows, 0) if is_once else x
         cohort = from_arrays(found, like.cohort)
         state = roles.between_rounds(jax.tree.leaves(cohort))
         if self.source.cohort(step)[1]:
@@ -179,7 +179,7 @@ class Population:
                 x = x[who] if self.store else x
             elif leaf.role is Role.AVERAGED:
                 server[i] = np.asarray(rounds.average(jnp.asarray(x[who])))
-                x = x[who] if position else server[i]
+                x = x[who] if position else server[i][None]
             else:
                 server[i] = x[absent]
                 x = x[: len(who)] if leaf.role is Role.PARTS else x[who]

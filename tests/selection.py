@@ -37,6 +37,7 @@ REQUIRED = (
     "tests/compatibility/test_names.py",
     "tests/compatibility/test_sampled_runs.py",
     "tests/experiments/test_runner_oracle.py",
+    "tests/experiments/test_runner_oracle.py",
     "tests/test_ci.py",
     "tests/test_docs.py::test_a_tutorial_prints",
     "tests/test_docs.py::test_doctest_examples",

@@ -362,7 +362,7 @@ def test_every_algorithm_can_be_configured(tmp_path, name):
     path = tmp_path / "config.yaml"
     path.write_text(config.dump(run))
     assert catalog.resolve(config.load(path)) == (run,)
-    assert set(run.algorithm.arguments) == {*accepted} - {"axis_name"}
+    assert set(run.algorithm.arguments) == {*accepted} - {"axis_name", "schedule"}
 
 
 def test_old_names_of_arguments_are_read_with_a_warning():

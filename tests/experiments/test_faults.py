@@ -15,13 +15,14 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import Workers
+from bagua_jax.experiments._data.feed import Feed
 from bagua_jax.experiments.config.messages import RunError
 from bagua_jax.experiments.runs._files import checkpoint
 from bagua_jax.experiments.runs._training import loop, program
 from bagua_jax.experiments.tasks import TASKS
 from bagua_jax.experiments.tasks.data import Shards
 
-BATCH, SEEDED, INDICES = Shards.batch, Shards.seeded, Shards.indices
+BATCH, SEEDED, INDICES = Feed.batch, Shards.seeded, Shards.indices
 
 
 def poison(monkeypatch, steps, workers=(2,), value=np.nan) -> None:
@@ -62,7 +63,7 @@ def test_a_skipped_step_leaves_the_state_unchanged(lab, monkeypatch, label):
 
     # Run again on the same batches, but leave out the batch of the skipped step.
     monkeypatch.setattr(
-        Shards,
+        Feed,
         "batch",
         lambda self, step, own=slice(None): BATCH(self, step + (step >= 5), own),
     )

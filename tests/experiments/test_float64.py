@@ -15,6 +15,7 @@ from bagua_jax.experiments.runs._training import float64
 WIDE = {"task": "breast_cancer", "batch_size": "full", "compute": "float64"}
 
 
+@pytest.mark.filterwarnings("ignore:.* full leaves out 1 of the 569")
 @pytest.mark.parametrize("where", ["simulate", "devices"])
 def test_gradient_descent_equals_numpy_and_sends_eight_bytes(lab, where):
     optimizer = {"name": "sgd", "learning_rate": "linear(0.3)"}

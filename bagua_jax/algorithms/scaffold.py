@@ -119,7 +119,7 @@ def scaffold(
             if schedule is None:
                 return c_i - c + (y - x) / local_steps
             counts = count - jnp.arange(counts_per_round(local_steps))
-            total = (jax.vmap(rate)(counts).mean() * local_steps).astype(x.dtype)
+            total = (jnp.mean(jax.vmap(rate)(counts)) * local_steps).astype(x.dtype)
             return jnp.where(total == 0, c_i, c_i - c + rates.divide(y - x, total))
 
         c_i = jax.tree.map(control, c_i, c, y, x)

@@ -37,6 +37,7 @@ def task(has_state: bool = False, weighted: bool = False):
 class State(NamedTuple):
     count: Any
     anchor: Any
+    taken: Any  # since the last exchange
 
 
 @algorithm("weight", "local steps", sampling=Sampling(server=("anchor",)))
@@ -52,22 +53,29 @@ def fednova(*, axis_name, local_steps: int, fault: str = ""):
         return jax.lax.pmean(x, axis_name)
 
     def step(y, state, plan):
+        taken = state.taken + 1
+
         def exchange(y, x):
-            new = x + mean(jnp.ones((), y.dtype) * local_steps) * mean(
-                (y - x) / local_steps
-            )
+            new = x + mean(jnp.ones((), y.dtype) * local_steps) * mean((y - x) / taken)
             return new, new
 
         if fault == "static":
             y += 0 * sum(range(local_steps))
         due = (state.count % local_steps == local_steps - 1) | (fault == "always")
         y, x = jax.lax.cond(due, exchange, lambda *x: x, y, state.anchor)
-        return y, State(state.count + 1, x)
+        return y, State(state.count + 1, x, jnp.where(due, 0, taken))
 
     def init(params):
-        return State(jnp.zeros((), jnp.int32), weights.worker_copy(params, axis_name))
+        zero = jnp.zeros((), jnp.int32)
+        return State(zero, weights.worker_copy(params, axis_name), zero)
 
     return weights.transform("fednova", init, step, axis_name)
+
+
+@algorithm("weight", "local steps", sampling=Sampling())
+def undeclared(*, axis_name, local_steps: int):
+    """Forget to say that the anchor is the server's."""
+    return fednova(axis_name=axis_name, local_steps=local_steps)
 
 
 @algorithm("gradient", sampling=Sampling())

@@ -115,7 +115,7 @@ def test_bytes_include_the_state_of_the_model(lab, plain, cohort):
     changes = {"task": "own_federated:task(has_state=true)", "sharding": "iid"}
     changes |= {"workers": 15, "participation": cohort}
     status, out, _ = lab.run(**EPOCHS | changes)
-    assert status == 0 and "round 3/3" in out and "evaluation" in out
+    assert status == 0 and "round 3/3" in out and "downlink" in out
     summary, size = lab.summary("local_sgd"), 2 * 16 * cohort / 15
     for link in "uplink", "downlink":
         assert summary[f"{link}_bytes_per_worker"] == pytest.approx(size)
@@ -255,6 +255,10 @@ def test_the_workers_own_models_are_tested_unless_turned_off(monkeypatch, on_dev
         ({"algorithms": ["own_federated:fednova(fault=always)"]}, "only in the last"),
         ({"algorithms": ["own_federated:fednova(fault=static)"]}, "cannot shape"),
         ({"algorithms": ["diloco(aggregator=median)"]}, "weighting: equal"),
+        (
+            {"algorithms": ["own_federated:undeclared"], "participation": 2},
+            "server=...",
+        ),
         ({"algorithms": ["scaffnew"]}, "in every exchange"),
         ({"algorithms": ["bytegrad"]}, "does not exchange models"),
         ({"algorithms": ["local_sgd(local_steps=5)"]}, "Remove one"),
@@ -269,6 +273,6 @@ def test_the_workers_own_models_are_tested_unless_turned_off(monkeypatch, on_dev
     ],
 )
 def test_check_names_what_cannot_run(lab, plain, monkeypatch, changes, words):
-    monkeypatch.setattr(store, "_memory_bytes", lambda: 100)
+    monkeypatch.setattr(store, "_memory_bytes", lambda: 100 if "need" in words else 1e9)
     status, _, complaint = lab.run("--check", **EPOCHS | changes)
     assert status == 2 and words in complaint

@@ -176,7 +176,7 @@ def _refusal(run: Run, error: Exception) -> ConfigError:
 
 def _argument_kinds(algorithm: AlgorithmConfig) -> dict[str, str]:
     """Return the kind of each argument that has a value; see ``_kinds.of``."""
-    known = parameters(algorithm.name)
+    known = parameters(algorithm.name) if algorithm.arguments else {}
     return {
         name: _kinds.of(known[name], value)
         for name, value in algorithm.arguments.items()
@@ -253,7 +253,7 @@ def _require_no_codec_state(run: Run) -> None:
         if jax.tree.leaves(jax.eval_shape(codec.init, jnp.zeros(64))):
             raise ConfigError(
                 f"{_participation.field_of(run)}: {codec.facts.name} keeps a state "
-                "that absent clients would miss. "
+                "that a server does not pass on. "
                 "Use a compressor without one, such as topk or randk."
             )
 
@@ -296,7 +296,8 @@ def entry(name: str) -> Entry:
     if name not in ALGORITHMS and (known := _baselines.find(name)):
         raise ConfigError(
             f"algorithms: {known.name} is written {known.line}. "
-            f"`bagua-jax list {known.name}` explains it."
+            f"`bagua-jax list {known.name}` explains it. With local_epochs, leave out "
+            "local_steps."
         )
     found = registered(names.find(name, ALGORITHMS, "algorithm", "algorithms"))
     if isinstance(found, Entry):

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from jax.flatten_util import ravel_pytree
 
@@ -56,7 +57,7 @@ def averaged(
     end = max(own[-1].seconds for own in workers)
     for now in times + [end] * (times[-1] < end):
         newest = [[r for r in own if r.seconds <= now][-1] for own in workers]
-        models = (unravel(record.model.astype(vector.dtype)) for record in newest)
+        models = (unravel(jnp.asarray(record.model, vector.dtype)) for record in newest)
         params, state = jax.tree.map(lambda *x: np.stack(x), *models)
         losses = [record.loss for record in newest if record.loss is not None]
         yield {

@@ -10,7 +10,7 @@ import numpy as np
 
 from bagua_jax._internal.local_steps import LocalSteps
 from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs._federated import rounds, unequal_steps
+from bagua_jax.experiments.runs._federated import rounds, trials, unequal_steps
 from bagua_jax.experiments.runs._federated.population import Population
 from bagua_jax.experiments.runs._federated.roles import Role, RoundState
 from bagua_jax.experiments.runs._federated.unequal_steps import AXIS
@@ -35,7 +35,12 @@ class Epochs:
         self._optimizer = catalog.clipped(optimizer, run.clip_before)
         self._index = index = roles.structure.unflatten(range(len(roles.leaves)))
         self._exchanged = jax.tree.leaves((index.params, index.opt_state[1]))
-        self._counters = {i for i, leaf in enumerate(roles.leaves) if leaf.is_counter}
+        running = trials.require_fit(run)
+        self._counters = {
+            i
+            for i, leaf in enumerate(roles.leaves)
+            if leaf.is_counter and leaf.path not in running
+        }
         step = self._local_step  # convolutions are slow in a loop over micro-batches
         is_loop = run.accumulate > 1
         self._step = jax.jit(convolutions.looped(step, 1) if is_loop else step)
@@ -137,10 +142,8 @@ class Epochs:
             new = unequal_steps.update(self._run, self._layers, where, inputs, shares)
             return own | _indexed(self._exchanged, new)
 
-        rows, having = (
-            jax.vmap(last_step, axis_name=AXIS)(*stack, steps),
-            self._roles.having,
-        )
+        rows = jax.vmap(last_step, axis_name=AXIS)(stack[0], stack[1], steps)
+        having = self._roles.having
         new = {i: rows[i][0] for i in having(Role.SERVER) if i in rows}
         new |= {i: rounds.average(rows[i], weights) for i in having(Role.AVERAGED)}
         new |= {i: rows[i] for i in having(Role.PARTS)}

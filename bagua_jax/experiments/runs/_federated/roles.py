@@ -224,14 +224,16 @@ def _declared(run: Run, algorithm: Any) -> tuple[list[Any], dict[int, int]]:
         if not (found := _fields(algorithm, name)):
             raise ConfigError(
                 f"{field_of(run)}: the Sampling of {run.algorithm.name} names "
-                f"{name!r}, and its state has no such field."
+                f"{name!r}, and its state has no such field. Make the state a "
+                "NamedTuple or a dict."
             )
         return jax.tree.leaves(found)
 
     means = {}
     for mean, each in sampling.means.items():
         means |= dict(zip(leaves(mean), leaves(each), strict=False))
-    return [*map(leaves, sampling.server)], means
+    servers = [sampling.server] if isinstance(sampling.server, str) else sampling.server
+    return [*map(leaves, servers)], means
 
 
 def _fields(state: Any, name: str) -> list[Any]:

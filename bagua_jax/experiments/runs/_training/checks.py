@@ -16,10 +16,11 @@ from bagua_jax.experiments.config import Run, _sharding, catalog, names
 from bagua_jax.experiments.config.messages import (
     ConfigError,
 )
-from bagua_jax.experiments.runs._federated import roles, store, unequal_steps
+from bagua_jax.experiments.runs._federated import roles, store, trials
 from bagua_jax.experiments.runs._training import batched, float64, gradients
 from bagua_jax.experiments.runs._training.step import takes_local_steps
 from bagua_jax.experiments.tasks import Data, Shards, Task
+from bagua_jax.experiments.tasks._owners import owners_of
 
 
 def try_out(
@@ -52,10 +53,10 @@ def try_out(
             # A resumed run's schedule also spans its ancestor's steps.
             whole = dataclasses.replace(run, steps=2**30) if run.resume_from else run
             store.require_room(roles.find(whole, task)._replace(run=run))
-        if run.local_epochs and names.is_own(run.algorithm.name):
-            unequal_steps.require_fit(run)
-        if run.local_epochs and (unfit := _unfit_optimizer(run, task)):
-            raise ConfigError(unfit)
+        if run.local_epochs:
+            trials.require_fit(run)
+            if unfit := _unfit_optimizer(run, task) or trials.unequal_models(run):
+                raise ConfigError(unfit)
         if task.weight and takes_local_steps(run):
             say(
                 f"{run.label}: the task's weight counts within each worker's batch, "
@@ -63,6 +64,11 @@ def try_out(
             )
     if not own.is_equal or runs[0].local_epochs:
         say(_describe(own))
+    if owners_of(data) is not None and _sharding.read(runs[0].sharding)[0] not in (
+        "natural",
+        "own",
+    ):
+        say("The task's own clients are not used; sharding: natural uses them.")
     return metrics
 
 
@@ -111,7 +117,10 @@ def _describe(data: Feed) -> str:
     run = data.run
     text = f"{run.workers:,} clients with {span(data.sizes)} samples"
     if not run.local_epochs:
-        return f"{text}: each cycles through its own, and all have equal weight."
+        return (
+            f"{text}: each cycles through its own, and all have equal weight. So the "
+            "run minimizes the mean of the clients' losses, not the loss of all samples."
+        )
     return (
         f"{text} take {span(data.local_steps(slice(None)))} steps in a round "
         f"(weighting: {run.weighting or 'size'}, "
@@ -127,10 +136,11 @@ def doubts(run: Run, task: Task, data: Feed) -> list[str]:
         found.append(
             f"batch_size: full leaves out {unused:,} of the {count:,} samples, which "
             f"sharding: {run.sharding} gives to none of the {run.workers:,} workers. "
-            "Use a number of workers that divides them, or a split into unequal parts."
+            "Use a number of workers that divides them, or a split that has every row "
+            "of data.train."
         )
-    if run.is_sampled and (unfit := _unfit_optimizer(run, task)):
-        found.append(unfit)
+    if run.is_sampled and not run.local_epochs:  # released versions accepted these
+        found += filter(None, (_unfit_optimizer(run, task), trials.unequal_models(run)))
     return found
 
 

@@ -15,6 +15,7 @@ from rich.console import Console
 
 from bagua_jax import Workers, processes
 from bagua_jax._internal import warning
+from bagua_jax.experiments.config import Run
 from bagua_jax.experiments.config._fields import Default
 from bagua_jax.experiments.config.messages import (
     RunError,
@@ -68,18 +69,21 @@ def train(members: Sequence[Member], task: Task, console: Console) -> None:
     run = members[0].run  # all members have the same program
     task = as_begun(task, run.folder)
     label = run.label if len(members) == 1 else f"{run.label}, {len(members)} runs"
-    unit = "round" if run.local_epochs else "step"
     beat("compiling", run.label)
     with console.status(f"{label}: compiling"):
         loop = _Loop(members, task)
     start = loop.restore()
     with (
         contextlib.ExitStack() as files,
-        progress(console, label, start, run.steps, unit) as show,
+        progress(console, label, start, run.steps, _unit(run)) as show,
         _defer_interrupt() as interrupted,
     ):
         loop.open(files, start)
         loop.run_from(start, show, interrupted)
+
+
+def _unit(run: Run) -> str:
+    return "round" if run.local_epochs else "step"
 
 
 class _Loop:
@@ -144,7 +148,7 @@ class _Loop:
         for i, member in enumerate(self.members):
             member.open(files)
             if start:
-                member.folder.say(f"continues after step {start}")
+                member.folder.say(f"continues after {_unit(self.run)} {start}")
                 continue
             model = member.model(self.program, self.program.part(self.state, i))
             found = member.evaluate(self.program, self.judge, *model)

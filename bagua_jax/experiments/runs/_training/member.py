@@ -63,7 +63,7 @@ class Member:
     def __init__(self, run: Run, data: Data, folder: RunFolder):
         self.run, self.folder, self.data = run, folder, data
         self.population: Population | None = None
-        self.seconds = dict.fromkeys(("steps", "evaluation", "saving"), 0.0)
+        self.seconds = {"steps": 0.0, "evaluation": 0.0, "saving": 0.0}
         self._ancestor, self.before = ancestry.begin(run)
         self.end: tuple[dict[str, Any], dict[str, Mark]] | RunError | None = None
         self._marks: dict[str, Mark] = {}

@@ -267,9 +267,11 @@ def orthonormal_steps(
         wide = None if params is None else precision.wide(params)
         # Allow dtype promotion: optax mixes its integer step count with floats.
         with jax.numpy_dtype_promotion("standard"):
-            moves, others_state = others.update(
-                non_matrix_leaves(means), state.others, non_matrix_leaves(wide)
-            )
+            moves, others_state = non_matrix_leaves(means), state.others
+            if moves is not None:  # else the whole model is one matrix
+                moves, others_state = others.update(
+                    moves, others_state, non_matrix_leaves(wide)
+                )
         moves = structure.flatten_up_to(moves)
         for i, g in enumerate(grads):
             if momenta[i] is not None:

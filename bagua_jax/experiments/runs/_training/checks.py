@@ -119,7 +119,7 @@ def _describe(data: Feed) -> str:
     if not run.local_epochs:
         return (
             f"{text}: each cycles through its own, and all have equal weight. So the "
-            "run minimizes the mean of the clients' losses, not the loss of all samples."
+            "run minimizes the mean of the clients' losses, not that of all samples."
         )
     return (
         f"{text} take {span(data.local_steps(slice(None)))} steps in a round "

@@ -7,6 +7,7 @@ import importlib
 import inspect
 import math
 import re
+import textwrap
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
@@ -125,7 +126,8 @@ def worst_case(
     Apart from its exact gradients and its compressor, the step must be linear, treat
     all coordinates alike, draw no random numbers, and repeat with a period. A
     semidefinite program finds a Lyapunov function, and NumPy checks it. The result is a
-    numerical certificate for this number of workers and any dimension. It needs the
+    numerical certificate for this number of workers. That coordinates are treated alike
+    is tested for the shapes that the result lists, not proved. It needs the
     extra ``proofs``. See docs/theory.md for details and limits.
 
     Args:
@@ -179,18 +181,18 @@ def worst_case(
             _prove(_make(algorithm, options, beta), rate, problems)
             for rate, beta in counted(pairs, "worst_case: learning rate {} of {}")
         ]
-    fields = (np.reshape(field, shape) for field in zip(*found, strict=True))
-    rates, proofs = fields if shape else found[0]
-    return WorstCase(rates, proofs, _in_words(problems))
+    *fields, tried = zip(*found, strict=True)
+    rates, proofs = (np.reshape(x, shape) if shape else x[0] for x in fields)
+    return WorstCase(rates, proofs, _in_words(problems, set.intersection(*tried)))
 
 
 def _prove(
     make: _derived.Make, rate: float, problems: Problems
-) -> tuple[float, Lyapunov | None]:
+) -> tuple[float, Lyapunov | None, set[tuple[int, ...]]]:
     n, smoothness, mu = problems[:3]
     method = reading.read(functools.partial(make, rate), n, rate)
     if not rate and not any(s.matrix[:n, len(s.matrix) :].any() for s in method.cycle):
-        return math.inf, None
+        return math.inf, None, method.shapes
     if problems.error and all(step.workers.min() >= 0 for step in method.cycle):
         warn(
             f"{_CALLER}: delta and omega have no effect, because nothing is compressed."
@@ -198,7 +200,7 @@ def _prove(
     cycle = period.describe(method, problems)
     found = certificate.search(cycle, bool(problems.omega), 4 * method.tolerance)
     if found is None:
-        return math.inf, None
+        return math.inf, None, method.shapes
     matrix = cycle.from_run.T @ found.matrix @ cycle.from_run
     weights = found.weights / (smoothness - mu or math.inf)
     matrix[:n, :n] -= np.diag(weights * mu / 2)
@@ -206,7 +208,7 @@ def _prove(
     names += [f"error[{k}]" for k in range(len(matrix) - len(names))]
     timing = cycle.length, len(method.prefix)
     proof = Lyapunov(*timing, tuple(names), matrix, weights, cycle.rest, method.axes)
-    return found.factor ** (1 / cycle.length), proof
+    return found.factor ** (1 / cycle.length), proof, method.shapes
 
 
 def _checked(problems: Problems) -> Problems:
@@ -272,11 +274,11 @@ def _refusing(algorithm: Any) -> Iterator[None]:
         raise ValueError(f"{_CALLER}: {why.replace('prediction', 'proof')}") from None
 
 
-def _in_words(problems: Problems) -> str:
+def _in_words(problems: Problems, shapes: set[tuple[int, ...]]) -> str:
     n, smoothness, mu, delta, omega, shared = problems
     bound = f"|C(v) - v|^2 <= {problems.error:g} |v|^2"
     lines = [
-        f"{n} worker{'s' * (n > 1)}, one start, exact gradients, any dimension",
+        f"{n} worker{'s' * (n > 1)}, one start, exact gradients",
         f"each loss is {smoothness:g}-smooth and {mu:g}-strongly convex",
     ]
     if shared:
@@ -286,4 +288,7 @@ def _in_words(problems: Problems) -> str:
     if omega is not None:
         lines += [f"the compressor is unbiased (omega = {omega:g}): E{bound}"]
         lines += ["its draws are independent, and the rate holds in expectation"]
-    return "\n".join(f"- {line}" for line in lines)
+    ordered = sorted(shapes, key=lambda shape: (len(shape), shape))
+    listed = ", ".join("x".join(map(str, shape)) or "scalar" for shape in ordered)
+    lines += [f"the code treats all coordinates alike; tested for the shapes {listed}"]
+    return "\n".join(textwrap.fill(f"- {x}", 88, subsequent_indent="  ") for x in lines)

@@ -193,6 +193,18 @@ REFUSED = {
     "two rates": (lambda g, t: g * jnp.array([1.0, 9.0]), "coordinates"),
     "mixing": (lambda g, t: g + 1e-6 * g.mean(), "coordinates"),
     "by rank": (lambda g, t: g * g.ndim, "size of the model"),
+    "kernels": (lambda g, t: g * (2 if g.ndim == 4 else 1), "size of the model"),
+    "scalars": (lambda g, t: g if g.ndim else g + g, "size of the model"),
+    "tensor signs": (lambda g, t: jnp.sign(g) if g.ndim > 2 else g, "not linear"),
+    "far mask": (
+        lambda g, t: g * (jnp.arange(g.size) < 10**4).reshape(g.shape),
+        "coordinates",
+    ),
+    "far table": (lambda g, t: g * (np.arange(g.shape[-1]) < 10**4), "coordinates"),
+    "far slice": (
+        lambda g, t: jnp.concatenate([g[:99999], 0 * g[99999:]]),
+        "coordinates",
+    ),
     "small models": (lambda g, t: g * (9 if g.size < 8 else 1), "size of the model"),
     "large models": (lambda g, t: -g if g.size > 10**7 else g, "size of the model"),
     "large signs": (lambda g, t: jnp.sign(g) if g.size > 10**7 else g, "not linear"),

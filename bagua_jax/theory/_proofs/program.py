@@ -5,8 +5,11 @@ so here every operation on *data*, in every branch, must be of a linear kind. Da
 what depends on parameters or gradients; the rest of the state is the *clock*.
 """
 
+import collections
 import functools
 import itertools
+import math
+import operator
 from collections.abc import Callable
 from typing import Any
 
@@ -149,6 +152,55 @@ class Program:
             e.primitive.name for e in eqns if any(is_float(v.aval) for v in e.outvars)
         }
         return (self.constants | names) - _OF_BUCKETS
+
+    @functools.cached_property
+    def outline(self) -> collections.Counter[Any]:
+        """How often each operation occurs with which literals, but for mere layout."""
+        found: collections.Counter[Any] = collections.Counter()
+        for eqn in self._equations():
+            name = eqn.primitive.name
+            literals = (v.val for v in eqn.invars if hasattr(v, "val"))
+            numbers = frozenset(str(x) for a in literals for x in np.ravel(a) if x)
+            if name == "add":  # JAX adds the length to a negative index
+                shape = self.params[0].shape[1:]
+                numbers -= {str(k) for k in (*shape, math.prod(shape)) if k > 32}
+            is_layout = name in _OF_BUCKETS or name in ("iota", "platform_index")
+            if numbers or not (is_layout or forms.nested(eqn)):
+                found[name, numbers] += 1
+        return found
+
+    def resembles(self, small: "Program") -> bool:
+        """Return whether the two have the same operations and constants."""
+        if self.constants - {0} != small.constants - {0}:
+            return False
+        joins = (
+            sum(eqn.primitive.name == "concatenate" for eqn in program._equations())
+            for program in (self, small)
+        )
+        if operator.lt(*joins):  # what shared a bucket now has one each
+            return self.outline.keys() == small.outline.keys()
+        return self.outline == small.outline
+
+    def keeps_coordinates_together(self) -> bool:
+        """Return whether a large leaf is never cut, numbered, or met by a table."""
+        shape = self.params[0].shape[1:]
+        bodies, least = [self.init, self.step], min(shape)
+        for eqn in self._equations():
+            bodies += getattr(forms.nested(eqn), "bodies", ())
+            for aval in (v.aval for v in eqn.outvars):
+                if aval.size > 2**16 and aval.size % math.prod(shape):
+                    return False
+                if (
+                    eqn.primitive.name == "iota"
+                    and aval.shape[eqn.params["dimension"]] >= least
+                ):
+                    return False
+        consts = (x for body in bodies for x in body.consts)
+        tables = (np.ravel(x) for x in consts if max(np.shape(x), default=0) >= least)
+        return all((x == x[0]).all() for x in tables)
+
+    def _equations(self) -> list[Any]:
+        return [*equations(self.init.jaxpr), *equations(self.step.jaxpr)]
 
 
 def is_float(x: Any) -> bool:

@@ -21,6 +21,8 @@ MAX_VARIABLES = 48
 _WARMUPS = 2, 16, 128
 _LENGTH = 251  # a prime, so that no other axis has this length
 _MAX_ROWS = 224
+_TRACED_SHAPES = [(), (3, 5, 7), (3, 3, 5, 7), (3, 3, 3, 5, 7)]
+_TRACED_SHAPES += [(33554467,), (5791, 5801), (331,) * 3, (79,) * 4, (33,) * 5]
 _UNLIKE = (
     "it treats coordinates differently or mixes them, so one coordinate does not stand "
     "for all"
@@ -53,6 +55,7 @@ class Method(NamedTuple):
         axes: for each leaf of ``(params, state)`` in z, the axis of its coordinates.
         names: [m], of the entries of z.
         tolerance: relative sizes below this are rounding.
+        shapes: of the parameters that were found to get the same steps.
     """
 
     first: np.ndarray
@@ -61,6 +64,7 @@ class Method(NamedTuple):
     axes: dict[int, int]
     names: list[str]
     tolerance: float
+    shapes: set[tuple[int, ...]]
 
 
 def read(make: Callable[[], Any], n: int, learning_rate: float) -> Method:
@@ -97,7 +101,7 @@ def read(make: Callable[[], Any], n: int, learning_rate: float) -> Method:
     require_small(1 + n * (period + 1))
     begin = (-(-warmup // period) + 1) * period
     steps = [_read_step(program, axes, run.at(t)) for t in range(begin + period)]
-    _require_any_shape(make, run, begin, period, len(names) // n)
+    tried = _require_any_shape(make, run, begin, period, len(names) // n)
     ones, zeros = (
         rows_of(clock.start(program, [np.full((n, _LENGTH), x)], _refuse), axes)
         for x in (1.0, 0.0)
@@ -108,7 +112,9 @@ def read(make: Callable[[], Any], n: int, learning_rate: float) -> Method:
         map(_is_rounded, program.constants - {learning_rate, -learning_rate})
     )
     tolerance = 2.5e-7 if is_single else 1e-11
-    return Method(ones[:, :1], steps[:begin], steps[begin:], axes, names, tolerance)
+    return Method(
+        ones[:, :1], steps[:begin], steps[begin:], axes, names, tolerance, tried
+    )
 
 
 def require_small(variables: int) -> None:
@@ -242,8 +248,8 @@ class _Run:
 
 def _require_any_shape(
     make: Callable[[], Any], first: _Run, begin: int, period: int, delay: int
-) -> None:
-    """Test that other models get the same steps; the largest one is only traced."""
+) -> set[tuple[int, ...]]:
+    """Test that other models get the same steps; return the shapes of their leaves."""
 
     def traced(*choices: Any) -> Program | None:
         for shapes in choices:
@@ -267,14 +273,23 @@ def _require_any_shape(
     if not follows(first):
         raise NoPredictionError(_UNLIKE)
     tiny, medium, large = traced((1,), (2,)), layer(67, 71), layer(2**12, 2**13)
-    for program in filter(None, [tiny, medium, large]):
-        if program is large:
+    tried = [(_LENGTH,)]
+    others = map(traced, _TRACED_SHAPES)
+    for program in filter(None, itertools.chain([tiny, medium, large], others)):
+        shapes = [x.shape[1:] for x in program.params]
+        if program is large:  # its leaves are in different buckets
             is_same = program.arithmetic == (medium or first.program).arithmetic
-        else:
+        elif program in (tiny, medium) or shapes == [()]:
             run = _Run(program, first.gradient_size)
             is_same = follows(run) and run.repeats(begin, period)
+        else:
+            is_same = program.resembles(first.program)
+            if min(shapes[0]) > MAX_PERIOD:  # no other axis is as long
+                is_same &= program.keeps_coordinates_together()
         if not is_same:
             raise NoPredictionError(
                 "its steps depend on the size of the model, or differ between its "
-                f"coordinates, with the shapes {[x.shape[1:] for x in program.params]}"
+                f"coordinates, with the shapes {shapes}"
             )
+        tried += shapes
+    return set(tried)

@@ -216,7 +216,8 @@ def _table(results: Sequence[Result], width: int) -> Table:
         short = {"messages /step": "msgs /step", "consensus distance²": "cons. dist.²"}
         short["workers' training loss"] = "train loss"
         columns = {short.get(name, name): show for name, show in columns.items()}
-    if results[0].found.run._has_server:  # it has one model, and no peers
+    run = results[0].found.run
+    if run and run._has_server:  # it has one model, and no peers
         columns = {
             words(metric): columns[words(metric)],
             "clients' training loss": lambda s: f"{s['train/loss_last_10']:.3g}",

@@ -24,7 +24,7 @@ EXTRAS: Mapping[str, tuple[str, ...]] = {
         "yaml",
     ),
     "notebooks": ("ipywidgets", "jupyterlab", "jupytext"),
-    "proofs": ("clarabel", "cvxpy"),
+    "proofs": ("clarabel", "cvxpy", "threadpoolctl"),
     "testing": ("chex", "pytest"),
     "async": ("zmq",),
     "s3": ("boto3", "botocore"),

@@ -171,8 +171,11 @@ def worst_case(
             importlib.import_module(module)
     except ImportError as error:
         raise ImportError(extras.missing(error, _CALLER) or str(error)) from None
+    from threadpoolctl import threadpool_limits
+
     options = {**(options or {}), **more_options}
-    with _refusing(algorithm), _derived.reading(_CALLER):
+    # The matrices are small, and on a busy machine BLAS threads wait for each other.
+    with _refusing(algorithm), _derived.reading(_CALLER), threadpool_limits(1, "blas"):
         shape, pairs = _broadcast_pairs(learning_rate, momentum)
         if delta is not None or omega is not None:
             options = _with_compressor(algorithm, options, problems)

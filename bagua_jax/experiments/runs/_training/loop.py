@@ -107,7 +107,9 @@ class _Loop:
                 runs, task, workers, [batch], roles=found, shared=shared
             )
         else:
-            self.program = build(run, task, workers, batch, roles=found, donate=True)
+            self.program = build(
+                run, task, workers, batch, roles=found, donate=True, counts=False
+            )
         del batch  # a full one is a copy of the data
         self.take = self._compile(sources)
         self.judge = evaluation.judge_of(run, task, first.feed.batch_size)

@@ -101,6 +101,7 @@ def build(
     *,
     roles: Roles | None = None,
     donate: bool = False,
+    counts: bool = True,
 ) -> Program:
     """Compile the program of a run.
 
@@ -114,6 +115,7 @@ def build(
         batch: one batch of this process, with leaves [local workers, batch size, ...].
         roles: for a run with a server. The workers are then one cohort.
         donate: whether a step on devices overwrites the state that it is given.
+        counts: whether a simulation gets its ``text``.
 
     Raises:
         ConfigError: if ``overlap`` is set and the devices are not CPUs, or if
@@ -123,16 +125,16 @@ def build(
     is_in_background = background.applies_to(run)
     initial = initial_params(run, task)
     init, step = functions(run, task, workers.axis_name)
+    text = host_text(run, task, initial) if counts and workers.mesh is None else None
     if roles is not None:
         state = jax.jit(lambda x: roles.arrange(workers.spmd(init)(x)))(initial)
-        mapped, text = rounds.spmd(roles, workers, step), host_text(run, task, initial)
+        mapped = rounds.spmd(roles, workers, step)
         return Program(workers, state, mapped, None, text, stacked)
     specs = workers.specs(init, initial)
     state, checksums = workers.spmd(init)(initial), replica_checksums(workers, specs)
     donated = (0,) if donate and workers.mesh is not None else ()
     mapped = workers.spmd(step, in_specs=(specs, workers.spec), donate_argnums=donated)
     if workers.mesh is None:  # the caller compiles it, perhaps into a loop
-        text = host_text(run, task, initial)
         return Program(workers, state, mapped, checksums, text, stacked)
     mesh: Any = workers.mesh
     step = compile_once(mapped.lower(state, workers.stack(batch)), mesh.devices.flat)

@@ -18,7 +18,7 @@ from bagua_jax.experiments.runs._files.folders import (
 from bagua_jax.experiments.runs._files.integrity import Journal, Mark
 from bagua_jax.experiments.runs._processes import machine
 from bagua_jax.experiments.runs._training import ancestry, float64
-from bagua_jax.experiments.runs._training.counting import wire_facts
+from bagua_jax.experiments.runs._training.counting import host_text, wire_facts
 from bagua_jax.experiments.runs._training.links import link_facts, work_facts
 from bagua_jax.experiments.runs._training.program import Program
 from bagua_jax.experiments.tasks import Task
@@ -53,7 +53,10 @@ def summarize(
     params, state = jax.eval_shape(
         lambda key: float64.cast(run, task.params_and_state(key)), jax.random.key(0)
     )
-    sent = wire_facts(program.text, run.algorithm.arguments, params)
+    text = program.text
+    if run.where == "simulate" and program.own is None:  # it began without waiting
+        text = host_text(before.whole(run), task, params)
+    sent = wire_facts(text, run.algorithm.arguments, params)
     if sent:  # a resumed run has only the rest of the warm-up
         sent["warmup_steps"] = max(0, sent["warmup_steps"] - before.steps)
     cohort, steps = roles.of_cohort(before.whole(run)), lines[-1]["step"]

@@ -1,6 +1,6 @@
 # Claim: None. This is the CIFAR-10 protocol of quasi-global momentum (Lin et al., 2021), for a ring of 16 workers on 8 GPUs.
-# Expected: unknown; it has not been run to its end. The paper ranks by accuracy_worker_mean.
-# Cost: not measured. A run has 300 epochs of 50,000 images.
+# Expected: unknown; it compiles for 8 H100s, but has not been run to its end. The paper ranks by accuracy_worker_mean.
+# Cost: not measured. `bagua-jax plan qg_cifar10 --cluster 8:h100 --per-device 2` predicts 3.1 ms for each of 29,297 steps.
 # Command: bagua-jax run qg_cifar10
 #
 # The settings follow the README of epfml/quasi-global-momentum, with two differences. Their

@@ -215,7 +215,7 @@ def edges(
                     f"{who[name]}: its best {short_name(key)}, {shown}, is the "
                     f"{end}est tried; a {end}er one may be better."
                 )
-    return lines
+    return [*dict.fromkeys(lines)]  # an algorithm's rate may be its optimizer's
 
 
 def _rates(run: Finished) -> dict[str, float]:

@@ -122,6 +122,11 @@ def differences(settings: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
         own = [s for s in settings if key in s or s.get("where") != FROM_FILE]
         if len({repr(setting.get(key)) for setting in own}) > 1:
             changing.append(key)
+    rates = "algorithm.learning_rate", "optimizer.learning_rate"
+    if {*rates} <= {*changing} and all(
+        s.get(rates[0]) == s.get(rates[1]) for s in settings
+    ):
+        changing.remove(rates[0])  # it follows the optimizer's
     return [{k: own[k] for k in changing if k in own} for own in settings]
 
 

@@ -107,6 +107,7 @@ def test_a_pickle_runs_no_code(tmp_path):
     [
         (lambda at: (at / "c.tar.gz").touch(), "Unpack.*data_batch_1"),
         (lambda at: (idx(at), npz(at)), "2 data sets"),
+        (lambda at: ((at / "a").mkdir(), idx(at / "a"), npz(at)), "2 data sets"),
         (
             lambda at: (cifar10(at), (at / "test_batch").unlink()),
             "test_batch is missing",

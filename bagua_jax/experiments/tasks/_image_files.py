@@ -74,19 +74,17 @@ def _first_file(path: Path) -> Path:
     if is_first(path):
         return path
     found: dict[str, Path] = {}  # torchvision keeps a file next to its gzipped copy
-    for patterns in (["*"], ["*/*", "*/*/*"]):
-        for file in sorted(
-            x for own in patterns for x in path.glob(own) if is_first(x)
-        ):
-            found.setdefault(str(file).removesuffix(".gz"), file)
-        if len(found) == 1:
-            return found.popitem()[1]
-        if found:
-            listed = ", ".join(map(str, [*found.values()][:6]))
-            raise ConfigError(
-                f"task: {path} has {len(found)} data sets. As the path, name one of "
-                f"{listed}."
-            )
+    files = (x for pattern in ("*", "*/*", "*/*/*") for x in path.glob(pattern))
+    for file in sorted(filter(is_first, files)):
+        found.setdefault(str(file).removesuffix(".gz"), file)
+    if len(found) == 1:
+        return found.popitem()[1]
+    if found:
+        listed = ", ".join(map(str, [*found.values()][:6]))
+        raise ConfigError(
+            f"task: {path} has {len(found)} data sets. As the path, name one of "
+            f"{listed}."
+        )
     names = sorted(x.name for x in path.glob("*"))
     if path.is_dir():
         fault = f"has no data set; it has {', '.join(names[:6]) or 'no files'}"

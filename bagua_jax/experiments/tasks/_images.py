@@ -63,7 +63,15 @@ def images(
     options = {k: v for k, v in {"norm": norm, "groups": groups}.items() if v}
     network = _build(factory, model, classes, options)
     example = np.zeros((2, *shape), np.float32), np.array([0, classes - 1])
-    on_floats: Any = _models.from_model(network, *example)
+    try:
+        on_floats: Any = _models.from_model(network, *example)
+    except ValueError as error:
+        if not str(error).startswith("from_model:"):  # whose cures need its arguments
+            raise
+        raise ConfigError(
+            f"task.model: {model} must return one logit for each of the {classes} "
+            "classes of an image. Give it an argument num_classes."
+        ) from error
     mean, scale = _moments(train.x) if standardize else (0.0, 255.0)
 
     def as_floats(params, batch):

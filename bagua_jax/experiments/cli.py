@@ -359,6 +359,7 @@ def _similar_flag(word: str, complaint: str) -> str:
             initials = "".join(part[0] for part in each.name.split("_"))
             name = f"--{prefix}{each.name.replace('_', '-')}"
             flags |= {initials: name, each.name: name}
+    flags["optimizer"] = flags["o"] = "--optimizer.name"
     last = flag.removeprefix("--").rpartition(".")[2].replace("-", "_")
     near = difflib.get_close_matches(last, flags, n=1, cutoff=0.7)
     return flags[near[0]] if near else ""

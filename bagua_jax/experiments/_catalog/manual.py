@@ -33,6 +33,7 @@ _DOC_PAGES = {
     "tasks": "docs/own_task.md",
 }
 _EXAMPLE_CALLS = {"by_speed": "by_speed(100, geo)", "cast": "cast(bfloat16)"}
+_EXAMPLE_CALLS |= {name: f"{name}(0.1)" for name in optimizers.SCHEDULES}
 
 
 class Entry(NamedTuple):

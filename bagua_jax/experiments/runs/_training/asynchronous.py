@@ -1,6 +1,6 @@
 """The names of asynchronous runs that commands and released programs use."""
 
-from bagua_jax.experiments.config.messages import Diverged as Diverged
+from bagua_jax.experiments.config.messages import Diverged
 from bagua_jax.experiments.runs._asynchronous.records import (
     Left,
     Recorder,
@@ -14,6 +14,7 @@ from bagua_jax.experiments.runs._asynchronous.setting import Setting, require_su
 from bagua_jax.experiments.runs._asynchronous.worker import Trainer, paced, work
 
 __all__ = [
+    "Diverged",
     "Left",
     "Recorder",
     "Setting",

@@ -10,7 +10,7 @@ from compatibility.test_names import RECORDED, arguments
 from table import ONE_EACH
 
 from bagua_jax._internal import renamed
-from bagua_jax.algorithms import REGISTRY, slowmo
+from bagua_jax.algorithms import REGISTRY, scaffnew, slowmo
 
 # These have been in the injected state since 0.2.0, and work when they are traced.
 SEEDS = ("demo", "one_bit_adam", "one_bit_lamb", "zero_one_adam")
@@ -48,3 +48,12 @@ def test_a_later_argument_can_be_passed_and_named():
         lambda x: tx.update(0 * x, tx.init(0 * x), x)[0], axis_name="workers"
     )
     assert jax.jit(step)(jnp.ones(2)).tolist() == pytest.approx([-0.05] * 2)
+
+
+@pytest.mark.parametrize("options", [{}, {"probability": 0.5}])
+def test_scaffnew_keeps_the_injected_seed_in_programs_that_name_probability(options):
+    """This is the state of 0.6.0; that of 0.5.0 had no seed."""
+    static = "local_steps", "bucket_bytes", "warmup_steps", "probability"
+    make = optax.inject_hyperparams(scaffnew, static)
+    tx = make(axis_name="workers", local_steps=2, **options)
+    assert injected_names(tx) == {"seed"}

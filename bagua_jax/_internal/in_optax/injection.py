@@ -8,6 +8,7 @@ A new number that defaults to ``None`` needs none of this.
 """
 
 import inspect
+import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -28,6 +29,11 @@ class _Added(inspect.Parameter):
 class _Bound(inspect.BoundArguments):
     def apply_defaults(self) -> None:
         given = set(self.arguments)
+        # A program that names probability is of 0.6 or later, and its state has the
+        # seed of scaffnew. Only optax's own variable shows which names are static.
+        static = sys._getframe(1).f_locals.get("static_args")
+        if "probability" in given.union(static if isinstance(static, set) else ()):
+            given.add("seed")
         super().apply_defaults()
         for name, parameter in self.signature.parameters.items():
             if isinstance(parameter, _Added) and name not in given:

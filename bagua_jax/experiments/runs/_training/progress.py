@@ -12,6 +12,8 @@ from rich.table import Column
 Show = Callable[[int, float, float, str], None]
 """Called with the step, the loss, steps per second, and a note."""
 
+_LINE_EVERY_S = 120.0
+
 
 class Series:
     """Tracks runs that are trained one after the other, to estimate the time left.
@@ -60,7 +62,8 @@ def progress(
     """Show the progress of a run.
 
     Args:
-        console: shows a live bar if it is a terminal, otherwise a line every 10 %.
+        console: shows a live bar if it is a terminal; otherwise a line every 10 %, or
+            every two minutes if that is sooner.
         label: label of the run.
         done: steps already taken, if the run is resumed.
         steps: number of steps of the whole run.
@@ -109,11 +112,12 @@ def _make_line_printer(
     console: Console, label: str, done: int, steps: int, unit: str
 ) -> Show:
     tenth, series = done * 10 // steps, _CURRENT_SERIES.get()
+    due = time.monotonic() + _LINE_EVERY_S
 
     def show(step: int, loss: float, rate: float, note: str) -> None:
-        nonlocal tenth
-        if step * 10 // steps > tenth:
-            tenth = step * 10 // steps
+        nonlocal tenth, due
+        if step * 10 // steps > tenth or time.monotonic() >= due:
+            tenth, due = step * 10 // steps, time.monotonic() + _LINE_EVERY_S
             seconds = (steps - step) / rate
             if series:
                 note = f"{note}  ({series.place}, {series.left(seconds)})".lstrip()

@@ -1,0 +1,24 @@
+"""The lines of progress that a run writes to a log."""
+
+import io
+import re
+from types import SimpleNamespace
+
+import pytest
+from rich.console import Console
+
+from bagua_jax.experiments.runs._training import progress
+
+
+@pytest.mark.parametrize("step_s, every", [(0.1, 10), (40, 3), (500, 1)])
+def test_a_log_gets_a_line_every_tenth_or_every_two_minutes(step_s, every, monkeypatch):
+    clock, log = SimpleNamespace(monotonic=lambda: 0.0), io.StringIO()
+    monkeypatch.setattr(progress, "time", clock)
+    with progress.progress(
+        Console(file=log, force_terminal=False), "a", 0, 100
+    ) as show:
+        for step in range(1, 11):
+            clock.monotonic = lambda step=step: step * step_s
+            show(step, 1.0, 1 / step_s, "")
+    shown = [int(x) for x in re.findall(r"step (\d+)/100", log.getvalue())]
+    assert shown == sorted({*range(every, 11, every), 10})

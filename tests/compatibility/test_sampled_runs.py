@@ -12,6 +12,9 @@ from compatibility.sampled_runs import RUNS, STEPS, STOPS
 
 from bagua_jax import experiments
 from bagua_jax.experiments import cli
+from bagua_jax.experiments.runs._files import corrections
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*began runs with:UserWarning")
 
 RELEASE = Path(__file__).parent / "3b3712de"
 OTHER_TRAINING = ("local_adam", "scaffold_cosine")
@@ -82,3 +85,12 @@ def test_a_new_run_starts_from_a_stored_one(run, name):
     flags = "--experiment", "child", "--steps", "6", "--resume-from", str(parent.folder)
     assert f"starts from step {STEPS}" in run(name, *flags)
     assert curves("child")[1][-1] < curves(name)[1][0]
+
+
+@pytest.mark.filterwarnings("default:.*began runs with:UserWarning")
+@pytest.mark.parametrize("name", OTHER_EVALUATION)
+def test_runs_that_this_version_corrects_are_named_until_they_are_repeated(run, name):
+    assert "version 0.6.0 began runs with" in run(name)
+    run(name, "--overwrite")
+    corrections._warn_once.cache_clear()
+    assert "began runs with" not in run(name)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from bagua_jax._internal import extras
 from bagua_jax.experiments.config import Run
 from bagua_jax.experiments.config.messages import RunError
-from bagua_jax.experiments.runs._files import format_1, integrity
+from bagua_jax.experiments.runs._files import corrections, format_1, integrity
 from bagua_jax.experiments.runs._files.folders import (
     METRICS,
     SUMMARY,
@@ -114,6 +114,7 @@ def read_as(run: Run, folder: Path) -> Finished | None:
             f"{folder} was finished by an earlier version, without {TIMING}. Run the "
             "same `bagua-jax async` command again to add it; nothing is trained again."
         )
+    corrections.warn_if_outdated(run, folder)
     settings = run.identity
     if flags := summary.get("async"):
         settings = settings | {"where": "async", "async": flags}

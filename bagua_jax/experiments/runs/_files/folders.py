@@ -39,7 +39,7 @@ from bagua_jax._internal import durable, formats, locks, warning
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments.config import Run, _arguments
 from bagua_jax.experiments.config.messages import AGAIN, ConfigError, RunError
-from bagua_jax.experiments.runs._files import integrity
+from bagua_jax.experiments.runs._files import corrections, integrity
 from bagua_jax.experiments.runs._files.integrity import (
     CONFIG,
     COPIES,
@@ -364,6 +364,7 @@ def opened(
         return run
     if not _is_stored_as(run, found):
         raise RunError(f"{folder / CONFIG} belongs to another run. {AGAIN}")
+    corrections.warn_if_outdated(run, folder)
     earlier = _earlier_defaults(found.run)
     run = _with_defaults(run, earlier).stored_in(folder, found.run.key)
     if earlier:

@@ -51,6 +51,8 @@ def compare(lab, monkeypatch):
 def test_usual_names_have_their_direction():
     higher = "acc Accuracy test_acc acc@5 top1 AUC macro_f1 mIoU mAP r2 acc_worker_mean"
     lower = "loss top1_error dice_loss neg_auc mape perplexity acceleration gap"
+    higher += " acc_norm F1Score f_score r_squared top1acc AUCROC sacrebleu pass@1"
+    lower += " top1_errors accuracy_gap accuracy_drop gradient_norm_sq"
     assert {direction.sign(f"eval/{x}") for x in higher.split()} == {1}
     assert {direction.sign(f"eval/{x}") for x in lower.split()} == {-1}
 
@@ -102,7 +104,8 @@ def test_each_condition_has_its_own_best_rate(made, compare, field, until):
         ({"local_steps": 5}, 8),
         ({"name": "hierarchical_averaging", "periods.2": 2, "periods.8": None}, 20),
         ({"local_steps": 5, "warmup_steps": 10}, 16),
-        ({"name": "scaffnew", "local_steps": 5, "probability": 0.1}, 4),
+        ({"name": "scaffnew", "local_steps": 5, "probability": 0.5}, 4),
+        ({"name": "scaffnew", "local_steps": 5, "probability": 1.0}, 8),
         ({"name": "streaming_diloco", "local_steps": 10, "fragments": 2}, 8),
     ],
 )
@@ -112,12 +115,30 @@ def test_rounds_of_runs_that_recorded_none(made, compare, arguments, rounds):
     assert float(row["rounds to target"]) == rounds
 
 
-def test_batch_sizes_are_tuned_at_equal_epochs_but_lengths_are_not(made, compare):
-    for batches, kept in (((20, 10), 1), ((10, 10), 2)):
-        runs = [
-            made(k, {"steps": k, "batch_size": b}) for k, b in enumerate(batches, 1)
-        ]
-        assert len(compare(runs, "--best")[0]) == kept
+@pytest.mark.parametrize(
+    ("lengths", "kept"),
+    [
+        ([(10, 1), (10, 2)], [1]),  # steps and batch size of each run
+        ([(20, 1), (10, 2)], [1]),
+        ([(20, 1), (10, 1)], [1, 2]),
+        ([(48, 1), (8, 2)], [1, 2]),
+        ([(10, 1), (10, 2), (20, 2), (20, 1)], [1, 3]),  # steps x batch size
+        ([(45, 1), (22, 1), (22, 2), (11, 2)], [1, 2]),  # epochs x batch size
+    ],
+)
+def test_batch_sizes_are_tuned_at_equal_steps_or_epochs(made, compare, lengths, kept):
+    runs = [  # all summaries have 42 steps
+        made(loss, {"steps": steps, "batch_size": size}, epochs=42 * size / 22.4)
+        for loss, (steps, size) in enumerate(lengths, 1)
+    ]
+    rows, _, _ = compare(runs, "--best")
+    assert sorted(float(row["final loss"]) for row in rows) == kept
+
+
+@pytest.mark.parametrize("better", ["auto", "higher"])
+def test_the_page_ranks_by_the_first_metric_as_the_tables_do(made, better):
+    run = made(0.9, {}, "acc", **{"eval/loss": 0.1, "eval/accuracy": 0.9})
+    assert page._main_metric([run], better) == "eval/acc"
 
 
 def test_runs_with_local_epochs_say_rounds(made, compare):
@@ -151,19 +172,23 @@ def test_seeds_of_versions_with_other_summary_keys_mix(lab, compare):
         assert float(row["uplink+downlink bits to target"]) == bits > 0
 
 
-@pytest.mark.parametrize("restarts", [False, True])
-def test_a_closing_evaluation_does_not_replace_the_validation(tmp_path, restarts):
+@pytest.mark.parametrize("also", ["", "restart", "last loss twice", "sanity check"])
+def test_a_closing_evaluation_does_not_replace_the_validation(tmp_path, also):
     pytest.importorskip("tensorboard")
     from tensorboard.compat.proto.event_pb2 import Event
     from tensorboard.summary.writer.event_file_writer import EventFileWriter
 
     trained = [("train/loss", 90, 4.0), ("train/loss", 100, 3.5)]
     points = [*trained, ("eval/loss", 100, 3.0)]
-    points += [*trained, ("eval/loss", 100, 2.5)] * restarts
+    points += [*trained, ("eval/loss", 100, 2.5)] * (also == "restart")
+    right = points[-1][2]
+    points += trained[1:] * (also == "last loss twice")
+    early = [("eval/loss", 0, 5.0), ("eval/loss", 0, 5.5), ("eval/loss", 50, 4.5)]
+    points = early * (also == "sanity check") + points
     writer = EventFileWriter(str(tmp_path))
     for time, (tag, step, x) in enumerate([*points, ("eval/loss", 100, 3.25)]):
         summary = {"value": [{"tag": tag, "simple_value": x}]}
         writer.add_event(Event(wall_time=time, step=step, summary=summary))
     writer.close()
     with pytest.warns(UserWarning, match="repeats step 100"):
-        assert read_curve(tmp_path).summary["eval/loss"] == points[-1][2]
+        assert read_curve(tmp_path).summary["eval/loss"] == right

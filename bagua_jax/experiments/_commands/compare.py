@@ -175,6 +175,13 @@ def _compare_task_runs(
                 f"{command.metric}, such as {lacking[0].folder}. Leave them out, or "
                 f"use one of {', '.join(common)}."
             )
+        if "_worker_" in command.metric and not runs[0].settings.get(
+            "eval_workers", True
+        ):
+            raise ConfigError(
+                f"--metric: {command.metric} is not recorded with eval_workers: false. "
+                f"Run without that setting, or use one of {', '.join(common)}."
+            )
         raise unknown("--metric", command.metric, common, "metric")
     metric = direction.stated(f"eval/{command.metric or common[0]}", command.better)
     # Put gradient_allreduce first, so that it is drawn in black.

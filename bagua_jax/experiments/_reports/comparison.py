@@ -172,4 +172,8 @@ def _describe_differences(run: Run, expected: Run) -> str:
     """List the settings in which a run differs from the current config."""
     was, now = (finished.flat(each.identity) for each in (run, expected))
     changed = (k for k in was | now if was.get(k) != now.get(k))
-    return ", ".join(f"{k} {was.get(k)}, now {now.get(k)}" for k in changed)
+    # An identity leaves out some fields if they have their defaults.
+    return ", ".join(
+        f"{k} {was.get(k, vars(run).get(k))}, now {now.get(k, vars(expected).get(k))}"
+        for k in changed
+    )

@@ -442,7 +442,7 @@ def _without_closing_evaluations(scalars: _Scalars, where: str) -> _Scalars:
         for key, points in scalars.items()
         if key not in tested and _is_curve_name(*key)
         for before, after in itertools.pairwise(points)
-        if after[0] <= before[0]
+        if after[0] < before[0]
     ]
     found, notes = dict(scalars), []
     for key in (x for x in tested if _is_curve_name(*x)):
@@ -455,9 +455,12 @@ def _without_closing_evaluations(scalars: _Scalars, where: str) -> _Scalars:
                 kept[step] = step, time, value
             elif value != first:
                 further[step] = value
-        if len(further) == 1:
-            ((step, value),) = further.items()
-            found[key] = [*kept.values()]
+        # If the step before it is repeated too, the last one is not special.
+        *_, previous, step = None, None, *sorted(kept)
+        if len(further) == 1 or (step in further and previous not in further):
+            step, value = max(further.items())
+            others = (x for x in scalars[key] if x[0] != step)
+            found[key] = sorted([*others, kept[step]], key=lambda point: point[1])
             notes.append(
                 f"{quote(key[0])} repeats step {step:,}. Its first value, "
                 f"{kept[step][2]:g}, is used, because {value:g} may be of test data or "

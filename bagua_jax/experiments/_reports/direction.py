@@ -3,12 +3,14 @@
 import re
 
 _HIGHER = re.compile(
-    r"\b(acc|accuracy|top ?\d+|(roc|pr)?auc|auroc|auprc|m?ap|f1|fscore|precision|recall"
-    r"|sensitivity|specificity|mcc|kappa|r2|corr|correlation|pearsonr?|spearmanr?|m?iou"
-    r"|dice|jaccard|psnr|ssim|bleu|rougel?|meteor|em|exact match|correct|ndcg|mrr|hits?"
-    r"|rewards?|return|success|likelihood|elbo)\d*\b"
+    r"\b(\w*acc|accuracy|top ?\d+|(roc|pr)?auc(roc|pr)?|auroc|auprc|m?ap|f1|f\d? ?score"
+    r"|precision|recall|sensitivity|specificity|mcc|kappa|r2|r ?squared|corr"
+    r"|correlation|pearsonr?|spearmanr?|m?iou|dice|jaccard|psnr|ssim|\w*bleu|rougel?"
+    r"|meteor|em|exact match|correct|ndcg|mrr|hits?|pass(?=@)|win ?rate|rewards?|return"
+    r"|success|likelihood|elbo)\d*\b"
 )
-_LOWER = re.compile(r"\b(loss|err|error|gap|dist|distance|norm|neg|negative|minus)\b")
+_SHORTFALL = re.compile(r"\b(loss|err|errors?|gap|drop)\b")
+_LOWER = re.compile(r"\b(dist|distance|neg|negative|minus)\b")
 
 
 class _Stated(str):
@@ -36,8 +38,10 @@ def sign(metric: str) -> int:
         return metric.sign
     apart = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", metric)
     words = f"{metric} {apart}".lower().replace("_", " ")
-    is_higher = _HIGHER.search(words) and not _LOWER.search(words)
-    return 1 if is_higher or "accuracy" in metric else -1
+    is_higher = "accuracy" in metric or (
+        _HIGHER.search(words) and not _LOWER.search(words)
+    )
+    return 1 if is_higher and not _SHORTFALL.search(words) else -1
 
 
 def said(metric: str) -> str:

@@ -37,9 +37,6 @@ from bagua_jax.experiments._reports.seeds import (
 )
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 
-_MAIN_METRICS = ("accuracy", "distance_to_optimum", "gap", "loss")
-"""Metrics that summaries use, in order of preference."""
-
 
 def write(
     runs: Sequence[Finished], path: Path, between: str = "", better: str = "auto"
@@ -191,13 +188,10 @@ def _is_plotted(key: str) -> bool:
 
 
 def _main_metric(runs: Sequence[Finished], better: str) -> str:
-    """Choose the metric that ranks runs, if possible among those that all have."""
+    """Return the first metric, if possible among those that all runs have."""
     found = [k for k in runs[0].summary if k.startswith("eval/") and _is_plotted(k)]
     found = [k for k in found if all(k in run.summary for run in runs)] or found
-    ranked = [f"eval/{name}" for name in _MAIN_METRICS if f"eval/{name}" in found]
-    if better != "auto" or not ranked:
-        return direction.stated(found[0], better)
-    return ranked[0]
+    return direction.stated(found[0], better)
 
 
 def _rounded(values: Iterable[float]) -> list[float]:

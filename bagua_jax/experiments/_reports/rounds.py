@@ -47,7 +47,7 @@ def _by_arguments(run: Finished) -> float | None:
     period = argument("local_steps") or 1
     match argument("name"):
         case "scaffnew" if argument("probability"):
-            return argument("probability")
+            return argument("probability") / period
         case "streaming_diloco":
             return min(1, argument("fragments") / period)
         case "hierarchical_averaging":

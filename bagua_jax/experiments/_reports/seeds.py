@@ -148,26 +148,53 @@ def conditions(
         groups: the runs of each setting.
         without: a field to leave out.
     """
-    fields, by_label, lengths = {}, {}, {}
-    for name, (run, *_) in groups.items():
+    runs = {
+        k: x[0] for k, x in groups.items() if x[0].settings.get("where") != FROM_FILE
+    }
+    fields, by_label = {}, {}
+    for name, run in runs.items():
         own = {k: v for k, v in run.settings.items() if k.split(".")[0] not in _TUNED}
         if own.get("rounds"):  # steps follow from local_steps
             own.pop("steps", None)
-        if run.settings.get("where") != FROM_FILE:
-            fields[name] = own
-            by_label.setdefault(run.label, []).append(own)
-            batch = [*map(run.settings.get, ("batch_size", "accumulate"))]
-            alike = repr((run.label, batch, own | {"steps": 0, "seed": 0}))
-            lengths.setdefault(alike, set()).add(own.get("steps"))
+        fields[name] = own
+        by_label.setdefault(run.label, []).append(own)
+    if _steps_follow_batches(runs, fields):
+        for name, epochs in _common_epochs(runs).items():
+            fields[name].pop("steps", None)
+            fields[name]["epochs"] = epochs
     keys = set().union(*differences([*fields.values()])) & {"sharding", "participation"}
     keys = keys.union(*(x for own in by_label.values() for x in differences(own)))
     keys.discard(without)
-    if all(len(own) == 1 for own in lengths.values()):
-        keys.discard("steps")  # they follow from other fields, as with `epochs`
     return dict.fromkeys(groups, "") | {
         name: ", ".join(said(key, own[key]) for key in sorted(keys & own.keys()))
         for name, own in fields.items()
     }
+
+
+def _steps_follow_batches(
+    runs: Mapping[str, Finished], fields: Mapping[str, dict[str, Any]]
+) -> bool:
+    """Return whether the batch sizes of a problem differ in steps, as with `epochs`."""
+    steps: dict[str, dict[str, set[Any]]] = {}
+    for name, run in runs.items():
+        problem = repr((run.label, fields[name] | {"steps": 0, "seed": 0}))
+        batch = repr([*map(run.settings.get, ("batch_size", "accumulate"))])
+        own = steps.setdefault(problem, {}).setdefault(batch, set())
+        own.add(fields[name].get("steps"))
+    return any(len({*map(frozenset, own.values())}) > 1 for own in steps.values())
+
+
+def _common_epochs(runs: Mapping[str, Finished]) -> dict[str, str]:
+    """Return each run's epochs; the same if they differ only by rounding to steps."""
+    found, known = {}, []
+    for name in sorted(runs, key=lambda name: -runs[name].settings["steps"]):
+        summary = runs[name].summary
+        step = (summary.get("epochs") or 0) / max(1, summary["steps"])
+        epochs = step * runs[name].settings["steps"]  # also if it has diverged
+        known.append((epochs, step))
+        same = next(x for x, own in known if abs(x - epochs) <= (own + step) / 2)
+        found[name] = f"{float(f'{same:.2g}' if same < 10 else round(same)):g}"
+    return found
 
 
 def contenders(

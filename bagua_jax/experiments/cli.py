@@ -265,8 +265,9 @@ def _parse_with_config(where: str, argv: list[str]) -> Any:
         command = _parse_flags(functools.reduce(operator.or_, subcommands), argv)
     if given:
         chosen = configs.select(loaded, command.experiment.algorithms)
+        own = [x.removeprefix("optimizer.") for x in _paths_of_flags(argv)]
         optimizer = configs.without_former(
-            command.experiment.optimizer, loaded.optimizer
+            command.experiment.optimizer, loaded.optimizer, own
         )
         experiment = dataclasses.replace(
             command.experiment, algorithms=chosen, optimizer=optimizer
@@ -293,12 +294,18 @@ def _with_length_of_flags(
 
 def _with_flags_in_sweep(config: ExperimentConfig, argv: list[str]) -> ExperimentConfig:
     """Let the flag of a field replace its values in the config's sweep."""
-    grid = dict(config.sweep)
-    for path in grid.keys() & {x.replace("-", "_") for x in idle_flags.given(argv)}:
+    grid, flags = dict(config.sweep), _paths_of_flags(argv)
+    if flags & {*LENGTHS}:  # a length in any unit replaces the others
+        grid = {k: v for k, v in grid.items() if k in flags or k not in LENGTHS}
+    for path in sorted(x for x in flags if grid.keys() & {x, x.partition(".")[0]}):
         grid[path] = [operator.attrgetter(path)(config)]
         if path == "algorithms":
             del grid[path]
     return dataclasses.replace(config, sweep=grid)
+
+
+def _paths_of_flags(argv: list[str]) -> set[str]:
+    return {flag.replace("-", "_") for flag in idle_flags.given(argv)}
 
 
 def _move_config_first(argv: list[str]) -> list[str]:

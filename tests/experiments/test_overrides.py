@@ -181,7 +181,8 @@ def test_a_length_in_a_grid_replaces_one_in_another_unit():
 
 def test_listed_optimizers_stay_different():
     grid = {"optimizer": [{"b1": 0.5}, {"b1": 0.5, "weight_decay": 0.1}]}
-    runs = [changed({"name": "bytegrad"}, x) for x in sweep.points(grid, 1, 0)]
+    with pytest.warns(UserWarning, match="runs without the config's"):
+        runs = [changed({"name": "bytegrad"}, x) for x in sweep.points(grid, 1, 0)]
     assert [run.optimizer.weight_decay for run in runs] == [None, 0.1]
 
 

@@ -53,10 +53,21 @@ def _own_optimizers(command: Any, flags: Iterable[str]) -> _Rules:
             own = [
                 algorithm.label
                 for algorithm in config.algorithms
-                if algorithm.optimizer or "learning_rate" in algorithm.arguments
+                if algorithm.optimizer or _has_own(algorithm, flag)
             ]
             if own and flag.replace("-", "_") not in (swept or ()):
                 yield flag, f"on the own optimizer or rate of {', '.join(own)}"
+
+
+def _has_own(algorithm: Any, flag: str) -> bool:
+    """Return whether an algorithm's arguments replace a flag of the optimizer."""
+    if "learning_rate" not in algorithm.arguments:
+        return False
+    from bagua_jax.experiments.config import catalog  # imports jax
+
+    # A user's module is imported only after the devices are made.
+    is_chained = ":" not in algorithm.name and catalog.uses_optimizer(algorithm)
+    return flag == "optimizer.learning-rate" or not is_chained
 
 
 def _launch(command: Any) -> _Rules:
@@ -122,7 +133,7 @@ def _plan(command: Any) -> _Rules:
 def _tune(command: Any) -> _Rules:
     yield "track", "on trials, which are not tracked"
     if command.target is None:
-        yield "seeds", "without --target"
+        yield "seeds better", "without --target"
     if command.measure:
         alias = " compute" * bool(command.gradient_seconds)
         yield f"gradient-seconds ports{alias}", "with --measure"

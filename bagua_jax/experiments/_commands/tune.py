@@ -7,8 +7,9 @@ import time
 import warnings
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
+from bagua_jax._internal.warning import warn
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments._commands import base
 from bagua_jax.experiments.config import (
@@ -52,14 +53,16 @@ class TuneCommand(base.OnConfig):
         gradient_seconds: Also --compute. Seconds that a worker computes per step: A, or
             A+B to add an exponentially distributed time with mean B. By default the
             time is predicted for the chip of the cluster, or measured on this machine.
-        target: Value that the task's first metric must reach: a minimum for an
-            accuracy, and a maximum for any other metric.
+        target: Value that the task's first metric must reach: a minimum if higher is
+            better, else a maximum.
         seeds: Number of seeds in the final round of trials.
         grid: More fields to search, with their values, as in `bagua-jax sweep`. They
             are added to the config's `sweep`.
         numbers: Numbers of workers to choose from, such as 1,2,4,8,16; needs --target.
         measure: Measure steps on the devices of this machine instead of predicting
             them.
+        better: Which values of the task's first metric are better. By default its name
+            decides.
     """
 
     network: str = "10gbit"
@@ -72,6 +75,7 @@ class TuneCommand(base.OnConfig):
     measure: bool = False
     ports: int | None = None
     parameters: str = ""
+    better: Literal["auto", "higher", "lower"] = "auto"
 
     def __post_init__(self):
         require_ranges(self, {"seeds": (1, 1_000), "ports": (1, 1024)}, "--")
@@ -96,7 +100,7 @@ def main(command: TuneCommand) -> int:
     from bagua_jax.experiments import tasks
     from bagua_jax.experiments._costs import search
     from bagua_jax.experiments._costs import tuning as tables
-    from bagua_jax.experiments._reports import clock, hosts, traffic
+    from bagua_jax.experiments._reports import clock, direction, hosts, traffic
     from bagua_jax.experiments.config.networks import network_of
     from bagua_jax.experiments.runs import finished
     from bagua_jax.experiments.runs._files import folders
@@ -174,7 +178,15 @@ def main(command: TuneCommand) -> int:
             f"  {len(known) + 1}. {run.folder.name}: {done['steps']} steps, "
             f"{metric.removeprefix('eval/')} {done[metric]:.4g}",
         )
-        return known.setdefault(str(run.folder), finished.read(run.folder))
+        found, lead = (
+            finished.read(run.folder),
+            direction.stated(metric, command.better),
+        )
+        if not known:
+            console.print(f"  {direction.advice(lead)}", soft_wrap=True)
+        # The search reads the direction off the name in the summary.
+        summary = {lead if k == lead else k: x for k, x in found.summary.items()}
+        return known.setdefault(str(run.folder), found._replace(summary=summary))
 
     if command.target is None:
         candidates.sort(key=lambda own: own.priced.step)
@@ -246,6 +258,7 @@ def _duration(seconds: float) -> str:
     return f"{seconds / 60:.0f} min" if seconds < 6000 else f"{seconds / 3600:.1f} h"
 
 
+_PROBLEM = {"task", "text", "tokenizer", "sharding", "participation", "local_epochs"}
 _TRIAL_SECONDS = 1.0  # to start a trial and write its files, besides compiling
 _FOOTNOTE = {
     False: "A faster step may learn less: --target measures that, too.",
@@ -353,6 +366,13 @@ def _build_grid(
         raise ConfigError(
             "--grid: choose seeds, algorithms and numbers of workers with --seeds, "
             "--algorithms and --numbers."
+        )
+    for path in _PROBLEM & grid.keys():
+        del grid[path]
+        warn(
+            f"{path}: defines the problem, so tune leaves it out of the grid, and uses "
+            f"{quote(getattr(command.experiment, path))}. For another value, pass "
+            f"--{path.replace('_', '-')}."
         )
     listed = (*command.listed, *command.experiment.algorithms)
     labels = [own.label for own in listed]

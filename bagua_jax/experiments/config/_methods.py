@@ -3,7 +3,7 @@
 import dataclasses
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any
 
@@ -116,8 +116,12 @@ class OptimizerConfig:
         return own | dict(self.arguments)
 
 
-def without_former(now: OptimizerConfig, before: OptimizerConfig) -> OptimizerConfig:
+def without_former(
+    now: OptimizerConfig, before: OptimizerConfig, given: Collection[str] = ()
+) -> OptimizerConfig:
     """Drop the config's optimizer arguments if a flag selects a different optimizer.
+
+    The fields in ``given`` were set by flags, and stay.
 
     Example:
         >>> sgd = OptimizerConfig("sgd", momentum=0.9)
@@ -129,7 +133,7 @@ def without_former(now: OptimizerConfig, before: OptimizerConfig) -> OptimizerCo
     former = {
         f.name: {} if f.name == "arguments" else None
         for f in dataclasses.fields(now)
-        if f.name not in ("name", "learning_rate")
+        if f.name not in ("name", "learning_rate", *given)
         and getattr(now, f.name) == getattr(before, f.name)
     }
     return dataclasses.replace(now, **former)

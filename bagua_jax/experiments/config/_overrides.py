@@ -179,7 +179,13 @@ def _merged(old: Any, kind: str, keys: list[str], value: Any, path: str) -> Any:
         if not (is_part and old is not None and kind in _SECTIONS):
             return dict(value) if isinstance(value, _Alternative) else value
         if isinstance(value, _Alternative) and value.unset:
-            old = {k: v for k, v in _by_name(kind, old).items() if k not in value.unset}
+            old = _by_name(kind, old)
+            if lost := [f"{k}={old.pop(k)}" for k in sorted(value.unset & old.keys())]:
+                warn(
+                    f"{path}: {dict(value)} runs without the config's "
+                    f"{', '.join(lost)}, because others in the list set this. To keep "
+                    "it, write it in each."
+                )
         for key, part in value.items():
             old = _merged(old, kind, [str(key)], part, path)
         return old

@@ -16,6 +16,7 @@ import optax
 from bagua_jax import aggregators, compressors, stacking, topologies
 from bagua_jax._internal import renamed
 from bagua_jax._internal.extra_args import extra_args, wrapped
+from bagua_jax._internal.warning import warn
 from bagua_jax.algorithms import REGISTRY as ALGORITHMS
 from bagua_jax.algorithms import Memory
 from bagua_jax.compressors import Compressor
@@ -427,9 +428,16 @@ def relaxation(
                 return names.build(written, known, kind, path, aggregators.Aggregator)
             case "optimizer":
                 chosen = check_value(written, OptimizerConfig, path)
-                return optimizers.build(chosen, _updates(run, name), path, layers)
+                return optimizers.build(
+                    chosen,
+                    _updates(run, name, chosen.learning_rate, path),
+                    path,
+                    layers,
+                )
             case "learning_rate":
-                return optimizers.rate(written, _updates(run, name), path)
+                return optimizers.rate(
+                    written, _updates(run, name, written, path), path
+                )
             case "matrices" if algorithm.name in ALGORITHMS:
                 return optimizers.mask(written or "matrices", path, layers)
         return written
@@ -452,16 +460,37 @@ def relaxation(
         raise _refusal(run, error) from None
 
 
-def _updates(run: Run, argument: str) -> int:
+def _updates(run: Run, argument: str, rate: Any, where: str) -> int:
     """Return how often a schedule in an algorithm's argument advances during a run."""
     name, given = run.algorithm.name, run.algorithm.arguments
-    if name == "acco":  # it commits every second step
-        return max(1, run.steps // 2)
-    if argument != "outer_optimizer":
+    is_outer = argument == "outer_optimizer"
+    if not (isinstance(rate, str | dict) and (is_outer or name == "acco")):
         return run.steps
-    # Only DiLoCo's outer optimizer also follows the warm-up.
+    where += ".learning_rate" * (argument != "learning_rate")
+    _, _, written, spans_run = optimizers._read_schedule(rate, where)
+    if not spans_run:
+        return run.steps
+    if is_outer and "local_steps" not in given:
+        warn(
+            f"{where}: the schedule spans {run.steps:,} updates, because {name} has no "
+            "argument local_steps. If it updates once in a round, give its period "
+            "that name."
+        )
+        return run.steps
+    # acco commits every second step. Only DiLoCo's outer optimizer follows the warm-up.
     idle = 0 if name == "diloco" else given.get("warmup_steps") or 0
-    return max(1, (run.steps - idle) // max(1, given.get("local_steps") or 1))
+    period = 2 if name == "acco" else max(1, given["local_steps"] or 1)
+    updates, warmup = (
+        max(1, (run.steps - idle) // period),
+        written.get("warmup_steps", 0),
+    )
+    if updates <= warmup < run.steps:  # not an error, because 0.6 accepted it
+        warn(
+            f"{where}: the schedule advances once in {period} steps, so the run ends "
+            f"after {updates:,} of its {warmup:,} updates of warm-up. Use a shorter "
+            f"one, such as warmup_steps={updates // 10}."
+        )
+    return updates if warmup < updates else run.steps
 
 
 def _build_by_speed(

@@ -239,15 +239,8 @@ def rate(value: Rate, steps: int, where: str) -> float | optax.Schedule:
     """
     if not isinstance(value, str | dict):
         return value  # type: ignore[return-value]
-    name, given = names.read_call(value, SCHEDULES, where)
-    factory = names.find(name, SCHEDULES, "schedule", where)
-    if not callable(factory):
-        raise ConfigError(
-            f"{where}: {quote(name)} must be a function; got {factory!r}."
-        )
-    parameters = names.signature(factory)
-    supplied = {"steps": steps} if parameters.pop("steps", None) else {}
-    given = names.bind(name, parameters, given, where)
+    name, factory, given, spans_run = _read_schedule(value, where)
+    supplied = {"steps": steps} if spans_run else {}
     warmup = given.get("warmup_steps", 0)
     if supplied and warmup >= steps:
         raise ConfigError(
@@ -263,6 +256,19 @@ def rate(value: Rate, steps: int, where: str) -> float | optax.Schedule:
     if jax.config.values["jax_enable_x64"]:  # an int32 count gives a float32 rate
         return lambda count: made(jnp.asarray(count, jnp.int64))
     return made
+
+
+def _read_schedule(value: Any, where: str) -> tuple[str, Any, dict[str, Any], bool]:
+    """Return a schedule's name, function and arguments, and if it takes ``steps``."""
+    name, given = names.read_call(value, SCHEDULES, where)
+    factory = names.find(name, SCHEDULES, "schedule", where)
+    if not callable(factory):
+        raise ConfigError(
+            f"{where}: {quote(name)} must be a function; got {factory!r}."
+        )
+    parameters = names.signature(factory)
+    spans_run = bool(parameters.pop("steps", None))
+    return name, factory, names.bind(name, parameters, given, where), spans_run
 
 
 # --- optimizers ---

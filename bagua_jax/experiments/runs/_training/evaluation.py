@@ -2,6 +2,7 @@
 
 import functools
 import math
+import operator
 from collections.abc import Callable
 from typing import Any
 
@@ -86,9 +87,10 @@ def measure(
 
     Returns:
         ``eval/<name>`` for each metric of the task. If workers have their own
-        parameters, these are metrics of the average model. ``eval/<name>_worker_min``,
-        ``_max`` and ``_mean`` are then those of the workers' own models, and
-        ``consensus/distance_sq`` is their mean squared distance from the average.
+        parameters or model states, these are metrics of the average model, and
+        ``eval/<name>_worker_min``, ``_max`` and ``_mean`` are those of the workers' own
+        models. ``consensus/distance_sq`` is the mean squared distance of their own
+        parameters from the average.
 
     Raises:
         RunError: if the task returns no metric.
@@ -107,21 +109,23 @@ def measure(
         return {f"eval/{name}": float(value) for name, value in found.items()}
 
     state_mean, _, are_equal = _reduced(state)
-    if not stacked:
-        return judged(params, state_mean)
-    mean, distance, are_params_equal = _reduced(params)
+    mean, distance, are_params_equal = (
+        _reduced(params) if stacked else (params, 0, True)
+    )
     each = [judged(mean, state_mean)]
     metrics = dict(each[0])
-    if each_worker and not (are_equal and are_params_equal):
-        leaves, structure = jax.tree.flatten((params, state))
-        rows = range(len(leaves[0]))
-        each = [judged(*structure.unflatten(x[i] for x in leaves)) for i in rows]
-    for name in each[0] if each_worker else ():
-        values = [worker[name] for worker in each]
-        metrics[f"{name}_worker_min"] = min(values)
-        metrics[f"{name}_worker_max"] = max(values)
-        metrics[f"{name}_worker_mean"] = sum(values) / len(values)
-    return metrics | {"consensus/distance_sq": distance}
+    own = params if stacked else None, state
+    rows = max(map(len, jax.tree.leaves(own)), default=1)
+    if each_worker and (stacked or rows > 1):
+        if not (are_equal and are_params_equal):
+            models = (jax.tree.map(operator.itemgetter(i), own) for i in range(rows))
+            each = [judged(p if stacked else params, s) for p, s in models]
+        for name in each[0]:
+            values = [worker[name] for worker in each]
+            metrics[f"{name}_worker_min"] = min(values)
+            metrics[f"{name}_worker_max"] = max(values)
+            metrics[f"{name}_worker_mean"] = sum(values) / len(values)
+    return metrics | {"consensus/distance_sq": distance} if stacked else metrics
 
 
 def require_finite(metrics: dict[str, float]) -> dict[str, float]:

@@ -375,3 +375,63 @@ def test_every_client_keeps_a_training_sample(name, test):
 def test_bad_clients_are_named(clients, message):
     with pytest.raises(ValueError, match=message):
         from_model(nn.Dense(3), X, Y, clients=clients).data(0, 1)
+
+
+def ema_task():
+    def make(key):
+        norm = eqx.nn.BatchNorm(6, "batch", mode="ema")
+        return eqx.nn.Sequential([norm, eqx.nn.Linear(6, 3, key=key)])
+
+    return from_model(make, X, Y)
+
+
+def linen_task():
+    return from_model(Linen(), X, Y)
+
+
+@pytest.mark.parametrize("task", ["ema_task", "linen_task"])
+def test_equal_trainings_with_batch_statistics_have_equal_worker_means(lab, task):
+    gossip = {"name": "decentralized", "topology": "complete", "combine": "after"}
+    own = {"task": f"{__name__}:{task}", "algorithms": ["gradient_allreduce", gossip]}
+    with jax.numpy_rank_promotion("allow"):
+        status, _, err = lab.run(**own, optimizer={"learning_rate": 0.1})
+    assert status == 0, err
+    mean, mixed = map(lab.summary, ("gradient_allreduce", "decentralized"))
+    assert mean["eval/loss_worker_min"] < mean["eval/loss_worker_max"]
+    for key in "eval/loss", "eval/loss_worker_mean":
+        assert mean[key] == pytest.approx(mixed[key], rel=1e-4)
+
+
+def test_a_flag_for_the_mode_is_set_or_named():
+    class Known(nn.Module):
+        @nn.compact
+        def __call__(self, x, is_train=False):
+            return nn.Dense(3)(nn.Dropout(0.5)(x, not is_train))
+
+    class Unknown(Known):
+        def __call__(self, x, train_mode=False):
+            return super().__call__(x, train_mode)
+
+    task = from_model(Known(), X, Y)
+    params, batch = task.init(jax.random.key(0)), task.data(0, 1).train
+    assert (
+        len({float(task.loss(params, batch, jax.random.key(i))) for i in (1, 2)}) == 2
+    )
+    with pytest.warns(UserWarning, match="train_mode stays False.*is_train"):
+        from_model(Unknown(), X, Y)
+
+
+def test_sown_values_are_dropped_aloud_and_other_variables_stay():
+    class Sows(nn.Module):
+        @nn.compact
+        def __call__(self, x):
+            self.sow("losses", "aux", x.mean())
+            self.variable("kept", "pair", lambda: (jnp.zeros(2), jnp.ones(2)))
+            return nn.Dense(3)(x)
+
+    key = jax.random.key(0)
+    with pytest.warns(UserWarning, match="sows into 'losses' is dropped"):
+        task = from_model(Sows(), X, Y)
+        params, state = task.params_and_state(key)
+    _, new = task.loss_and_state(params, task.data(0, 1).train, state, key)
+    assert [*state] == ["kept"] and jax.tree.structure(new) == jax.tree.structure(state)

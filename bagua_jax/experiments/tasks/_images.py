@@ -60,6 +60,10 @@ def images(
     factory = names.find(model, MODELS, "model", "task.model")
     train, test = _image_files.read(Path(path).expanduser())
     shape, classes = train.x.shape[1:], 1 + int(max(train.y.max(), test.y.max()))
+    if classes < 2:
+        raise ConfigError(
+            f"task: all labels of {path} are 0. Expected two classes or more."
+        )
     options = {k: v for k, v in {"norm": norm, "groups": groups}.items() if v}
     network = _build(factory, model, classes, options)
     example = np.zeros((2, *shape), np.float32), np.array([0, classes - 1])
@@ -69,8 +73,8 @@ def images(
         if not str(error).startswith("from_model:"):  # whose cures need its arguments
             raise
         raise ConfigError(
-            f"task.model: {model} must return one logit for each of the {classes} "
-            "classes of an image. Give it an argument num_classes."
+            f"task.model: {model} must return a single array, with one logit for each "
+            f"of the {classes} classes. Its argument num_classes gets that number."
         ) from error
     mean, scale = _moments(train.x) if standardize else (0.0, 255.0)
 

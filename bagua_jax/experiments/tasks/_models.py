@@ -2,6 +2,7 @@
 
 import copy
 import inspect
+import re
 import sys
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
@@ -17,9 +18,10 @@ from bagua_jax.experiments.tasks.base import Task
 from bagua_jax.experiments.tasks.data import Data
 
 _MODE_FLAGS = {  # name -> value in training
-    **dict.fromkeys(("train", "training", "is_training"), True),
+    **dict.fromkeys(("train", "training", "is_train", "is_training"), True),
     **dict.fromkeys(("deterministic", "use_running_average", "inference"), False),
 }
+_LIKE_A_MODE = re.compile("train|eval|test|infer|determin|dropout|running")
 
 
 class _Functions(NamedTuple):
@@ -50,9 +52,9 @@ def from_model(
     Dropout gets a different key on each worker and step. Each worker has its own batch
     statistics; the evaluation uses their mean, with dropout turned off.
     NNX and Equinox modules are switched between these modes by their library. Any model
-    also gets its arguments ``train``, ``training``, ``is_training``, ``deterministic``,
-    ``use_running_average`` and ``inference``; a linen module may have them as fields.
-    A large test set passes through the model in chunks.
+    also gets its arguments ``train``, ``training``, ``is_train``, ``is_training``,
+    ``deterministic``, ``use_running_average`` and ``inference``; a linen module may
+    have them as fields. A large test set passes through the model in chunks.
 
     Args:
         model: a linen module; or a function ``key -> module`` for NNX and Equinox, such
@@ -279,10 +281,33 @@ def _of_linen(model: Any, example: Any) -> _Functions:
         fields = _mode(model.__dataclass_fields__.keys() - given.keys(), training)
         return model.clone(**fields), given
 
+    defaults = {k: x.default for k, x in _arguments(model).items()}
+    defaults = {k: getattr(model, k) for k in model.__dataclass_fields__} | defaults
+    flags = [
+        k for k, x in defaults.items() if type(x) is bool and _LIKE_A_MODE.search(k)
+    ]
+    if flags and not _mode(defaults, True):
+        warn(
+            f"{type(model).__name__}: {flags[0]} stays {defaults[flags[0]]} in "
+            "training and in evaluation. If it switches dropout or BatchNorm, give it "
+            f"one of the names {', '.join(_MODE_FLAGS)}."
+        )
+
     def init(key):
         module, given = in_mode(True)
         state = dict(nn.unbox(module.init(key, example, **given)))
-        return state.pop("params"), state
+        params = state.pop("params")
+        if state.keys() - {"batch_stats"}:  # `sow` appends to a collection in each call
+            _, new = jax.eval_shape(apply, params, state, example, key)
+            for name in state.keys() & new.keys():
+                if len(jax.tree.leaves(new[name])) > len(jax.tree.leaves(state[name])):
+                    del state[name]
+                    warn(
+                        f"{type(model).__name__}: what it sows into {name!r} is "
+                        "dropped. For an auxiliary loss, return the value with the "
+                        "outputs, and pass loss= to from_model."
+                    )
+        return params, state
 
     def apply(params, state, x, key):
         module, given = in_mode(key is not None)
@@ -337,6 +362,26 @@ def _of_nnx(make: Callable[[jax.Array], Any]) -> _Functions:
     return _Functions(init, apply)
 
 
+class _TakesConstants:
+    """An ``eqx.nn.State`` that can be set to a constant inside ``shard_map``.
+
+    Equinox wants the sharding of the old value, which a constant has not.
+    """
+
+    def __init__(self, state: Any):
+        self.state = state
+
+    def get(self, index: Any) -> Any:
+        return self.state.get(index)
+
+    def set(self, index: Any, value: Any) -> "_TakesConstants":
+        value = jax.tree.map(
+            lambda x, old: jnp.where(True, x, old), value, self.get(index)
+        )
+        self.state = self.state.set(index, value)
+        return self
+
+
 def _of_equinox(make: Callable[[jax.Array], Any]) -> _Functions:
     import equinox as eqx
 
@@ -370,7 +415,9 @@ def _of_equinox(make: Callable[[jax.Array], Any]) -> _Functions:
             arrays, rest = eqx.partition(norm, eqx.is_array)
 
             def call(arrays, x, state):
-                return eqx.combine(arrays, rest)(x, state, inference=inference)
+                own = _TakesConstants(state)
+                y, _ = eqx.combine(arrays, rest)(x, own, inference=inference)
+                return y, own.state
 
             def call_on_batch(size, is_mapped, arrays, x, state):
                 y, state = call(arrays, jnp.moveaxis(x, 0, -1), state)

@@ -2,6 +2,7 @@
 
 import shutil
 import sys
+import warnings
 from pathlib import Path
 
 import jax
@@ -87,9 +88,9 @@ def test_a_new_run_starts_from_a_stored_one(run, name):
     assert curves("child")[1][-1] < curves(name)[1][0]
 
 
-@pytest.mark.filterwarnings("default:.*began runs with:UserWarning")
 @pytest.mark.parametrize("name", OTHER_EVALUATION)
 def test_runs_that_this_version_corrects_are_named_until_they_are_repeated(run, name):
+    warnings.simplefilter("default", UserWarning)
     assert "version 0.6.0 began runs with" in run(name)
     run(name, "--overwrite")
     corrections._warn_once.cache_clear()

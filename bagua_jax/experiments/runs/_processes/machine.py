@@ -14,6 +14,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from bagua_jax._version import __version__
+
 
 def processor() -> str:
     """Return processor and number of cores, such as ``"AMD EPYC, 2 cores"``."""
@@ -87,8 +89,9 @@ def keep_freed_memory() -> None:
 
 @functools.cache
 def _package_versions() -> dict[str, str]:
-    versions = {"python": platform.python_version()}
-    for package in ("bagua-jax", "jax", "jaxlib", "flax", "optax", "numpy"):
+    # The metadata of an editable install keep the version that was installed.
+    versions = {"python": platform.python_version(), "bagua-jax": __version__}
+    for package in ("jax", "jaxlib", "flax", "optax", "numpy"):
         with contextlib.suppress(metadata.PackageNotFoundError):
             versions[package] = metadata.version(package)
     return versions

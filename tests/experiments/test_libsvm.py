@@ -240,6 +240,18 @@ def test_sparse_rows_give_the_numbers_of_dense_rows(load, monkeypatch, loss):
         np.testing.assert_allclose(sparse[name], dense[name], rtol=1e-11)
 
 
+def test_programs_that_read_dense_rows_get_them_from_a_sparse_file(load, monkeypatch):
+    monkeypatch.setattr(_libsvm_rows, "_ALWAYS_DENSE", 0)
+    x, y = ragged()
+    task, w = load(text(x, y)), np.linspace(-1, 1, 600)
+    train, right = task.data(0, 1).train, y[:, None] * x
+    np.testing.assert_array_equal(train["rows"], right)
+    batch = jax.tree.map(lambda x: x[[100, 3]], train)
+    np.testing.assert_array_equal(jax.jit(lambda b: b["rows"])(batch), right[[100, 3]])
+    dense = {"rows": batch["rows"], "weights": batch["weights"]}
+    np.testing.assert_allclose(task.loss(w, dense), task.loss(w, batch), rtol=1e-12)
+
+
 @pytest.mark.parametrize("dense", [0, 10**6])
 def test_formulas_have_the_constants_of_the_file(load, monkeypatch, dense):
     monkeypatch.setattr(_libsvm_rows, "_ALWAYS_DENSE", dense)

@@ -99,7 +99,8 @@ def libsvm(
     @functools.lru_cache(1)
     def arrays(workers, dtype):
         chosen, weights = _divisible(count, workers)
-        train = rows.samples(chosen, dtype) | {"weights": weights.astype(dtype)}
+        train = rows.samples(chosen, dtype)
+        train["weights"] = weights.astype(dtype)
         train |= {name: x[chosen].astype(dtype) for name, x in per_row.items()}
         known: dict[str, Any] = {"train": train}
         if not nonconvex:

@@ -64,10 +64,13 @@ class Padded:
         columns, values = np.zeros(shape, np.int32), np.zeros(shape, dtype)
         at = rows[fits], places[fits]
         columns[at], values[at] = part.indices[fits], part.data[fits]
-        return {"columns": columns, "values": values, "index": chosen.astype(np.int32)}
+        index = chosen.astype(np.int32)
+        return _Samples(self, columns=columns, values=values, index=index)
 
     def times(self, batch: Any, x: jax.Array) -> jax.Array:
         """Multiply the rows of a batch by x."""
+        if "rows" in batch:  # made by a program
+            return batch["rows"] @ x
         products = jnp.sum(batch["values"] * _take(x, batch["columns"]), axis=-1)
         rows, columns, values = self._rest
         if not len(rows):
@@ -82,6 +85,34 @@ class Padded:
     def matrix_of(self, batch: Any) -> Any:
         """Return the rows of a batch as a dense or sparse matrix."""
         return self.matrix[batch["index"]]
+
+
+@jax.tree_util.register_pytree_with_keys_class
+class _Samples(dict[str, Any]):
+    """Padded samples. Programs that read ``rows`` get them as a dense array."""
+
+    def __init__(self, source: Padded, /, **arrays: Any):
+        super().__init__(arrays)
+        self._source = source
+
+    def __missing__(self, key: str) -> Any:
+        if key != "rows":
+            raise KeyError(key)
+        matrix, index = self._source.matrix.astype(self["values"].dtype), self["index"]
+        if isinstance(index, jax.Array):
+            return jnp.asarray(matrix.toarray())[index]
+        return matrix[np.ravel(index)].toarray().reshape(*np.shape(index), -1)
+
+    def tree_flatten_with_keys(self) -> tuple[list[tuple[Any, Any]], Any]:
+        names = tuple(sorted(self))
+        return [(jax.tree_util.DictKey(k), self[k]) for k in names], (
+            self._source,
+            names,
+        )
+
+    @classmethod
+    def tree_unflatten(cls, static: Any, arrays: Any) -> "_Samples":
+        return cls(static[0], **dict(zip(static[1], arrays, strict=True)))
 
 
 def _take(x: Any, places: Any) -> jax.Array:

@@ -2,10 +2,12 @@
 
 import csv
 import itertools
+import json
 
 import numpy as np
 import pytest
 
+import bagua_jax
 from bagua_jax.experiments import load
 from bagua_jax.experiments._commands import base
 from bagua_jax.experiments._reports import aligned, direction, page, report, sweep
@@ -192,3 +194,18 @@ def test_a_closing_evaluation_does_not_replace_the_validation(tmp_path, also):
     writer.close()
     with pytest.warns(UserWarning, match="repeats step 100"):
         assert read_curve(tmp_path).summary["eval/loss"] == right
+
+
+def test_the_page_of_a_run_with_a_server_shows_its_links_and_one_model(lab):
+    own = [{"name": "local_sgd", "local_steps": 2}]
+    lab.run(where="simulate", participation=1, algorithms=own)
+    (run,) = load(lab.root / "runs")
+    row = page._final_row(page._chart_data(run, "a", 0, ""))
+    assert row["uplink bytes per step"] == run.summary["uplink_bytes_per_worker"] > 0
+    assert not [name for name in row if "own models" in name or "consensus" in name]
+
+
+def test_a_run_records_the_version_of_the_code(lab):
+    lab.run(where="simulate", steps=1)
+    facts = json.loads((lab.folder() / "environment.json").read_text())
+    assert facts["versions"]["bagua-jax"] == bagua_jax.__version__

@@ -127,11 +127,20 @@ def _chart_data(run: Finished, name: str, most: int, between: str) -> dict[str, 
     kept = thinned(len(losses))
     steps = np.array([r["step"] for r in trained], int)[kept]
     evals = [r for r in run.metrics if any(k.startswith("eval/") for k in r)]
-    metrics = dict.fromkeys(k for r in evals for k in r if _is_plotted(k))
+    has_server = bool(run.run and run.run._has_server)
+    # A server has the only model, so these would repeat its metrics.
+    repeats = [
+        k for k in run.summary if has_server and re.search("_worker_|^consensus/", k)
+    ]
+    keys = (k for r in evals for k in r if k not in repeats)
+    metrics = dict.fromkeys(filter(_is_plotted, keys))
     at = np.array([r["step"] for r in evals], int)
     return {
         "name": name,
-        "summary": {k: v for k, v in run.summary.items() if k not in _LARGE_KEYS},
+        "summary": {
+            k: v for k, v in run.summary.items() if k not in (*_LARGE_KEYS, *repeats)
+        },
+        "server": has_server,
         "rose": ended_above(run),
         "workers": run.settings.get("workers", 1),
         "simulated": run.settings["where"] == "simulate",
@@ -364,7 +373,8 @@ def _compare_costs(runs: Sequence[Mapping[str, Any]]) -> list[str]:
         )
 
     compared = [run for run in runs if run["name"] in needed]
-    if fewest := cheapest({run["name"]: run["sent"] for run in compared}):
+    cost = "uplink+downlink" if all(r.get("server") for r in compared) else "sent"
+    if fewest := cheapest({run["name"]: run[cost] for run in compared}):
         lines.append(
             f"To a {words(lead)} that {'the others' if behind else 'all'} reach "
             f"({_format_value(lead, sign * target)}), {fewest} sent the fewest bytes."
@@ -402,19 +412,21 @@ def _html_cells(tag: str, cells: Iterable[Any]) -> str:
 def _final_row(run: Mapping[str, Any]) -> dict[str, float | str | None]:
     summary, sent = run["summary"], run["sent"]
     found = {words(k): summary[k] for k in summary if _is_plotted(k) and "eval/" in k}
-    found |= {
-        "training loss, last 10 steps": summary.get("train/loss_last_10"),
-        "consensus distance²": summary.get("consensus/distance_sq"),
-    }
+    found["training loss, last 10 steps"] = summary.get("train/loss_last_10")
+    costs = {f"{run['bytes']} per step": sent and sent["steady"]}
+    if run.get("server"):
+        links = "uplink", "downlink"
+        costs = {
+            f"{x} bytes per step": summary.get(f"{x}_bytes_per_worker") for x in links
+        }
+    else:
+        found["consensus distance²"] = summary.get("consensus/distance_sq")
     if summary.get("diverged"):
         found = dict.fromkeys(found, "diverged")
     if run["staleness"]:
         found["median staleness, steps"] = run["median staleness"]
-    return found | {
-        "steps": summary["steps"],
-        f"{run['bytes']} per step": sent and sent["steady"],
-        "steps/s, measured": summary.get("time/steps_per_s"),
-    }
+    speed = {"steps/s, measured": summary.get("time/steps_per_s")}
+    return found | {"steps": summary["steps"]} | costs | speed
 
 
 def _results_table(

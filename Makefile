@@ -12,7 +12,7 @@
 #   make test-ci    run the required cases, then further ones until LIMIT_S seconds are over
 #   make test-gpu   compile for GPUs, without one: plans, overlap and memory traffic
 #   make check      lint, and run the fast tests at the same time
-#   make users      install as the README says, on the newest Python; run demo, doors, background
+#   make users      install as the README says, on the newest Python; run the demo and both wrappers
 #   make newest     the same, and then try the newest jax, its next flags and a plan
 #   make lint       run ruff and pyright only
 #   make format     format the code, and fix what ruff can fix

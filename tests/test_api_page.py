@@ -67,7 +67,7 @@ def imported(text: str) -> Iterator[str]:
 
 def test_everything_that_a_page_imports_has_an_api_entry():
     described = {id(x) for page in api_pages() for x in (page, *members(page))}
-    patterns = "README.md", "docs/**/*.md", "docs/recipes/*.py", "experiments/README.md"
+    patterns = "README.md", "docs/**/*.md", "docs/recipes/*.py", "experiments/*.md"
     pages = [page for pattern in patterns for page in ROOT.glob(pattern)]
     names = {name for page in pages for name in imported(page.read_text("utf-8"))}
     assert any(name.endswith(".from_model") for name in names)

@@ -50,8 +50,8 @@ class AsyncCommand(base.OnConfig):
     Each worker takes local steps while a background thread averages models. With
     `rounds`, all workers run the config's algorithm together. With `pairs`, two workers
     average at a time, and a worker may die and return. With `islands`, workers share an
-    outer model, which is updated from the moves (parameter changes) of the workers that
-    are present.
+    outer model, which is updated from the deltas (parameter changes) of the workers
+    that are present.
 
     This command starts and supervises the processes on this host. With pairs and
     islands, a process that dies or hangs is restarted alone. With rounds, all processes
@@ -65,10 +65,10 @@ class AsyncCommand(base.OnConfig):
     `islands` runs diloco, streaming_diloco, local_sgd or sparse_loco. Pairs and islands
     do not use jax.distributed."""
     quorum: int | None = None
-    """Number of moves (parameter changes of workers) that islands need for the next
+    """Number of deltas (workers' parameter changes) that islands need for the next
     outer model. By default they wait for all workers."""
     grace: float = 0.0
-    """Seconds that islands wait for more moves after the quorum is reached."""
+    """Seconds that islands wait for more deltas after the quorum is reached."""
     store: Annotated[str, tyro.conf.arg(metavar="FOLDER|HOST:PORT")] = ""
     """Storage that islands share: a folder, the address of a `bagua-jax hub`, or a
     bucket such as s3://BUCKET/PREFIX or gs://BUCKET/PREFIX. By default it is in the

@@ -148,6 +148,15 @@ def test_communication_is_predicted_even_without_compute_times(lab, compiler):
     assert len(compiler) == 2, "without links in the schedule one program serves all"
 
 
+def test_one_gpu_gets_its_memory_and_no_times(lab, compiler, monkeypatch):
+    alone = HLO[: HLO.index("all-reduce(")] + "copy(%x)\n}"
+    monkeypatch.setitem(globals(), "HLO", alone)
+    status, out, err = plan(lab, "--cluster", "1:h100", "--per-device", "4")
+    assert (status, err) == (0, "")
+    assert "no compute times for a step that sends nothing" in " ".join(out.split())
+    assert results(lab, "1-h100-4-per-device")[0]["memory_bytes"] > 0
+
+
 def test_a_single_node_uses_nvlink(lab, compiler):
     status, _, _ = plan(lab, "--cluster", "8:h200")
     assert status == 0

@@ -90,7 +90,9 @@ def main(command: PlanCommand) -> int:
         console.print(f"\nPREDICTION, not measured: {title}", style="bold")
         usual = plan.usual(config, networks)
         console.print(plan.table(rows, cluster, usual))
-        console.print(_table_caption(cluster), style="dim")
+        console.print(
+            _table_caption(cluster, plan.are_timed(rows, cluster)), style="dim"
+        )
         name = f"plan-{cluster.text}".replace(":", "-")
         name += "-hierarchy" * command.hierarchy + f"-{each}-per-device" * (each > 1)
         path = folder / f"{name}.json"
@@ -128,17 +130,18 @@ def _load_networks(command: PlanCommand, cluster: "Cluster") -> "list[Network]":
     return [network_of(name, cluster.num_devices, **options) for name in chosen]
 
 
-def _table_caption(cluster: "Cluster") -> str:
+def _table_caption(cluster: "Cluster", are_timed: bool) -> str:
     """Explain the columns."""
     sent = (
         "inside, between: bytes that a device sends per step inside its node and "
         "between nodes, counted from the compiled program. memory: per device. "
         "bfloat16 all-reduce: what mixed-precision JAX sends without this library. "
     )
-    if not cluster.has_timeline:
+    if not are_timed:
+        what = "a step that sends nothing" if cluster.has_timeline else "this chip"
         return sent + (
             "network: ms of communication by the alpha-beta model, without overlap. "
-            "XLA predicts no compute times for this chip. async: number of "
+            f"XLA predicts no compute times for {what}. async: number of "
             "collectives that XLA overlaps with other work. *: fastest."
         )
     return sent + (

@@ -111,6 +111,11 @@ def make(
     return rows, failures
 
 
+def are_timed(rows: Sequence[Planned], cluster: Cluster) -> bool:
+    """Return whether XLA predicts times; it does not for a step that sends nothing."""
+    return cluster.has_timeline and any(row.plan.timeline for row in rows)
+
+
 def table(
     rows: Sequence[Planned], cluster: Cluster, usual: Mapping[str, Usual] | None = None
 ) -> Table:
@@ -125,7 +130,7 @@ def table(
         A table; ``*`` marks the fastest algorithm on a network according to each timing
         model.
     """
-    timed = cluster.has_timeline
+    timed = are_timed(rows, cluster)
     columns = ["inside", "between", "memory"]
     columns += ["XLA: step ms", "XLA: exposed", "network: step ms"] * timed
     columns += ["network: ms", "async"] * (not timed)
@@ -152,7 +157,8 @@ def table(
             sent = [c.asynchronous for c in plan.wire.collectives if c.weight]
             cells.append(f"{sum(sent)} of {len(sent)}")
         elif usual:
-            cells.append(f"{gain(row, rows, usual[row.network]):.2f}")
+            times = gain(row, rows, usual[row.network])
+            cells.append("-" if times is None else f"{times:.2f}")
         shown.append([row.label if row.label != last else "", row.network, *cells])
         last = row.label
     return Table(["algorithm", "network", *columns], shown, keys=2)
@@ -181,7 +187,7 @@ def draw(rows: Sequence[Planned], cluster: Cluster, title: str, path: Path) -> N
         "xla": "ms per step, XLA's model",
         "network": "ms per step, network model",
     }
-    if not cluster.has_timeline:
+    if not are_timed(rows, cluster):
         models = {"communication": "ms of communication, network model"}
     with drawing() as plt:
         width = 3.6 + len(models) * max(2.4, 0.95 * len(networks))
@@ -194,7 +200,7 @@ def draw(rows: Sequence[Planned], cluster: Cluster, title: str, path: Path) -> N
             seconds = np.array(
                 [[at.get((a, b)) or np.nan for b in networks] for a in labels]
             )
-            slower = seconds / np.nanmin(seconds, axis=0)
+            slower = seconds / np.fmin.reduce(seconds, axis=0)
             shade = np.log2(slower).clip(0, 5)
             panel.imshow(shade, cmap="Blues", vmin=0, vmax=5, aspect="auto")
             for (i, j), value in np.ndenumerate(seconds):

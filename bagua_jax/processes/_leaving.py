@@ -110,6 +110,8 @@ def _say_goodbye(status: int) -> None:
     store, index = coordinator.store()
     if store is not None and store is _watched:
         _await_all(_LEFT, status, _LIMIT_SECONDS if index == 0 else 0)
+        if index == 0:  # on a busy host, the others need a moment from entry to exit
+            time.sleep(_POLL_SECONDS)
 
 
 def _await_all(folder: str, status: int, limit: float = math.inf) -> dict[int, int]:

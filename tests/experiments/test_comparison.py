@@ -75,7 +75,7 @@ UNLIKE = {
     "where simulate, now devices": ["--where", "devices"],
     "batch_size 16, now 8": ["--batch-size", "8"],
     "sharding label, now iid": ["--sharding", "iid"],
-    "on_nan None, now skip": ["--on-nan", "skip"],
+    "on_nan stop, now skip": ["--on-nan", "skip"],
     "optimizer.learning_rate 0.1, now 0.2": ["--optimizer.learning-rate", "0.2"],
     "algorithm.name bytegrad, now gradient_allreduce": [],
 }

@@ -55,7 +55,8 @@ def with_nnx(p, x, net=net):
 
 
 def logging(p, x):
-    calls = jax.new_ref(0)  # an effect; a callback could not be exported
+    # An effect. A callback could not be exported, and jax.grad fails on an integer.
+    calls = jax.new_ref(0.0)
 
     def layer(h, w):
         calls[...] += 1

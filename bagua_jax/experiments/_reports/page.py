@@ -368,9 +368,8 @@ def _compare_costs(runs: Sequence[Mapping[str, Any]]) -> list[str]:
         known = {name: facts for name, facts in cost.items() if facts}
         if known.keys() != needed.keys():
             return None
-        return _inline_name(
-            min(known, key=lambda name: cumulative(np.array(needed[name]), known[name]))
-        )
+        totals = {k: cumulative(np.array(needed[k]), x) for k, x in known.items()}
+        return _join_names([k for k, x in totals.items() if x == min(totals.values())])
 
     compared = [run for run in runs if run["name"] in needed]
     cost = "uplink+downlink" if all(r.get("server") for r in compared) else "sent"

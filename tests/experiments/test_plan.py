@@ -231,3 +231,33 @@ def test_plan_works_with_the_real_compiler(lab, monkeypatch):
     for row in gossip:  # each neighbour gets the parameters
         total = row["bytes_inside"] + row["bytes_between"]
         assert total == pytest.approx(2 * d)
+
+
+@pytest.mark.plan
+@pytest.mark.parametrize(
+    ("algorithm", "gpus", "least", "most"),
+    [
+        ("decentralized(topology=ring)", 8, 0.7, 2.5),
+        ("diloco(local_steps=30)", 1, 11, 21),
+    ],
+)
+def test_64_resnet18s_fit(lab, monkeypatch, algorithm, gpus, least, most):
+    """The bounds are GB on each GPU; the lower one is the size of the state."""
+    pytest.importorskip("jax_cuda13_plugin", reason="needs bagua-jax[plan-gpu]")
+    monkeypatch.setenv("BAGUA_JAX_CACHE", str(lab.root / "cache"))
+    x = np.random.default_rng(0).integers(256, size=(1024, 32, 32, 3), dtype=np.uint8)
+    y, path = np.arange(len(x)) % 10, lab.root / "images.npz"
+    np.savez(path, x_train=x, y_train=y, x_test=x, y_test=y)
+    status, _, err = plan(
+        lab,
+        *("--cluster", f"{gpus}:h100", "--per-device", str(64 // gpus)),
+        task=f"images(path={path}, model=resnet18)",
+        workers=64,
+        steps=120,
+        batch_size=16,
+        optimizer={"name": "sgd", "learning_rate": 0.1, "momentum": 0.9},
+        algorithms=[algorithm],
+    )
+    assert (status, err) == (0, "")
+    (row,) = results(lab, f"{gpus}-h100-{64 // gpus}-per-device")
+    assert least < row["memory_bytes"] / 1e9 < most

@@ -13,7 +13,7 @@ from bagua_jax import (
     value_and_grad,
     worker_local,
 )
-from bagua_jax._internal import replication
+from bagua_jax._internal import differences, fusion, replication
 from bagua_jax._internal.extra_args import extra_args
 from bagua_jax.compressors import numerics
 from bagua_jax.experiments.config import Run, catalog
@@ -88,6 +88,9 @@ def functions(
     stacked = catalog.entry(run.algorithm.name).own_params
     # Comparing the weights of the workers' batches costs a message in every step.
     weighed = None if task.weight and takes_local_steps(run) else axis_name
+    # With local_epochs, the step that exchanges is compiled apart from the others.
+    exchanges_in_loop = exchanges and takes_local_steps(run) and not run.local_epochs
+    update = _update_in_place if exchanges_in_loop else _update
 
     def init(params):
         params = float64.cast(run, params)
@@ -122,10 +125,9 @@ def functions(
             lambda params: compute(params, batch, before, worker)[1],
             lambda params: compute_whole(params, whole, before, worker)[1],
         )
-        updates, opt_state = tx.update(grads, state.opt_state, state.params, **extra)
+        params, opt_state = update(tx, grads, state.opt_state, state.params, extra)
         if skips:
             in_a_row = cast(SkipNotFiniteState, opt_state).consecutive
-        params = optax.apply_updates(state.params, updates)
         dtype = jnp.float64 if run.compute == "float64" else jnp.float32
         report = jnp.stack([jnp.asarray(x, dtype) for x in (loss, is_finite, in_a_row)])
         if before is None:
@@ -136,6 +138,29 @@ def functions(
         return StatefulTrainState(params, opt_state, after), report
 
     return init, step
+
+
+def _update(
+    tx: Any, grads: Any, state: Any, params: Any, extra: Any
+) -> tuple[Any, Any]:
+    """Return the new parameters and the new state of the transform."""
+    updates, state = tx.update(grads, state, params, **extra)
+    return optax.apply_updates(params, updates), state
+
+
+def _update_in_place(
+    tx: Any, grads: Any, state: Any, params: Any, extra: Any
+) -> tuple[Any, Any]:
+    """Compute :func:`_update` without a second copy of the parameters.
+
+    A rare exchange is a loop in the program. The old parameters would have to outlive
+    it, only to be subtracted and added again. And on a GPU, XLA would fuse their update
+    with the backward pass's transposes, which cannot run in place.
+    """
+    params = fusion.keep_apart(params)
+    with differences.simplified():
+        updates, state = tx.update(grads, state, params, **extra)
+        return optax.tree.cast_like(differences.add(params, updates), params), state
 
 
 def takes_local_steps(run: Run) -> bool:

@@ -68,7 +68,7 @@ published: $(EXPERIMENTS)
 	done
 
 test: lint
-	@echo 'This is a sample. `make test-all` runs every test, in two to three hours.'
+	@echo 'This is a sample. `make test-all` runs every test, in one to three hours.'
 	$(BIN)/pytest $(IN_TWO) --doctest-modules --sample="" tests bagua_jax
 
 # This scheduler keeps the order, so the required cases come first.

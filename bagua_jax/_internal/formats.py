@@ -11,10 +11,10 @@ from bagua_jax._version import __version__
 
 __all__ = ["FORMAT", "newer", "stamp"]
 
-FORMAT = 4
+FORMAT = 5
 """The format that this version writes.
 
-Commit 2ad59cb wrote format 1, b324867 wrote format 2, and 88d66c4 wrote format 3.
+CONTRIBUTING.md lists the versions that wrote each earlier format.
 """
 
 

@@ -43,8 +43,9 @@ def own(monkeypatch):
 
 def test_compressors_and_topologies_are_built_under_any_name(own):
     def method(
-        a: Compressor | None, b, down_compressor, both: list[Compressor],
-        push: str | Topology, pull, mode, note: str, last=SIGN, *, axis_name
+        a: Compressor | None, b: "Compressor", down_compressor: Compressor,
+        both: list[Compressor], push: str | Topology, pull: Topology, mode, note: str,
+        last=SIGN, *, axis_name
     ):  # fmt: skip
         return optax.identity()
 
@@ -64,9 +65,24 @@ def test_a_bare_name_without_a_type_gets_a_cure_that_works(own):
     def method(down, *, axis_name):
         return optax.scale(len(down.facts.name))
 
-    with pytest.raises(ConfigError, match=r"write sign\(\)"):
+    with pytest.raises(ConfigError, match="annotate it: `down: Compressor`"):
         own(method, down="sign")
-    own(method, down="sign()")
+    method.__annotations__["down"] = Compressor
+    own(method, down="sign")
+
+
+def test_an_unannotated_argument_is_text_unless_the_algorithm_fails_with_it(own):
+    def method(graph, codec, size, second, down_compressor, rate, *, axis_name):
+        return optax.stateless(lambda g, x: g * rate * len(down_compressor.facts.name))
+
+    texts = {"graph": "ring", "codec": "float16", "size": "L", "second": "topk(0.5)"}
+    with pytest.warns(UserWarning, match="has no type") as said:
+        got = built(own(method, **texts, down_compressor="sign", rate="1/4"))
+    assert {name: got[name] for name in texts} == texts
+    assert isinstance(got["down_compressor"], Compressor)
+    assert got["rate"] == 0.25
+    named = [str(x.message).split()[1] for x in said]
+    assert named == ["graph", "size", "second", "down_compressor", "rate"]
 
 
 def test_both_gradient_functions_pass_the_check_and_are_clipped(own):

@@ -6,7 +6,6 @@ import typing
 from collections.abc import Callable
 from typing import Any
 
-from bagua_jax import compressors, topologies
 from bagua_jax.experiments.config import _formulas
 
 _BY_NAME = {
@@ -19,17 +18,13 @@ _BY_TYPE = {
     "Topology": "topology",
     "Aggregator": "aggregator",
 }
-_WITHOUT_TYPE = {  # kind -> its registry, and words for it in an argument's name
-    "compressor": (compressors.REGISTRY, "compressor|codec"),
-    "topology": (topologies.REGISTRY, "topology|graph"),
-}
 
 
 def of(parameter: inspect.Parameter, value: Any) -> str:
     """Return the kind of an argument, or ``""`` if it is passed as it is written.
 
-    The usual names decide first, then the annotation or the default's type. An argument
-    with neither takes a compressor or a topology if its value is a call of one.
+    The names that the manual lists decide first, then the annotation or the default's
+    type.
 
     Returns:
         A value of ``_BY_NAME``; or ``"formula"``, or ``"whole formula"`` for an int.
@@ -38,7 +33,7 @@ def of(parameter: inspect.Parameter, value: Any) -> str:
         >>> def method(up: compressors.Compressor, down, mode, p=0.5): ...
         >>> parameters = inspect.signature(method).parameters.values()
         >>> [*map(of, parameters, ["sign", "topk(0.1)", "sign", "mu/L"])]
-        ['compressor', 'compressor', '', 'formula']
+        ['compressor', '', '', 'formula']
     """
     if parameter.name in _BY_NAME:
         return _BY_NAME[parameter.name]
@@ -48,29 +43,12 @@ def of(parameter: inspect.Parameter, value: Any) -> str:
         return _BY_TYPE[name]
     if types & {"int", "float"} and _formulas.is_formula(value):
         return "whole formula" if stated & {"int", "float"} == {"int"} else "formula"
-    if stated:
-        return ""
-    call = f"{value.get('name')}(" if isinstance(value, dict) else str(value)
-    name, is_call, _ = call.partition("(")
-    for kind, (registry, words) in _WITHOUT_TYPE.items():
-        is_named = not types and re.search(rf"({words})\d*$", parameter.name)
-        if (is_named and isinstance(value, str | dict)) or (
-            is_call and name.strip() in registry
-        ):
-            return kind
-    return "formula" if not types and _formulas.is_valid(value) else ""
-
-
-def advice(parameter: inspect.Parameter, value: Any) -> str:
-    """Return a sentence if a name stayed text because its argument has no type."""
-    if parameter.annotation is parameter.empty and not of(parameter, value):
-        for kind, (registry, _) in _WITHOUT_TYPE.items():
-            if isinstance(value, str) and value in registry:
-                return (
-                    f" {parameter.name} was passed as text. If it is a {kind}, write "
-                    f"{value}(), or annotate it: {parameter.name}: {kind.title()}."
-                )
     return ""
+
+
+def is_annotated(parameter: inspect.Parameter) -> bool:
+    """Return whether an argument has an annotation other than ``Any``."""
+    return bool(_type_names(parameter.annotation))
 
 
 def _type_names(hint: Any) -> set[str]:

@@ -34,6 +34,7 @@ from bagua_jax.experiments.config import (
     _kinds,
     _participation,
     _paths,
+    _unannotated,
     check_value,
     links,
     names,
@@ -171,18 +172,29 @@ def _trace(run: Run, full_gradient_fn: Callable[[Any], Any]) -> None:
 
 def _refusal(run: Run, error: Exception) -> ConfigError:
     known, given = parameters(run.algorithm.name), run.algorithm.arguments
-    advice = "".join(_kinds.advice(known[k], given[k]) for k in given if k in known)
+    advice = "".join(
+        _unannotated.advice(known[k], given[k]) for k in given if k in known
+    )
     return ConfigError(f"{names.refusal(f'algorithms.{run.label}', error)}{advice}")
 
 
-def _argument_kinds(algorithm: AlgorithmConfig) -> dict[str, str]:
+def _argument_kinds(run: Run) -> dict[str, str]:
     """Return the kind of each argument that has a value; see ``_kinds.of``."""
+    algorithm = run.algorithm
     known = parameters(algorithm.name) if algorithm.arguments else {}
-    return {
+    kinds = {
         name: _kinds.of(known[name], value)
         for name, value in algorithm.arguments.items()
         if name in known and (value is not None or name == "matrices")
     }
+    if not (kinds and names.is_own(algorithm.name)):
+        return kinds
+    endless = copy.copy(run)  # a resumed run's schedules span its ancestor's steps
+    vars(endless).update(steps=2**30)
+    factory = entry(algorithm.name).factory
+    return kinds | _unannotated.kinds(
+        algorithm, factory, lambda: _trace(endless, lambda x: x)
+    )
 
 
 def _evaluate(run: Run) -> tuple[Run, dict[str, float]]:
@@ -207,7 +219,7 @@ def _evaluate(run: Run) -> tuple[Run, dict[str, float]]:
 
     rate = numbers(run.optimizer.learning_rate, "optimizer.learning_rate")
     arguments = dict(run.algorithm.arguments)
-    for name, kind in _argument_kinds(run.algorithm).items():
+    for name, kind in _argument_kinds(run).items():
         if kind in ("formula", "learning_rate", "optimizer", "memory"):
             arguments[name] = numbers(arguments[name], f"algorithms.{run.label}.{name}")
     if not values:
@@ -400,7 +412,7 @@ def relaxation(
     """
     algorithm, where = _evaluate(run)[0].algorithm, f"algorithms.{run.label}"
     arguments = {k: _paths.expand(v) for k, v in algorithm.arguments.items()}
-    kinds, by_speed = _argument_kinds(algorithm), None
+    kinds, by_speed = _argument_kinds(run), None
     is_compressed = "compressor" in (*arguments, *kinds.values())
     if written := arguments.get("compressor"):
         path = f"{where}.compressor"

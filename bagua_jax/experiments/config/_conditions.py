@@ -65,8 +65,9 @@ class Conditions:
             long ends the run. A link may be down for about a third of it. By default
             10, and 300 with `background`.
         sharding: How the samples are partitioned. Into equal parts: `iid` at random,
-            `label` sorted by label, `dirichlet(0.3)` with random shares of each label,
-            or `balanced` so that workers have equally long samples in each step. Into
+            `label` sorted by label, `dirichlet_fair(0.3)` with random shares of each
+            label (in `dirichlet(0.3)` the last workers get the leftovers), or
+            `balanced` so that workers have equally long samples in each step. Into
             clients of any size: `natural`, `dirichlet_classes(0.5)`, `shards(2)`, or a
             custom package.module:function. See docs/federated.md.
         steps: Number of optimizer steps.

@@ -8,12 +8,13 @@ from bagua_jax.experiments.config.messages import (
     unknown,
 )
 
-EQUAL = "iid", "label", "dirichlet", "balanced"
+EQUAL = "iid", "label", "dirichlet", "dirichlet_fair", "balanced"
 """The rules that give all workers equally many samples."""
 
 _BARE = "iid", "label", "balanced", "natural"
 _CALL = re.compile(
-    r"(dirichlet|dirichlet_classes|shards)\( *((?:\d+\.?\d*|\.\d+)(?:e-?\d+)?) *\)"
+    r"(dirichlet|dirichlet_fair|dirichlet_classes|shards)"
+    r"\( *((?:\d+\.?\d*|\.\d+)(?:e-?\d+)?) *\)"
 )
 
 
@@ -32,8 +33,8 @@ def read(sharding: str) -> tuple[str, float]:
     if sharding in _BARE:
         return sharding, 0
     if not (found := _CALL.fullmatch(sharding)):
-        calls = "dirichlet(0.3)", "dirichlet_classes(0.5)", "shards(2)"
-        valid = *_BARE, *calls, "module:function"
+        calls = "dirichlet(0.3)", "dirichlet_fair(0.3)", "dirichlet_classes(0.5)"
+        valid = *_BARE, *calls, "shards(2)", "module:function"
         raise unknown("sharding", sharding, valid, "choice")
     rule, number = found[1], float(found[2])
     if rule == "shards" and not (number >= 1 and number.is_integer()):

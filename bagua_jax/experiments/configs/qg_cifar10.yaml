@@ -3,23 +3,28 @@
 # Cost: not measured. `bagua-jax plan qg_cifar10 --cluster 8:h100 --per-device 2` predicts 3.1 ms for each of 29,297 steps.
 # Command: bagua-jax run qg_cifar10
 #
-# The settings follow the README of epfml/quasi-global-momentum, with two differences. Their
-# momentum is Nesterov's, and here both methods use the heavy ball. They draw Dir(1) per class and
-# cut equal shards, which dirichlet(10) approximates. They also use GroupNorm (norm=group) and EvoNorm.
+# For data in another folder, add --task.path FOLDER.
+#
+# The settings follow the README of epfml/quasi-global-momentum, with two differences. They draw
+# Dir(1) per class and cut equal shards, which dirichlet_fair(10) approximates. Their runs on a ring
+# use GroupNorm (--task.norm group) or EvoNorm, and this config has BatchNorm.
+#
+# Both methods have the paper's Nesterov momentum of 0.9. For quasi-global momentum that is the
+# same update as a momentum of 0.9^2 at 1.9 times the rate.
 experiment: qg_cifar10
 task: images(path=~/data/cifar-10-batches-py, model=resnet20, augment=true)
 workers: 16
 where: devices
-sharding: dirichlet(10)
+sharding: dirichlet_fair(10)
 epochs: 300
 batch_size: 32
 eval_every: 970 # ten epochs
 optimizer:
   name: sgd
-  learning_rate: step_decay(0.8, warmup_share=0.01667, start=0.1) # five epochs of warm-up
+  learning_rate: step_decay(1.52, warmup_share=0.01667, start=0.19) # five epochs of warm-up
   weight_decay: 1.0e-4
 algorithms:
-  - {name: quasi_global_momentum, label: qg_dsgdm, topology: ring}
+  - {name: quasi_global_momentum, label: qg_dsgdm, topology: ring, momentum: 0.81}
   - name: decentralized
     label: dsgdm
     topology: ring
@@ -28,4 +33,5 @@ algorithms:
       name: sgd
       learning_rate: step_decay(0.8, warmup_share=0.01667, start=0.1)
       momentum: 0.9
+      nesterov: true
       weight_decay: 1.0e-4

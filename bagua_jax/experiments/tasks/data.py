@@ -12,7 +12,7 @@ import jax
 import numpy as np
 
 from bagua_jax import sampling
-from bagua_jax.experiments.config import dirichlet_alpha
+from bagua_jax.experiments.config import _sharding
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.sampling import BalancedSampler
 
@@ -89,7 +89,9 @@ def shard(labels: np.ndarray, workers: int, sharding: str, seed: int) -> np.ndar
             into equal parts, so that a worker sees about 1/n of the classes.
             ``"dirichlet(alpha)"`` draws label shares p ~ Dirichlet(alpha q) for each
             worker, where q are the shares in all samples, and assigns samples in these
-            proportions as long as each label has samples left.
+            proportions as long as each label has samples left. It fills one worker
+            after another, so the last ones get the leftovers. In
+            ``"dirichlet_fair(alpha)"`` all workers draw at once.
         seed: seed of the draw.
 
     Returns:
@@ -110,11 +112,45 @@ def shard(labels: np.ndarray, workers: int, sharding: str, seed: int) -> np.ndar
             "fewer workers."
         )
     order = generator(seed, "shard").permutation(len(labels))[: size * workers]
-    if sharding == "label":
-        order = order[np.argsort(labels[order], kind="stable")]
-    elif (alpha := dirichlet_alpha(sharding)) is not None:
-        return _dirichlet_shards(labels, order, workers, alpha, seed)
+    match _sharding.read(sharding):
+        case "label", _:
+            order = order[np.argsort(labels[order], kind="stable")]
+        case "dirichlet", alpha:
+            return _dirichlet_shards(labels, order, workers, alpha, seed)
+        case "dirichlet_fair", alpha:
+            owners = _fair_owners(labels[order], workers, alpha, seed)
+            order = order[np.argsort(owners, kind="stable")]
     return order.reshape(workers, size)
+
+
+def _fair_owners(
+    labels: np.ndarray, workers: int, alpha: float, seed: int
+) -> np.ndarray:
+    """Return the worker of each sample, such that no worker's place matters.
+
+    All workers ask for the samples that they lack, by their shares. A label that cannot
+    serve all requests serves a random subset, and the others are made again.
+    """
+    rng = generator(seed, "dirichlet")
+    left = np.unique(labels, return_counts=True)[1]
+    concentration = np.tile(alpha * left / left.sum(), (workers, 1))
+    # Logarithms of gamma draws, which themselves would underflow for a small alpha.
+    log_shares = np.log(rng.gamma(concentration + 1))
+    log_shares -= rng.exponential(1 / concentration)
+    taken = np.zeros(concentration.shape, int)
+    while left.any():
+        available = np.where(left > 0, log_shares, -np.inf)
+        shares = np.exp(available - available.max(1, keepdims=True))
+        missing = len(labels) // workers - taken.sum(1)
+        asked = rng.multinomial(missing, shares / shares.sum(1, keepdims=True))
+        for kind in np.flatnonzero(asked.sum(0) > left):
+            asked[:, kind] = rng.multivariate_hypergeometric(asked[:, kind], left[kind])
+        taken += asked
+        left -= asked.sum(0)
+    owners = np.empty(len(labels), int)
+    by_label = [np.repeat(np.arange(workers), counts) for counts in taken.T]
+    owners[np.argsort(labels, kind="stable")] = np.concatenate(by_label)
+    return owners
 
 
 def _dirichlet_shards(

@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from bagua_jax._internal.jaxprs import sizes
+from bagua_jax._internal.jaxprs.samples import dependence
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.tasks.base import Task
 from bagua_jax.training._per_worker import convolutions
@@ -20,7 +21,8 @@ _MAX_BYTES = 64 * 2**20  # of one array; a layer of ResNet-18 for 256 CIFAR imag
 class Chunked:
     """A task's ``evaluate``, of which only the part that is per sample is split.
 
-    The test set is one chunk if the model then computes no array above 64 MiB.
+    The test set is one chunk if the model then computes no array above 64 MiB, or if
+    a sample's result may depend on the other samples.
 
     Attributes:
         per_sample: ``(params, samples, *state) -> results``, a tree of arrays with an
@@ -28,11 +30,14 @@ class Chunked:
         summarize: ``(results, test) -> metrics``; it gets the results of all samples,
             so a metric need not be a mean.
         samples: upper limit on the size of a chunk, if the test set is split.
+        is_independent: whether ``per_sample`` is known to treat each sample alone.
+            Otherwise its program must show that.
     """
 
     per_sample: Callable[..., Any]
     summarize: Callable[[Any, Any], dict[str, jax.Array]]
     samples: int | None = None
+    is_independent: bool = False
 
     def __call__(self, params: Any, test: Any, *args: Any, **kwargs: Any) -> Any:
         """Return the metrics; further arguments are passed to ``per_sample``."""
@@ -45,6 +50,13 @@ class Chunked:
         if fit >= count:
             return self.summarize(compute(test), test)
         size = min(fit, self.samples or fit)
+        if not self.is_independent and (reason := dependence(compute, test, size)):
+            warn(
+                f"task: all {count:,} test samples pass through the model at once, "
+                f"because chunks could change its outputs: {reason}. If the memory is "
+                "too small for that, use fewer test samples or your own `evaluate`."
+            )
+            return self.summarize(compute(test), test)
         return self.summarize(_in_chunks(compute, test, count, size), test)
 
 

@@ -99,7 +99,9 @@ def images(
         f"{'x'.join(map(str, shape))}, {classes} classes",
         loss=loss,
         data=lambda seed, workers: Data(train._asdict(), train.y, test._asdict()),
-        evaluate=dataclasses.replace(on_floats.evaluate, per_sample=per_sample),
+        evaluate=dataclasses.replace(
+            on_floats.evaluate, per_sample=per_sample, is_independent=model in MODELS
+        ),
     )
 
 

@@ -54,7 +54,8 @@ def from_model(
     NNX and Equinox modules are switched between these modes by their library. Any model
     also gets its arguments ``train``, ``training``, ``is_train``, ``is_training``,
     ``deterministic``, ``use_running_average`` and ``inference``; a linen module may
-    have them as fields. A large test set passes through the model in chunks.
+    have them as fields. A large test set passes through the model in chunks, if the
+    model's program shows that it treats each sample alone.
 
     Args:
         model: a linen module; or a function ``key -> module`` for NNX and Equinox, such

@@ -280,6 +280,7 @@ def verses() -> Task:
     evaluate = _chunks.Chunked(
         functools.partial(token_losses, longest),
         lambda losses, test: _metrics(mean(losses, test)),
+        is_independent=True,
     )
     return Task("King James Bible, verses", init, loss, data, evaluate, weight)
 
@@ -357,6 +358,8 @@ def _next_token_task(
         return Data({"text": train}, labels, {"text": test})
 
     evaluate = _chunks.Chunked(
-        token_losses, lambda losses, _: _metrics(losses.mean(), corpus.bytes_per_token)
+        token_losses,
+        lambda losses, _: _metrics(losses.mean(), corpus.bytes_per_token),
+        is_independent=True,
     )
     return Task(title, init, loss, data, evaluate)

@@ -10,8 +10,9 @@ from jax.typing import ArrayLike
 
 from bagua_jax import branches
 from bagua_jax._internal import checks
-from bagua_jax._internal.extra_args import wrapped
+from bagua_jax._internal.extra_args import GradientFn, wrapped
 from bagua_jax._internal.replication import AxisName
+from bagua_jax._internal.warning import warn
 from bagua_jax.training import guards
 
 __all__ = ["LossScaleState", "dynamic_loss_scale", "scale_gradient"]
@@ -69,6 +70,7 @@ def dynamic_loss_scale(
     initial: float = 2.0**15,
     growth_interval: int = 2000,
     max_consecutive: int | None = None,
+    scaled_gradient_fn: bool | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Divide gradients by a scale that adapts, and skip steps that overflow.
 
@@ -93,6 +95,10 @@ def dynamic_loss_scale(
         growth_interval: N, number of finite steps in a row before the scale doubles.
         max_consecutive: as in :func:`bagua_jax.skip_not_finite`. The first steps may be
             skipped, one for each time that the initial scale is halved.
+        scaled_gradient_fn: whether the ``gradient_fn`` and ``full_gradient_fn`` that
+            you pass to ``update`` return gradients of the scaled loss, which are then
+            divided. If it is not set and ``tx`` calls one, a warning asks for it, and
+            ``gradient_fn(params)`` is computed and compared with g.
 
     Returns:
         The transform, with a :class:`LossScaleState`. ``tx`` gets gradients in float32
@@ -153,23 +159,62 @@ def dynamic_loss_scale(
             dtype = jnp.promote_types(g.dtype, jnp.float32)
             return g.astype(dtype) * (1 / state.scale).astype(dtype)
 
-        extra_args = wrapped(  # they are of the scaled loss, as the gradients are
-            extra_args, lambda fn: lambda x: jax.tree.map(unscale, fn(x))
-        )
-        updates, inner_state = guarded.update(
-            jax.tree.map(unscale, updates), state.inner_state, params, **extra_args
+        def unscaled(gradient_fn: GradientFn) -> GradientFn:
+            def call(x):
+                is_scaled = scaled_gradient_fn
+                if is_scaled is None:
+                    is_scaled = _is_scaled(
+                        extra_args.get("gradient_fn"), params, updates, state.scale
+                    )
+                return jax.tree.map(
+                    lambda g: jnp.where(is_scaled, unscale(g), g), gradient_fn(x)
+                )
+
+            return call
+
+        new_updates, inner_state = guarded.update(
+            jax.tree.map(unscale, updates),
+            state.inner_state,
+            params,
+            **wrapped(extra_args, unscaled),
         )
         finite = cast(guards.SkipNotFiniteState, inner_state).last_finite
         good_steps = jnp.where(finite, branches.increment(state.good_steps), 0)
         grows = good_steps >= growth_interval
         change = jnp.where(finite, jnp.where(grows, 2.0, 1.0), 0.5)
-        return updates, LossScaleState(
+        return new_updates, LossScaleState(
             scale=jnp.clip(state.scale * change, 1 / _MAX_SCALE, _MAX_SCALE),
             good_steps=jnp.where(grows, 0, good_steps),
             inner_state=inner_state,
         )
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+
+
+def _is_scaled(
+    gradient_fn: GradientFn | None,
+    params: optax.Params | None,
+    grads: optax.Updates,
+    scale: jax.Array,
+) -> jax.Array | bool:
+    """Return whether ``gradient_fn(params)`` is ``grads``, and not ``grads / scale``.
+
+    Programs for version 0.6.0 pass the second kind, and those for 0.7.0 the first.
+    """
+    warn(
+        "dynamic_loss_scale: pass scaled_gradient_fn=True if gradient_fn returns "
+        "gradients of the scaled loss, and False if it divides them by the scale. "
+        "Until then one more gradient is computed to tell; where that is zero, or "
+        "there are no params, gradient_fn counts as scaled."
+    )
+    if gradient_fn is None or params is None:
+        return True
+
+    def log_size(tree):
+        return jnp.log(optax.tree.norm(optax.tree.cast(tree, jnp.float32), ord=1))
+
+    shortfall = log_size(grads) - log_size(gradient_fn(params))
+    return ~(jnp.abs(shortfall - jnp.log(scale)) < jnp.abs(shortfall))
 
 
 def _is_power_of_two(value: Any) -> bool:

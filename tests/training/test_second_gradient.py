@@ -34,14 +34,14 @@ def on_weights():
     return weights.transform("method", lambda x: (), step, AXIS)
 
 
-def updates(tx, scale=1.0):
+def updates(tx, scale=1.0, divisor=1.0):
     """Take a step in which the batch gradient is 3x and the full gradient is 5x."""
 
     def times(factor):
         return lambda x: worker_local({k: scale * factor * x[k] for k in X}, AXIS)
 
     def step(x):
-        extra = extra_args(times(3), times(5))
+        extra = extra_args(times(3 / divisor), times(5 / divisor))
         return tx.update(times(3)(x), tx.init(x), x, **extra)[0]
 
     return Workers.simulate(2).spmd(step, in_specs=P())(X)
@@ -59,7 +59,9 @@ WRAPPERS = {
     ),
     "accumulate": lambda tx: bagua_jax.accumulate(tx, 1),
     "skip_not_finite": lambda tx: bagua_jax.skip_not_finite(tx, AXIS),
-    "loss_scale": lambda tx: bagua_jax.dynamic_loss_scale(tx, AXIS, initial=8.0),
+    "loss_scale": lambda tx: bagua_jax.dynamic_loss_scale(
+        tx, AXIS, initial=8.0, scaled_gradient_fn=True
+    ),
 }
 
 
@@ -68,6 +70,18 @@ def test_a_wrapper_hands_on_both_functions(name):
     found = updates(WRAPPERS[name](method()), 8.0 if name == "loss_scale" else 1.0)
     for key, x in X.items():
         np.testing.assert_array_equal(found[key][1], 13 * x)
+
+
+@pytest.mark.parametrize("scale", [0.5, 2.0**15])
+@pytest.mark.parametrize("is_scaled", [False, True])
+def test_a_second_gradient_is_divided_by_the_loss_scale_once(scale, is_scaled):
+    def update(**options):
+        tx = bagua_jax.dynamic_loss_scale(method(), AXIS, initial=scale, **options)
+        return updates(tx, scale, 1.0 if is_scaled else scale)["b"]
+
+    np.testing.assert_array_equal(update(scaled_gradient_fn=is_scaled), 13)
+    with pytest.warns(UserWarning, match="pass scaled_gradient_fn"):
+        np.testing.assert_array_equal(update(), 13)
 
 
 def test_a_step_on_weights_gets_both_functions():

@@ -106,7 +106,7 @@ def libsvm(
         if not nonconvex:
             known["optimum"] = optimum().astype(dtype)
         for x, (_, y) in zip(test_rows, held_out, strict=True):
-            known["test"] = x.samples(np.arange(len(y)), dtype), y.astype(dtype)
+            known["test"] = x.features(dtype), y.astype(dtype)
         return Data(train, _classes(labels)[chosen], known)
 
     def data(seed, workers):
@@ -123,9 +123,9 @@ def libsvm(
             excess = kind.excess(rows.times(train, best), rows.times(train, x - best))
             penalty = ridge / 2 * jnp.sum((x - best) ** 2)
             found["gap"] = jnp.mean(train["weights"] * excess) + penalty
-        for other in test_rows:
-            samples, y = known["test"]
-            found |= kind.test_metrics(other.times(samples, x), y)
+        if test_rows:
+            features, y = known["test"]
+            found |= kind.test_metrics(_libsvm_rows.product(features, x), y)
         return dict(sorted(found.items()))
 
     def smoothness_of(matrix):

@@ -26,6 +26,24 @@ def stored(matrix: Any) -> "Dense | Padded":
     return Padded(matrix, width)
 
 
+def product(features: Any, x: jax.Array) -> jax.Array:
+    """Multiply the result of ``features()``, a matrix, or dense samples by x."""
+    return (features["rows"] if type(features) is dict else features) @ x
+
+
+class _Matrix(np.ndarray):
+    """A matrix that programs for version 0.7.0 can read as ``["rows"]``."""
+
+    def __getitem__(self, key: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
+        is_rows = isinstance(key, str) and key == "rows"
+        return np.asarray(self)[... if is_rows else key]
+
+    def __array_wrap__(
+        self, array: Any, context: Any = None, return_scalar: bool = False
+    ) -> Any:
+        return np.asarray(array)[()]
+
+
 class Dense:
     """Samples ``{"rows": [N, d]}``."""
 
@@ -36,6 +54,10 @@ class Dense:
     def samples(self, chosen: Any, dtype: Any) -> dict[str, np.ndarray]:
         """Return some rows as samples."""
         return {"rows": self.matrix[chosen].astype(dtype).toarray()}
+
+    def features(self, dtype: Any) -> np.ndarray:
+        """Return all rows as a matrix."""
+        return self.matrix.astype(dtype).toarray().view(_Matrix)
 
     def times(self, batch: Any, x: jax.Array) -> jax.Array:
         """Multiply the rows of a batch by x."""
@@ -66,6 +88,10 @@ class Padded:
         columns[at], values[at] = part.indices[fits], part.data[fits]
         index = chosen.astype(np.int32)
         return _Samples(self, columns=columns, values=values, index=index)
+
+    def features(self, dtype: Any) -> dict[str, np.ndarray]:
+        """Return all rows as samples that have a matrix's ``shape`` and ``@``."""
+        return self.samples(np.arange(self.matrix.shape[0]), dtype)
 
     def times(self, batch: Any, x: jax.Array) -> jax.Array:
         """Multiply the rows of a batch by x."""
@@ -102,6 +128,16 @@ class _Samples(dict[str, Any]):
         if isinstance(index, jax.Array):
             return jnp.asarray(matrix.toarray())[index]
         return matrix[np.ravel(index)].toarray().reshape(*np.shape(index), -1)
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        return (*self["index"].shape, self._source.matrix.shape[1])
+
+    def __matmul__(self, x: jax.Array) -> jax.Array:
+        return self._source.times(self, x)
+
+    def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray:
+        return np.asarray(self["rows"], dtype)
 
     def tree_flatten_with_keys(self) -> tuple[list[tuple[Any, Any]], Any]:
         names = tuple(sorted(self))

@@ -4,6 +4,7 @@ Other documents are rejected quickly: those with dates, tags of other types, rep
 keys, deep nesting, or aliases that expand to too many values.
 """
 
+import functools
 import json
 import re
 from collections.abc import Iterator, Mapping
@@ -33,9 +34,24 @@ _MAX_DEPTH = 20
 _ALLOWED_TAGS = {"str", "int", "float", "bool", "null", "seq", "map", "merge"}
 _TAG_PREFIX = "tag:yaml.org,2002:"
 
+_PARENTHESES = functools.reduce(  # balanced, and up to five deep
+    lambda inner, _: rf"\((?:[^()#]++|{inner})*+\)", range(4), r"\([^()#]*+\)"
+)
+_WHOLE_CALL = re.compile(rf"[\w.:]++{_PARENTHESES}(?=\s*[,\]}}]|\s+#)")
+
 
 class _Loader(yaml.SafeLoader):
     """Reads 1e3 as a number, 010 and 1:30 as text, and None as null."""
+
+    def scan_plain(self) -> yaml.ScalarToken:
+        """Inside ``{...}`` and ``[...]``, do not end a call at its commas."""
+        call = self.flow_level and _WHOLE_CALL.match(self.buffer, self.pointer)
+        if not call:
+            return super().scan_plain()
+        start = self.get_mark()
+        self.forward(len(call[0]))
+        text = re.sub(r"\s*\n\s*", " ", call[0])
+        return yaml.ScalarToken(text, True, start, self.get_mark())
 
 
 read_plainly(_Loader)
@@ -63,7 +79,7 @@ def read_yaml(text: str, source: str = "config") -> Any:
     """Read YAML in which 1e-3 is a number, None is null and a repeated key an error.
 
     Integers with leading zeros, such as 010, are read as strings, and so are times such
-    as 1:30.
+    as 1:30. A call such as ``f(1, b=[2, 3])`` needs no quotes inside braces.
 
     Args:
         text: one document.

@@ -12,6 +12,7 @@ import numpy as np
 import optax
 
 from bagua_jax import stacking
+from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config import OptimizerConfig, Rate, names
 from bagua_jax.experiments.config.messages import ConfigError, quote, unknown
 
@@ -290,12 +291,58 @@ def _galore_axes(params: optax.Params, layers: stacking.Names | None = None) -> 
     return jax.tree.map(lambda x, n: axes[x.ndim] if n == 2 else None, params, counts)
 
 
+def _kernel_axes(
+    params: optax.Params, optimizer: str, layers: stacking.Names | None
+) -> Any:
+    """Select flax's kernels [..., inputs, outputs], as matrices [-1, outputs]."""
+    contrib: Any = optax.contrib
+
+    def flattened(x: jax.Array, count: int) -> Any:
+        last = x.ndim - 1
+        if optimizer == "muon":
+            return contrib.MuonDimensionNumbers(
+                tuple(range(x.ndim - count, last)), last
+            )
+        return contrib.GaLoreDimensionNumbers(tuple(range(last)), last)
+
+    counts = stacking.dimensions(params, layers)
+    return jax.tree.map(lambda x, n: flattened(x, n) if n > 2 else None, params, counts)
+
+
 _MATRIX_AXES_ARGUMENTS = {
     "muon": ("muon_weight_dimension_numbers", stacking.muon_axes),
     "galore": ("weight_dimension_numbers", _galore_axes),
 }
 """Optimizers that treat matrices specially. Each maps to the name of its argument that
 selects the matrices, and to the function that is passed for this argument."""
+
+
+def _matrix_axes(
+    optimizer: str, choice: str | None, where: str, layers: stacking.Names | None
+) -> Callable[[optax.Params], Any]:
+    """Return the function that selects the leaves which Adam does not train."""
+    argument, matrix_axes = _MATRIX_AXES_ARGUMENTS[optimizer]
+    if choice == "kernels":
+        return functools.partial(_kernel_axes, optimizer=optimizer, layers=layers)
+    if choice == "matrices":
+        return functools.partial(matrix_axes, layers=layers)
+    if choice is not None:
+        raise unknown(f"{where}.{argument}", choice, ("kernels", "matrices"), "choice")
+
+    def by_default(params: optax.Params) -> Any:
+        sizes = np.array([x.size for x in jax.tree.leaves(params)], int)
+        counts = np.array(jax.tree.leaves(stacking.dimensions(params, layers)))
+        if in_kernels := sizes[counts > 2].sum():
+            warn(
+                f"{where}: {optimizer} takes only matrices, so Adam trains the "
+                f"{in_kernels:,} of {sizes.sum():,} parameters that have more axes, "
+                f"such as convolutions. Add `{argument}: kernels` to the optimizer to "
+                f"give {optimizer} those instead, or `{argument}: matrices` to keep "
+                "this."
+            )
+        return matrix_axes(params, layers=layers)
+
+    return by_default
 
 
 def build(
@@ -338,8 +385,10 @@ def build(
         if name.endswith("mask") and isinstance(value, str):
             arguments[name] = mask(value, f"{where}.{name}", layers)
     if chosen.name in _MATRIX_AXES_ARGUMENTS:
-        argument, axes = _MATRIX_AXES_ARGUMENTS[chosen.name]
-        arguments.setdefault(argument, functools.partial(axes, layers=layers))
+        argument, _ = _MATRIX_AXES_ARGUMENTS[chosen.name]
+        choice = arguments.get(argument)
+        if argument not in arguments or isinstance(choice, str):
+            arguments[argument] = _matrix_axes(chosen.name, choice, where, layers)
     learning_rate = rate(chosen.learning_rate, steps, f"{where}.learning_rate")
     try:
         made = factory(learning_rate, **arguments)

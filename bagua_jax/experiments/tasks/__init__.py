@@ -147,7 +147,10 @@ def load(name: str) -> Task:
         raise ConfigError(
             f"task: {quote(bare)} is not a function, so it takes no arguments."
         )
-    given = names.bind(bare, names.signature(found), given, "task") if given else {}
+    if given:
+        parameters = names.signature(found)
+        given = names.bind(bare, parameters, given, "task")
+        _checks.warn_of_none(parameters, given)
     try:
         with _files_read.loading(name):
             task = found(**given) if callable(found) else found
@@ -155,7 +158,7 @@ def load(name: str) -> Task:
         raise ConfigError(f"{error}{_paths.unset(name)}") from error.__cause__
     except Exception as error:
         raise ConfigError(
-            f"task: {quote(name)} failed: {describe_exception(error)}."
+            f"task: {quote(name)} failed: {_checks.describe(error)}."
             f"{_paths.unset(name)}"
         ) from error
     if not isinstance(task, Task):
@@ -221,7 +224,7 @@ def try_out(task: Task, shards: Shards, test: Any) -> list[str]:
             return jax.eval_shape(function, *args)
         except Exception as error:
             raise RunError(
-                f"the task's {name} failed: {describe_exception(error)}."
+                f"the task's {name} failed: {_checks.describe(error)}."
                 f"{_checks.advice(error, name)}"
             ) from error
 

@@ -1,14 +1,17 @@
 """Find mistakes in a task that would train without an error, or with an obscure one."""
 
+import inspect
+import re
 import sys
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, get_args
 
 import jax
 import numpy as np
 from jax.tree_util import keystr
 
 from bagua_jax._internal import warning
-from bagua_jax.experiments.config.messages import RunError
+from bagua_jax.experiments.config.messages import RunError, describe_exception
 from bagua_jax.experiments.tasks.base import Task
 from bagua_jax.experiments.tasks.data import Data
 
@@ -28,6 +31,33 @@ def advice(error: Exception, function: str) -> str:
     if cure and function == "evaluate":
         cure = "Turn dropout and the update of statistics off in the evaluation."
     return f" {cure}" if cure else ""
+
+
+def describe(error: Exception) -> str:
+    """Describe an error in a task. JAX's cure for an unbound axis does not fit here."""
+    axis = re.search(r"unbound axis name: (\w+)", str(error))
+    if not (isinstance(error, NameError) and axis):
+        return describe_exception(error)
+    return (
+        f"it communicates over the axis {axis[1]!r}, as a synchronized BatchNorm does. "
+        "In a config only the algorithm communicates, because clients and asynchronous "
+        "workers do not take their steps together. Remove axis_name from the model, "
+        "and each worker normalizes by its own batch; or use GroupNorm, or your own "
+        "loop (docs/model_state.md)"
+    )
+
+
+def warn_of_none(
+    parameters: Mapping[str, inspect.Parameter], given: Mapping[str, object]
+) -> None:
+    """Warn if an argument that has the choice ``none`` gets Python's ``None``."""
+    for name, value in given.items():
+        options = get_args(parameters[name].annotation)
+        if value is None and any("none" in get_args(option) for option in options):
+            warning.warn(
+                f"task.{name}: None chooses the default {name}. To have no {name}, "
+                f"write {name}=none in lower case."
+            )
 
 
 def warn_of_statistics(task: Task) -> None:

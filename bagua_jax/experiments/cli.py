@@ -38,6 +38,7 @@ from bagua_jax.experiments._commands import (
     reproduce,
     run,
     sweep,
+    task_flags,
     tune,
     usage,
     what_if,
@@ -54,6 +55,7 @@ from bagua_jax.experiments.config import (
     claims,
 )
 from bagua_jax.experiments.config._experiment import LENGTHS, lengths
+from bagua_jax.experiments.config._overrides import is_schedule
 from bagua_jax.experiments.config.messages import (
     ConfigError,
     RunError,
@@ -244,6 +246,7 @@ def _parse_with_config(where: str, argv: list[str]) -> Any:
         loaded, positional = configs.load(argv[1]), argv[1]
         claims.check(map(claims.parse, loaded.claims), loaded)
         loaded = _with_length_of_flags(loaded, argv)
+        argv, task_arguments = task_flags.split(argv)
         if argv[0] in ("sweep", "tune"):
             loaded = dataclasses.replace(loaded, sweep=grid_of(loaded))
         # Keep the runs of a sweep separate from those of `bagua-jax run`.
@@ -252,6 +255,7 @@ def _parse_with_config(where: str, argv: list[str]) -> Any:
             loaded = dataclasses.replace(loaded, experiment=name)
     else:
         loaded, positional = configs.load("demo"), tyro.MISSING
+        task_arguments = {}
     if where:
         loaded = dataclasses.replace(loaded, where=where)
     command: Any = None
@@ -269,8 +273,10 @@ def _parse_with_config(where: str, argv: list[str]) -> Any:
         optimizer = configs.without_former(
             command.experiment.optimizer, loaded.optimizer, own
         )
+        _warn_of_lost_schedule(loaded.optimizer, optimizer)
+        task = task_flags.applied(command.experiment.task, task_arguments)
         experiment = dataclasses.replace(
-            command.experiment, algorithms=chosen, optimizer=optimizer
+            command.experiment, task=task, algorithms=chosen, optimizer=optimizer
         )
         _paths.require_set(experiment.output)
         if experiment.sweep and argv[0] in ("sweep", "tune"):
@@ -279,6 +285,15 @@ def _parse_with_config(where: str, argv: list[str]) -> Any:
             command, experiment=experiment, listed=loaded.algorithms
         )
     return command
+
+
+def _warn_of_lost_schedule(written: OptimizerConfig, used: OptimizerConfig) -> None:
+    if is_schedule(written.learning_rate) and not is_schedule(used.learning_rate):
+        complain(
+            "warning: --optimizer.learning-rate: a constant rate replaces the schedule "
+            f"{written.learning_rate}. To keep a schedule, write it in the flag.",
+            0,
+        )
 
 
 def _with_length_of_flags(

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments.config import ExperimentConfig, Run
+from bagua_jax.experiments.config._files import dump_to_run
 from bagua_jax.experiments.config.messages import RunError
 
 _FOLDER = "submitted"
@@ -34,7 +35,7 @@ def store(config: ExperimentConfig, runs: Sequence[Run], folder: Path) -> Path:
     Returns:
         The path of the config. ``sweep.yaml`` is a copy of the newest one.
     """
-    text, digests = configs.dump(config), _digests_of(runs)
+    text, digests = dump_to_run(config), _digests_of(runs)
     key = configs.key_of({"config": text, "digests": digests})
     path = folder / _FOLDER / f"{key}.yaml"
     path.parent.mkdir(exist_ok=True)

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from bagua_jax._internal.warning import warn
-from bagua_jax.experiments import config as configs
 from bagua_jax.experiments._commands import base
 from bagua_jax.experiments.config import (
     AlgorithmConfig,
@@ -20,6 +19,7 @@ from bagua_jax.experiments.config import (
     require_ranges,
     sweep,
 )
+from bagua_jax.experiments.config._files import dump_to_run
 from bagua_jax.experiments.config.messages import ConfigError, RunError, quote
 from bagua_jax.experiments.runs._files.folders import require_writable, write_json
 
@@ -229,7 +229,7 @@ def main(command: TuneCommand) -> int:
     head += (
         "# `overlap` is for CPUs. On GPUs, remove it.\n" * rows[0].candidate.run.overlap
     )
-    path.write_text(head + configs.dump(rows[0].candidate.config), "utf-8")
+    path.write_text(head + dump_to_run(rows[0].candidate.config), "utf-8")
     facts = {"title": title, "seconds": form, "gain_over": gains}
     write_json(folder / "tune.json", facts | {"settings": [*map(tables.facts, rows)]})
     tables.draw(tried, rows, command.target, title, folder / "tune.png")

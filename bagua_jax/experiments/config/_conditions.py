@@ -38,7 +38,8 @@ class Conditions:
     Attributes:
         experiment: Name of the experiment and of its folder.
         task: Task to train: a name from `bagua-jax list tasks`, a CSV file, or a custom
-            package.module:name.
+            package.module:name. A flag such as `--task.path FOLDER` sets one of its
+            arguments.
         text: Text for the language tasks: a file, a folder with .txt files, or a
             pattern such as books/*.txt.
         tokenizer: Tokenizer for your text: a tokenizer.json, or a name at Hugging Face

@@ -7,6 +7,9 @@ from collections.abc import Mapping
 from dataclasses import field
 from typing import Any, Literal
 
+import yaml
+from yaml.representer import Representer, SafeRepresenter
+
 from bagua_jax.experiments.config.messages import (
     UNWRITABLE,
     ConfigError,
@@ -24,6 +27,11 @@ _MAX_NAME_BYTES = 100
 
 class Default(int):
     """A default that can be told from the same number written by the user."""
+
+
+# Users save a config's fields with PyYAML, which knows numbers by their exact type.
+for _writer in (SafeRepresenter, Representer, yaml.SafeDumper, yaml.Dumper):
+    _writer.add_representer(Default, SafeRepresenter.represent_int)
 
 
 def setting(

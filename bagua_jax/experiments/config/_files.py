@@ -138,11 +138,21 @@ def dump(config: ExperimentConfig | Run) -> str:
 
     A run becomes an experiment with one algorithm, which :func:`load_run` reads.
     """
+    return write_yaml(_fields_of(config))
+
+
+def dump_to_run(config: ExperimentConfig) -> str:
+    """Write a config without the defaults that mean more if they are written."""
+    fields = _fields_of(config)
+    return write_yaml({k: v for k, v in fields.items() if not isinstance(v, Default)})
+
+
+def _fields_of(config: ExperimentConfig | Run) -> dict[str, Any]:
     raw = {}
     for f in dataclasses.fields(config):
         value = getattr(config, f.name)
         is_unset = f.metadata.get("optional") and value == f.default
-        if not is_unset and not isinstance(value, Default):
+        if not is_unset:
             raw[f.name] = value
     if config.rounds or config.epochs:
         raw.pop("steps", None)
@@ -150,4 +160,4 @@ def dump(config: ExperimentConfig | Run) -> str:
     is_default = config.optimizer == OptimizerConfig()
     raw["optimizer"] = {} if is_default else optimizer_to_dict(config.optimizer)
     raw["algorithms"] = [algorithm_to_dict(a) for a in config.algorithms]
-    return write_yaml({k: v for k, v in raw.items() if v not in ({}, (), [])})
+    return {k: v for k, v in raw.items() if v not in ({}, (), [])}

@@ -13,8 +13,9 @@ from typing import Any
 
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments import config as configs
-from bagua_jax.experiments.config import ExperimentConfig
+from bagua_jax.experiments.config import ExperimentConfig, _formulas
 from bagua_jax.experiments.config._experiment import LENGTHS
+from bagua_jax.experiments.config._files import dump_to_run
 from bagua_jax.experiments.config.messages import ConfigError, unknown
 from bagua_jax.experiments.config.strict_yaml import read_call_text
 
@@ -78,7 +79,7 @@ def expand(config: ExperimentConfig, point: Mapping[str, Any]) -> ExperimentConf
     Raises:
         ConfigError: if there is no such field, or a value is not valid.
     """
-    raw = configs.read_yaml(configs.dump(config))
+    raw = configs.read_yaml(dump_to_run(config))
     if point.keys() & {*LENGTHS}:  # it replaces a length in another unit
         raw = {k: v for k, v in raw.items() if k not in LENGTHS}
     raw.setdefault("optimizer", {"name": config.optimizer.name})
@@ -177,6 +178,8 @@ def _merged(old: Any, kind: str, keys: list[str], value: Any, path: str) -> Any:
     if not keys:
         is_part = isinstance(value, dict) and "name" not in value
         if not (is_part and old is not None and kind in _SECTIONS):
+            if kind == "learning_rate" and is_schedule(old) and not is_schedule(value):
+                _warn_of_lost_schedule(old, path)
             return dict(value) if isinstance(value, _Alternative) else value
         if isinstance(value, _Alternative) and value.unset:
             old = _by_name(kind, old)
@@ -217,6 +220,20 @@ def _merged(old: Any, kind: str, keys: list[str], value: Any, path: str) -> Any:
     inner = _merged(inner, kind if is_nested_call else below, rest, value, path)
     section = section | {place: inner}
     return _call_text(section) if isinstance(old, str) else section
+
+
+def is_schedule(rate: object) -> bool:
+    """Return whether a learning rate is neither a number nor a formula."""
+    return isinstance(rate, str | dict) and not _formulas.is_formula(rate)
+
+
+def _warn_of_lost_schedule(schedule: object, path: str) -> None:
+    arguments = _parameters("learning_rate", _by_name("learning_rate", schedule))
+    field = path.removesuffix(".learning_rate") + ".learning_rate"
+    warn(
+        f"{path}: a constant rate replaces the schedule {schedule}. To keep the "
+        f"schedule, vary {field}.{next(iter(arguments), 'ARGUMENT')} instead."
+    )
 
 
 def _kind_of(key: str, kind: str, section: Mapping[Any, Any]) -> str:

@@ -1,0 +1,64 @@
+"""Flags such as ``--task.path``, which set one argument of a config's task."""
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+
+from bagua_jax.experiments.config import names
+from bagua_jax.experiments.config.messages import ConfigError
+from bagua_jax.experiments.config.strict_yaml import read_call_text, split_at_commas
+
+_FLAG = re.compile(r"--task\.([\w-]+)(?:=(.*))?")
+_PLAIN_PATH = re.compile(r"[\w~./+$-]*[A-Za-z/][\w./+-]*")
+_PLAIN_VALUE = re.compile(r"[\w~./:+$-]+|\[.*\]|\{.*\}")
+
+
+def split(argv: Sequence[str]) -> tuple[list[str], dict[str, str]]:
+    """Return the other words, and the task's arguments as they are typed.
+
+    >>> split(["run", "a", "--task.path", "my data", "--task.norm=group", "--check"])
+    (['run', 'a', '--check'], {'path': 'my data', 'norm': 'group'})
+    """
+    others, arguments = [], {}
+    words = iter(argv)
+    for word in words:
+        if not (flag := _FLAG.fullmatch(word)):
+            others.append(word)
+            continue
+        value = next(words, "--") if flag[2] is None else flag[2]
+        if value.startswith("--"):
+            raise ConfigError(f"{word}: needs a value, as in --task.augment true.")
+        arguments[flag[1].replace("-", "_")] = value
+    return others, arguments
+
+
+def applied(task: str, arguments: Mapping[str, str]) -> str:
+    """Return a task as an edit of the config would write it, so both give one run.
+
+    >>> applied("images(path=a, model=cnn)", {"path": "b, c", "norm": "group"})
+    'images(path="b, c", model=cnn, norm=group)'
+    """
+    if not arguments:
+        return task
+    call = read_call_text(task)
+    if call is None:  # the path of a table
+        return applied("table", {"path": task, **arguments})
+    name = call.pop("name")
+    texts = split_at_commas(task.strip().partition("(")[2][:-1])
+    parts = dict(zip(call, map(str.strip, texts), strict=False))
+    positions = _parameters(name) if 0 in call else []
+    for key, value in arguments.items():
+        is_plain = (_PLAIN_PATH if key == "path" else _PLAIN_VALUE).fullmatch(value)
+        text = value if is_plain else json.dumps(value, ensure_ascii=False)
+        if key in positions and positions.index(key) in parts:
+            parts[positions.index(key)] = text
+        else:
+            parts[key] = f"{key}={text}"
+    return f"{name}({', '.join(parts.values())})"
+
+
+def _parameters(name: str) -> list[str]:
+    """Return those of a built-in task; a user's is imported after devices are made."""
+    from bagua_jax.experiments.tasks import TASKS  # imports jax
+
+    return [*names.signature(TASKS[name])] if name in TASKS else []

@@ -46,6 +46,28 @@ class Mutation(NamedTuple):
 
 _ALGORITHMS = "tests/algorithms"
 MUTATIONS = {
+    # --- tasks
+    "no batch statistics": Mutation(
+        "BatchNorm uses its running statistics in training",
+        "bagua_jax/experiments/tasks/_image_models.py",
+        "nn.BatchNorm(not train,",
+        "nn.BatchNorm(True,",
+        "tests/experiments/test_resnet.py",
+    ),
+    "no identity shortcuts": Mutation(
+        "a ResNet keeps only its projection shortcuts",
+        "bagua_jax/experiments/tasks/_image_models.py",
+        "y + (x if stride == 1",
+        "y + (0 if stride == 1",
+        "tests/experiments/test_resnet.py",
+    ),
+    "chunks for every model": Mutation(
+        "a model that normalizes by its batch is evaluated in chunks",
+        "bagua_jax/experiments/tasks/_chunks.py",
+        "is_independent: bool = False",
+        "is_independent: bool = True",
+        "tests/experiments/test_chunks.py -k normalizes",
+    ),
     # --- randomness
     "same key at every step": Mutation(
         "qadam draws the same numbers on every step",

@@ -1,9 +1,11 @@
 """The task `images`, and the optimizer and schedule that papers use with it."""
 
+import dataclasses
 import gzip
 import os
 import pickle
 import struct
+import tracemalloc
 
 import jax
 import jax.numpy as jnp
@@ -11,9 +13,9 @@ import numpy as np
 import pytest
 from flax import linen as nn
 
-from bagua_jax.experiments import config, tasks
+from bagua_jax.experiments import cli, config, tasks
 from bagua_jax.experiments.config import ConfigError, catalog, optimizers
-from bagua_jax.experiments.tasks import _image_files, _image_models, _images
+from bagua_jax.experiments.tasks import _image_files, _image_models, _images, _memory
 
 RNG = np.random.default_rng(0)
 X, Y = RNG.integers(256, size=(12, 32, 32, 3), dtype=np.uint8), np.arange(12) % 10
@@ -62,7 +64,49 @@ def npz(folder, x=X, y=Y[:, None]):
     )
 
 
+def idx_in_folders(folder):
+    idx(folder)
+    for file in [*folder.iterdir()]:
+        content = file.read_bytes()
+        file.unlink()
+        file.mkdir()
+        (file / file.name).write_bytes(content)
+
+
+def kaggle(folder):
+    idx_in_folders(folder)
+    for file in [*folder.glob("*/*")]:
+        (folder / file.name.replace("-idx", ".idx")).write_bytes(file.read_bytes())
+
+
+def qmnist(folder):
+    for split, at in (("train", slice(10)), ("test", slice(10, 12))):
+        columns = (Y[at, None] + np.arange(8)).astype(">i4")
+        for name, magic, x in (
+            ("images-idx3-ubyte", 0x803, X[at, ..., 0]),
+            ("labels-idx2-int", 0xC02, columns),
+        ):
+            content = struct.pack(f">{1 + x.ndim}I", magic, *x.shape) + x.tobytes()
+            (folder / f"qmnist-{split}-{name}.gz").write_bytes(gzip.compress(content))
+
+
+def kmnist(folder):
+    for split, at in (("train", slice(10)), ("test", slice(10, 12))):
+        np.savez(folder / f"kmnist-{split}-imgs.npz", X[at])
+        np.savez(folder / f"kmnist-{split}-labels.npz", Y[at])
+
+
+def medmnist(folder):
+    splits = {"train": slice(10), "val": slice(3), "test": slice(10, 12)}
+    kinds = {"images": X, "labels": Y[:, None]}
+    arrays = {f"{s}_{k}": x[at] for s, at in splits.items() for k, x in kinds.items()}
+    np.savez_compressed(folder / "pathmnist.npz", **arrays)
+
+
 FORMATS = {
+    "idx of qmnist": qmnist,
+    "kmnist": kmnist,
+    "medmnist": medmnist,
     "cifar10": cifar10,
     "cifar10 saved again": lambda at: cifar10(at, lambda x: pickle.dumps(x, 2)),
     "cifar100": cifar100,
@@ -89,6 +133,128 @@ def test_files_give_their_pixels_and_a_cut_one_is_named(tmp_path, name):
             with pytest.raises(ConfigError, match=f"{file.name} cannot be .*Expected"):
                 _image_files.read(folder)
         file.write_bytes(whole)
+
+
+@pytest.mark.parametrize("write", [kaggle, idx_in_folders])
+def test_kaggles_copies_are_one_data_set(tmp_path, write):
+    write(tmp_path)
+    for path in tmp_path, *tmp_path.rglob("train-images*"):
+        np.testing.assert_array_equal(_image_files.read(path)[1].x, X[10:, ..., :1])
+
+
+@pytest.mark.parametrize("count", [1, 2, 3, 4, 13])
+@pytest.mark.parametrize("axis", [1, 3])
+def test_square_images_show_their_channels(tmp_path, count, axis):
+    x = X[..., np.arange(count) % 3]
+    npz(tmp_path, np.moveaxis(x, 3, axis))
+    np.testing.assert_array_equal(_image_files.read(tmp_path)[1].x, x[10:])
+
+
+def test_doubtful_channels_are_asked_for(tmp_path):
+    npz(tmp_path, np.zeros((12, 13, 20, 30), np.uint8))
+    with pytest.raises(ConfigError, match="Add channels=first or channels=last"):
+        tasks.load(f"images(path={tmp_path})")
+    assert "20x30x13" in tasks.load(f"images(path={tmp_path}, channels=first)").title
+    assert _image_files.read(tmp_path, "last")[1].x.shape == (2, 13, 20, 30)
+
+
+@pytest.mark.parametrize("name", FORMATS)
+def test_a_file_beyond_the_memory_is_refused_with_its_size(tmp_path, monkeypatch, name):
+    FORMATS[name](tmp_path)
+    monkeypatch.setattr(_memory, "memory_bytes", lambda: 2**29)
+    with pytest.raises(ConfigError, match=r"needs \S+ GiB of memory.*has 0.5 GiB"):
+        _image_files.read(tmp_path)
+
+
+def test_floats_are_converted_without_a_copy(tmp_path):
+    x = np.tile(X, (400, 1, 1, 1))
+    npz(tmp_path, x / np.float32(255), np.tile(Y, 400))
+    tracemalloc.start()
+    test = _image_files.read(tmp_path)[1]
+    peak = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    assert peak < 1.6 * 4 * x.size
+    assert np.array_equal(test.x, x[10:])
+
+
+@pytest.mark.parametrize(
+    ("name", "source"), [("niid_bench", "apt install"), ("qg_cifar10", "toronto.edu")]
+)
+def test_a_flag_moves_a_shipped_config_and_missing_data_have_a_source(
+    lab, name, source
+):
+    folder = lab.root / "my data, (new)"
+    status, _, err = lab.main("run", name, "--check", "--task.path", str(folder))
+    assert status == 2 and f"{folder} does not exist" in err and source in err
+
+
+@pytest.mark.parametrize(
+    ("task", "right"),
+    [
+        ("images(path=a, model=cnn)", "images(path=~/b, model=cnn)"),
+        ("images(a, cnn)", "images(~/b, cnn)"),
+        ("mine:task", "mine:task(path=~/b)"),
+        ("a.csv", "table(path=~/b)"),
+    ],
+)
+def test_a_flag_sets_one_argument_of_the_task(task, right):
+    command = cli.parse(["run", "digits", "--task.path=~/b", "--task", task])
+    assert command.experiment.task == right
+
+
+def test_pythons_none_is_not_taken_for_no_norm_in_silence(tmp_path):
+    npz(tmp_path)
+    with pytest.warns(UserWarning, match="write norm=none"):
+        tasks.load(f"images(path={tmp_path}, norm=None)")
+
+
+class Synchronized(nn.Module):
+    @nn.compact
+    def __call__(self, x, train):
+        return nn.Dense(10)(nn.BatchNorm(not train, axis_name="workers")(x[:, 0, 0]))
+
+
+def test_a_synchronized_batchnorm_is_explained(tmp_path):
+    npz(tmp_path)
+    with pytest.raises(ConfigError, match=r"synchronized BatchNorm.*Remove axis_name"):
+        tasks.load(f"images(path={tmp_path}, model={__name__}:Synchronized)")
+
+
+def test_muon_names_the_kernels_that_adam_trains_and_can_take_them():
+    def step(grads, **arguments):
+        chosen = config.OptimizerConfig("muon", arguments=arguments)
+        tx = optimizers.build(chosen, 10, "optimizer", ())
+        return jax.jit(lambda g: tx.update(g, tx.init(g), g)[0])(grads)
+
+    grads = [RNG.normal(size=shape) for shape in ((3, 3, 4, 8), (8, 10))]
+    with pytest.warns(UserWarning, match="Adam trains the 288 of 368 parameters"):
+        jax.eval_shape(step, grads)
+    jax.eval_shape(lambda: step(grads, muon_weight_dimension_numbers="matrices"))
+    kernel, head = step(grads, muon_weight_dimension_numbers="kernels")
+    np.testing.assert_allclose(
+        kernel.reshape(36, 8), step(grads[0].reshape(36, 8)), atol=1e-5
+    )
+    np.testing.assert_allclose(abs(head), abs(head).mean(), rtol=1e-3)  # Adam's first
+
+
+def test_qg_cifar10_takes_the_nesterov_steps_of_its_paper():
+    fields = {"task": "digits", "epochs": None, "steps": 29_297}
+    for run in catalog.resolve(
+        dataclasses.replace(config.load("qg_cifar10"), **fields)
+    ):
+        tx = catalog.transform(run, "w")
+        update = jax.jit(jax.vmap(tx.update, axis_name="w"))
+        x = np.zeros((16, 1), np.float32)
+        state, momentum = jax.vmap(tx.init)(x), 0.0
+        for t in range(20):
+            step, state = update(np.ones_like(x), state, x)
+            gradient = 1 + 1e-4 * x
+            direction = gradient + 0.9 * (0.9 * momentum + gradient)
+            momentum = 0.9 * momentum + (
+                gradient if run.label == "dsgdm" else 0.1 * direction
+            )
+            np.testing.assert_allclose(-step, (0.1 + 0.7 * t / 488) * direction, 1e-4)
+            x = x + np.asarray(step)
 
 
 def test_a_pickle_runs_no_code(tmp_path):

@@ -2,6 +2,8 @@
 # Expected: 88.1 % in one run; Flower's replication reports 88.4 %. The data are those of Debian's package dataset-fashion-mnist.
 # Cost: 30 million samples, about an hour of CPU time on an AMD EPYC.
 # Command: bagua-jax run niid_bench
+#
+# Get the data with `apt install dataset-fashion-mnist`, or add --task.path FOLDER.
 experiment: niid_bench
 task: images(path=/usr/share/datasets/fashion-mnist, model=lenet, standardize=false)
 workers: 10

@@ -9,17 +9,28 @@ import struct
 import zipfile
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
 from bagua_jax.experiments.config.messages import ConfigError
+from bagua_jax.experiments.tasks._image_arrays import (
+    Channels,
+    Images,
+    as_images,
+    room_for,
+)
 
-_MAX_BYTES = 16 * 2**30  # of a file, unpacked
-_MAX_CLASSES = 100_000
 _IDX = re.compile(r"([^.]*)train[-_]images[-._]idx3[-_]ubyte(\.gz)?")
 _KERAS = ("x_train", "y_train", "x_test", "y_test")
-_NPZ = f"an npz file with {', '.join(_KERAS)}"
+_MEDMNIST = ("train_images", "train_labels", "test_images", "test_labels")
+_KMNIST = ("train-imgs.npz", "train-labels.npz", "test-imgs.npz", "test-labels.npz")
+_NPZ = f"an npz file with {', '.join(_KERAS)}, or one of MedMNIST"
+_SOURCES = {
+    "cifar": "CIFAR's Python version is at https://www.cs.toronto.edu/~kriz/cifar.html.",
+    "fashion": "Fashion-MNIST comes with `apt install dataset-fashion-mnist`, or from "
+    "https://github.com/zalandoresearch/fashion-mnist.",
+}
 EXPECTED = (
     "the Python version of CIFAR-10 (data_batch_1 to 5, test_batch) or CIFAR-100 "
     "(train, test); IDX files (train-images-idx3-ubyte, train-labels-idx1-ubyte and "
@@ -27,25 +38,25 @@ EXPECTED = (
 )
 
 
-class Images(NamedTuple):
-    """Images ``x`` [N, H, W, C] uint8, and their classes ``y`` [N] int32."""
-
-    x: np.ndarray
-    y: np.ndarray
-
-
-def read(path: Path) -> tuple[Images, Images]:
+def read(path: Path, channels: Channels = None) -> tuple[Images, Images]:
     """Read the training set and the test set.
 
     Args:
         path: a data set's folder, one up to two levels above it, or its first file.
+        channels: their place in an npz file's images; by default their shape decides.
 
     Raises:
         ConfigError: unless there is exactly one data set, and it is complete.
     """
     first = _first_file(path)
-    if first.suffix.lower() == ".npz":
-        train, test = _read_npz(first)
+    if first.name.endswith(_KMNIST[0]):
+        train, test = _read_npz_parts(first, channels)
+    elif first.suffix.lower() == ".npz":
+        train, test = _read_npz(first, channels)
+    elif channels:
+        raise ConfigError(
+            f"task.channels: is for npz files, and {first} is none. Leave it out."
+        )
     elif named := _IDX.fullmatch(first.name):
         train, test = (
             _read_idx_set(first, named[1], x) for x in ("train", "t10k|test")
@@ -68,15 +79,18 @@ def _first_file(path: Path) -> Path:
 
     def is_first(file: Path) -> bool:
         is_npz = file.suffix.lower() == ".npz" and not file.name.startswith(".")
+        is_npz &= not file.name.endswith(_KMNIST[1:])
         is_cifar = file.name in ("data_batch_1", "train")
         return bool(is_npz or is_cifar or _IDX.fullmatch(file.name)) and file.is_file()
 
     if is_first(path):
         return path
-    found: dict[str, Path] = {}  # torchvision keeps a file next to its gzipped copy
+    # A download may have a file twice: gzipped, or in a folder of its own.
+    found: dict[tuple[Path, str], Path] = {}
     files = (x for pattern in ("*", "*/*", "*/*/*") for x in path.glob(pattern))
     for file in sorted(filter(is_first, files)):
-        found.setdefault(str(file).removesuffix(".gz"), file)
+        named = _IDX.fullmatch(file.name)
+        found.setdefault((_folder_of(file), named[1] if named else file.name), file)
     if len(found) == 1:
         return found.popitem()[1]
     if found:
@@ -93,10 +107,21 @@ def _first_file(path: Path) -> Path:
     is_packed = path.exists() and any(
         x.endswith((".tar", ".tar.gz", ".tgz", ".zip")) for x in (path.name, *names)
     )
-    raise ConfigError(
-        f"task: {path} {fault}.{' Unpack the archive first.' * is_packed} Expected "
-        f"{EXPECTED}. Nothing is downloaded."
+    sources = [text for word, text in _SOURCES.items() if word in str(path).lower()]
+    cure = (
+        "Unpack the archive first."
+        if is_packed
+        else " ".join(sources or _SOURCES.values())
     )
+    raise ConfigError(
+        f"task: {path} {fault}. {cure} If your data are elsewhere, add --task.path "
+        f"FOLDER. Expected {EXPECTED}. Nothing is downloaded."
+    )
+
+
+def _folder_of(file: Path) -> Path:
+    """Return a data set's folder. Kaggle and 7-Zip put each file into one more."""
+    return file.parent.parent if _IDX.fullmatch(file.parent.name) else file.parent
 
 
 @contextlib.contextmanager
@@ -106,6 +131,11 @@ def _expecting(file: Path, what: str) -> Iterator[None]:
         yield
     except FileNotFoundError:
         raise ConfigError(f"task: {file} is missing. Expected {what}.") from None
+    except MemoryError as error:
+        raise ConfigError(
+            f"task: {file} does not fit into memory: {error}. Use fewer or smaller "
+            "images, or pass a mapped array to tasks.from_model."
+        ) from None
     except Exception as error:  # a damaged pickle or archive can raise any kind
         is_cut = isinstance(error, EOFError | struct.error)
         reason = "it is cut short" if is_cut else str(error).rstrip(".")
@@ -114,94 +144,90 @@ def _expecting(file: Path, what: str) -> Iterator[None]:
         ) from None
 
 
-def _require_small(size: int) -> None:
-    if size > _MAX_BYTES:
-        raise ValueError(
-            f"it has {size / 2**30:,.1f} GiB, and the limit is {_MAX_BYTES >> 30} GiB"
-        )
+# --- npz ---
 
 
-def _as_images(x: np.ndarray, y: np.ndarray) -> Images:
-    """Check arrays, and convert the usual layouts and types without loss."""
-    if x.ndim not in (3, 4) or not x.size:
-        raise ValueError(f"images must be [N, H, W] or [N, H, W, C], got {x.shape}")
-    if x.ndim == 3:
-        x = x[..., None]
-    elif x.shape[1] in (1, 3) and x.shape[3] > 4:  # channels first
-        x = np.moveaxis(x, 1, -1)
-    if x.dtype != np.uint8:
-        pixels = x * np.float32(255 if x.max() <= 1 else 1)
-        is_in_range = 0 <= pixels.min() <= pixels.max() <= 255
-        if not is_in_range or np.abs(pixels - pixels.round()).max() > 0.1:
-            raise ValueError(
-                "pixels must be whole numbers from 0 to 255, or those divided by 255; "
-                f"got {x.dtype} from {x.min():g} to {x.max():g}. For other values use "
-                "tasks.from_model"
-            )
-        x = pixels.round().astype(np.uint8)
-    if y.dtype.kind not in "biuf":
-        raise ValueError(f"labels must be numbers, got {y.dtype}")
-    if y.ndim == 2 and y.shape[1] == 1:
-        y = y[:, 0]
-    elif y.ndim == 2 and ((y != 0).sum(1) == 1).all():
-        y = y.argmax(1)
-    if y.shape != x.shape[:1]:
-        raise ValueError(f"{len(x):,} images have labels of the shape {y.shape}")
-    if not 0 <= float(y.min()) <= float(y.max()) < _MAX_CLASSES or (y % 1).any():
-        raise ValueError(
-            f"labels must be whole numbers from 0 to {_MAX_CLASSES - 1:,}, got "
-            f"{y.min():g} to {y.max():g}"
-        )
-    return Images(np.ascontiguousarray(x), y.astype(np.int32))
+def _open_npz(file: Path) -> np.lib.npyio.NpzFile:
+    with file.open("rb") as opened:
+        if not zipfile.is_zipfile(opened):
+            raise ValueError("it is cut short, or of another format")
+    return np.load(file)
 
 
-def _read_npz(file: Path) -> tuple[Images, Images]:
-    with _expecting(file, _NPZ):
-        with file.open("rb") as opened:
-            if not zipfile.is_zipfile(opened):
-                raise ValueError("it is cut short, or of another format")
-        with np.load(file) as arrays:
-            _require_small(sum(x.file_size for x in arrays.zip.infolist()))
-            names = {name.lower(): name for name in arrays.files}
-            if not names.keys() >= {*_KERAS}:
-                raise ValueError(f"its arrays are {', '.join(arrays.files[:8])}")
-            x, y, test_x, test_y = (arrays[names[name]] for name in _KERAS)
-        return _as_images(x, y), _as_images(test_x, test_y)
+def _unpacked(archive: np.lib.npyio.NpzFile, names: list[str]) -> list[np.ndarray]:
+    assert archive.zip is not None
+    with room_for(sum(archive.zip.getinfo(f"{x}.npy").file_size for x in names)):
+        return [archive[name] for name in names]
+
+
+def _read_npz(file: Path, channels: Channels) -> tuple[Images, Images]:
+    with _expecting(file, _NPZ), _open_npz(file) as archive:
+        names = {name.lower(): name for name in archive.files}
+        for keys in (_KERAS, _MEDMNIST):
+            if names.keys() >= {*keys}:
+                x, y, test_x, test_y = _unpacked(archive, [names[key] for key in keys])
+                return as_images(x, y, channels), as_images(test_x, test_y, channels)
+        raise ValueError(f"its arrays are {', '.join(archive.files[:8])}")
+
+
+def _read_npz_parts(first: Path, channels: Channels) -> tuple[Images, Images]:
+    """Read four files with one array each, as KMNIST has them."""
+
+    def array(ending: str) -> np.ndarray:
+        file = first.with_name(first.name.removesuffix(_KMNIST[0]) + ending)
+        with _expecting(file, "an npz file with one array"), _open_npz(file) as archive:
+            if len(archive.files) != 1:
+                raise ValueError(f"it has {len(archive.files)} arrays")
+            return _unpacked(archive, archive.files)[0]
+
+    x, y, test_x, test_y = map(array, _KMNIST)
+    with _expecting(first, "images, and one label for each"):
+        return as_images(x, y, channels), as_images(test_x, test_y, channels)
 
 
 # --- IDX ---
 
 
 def _read_idx_set(first: Path, prefix: str, split: str) -> Images:
-    def find(kind: str, axes: int) -> Path:
-        name = rf"{re.escape(prefix)}({split})[-_]{kind}[-._]idx{axes}[-_]ubyte(\.gz)?"
-        found = (x for x in first.parent.iterdir() if re.fullmatch(name, x.name))
-        usual = f"{prefix}{split.partition('|')[0]}-{kind}-idx{axes}-ubyte"
-        return min(filter(Path.is_file, found), default=first.with_name(usual))
+    folder = _folder_of(first)
+    files = [
+        *filter(Path.is_file, [*folder.iterdir(), *folder.glob("*idx[123]?[ui]*/*")])
+    ]
 
-    labels = find("labels", 1)
-    x, y = _read_idx(find("images", 3), 3), _read_idx(labels, 1)
+    def find(kind: str, *forms: str) -> Path:
+        endings = "|".join(forms).replace("-", "[-_]")
+        name = rf"{re.escape(prefix)}({split})[-_]{kind}[-._]({endings})(\.gz)?"
+        usual = folder / f"{prefix}{split.partition('|')[0]}-{kind}-{forms[0]}"
+        return min((x for x in files if re.fullmatch(name, x.name)), default=usual)
+
+    labels = find("labels", "idx1-ubyte", "idx2-int")
+    x = _read_idx(find("images", "idx3-ubyte"), 3)
+    if "idx2" in labels.name:  # QMNIST has the class in the first of eight columns
+        y = _read_idx(labels, 2, ">i4")[:, :1]
+    else:
+        y = _read_idx(labels, 1)
     with _expecting(labels, "one label for each image"):
         is_transposed = prefix.startswith("emnist")
-        return _as_images(x.swapaxes(1, 2) if is_transposed else x, y)
+        return as_images(x.swapaxes(1, 2) if is_transposed else x, y)
 
 
-def _read_idx(file: Path, axes: int) -> np.ndarray:
-    what = f"an IDX file of {'labels' if axes == 1 else 'images'}, gzipped or not"
+def _read_idx(file: Path, axes: int, dtype: str = "u1") -> np.ndarray:
+    expected = {"u1": 0x800, ">i4": 0xC00}[dtype] + axes
+    what = f"an IDX file of {'labels' if axes < 3 else 'images'}, gzipped or not"
     with _expecting(file, what), file.open("rb") as raw:
         # Browsers unpack files and keep their names, so the content decides.
         opened = gzip.open(raw) if raw.peek(2)[:2] == b"\x1f\x8b" else raw  # noqa: SIM115
         magic, *shape = struct.unpack(f">{1 + axes}I", opened.read(4 + 4 * axes))
-        if magic != 0x800 + axes:
-            raise ValueError(f"it begins with {magic:#010x}, not {0x800 + axes:#010x}")
-        _require_small(size := math.prod(shape))
-        content = opened.read(size + 1)
+        if magic != expected:
+            raise ValueError(f"it begins with {magic:#010x}, not {expected:#010x}")
+        with room_for(size := math.prod(shape) * np.dtype(dtype).itemsize):
+            content = opened.read(size + 1)
         if len(content) != size:
             found = f"is cut short at {len(content):,}" * (len(content) < size)
             raise ValueError(
                 f"its header states {size:,} bytes, but it {found or 'has more'}"
             )
-        return np.frombuffer(content, np.uint8).reshape(shape)
+        return np.frombuffer(content, dtype).reshape(shape)
 
 
 # --- CIFAR ---
@@ -257,8 +283,8 @@ def _read_cifar(folder: Path, *names: str) -> Images:
     what, parts = "a pickle of CIFAR, with data [N, 3072] and labels", []
     for file in (folder / name for name in names):
         with _expecting(file, what), file.open("rb") as opened:
-            _require_small(file.stat().st_size)
-            found = _Unpickler(opened, encoding="bytes").load()
+            with room_for(file.stat().st_size):
+                found = _Unpickler(opened, encoding="bytes").load()
             if not isinstance(found, dict):
                 raise ValueError("it is not a dict")
             fields = {_text(k).removeprefix("fine_"): v for k, v in found.items()}
@@ -267,5 +293,5 @@ def _read_cifar(folder: Path, *names: str) -> Images:
             x, y = _array(fields["data"]), _array(fields["labels"])
             if x.shape[1:] != (3072,):
                 raise ValueError(f"its data have the shape {x.shape}")
-            parts.append(_as_images(x.reshape(-1, 3, 32, 32), y))
+            parts.append(as_images(x.reshape(-1, 3, 32, 32), y))
     return Images(*map(np.concatenate, zip(*parts, strict=True)))

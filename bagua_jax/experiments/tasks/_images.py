@@ -24,6 +24,7 @@ def images(
     norm: Literal["batch", "group", "none"] | None = None,
     groups: int | None = None,
     standardize: bool = True,
+    channels: Literal["first", "last"] | None = None,
 ) -> Task:
     """Classify the images of CIFAR, the MNIST family or an npz file on your disk.
 
@@ -32,7 +33,8 @@ def images(
 
     Args:
         path: the folder of CIFAR-10 or CIFAR-100 (Python version) or of IDX files; or
-            an npz file with x_train, y_train, x_test and y_test.
+            an npz file with x_train, y_train, x_test and y_test, or those of KMNIST
+            or MedMNIST.
         model: lenet, cnn, resnet20 or resnet18; or the module:name of your own.
         augment: pad training images with 4 black pixels, crop them at random, and flip
             half of them horizontally.
@@ -41,6 +43,8 @@ def images(
         groups: number of groups of norm=group; by default 2.
         standardize: give each channel mean 0 and variance 1 over the training set. If
             false, pixels are from 0 to 1.
+        channels: first or last, their axis in an npz file's images. It is needed only
+            if the shape leaves a doubt.
 
     Raises:
         ConfigError: if a file is missing or damaged, or the model is unknown.
@@ -58,7 +62,7 @@ def images(
             f"groups={groups}, norm={norm}."
         )
     factory = names.find(model, MODELS, "model", "task.model")
-    train, test = _image_files.read(Path(path).expanduser())
+    train, test = _image_files.read(Path(path).expanduser(), channels)
     shape, classes = train.x.shape[1:], 1 + int(max(train.y.max(), test.y.max()))
     if classes < 2:
         raise ConfigError(
@@ -95,7 +99,7 @@ def images(
         return on_floats.evaluate.per_sample(params, samples, *args, **state)
 
     return on_floats._replace(
-        title=f"{model} on {Path(path).absolute().name}: {len(train.y):,} images of "
+        title=f"{model} on {_name_of(Path(path))}: {len(train.y):,} images of "
         f"{'x'.join(map(str, shape))}, {classes} classes",
         loss=loss,
         data=lambda seed, workers: Data(train._asdict(), train.y, test._asdict()),
@@ -103,6 +107,12 @@ def images(
             on_floats.evaluate, per_sample=per_sample, is_independent=model in MODELS
         ),
     )
+
+
+def _name_of(path: Path) -> str:
+    """Name a data set; torchvision keeps its files in NAME/raw."""
+    path = path.absolute()
+    return path.parent.name if path.name == "raw" else path.name
 
 
 def _build(factory: Any, name: str, classes: int, options: dict[str, Any]) -> Any:

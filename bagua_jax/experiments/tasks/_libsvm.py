@@ -1,8 +1,6 @@
 """Convex problems on a file of LIBSVM, as in papers on distributed optimization."""
 
-import contextlib
 import functools
-import os
 from pathlib import Path
 from typing import Any, Literal
 
@@ -17,6 +15,7 @@ from bagua_jax.experiments.tasks import (
     _libsvm_file,
     _libsvm_losses,
     _libsvm_rows,
+    _memory,
 )
 from bagua_jax.experiments.tasks.base import Task
 from bagua_jax.experiments.tasks.data import Data
@@ -159,7 +158,7 @@ def _read(path: str, test: str) -> _Parts:
         images, digits = read_images("digits")
         features = sparse.csr_matrix(images.reshape(len(digits), -1) / 16.0)
         return [(features, np.where(digits >= 5, 1.0, -1.0))]
-    memory = _memory_bytes()
+    memory = _memory.memory_bytes()
     limits = {"max_bytes": memory // 4, "max_values": memory // (12 * _COPIES)}
     try:
         return _libsvm_file.read(*filter(None, (path, test)), **limits)
@@ -194,20 +193,12 @@ def _classes(labels: np.ndarray) -> np.ndarray:
 def _require_memory(path: str, stored: list[Any]) -> None:
     count, dim = sum(x.matrix.shape[0] for x in stored), stored[0].matrix.shape[1]
     needed = _COPIES * sum(x.nbytes for x in stored) + _MODEL_COPIES * 8 * dim
-    if needed > (memory := _memory_bytes()):
+    if needed > (memory := _memory.memory_bytes()):
         raise ConfigError(
             f"task: {path} has {count:,} rows of {dim:,} features, for which a run "
             f"needs {needed / 1e9:,.1f} GB, and this machine has {memory / 1e9:,.1f} "
             "GB. Use fewer rows or features."
         )
-
-
-def _memory_bytes() -> int:
-    """Return the memory of this machine, or that of its container."""
-    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    with contextlib.suppress(OSError, ValueError):
-        return min(memory, int(Path("/sys/fs/cgroup/memory.max").read_text()))
-    return memory
 
 
 def _divisible(count: int, workers: int) -> tuple[np.ndarray, np.ndarray]:

@@ -13,11 +13,15 @@ from bagua_jax.entries import Sampling, algorithm
 from bagua_jax.experiments.tasks import Data, Task
 
 
-def task(has_state: bool = False, weighted: bool = False):
+def task(has_state: bool = False, weighted: bool = False, dropout: bool = False):
     zeros = np.zeros(plain.DIM)
 
     def loss(w, batch, state=zeros):
         found = plain.loss(w, batch, state, weighted)
+        return found if has_state else found[0]
+
+    def with_dropout(w, batch, *, key, state=zeros):
+        found = plain.loss(w, batch, state, weighted, plain.mask(key))
         return found if has_state else found[0]
 
     def evaluate(w, test, state=zeros):
@@ -26,10 +30,11 @@ def task(has_state: bool = False, weighted: bool = False):
     return Task(
         "regression",
         lambda key: jnp.ones(plain.DIM),
-        loss,
+        with_dropout if dropout else loss,
         lambda seed, workers: Data(plain.DATA, np.arange(30) % 3, ()),
         evaluate,
         weight=(lambda batch: batch["tokens"].sum()) if weighted else None,
+        takes_key=dropout,
         init_state=(lambda key: jnp.zeros(plain.DIM)) if has_state else None,
     )
 

@@ -1,8 +1,10 @@
 """The oracle of the runner: a Python loop over clients, with stock optax.
 
 It uses no code of the runner. The task is a regression whose model state, if any, is a
-running mean of its inputs.
+running mean of its inputs. Its dropout removes features.
 """
+
+from types import SimpleNamespace
 
 import jax
 import jax.numpy as jnp
@@ -22,13 +24,17 @@ DATA = {
 }
 
 
-def loss(w, batch, state, is_weighted):
-    errors = (batch["x"] @ w - state @ w - batch["y"]) ** 2
+def mask(key):
+    return jax.random.bernoulli(key, 0.75, (1, DIM))
+
+
+def loss(w, batch, state, is_weighted, kept=1):
+    errors = ((kept * batch["x"]) @ w - state @ w - batch["y"]) ** 2
     value = jnp.average(errors, weights=batch["tokens"] if is_weighted else None)
     return value, 0.7 * state + 0.3 * batch["x"].mean(0)
 
 
-_gradient = jax.jit(jax.grad(loss, has_aux=True), static_argnums=3)
+_gradient = jax.jit(jax.value_and_grad(loss, has_aux=True), static_argnums=3)
 
 
 def unequal(data, workers, seed):
@@ -61,24 +67,59 @@ def batches(c, own, client, number, steps):
     return np.reshape(order, (-1, size))[number * steps : (number + 1) * steps]
 
 
-def gradient(c, w, rows, state):
-    """Return the gradient of a step, its weight, and the new model state."""
-    total, count = 0, 0
-    for part in np.split(rows, 1 if c.batch == "full" else c.batch):
+def step_keys(c, number, steps):
+    """Return the key of each step of a round, before a client's number goes in."""
+    key = jax.random.fold_in(jax.random.key(SEED), int.from_bytes(b"loss"))
+    if c.epochs:
+        for _ in range(number):
+            key = jax.random.split(key)[1]
+        key = jax.random.split(key)[0]
+    keys = []
+    for _ in range(steps if c.epochs else (number + 1) * steps):
+        key, now = jax.random.split(key)
+        keys.append(now)
+    return keys[-steps:]
+
+
+def gradient(c, w, rows, state, key):
+    """Return the loss and gradient of a step, its weight, and the new model state."""
+    value, total, count = 0, 0, 0
+    parts = np.split(rows, 1 if c.batch == "full" else c.batch)
+    is_split = len(parts) > 1 or (c.weights and c.algorithm == "FedSGD")
+    keys = jax.random.split(key, len(parts)) if is_split else [key]
+    for part, key in zip(parts, keys, strict=True):
         batch = {k: x[part] for k, x in DATA.items()}
-        g, new = _gradient(w, batch, state, c.weights)
+        kept = mask(key) if c.dropout else 1
+        if c.dropout and c.batch == "full" and c.split != "iid":  # sample by sample
+            kept = np.vstack([*map(mask, jax.random.split(key, 12))])[: len(part)]
+        (mean, new), g = _gradient(w, batch, state, c.weights, kept)
         weight = batch["tokens"].sum() if c.weights else 1
+        value += weight * float(mean)
         total, count = total + weight * np.asarray(g), count + weight
         state = np.asarray(new) if c.state else state
-    return total / count, count, state
+    return value / count, total / count, count, state
+
+
+def links(c):
+    """Return the bytes of a round to and from the server, as means over all clients."""
+    taking, model = len(cohort(c.sampling, 0)), 8 * DIM
+    up = {"SCAFFOLD": 2 * model, "own FedNova": model + 8}.get(c.algorithm, model)
+    down = up
+    if c.algorithm == "FedAvgM top-k":  # a value and its index
+        up = 8 + 1
+        # A client of the last round needs its messages; for others the model is less.
+        recent = 1 / 3 if c.sampling == "cyclic(3)" else taking / N
+        down = recent * min(taking * up, model) + (1 - recent) * model
+    state = model * bool(c.state and (c.sampling or c.epochs))
+    return np.add([up, down], state) * taking / N
 
 
 def clipped(c, g):
-    return g * min(1, c.clip / np.linalg.norm(g)) if c.clip else g
+    return g * min(1, c.clip / np.linalg.norm(g)) if c.clip and g.any() else g
 
 
 def train(c):
-    """Return the server's weights and model state after each round: [rounds, 2 DIM]."""
+    """Return each round's weights and model state, each record's loss, and epochs."""
     parts = unequal(None, N, SEED)
     if c.split == "iid":
         parts = stream("shard").permutation(30).reshape(N, -1)
@@ -99,16 +140,24 @@ def train(c):
     def rate(count):
         return RATE * (0.75**count if c.schedule else 1)
 
-    x, found = np.ones(DIM), []
+    x, found, losses, epochs = np.ones(DIM), [], [], 0
     outer, inner = server.init(x), [client.init(x)] * N
     states, controls, errors = np.zeros((3, N, DIM))
     for number in range(ROUNDS):
         who, sent, counts = cohort(c.sampling, number), [], []
         control = np.average(controls, 0, sizes)
-        for i in who:
+        values = [[] for _ in who]
+        for slot, i in enumerate(who):
             own = batches(c, parts[i], i, number, steps)
+            keys = step_keys(c, number, len(own))
+            keys = [jax.random.fold_in(x, i if c.epochs else slot) for x in keys]
+            if c.epochs:
+                epochs += c.epochs * len(parts[i]) / 30
+            else:  # a full batch counts with its expected size
+                epochs += steps * (1 / N if c.batch == "full" else len(own[0]) / 30)
             if c.algorithm == "FedSGD":
-                g, count, states[i] = gradient(c, x, own[0], states[i])
+                value, g, count, states[i] = gradient(c, x, own[0], states[i], keys[0])
+                values[slot].append(value)
                 sent.append(g * count)
                 counts.append(count)
                 continue
@@ -117,7 +166,8 @@ def train(c):
             y, rates = x, []
             for k, rows in enumerate(own):
                 rates.append(rate(number if c.epochs else number * steps + k))
-                g, _, states[i] = gradient(c, y, rows, states[i])
+                value, g, _, states[i] = gradient(c, y, rows, states[i], keys[k])
+                values[slot].append(value)
                 update, inner[i] = client.update(clipped(c, g), inner[i])
                 pull = PROXIMAL * (x - y) * (c.algorithm == "FedProx")
                 y = y + rates[-1] * (np.asarray(update) + pull + controls[i] - control)
@@ -126,10 +176,15 @@ def train(c):
                 controls[i] += delta / sum(rates) - control
             if c.algorithm == "FedAvgM top-k":
                 errors[i] += delta
-                delta = errors[i] * (abs(errors[i]) > np.median(abs(errors[i])))
+                delta = errors[i] * (abs(errors[i]) == max(abs(errors[i])))
                 errors[i] -= delta
             sent.append(delta / len(own) if c.algorithm == "own FedNova" else delta)
             counts.append(len(own))
+        if c.epochs:
+            values = [[np.mean(each)] for each in values]
+        losses.extend(
+            np.average(values, 0, counts if c.algorithm == "FedSGD" else None)
+        )
         if c.algorithm == "FedSGD":
             sent = [clipped(c, g / np.mean(counts)) for g in sent]
         update, outer = server.update(np.average(sent, 0, sizes[who]), outer)
@@ -142,4 +197,4 @@ def train(c):
         if c.sampling or c.epochs:
             states[:] = state
         found.append(np.append(x, state))
-    return np.array(found)
+    return SimpleNamespace(models=np.array(found), losses=losses, epochs=epochs)

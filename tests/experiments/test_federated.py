@@ -72,6 +72,12 @@ def test_natural_clients_are_the_owners():
         split("natural", 8, data)
 
 
+@pytest.mark.parametrize("workers", [600, 5000])
+def test_a_cohort_has_no_client_twice(workers):
+    run = conditions(workers=workers, participation=500)
+    assert len({*cohorts.of_round(run, 0)}) == 500
+
+
 def test_a_cohort_gets_the_batches_that_it_would_get_among_all():
     run = conditions(workers=50, participation=3, batch_size=32)
     own, due = feed(run, DATA), tasks.Shards.deal(DATA, 50, "iid", 32, 0)

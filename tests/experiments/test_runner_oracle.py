@@ -12,6 +12,11 @@ import pytest
 from bagua_jax.experiments.runs._federated import roles
 from bagua_jax.experiments.runs._training import stepping
 
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:it. the .* unknown|bytes are not",  # FedNova's lax.cond
+    "ignore:.*slowmo computes some values in float32",
+)
+
 OPTIONS = {
     "algorithm": (
         *("FedAvg", "FedAvgM top-k", "FedAdam", "FedProx"),
@@ -25,6 +30,7 @@ OPTIONS = {
     "optimizer": ("sgd", "momentum", "adam"),
     "schedule": (False, True),
     "state": (False, True),
+    "dropout": (False, True),
     "weights": (False, True),
     "batch": (1, 2, "full"),  # the number of accumulated batches
     "clip": (None, 1.5),
@@ -58,6 +64,14 @@ def covering(seed):
 
 
 CONFIGS = covering(seed=0)
+# Weights by size need three options at once, so pairs would hardly test them.
+DEFAULT = {name: values[0] for name, values in OPTIONS.items()} | {
+    "sampling": 2,
+    "split": "plain_trainer:unequal",
+    "epochs": 2,
+    "state": True,
+    "dropout": True,
+}
 
 
 def test_the_configs_have_every_pair():
@@ -75,7 +89,7 @@ def written(c, plain):
         "FedAvg": {"name": "local_sgd"},
         "FedAvgM top-k": {
             "name": "diloco",
-            "compressor": "topk(0.5)",
+            "compressor": "topk(0.25)",
             "plan": "all_gather",
             "outer_optimizer": "sgd(1.0, momentum=0.5)",
         },
@@ -97,7 +111,7 @@ def written(c, plain):
         {"momentum": 0.9} if c.optimizer == "momentum" else {"name": c.optimizer}
     )
     return {
-        "task": f"own_federated:task(has_state={c.state}, weighted={c.weights})",
+        "task": f"own_federated:task({c.state}, {c.weights}, {c.dropout})",
         "workers": plain.N,
         "where": "simulate",
         "seed": plain.SEED,
@@ -118,10 +132,17 @@ def written(c, plain):
     }
 
 
-@pytest.mark.filterwarnings("ignore:it. the .* unknown|bytes are not")  # lax.cond
-@pytest.mark.filterwarnings("ignore:.*slowmo computes some values in float32")
 @pytest.mark.parametrize("options", CONFIGS, ids=lambda c: c["algorithm"])
 def test_a_config_equals_the_plain_trainer(lab, plain, monkeypatch, options):
+    compare(lab, plain, monkeypatch, options)
+
+
+@pytest.mark.parametrize("name", OPTIONS["algorithm"][:-1])
+def test_the_federated_default_equals_the_plain_trainer(lab, plain, monkeypatch, name):
+    compare(lab, plain, monkeypatch, DEFAULT | {"algorithm": name})
+
+
+def compare(lab, plain, monkeypatch, options):
     c = SimpleNamespace(**options)
     config, unit = written(c, plain), "rounds" if c.epochs else "steps"
     if c.is_large:
@@ -152,4 +173,18 @@ def test_a_config_equals_the_plain_trainer(lab, plain, monkeypatch, options):
     steps = len(lines) // plain.ROUNDS
     found = [[x[f"eval/x{i}"] for i in range(8)] for x in lines[steps - 1 :: steps]]
     with jax.enable_x64():
-        np.testing.assert_allclose(found, plain.train(c), rtol=1e-9, atol=1e-12)
+        due = plain.train(c)
+    np.testing.assert_allclose(found, due.models, rtol=1e-9, atol=1e-12)
+    np.testing.assert_allclose([x["train/loss"] for x in lines], due.losses, rtol=1e-9)
+    outputs = ["runs", "rest"] if c.resuming == "resume_from" else ["runs"]
+    summaries = [lab.summary("it", output) for output in outputs]
+    summary = summaries[-1]
+    last = due.losses[-min(10, summary["steps"]) :]
+    assert summary["train/loss_last_10"] == pytest.approx(np.mean(last))
+    assert sum(x["epochs"] for x in summaries) == pytest.approx(due.epochs)
+    sent = [summary[f"{x}link_bytes_per_worker"] for x in ("up", "down")]
+    if c.algorithm == "own FedNova":  # nothing says how often its lax.cond exchanges
+        assert sent == [None, None]
+    else:
+        assert sum(x["rounds"] for x in summaries) == pytest.approx(plain.ROUNDS)
+        np.testing.assert_allclose(sent, plain.links(c) / steps)

@@ -89,8 +89,8 @@ def measure(
         ``eval/<name>`` for each metric of the task. If workers have their own
         parameters or model states, these are metrics of the average model, and
         ``eval/<name>_worker_min``, ``_max`` and ``_mean`` are those of the workers' own
-        models. ``consensus/distance_sq`` is the mean squared distance of their own
-        parameters from the average.
+        models, where they are finite. ``consensus/distance_sq`` is the mean squared
+        distance of their own parameters from the average.
 
     Raises:
         RunError: if the task returns no metric.
@@ -121,7 +121,10 @@ def measure(
             models = (jax.tree.map(operator.itemgetter(i), own) for i in range(rows))
             each = [judged(p if stacked else params, s) for p, s in models]
         for name in each[0]:
-            values = [worker[name] for worker in each]
+            # A worker's precision is 0/0 if its model predicts no positives.
+            values = [x[name] for x in each if math.isfinite(x[name])]
+            if not values:
+                continue
             metrics[f"{name}_worker_min"] = min(values)
             metrics[f"{name}_worker_max"] = max(values)
             metrics[f"{name}_worker_mean"] = sum(values) / len(values)

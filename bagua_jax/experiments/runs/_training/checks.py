@@ -73,12 +73,18 @@ def try_out(
 
 
 def try_out_settings(
-    runs: Sequence[Run], task: Task, say: Callable[[str], None]
+    runs: Sequence[Run], task: Task, say: Callable[[str], None], *, strict: bool = False
 ) -> None:
-    """Call :func:`try_out` for the first run, and for each setting with clients."""
+    """Call :func:`try_out` for the first run, and for each setting with clients.
+
+    Raises:
+        ConfigError: if no setting is possible, or with ``strict`` if one is not.
+            Otherwise an impossible setting fails when its runs begin.
+    """
     say, settings = functools.cache(say), {}
     for run in [*runs[:1], *filter(_has_clients, runs)]:
         settings.setdefault(batched.kind(run), run)
+    refusals = []
     for run in settings.values():
         with float64.if_asked(run):
             data = tasks.data_of(task, run.seed, run.workers)
@@ -87,7 +93,12 @@ def try_out_settings(
                 size = min(int(run.batch_size), len(data.labels))
                 alone = {"workers": 1, "per_node": 1, "placement": "", "accumulate": 1}
                 run = dataclasses.replace(run, batch_size=size, sharding="iid", **alone)
-            try_out([run], task, data, say)
+            try:
+                try_out([run], task, data, say)
+            except ConfigError as error:
+                refusals.append(error)
+    if refusals and (strict or len(refusals) == len({*map(batched.kind, runs)})):
+        raise refusals[0]
 
 
 def without_training(runs: Sequence[Run], say: Callable[[str], None]) -> None:
@@ -103,7 +114,7 @@ def without_training(runs: Sequence[Run], say: Callable[[str], None]) -> None:
         # This may be the login node of a cluster, without the data.
         warning.warn(f"the clients are not checked: {error}")
     else:
-        try_out_settings(chosen, task, say)
+        try_out_settings(chosen, task, say, strict=True)
 
 
 def _has_clients(run: Run) -> bool:

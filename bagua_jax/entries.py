@@ -1,5 +1,6 @@
 """The registry of algorithms: the decorator ``@algorithm(...)`` adds a function."""
 
+import dataclasses
 import sys
 from collections.abc import Callable, Mapping
 from typing import Any, Literal, NamedTuple, TypeVar, cast, get_args
@@ -67,10 +68,9 @@ class Late(NamedTuple):
 class Sampling(NamedTuple):
     """What an algorithm's state means if only some workers take part in a round.
 
-    A round has ``local_steps`` steps, or one. The algorithm runs on the round's workers
-    alone, and must leave their models equal. Each worker keeps the worker-local fields
-    of the state until its next round, except for those that are named here.
-    For ``local_epochs``, see docs/federated.md.
+    The algorithm runs on the round's workers alone, and must leave their models equal.
+    Each worker keeps the worker-local fields of the state until its next round, except
+    for those that are named here. See docs/federated.md.
 
     Attributes:
         server: fields that are equal on all workers, and pass from round to round.
@@ -88,6 +88,22 @@ def _by_staleness(options: Mapping[str, Any]) -> Late | None:
     if not options.get("staleness"):
         return None
     return Late(options.get("local_steps", 1), options["staleness"])
+
+
+_Options = Mapping[str, Any]
+_Supplied = Literal["learning_rate", "schedule", "matrices"]
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class _Declared:
+    """What :func:`algorithm` tells the runner; an :class:`Entry` keeps its length."""
+
+    sampling: Sampling | None = None
+    round_steps: str | Callable[[_Options], float] = "local_steps"
+    takes: tuple[_Supplied, ...] = ()
+    schedule_lengths: Callable[[_Options, int], Mapping[str, int]] | None = None
+    scaled_by_rate: tuple[str, ...] = ()
+    check: Callable[[_Options, _Options], None] | None = None
 
 
 class Example(NamedTuple):
@@ -171,7 +187,11 @@ class Entry(NamedTuple):
     @property
     def sampling(self) -> Sampling | None:
         """Its state if workers are sampled; ``None`` if it is not defined then."""
-        return getattr(self.factory, "_sampling", None)
+        return self._declared.sampling
+
+    @property
+    def _declared(self) -> _Declared:
+        return getattr(self.factory, "_declared", _Declared())
 
     @property
     def summary(self) -> str:
@@ -203,6 +223,11 @@ def algorithm(
     by_leaf: bool = False,
     sampling: Sampling | None = None,
     takes_updates: bool = False,
+    round_steps: str | Callable[[_Options], float] = "local_steps",
+    takes: tuple[_Supplied, ...] = (),
+    schedule_lengths: Callable[[_Options, int], Mapping[str, int]] | None = None,
+    scaled_by_rate: tuple[str, ...] = (),
+    check: Callable[[_Options, _Options], None] | None = None,
 ) -> Callable[[Factory], Factory]:
     """Add the decorated function to :data:`REGISTRY`.
 
@@ -218,6 +243,18 @@ def algorithm(
         by_leaf: whether the update depends on leaf boundaries; see :class:`Entry`.
         sampling: allows ``participation`` in a config; see :class:`Sampling`.
         takes_updates: whether an algorithm on gradients may also follow the optimizer.
+        round_steps: the argument that holds the steps of a round; without it a round
+            is one step. Or a function of all arguments that returns their mean number.
+        takes: arguments that a config supplies. ``"learning_rate"`` defaults to the
+            optimizer's. ``"schedule"`` is the optimizer's schedule, or ``None`` at a
+            constant rate. ``"matrices"`` is a mask of the task's matrices.
+        schedule_lengths: takes all arguments and the steps of a run. Returns, by
+            argument, how often a schedule in it advances. By default that is once in a
+            step; in ``outer_optimizer``, once in a round after ``warmup_steps``.
+        scaled_by_rate: fields of the state that are proportional to a constant learning
+            rate. ``resume_from`` converts them if the rate changes.
+        check: takes all arguments, and the optimizer's as a config writes them. It
+            warns, or raises ``ValueError``, if the two do not fit.
 
     Returns:
         A decorator, which must be above all other decorators. The transforms of the
@@ -227,7 +264,7 @@ def algorithm(
         ``bagua_jax/_internal/docstrings.py``.
 
     Raises:
-        ValueError: if there is no such placement or family.
+        ValueError: if there is no such placement, family or supplied argument.
 
     Example:
         >>> @algorithm("gradient")
@@ -238,6 +275,9 @@ def algorithm(
     """
     arguments.require_choice("algorithm", "placement", placement, get_args(Placement))
     arguments.require_choice("algorithm", "family", family, get_args(Family))
+    takes = (takes,) if isinstance(takes, str) else takes
+    for name in takes:
+        arguments.require_choice("algorithm", "takes", name, get_args(_Supplied))
 
     def late_or_none(options: Mapping[str, Any]) -> Late | None:
         found = late(options) if late else _by_staleness(options)
@@ -246,8 +286,14 @@ def algorithm(
     def register(factory: Factory) -> Factory:
         factory = cast(Factory, in_optax.fitted(factory, placement, takes_updates))
         entry = Entry(factory, placement, family, late=late_or_none, by_leaf=by_leaf)
-        if sampling is not None:  # not a field, because an entry keeps its length
-            vars(factory)["_sampling"] = sampling
+        vars(factory)["_declared"] = _Declared(
+            sampling=entry.sampling if sampling is None else sampling,
+            round_steps=round_steps,
+            takes=takes,
+            schedule_lengths=schedule_lengths,
+            scaled_by_rate=scaled_by_rate,
+            check=check,
+        )
         module, name = factory.__module__, factory.__name__
         if module.startswith("bagua_jax.algorithms."):
             docstrings.complete(factory, placement)

@@ -65,6 +65,25 @@ def given_to(
     return functools.partial(step, **given)
 
 
+def accepting(
+    tx: optax.GradientTransformation,
+) -> optax.GradientTransformationExtraArgs:
+    """Let a transform ignore the keywords that its ``update`` does not name."""
+    inner = optax.with_extra_args_support(tx)
+
+    def update(updates, state, params=None, **extra):
+        try:
+            return inner.update(updates, state, params, **extra)
+        except TypeError as error:  # a chain hides the signatures of its members
+            refused = "unexpected keyword argument {!r}".format
+            fewer = {k: v for k, v in extra.items() if refused(k) not in str(error)}
+            if len(fewer) == len(extra):
+                raise
+        return update(updates, state, params, **fewer)
+
+    return optax.GradientTransformationExtraArgs(tx.init, update)
+
+
 class _AskedError(Exception):
     """A transform has called a gradient function that it cannot have."""
 

@@ -26,7 +26,15 @@ class ACCOState(NamedTuple):
     second: optax.Updates  # mean gradient of the last half-batch
 
 
-@algorithm("optimizer", late=lambda o: Late(1, 1))
+@algorithm(
+    "optimizer",
+    late=lambda o: Late(1, 1),
+    # It commits every second step.
+    schedule_lengths=lambda o, steps: {
+        "learning_rate": steps // 2,
+        "inner_optimizer": steps // 2,
+    },
+)
 def acco(
     learning_rate: optax.ScalarOrSchedule,
     *,

@@ -45,7 +45,13 @@ class DiLoCoState(NamedTuple):
         return optax.tree.get(self.outer_state, "trace")
 
 
-@algorithm("weight", "local steps", sampling=Sampling(server=("anchor", "outer_state")))
+@algorithm(
+    "weight",
+    "local steps",
+    sampling=Sampling(server=("anchor", "outer_state")),
+    # Its outer optimizer also follows the warm-up.
+    schedule_lengths=lambda o, steps: {"outer_optimizer": steps // o["local_steps"]},
+)
 def diloco(
     compressor: Compressor | None = None,
     *,

@@ -29,7 +29,7 @@ class DionState(NamedTuple):
     others: optax.OptState  # optimizer state of all other leaves; equal on all workers
 
 
-@algorithm("optimizer", by_leaf=True)
+@algorithm("optimizer", by_leaf=True, takes=("matrices",))
 def dion(
     learning_rate: optax.ScalarOrSchedule = 0.01,
     *,

@@ -25,7 +25,7 @@ class HierarchicalAveragingState(NamedTuple):
     count: jax.Array  # [] int32, steps taken; equal on all workers
 
 
-@algorithm("weight", "local steps")
+@algorithm("weight", "local steps", round_steps=lambda o: min(o["periods"]))
 def hierarchical_averaging(
     *,
     axis_name: AxisName,

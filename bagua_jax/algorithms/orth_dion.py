@@ -15,7 +15,7 @@ from bagua_jax.primitives import AxisName
 __all__ = ["orth_dion"]
 
 
-@algorithm("optimizer", by_leaf=True)
+@algorithm("optimizer", by_leaf=True, takes=("matrices",))
 def orth_dion(
     learning_rate: optax.ScalarOrSchedule = 0.01,
     *,

@@ -1,6 +1,7 @@
 """Quasi-global momentum: momentum computed from the model's change after mixing."""
 
-from typing import NamedTuple
+from collections.abc import Mapping
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -8,6 +9,7 @@ import optax
 
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import checks, precision, restarts
+from bagua_jax._internal.warning import warn
 from bagua_jax.algorithms import rates, weights
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
@@ -25,7 +27,21 @@ class QuasiGlobalMomentumState(NamedTuple):
     direction: optax.Updates
 
 
-@algorithm("weight", "gossip")
+def _check_optimizer(options: Mapping[str, Any], optimizer: Mapping[str, Any]) -> None:
+    if options["learning_rate"] != optimizer["learning_rate"]:
+        warn(
+            f"learning_rate: is {options['learning_rate']!r}, but the optimizer's is "
+            f"{optimizer['learning_rate']!r}. The method assumes one rate: leave its "
+            "learning_rate out, and it takes the optimizer's."
+        )
+    if optimizer["momentum"]:
+        warn(
+            f"its momentum comes on top of the optimizer's {optimizer['momentum']}. "
+            "For the paper's method, give it an optimizer without momentum."
+        )
+
+
+@algorithm("weight", "gossip", takes=("learning_rate",), check=_check_optimizer)
 def quasi_global_momentum(
     learning_rate: optax.ScalarOrSchedule,
     *,

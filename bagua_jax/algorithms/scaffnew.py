@@ -31,7 +31,9 @@ class ProxSkipState(NamedTuple):
     key: jax.Array  # [] typed PRNG key of the coin; equal on all workers
 
 
-@algorithm("weight", "local steps")
+@algorithm(
+    "weight", "local steps", round_steps=lambda o: o["local_steps"] / o["probability"]
+)
 def scaffnew(
     *,
     axis_name: AxisName,

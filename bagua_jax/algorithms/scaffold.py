@@ -35,6 +35,8 @@ class ScaffoldState(NamedTuple):
     "weight",
     "local steps",
     sampling=Sampling(server=("anchor",), means={"mean_control": "control"}),
+    takes=("schedule",),
+    scaled_by_rate=("control", "mean_control"),
 )
 def scaffold(
     *,

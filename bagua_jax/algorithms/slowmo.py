@@ -1,6 +1,7 @@
 """SlowMo: local SGD with a slow momentum on the change of the averaged model."""
 
-from typing import NamedTuple
+from collections.abc import Mapping
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -25,8 +26,21 @@ class SlowMoState(NamedTuple):
     slow_velocity: optax.Updates  # v, in units of a gradient; typed varying
 
 
+def _check_rate(options: Mapping[str, Any], optimizer: Mapping[str, Any]) -> None:
+    if options["proximal"] and options["learning_rate"] != optimizer["learning_rate"]:
+        raise ValueError(
+            "learning_rate: with proximal it must be the optimizer's, "
+            f"{optimizer['learning_rate']!r}; got {options['learning_rate']!r}. Leave "
+            "it out, and it takes the optimizer's."
+        )
+
+
 @algorithm(
-    "weight", "local steps", sampling=Sampling(server=("anchor", "slow_velocity"))
+    "weight",
+    "local steps",
+    sampling=Sampling(server=("anchor", "slow_velocity")),
+    takes=("learning_rate",),
+    check=_check_rate,
 )
 @takes_old_names
 def slowmo(

@@ -73,11 +73,13 @@ def test_an_interrupted_run_continues(run, name, stop):
     assert train[:stop] == train_then[:stop]
     # The first loss depends only on the stored models, so no correction changes it.
     assert train[stop] == pytest.approx(train_then[stop], rel=1e-4)
-    for found, then, is_corrected in (
-        (train, train_then, name in OTHER_TRAINING),
-        (test, test_then, name in OTHER_EVALUATION),
-    ):
-        np.testing.assert_allclose(found, then, rtol=0.5 if is_corrected else 1e-4)
+    if name not in OTHER_TRAINING:
+        np.testing.assert_allclose(train, train_then, rtol=1e-4)
+    if name in OTHER_EVALUATION:  # only the steps before the stop have the old fault
+        run(name, "--overwrite")
+        assert test[-1] == pytest.approx(curves(name)[1][-1], rel=0.01)
+    else:
+        np.testing.assert_allclose(test, test_then, rtol=1e-4)
 
 
 @pytest.mark.parametrize("name", ["scaffold", "batch_norm"])

@@ -12,7 +12,6 @@ from bagua_jax.algorithms import REGISTRY
 from bagua_jax.experiments import config, load, tasks
 from bagua_jax.experiments._data import cohorts
 from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.config._participation import period
 from bagua_jax.experiments.runs._files import checkpoint
 from bagua_jax.experiments.runs._training import stepping
 
@@ -35,7 +34,7 @@ def trained(lab, algorithm, output="runs", **changes):
     )
     assert status == 0, complaint
     (found,) = load(lab.folder(algorithm["name"], output))
-    rounds = range(STEPS // period(found.run))
+    rounds = range(STEPS // catalog._period(found.run))
     mask = [np.isin(range(N), cohorts.of_round(found.run, k)) for k in rounds]
     return checkpoint.newest(found.folder / "checkpoints")[1], np.transpose(mask)
 

@@ -122,7 +122,7 @@ def _describe(kind: str, name: str, thing: Any) -> Entry:
         options = "".join(f", {k}: {v}" for k, v in row.options.items())
         example = f"{{name: {name}{options}}}"
         command = f"bagua-jax run quadratic --algorithms '{survey.label(row)}'"
-        if name == "quasi_global_momentum":  # a config gives it the optimizer's rate
+        if {*row.options} == {*ALGORITHMS[name]._declared.takes} != set():  # supplied
             example, command = name, f"bagua-jax run quadratic --algorithms {name}"
     return Entry(kind, name, text, arguments, facts, example, page, command)
 

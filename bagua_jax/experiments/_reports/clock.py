@@ -82,7 +82,7 @@ class Clock(NamedTuple):
         compute = self.compute.sample(rng, (run.steps, run.taking)).T
         warm = min(facts["warmup_steps"], run.steps)
         ends = np.zeros(run.steps + 1)
-        local = run.algorithm.arguments.get("local_steps", 1)
+        local = run.algorithm.arguments.get("local_steps") or 1
         for part, key, every in (
             (slice(0, warm), "warmup_collectives", 1),
             (slice(warm, run.steps), "collectives", local),

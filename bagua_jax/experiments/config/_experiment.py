@@ -14,7 +14,6 @@ from tyro.conf import Suppress
 from tyro.constructors import PrimitiveConstructorSpec
 
 from bagua_jax._internal.renamed import takes_old_names
-from bagua_jax.experiments.config import _participation
 from bagua_jax.experiments.config._conditions import Conditions
 from bagua_jax.experiments.config._fields import (
     Default,
@@ -95,8 +94,9 @@ class ExperimentConfig(Conditions):
         common = {f.name: getattr(self, f.name) for f in dataclasses.fields(Conditions)}
         algorithm = dataclasses.replace(algorithm, optimizer=None)
         common["steps"] = int(self.steps)
-        if self.rounds:
-            common["steps"] = self.rounds * algorithm.arguments.get("local_steps", 1)
+        if self.rounds:  # as configs are stored; see `_rounds.in_steps`
+            each = algorithm.arguments.get("local_steps") or 1
+            common["steps"] = self.rounds * each
         return Run(**common, algorithm=algorithm, optimizer=optimizer)
 
 
@@ -154,7 +154,7 @@ class Run(Conditions):
 
     def _in_steps(self, interval: int) -> int:
         """Convert ``eval_every`` or ``checkpoint_every``, which may count rounds."""
-        return interval * (_participation.period(self) if self.rounds else 1)
+        return interval * (self.steps // self.rounds if self.rounds else 1)
 
     @functools.cached_property
     def identity(self) -> dict[str, Any]:

@@ -40,11 +40,6 @@ def read(value: Any, workers: int) -> Participation:
     )
 
 
-def period(run: Any) -> int:
-    """Return the recorded steps of a round; with ``local_epochs`` that is one."""
-    return run.algorithm.arguments.get("local_steps", 1)
-
-
 def field_of(config: Any) -> str:
     """Name the field that makes the workers of a config a server's clients."""
     return "local_epochs" if config.local_epochs else "participation"
@@ -75,12 +70,13 @@ def require_rounds(algorithm: Any, entry: Any, known: Any, given: Any) -> None:
         )
 
 
-def require_suitable(run: Any, entry: Any) -> None:
+def require_suitable(run: Any, entry: Any, period: int) -> None:
     """Refuse a run whose workers cannot be a server's clients.
 
     Args:
         run: a run with ``participation`` or ``local_epochs``.
         entry: the entry of its algorithm.
+        period: the recorded steps of a round.
 
     Raises:
         ConfigError: with the reason.
@@ -98,7 +94,7 @@ def require_suitable(run: Any, entry: Any) -> None:
         raise ConfigError(
             f"{field}: {name} is not defined for a server's clients: {why}. {cure}"
         )
-    has_rounds = period(run) > 1 or run.local_epochs
+    has_rounds = period > 1 or run.local_epochs
     reasons = dict.fromkeys(entry.sampling.unless, "needs every worker in every round")
     if has_rounds:
         reasons["warmup_steps"] = "exchanges inside of rounds"

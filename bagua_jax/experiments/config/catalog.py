@@ -15,7 +15,7 @@ import optax
 
 from bagua_jax import aggregators, compressors, stacking, topologies
 from bagua_jax._internal import renamed
-from bagua_jax._internal.extra_args import extra_args, wrapped
+from bagua_jax._internal.extra_args import extra_args
 from bagua_jax._internal.warning import warn
 from bagua_jax.algorithms import REGISTRY as ALGORITHMS
 from bagua_jax.algorithms import Memory
@@ -30,10 +30,12 @@ from bagua_jax.experiments.config import (
     Run,
     _arguments,
     _baselines,
+    _chain,
     _formulas,
     _kinds,
     _participation,
     _paths,
+    _rounds,
     _unannotated,
     check_value,
     links,
@@ -105,16 +107,31 @@ def written_out(algorithm: AlgorithmConfig, config: ExperimentConfig) -> Run:
 
         config = dataclasses.replace(config, steps=steps_of(config), epochs=None)
     used = algorithm.optimizer or config.optimizer
-    return config.run(
+    run = config.run(
         algorithm, used if uses_optimizer(algorithm) else OptimizerConfig()
     )
+    return _rounds.in_steps(run, float(_round_steps(run) or 1)) if run.rounds else run
+
+
+def _round_steps(run: Run) -> float | jax.Array | None:
+    """Return the mean steps of a round; ``None`` if the algorithm states none."""
+    known = entry(run.algorithm.name)
+    if not _rounds.argument(known):  # whole numbers are computed already
+        run, _ = _evaluate(run)
+    return _rounds.mean_steps(known, run.algorithm.arguments)
+
+
+def _period(run: Run) -> int:
+    """Return the recorded steps of a server's round."""
+    return max(1, round(float(_round_steps(run) or 1)))
 
 
 def _warn_if_too_short(run: Run) -> None:
     """Warn if a run ends before the warm-up or the first exchange of its algorithm."""
-    warmup = run.algorithm.arguments.get("warmup_steps", 0)
-    between = run.algorithm.arguments.get("local_steps", 1)
-    for name, least in (("warmup_steps", warmup + 1), ("local_steps", between)):
+    needed = {"warmup_steps": (run.algorithm.arguments.get("warmup_steps") or 0) + 1}
+    name = _rounds.argument(entry(run.algorithm.name)) or "local_steps"
+    needed[name] = run.algorithm.arguments.get(name) or 1
+    for name, least in needed.items():
         if run.steps < least:
             shorter = max(1, run.steps // 5)
             warnings.warn(
@@ -135,12 +152,12 @@ def try_out(run: Run) -> None:
     if run.resume_from:  # its schedules and rounds also count its ancestor's steps
         run = dataclasses.replace(run, steps=max(run.steps, 2**30))
     if run._has_server:
-        _participation.require_suitable(run, entry(run.algorithm.name))
+        _participation.require_suitable(run, entry(run.algorithm.name), _period(run))
         _require_no_codec_state(run)
     transform(run, axis_name="workers")
     _trace(run, lambda x: x)
     _warn_if_too_short(run)
-    _require_one_rate(run)
+    _check_optimizer(run)
 
 
 def _needs_full_gradient(run: Run) -> bool:
@@ -233,31 +250,31 @@ def _evaluate(run: Run) -> tuple[Run, dict[str, float]]:
     return new, values
 
 
-def _require_one_rate(run: Run) -> None:
-    """Name an algorithm's rate that should be its optimizer's, and is not."""
-    if run.algorithm.name == "quasi_global_momentum":
-        own, due = learning_rate(run), _evaluate(run)[0].optimizer.learning_rate
-        if own != due:
-            warnings.warn(
-                f"algorithms.{run.label}.learning_rate: is {quote(own)}, but the "
-                f"optimizer's is {quote(due)}. The method assumes one rate: leave its "
-                "learning_rate out, and it takes the optimizer's.",
-                stacklevel=2,
-            )
-        if run.optimizer.momentum:
-            warnings.warn(
-                f"algorithms.{run.label}: its momentum comes on top of the optimizer's "
-                f"{run.optimizer.momentum}. For the paper's method, give it an "
-                "optimizer without momentum.",
-                stacklevel=2,
-            )
-    if run.algorithm.name == "slowmo" and run.algorithm.arguments.get("proximal"):
-        own, due = learning_rate(run), _evaluate(run)[0].optimizer.learning_rate
-        if own != due:
-            raise ConfigError(
-                f"algorithms.{run.label}.learning_rate: with proximal it must be the "
-                f"optimizer's, {quote(due)}; got {quote(own)}. Make the two equal."
-            )
+def _check_optimizer(run: Run) -> None:
+    """Call the algorithm's ``check``, and name the run in what it says."""
+    declared = entry(run.algorithm.name)._declared
+    run, _ = _evaluate(run)
+    options = run.algorithm.arguments
+
+    def located(message: object) -> str:
+        names_argument = str(message).partition(":")[0] in options
+        return f"algorithms.{run.label}{'.' if names_argument else ': '}{message}"
+
+    lacks_schedule = "schedule" in options and options["schedule"] is None
+    if lacks_schedule and isinstance(run.optimizer.learning_rate, str | dict):
+        warn(
+            located("schedule: is None, although the optimizer has one. To get it, ")
+            + 'write @algorithm(..., takes=("schedule",)).'
+        )
+    if declared.check is None:
+        return
+    try:
+        with warnings.catch_warnings(record=True, action="always") as doubts:
+            declared.check(options, dataclasses.asdict(run.optimizer))
+    except ValueError as error:
+        raise ConfigError(located(error)) from None
+    for doubt in doubts:
+        warn(located(doubt.message))
 
 
 def _require_no_codec_state(run: Run) -> None:
@@ -358,23 +375,14 @@ def transform(
     Raises:
         ConfigError: if a value is not valid.
     """
+    algorithm = relaxation(run, axis_name, turns, layers)
+    return _chain_of(run, layers).around(algorithm)
+
+
+def _chain_of(run: Run, layers: stacking.Names | None = None) -> _chain.Chain:
     known = entry(run.algorithm.name)
-    tx = relaxation(run, axis_name, turns, layers)
-    if known.placement == "gradient":
-        after = (
-            ()
-            if run.clip_after is None
-            else (optax.clip_by_global_norm(run.clip_after),)
-        )
-        tx = optax.chain(tx, *after, optimizer(run, layers))
-    elif run.clip_after is not None:
-        raise ConfigError(
-            f"clip_after: {run.algorithm.name} does not average gradients before an "
-            "optimizer. Use clip_before, which clips each worker's gradient."
-        )
-    elif not known.is_optimizer:
-        tx = optax.chain(optimizer(run, layers), tx)
-    return clipped(tx, run.clip_before)
+    inner = optax.identity() if known.is_optimizer else optimizer(run, layers)
+    return _chain.Chain(run, known.placement, inner)
 
 
 def clipped(
@@ -384,18 +392,7 @@ def clipped(
 
     Gradients that an algorithm computes itself are clipped, too.
     """
-    tx = optax.with_extra_args_support(tx)
-    if norm is None:
-        return tx
-
-    def clip(updates):
-        return optax.clip_by_global_norm(norm).update(updates, optax.EmptyState())[0]
-
-    def update(updates, state, params=None, **extra):
-        extra = wrapped(extra, lambda gradient: lambda x: clip(gradient(x)))
-        return tx.update(clip(updates), state, params, **extra)
-
-    return optax.GradientTransformationExtraArgs(tx.init, update)
+    return _chain.with_prepared_gradients(tx, lambda grads: _chain.clip(grads, norm))
 
 
 def relaxation(
@@ -413,6 +410,7 @@ def relaxation(
     algorithm, where = _evaluate(run)[0].algorithm, f"algorithms.{run.label}"
     arguments = {k: _paths.expand(v) for k, v in algorithm.arguments.items()}
     kinds, by_speed = _argument_kinds(run), None
+    supplied = entry(algorithm.name)._declared.takes
     is_compressed = "compressor" in (*arguments, *kinds.values())
     if written := arguments.get("compressor"):
         path = f"{where}.compressor"
@@ -450,12 +448,12 @@ def relaxation(
                 return optimizers.rate(
                     written, _updates(run, name, written, path), path
                 )
-            case "matrices" if algorithm.name in ALGORITHMS:
+            case "matrices" if name in supplied:
                 return optimizers.mask(written or "matrices", path, layers)
         return written
 
     arguments |= {name: build(name, arguments[name]) for name in kinds}
-    if algorithm.name == "scaffold":
+    if "schedule" in supplied:
         written = _evaluate(run)[0].optimizer.learning_rate
         rate = optimizers.rate(written, run.steps, "optimizer.learning_rate")
         arguments["schedule"] = rate if callable(rate) else None
@@ -474,31 +472,34 @@ def relaxation(
 
 def _updates(run: Run, argument: str, rate: Any, where: str) -> int:
     """Return how often a schedule in an algorithm's argument advances during a run."""
-    name, given = run.algorithm.name, run.algorithm.arguments
-    is_outer = argument == "outer_optimizer"
-    if not (isinstance(rate, str | dict) and (is_outer or name == "acco")):
+    if not isinstance(rate, str | dict):
+        return run.steps
+    given = run.algorithm.arguments
+    lengths = entry(run.algorithm.name)._declared.schedule_lengths
+    try:
+        updates = lengths(given, run.steps).get(argument) if lengths else None
+    except ArithmeticError:  # the factory names the argument at fault
+        return run.steps
+    if updates is None and argument != "outer_optimizer":
         return run.steps
     where += ".learning_rate" * (argument != "learning_rate")
     _, _, written, spans_run = optimizers._read_schedule(rate, where)
     if not spans_run:
         return run.steps
-    if is_outer and "local_steps" not in given:
+    if updates is None and _round_steps(run) is None:
         warn(
-            f"{where}: the schedule spans {run.steps:,} updates, because {name} has no "
-            "argument local_steps. If it updates once in a round, give its period "
-            "that name."
+            f"{where}: the schedule spans {run.steps:,} updates, because "
+            f"{run.algorithm.name} has no argument local_steps. If it updates once in "
+            "a round, name its period with @algorithm(..., round_steps=...)."
         )
         return run.steps
-    # acco commits every second step. Only DiLoCo's outer optimizer follows the warm-up.
-    idle = 0 if name == "diloco" else given.get("warmup_steps") or 0
-    period = 2 if name == "acco" else max(1, given["local_steps"] or 1)
-    updates, warmup = (
-        max(1, (run.steps - idle) // period),
-        written.get("warmup_steps", 0),
-    )
+    if updates is None:
+        updates = (run.steps - (given.get("warmup_steps") or 0)) // _period(run)
+    updates = max(1, updates)
+    warmup = written.get("warmup_steps", 0)
     if updates <= warmup < run.steps:  # not an error, because 0.6 accepted it
         warn(
-            f"{where}: the schedule advances once in {period} steps, so the run ends "
+            f"{where}: the schedule does not advance in every step, so the run ends "
             f"after {updates:,} of its {warmup:,} updates of warm-up. Use a shorter "
             f"one, such as warmup_steps={updates // 10}."
         )
@@ -536,7 +537,7 @@ def _resolve_algorithm(
     algorithm: AlgorithmConfig, config: ExperimentConfig | Run
 ) -> AlgorithmConfig:
     where = f"algorithms.{algorithm.label}"
-    entry(algorithm.name)
+    declared = entry(algorithm.name)._declared
     if algorithm.optimizer is not None and not uses_optimizer(algorithm):
         raise ConfigError(
             f"{where}.optimizer: {algorithm.name} is itself an optimizer; write "
@@ -553,7 +554,7 @@ def _resolve_algorithm(
             raise unknown(f"{where}.{name} = {quote(value)}", name, known, what)
     if config.local_epochs:
         _participation.require_rounds(algorithm, entry(algorithm.name), known, given)
-        given = {**given, "local_steps": 1}  # a round is one recorded step
+        given = {**given, declared.round_steps: 1}  # a round is one recorded step
     resolved: dict[str, Any] = {}
     computed: dict[str, float] = {}
     for name, parameter in known.items():
@@ -568,7 +569,7 @@ def _resolve_algorithm(
             resolved[name] = value
         elif name == "seed":
             resolved[name] = config.seed
-        elif (algorithm.name, name) == ("quasi_global_momentum", "learning_rate"):
+        elif name == "learning_rate" and name in declared.takes:
             resolved[name] = (algorithm.optimizer or config.optimizer).learning_rate
         elif parameter.default is inspect.Parameter.empty:
             raise ConfigError(
@@ -601,7 +602,7 @@ def parameters(name: str) -> dict[str, inspect.Parameter]:
     Args:
         name: an algorithm's name in the registry, or ``module:name``.
     """
-    supplied = (_AXIS_ARG, "schedule") if name == "scaffold" else (_AXIS_ARG,)
+    supplied = {_AXIS_ARG} | ({"schedule"} & {*entry(name)._declared.takes})
     known = names.signature(entry(name).factory)
     return {k: p for k, p in known.items() if k not in supplied}
 

@@ -16,6 +16,7 @@ from bagua_jax._internal import warning
 from bagua_jax._internal.jaxprs import seeded
 from bagua_jax.experiments._data.feed import Feed, feed
 from bagua_jax.experiments.config import Run, catalog
+from bagua_jax.experiments.config._chain import Chain
 from bagua_jax.experiments.config.messages import (
     ConfigError,
     Diverged,
@@ -58,7 +59,7 @@ class Trainer:
         worker: int,
         start: int = 0,
     ):
-        tx = catalog.clipped(catalog.optimizer(run, task.stacks()), run.clip_before)
+        tx = Chain(run, "weight", catalog.optimizer(run, task.stacks())).alone()
         compute = gradients.stateful_gradient(run, task, jax.value_and_grad)
         self._is_stateful = is_stateful = gradients.is_stateful(task)
 

@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from bagua_jax.experiments.config._participation import period
+from bagua_jax.experiments.config import catalog
 from bagua_jax.experiments.runs._federated import rounds
 from bagua_jax.experiments.runs._federated.roles import (
     Leaf,
@@ -18,6 +18,7 @@ from bagua_jax.experiments.runs._federated.roles import (
     is_key,
 )
 from bagua_jax.experiments.runs._federated.store import Store, require_room
+from bagua_jax.experiments.runs._files.migrations import Writer
 from bagua_jax.experiments.runs._training.step import model_state
 from bagua_jax.experiments.runs._training.stepping import Source
 from bagua_jax.saving import from_arrays, to_arrays
@@ -63,7 +64,7 @@ class Population:
         """Call ``steps.take`` within a round, whose cohort is loaded and stored."""
         assert self.store is not None
         who, position = self.source.cohort(step)
-        left = period(self.roles.run) - position
+        left = catalog._period(self.roles.run) - position
         if not position:
             state = self._replaced(state, self.store.get(who))
         state, reports = steps.take(state, step, min(most, left))
@@ -98,7 +99,11 @@ class Population:
         )
 
     def from_checkpoint(
-        self, arrays: Mapping[str, np.ndarray], step: int, like: RoundState
+        self,
+        arrays: Mapping[str, np.ndarray],
+        step: int,
+        like: RoundState,
+        writer: Writer,
     ) -> RoundState:
         """Restore the state and the store from the arrays of a checkpoint.
 
@@ -114,7 +119,7 @@ class Population:
 
         if self.store and ".clients['ids']" in left:
             self.store.load(lambda path: read(f".clients{path}"))
-        elif not roles.run.local_epochs and not self._is_current(left):
+        elif writer.is_before_0_7:
             self._migrate(left, step)
         found: dict[str, Any] = to_arrays(like.cohort)
         for leaf in roles.leaves:
@@ -141,13 +146,6 @@ class Population:
     def _has_all_rows(self, leaf: Leaf, x: np.ndarray) -> bool:
         has_rows = x.ndim > leaf.like.ndim + is_key(leaf.like)
         return has_rows and len(x) == self.roles.run.workers
-
-    def _is_current(self, arrays: Mapping[str, np.ndarray]) -> bool:
-        return not any(
-            self._has_all_rows(leaf, arrays[leaf.path])
-            for leaf in self.roles.leaves
-            if leaf.path in arrays and leaf.rows != self.roles.run.workers
-        )
 
     def _migrate(self, arrays: dict[str, Any], step: int) -> None:
         roles, source, n = self.roles, self.source, self.roles.run.workers

@@ -12,7 +12,7 @@ from jax.tree_util import DictKey, GetAttrKey, keystr
 from bagua_jax import Workers
 from bagua_jax._internal import remainders
 from bagua_jax.experiments.config import Run, catalog
-from bagua_jax.experiments.config._participation import field_of, period
+from bagua_jax.experiments.config._participation import field_of
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs._training.step import functions, model_state
 from bagua_jax.experiments.tasks import Task
@@ -110,7 +110,9 @@ class Roles(NamedTuple):
         """Make the state from leaves in which every worker has the server's model."""
         state = RoundState(self.structure.unflatten(leaves), None)
         return (
-            state._replace(server=self.model(state)) if period(self.run) > 1 else state
+            state._replace(server=self.model(state))
+            if catalog._period(self.run) > 1
+            else state
         )
 
     def model(self, state: RoundState) -> tuple[Any, Any]:

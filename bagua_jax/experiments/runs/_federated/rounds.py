@@ -12,7 +12,7 @@ import jax.numpy as jnp
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import Workers, branches
-from bagua_jax.experiments.config._participation import period
+from bagua_jax.experiments.config import catalog
 from bagua_jax.experiments.runs._federated.roles import Role, Roles, RoundState
 
 
@@ -72,7 +72,7 @@ def spmd(roles: Roles, workers: Workers, step: Callable[..., Any], *more: P) -> 
             else jnp.broadcast_to(x, old[i].shape)
             for i, x in enumerate(jax.tree.leaves(few))
         )
-        state, steps = RoundState(new, state.server), period(roles.run)
+        state, steps = RoundState(new, state.server), catalog._period(roles.run)
         return branches.update_every(turn.is_last, steps, end_round, state), reports
 
     return jax.jit(sampled_step)

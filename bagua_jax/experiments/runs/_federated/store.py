@@ -9,7 +9,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from bagua_jax.experiments.config._participation import period
+from bagua_jax.experiments.config import catalog
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs._federated.roles import Role, Roles, is_key
 
@@ -97,7 +97,7 @@ def _to_host(x: Any) -> np.ndarray:
 def most_clients(roles: Roles) -> int:
     """Return how many clients can have had a turn when a run ends."""
     run = roles.run
-    return min(run.workers, run.taking * -(-run.steps // period(run)))
+    return min(run.workers, run.taking * -(-run.steps // catalog._period(run)))
 
 
 def require_room(roles: Roles) -> None:

@@ -11,7 +11,7 @@ import numpy as np
 
 from bagua_jax._internal.local_steps import LocalSteps
 from bagua_jax.experiments.config import Run, catalog, names
-from bagua_jax.experiments.config._participation import field_of, period
+from bagua_jax.experiments.config._participation import field_of
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs._federated import roles
 from bagua_jax.experiments.runs._federated.unequal_steps import AXIS, update
@@ -58,7 +58,7 @@ def _after_two_rounds(run: Run) -> jax.Array:
 
         def one_round(state, _):
             state = jax.lax.fori_loop(
-                0, period(run), lambda _, x: step(x, rows)[0], state
+                0, catalog._period(run), lambda _, x: step(x, rows)[0], state
             )
             leaves, initial = jax.tree.leaves(state), jax.tree.leaves(first)
             for i in new:

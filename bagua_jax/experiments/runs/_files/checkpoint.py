@@ -159,6 +159,7 @@ def restore(
     say: Callable[[str], None],
     run: str = "",
     convert: Callable[[Any, int, Any], Any] | None = None,
+    migration: Callable[[int], Callable[[Any], Any] | None] | None = None,
 ) -> tuple[int, Any, dict[str, Mark]]:
     """Read the newest usable checkpoint, and delete newer ones.
 
@@ -174,6 +175,8 @@ def restore(
         run: the run's key.
         convert: ``(arrays, step, like) -> state``, for a state that is saved in another
             form. It raises ``ValueError`` if the arrays do not fit.
+        migration: takes the checkpoint's step. Returns ``arrays -> arrays`` if they are
+            in the units of an earlier version, else ``None``.
 
     Returns:
         Step, state and marks; ``(0, like, {})`` if there is no complete checkpoint.
@@ -188,19 +191,24 @@ def restore(
     if not step:
         return 0, like, {}
     stored, placed = folder / str(step) / _ARRAYS_FOLDER, to_arrays(like)
+    migrate = migration(step) if migration else None
+
+    def read_whole() -> dict[str, np.ndarray]:
+        arrays = _read_arrays(shard_files.read, stored)
+        return migrate(arrays) if migrate else arrays
+
     if convert:
         try:
-            return (
-                step,
-                convert(_read_arrays(shard_files.read, stored), step, like),
-                marks,
-            )
+            return step, convert(read_whole(), step, like), marks
         except ValueError as error:
             raise RunError(
                 f"the checkpoint {stored.parent} does not fit this run's state: "
                 f"{str(error).rstrip('.')}. {AGAIN}"
             ) from None
-    if difference(_read_arrays(shard_files.find, stored), placed) is None:
+    if (
+        not migrate
+        and difference(_read_arrays(shard_files.find, stored), placed) is None
+    ):
         arrays = _read_arrays(shard_files.read, stored, placed)
     else:  # an earlier version had other fields: convert them in each process's memory
         arrays = {
@@ -208,9 +216,7 @@ def restore(
                 x.shape, placed[path].sharding, np.asarray(x).__getitem__
             )
             for path, x in to_arrays(
-                _state_from_arrays(
-                    _read_arrays(shard_files.read, stored), like, stored.parent
-                )
+                _state_from_arrays(read_whole(), like, stored.parent)
             ).items()
         }
     return step, from_arrays(arrays, like), marks

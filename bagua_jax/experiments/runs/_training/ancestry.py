@@ -25,11 +25,10 @@ from jax.tree_util import keystr
 from bagua_jax import Workers, resize
 from bagua_jax._internal import warning
 from bagua_jax.experiments.config import Run, _paths, catalog, optimizers
-from bagua_jax.experiments.config._participation import period
 from bagua_jax.experiments.config.messages import AGAIN, ConfigError, RunError
 from bagua_jax.experiments.runs._federated.population import Population
 from bagua_jax.experiments.runs._federated.roles import of_cohort
-from bagua_jax.experiments.runs._files import checkpoint, folders, integrity
+from bagua_jax.experiments.runs._files import checkpoint, folders, integrity, migrations
 from bagua_jax.experiments.runs._training import float64
 from bagua_jax.experiments.runs._training.program import (
     TrainState,
@@ -56,6 +55,10 @@ class Ancestor(NamedTuple):
     run: Run
     step: int
     arrays: dict[str, Any]
+
+    @property
+    def _writer(self) -> migrations.Writer:
+        return migrations.Writer.of(self.folder / "checkpoints" / str(self.step))
 
 
 class Before(NamedTuple):
@@ -214,10 +217,10 @@ def convert(
         RunError: if the state does not fit.
     """
     try:
-        if run.resume_from and run.algorithm.name == "scaffold":
-            ancestor = _with_controls_for(run, ancestor)
+        if run.resume_from:
+            ancestor = _in_units_of(run, ancestor)
         if clients and run.resume_from:
-            return clients.from_checkpoint(ancestor.arrays, 0, like)
+            return clients.from_checkpoint(ancestor.arrays, 0, like, ancestor._writer)
         if clients:
             state = jax.jit(clients.roles.arrange)(started(ancestor, run, task))
             clients.begin(state)
@@ -237,18 +240,20 @@ def convert(
     return like._make(placed)
 
 
-def _with_controls_for(run: Run, ancestor: Ancestor) -> Ancestor:
-    """Rescale SCAFFOLD's controls: updates at the constant rate, or else at rate 1."""
-    rates = map(catalog.learning_rate, (run, ancestor.run))
-    new, old = (1.0 if isinstance(x, str | dict) else x for x in rates)
-    return ancestor._replace(
-        arrays=ancestor.arrays
-        | {
-            path: np.asarray(x * (new / old))
-            for path, x in ancestor.arrays.items()
-            if "[1].control" in path or "[1].mean_control" in path
-        }
+def _in_units_of(run: Run, ancestor: Ancestor) -> Ancestor:
+    """Rescale fields that hold updates: at the constant rate, or else at rate 1."""
+    counter = _counter(ancestor.run)
+    arrays = migrations.to_current_units(
+        ancestor.arrays,
+        Before(counter).whole(ancestor.run),
+        ancestor._writer,
+        counter + ancestor.step,
     )
+    if fields := catalog.entry(run.algorithm.name)._declared.scaled_by_rate:
+        rates = map(catalog.learning_rate, (run, ancestor.run))
+        new, old = (1.0 if isinstance(x, str | dict) else x for x in rates)
+        arrays = migrations.scaled(arrays, fields, new / old)
+    return ancestor._replace(arrays=arrays)
 
 
 def _resumed(
@@ -388,7 +393,7 @@ def find(run: Run) -> Ancestor:
             ("workers", lambda x: x.workers),
             ("participation", lambda x: x.participation),
             ("local_epochs", lambda x: x.local_epochs),
-            ("local_steps", period),
+            ("local_steps", catalog._period),
             ("weighting", lambda x: x.local_epochs and (x.weighting or "size")),
             (
                 "client_optimizer",

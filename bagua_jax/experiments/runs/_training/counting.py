@@ -17,8 +17,7 @@ from bagua_jax import (
     worker_local,
 )
 from bagua_jax._internal import warning
-from bagua_jax.experiments.config import Run
-from bagua_jax.experiments.config._participation import period
+from bagua_jax.experiments.config import Run, catalog
 from bagua_jax.experiments.config.messages import describe_exception
 from bagua_jax.experiments.runs._federated.roles import of_cohort
 from bagua_jax.experiments.runs._training.compiling import compile_once
@@ -88,7 +87,7 @@ def _lower(run: Run, task: Task, initial: Any, workers: Workers) -> jax.stages.L
         return (
             state,
             report,
-            sent and branches.update_every(is_last, period(run), mean, sent),
+            sent and branches.update_every(is_last, catalog._period(run), mean, sent),
         )
 
     in_specs = workers.specs(init, initial), workers.spec, P()

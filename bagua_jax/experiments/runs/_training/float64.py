@@ -9,7 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from bagua_jax import Workers
-from bagua_jax._internal.extra_args import extra_args
+from bagua_jax._internal.extra_args import accepting, extra_args
 from bagua_jax._internal.jaxprs import casts
 from bagua_jax.experiments.config import Conditions, Run, catalog
 from bagua_jax.experiments.tasks import Task
@@ -79,7 +79,7 @@ def narrow_parts(run: Run, task: Task, batch: Any) -> list[str]:
     if catalog.uses_optimizer(run.algorithm):
         parts[run.optimizer.name] = catalog.optimizer(run, layers)
     for part, tx in parts.items():
-        found[part] = {x for pair in one_step(catalog.clipped(tx, None)) for x in pair}
+        found[part] = {x for pair in one_step(accepting(tx)) for x in pair}
     return [
         f"compute is float64, but {part} computes some values in "
         f"{' and '.join(sorted(narrow))}."

@@ -18,7 +18,7 @@ from bagua_jax.experiments.config.messages import (
     RunError,
 )
 from bagua_jax.experiments.runs._federated.population import Population
-from bagua_jax.experiments.runs._files import checkpoint
+from bagua_jax.experiments.runs._files import checkpoint, migrations
 from bagua_jax.experiments.runs._files.folders import (
     METRICS,
     TIMING,
@@ -91,7 +91,8 @@ class Member:
             trouble=self.folder.differ_from,
             say=self.folder.say,
             run=self.run.key,
-            convert=clients and clients.from_checkpoint,
+            convert=clients and self._with_clients,
+            migration=self._migration,
         )
         if copies := recovery.current():
             found = copies.restore(self.folder, start, state, self._marks)
@@ -106,6 +107,21 @@ class Member:
             )
         self._ancestor = None  # frees its arrays
         return start, state
+
+    def _writer(self, step: int) -> migrations.Writer:
+        return migrations.Writer.of(self._checkpoint_folder / str(step))
+
+    def _with_clients(self, arrays: migrations.Arrays, step: int, like: Any) -> Any:
+        assert self.population is not None
+        return self.population.from_checkpoint(arrays, step, like, self._writer(step))
+
+    def _migration(self, step: int) -> Callable[..., migrations.Arrays] | None:
+        run = self.before.whole(self.run)
+        writer = self._writer(step)
+        if not migrations.has_old_units(run, writer):
+            return None
+        count = self.before.steps + step
+        return lambda arrays: migrations.to_current_units(arrays, run, writer, count)
 
     def open(self, files: contextlib.ExitStack) -> None:
         """Open the metrics and timing files, to append from the checkpoint's step."""

@@ -80,8 +80,7 @@ def functions(
         )
     tx = catalog.transform(run, axis_name, layers=task.stacks())
     if not exchanges:
-        alone = optax.chain(catalog.optimizer(run, task.stacks()), optax.identity())
-        tx = catalog.clipped(alone, run.clip_before)
+        tx = catalog._chain_of(run, task.stacks()).around(optax.identity())
     skips = run.on_nan == "skip"
     if skips:
         tx = skip_not_finite(tx, axis_name)  # train() counts skipped steps
@@ -165,8 +164,9 @@ def _update_in_place(
 
 def takes_local_steps(run: Run) -> bool:
     """Return whether a run's workers take steps in which they exchange no models."""
-    entry, given = catalog.entry(run.algorithm.name), run.algorithm.arguments
-    steps = given.get("local_steps", 2 if entry.family == "local steps" else 1)
-    coin = given.get("probability")  # a sweep traces it
-    is_rare = steps > 1 or isinstance(coin, jax.Array) or coin not in (None, 1)
+    entry = catalog.entry(run.algorithm.name)
+    steps = catalog._round_steps(run)
+    if steps is None:
+        steps = 2 if entry.family == "local steps" else 1
+    is_rare = isinstance(steps, jax.Array) or steps > 1  # a sweep may trace them
     return entry.own_params and bool(is_rare or run.local_epochs)

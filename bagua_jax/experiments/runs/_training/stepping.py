@@ -13,7 +13,6 @@ import numpy as np
 from bagua_jax.experiments._data import cohorts
 from bagua_jax.experiments._data.feed import Feed, feed
 from bagua_jax.experiments.config import Run, catalog
-from bagua_jax.experiments.config._participation import period
 from bagua_jax.experiments.runs._federated.rounds import Turn
 from bagua_jax.experiments.runs._training import float64
 from bagua_jax.experiments.runs._training.compiling import compile_once
@@ -51,7 +50,7 @@ class Source(NamedTuple):
 
     def cohort(self, step: int) -> tuple[np.ndarray, int]:
         """Return who takes the step after ``step``, and its position in the round."""
-        length = period(self.run)
+        length = catalog._period(self.run)
         number, position = divmod(self.counter + step, length)
         skipped = (self.feed.first - self.counter) // length
         return cohorts.of_round(self.run, skipped + number), position
@@ -61,7 +60,7 @@ class Source(NamedTuple):
         who = is_last = None
         if self.run.is_sampled:
             who, position = self.cohort(step)
-            is_last = np.bool_(position == period(self.run) - 1)
+            is_last = np.bool_(position == catalog._period(self.run) - 1)
         rows = slice(None) if who is None else who
         indices = self.feed.draw and self.feed.indices(step, rows).astype(np.int32)
         return Turn(indices, who, is_last)

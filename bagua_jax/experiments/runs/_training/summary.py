@@ -9,7 +9,6 @@ from bagua_jax import processes
 from bagua_jax.experiments._data import cohorts
 from bagua_jax.experiments._data.feed import Feed
 from bagua_jax.experiments.config import Run, catalog
-from bagua_jax.experiments.config._participation import period
 from bagua_jax.experiments.runs._federated import roles
 from bagua_jax.experiments.runs._files.folders import (
     METRICS,
@@ -103,7 +102,7 @@ def _with_server(
     run: Run, links: dict[str, Any], params: Any, state: Any
 ) -> dict[str, Any]:
     """Add the model's state to both links, and what a client missed to the downlink."""
-    links, steps = dict(links), period(run)
+    links, steps = dict(links), catalog._period(run)
     for phase in "", "warmup_":
         up, down = (f"{phase}{x}link_bytes_per_worker" for x in ("up", "down"))
         if links[down] is not None:

@@ -43,7 +43,8 @@ class CompareCommand:
             other programs are read from CSV, JSON and TensorBoard files.
         against: Horizontal axes of the figure. `bytes` are sent between peers; `uplink`
             and `downlink` are a worker's bits to and from a server, as papers count.
-            `rounds` are the steps in which workers communicate.
+            `rounds` are the steps in which workers communicate. If a run has a server,
+            the default has `uplink` and `downlink` in place of `bytes`.
         network: Also predict the training time on a network: a preset such as 10gbit,
             whose rate is per node, or a file; see docs/planning.md.
         compute: Compute time of a step on the predicted machine, in seconds.
@@ -194,8 +195,11 @@ def _compare_task_runs(
     shown = aligned.align(runs, command.network, command.compute)
     known = aligned.known_axes(shown)
     of_training, _, axis = command.panel.rpartition(":")
-    axes = [axis] if command.panel else [*command.against]
-    links = [cost for cost in traffic.COUNTS if cost in (*command.against, axis)]
+    usual, against = traffic.usual_costs(runs), command.against
+    if against is CompareCommand.against:  # the flag is not given
+        against = ("steps", *usual, "seconds", "predicted")
+    axes = [axis] if command.panel else [*against]
+    links = [cost for cost in traffic.COUNTS if cost in (*against, *usual, axis)]
     unknown_links = dict.fromkeys(
         f"The {cost} of {run.label} {'are' if cost == 'rounds' else 'is'} unknown: "
         f"{traffic.why_unknown(run, cost)}"
@@ -205,7 +209,7 @@ def _compare_task_runs(
     )
     if unknown_links and not {*axes} & {*known}:
         raise ConfigError(next(iter(unknown_links)))
-    if not {*command.against} & {*known}:
+    if not {*against} & {*known}:
         raise ConfigError(
             f"--against: must be among {', '.join(known)} for these runs; got "
             f"{', '.join(command.against) or 'nothing'}. `predicted` needs --network."
@@ -227,7 +231,8 @@ def _compare_task_runs(
     if "rounds" in links and all(map(rounds.are_steps, runs)):
         costs = tuple(cost for cost in costs if cost != "steps")
     is_wide = console.width >= 120 and not links
-    table, caption = aligned.table(shown, metric, command.until, is_wide, costs, by)
+    printed = [cost for cost in costs if cost != "bytes" or cost in (*usual, *axes)]
+    table, caption = aligned.table(shown, metric, command.until, is_wide, printed, by)
     title = seeds.experiments_of(runs)
     title += f" (task {task})" * (task != title)
     console.print(title, style="bold")
@@ -235,6 +240,8 @@ def _compare_task_runs(
     if any("predicted" in axes for own in shown for axes in own.axes):
         predicted = clock.caption(command.network, command.compute, size)
         caption += f" {rounds.worded(predicted, runs)}"
+    if traffic.has_server(runs) and {"bytes", "predicted"} & {*printed} & {*known}:
+        caption += " Bytes and predictions are of peers without a server."
     hint = " --until sets another target." * (command.until is None)
     hint += " --against uplink counts bits as papers with a server do." * (
         "uplink" in known and not links
@@ -270,7 +277,7 @@ def _compare_task_runs(
             shown = [own._replace(name=contenders[own.name]) for own in shown]
         aligned.draw_panel(shown, key, axis, path, network, command.width, layout)
     else:
-        aligned.draw(shown, metric, command.against, path, network, title, layout)
+        aligned.draw(shown, metric, against, path, network, title, layout)
     console.print(f"written: {path}", soft_wrap=True)
 
 

@@ -10,7 +10,14 @@ from typing import Any, NamedTuple
 import numpy as np
 from rich.text import Text
 
-from bagua_jax.experiments._reports import colors, direction, ranking, rounds, traffic
+from bagua_jax.experiments._reports import (
+    colors,
+    direction,
+    percent,
+    ranking,
+    rounds,
+    traffic,
+)
 from bagua_jax.experiments._reports.clock import Clock
 from bagua_jax.experiments._reports.curves import cumulative, seconds, trailing_median
 from bagua_jax.experiments._reports.curves import words as metric_words
@@ -96,7 +103,10 @@ def align(
 
 def known_axes(aligned: Sequence[Aligned]) -> list[str]:
     """Return the axes that all seeds of at least one setting have."""
-    return [x for x in AXES if any(all(x in a for a in own.axes) for own in aligned)]
+    known = [x for x in AXES if any(all(x in a for a in own.axes) for own in aligned)]
+    if traffic.has_server([own.runs[0] for own in aligned]):  # its links come first
+        known.sort(key=lambda axis: axis == "bytes")
+    return known
 
 
 def _groups(aligned: Sequence[Aligned]) -> dict[str, list[Finished]]:
@@ -312,12 +322,15 @@ def table(
     found, target, tops = _rows(aligned, metric, target, by)
     best = {top.best for top in tops.values()}
     several = any(len(row.ends) > 1 for row in found)
+    factor = percent.factor(metric, (run for own in aligned for run in own.runs))
     is_ranked = any(row.difference for row in found)
     rows = []
     for row in found:
-        end = "diverged" if row.diverged else _format_metric(metric, row.ends)
+        end = "diverged" if row.diverged else _format_metric(factor, row.ends)
         cells = [*[str(len(row.ends))] * several, end]
-        cells += [row.difference.text(metric) if row.difference else ""] * is_ranked
+        cells += [
+            row.difference.text(metric, factor or 1) if row.difference else ""
+        ] * is_ranked
         cells += [
             _format_cost(axis, values, errors) if values else "-"
             for axis, values in row.costs.items()
@@ -336,7 +349,7 @@ def table(
     costs = "Costs per worker" if {*axes} & {*traffic.COUNTS} else costs
     note = (
         f"{costs}: until the {words} first reaches "
-        f"{_format_metric(metric, [target])} at an evaluation."
+        f"{_format_metric(factor, [target])} at an evaluation."
     )
     if _is_reached_at_once([r for own in aligned for r in own.runs], metric, target):
         note += (
@@ -369,9 +382,9 @@ def _is_reached_at_once(runs: Sequence[Finished], metric: str, target: float) ->
     return False
 
 
-def _format_metric(name: str, values: Sequence[float]) -> str:
-    if "accuracy" in name:
-        return written(*over_seeds([100 * value for value in values])) + "%"
+def _format_metric(factor: int | None, values: Sequence[float]) -> str:
+    if factor:
+        return written(*over_seeds([factor * value for value in values])) + "%"
     return written(*over_seeds(values))
 
 

@@ -16,7 +16,14 @@ import numpy as np
 
 import bagua_jax
 from bagua_jax import network, wire
-from bagua_jax.experiments._reports import colors, direction, ranking, rounds, traffic
+from bagua_jax.experiments._reports import (
+    colors,
+    direction,
+    percent,
+    ranking,
+    rounds,
+    traffic,
+)
 from bagua_jax.experiments._reports.clock import USUAL_NETWORKS, Clock
 from bagua_jax.experiments._reports.curves import (
     cumulative,
@@ -68,11 +75,14 @@ def write(
             for name, own in groups.items()
         }
         lead = _main_metric(members, better)
+        factor = percent.factor(lead, members)
+        costs = traffic.usual_costs(members)
         best = ranking.best_of_each(groups, lead)
         for name, color in colors.of_settings(groups, lead).items():
             look = {"light": color, "dark": colors.on_dark(color)}
             for run in replicas[name]:
                 run |= {"task": task, "lead": lead, "best": name in best, "color": look}
+                run |= {"percent": factor, "costs": costs}
         shown += [run for own in replicas.values() for run in own]
         finals = {name: ranking.by_seed(own, lead) for name, own in groups.items()}
         heading = f"<h3>Task {html.escape(task)}</h3>"
@@ -141,6 +151,7 @@ def _chart_data(run: Finished, name: str, most: int, between: str) -> dict[str, 
             k: v for k, v in run.summary.items() if k not in (*_LARGE_KEYS, *repeats)
         },
         "server": has_server,
+        "costs": traffic.usual_costs([run]),
         "rose": ended_above(run),
         "workers": run.settings.get("workers", 1),
         "simulated": run.settings["where"] == "simulate",
@@ -270,9 +281,8 @@ def summary(shown: Sequence[Mapping[str, Any]]) -> list[str]:
     if not valid:
         return ["No run ended with finite numbers."]
     lead = valid[0]["lead"]
-    percent = "accuracy" in lead
-
-    format_value = functools.partial(_format_value, lead)
+    factor = _factor_of(valid[0])
+    format_value = functools.partial(_format_value, valid[0])
     means = {r["name"]: r["summary"][lead] for r in valid if lead in r["summary"]}
     if not means:
         return [f"No run ended with a {words(lead)}."]
@@ -297,8 +307,9 @@ def summary(shown: Sequence[Mapping[str, Any]]) -> list[str]:
     ]
     if count > 1 and (gaps := ranking.from_best(finals, top)):
         name, gap = min(gaps.items(), key=lambda pair: abs(pair[1].mean))
-        unit = " points" * percent
-        verdict = f"differs by {gap.text(lead)}{unit} (95 % interval, seed by seed)"
+        unit = " points" * bool(factor)
+        size = gap.text(lead, factor or 1)
+        verdict = f"differs by {size}{unit} (95 % interval, seed by seed)"
         verdict = "ended the same" if gap.is_same else verdict
         lines.append(f"The next, {_inline_name(name)}, {verdict}.")
     if top.unranked:
@@ -310,8 +321,13 @@ def summary(shown: Sequence[Mapping[str, Any]]) -> list[str]:
     ]
 
 
-def _format_value(metric: str, value: float) -> str:
-    return f"{100 * value:.1f} %" if "accuracy" in metric else f"{value:.3g}"
+def _factor_of(run: Mapping[str, Any]) -> int | None:
+    return run.get("percent", percent.factor(run["lead"]))
+
+
+def _format_value(run: Mapping[str, Any], value: float) -> str:
+    """Format a value of a run's main metric."""
+    return percent.text(value, _factor_of(run), " %")
 
 
 def _inline_name(name: str) -> str:
@@ -372,12 +388,15 @@ def _compare_costs(runs: Sequence[Mapping[str, Any]]) -> list[str]:
         return _join_names([k for k, x in totals.items() if x == min(totals.values())])
 
     compared = [run for run in runs if run["name"] in needed]
-    cost = "uplink+downlink" if all(r.get("server") for r in compared) else "sent"
+    cost = "uplink+downlink" if any(r.get("server") for r in runs) else "sent"
     if fewest := cheapest({run["name"]: run[cost] for run in compared}):
         lines.append(
             f"To a {words(lead)} that {'the others' if behind else 'all'} reach "
-            f"({_format_value(lead, sign * target)}), {fewest} sent the fewest bytes."
+            f"({_format_value(runs[0], sign * target)}), {fewest} sent the fewest "
+            "bytes."
         )
+    if cost != "sent":  # the predictions are of exchanges between peers
+        return lines
     wins: dict[str, list[str]] = {}
     for place in compared[0]["networks"]:
         if winner := cheapest({r["name"]: r["networks"].get(place) for r in compared}):
@@ -412,13 +431,13 @@ def _final_row(run: Mapping[str, Any]) -> dict[str, float | str | None]:
     summary, sent = run["summary"], run["sent"]
     found = {words(k): summary[k] for k in summary if _is_plotted(k) and "eval/" in k}
     found["training loss, last 10 steps"] = summary.get("train/loss_last_10")
-    costs = {f"{run['bytes']} per step": sent and sent["steady"]}
-    if run.get("server"):
-        links = "uplink", "downlink"
-        costs = {
-            f"{x} bytes per step": summary.get(f"{x}_bytes_per_worker") for x in links
-        }
-    else:
+    costs = {}
+    for cost in run["costs"]:
+        if cost == "bytes":
+            costs[f"{run['bytes']} per step"] = sent and sent["steady"]
+        else:
+            costs[f"{cost} bytes per step"] = summary.get(f"{cost}_bytes_per_worker")
+    if not run["server"]:
         found["consensus distance²"] = summary.get("consensus/distance_sq")
     if summary.get("diverged"):
         found = dict.fromkeys(found, "diverged")

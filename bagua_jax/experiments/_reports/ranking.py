@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from statistics import fmean
 from typing import NamedTuple
 
-from bagua_jax.experiments._reports import direction, seeds
+from bagua_jax.experiments._reports import direction, percent, seeds
 from bagua_jax.experiments._reports.seeds import over_seeds, short_name, used_settings
 from bagua_jax.experiments.runs.finished import Finished
 
@@ -54,15 +54,17 @@ class Difference(NamedTuple):
     margin: float
     is_same: bool
 
-    def text(self, metric: str) -> str:
+    def text(self, metric: str, scale: int | None = None) -> str:
         """Format it with its interval; accuracies are in percentage points.
+
+        ``scale`` is the factor that gives those, if the metric is not a share.
 
         >>> Difference(-0.06, 0.081, False).text("eval/accuracy")
         '-6.0 [-14.1, +2.1]'
         """
         if self.is_same:
             return "same"
-        scale = 100 if "accuracy" in metric else 1
+        scale = scale or percent.factor(metric) or 1
         mean, margin = scale * self.mean, scale * self.margin
         if not margin > 1e-3 * abs(mean):
             return f"{mean:+.3g}"

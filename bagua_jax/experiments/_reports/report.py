@@ -9,7 +9,14 @@ from rich.console import Console
 from rich.text import Text
 
 from bagua_jax.experiments._reports import clock as clocks
-from bagua_jax.experiments._reports import colors, page, ranking, rounds, traffic
+from bagua_jax.experiments._reports import (
+    colors,
+    page,
+    percent,
+    ranking,
+    rounds,
+    traffic,
+)
 from bagua_jax.experiments._reports.clock import Clock
 from bagua_jax.experiments._reports.comparison import Comparison, LeftOut, Result
 from bagua_jax.experiments._reports.curves import (
@@ -28,6 +35,7 @@ from bagua_jax.experiments._reports.seeds import (
 from bagua_jax.experiments._reports.terminal import Table
 from bagua_jax.experiments.config import ExperimentConfig, claims
 from bagua_jax.experiments.runs._files import folders, integrity
+from bagua_jax.experiments.runs.finished import Finished
 
 
 def write(
@@ -188,20 +196,17 @@ def _first_metric(results: Sequence[Result]) -> str:
     )
 
 
-def _format_metric(metric: str, value: float) -> str:
-    return f"{100 * value:.1f}%" if "accuracy" in metric else f"{value:.3g}"
-
-
 _BETWEEN = "bytes between nodes /step"
 _TRAIN_LOSS_HEADERS = ("training loss", "train loss")  # in wide and narrow tables
 
 
 def _table(results: Sequence[Result], width: int) -> Table:
     metric = _first_metric(results)
+    factor = percent.factor(f"eval/{metric}", (r.found for r in results))
     is_wide = width >= 98
     columns = {  # header: cell for a summary
-        words(metric): lambda s: _format_metric(metric, s[f"eval/{metric}"]),
-        "workers' own models": lambda s: _format_worker_range(metric, s),
+        words(metric): lambda s: percent.text(s[f"eval/{metric}"], factor),
+        "workers' own models": lambda s: _format_worker_range(metric, s, factor),
         "workers' training loss": lambda s: f"{s['train/loss_last_10']:.3g}",
         "bytes /step": lambda s: _wire_cell(s, "bytes_per_worker", human_bytes),
         "messages /step": lambda s: _wire_cell(
@@ -221,8 +226,8 @@ def _table(results: Sequence[Result], width: int) -> Table:
         columns = {
             words(metric): columns[words(metric)],
             "clients' training loss": lambda s: f"{s['train/loss_last_10']:.3g}",
-            "uplink /step": lambda s: _link_cell(s, "uplink"),
-            "downlink /step": lambda s: _link_cell(s, "downlink"),
+            "uplink /step": lambda s: link_cell(s, "uplink"),
+            "downlink /step": lambda s: link_cell(s, "downlink"),
             "steps /s": columns["steps /s"],
         }
     elif traffic.has_nodes([result.found for result in results]):
@@ -255,27 +260,37 @@ def _wire_cell(summary: dict[str, Any], key: str, show: Callable[[float], str]) 
     return show(summary["wire"][key]) if summary["wire"] else "not counted"
 
 
-def _link_cell(summary: dict[str, Any], link: str) -> str:
+def link_cell(summary: dict[str, Any], link: str) -> str:
+    """Format the bytes per step of a run's uplink or downlink."""
     size = summary.get(f"{link}_bytes_per_worker")
     return "not counted" if size is None else human_bytes(size)
 
 
-def _has_traffic(summary: dict[str, Any]) -> bool:
-    return bool(summary["wire"] and summary["wire"]["bytes_per_worker"])
+def _bytes_per_step(run: Finished) -> dict[str, float] | None:
+    """Return the traffic of the figure, as ``traffic.sent`` does, if there is any."""
+    if not traffic.has_server([run]):
+        facts = run.summary["wire"]
+        return traffic.sent(run) if facts and facts["bytes_per_worker"] else None
+    bits = traffic.link_bits(run, "uplink+downlink")
+    if not bits or not bits["steady"]:
+        return None
+    return bits | {phase: bits[phase] / 8 for phase in ("steady", "warmup")}
 
 
-def _format_worker_range(metric: str, summary: dict[str, Any]) -> str:
+def _format_worker_range(
+    metric: str, summary: dict[str, Any], factor: int | None = None
+) -> str:
     if _workers_agree(summary, [f"eval/{metric}"]):
         return "same"
     low, high = (
-        _format_metric(metric, summary[f"eval/{metric}_worker_{end}"])
+        percent.text(summary[f"eval/{metric}_worker_{end}"], factor)
         for end in ("min", "max")
     )
     if low == high:
         return low
     span = f"{low.removesuffix('%')}–{high}"
     mean = summary.get(f"eval/{metric}_worker_mean")  # recorded since version 0.7
-    return span if mean is None else f"{_format_metric(metric, mean)} ({span})"
+    return span if mean is None else f"{percent.text(mean, factor)} ({span})"
 
 
 def _workers_agree(summary: dict[str, Any], metrics: Iterable[str]) -> bool:
@@ -357,6 +372,8 @@ def _draw_figures(
     }
     if traffic.has_nodes([result.found for result in results]):
         axes["bytes"] = f"bytes that a node {sent} to other nodes"
+    if traffic.has_server([result.found for result in results]):
+        axes["bytes"] = "uplink + downlink bytes per client"
     color = colors.of_labels([result.found for result in results])
     title, found = f"{config.experiment}: {title}", []
     for axis, name in axes.items():
@@ -366,7 +383,7 @@ def _draw_figures(
             )
             for i, result in enumerate(results)
             if axis == "steps"
-            or (axis == "bytes" and _has_traffic(result.found.summary))
+            or (axis == "bytes" and _bytes_per_step(result.found))
             or (axis == "seconds" and seconds.get(result.label) is not None)
         ]
         if curves:
@@ -389,7 +406,7 @@ def _make_curve(
         bounded = np.logical_and.accumulate(np.abs(losses) <= 10 * np.abs(losses[:1]))
         losses, steps = losses[bounded], steps[bounded]
     if axis == "bytes":
-        sent = traffic.sent(result.found)
+        sent = _bytes_per_step(result.found)
         # Runs without counted traffic are not plotted against bytes.
         assert sent
         steps, at = (cumulative(x, sent) for x in (steps, at))

@@ -14,6 +14,7 @@ from bagua_jax.experiments._reports import (
     colors,
     direction,
     page,
+    percent,
     ranking,
     rounds,
     traffic,
@@ -26,7 +27,7 @@ from bagua_jax.experiments._reports.figures import (
     line_style,
     scale_losses,
 )
-from bagua_jax.experiments._reports.report import human_bytes
+from bagua_jax.experiments._reports.report import human_bytes, link_cell
 from bagua_jax.experiments._reports.seeds import (
     by_value,
     computed,
@@ -263,18 +264,18 @@ def _metric_name(metric: str) -> str:
     return metric.removeprefix("eval/").replace("_", " ")
 
 
-def _format_metric(metric: str, mean: float, error: float) -> str:
+def _format_metric(factor: int | None, mean: float, error: float) -> str:
     """Format a mean with its error; empty if the mean is not finite.
 
-    >>> _format_metric("eval/accuracy", 0.97123, 0.0021)
+    >>> _format_metric(100, 0.97123, 0.0021)
     '97.12 ± 0.21%'
-    >>> _format_metric("eval/loss", 0.5, math.nan)
+    >>> _format_metric(None, 0.5, math.nan)
     '0.5'
     """
     if not math.isfinite(mean):
         return ""
-    if "accuracy" in metric:
-        return written(100 * mean, 100 * error) + "%"
+    if factor:
+        return written(factor * mean, factor * error) + "%"
     return written(mean, error)
 
 
@@ -308,33 +309,44 @@ def _settings_table(
     columns = _columns(found)
     rows = []
     placed = traffic.on_same_nodes([own.runs[0] for own in found])
-    for own, sent in zip(found, map(traffic.sent, placed), strict=True):
+    costs = traffic.usual_costs(placed)
+    factor = percent.factor(metric, (run for own in found for run in own.runs))
+    for own, first in zip(found, placed, strict=True):
         label = Text(own.label + " *" * any(own is x for x in chosen.values()), "bold")
         values = (_settings_of(own.runs[0]).get(key, "") for key in columns)
         cells = [f"{v:g}" if isinstance(v, float) else str(v) for v in values]
-        gap = differences[own.name].text(metric) if own.name in differences else ""
+        gap = (
+            differences[own.name].text(metric, factor or 1)
+            if own.name in differences
+            else ""
+        )
         rows.append(
             [
                 label,
                 *cells,
                 str(len(own.runs)),
-                _format_metric(metric, *own.over_seeds(own.metric))
+                _format_metric(factor, *own.over_seeds(own.metric))
                 or _diverged_note(own),
                 *[gap] * bool(differences),
-                _format_metric("", *own.over_seeds("train/loss_last_10")),
-                human_bytes(sent["steady"]) if sent else "not counted",
+                _format_metric(None, *own.over_seeds("train/loss_last_10")),
+                *(_cost_cell(first, cost) for cost in costs),
             ]
         )
     numbers = ["seeds", _metric_name(metric), *[ranking.DIFFERENCE] * bool(differences)]
-    numbers += [
-        "training loss",
-        rounds.worded(f"{traffic.header(placed)} /step", placed),
-    ]
+    names = (traffic.header(placed) if cost == "bytes" else cost for cost in costs)
+    numbers += ["training loss", *(rounds.worded(f"{x} /step", placed) for x in names)]
     return Table(
         ["algorithm", *columns.values(), *numbers],
         rows,
         optional=["training loss", "seeds"],
     )
+
+
+def _cost_cell(run: Finished, cost: str) -> str:
+    if cost != "bytes":
+        return link_cell(run.summary, cost)
+    sent = traffic.sent(run)
+    return human_bytes(sent["steady"]) if sent else "not counted"
 
 
 # --- the figure ---
@@ -434,7 +446,8 @@ def _plot_metric_vs_field(
         if rows:
             at, means, errors = np.array(rows).T
             errors = np.nan_to_num(errors)
-            panel.errorbar(at, means, errors, marker="o", capsize=2, **look)
+            panel.plot(at, means, marker="o", **look)
+            panel.vlines(at, means - errors, means + errors, color=look["color"])
             everything += at.tolist()
     at = np.unique(everything)
     if at[0] > 0 and at[-1] >= 9 * at[0]:
@@ -444,5 +457,6 @@ def _plot_metric_vs_field(
     if len(at) == 1 or np.diff(along).min() > (along[-1] - along[0]) / 8:
         # The values are far enough apart to label each one.
         panel.set_xticks(at, [f"{x:.4g}" for x in at])
+    scale_losses(panel, metric)
     panel.set_xlabel(_short(field))
     panel.set_title(f"final {_metric_name(metric)}")

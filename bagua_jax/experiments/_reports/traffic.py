@@ -123,6 +123,19 @@ def has_nodes(runs: Sequence[Finished]) -> bool:
     )
 
 
+def has_server(runs: Sequence[Finished]) -> bool:
+    """Return whether a run has a server. Its links then count, and not :func:`sent`."""
+    return any(run.run and run.run._has_server for run in runs)
+
+
+def usual_costs(runs: Sequence[Finished]) -> tuple[str, ...]:
+    """Return the traffic that tables and figures show unless the user chooses."""
+    if not has_server(runs):
+        return ("bytes",)
+    are_known = all(link_bits(run, "uplink+downlink") for run in runs if sent(run))
+    return ("uplink", "downlink") if are_known else ("uplink", "downlink", "bytes")
+
+
 def header(runs: Sequence[Finished]) -> str:
     """Name the bytes of :func:`sent` in a table."""
     return "bytes between nodes" if has_nodes(runs) else "bytes"
@@ -132,7 +145,7 @@ def axis(runs: Sequence[Finished]) -> str:
     """Name the bytes of :func:`sent` on an axis, or in a caption."""
     if has_nodes(runs):
         return "bytes that a node sends to other nodes"
-    return "bytes that a worker sends"
+    return "bytes that a worker sends" + " without a server" * has_server(runs)
 
 
 def on_same_nodes(

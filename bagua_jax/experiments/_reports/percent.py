@@ -1,0 +1,30 @@
+"""Show an accuracy in percent, whether a task returns it as a share or in percent."""
+
+from collections.abc import Iterable
+
+from bagua_jax.experiments.runs.finished import Finished
+
+_ROUNDING = 1.01  # of a share that was summed in a narrow type
+
+
+def factor(metric: str, runs: Iterable[Finished] = ()) -> int | None:
+    """Return the factor that turns a metric into percent; ``None`` if there is none.
+
+    Args:
+        metric: a name such as ``eval/accuracy``.
+        runs: runs of one task. All their records decide, so a table has one unit.
+    """
+    if "accuracy" not in metric:
+        return None
+    records = (record for run in runs for record in (run.summary, *run.metrics))
+    largest = max([0, *(record.get(metric) or 0 for record in records)])
+    return next((x for x in (100, 1) if x * largest <= 100 * _ROUNDING), None)
+
+
+def text(value: float, factor: int | None, sign: str = "%") -> str:
+    """Format one value of a metric.
+
+    >>> text(0.939, 100), text(93.9, 1), text(0.939, None)
+    ('93.9%', '93.9%', '0.939')
+    """
+    return f"{factor * value:.1f}{sign}" if factor else f"{value:.3g}"

@@ -106,7 +106,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     machine.keep_freed_memory()
     machine.expect_no_accelerator()
     argv = list(sys.argv[1:] if argv is None else argv)
-    warnings.showwarning = _print_warning
+    show = functools.cache(_print_warning)  # a sweep repeats them for every setting
+    warnings.showwarning = lambda message, *_, **__: show(str(message))
     warnings.simplefilter("default", renamed.OldName)
     argv = renamed.translate_flags(argv)
     try:
@@ -166,7 +167,7 @@ def _in_its_precision(name: str, command: Any) -> contextlib.AbstractContextMana
     return float64.if_asked(command.experiment)
 
 
-def _print_warning(message, category, filename, lineno, file=None, line=None) -> None:
+def _print_warning(message: str) -> None:
     print(shorten(f"bagua-jax: warning: {message}"), file=sys.stderr)
 
 

@@ -185,3 +185,15 @@ def test_invalid_task_names_are_refused(name, words):
         tasks.load(name)
     for word in words:
         assert word in str(caught.value)
+
+
+@pytest.mark.parametrize("alpha", [1e-6, 1, 10, 100])
+def test_no_worker_gets_the_leftovers_of_a_fair_dirichlet(alpha):
+    labels = np.arange(8003) % 10
+    shards = [shard(labels, 16, f"dirichlet_fair({alpha})", seed) for seed in range(50)]
+    assert all(len(np.unique(x)) == x.size == 8000 for x in shards)
+    shares = np.eye(10)[labels[np.array(shards)]].mean(2)
+    skews = np.abs(shares - 0.1).sum(2).mean(0) / 2
+    assert np.ptp(skews) < 0.2 * skews.mean()
+    free = np.random.default_rng(0).dirichlet([alpha / 10] * 10, 1000)
+    assert skews.mean() == pytest.approx(np.abs(free - 0.1).sum(1).mean() / 2, rel=0.2)

@@ -414,3 +414,32 @@ def test_shipped_configs_cause_no_warning():
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         assert all(map(config.load, config.shipped()))
+
+
+@pytest.mark.parametrize(
+    "rate", ["cosine(0.1, end=0.01)", {"name": "cosine", "peak": 0.1, "end": 0.01}]
+)
+def test_a_grid_or_flag_that_removes_a_schedule_says_how_to_keep_it(lab, rate):
+    optimizer = {"name": "sgd", "learning_rate": rate}
+    algorithms = ["gradient_allreduce", {"name": "bytegrad", "optimizer": optimizer}]
+    path = lab.config(optimizer=optimizer, algorithms=algorithms)
+
+    def check(grid):
+        with warnings.catch_warnings(action="default"):
+            return lab.main("sweep", path, "--check", "--grid", grid)
+
+    _, _, err = check("optimizer.learning_rate=0.4,0.8")
+    assert err.count("vary optimizer.learning_rate.peak") == 1
+    status, out, err = check("optimizer.learning_rate.peak=0.4,0.8")
+    assert (status, err, out.count("0.8")) == (0, "", 2)
+    _, _, err = lab.main("run", path, "--check", "--optimizer.learning-rate", "0.4")
+    assert "replaces the schedule" in err
+
+
+@pytest.mark.parametrize("write", [yaml.safe_dump, yaml.dump])
+def test_defaults_are_written_as_plain_numbers(write):
+    own = config.parse_experiment(BASE | {"algorithms": ["bytegrad"]})
+    fields = {k: dataclasses.asdict(own)[k] for k in ("steps", "checkpoint_every")}
+    assert yaml.safe_load(write(fields)) == {"steps": 200, "checkpoint_every": 50}
+    assert fields.items() <= yaml.safe_load(config.dump(own)).items()
+    assert sweep.expand(own, {"seed": 1}).checkpoint_every is own.checkpoint_every

@@ -131,3 +131,19 @@ def test_a_shortened_message_keeps_its_field_and_its_advice():
     assert text.startswith("field: got é") and text.endswith("é. Use that.")
     assert "bytes left out" in text and len(text.encode()) < 2000
     assert shorten("field: got 3.") == "field: got 3."
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "f(1, b=5)",
+        "m.n:f(a=[1, 2], b={3: 4})",
+        "sgd(cosine(1/(2*L), end=0), b1=1)",
+        "f(${A}/b)",
+    ],
+)
+def test_a_call_needs_no_quotes_inside_brackets(call):
+    assert read_yaml(f"{{a: {call}, b: [{call} , g(1)]}}") == {
+        "a": call,
+        "b": [call, "g(1)"],
+    }

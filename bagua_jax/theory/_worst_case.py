@@ -9,7 +9,7 @@ import math
 import re
 import textwrap
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -20,49 +20,15 @@ from bagua_jax._internal.slow_loops import counted
 from bagua_jax._internal.warning import warn
 from bagua_jax.theory import _derived
 from bagua_jax.theory._by_name import AXIS
-from bagua_jax.theory._proofs import certificate, period, program, reading
+from bagua_jax.theory._proofs import certificate, period, reading, rounding
+from bagua_jax.theory._proofs.lyapunov import Lyapunov
 from bagua_jax.theory._proofs.period import Problems
+from bagua_jax.theory._proofs.program import Compressors
 from bagua_jax.theory.predict import _broadcast_pairs, _make, _read_options
 
 _CALLER = "worst_case"
 
-
-@dataclasses.dataclass(frozen=True, eq=False)
-class Lyapunov:
-    """The function that proves a rate; :class:`WorstCase` describes it."""
-
-    period: int
-    first_step: int
-    names: tuple[str, ...]
-    matrix: np.ndarray
-    weights: np.ndarray
-    _rest: np.ndarray = dataclasses.field(repr=False)
-    _axes: dict[int, int] = dataclasses.field(repr=False)
-
-    def __call__(
-        self,
-        params: Any,
-        state: Any,
-        losses: Callable[[Any], Any],
-        optimum: Any,
-        errors: Any = (),
-    ) -> float:
-        """Return the value at a state of a run."""
-        x = np.asarray(params)
-        best = np.broadcast_to(np.asarray(optimum, x.dtype), x.shape)
-        g, at_best = map(jax.grad(lambda x: losses(x).sum()), (x, best))
-        z = reading.rows_of(jax.tree.leaves((x, state)), self._axes)
-        errors = np.reshape(errors, (-1, x.shape[1]))
-        count = len(self.names) - len(z) - len(x)
-        arguments.require(
-            len(errors) == count,
-            f"lyapunov: errors must have {count} rows",
-            len(errors),
-            "Pass C(v) - v for each compression of the next step, in their order.",
-        )
-        w = np.vstack([z, g, errors]) - self._rest @ np.vstack([best[:1], at_best])
-        gaps = losses(x) - losses(best) - (at_best * (x - best)).sum(1)
-        return float(np.vdot(w, self.matrix @ w) + self.weights @ np.asarray(gaps))
+Constants = float | Mapping[str, float] | None
 
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
@@ -76,14 +42,16 @@ class WorstCase:
         lyapunov: the proof, or ``None``; an array of objects if ``rate`` is an array.
             It is :math:`V = \sum_{jk} P_{jk} \langle w_j, w_k \rangle + \sum_i q_i D_i`
             with P in ``.matrix`` and q in ``.weights``. The vectors w, listed in
-            ``.names``, are the models, the state, the gradients, and the errors
+            ``.names``, are the models, the state, and the gradients and the errors
             C(v) - v of the next step, each minus its value at the optimum. :math:`D_i`
             is the Bregman divergence of worker i's loss between its model and the
             optimum. From ``.first_step`` on, every ``.period`` steps multiply V by at
-            most ``rate ** period``; with ``omega``, in expectation.
+            most ``rate ** period``; with ``omega`` or a coin, in expectation.
             ``lyapunov(params, state, losses, optimum, errors)`` evaluates it, for
             models [n, d], the state as ``jax.vmap`` stacks it, a JAX function from the
-            models to the n losses, the optimum [d], and errors [compressions, d].
+            models to the n losses, the optimum [d], and errors [compressions, d], those
+            of all sides of a coin. After ``params=``, the models and the optimum are
+            such trees, and an error has their leaves in a row.
         assumptions: what the rate holds for, in words.
     """
 
@@ -116,23 +84,25 @@ def worst_case(
     strong_convexity: float,
     learning_rate: ArrayLike,
     momentum: ArrayLike = 0.0,
-    delta: float | None = None,
-    omega: float | None = None,
+    delta: float | Mapping[str, float] | None = None,
+    omega: float | Mapping[str, float] | None = None,
     shared_optimum: bool = False,
+    params: Any = None,
     **more_options: Any,
 ) -> WorstCase:
     r"""Prove a linear rate for all smooth, strongly convex losses, from the code.
 
-    Apart from its exact gradients and its compressor, the step must be linear, treat
-    all coordinates alike, draw no random numbers, and repeat with a period. A
-    semidefinite program finds a Lyapunov function, and NumPy checks it. The result is a
-    numerical certificate for this number of workers. That coordinates are treated alike
-    is tested for the shapes that the result lists, not proved. It needs the
-    extra ``proofs``. See docs/theory.md for details and limits.
+    Apart from its exact gradients and its compressors, the step must be linear, treat
+    all coordinates alike, and repeat with a period. It may toss fresh coins that all
+    workers share. A semidefinite program finds a Lyapunov function, and NumPy checks
+    it. The result is a numerical certificate for this number of workers. If the step
+    treats them alike, a thousand take seconds. It needs the extra ``proofs``. See
+    docs/theory.md for details and limits.
 
     Args:
         algorithm: a name or a function ``make(learning_rate)``, as for :func:`predict`.
             With ``delta`` or ``omega`` it is ``make(learning_rate, compressor)``.
+            With both it is ``make(learning_rate, unbiased, contractive)``.
         options: arguments of the algorithm's factory, or keywords for ``make``.
         workers: n, the number of workers. They start from the same model.
         smoothness: L, of each worker's loss.
@@ -142,8 +112,14 @@ def worst_case(
         delta: in (0, 1]; stands for every compressor with
             :math:`\|C(v) - v\|^2 \le (1 - \delta) \|v\|^2`, such as top-k.
         omega: at least 0; stands for every unbiased compressor with independent draws
-            and :math:`E\|C(v) - v\|^2 \le \omega \|v\|^2`.
+            and :math:`E\|C(v) - v\|^2 \le \omega \|v\|^2`, such as
+            ``randk(q, mask="private")``. The default mask of ``randk`` is not covered.
+            Both constants may be dicts by argument, as in ``omega={"up": 3}``.
         shared_optimum: whether to assume that all losses have the same minimizer.
+        params: one worker's model, as a tree of float32 or float64 arrays or of
+            ``jax.ShapeDtypeStruct``. The proof is then for this model. By default it
+            is for some typical models, which the result lists. A ``make`` that has an
+            argument of this name gets the value instead, unless ``options`` has one.
         **more_options: options as keywords, such as ``topology="ring"``.
 
     Returns:
@@ -163,9 +139,7 @@ def worst_case(
         >>> round(found.rate, 3)
         0.885
     """
-    problems = _checked(
-        Problems(workers, smoothness, strong_convexity, delta, omega, shared_optimum)
-    )
+    problems = _checked(Problems(workers, smoothness, strong_convexity, shared_optimum))
     try:
         for module in extras.EXTRAS["proofs"]:
             importlib.import_module(module)
@@ -174,48 +148,61 @@ def worst_case(
     from threadpoolctl import threadpool_limits
 
     options = {**(options or {}), **more_options}
+    if params is not None and "params" in _open_arguments(algorithm, options):
+        options["params"] = params
+        params = None
+    model = None if params is None else _model_of(params)
+    classes = _classes(algorithm, options, delta, omega)
+    options |= {each.argument: each.stand_in() for each in classes}
     # The matrices are small, and on a busy machine BLAS threads wait for each other.
     with _refusing(algorithm), _derived.reading(_CALLER), threadpool_limits(1, "blas"):
         shape, pairs = _broadcast_pairs(learning_rate, momentum)
-        if delta is not None or omega is not None:
-            options = _with_compressor(algorithm, options, problems)
         options = _read_options(algorithm, options, pairs)
-        found = [
-            _prove(_make(algorithm, options, beta), rate, problems)
+        results = [
+            _prove(_make(algorithm, options, beta), rate, problems, model)
             for rate, beta in counted(pairs, "worst_case: learning rate {} of {}")
         ]
-    *fields, tried = zip(*found, strict=True)
-    rates, proofs = (np.reshape(x, shape) if shape else x[0] for x in fields)
-    return WorstCase(rates, proofs, _in_words(problems, set.intersection(*tried)))
+    rates, proofs, *_ = zip(*results, strict=True)
+    rates, proofs = (np.reshape(x, shape) if shape else x[0] for x in (rates, proofs))
+    if any(rate for rate, _ in pairs):
+        _warn_of_unused(classes, results)
+    lines = _of_problems(problems, classes) + _of_code(results, model)
+    text = (textwrap.fill(f"- {line}", 88, subsequent_indent="  ") for line in lines)
+    return WorstCase(rates, proofs, "\n".join(text))
 
 
-def _prove(
-    make: _derived.Make, rate: float, problems: Problems
-) -> tuple[float, Lyapunov | None, set[tuple[int, ...]]]:
-    n, smoothness, mu = problems[:3]
-    method = reading.read(functools.partial(make, rate), n, rate)
-    if not rate and not any(s.matrix[:n, len(s.matrix) :].any() for s in method.cycle):
-        return math.inf, None, method.shapes
-    if problems.error and all(step.workers.min() >= 0 for step in method.cycle):
-        warn(
-            f"{_CALLER}: delta and omega have no effect, because nothing is compressed."
-        )
-    cycle = period.describe(method, problems)
-    found = certificate.search(cycle, bool(problems.omega), 4 * method.tolerance)
-    if found is None:
-        return math.inf, None, method.shapes
-    matrix = cycle.from_run.T @ found.matrix @ cycle.from_run
-    weights = found.weights / (smoothness - mu or math.inf)
-    matrix[:n, :n] -= np.diag(weights * mu / 2)
-    names = [*method.names, *(f"gradient[{i}]" for i in range(n))]
-    names += [f"error[{k}]" for k in range(len(matrix) - len(names))]
-    timing = cycle.length, len(method.prefix)
-    proof = Lyapunov(*timing, tuple(names), matrix, weights, cycle.rest, method.axes)
-    return found.factor ** (1 / cycle.length), proof, method.shapes
+class _Result(NamedTuple):
+    """The result for one learning rate; ``rounding`` describes the last two fields."""
+
+    rate: float
+    lyapunov: Lyapunov | None
+    code: reading.Reading
+    shift: float = 0.0
+    needs_float64: bool = False
+
+
+def _prove(make: _derived.Make, rate: float, problems: Problems, model: Any) -> _Result:
+    code = reading.read(functools.partial(make, rate), problems.workers, rate, model)
+    method = code.method
+    of_inputs = np.s_[:, : method.workers.count, len(method.first) :]
+    if not rate and not any(step.matrices[of_inputs].any() for step in method.cycle):
+        return _Result(math.inf, None, code)
+    with reading.explaining_size(code.asymmetry):
+        cycle = period.describe(method, problems)
+    proof = certificate.search(cycle, 4 * method.tolerance)
+    if proof is None:
+        return _Result(math.inf, None, code)
+    return _Result(
+        proof.factor ** (1 / len(method.cycle)),
+        Lyapunov(method, cycle, proof, problems),
+        code,
+        rounding.shift(method, problems, cycle.ignored, proof.factor),
+        rounding.needs_float64(code, problems, proof.factor),
+    )
 
 
 def _checked(problems: Problems) -> Problems:
-    n, smoothness, mu, delta, omega, shared = problems
+    n, smoothness, mu, shared = problems
     n = int(n) if isinstance(n, np.integer) else n
     arguments.require_at_least(_CALLER, "workers", n, 1, "Pass their number.")
     arguments.require_positive(_CALLER, "smoothness", smoothness)
@@ -224,34 +211,98 @@ def _checked(problems: Problems) -> Problems:
     arguments.require_within(
         _CALLER, "strong_convexity", mu, 0, smoothness, **ends, cure=why
     )
-    arguments.require(
-        delta is None or omega is None,
-        f"{_CALLER}: at most one of delta and omega may be given",
-        (delta, omega),
-        "Pass delta for contractive compressors, or omega for unbiased ones.",
+    return Problems(n, float(smoothness), float(mu), shared)
+
+
+def _model_of(params: Any) -> Any:
+    """Return the shapes and types of the user's parameters."""
+    cure = "Pass the tree that the optimizer gets, or jax.eval_shape of its init."
+    leaves = jax.tree.leaves_with_path(params)
+    arguments.require(bool(leaves), f"{_CALLER}: params must have a leaf", params, cure)
+    for path, x in leaves:
+        is_array = hasattr(x, "dtype") and hasattr(x, "shape")
+        arguments.require(
+            is_array and x.dtype in (np.float32, np.float64) and 0 not in x.shape,
+            f"{_CALLER}: params{jax.tree_util.keystr(path)} must be an array of "
+            "float32 or float64 that is not empty",
+            f"{x.dtype}{list(x.shape)}" if is_array else x,
+            f"{cure} Narrower types round every step, which no proof covers.",
+        )
+    # A float64 array of NumPy trains in float32, unless JAX is set to 64 bits.
+    as_trained = jax.dtypes.canonicalize_dtype
+    return jax.tree.map(
+        lambda x: jax.ShapeDtypeStruct(x.shape, as_trained(x.dtype)), params
     )
-    if delta is not None:
-        arguments.require_share(_CALLER, "delta", delta, "For top-k it is k / d.")
-    if omega is not None:
-        why = "For rand-k it is d / k - 1."
-        arguments.require_within(_CALLER, "omega", omega, 0, cure=why)
-    delta, omega = (None if x is None else float(x) for x in (delta, omega))
-    return Problems(n, float(smoothness), float(mu), delta, omega, shared)
 
 
-def _with_compressor(
-    algorithm: Any, options: dict[str, Any], problems: Problems
-) -> dict[str, Any]:
-    """Pass the compressor as ``compressor``, or else as the second argument."""
-    if "compressor" in options:
+def _open_arguments(algorithm: Any, options: Mapping[str, Any]) -> dict[str, bool]:
+    """Return a function's arguments that have no value yet, and whether each needs one."""
+    if not callable(algorithm):
+        return {}
+    return {
+        name: each.default is each.empty
+        for name, each in list(inspect.signature(algorithm).parameters.items())[1:]
+        if name not in options
+        and each.kind not in (each.VAR_KEYWORD, each.VAR_POSITIONAL)
+    }
+
+
+def _classes(
+    algorithm: Any, options: Mapping[str, Any], delta: Constants, omega: Constants
+) -> list[Compressors]:
+    """Decide which argument gets which class of compressors."""
+    given = {k: v for k, v in {"omega": omega, "delta": delta}.items() if v is not None}
+    named = {k: dict(v) for k, v in given.items() if isinstance(v, Mapping)}
+    plain = {k: v for k, v in given.items() if k not in named}
+    taken = {**options, **named.get("omega", {}), **named.get("delta", {})}
+    is_required = _open_arguments(algorithm, taken)
+    names = [name for name in is_required if is_required[name]]
+    by_name = "Name the arguments, as in omega={'up': 3}, delta={'down': 0.5}."
+    if len(plain) == 2:
+        arguments.require(
+            len(names) == 2,
+            f"{_CALLER}: at most one of delta and omega may be a number, unless the "
+            "algorithm is make(learning_rate, unbiased, contractive)",
+            (delta, omega),
+            by_name,
+        )
+        named = {k: {name: plain[k]} for k, name in zip(plain, names, strict=True)}
+    else:
+        if "compressor" in (*is_required, *options) or not is_required:
+            names = ["compressor"]
+        names = names or list(is_required)[:1]
+        named |= {k: dict.fromkeys(names, value) for k, value in plain.items()}
+    classes = []
+    for name, value in named.get("omega", {}).items():
+        why = 'For randk(q, mask="private") it is 1 / q - 1.'
+        arguments.require_within(_CALLER, "omega", value, 0, cure=why)
+        classes.append(Compressors(name, omega=float(value)))
+    for name, value in named.get("delta", {}).items():
+        arguments.require_share(_CALLER, "delta", value, "For top-k it is k / d.")
+        arguments.require(
+            name not in named.get("omega", {}),
+            f"{_CALLER}: an argument must have at most one of delta and omega",
+            name,
+            by_name,
+        )
+        classes.append(Compressors(name, delta=float(value)))
+    for name in (each.argument for each in classes if each.argument in options):
         raise ValueError(
             f"{_CALLER}: delta and omega stand for every compressor of their class. "
-            "Leave out the option compressor."
+            f"Leave out the option {name}."
         )
-    names = list(inspect.signature(algorithm).parameters) if callable(algorithm) else []
-    is_second = len(names) > 1 and "compressor" not in names and names[1] not in options
-    compressor = program.any_compressor(problems.delta, problems.omega)
-    return options | {names[1] if is_second else "compressor": compressor}
+    return classes
+
+
+def _warn_of_unused(classes: list[Compressors], results: list[_Result]) -> None:
+    steps = (step for result in results for step in result.code.method.cycle)
+    used = {source.compressors for step in steps for source in step.sources}
+    for each in classes:
+        if each.error and each not in used:
+            warn(
+                f"{_CALLER}: {'omega' if each.is_random else 'delta'} has no effect, "
+                f"because nothing is compressed with the argument {each.argument}."
+            )
 
 
 @contextlib.contextmanager
@@ -277,21 +328,60 @@ def _refusing(algorithm: Any) -> Iterator[None]:
         raise ValueError(f"{_CALLER}: {why.replace('prediction', 'proof')}") from None
 
 
-def _in_words(problems: Problems, shapes: set[tuple[int, ...]]) -> str:
-    n, smoothness, mu, delta, omega, shared = problems
-    bound = f"|C(v) - v|^2 <= {problems.error:g} |v|^2"
+def _of_problems(problems: Problems, classes: list[Compressors]) -> list[str]:
+    """Say what is assumed of the losses and the compressors."""
+    n, smoothness, mu, shared = problems
     lines = [
-        f"{n} worker{'s' * (n > 1)}, one start, exact gradients",
+        f"{n} worker{'s' * (n > 1)}, one start, exact gradients and arithmetic",
         f"each loss is {smoothness:g}-smooth and {mu:g}-strongly convex",
     ]
     if shared:
         lines += ["all losses have the same minimizer"]
-    if delta is not None:
-        lines += [f"the compressor is contractive (delta = {delta:g}): {bound}"]
-    if omega is not None:
-        lines += [f"the compressor is unbiased (omega = {omega:g}): E{bound}"]
-        lines += ["its draws are independent, and the rate holds in expectation"]
-    ordered = sorted(shapes, key=lambda shape: (len(shape), shape))
-    listed = ", ".join("x".join(map(str, shape)) or "scalar" for shape in ordered)
-    lines += [f"the code treats all coordinates alike; tested for the shapes {listed}"]
-    return "\n".join(textwrap.fill(f"- {x}", 88, subsequent_indent="  ") for x in lines)
+    for each in classes:
+        name = "the compressor" + f" {each.argument!r}" * (len(classes) > 1)
+        bound = f"|C(v) - v|^2 <= {each.error:g} |v|^2"
+        if each.omega is None:
+            lines += [f"{name} is contractive (delta = {each.delta:g}): {bound}"]
+            continue
+        lines += [
+            f"{name} is unbiased (omega = {each.omega:g}): E{bound}",
+            "its draws are independent, and the rate holds in expectation. So randk "
+            'needs mask="private": with its default mask, which all workers share, a '
+            "run can diverge",
+        ]
+    return lines
+
+
+def _of_code(results: list[_Result], model: Any) -> list[str]:
+    """Say what was found in the code, and for which models."""
+    lines = []
+    methods = [result.code.method for result in results]
+    if any(len(s.probabilities) > 1 for each in methods for s in each.prefix):
+        lines += ["the rate holds in the mean over fresh coins that all workers share"]
+    if shift := max(result.shift for result in results):
+        lines += [
+            "terms as small as rounded constants are ignored; they move the resting "
+            f"point by about {shift:.0e} of the optimum's size"
+        ]
+    if any(result.needs_float64 for result in results):
+        lines += [
+            "it trains in float64. Once its constants are rounded to float32, a long "
+            "run leaves the optimum"
+        ]
+    if model is not None:
+        sizes = [x.size for x in jax.tree.leaves(model)]
+        leaves = "1 leaf" if len(sizes) == 1 else f"{len(sizes)} leaves"
+        return [
+            *lines,
+            f"the model is that of params: {leaves}, {sum(sizes):,} numbers",
+        ]
+    models = set.intersection(*(result.code.models for result in results))
+    listed = "; ".join(
+        " + ".join("x".join(map(str, shape)) or "scalar" for shape in shapes)
+        for shapes in sorted(models, key=lambda shapes: (len(shapes), shapes))
+    )
+    return [
+        *lines,
+        "the code treats your model like those that were tested; pass params= to prove "
+        f"it. They have the shapes {listed}",
+    ]

@@ -247,7 +247,6 @@ def decayed(rate):
         (optax.adam, {}, "not linear"),
         (decayed, {"workers": 1, "learning_rate": np.float32(0.1)}, "even if all"),
         (descent(lambda g, t: g * (1 + worker())), {}, "does not rest"),
-        ("scaffnew", {"local_steps": 1, "probability": 0.5}, "random"),
         ("compressed_mean", {"delta": 0.5}, "plan='all_gather'"),
         ("compressed_mean", {"delta": 0.5, "plan": "all_gather"}, "does not rest"),
         ("ef21", {"compressor": "topk(0.5)"}, "not linear"),

@@ -22,6 +22,12 @@ from bagua_jax.theory.problems import Quadratic
 Make = Callable[[Any], Any]
 """learning rate -> the whole update, as an optax transform on the axis ``AXIS``."""
 
+ROUNDED_CONSTANTS = (
+    "constants that are rounded to float32, such as mixing weights whose sum is not "
+    "exactly 1. Mix differences, as in x + W @ (others - x), or keep the weights in "
+    "NumPy's float64"
+)
+
 _COMPARISONS = "lt", "le", "gt", "ge", "eq", "ne"
 
 
@@ -195,6 +201,19 @@ def equations(jaxpr: Any) -> Iterator[Any]:
     for eqn in jaxpr.eqns:
         yield eqn
         yield from forms.equations_in(eqn)
+
+
+def has_rounded_constants(body: forms.Body, learning_rate: float = 0.0) -> bool:
+    """Return whether a constant looks rounded to float32, as 1/3 would be."""
+    values = list(body.consts)
+    for eqn in equations(body.jaxpr):
+        values += [v.val for v in eqn.invars if hasattr(v, "val")]
+        inner = getattr(forms.nested(eqn), "bodies", ())
+        values += [x for each in inner for x in each.consts]
+    arrays = (np.ravel(x)[:4096] for x in values if not _is_key(x))
+    x = abs(np.concatenate([np.zeros(0), *(a for a in arrays if a.dtype.kind == "f")]))
+    is_long = np.frexp(x)[0] * 2**16 % 1 > 0
+    return bool(np.any(is_long & (x.astype(np.float32) == x) & (x != learning_rate)))
 
 
 def _elements(shape: tuple[int, ...], d: int) -> np.ndarray:

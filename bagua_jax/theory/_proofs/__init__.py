@@ -1,8 +1,12 @@
 """Worst-case rates that are proved from an algorithm's code.
 
 - ``program`` traces a step with an unknown loss and compressor, and proves it linear;
-- ``clock`` runs it, and proves that its steps repeat;
-- ``reading`` reads the matrices, and tests that all coordinates have the same;
+- ``symmetry`` reduces workers that are treated alike to two;
+- ``clock`` runs the step, and proves that it repeats. It has ``coins`` for draws,
+  ``loops`` for long sums, and ``operations`` on ``blocks`` for models of any size;
+- ``steps`` reads the matrices, and proves that all coordinates have the same;
+- ``reading`` does so in both precisions, for the user's model or for typical ones;
 - ``period`` keeps the states that a run reaches, and measures them from the optimum;
-- ``certificate`` finds a Lyapunov function, and checks it.
+- ``certificate`` finds a ``lyapunov`` function, and checks it;
+- ``rounding`` judges what was ignored on the way.
 """

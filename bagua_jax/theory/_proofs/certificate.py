@@ -2,7 +2,7 @@
 
 All that is assumed of losses and compressors has the form ``w' F w + f . values >= 0``,
 for the variables w of a period and the values of phi. V has the same form. A
-*certificate* shows that V, and ``factor * V - V(after the period)``, are each a sum of
+*certificate* shows that V, and ``factor * V - E V(after the period)``, are each a sum of
 assumptions with positive weights, of a positive definite form, and of positive values.
 
 This is the search of Taylor, Van Scoy and Lessard, `Lyapunov Functions for First-Order
@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from bagua_jax._internal.slow_loops import counted
-from bagua_jax.theory._proofs.period import Input, Period
+from bagua_jax.theory._proofs.period import Input, Period, Point
 
 _PRECISION = 1e-4  # of log(rate), relative
 _MAX_TRIALS = 40
@@ -70,9 +70,9 @@ def _is_definite(matrix: np.ndarray, error: np.ndarray) -> bool:
     return np.linalg.eigvalsh((matrix - worst) / scale)[0] > _ROUNDING
 
 
-def search(period: Period, is_unbiased: bool, slowest: float) -> Certificate | None:
+def search(period: Period, slowest: float) -> Certificate | None:
     """Return the best certificate with -log(factor) >= slowest, if one is found."""
-    fixed, per_factor, matrices, weights = _conditions(period, is_unbiased)
+    fixed, per_factor, matrices, weights = _conditions(period)
     best, scaling = None, None
 
     def proves(speed: float, attempts: int = 1) -> bool:
@@ -109,21 +109,24 @@ def _on_quadratics(period: Period) -> float:
     """Return -log(factor) for the curvature mu or L without errors: a limit."""
     r, radii = period.inputs[0].variable, []
     for curvature in 0, 1:
-        variables = np.eye(period.now.shape[1], r)
-        for _, worker, variable, query, value in period.inputs:
+        variables = np.eye(period.now.rows.shape[1], r)
+        for worker, variable, query, value, _ in period.inputs:
             missing = (curvature * (worker >= 0) * query - value) @ variables
             variables[variable] = missing / value[variable]
-        radii.append(abs(np.linalg.eigvals(period.then[:r] @ variables)).max())
-    return -2 * np.log(max(radii))
+        ends = [(end.probability, end.rows[:r] @ variables) for end in period.ends]
+        if len(ends) == 1:
+            radii.append(abs(np.linalg.eigvals(ends[0][1])).max() ** 2)
+        else:
+            moments = np.sum([p * np.kron(a, a) for p, a in ends], 0)
+            radii.append(abs(np.linalg.eigvals(moments)).max())
+    return -np.log(max(radii))
 
 
 def _outer(a: np.ndarray, b: np.ndarray) -> np.ndarray:
     return (np.outer(a, b) + np.outer(b, a)) / 2
 
 
-def _assumptions(
-    inputs: list[Input], size: int, is_unbiased: bool
-) -> tuple[np.ndarray, ...]:
+def _assumptions(inputs: list[Input], size: int) -> tuple[np.ndarray, ...]:
     """Return F [k, N, N], f [k, N], and whether each is an inequality or is zero.
 
     The value of phi at a gradient's query has the index of that gradient.
@@ -137,34 +140,41 @@ def _assumptions(
         for (x, g, a), (y, h, b) in itertools.permutations(points, 2):
             # phi(x) >= phi(y) + <h, x - y> + |g - h|^2 / 2
             found.append((-_outer(h, x - y) - _outer(g - h, g - h) / 2, a - b, True))
-    for _, _, variable, v, e in (each for each in inputs if each.worker < 0):
+    for _, variable, v, e, correlation in (each for each in inputs if each.worker < 0):
         found.append((_outer(v, v) - _outer(e, e), zero, True))
-        if is_unbiased:  # in the mean, e is orthogonal to all that came before it
-            found += [(_outer(e, earlier), zero, False) for earlier in unit[:variable]]
+        if correlation is not None:
+            *earlier, last = unit[:variable]
+            found += [(_outer(e, each), zero, False) for each in earlier]
+            variance = (_outer(e, e) + _outer(last, last)) / 2
+            found.append((_outer(e, last) - correlation * variance, zero, False))
     return tuple(map(np.array, zip(*found, strict=True)))
 
 
 def _conditions(
-    period: Period, is_unbiased: bool
+    period: Period,
 ) -> tuple[Conditions, Conditions, np.ndarray, np.ndarray]:
     """Return the conditions as ``a + factor * b``, and V's matrix and weights.
 
     The unknowns are V's matrix and weights, and the weights of the assumptions on the
     first step and on all steps.
     """
-    (s, size), inputs = period.now.shape, period.inputs
-    n = 1 + max(each.worker for each in inputs)
-    first, last = ([p for p in inputs if p.step == t] for t in (0, period.length))
+    (s, size), inputs = period.now.rows.shape, period.inputs
+    n = len(period.now.losses)
+    first = inputs[: len(period.first_step.sources)]
     pairs = itertools.combinations_with_replacement(np.eye(s), 2)
     entries = np.array([_outer(*pair) for pair in pairs])
-    assumed = [_assumptions(some, size, is_unbiased) for some in (first, inputs)]
+    assumed = [_assumptions(some, size) for some in (first, inputs)]
     ends = np.cumsum([len(entries), n, *(len(each[0]) for each in assumed)])
     of_matrix, weights, *multipliers = np.split(np.eye(ends[-1]), ends[:-1], 1)
     matrices = np.tensordot(of_matrix, entries, 1)
-    (now, now_values), (then, then_values) = (
-        (rows.T @ matrices @ rows, weights @ np.eye(n, size, own[0].variable))
-        for rows, own in [(period.now, first), (period.then, last)]
-    )
+
+    def mean_of_v(points: list[Point]) -> tuple[np.ndarray, np.ndarray]:
+        forms = [p * rows.T @ matrices @ rows for p, rows, _ in points]
+        values = [p * weights @ np.eye(size)[losses] for p, _, losses in points]
+        return np.sum(forms, 0), np.sum(values, 0)
+
+    now, now_values = mean_of_v([period.now])
+    then, then_values = mean_of_v(period.ends)
     (early, early_values, early_signs), (late, late_values, late_signs) = (
         (np.tensordot(own, forms, 1), own @ values, own[:, is_inequality])
         for own, (forms, values, is_inequality) in zip(

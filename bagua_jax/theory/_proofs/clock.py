@@ -4,9 +4,10 @@ Each value carries its *drift*: what every further period adds to it. It is 0 fo
 value that repeats, the period for a counter, and NaN if it is unknown. If a period
 gives each leaf of the state the drift that it began with, and no drift reaches the
 data, then by induction all periods are equal. So no schedule or late switch is missed.
+A random key that is new in every period has an infinite drift.
 """
 
-import functools
+import itertools
 import math
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -17,58 +18,121 @@ import numpy as np
 
 from bagua_jax._internal.jaxprs import forms, running
 from bagua_jax.theory._derived.step import NoPredictionError
-from bagua_jax.theory._proofs.program import MOVES, ORACLE, Program, is_float
+from bagua_jax.theory._proofs import blocks, coins, loops, operations
+from bagua_jax.theory._proofs.blocks import Blocks
+from bagua_jax.theory._proofs.program import (
+    MOVES,
+    ORACLE,
+    Compressors,
+    Program,
+    is_float,
+)
 
-Oracle = Callable[[np.ndarray, np.ndarray, bool], np.ndarray]
-"""``vectors, tags, is_gradient -> results``, as for ``ORACLE``."""
+Oracle = Callable[[Compressors | None, np.ndarray, list[Any]], list[Any]]
+"""``compressors, keys, arrays -> results``, as for ``ORACLE``."""
 
+SAME_KEY = (
+    "it can compress different vectors with the same random key, so their errors are "
+    "not independent, as omega= assumes. Fold the step's count into the key, split it "
+    "for each compression, and use bagua_jax.worker_key"
+)
+SAME_COIN = str(
+    coins.refusal("the key of its coin can occur again, so it is not fresh")
+)
+
+MAX_PERIOD = 32
+_WARMUPS = 2, 16, 128
+_FRESH = math.inf
+_OF_KEYS = "random_clone", "random_split", "random_unwrap", "random_wrap"
 _LAST_COUNTS = 2**31 - 1, 2**32 - 1, 2**63 - 1  # optax's counters stop here
 _MAX_DRIFT = 1024  # a number that grows faster may be a hash, which overflows
 _ORDERS = "lt", "le", "gt", "ge", "eq", "ne", "min", "max", "sign"
 
-# JAX would compile each of these for each shape.
-_IN_NUMPY: dict[str, Callable[..., Any]] = {
-    "add": np.add,
-    "sub": np.subtract,
-    "mul": np.multiply,
-    "neg": np.negative,
-    "lt": np.less,
-    "eq": np.equal,
-    "ne": np.not_equal,
-    "select_n": lambda which, *cases: np.choose(which, cases),
-}
-
 
 class _Value(NamedTuple):
+    """An array, blocks, keys, a coin, or ``None`` for data that is left out."""
+
     array: Any
     drift: float = 0.0
 
 
-def start(program: Program, params: Sequence[Any], oracle: Oracle) -> list[Any]:
-    """Return the leaves after ``init``."""
-    return [x.array for x in _run(program.init, [*map(_value, params)], oracle, [])]
+def start(program: Program, params: Sequence[Blocks] | None = None) -> list[Any]:
+    """Return the leaves after ``init``; without parameters, those of the clock."""
+
+    def refuse(*_: Any) -> list[Any]:
+        raise NoPredictionError(
+            "it compresses in init. Start from zeros or from the model"
+        )
+
+    values = [*map(_Value, params or [None] * len(program.params))]
+    return [x.array for x in _Run(refuse, None).body(program.init, values)]
 
 
 def step(
-    program: Program, leaves: Sequence[Any], gradients: Sequence[Any], oracle: Oracle
+    program: Program,
+    leaves: Sequence[Any],
+    gradients: Sequence[Blocks],
+    oracle: Oracle,
+    side: coins.Side,
 ) -> list[Any]:
-    """Return the leaves after a step."""
-    values, _ = _step(program, [*map(_value, leaves)], gradients, oracle)
+    """Return the leaves after one side of a step."""
+    values = _Run(oracle, side).step(program, [*map(_Value, leaves)], gradients)
     return [x.array for x in values]
 
 
-def repeats(program: Program, now: list[Any], later: list[Any], period: int) -> bool:
+def find_period(program: Program) -> tuple[int, int]:
+    """Return a step and a period with which the steps from there repeat for ever."""
+    clocks = [[*map(_Value, start(program))]]
+    for warmup, period in itertools.product(_WARMUPS, range(1, MAX_PERIOD + 1)):
+        while len(clocks) <= warmup + period:
+            clocks.append(_tick(program, clocks[-1])[0])
+        if _repeats(program, clocks[warmup], clocks[warmup + period], period):
+            return warmup, period
+    raise NoPredictionError(
+        f"its steps do not repeat with a period of at most {MAX_PERIOD} after a "
+        f"warm-up of fewer than {_WARMUPS[-1]} steps, as under a schedule or with "
+        "a late switch. Pass the method of its last phase, with constant settings"
+    )
+
+
+def _tick(program: Program, values: list[_Value]) -> tuple[list[_Value], list["_Run"]]:
+    """Advance the clock, which must do the same on all sides of the coins."""
+    values = [_Value(None) if i in program.data else x for i, x in enumerate(values)]
+    runs = []
+    results = []
+    for side in coins.sides():
+        runs.append(_Run(lambda _, __, arrays: [None] * len(arrays), side))
+        results.append(runs[-1].step(program, values, [None] * len(program.params)))
+    for i in program.live:
+        first, *others = sides = [result[i] for result in results]
+        if isinstance(first.array, coins.Coin) or (
+            i not in program.data
+            and any(_difference(first.array, x.array) for x in others)
+        ):
+            raise coins.refusal(f"{program.names[i]} remembers a coin for a later step")
+        values[i] = _Value(first.array, _common([x.drift for x in sides]))
+    return values, runs
+
+
+def _repeats(
+    program: Program, now: list[_Value], later: list[_Value], period: int
+) -> bool:
     """Return whether the steps between two states are repeated for ever."""
     drifts = [0.0] * len(now)
     for i in set(program.live) - set(program.data):
-        drifts[i] = _difference(now[i], later[i])
+        drifts[i] = _difference(now[i].array, later[i].array)
     while True:
-        values = [*map(_Value, now, drifts)]
+        values = [_Value(x.array, d) for x, d in zip(now, drifts, strict=True)]
+        stale = []
         for _ in range(period):
-            gradients = now[: len(program.params)]
-            values, changes = _step(program, values, gradients, lambda x, *_: x)
-            if changes or any(values[i].drift for i in program.data):
+            values, runs = _tick(program, values)
+            if any(r.changes for r in runs) or any(
+                values[i].drift for i in program.data
+            ):
                 return False
+            stale += [run.stale_key for run in runs if run.stale_key]
+        if stale:
+            raise NoPredictionError(stale[0])
         kept = [_common([d, x.drift]) for d, x in zip(drifts, values, strict=True)]
         if np.array_equal(kept, drifts, equal_nan=True):
             return True
@@ -76,11 +140,18 @@ def repeats(program: Program, now: list[Any], later: list[Any], period: int) -> 
 
 
 def _difference(a: Any, b: Any) -> float:
-    if not isinstance(a, np.ndarray):  # a key
-        return math.nan
+    if isinstance(a, Blocks) or isinstance(b, Blocks):
+        a, b = (x.values for x in blocks.aligned([Blocks.of(a), Blocks.of(b)]))
+    is_key = isinstance(a, jax.Array)
+    if is_key:
+        a, b = (np.asarray(jax.random.key_data(x)) for x in (a, b))
     if np.array_equal(a, b):
         return 0.0
-    return _common(b.astype(float) - a) if _can_count(a) and _can_count(b) else math.nan
+    if not (_can_count(a) and _can_count(b)):
+        return math.nan
+    drift = _common(b.astype(float) - a)
+    is_key |= a.dtype == np.uint32 and a.ndim > 1 and math.isnan(drift)  # untyped
+    return _FRESH if is_key and (a != b).any(-1).all() else drift
 
 
 def _can_count(x: Any) -> bool:
@@ -95,73 +166,30 @@ def _common(numbers: Any) -> float:
 
 def _value(x: Any, drift: float = 0.0) -> _Value:
     """Keep all floats in float64: the proof is about real numbers."""
-    if jnp.issubdtype(getattr(x, "dtype", int), jax.dtypes.prng_key):
+    is_key = isinstance(x, jax.Array) and jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
+    if is_key or x is None or isinstance(x, Blocks):
         return _Value(x, drift)
     return _Value(np.asarray(x, float if is_float(x) else None), drift)
-
-
-def _step(
-    program: Program, values: list[_Value], gradients: Sequence[Any], oracle: Oracle
-) -> tuple[list[_Value], bool]:
-    """Return the new values, and whether a later period may decide differently."""
-    changes: list[bool] = []
-    results = _run(program.step, [*values, *map(_value, gradients)], oracle, changes)
-    new = dict(zip(program.live, results, strict=True))
-    return [new.get(i, old) for i, old in enumerate(values)], any(changes)
-
-
-def _run(
-    body: forms.Body, args: Sequence[_Value], oracle: Oracle, changes: list[bool]
-) -> list[_Value]:
-    def equation(eqn, inputs):
-        if not eqn.outvars:  # it prints
-            return []
-        if form := forms.nested(eqn):
-            return _enter(form, inputs, oracle, changes)
-        if eqn.primitive.name == "optimization_barrier":
-            return inputs
-        if eqn.primitive is ORACLE:
-            x, tag = inputs
-            result = oracle(x.array, tag.array, eqn.params["is_gradient"])
-            return [_Value(result, x.drift and math.nan)]
-        results = [*map(_value, _apply(eqn, [x.array for x in inputs]))]
-        if not any(x.drift for x in inputs):
-            return results
-        drift = _drift(eqn.primitive.name, inputs)
-        changes.append(drift is None)
-        if drift is None or (drift and not all(_can_count(x.array) for x in results)):
-            drift = math.nan
-        return [x._replace(drift=drift) for x in results]
-
-    consts = [*map(_value, body.consts)]
-    return running.evaluate(body.jaxpr, consts, args, equation, _value)
-
-
-def _apply(eqn: Any, xs: list[Any]) -> list[Any]:
-    name, result = eqn.primitive.name, eqn.outvars[0].aval
-    xs = [  # a literal may be a Python integer
-        x.astype(v.aval.dtype) if isinstance(x, np.ndarray) and not is_float(x) else x
-        for x, v in zip(xs, eqn.invars, strict=True)
-    ]
-    if all(isinstance(x, np.ndarray) for x in xs):
-        if name in _IN_NUMPY:
-            return [_IN_NUMPY[name](*xs)]
-        if name == "convert_element_type" and result.dtype in (np.float32, np.float64):
-            return [xs[0].astype(float)]
-    if eqn.params.get("preferred_element_type") == np.float32:
-        eqn = eqn.replace(params=eqn.params | {"preferred_element_type": None})
-    return running.apply(eqn, *xs)
 
 
 def _drift(name: str, inputs: list[_Value]) -> float | None:
     """Return the drift of an operation's results; ``None`` if they break the period."""
     (a, da), (b, db) = [*inputs, _value(0)][:2]
-    if name in MOVES or name == "convert_element_type":
+    if name in MOVES or name in _OF_KEYS or name == "convert_element_type":
         return da
+    if name in ("random_fold_in", "random_seed"):
+        return _FRESH if abs(da) > 0 or abs(db) > 0 else math.nan
+    if name in ("gather", "dynamic_slice") and not any(x.drift for x in inputs[1:]):
+        return da
+    if name in ("concatenate", "stack"):
+        return _common([x.drift for x in inputs])
     if name in ("add", "sub", "neg"):
         return {"add": da + db, "sub": da - db, "neg": -da}[name]
     if name == "select_n" and not da:
-        return _common([inputs[1 + int(k)].drift for k in np.unique(a)])
+        cases = np.unique(Blocks.of(a).values)
+        return _common([inputs[1 + int(k)].drift for k in cases])
+    if not all(isinstance(x.array, np.ndarray) for x in inputs):
+        return math.nan
     if not abs(da) + abs(db) <= _MAX_DRIFT:
         return math.nan
     if name in _ORDERS:
@@ -183,44 +211,138 @@ def _drift(name: str, inputs: list[_Value]) -> float | None:
     return math.nan
 
 
-def _enter(
-    form: Any, inputs: list[_Value], oracle: Oracle, changes: list[bool]
-) -> list[_Value]:
-    run = functools.partial(_run, oracle=oracle, changes=changes)
+class _Run:
+    """Runs one side of a step, or ``init``, which has no coins.
 
-    def decided(choice: _Value) -> np.ndarray:
-        changes.append(bool(choice.drift))
+    Attributes:
+        changes: whether a later period may decide differently.
+        stale_key: the refusal for a draw whose key a later period may have again.
+    """
+
+    def __init__(self, oracle: Oracle, side: coins.Side | None):
+        self._oracle = oracle
+        self._side = side
+        self.changes = False
+        self.stale_key = ""
+
+    def step(
+        self, program: Program, values: list[_Value], gradients: Sequence[Blocks | None]
+    ) -> list[_Value]:
+        results = self.body(program.step, [*values, *map(_Value, gradients)])
+        new = dict(zip(program.live, results, strict=True))
+        return [new.get(i, old) for i, old in enumerate(values)]
+
+    def body(self, body: forms.Body, args: Sequence[_Value]) -> list[_Value]:
+        consts = [*map(_value, body.consts)]
+        return running.evaluate(body.jaxpr, consts, args, self._equation, _value)
+
+    def _equation(self, eqn: Any, inputs: list[_Value]) -> list[_Value]:
+        arrays = [x.array for x in inputs]
+        if not eqn.outvars:  # it prints
+            return []
+        if self._side and coins.is_uniform(eqn):
+            key, *limits = inputs
+            if key.drift != _FRESH:
+                self.stale_key = SAME_COIN
+            self.changes |= any(x.drift for x in limits)
+            return [_Value(coins.drawn(eqn, *arrays))]
+        if form := forms.nested(eqn):
+            summed = isinstance(form, forms.Scan) and loops.as_sum(eqn)
+            return self.body(summed, inputs) if summed else self._enter(form, inputs)
+        if eqn.primitive.name == "optimization_barrier":
+            return inputs
+        if any(isinstance(x, coins.Coin) for x in arrays) or forms.is_generator(eqn):
+            return self._on_coin(eqn, inputs)
+        if eqn.primitive is ORACLE:
+            _, key, *vectors = inputs
+            compressors = eqn.params["compressors"]
+            if compressors and compressors.is_random and key.drift != _FRESH:
+                self.stale_key = SAME_KEY
+            drift = math.nan if any(x.drift for x in vectors) else 0.0
+            results = self._oracle(compressors, key.array, arrays[2:])
+            return [_Value(x, drift) for x in results]
+        if any(x is None for x in arrays):
+            results = [_Value(None)] * len(eqn.outvars)
+        else:
+            results = [*map(_value, operations.apply(eqn, arrays))]
+        if not any(x.drift for x in inputs):
+            return results
+        drift = _drift(eqn.primitive.name, inputs)
+        self.changes |= drift is None
+        lasts = (isinstance(x.array, jax.Array) or _can_count(x.array) for x in results)
+        if drift is None or (drift and not all(lasts)):
+            drift = math.nan
+        return [x._replace(drift=drift) for x in results]
+
+    def _on_coin(self, eqn: Any, inputs: list[_Value]) -> list[_Value]:
+        name = eqn.primitive.name
+        result = eqn.outvars[0].aval
+        is_cast = name == "convert_element_type"
+        if name in MOVES or (is_cast and result.dtype in (np.float32, np.float64)):
+            return inputs * len(eqn.outvars)
+        if self._side and name in ("lt", "le", "gt", "ge"):
+            is_first = isinstance(inputs[0].array, coins.Coin)
+            coin, threshold = inputs if is_first else inputs[::-1]
+            if isinstance(threshold.array, np.ndarray):
+                is_below = self._side.is_below(coin.array, self._decided(threshold))
+                holds = is_below == (is_first == (name in ("lt", "le")))
+                return [_Value(np.broadcast_to(holds, result.shape))]
+        raise coins.refusal(f"it has {running.describe(eqn)()}")
+
+    def _decided(self, choice: _Value) -> np.ndarray:
+        self.changes |= bool(choice.drift)
         return choice.array
 
-    def merged(join: Callable[..., Any], values: Sequence[_Value]) -> _Value:
-        arrays, drifts = zip(*values, strict=True)
-        return _value(join(*arrays), _common(drifts))
+    def _enter(self, form: Any, inputs: list[_Value]) -> list[_Value]:
+        match form:
+            case forms.Call():
+                return self.body(form.body, inputs)
+            case forms.Cond():
+                index, operands = form.split(inputs)
+                return self.body(form.bodies[int(self._decided(index))], operands)
+            case forms.While():
+                of_test, of_body, carry = form.split(inputs)
+                while (
+                    due := self._decided(self.body(form.test, of_test + carry)[0])
+                ).any():
+                    new = self.body(form.body, of_body + carry)
+                    carry = [*map(_where, [due] * len(new), new, carry)]
+                return carry
+            case forms.Scan():
+                consts, carry, xs = form.split(inputs)
+                order, rows = -1 if form.reverse else 1, []
+                for t in range(form.length)[::order]:
+                    row = [_row(x, t) for x in xs]
+                    results = self.body(form.body, consts + carry + row)
+                    carry = results[: len(carry)]
+                    rows.append(results[len(carry) :])
+                return carry + [*map(_stacked, zip(*rows[::order], strict=True))]
+        raise NoPredictionError(f"it has a {type(form).__name__}, which cannot be read")
 
-    match form:
-        case forms.Call():
-            return run(form.body, inputs)
-        case forms.Cond():
-            index, operands = form.split(inputs)
-            return run(form.bodies[int(decided(index))], operands)
-        case forms.While():
-            of_test, of_body, carry = form.split(inputs)
-            while (due := decided(run(form.test, of_test + carry)[0])).any():
-                new = run(form.body, of_body + carry)
-                if not due.all():  # under vmap, only some workers go on
-                    new = [
-                        merged(lambda a, b, due=due: jnp.where(due.T, a.T, b.T).T, pair)
-                        for pair in zip(new, carry, strict=True)
-                    ]
-                carry = new
-            return carry
-        case forms.Scan():
-            consts, carry, xs = form.split(inputs)
-            order, rows = -1 if form.reverse else 1, []
-            for t in range(form.length)[::order]:
-                row = [_value(x.array[t], x.drift) for x in xs]
-                results = run(form.body, consts + carry + row)
-                carry = results[: len(carry)]
-                rows.append(results[len(carry) :])
-            columns = zip(*rows[::order], strict=True)
-            return carry + [merged(lambda *ys: jnp.stack(ys), ys) for ys in columns]
-    raise NoPredictionError(f"it has a {type(form).__name__}, which cannot be read")
+
+def _row(x: _Value, index: int) -> _Value:
+    if x.array is None or isinstance(x.array, coins.Coin):
+        return x
+    if isinstance(x.array, Blocks):
+        return _Value(operations.row(x.array, index), x.drift)
+    return _value(x.array[index], x.drift)
+
+
+def _stacked(rows: Sequence[_Value]) -> _Value:
+    arrays, drifts = zip(*rows, strict=True)
+    if any(isinstance(x, coins.Coin) for x in arrays):
+        raise coins.refusal("a loop collects its draws")
+    if any(x is None for x in arrays):
+        return _Value(None, _common(drifts))
+    if any(isinstance(x, Blocks) for x in arrays):
+        return _Value(operations.stacked([*map(Blocks.of, arrays)]), _common(drifts))
+    return _value(jnp.stack(arrays), _common(drifts))
+
+
+def _where(goes_on: np.ndarray, new: _Value, old: _Value) -> _Value:
+    """Advance the carry of a loop in which, under vmap, only some workers go on."""
+    if goes_on.all() or not goes_on.any():
+        return new if goes_on.all() else old
+    return _stacked(
+        [_where(x, _row(new, k), _row(old, k)) for k, x in enumerate(goes_on)]
+    )

@@ -6,129 +6,216 @@ each step. Everything else is a row of coefficients over them.
 A loss is written as mu |x|^2 / 2 + (L - mu) phi(x), where phi is convex and 1-smooth.
 The variable of a gradient is that of phi, which has the size of x for any L and mu.
 For a worker's later gradients it is their change, which small steps would round away.
+
+With coins, a period has several *ends*. The inputs on the way to each of them are
+variables, whichever way the coins fall, so the coins are independent of all variables.
 """
 
+import itertools
 from typing import NamedTuple
 
 import numpy as np
 
 from bagua_jax.theory._derived.step import NoPredictionError
-from bagua_jax.theory._proofs.reading import Method, Step, require_small
+from bagua_jax.theory._proofs.clock import SAME_KEY
+from bagua_jax.theory._proofs.reading import MAX_VARIABLES, Method, require_small
+from bagua_jax.theory._proofs.steps import Source, Step
+from bagua_jax.theory._proofs.symmetry import Workers
 
 
 class Problems(NamedTuple):
-    """The class of problems; the fields are arguments of ``worst_case``."""
+    """The class of losses; the fields are arguments of ``worst_case``."""
 
     workers: int
     smoothness: float
     strong_convexity: float
-    delta: float | None
-    omega: float | None
     shared_optimum: bool
-
-    @property
-    def error(self) -> float:
-        """The bound of |C(v) - v|^2 / |v|^2."""
-        return (self.omega or 0.0) if self.delta is None else 1 - self.delta
 
 
 class Input(NamedTuple):
-    """A gradient of phi, or an error (worker -1) whose norm is at most its query's."""
+    """A gradient of phi, or an error (worker -1) whose norm is at most its query's.
 
-    step: int
+    An unbiased error has a ``correlation`` with the error just before it, and none with
+    earlier variables.
+    """
+
     worker: int
     variable: int
     query: np.ndarray
     value: np.ndarray
+    correlation: float | None = None
+
+
+class Point(NamedTuple):
+    """The arguments of a Lyapunov function, before a step.
+
+    Attributes:
+        probability: that the coins lead here.
+        rows: [s, N], the state and the step's inputs.
+        losses: the variables of the gradients at the models.
+    """
+
+    probability: float
+    rows: np.ndarray
+    losses: list[int]
 
 
 class Period(NamedTuple):
     """A period over N variables.
 
     Attributes:
-        length: its steps.
-        inputs: of these steps and of the next, in the order of the program.
-        now: [s, N], the arguments of a Lyapunov function: the variables of the state,
-            of the gradients at the models, and of the step's errors.
-        then: [s, N], the same after the period.
-        from_run: [s, rows], these from z, the gradients and the errors of a real run.
+        inputs: of its steps and of the next, in the order of the program.
+        first_step: with its distinct inputs.
+        now: its start.
+        ends: the same after the period.
+        from_run: [s, rows], a point's rows from z and the inputs of a real run.
         rest: [rows, 1 + n], the values of those at the optimum, from the optimum and
             the workers' gradients there.
+        ignored: the largest relative size that was taken for rounding.
     """
 
-    length: int
     inputs: list[Input]
-    now: np.ndarray
-    then: np.ndarray
+    first_step: Step
+    now: Point
+    ends: list[Point]
     from_run: np.ndarray
     rest: np.ndarray
+    ignored: float
+
+
+class _Rounding:
+    """Decides what is rounding, and remembers the largest such size."""
+
+    def __init__(self, tolerance: float):
+        self.tolerance = tolerance
+        self.ignored = 0.0
+
+    def explains(self, sizes: np.ndarray, terms: int = 1) -> np.ndarray:
+        is_small = sizes <= terms * self.tolerance
+        self.ignored = float(np.max(sizes, where=is_small, initial=self.ignored))
+        return is_small
 
 
 def describe(method: Method, problems: Problems) -> Period:
     """Return the period, or raise ``NoPredictionError`` if no proof can cover it."""
-    n, smoothness, mu = problems[:3]
+    _, smoothness, mu, _ = problems
+    n = method.workers.count
     m = len(method.first)
+    rounding = _Rounding(method.tolerance)
     # Ranks are decided in units in which gradients move the models by about 1.
     gradient = 1 / _sizes(method, np.zeros(m), 1.0)[:n].max()
     sizes = _sizes(method, abs(method.first[:, 0]), gradient)
-    basis, cycle = _reach(method, problems, sizes, gradient)
-    count = basis.shape[1] + sum(len(s.workers) for s in [*cycle, cycle[0]])
-    require_small(count)
-    rest = _resting_state(basis, cycle, problems, sizes, gradient, method.tolerance)
+    basis, cycle = _reach(method, sizes, gradient, rounding)
+    require_small(basis.shape[1] + n)
+    differences = (np.eye(n) - 1 / n) * (not problems.shared_optimum)
+    rest = _resting_state(basis, cycle, differences, sizes, gradient, rounding)
 
     sizes = _sizes(method, abs(method.first[:, 0]), smoothness)
     orthonormal = np.linalg.qr(basis / sizes[:, None])[0]
     # The slow direction gets its own variable, so that others do not round it away.
     slow = orthonormal.T @ (rest[:, :1] / sizes[:, None])
     orthonormal = orthonormal @ np.linalg.qr(slow, "complete")[0]
-    to_state, unit = orthonormal.T / sizes, np.eye(count)
-    z = sizes[:, None] * orthonormal @ unit[: len(to_state)]
-    inputs, arguments, errors = [], [], []
-    for t, step in enumerate([*cycle, cycle[0]]):
-        rows = np.pad(z, ((0, len(step.workers)), (0, 0)))
-        own, errors = [], []
-        scales = _with_inputs(step, sizes, smoothness)[m:]
-        for j, worker in enumerate(step.workers):
-            query, variable = step.queries[j] @ rows, len(to_state) + len(inputs)
-            value = unit[variable]
-            if worker < 0:
-                errors.append(scales[j] * problems.error**0.5)
-                rows[m + j], query = errors[-1] * value, query / scales[j]
-            else:
-                for last in [p for p in inputs if p.worker == worker][-1:]:
-                    moved = np.linalg.norm(query - last.query)
-                    value = last.value + np.clip(moved, 1e-4, 1) * value
-                rows[m + j] = mu * query + (smoothness - mu) * value
-            inputs.append(Input(t, worker, variable, query, value))
-            own += [value] if j < n or worker < 0 else []
-        arguments.append(np.vstack([to_state @ z, *own]))
-        z = step.matrix @ rows
+    inputs, now, ends = _unrolled(cycle, orthonormal, sizes, method.workers, problems)
 
-    z, g, e = np.split(np.eye(m + n + len(errors)), [m, m + n])
-    of_phi = (g - mu * z[:n]) / (smoothness - mu or np.inf)
-    from_run = np.vstack([to_state @ z, of_phi, e / np.reshape(errors, (-1, 1))])
-    rest = np.vstack([rest, np.eye(n + len(errors), 1 + n, 1)])
-    return Period(len(cycle), inputs, arguments[0], arguments[-1], from_run, rest)
+    step = cycle[0]
+    unit = np.eye(m + len(step.sources))
+    scales = _with_inputs(step, sizes, smoothness)
+    from_run = [orthonormal.T / sizes @ unit[:m]]
+    for j, (query, source) in enumerate(
+        zip(step.queries, step.sources, strict=True), m
+    ):
+        if source.compressors:
+            from_run.append(unit[j] / (scales[j] * source.compressors.error**0.5))
+        else:
+            from_run.append((unit[j] - mu * query) / (smoothness - mu or np.inf))
+    rest = np.vstack([rest, _inputs_at_rest(step, np.eye(1 + n)[1:])])
+    return Period(inputs, step, now, ends, np.vstack(from_run), rest, rounding.ignored)
+
+
+def _unrolled(
+    cycle: list[Step],
+    basis: np.ndarray,
+    sizes: np.ndarray,
+    workers: Workers,
+    problems: Problems,
+) -> tuple[list[Input], Point, list[Point]]:
+    """Return the inputs, the start and the ends, for a basis of z / sizes."""
+    _, smoothness, mu, _ = problems
+    m, r = basis.shape
+    unit = np.eye(MAX_VARIABLES)
+    inputs: list[Input] = []
+
+    def new(worker: int, query: np.ndarray, correlation: float | None = None) -> Input:
+        variable = r + len(inputs)
+        require_small(variable + 1)
+        inputs.append(Input(worker, variable, query, unit[variable], correlation))
+        return inputs[-1]
+
+    def error(source: Source, query: np.ndarray) -> Input:
+        if not (source.compressors and source.compressors.is_random):
+            return new(-1, query)
+        return new(-1, query, (2 / workers.n - 1) * workers.is_reduced * source.worker)
+
+    def gradient(worker: int, query: np.ndarray) -> Input:
+        earlier = [each for each in inputs if each.worker == worker]
+        for each in earlier:
+            if abs(query - each.query).max() < 1e-14:
+                return each
+        added = new(worker, query)
+        for last in earlier[-1:]:
+            moved = np.clip(np.linalg.norm(query - last.query), 1e-4, 1)
+            inputs[-1] = added._replace(value=last.value + moved * added.value)
+        return inputs[-1]
+
+    states = [(1.0, sizes[:, None] * basis @ unit[:r])]
+    points: list[list[Point]] = []
+    for step in [*cycle, cycle[0]]:
+        require_small(len(states))
+        scales = _with_inputs(step, sizes, smoothness)
+        points.append([])
+        later = []
+        for probability, z in states:
+            rows = np.pad(z, ((0, len(step.sources)), (0, 0)))
+            used = []
+            for j, source in enumerate(step.sources, m):
+                query = step.queries[j - m] @ rows
+                if source.compressors:
+                    used.append(error(source, query / scales[j]))
+                    rows[j] = scales[j] * source.compressors.error**0.5 * used[-1].value
+                else:
+                    used.append(gradient(source.worker, query))
+                    rows[j] = mu * query + (smoothness - mu) * used[-1].value
+            arguments = np.vstack([basis.T / sizes @ z, *(each.value for each in used)])
+            losses = [each.variable for each in used[: workers.count]]
+            points[-1].append(Point(probability, arguments, losses))
+            later += zip(
+                probability * step.probabilities, step.matrices @ rows, strict=True
+            )
+        states = later
+    size = r + len(inputs)
+    now, *ends = (x._replace(rows=x.rows[:, :size]) for x in points[0] + points[-1])
+    inputs = [x._replace(query=x.query[:size], value=x.value[:size]) for x in inputs]
+    return inputs, now, ends
 
 
 def _with_inputs(step: Step, sizes: np.ndarray, gradient: float) -> np.ndarray:
     """Append the typical sizes of a step's inputs to those of the state."""
-    for query, worker in zip(step.queries, step.workers, strict=True):
+    for query, source in zip(step.queries, step.sources, strict=True):
         of_error = abs(query[: len(sizes)] * sizes).max()
-        sizes = np.append(sizes, of_error if worker < 0 else gradient)
+        sizes = np.append(sizes, of_error if source.compressors else gradient)
     return sizes
 
 
 def _sizes(method: Method, known: np.ndarray, gradient: float) -> np.ndarray:
     """Give each entry of the state the size of the first term that reaches it."""
     for step in method.cycle * len(known):
-        terms = abs(step.matrix) * _with_inputs(step, known, gradient)
-        known = np.where(known > 0, known, terms.max(1))
+        terms = abs(step.matrices) * _with_inputs(step, known, gradient)
+        known = np.where(known > 0, known, terms.max((0, 2)))
     return np.where(known > 0, known, 1.0)
 
 
 def _reach(
-    method: Method, problems: Problems, sizes: np.ndarray, gradient: float
+    method: Method, sizes: np.ndarray, gradient: float, rounding: _Rounding
 ) -> tuple[np.ndarray, list[Step]]:
     """Return a basis of the states at the start of a period, and its distinct inputs.
 
@@ -137,13 +224,13 @@ def _reach(
 
     def span(columns):
         u, values, _ = np.linalg.svd(columns / sizes[:, None], full_matrices=False)
-        return sizes[:, None] * u[:, values > method.tolerance]
+        return sizes[:, None] * u[:, ~rounding.explains(values)]
 
     def after(basis, steps):
         distinct = []
         for step in steps:
             scales = _with_inputs(step, sizes, gradient)
-            step, new = _distinct(step, basis, scales, problems, method.tolerance)
+            step, new = _distinct(step, basis, scales, method.workers, rounding)
             basis = span(new)
             distinct.append(step)
         return basis, distinct
@@ -155,70 +242,100 @@ def _reach(
         if both.shape == basis.shape:
             break
         basis = both
-    keys = [s.keys[j] for s in prefix + cycle for j in np.flatnonzero(s.workers < 0)]
-    if problems.omega and len(set(keys)) < len(keys):
-        raise NoPredictionError(
-            "it compresses different vectors with the same random key, so their errors "
-            "are not independent, as omega= assumes. Fold the step's count into the "
-            "key, split it for each compression, and use bagua_jax.worker_key"
-        )
+    draws = [
+        (t, source)
+        for t, step in enumerate(prefix + cycle)
+        for source in step.sources
+        if source.compressors and source.compressors.is_random
+    ]
+    for (t, a), (later, b) in itertools.combinations(draws, 2):
+        if a.key == b.key and (t != later or a.sides & b.sides):
+            raise NoPredictionError(SAME_KEY)
     return basis, cycle
 
 
 def _distinct(
-    step: Step, basis: np.ndarray, scales: np.ndarray, problems: Problems, slack: float
+    step: Step,
+    basis: np.ndarray,
+    scales: np.ndarray,
+    workers: Workers,
+    rounding: _Rounding,
 ) -> tuple[Step, np.ndarray]:
     """Merge inputs with equal queries and keys, such as all copies of a server's error.
 
     Returns the step with the remaining inputs, and columns that span its results.
     """
-    (m, r), k = basis.shape, len(step.workers)
-    merge, kept = np.diag(np.arange(m + k) < m).astype(float), []
+    m, r = basis.shape
+    k = len(step.sources)
+    merge = np.diag(np.arange(m + k) < m).astype(float)
+    kept: dict[int, Source] = {}
     spread = np.block(
         [[basis, np.zeros((m, k))], [np.zeros((k, r)), np.diag(scales[m:])]]
     )
 
-    def is_same(i, j):
-        if (step.workers[i], step.keys[i]) != (step.workers[j], step.keys[j]):
-            return False
+    def have_one_query(i, j):
         a, b = step.queries[[i, j]] @ merge @ spread
-        return abs(a - b).max() <= slack * abs(step.queries[j] * scales).max()
+        size = abs(step.queries[[i, j]] * scales).max() or 1.0
+        return rounding.explains(abs(a - b).max() / size)
 
-    for j in range(k):
-        if step.workers[j] >= 0 or problems.error * scales[m + j]:  # else C(v) = v
-            same = next((i for i in kept if is_same(i, j)), j)
-            merge[m + j, m + same] = 1
-            kept += [j] if same == j else []
+    def is_same(i, j):
+        a, b = step.sources[i], step.sources[j]
+        if (a.compressors, a.key) != (b.compressors, b.key):
+            return False
+        # Opposite deviations are different vectors, so virtual workers share only means.
+        if a.worker != b.worker and (
+            not a.compressors or (workers.is_reduced and not have_one_query(j, j ^ 1))
+        ):
+            return False
+        return have_one_query(i, j)
+
+    for j, source in enumerate(step.sources):
+        if source.compressors and not source.compressors.error * scales[m + j]:
+            continue  # C(v) = v
+        same = next((i for i in kept if is_same(i, j)), j)
+        merge[m + j, m + same] = 1
+        first = kept.get(same, source)
+        kept[same] = first._replace(sides=first.sides | source.sides)
     used = merge[:, merge.any(0)]
-    keys = [step.keys[j] for j in kept]
-    new = Step(step.matrix @ used, step.queries[kept] @ used, step.workers[kept], keys)
-    return new, step.matrix @ merge @ spread
+    queries = step.queries[list(kept)] @ used
+    new = Step(step.matrices @ used, step.probabilities, queries, list(kept.values()))
+    return new, np.hstack([*step.matrices @ merge @ spread])
+
+
+def _inputs_at_rest(step: Step, gradients: np.ndarray) -> np.ndarray:
+    return np.array([gradients[s.worker] * (not s.compressors) for s in step.sources])
 
 
 def _resting_state(
     basis: np.ndarray,
     cycle: list[Step],
-    problems: Problems,
+    differences: np.ndarray,
     sizes: np.ndarray,
     gradient: float,
-    tolerance: float,
+    rounding: _Rounding,
 ) -> np.ndarray:
-    """Find a state that keeps all models at the optimum, and compresses only zeros."""
-    n, (m, r) = problems.workers, basis.shape
-    state, optimum, own = np.split(np.eye(r + 1 + n), [r, r + 1])
-    gradients = gradient * (own - own.mean(0)) * (not problems.shared_optimum)
-    z, zeros = basis @ state, []
+    """Find a state that keeps all models at the optimum, and compresses only zeros.
+
+    ``differences`` [n, n] spans the gradients that the workers can have there.
+    """
+    n = len(differences)
+    m, r = basis.shape
+    state, optimum, slopes = np.split(np.eye(r + 1 + n), [r, r + 1])
+    z = basis @ state
+    zeros = []
     for step in cycle:
-        is_gradient = step.workers[:, None] >= 0
-        rows = np.vstack([z, gradients[step.workers] * is_gradient])
-        queries, scales = step.queries @ rows, _with_inputs(step, sizes, gradient)
+        is_gradient = np.array([[not source.compressors] for source in step.sources])
+        rows = np.vstack([z, _inputs_at_rest(step, gradient * differences @ slopes)])
+        queries = step.queries @ rows
+        scales = _with_inputs(step, sizes, gradient)
         zeros.append(
             np.where(is_gradient, queries - optimum, queries / scales[m:, None])
         )
-        z = step.matrix @ rows
+        z, *other_sides = step.matrices @ rows
+        zeros += [(other - z) / sizes[:, None] for other in other_sides]
     zeros = np.vstack([*zeros, (z - basis @ state) / sizes[:, None]])
-    found = np.linalg.lstsq(zeros[:, :r], -zeros[:, r:], rcond=tolerance)[0]
-    rests = abs(zeros[:, :r] @ found + zeros[:, r:]).max(0) <= 4 * tolerance
+    solution = np.linalg.lstsq(zeros[:, :r], -zeros[:, r:], rounding.tolerance)[0]
+    rests = rounding.explains(abs(zeros[:, :r] @ solution + zeros[:, r:]).max(0), 4)
     if not rests[0]:
         raise NoPredictionError(
             "it does not rest at the optimum, even if all workers share it, as with "
@@ -229,4 +346,4 @@ def _resting_state(
             "it does not rest at the optimum when the workers' losses differ. Pass "
             "shared_optimum=True for its rate on losses with a common minimizer"
         )
-    return basis @ found / np.append(1, np.full(n, gradient))
+    return basis @ solution / np.append(1, np.full(n, gradient))

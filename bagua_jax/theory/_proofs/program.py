@@ -5,13 +5,9 @@ so here every operation on *data*, in every branch, must be of a linear kind. Da
 what depends on parameters or gradients; the rest of the state is the *clock*.
 """
 
-import collections
-import functools
 import itertools
-import math
-import operator
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -23,11 +19,11 @@ from bagua_jax import compressors, primitives
 from bagua_jax._internal.extra_args import extra_args
 from bagua_jax._internal.jaxprs import flow, forms, running
 from bagua_jax.theory._by_name import AXIS, update
-from bagua_jax.theory._derived.step import NoPredictionError, equations, prune
+from bagua_jax.theory._derived.step import NoPredictionError, prune
 
-MOVES = frozenset(
-    "broadcast_in_dim copy copy_p device_put name reshape rev slice split squeeze "
-    "stop_gradient tile transpose unstack".split()
+COPIES = frozenset("copy copy_p device_put name stop_gradient".split())
+MOVES = COPIES | frozenset(
+    "broadcast_in_dim reshape rev slice split squeeze tile transpose unstack".split()
 )
 """Operations that only rearrange one array."""
 
@@ -37,55 +33,93 @@ _SUMS = MOVES | frozenset(
     "psum reduce_sum scatter scatter-add scatter_add select_n stack sub".split()
 )
 
-_OF_BUCKETS: set[Any] = {*MOVES, 0.0, "optimization_barrier", "select_n"} - {"rev"}
-_OF_BUCKETS |= {"concatenate", "dynamic_slice", "gather"}
-
 ORACLE = Primitive("oracle")
-"""``vectors [..., d], tags [..., k] -> [..., d]``: a gradient or a compression.
+"""``worker, key, *arrays -> arrays``: the leaves of a gradient, or a compressed vector.
 
-The tag of a gradient is its worker, and that of a compression is its key.
+The worker's index makes sure that under ``vmap`` the first axis is that of the workers.
 """
 
 
 def _batched(axis, args, dims, **params):
     if all(dim is None for dim in dims):
-        return ORACLE.bind(*args, **params), None
+        return ORACLE.bind(*args, **params), dims[2:]
     args = [
-        jnp.stack([x] * axis.size) if dim is None else jnp.moveaxis(x, dim, 0)
+        jax.lax.broadcast(x, [axis.size]) if dim is None else jnp.moveaxis(x, dim, 0)
         for x, dim in zip(args, dims, strict=True)
     ]
-    return ORACLE.bind(*args, **params), 0
+    return ORACLE.bind(*args, **params), [0] * len(args[2:])
 
 
 def _differentiated(*_, **__):
     raise NoPredictionError("it differentiates a gradient or a compressor")
 
 
-ORACLE.def_abstract_eval(lambda x, tag, is_gradient: x)
+ORACLE.multiple_results = True
+ORACLE.def_abstract_eval(lambda worker, key, *arrays, compressors: arrays)
 batching.fancy_primitive_batchers[ORACLE] = _batched
 ad.primitive_jvps[ORACLE] = _differentiated
 
 
-def _ask(x: jax.Array, tag: Any, is_gradient: bool) -> jax.Array:
-    flat = ORACLE.bind(x.ravel(), jnp.ravel(tag), is_gradient=is_gradient)
-    return flat.reshape(x.shape)
+class Compressors(NamedTuple):
+    """The class of compressors for an argument of the algorithm; one constant is set."""
+
+    argument: str
+    delta: float | None = None
+    omega: float | None = None
+
+    @property
+    def error(self) -> float:
+        """The bound of |C(v) - v|^2 / |v|^2."""
+        return (self.omega or 0.0) if self.delta is None else 1 - self.delta
+
+    @property
+    def is_random(self) -> bool:
+        """Whether the bound holds in the mean over independent draws."""
+        return bool(self.omega)
+
+    def stand_in(self) -> compressors.Compressor:
+        """Return a compressor of which only the constant is known."""
+
+        def compress(key, x, state):
+            bits = 0 if key is None else jax.random.key_data(key)
+            return _ask(self, bits, [x.ravel()])[0].reshape(x.shape), state
+
+        _, delta, omega = self
+        exact = compressors.identity()
+        facts = exact.facts._replace(
+            name="the worst compressor",
+            linear=False,
+            unbiased=delta is None,
+            omega=None if omega is None else lambda _: omega,
+            delta=None if delta is None else lambda _: delta,
+        )
+        return exact._replace(compress=compress, facts=facts)
 
 
-def any_compressor(delta: float | None, omega: float | None) -> compressors.Compressor:
-    """Return a compressor of which only this constant is known."""
+def _ask(kind: Compressors | None, key: Any, arrays: list[Any]) -> list[jax.Array]:
+    worker = primitives.axis_index(AXIS, "worst_case")
+    return ORACLE.bind(worker, jnp.ravel(key), *arrays, compressors=kind)
 
-    def compress(key, x, state):
-        return _ask(x, 0 if key is None else jax.random.key_data(key), False), state
 
-    exact = compressors.identity()
-    facts = exact.facts._replace(
-        name="the worst compressor",
-        linear=False,
-        unbiased=delta is None,
-        omega=None if omega is None else lambda _: omega,
-        delta=None if delta is None else lambda _: delta,
-    )
-    return exact._replace(compress=compress, facts=facts)
+def traced(
+    make: Callable[[], Any], like: Any, trace: Callable[[Callable], Callable]
+) -> tuple[Any, Any, Any]:
+    """Return the jaxprs of ``init`` and the step, and the types of ``(params, state)``."""
+    tree = jax.tree.structure(like)
+
+    def gradient(x):
+        return tree.unflatten(_ask(None, 0, tree.flatten_up_to(x)))
+
+    def step(both, gradients):
+        x, state = both
+        moves, state = update(make(), gradients, state, x, extra_args(gradient))
+        return jax.tree.map(jnp.add, x, moves), state
+
+    init, both = trace(lambda x: (x, make().init(x)))(like)
+    closed, _ = trace(step)(both, like)
+    if [a.shape for a in closed.out_avals] != [a.shape for a in init.out_avals]:
+        raise NoPredictionError("a step changes the shapes of its state")
+    return init, closed, both
 
 
 class Program:
@@ -101,24 +135,12 @@ class Program:
         step: ``*leaves, *gradients ->`` the live leaves.
     """
 
-    def __init__(self, make: Callable[[], Any], like: Any):
-        def gradient(x):
-            worker = primitives.axis_index(AXIS, "worst_case")
-            return jax.tree.map(lambda leaf: _ask(leaf, worker, True), x)
+    def __init__(self, make: Callable[[], Any], model: Any, n: int):
+        def trace(function):
+            return jax.make_jaxpr(jax.vmap(function, axis_name=AXIS), return_shape=True)
 
-        def step(both, gradients):
-            x, state = both
-            moves, state = update(make(), gradients, state, x, extra_args(gradient))
-            return jax.tree.map(jnp.add, x, moves), state
-
-        def trace(function, *args):
-            mapped = jax.vmap(function, axis_name=AXIS)
-            return jax.make_jaxpr(mapped, return_shape=True)(*args)
-
-        init, both = trace(lambda x: (x, make().init(x)), like)
-        closed, _ = trace(step, both, like)
-        if [a.shape for a in closed.out_avals] != [a.shape for a in init.out_avals]:
-            raise NoPredictionError("a step changes the shapes of its state")
+        like = jax.tree.map(lambda x: x.update(shape=(n, *x.shape)), model)
+        init, closed, both = traced(make, like, trace)
         self.params, self.leaves = jax.tree.leaves(like), jax.tree.leaves(both)
         self.names = [
             ("params", "state")[path[0].idx] + jax.tree_util.keystr(path[1:])
@@ -135,73 +157,6 @@ class Program:
             new = flow.propagate(self.step.jaxpr, marks + given, any, _require_linear)
             grown = sorted({*self.data, *itertools.compress(self.live, new)})
 
-    @functools.cached_property
-    def constants(self) -> set[float]:
-        """The floats that the step has as literals or in small arrays."""
-        values = list(self.step.consts)
-        for eqn in equations(self.step.jaxpr):
-            values += [v.val for v in eqn.invars if hasattr(v, "val")]
-        small = (x for x in values if is_float(x) and np.size(x) <= 256)
-        return {x for array in small for x in np.ravel(array).tolist() if x == x}
-
-    @property
-    def arithmetic(self) -> set[Any]:
-        """The step's floats and its kinds of operations, but for those of buckets."""
-        eqns = (e for e in equations(self.step.jaxpr) if not forms.nested(e))
-        names = {
-            e.primitive.name for e in eqns if any(is_float(v.aval) for v in e.outvars)
-        }
-        return (self.constants | names) - _OF_BUCKETS
-
-    @functools.cached_property
-    def outline(self) -> collections.Counter[Any]:
-        """How often each operation occurs with which literals, but for mere layout."""
-        found: collections.Counter[Any] = collections.Counter()
-        for eqn in self._equations():
-            name = eqn.primitive.name
-            literals = (v.val for v in eqn.invars if hasattr(v, "val"))
-            numbers = frozenset(str(x) for a in literals for x in np.ravel(a) if x)
-            if name == "add":  # JAX adds the length to a negative index
-                shape = self.params[0].shape[1:]
-                numbers -= {str(k) for k in (*shape, math.prod(shape)) if k > 32}
-            is_layout = name in _OF_BUCKETS or name in ("iota", "platform_index")
-            if numbers or not (is_layout or forms.nested(eqn)):
-                found[name, numbers] += 1
-        return found
-
-    def resembles(self, small: "Program") -> bool:
-        """Return whether the two have the same operations and constants."""
-        if self.constants - {0} != small.constants - {0}:
-            return False
-        joins = (
-            sum(eqn.primitive.name == "concatenate" for eqn in program._equations())
-            for program in (self, small)
-        )
-        if operator.lt(*joins):  # what shared a bucket now has one each
-            return self.outline.keys() == small.outline.keys()
-        return self.outline == small.outline
-
-    def keeps_coordinates_together(self) -> bool:
-        """Return whether a large leaf is never cut, numbered, or met by a table."""
-        shape = self.params[0].shape[1:]
-        bodies, least = [self.init, self.step], min(shape)
-        for eqn in self._equations():
-            bodies += getattr(forms.nested(eqn), "bodies", ())
-            for aval in (v.aval for v in eqn.outvars):
-                if aval.size > 2**16 and aval.size % math.prod(shape):
-                    return False
-                if (
-                    eqn.primitive.name == "iota"
-                    and aval.shape[eqn.params["dimension"]] >= least
-                ):
-                    return False
-        consts = (x for body in bodies for x in body.consts)
-        tables = (np.ravel(x) for x in consts if max(np.shape(x), default=0) >= least)
-        return all((x == x[0]).all() for x in tables)
-
-    def _equations(self) -> list[Any]:
-        return [*equations(self.init.jaxpr), *equations(self.step.jaxpr)]
-
 
 def is_float(x: Any) -> bool:
     """Return whether a number, an array or a type has real floats."""
@@ -217,11 +172,6 @@ def _require_linear(eqn: Any, is_data: list[bool]) -> list[bool]:
         return [True] * len(eqn.outvars)
     if forms.label(eqn) is not None:
         return is_data
-    if forms.is_generator(eqn):
-        raise NoPredictionError(
-            f"its steps are random ({where()}). Only the compressor that omega= or "
-            "delta= stands for may draw; replace a coin by a fixed period"
-        )
     if forms.nested(eqn) or "callback" in name or forms.has_effects(eqn):
         raise NoPredictionError(f"the code of {where()} cannot be read")
     if any(is_data):

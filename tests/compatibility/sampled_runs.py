@@ -55,6 +55,21 @@ RUNS = {
 }
 """The algorithm and the other fields of each config."""
 
+_EPOCHS = {"local_epochs": 1, "sharding": "dirichlet_classes(1.0)"}
+_EPOCHS |= {"rounds": STEPS, "steps": None}
+_PEERS = {"participation": None}
+_CHOCO = {"name": "choco_sgd", "compressor": "sign(l1)", "consensus_step_size": 0.3}
+RUNS_SINCE_0_7 = {
+    "exact_diffusion": ({"name": "exact_diffusion"}, _PEERS),
+    "choco_sgd": (_CHOCO, _PEERS),
+    "scaffnew": (_FEDAVG | {"name": "scaffnew"}, _PEERS),
+    "qadam": ({"name": "qadam", "learning_rate": 0.01, "warmup_steps": 10}, _PEERS),
+    "epochs_fedavg": ({"name": "local_sgd"}, _EPOCHS | _BATCH_NORM),
+    "epochs_scaffold": ({"name": "scaffold"}, _EPOCHS | _COSINE),
+    "epochs_fedadam": ({"name": "diloco", "outer_optimizer": _ADAM}, _EPOCHS),
+}
+"""Methods whose arithmetic 0.8 changed, and local epochs. ``None`` omits a field."""
+
 _TASKS = """\
 import flax.linen as nn
 import numpy as np
@@ -84,9 +99,12 @@ def record(folder: Path) -> None:
         return
     with tempfile.TemporaryDirectory() as place, contextlib.chdir(place):
         Path("sampled_tasks.py").write_text(_TASKS)
-        for name, (algorithm, fields) in RUNS.items():
+        has_epochs = hasattr(config.Run, "local_epochs")
+        configs = RUNS_SINCE_0_7 | RUNS if has_epochs else RUNS
+        for name, (algorithm, fields) in configs.items():
             own = {"experiment": name, "algorithms": [algorithm]}
-            Path(f"{name}.yaml").write_text(yaml.safe_dump(_COMMON | fields | own))
+            given = {k: x for k, x in (_COMMON | fields | own).items() if x is not None}
+            Path(f"{name}.yaml").write_text(yaml.safe_dump(given))
             if cli.main(["run", f"{name}.yaml", "--no-figures"]):
                 raise RuntimeError(f"{name}.yaml failed")
         for path in Path().glob("runs/*/*/checkpoints/[0-9]*"):

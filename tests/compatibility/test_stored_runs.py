@@ -74,6 +74,7 @@ def texts(folder: Path) -> dict[Path, bytes]:
 
 def test_there_are_runs_of_every_released_version():
     released = "2ad59cb b324867 88d66c4 8655450 b940e6ae 9839bba4 59addf52 3b3712de"
+    released += " b9aecef4"
     assert {*released.split()} <= {*VERSIONS}
     assert VERSIONS == sorted(path.parent.name for path in HERE.glob("*/names.json"))
 

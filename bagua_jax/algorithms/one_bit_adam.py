@@ -9,7 +9,7 @@ import optax
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import checks, precision
 from bagua_jax._internal.layouts import older_fields
-from bagua_jax.algorithms import gradients, moments
+from bagua_jax.algorithms import _stale_variance, gradients, moments
 from bagua_jax.compressors import Compressor, compatibility, sign
 from bagua_jax.entries import algorithm
 from bagua_jax.error_feedback import init_errors, scatter_reduce
@@ -41,6 +41,7 @@ def one_bit_adam(
     eps: float = 1e-8,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
+    revise_variance: bool = True,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Adam first, then a frozen variance and momentum in one bit per element.
 
@@ -75,6 +76,10 @@ def one_bit_adam(
             corrected for its start at zero, and the step grows by 1/sqrt(1 - b2^W).
         bucket_bytes: target bucket size in bytes, counted in the updates' dtype;
             static. Every part of a bucket has one scale.
+        revise_variance: whether v becomes m^2 in entries where m exceeds ten times the
+            root of the bias-corrected v; static. ``False`` is the published rule, by
+            which a rare word can move its row by a million learning rates. A spike
+            slows its entries for the rest of the run, so clip gradients that spike.
 
     Communication:
         In the warm-up one all-reduce of float32 for each bucket; afterwards one
@@ -141,7 +146,7 @@ def one_bit_adam(
             return mu, optax.tree.update_moment(mean, nu, b2, 2)
 
         def compressed_step(carry):
-            mu, error = carry
+            mu, nu, error = carry
             mean, error = scatter_reduce(
                 optax.tree.update_moment(precision.wide(grads), mu, b1, 1),
                 error,
@@ -151,12 +156,16 @@ def one_bit_adam(
                 key=jax.random.fold_in(state.key, step),
                 check=check_length,
             )
-            return primitives.vary_like(mean, mu), error
+            mu = primitives.vary_like(mean, mu)
+            if revise_variance:
+                limit = _stale_variance.bound(b2, warmup_steps)
+                nu = _stale_variance.revised(nu, mu, eps, limit)
+            return mu, nu, error
 
         warm = step <= warmup_steps
         mu, nu = branches.update_if(warm, warm_up, (state.mu, state.nu), shares=(1, 0))
-        mu, error = branches.update_if(
-            ~warm, compressed_step, (mu, state.error), shares=(0, 1)
+        mu, nu, error = branches.update_if(
+            ~warm, compressed_step, (mu, nu, state.error), shares=(0, 1)
         )
         seen = jnp.where(warm, step.astype(jnp.float32), jnp.inf)
         direction = moments.precondition(

@@ -10,7 +10,7 @@ import optax
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import checks, precision
 from bagua_jax._internal.layouts import older_fields
-from bagua_jax.algorithms import gradients, moments, rates
+from bagua_jax.algorithms import _stale_variance, gradients, moments, rates
 from bagua_jax.compressors import Compressor, compatibility, sign
 from bagua_jax.compressors.numerics import largest_magnitude
 from bagua_jax.entries import algorithm
@@ -68,6 +68,7 @@ def one_bit_lamb(
     factor_threshold: float = 0.1,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
+    revise_variance: bool = True,
 ) -> optax.GradientTransformationExtraArgs:
     r"""LAMB first, then momentum in one bit per element, with a rate for each layer.
 
@@ -120,6 +121,10 @@ def one_bit_lamb(
         factor_threshold: theta, the largest relative change of r in a step, in [0, 1).
         bucket_bytes: target bucket size in bytes, counted in the updates' dtype;
             static. Every part of a bucket has one scale.
+        revise_variance: whether v becomes m^2 in entries where m exceeds ten times the
+            root of the bias-corrected v; static. ``False`` is the published rule, by
+            which a rare word can move its row by a million learning rates. A spike
+            slows its entries for the rest of the run, so clip gradients that spike.
 
     Returns:
         ``update`` needs ``params``.
@@ -233,9 +238,12 @@ def one_bit_lamb(
         grads = jax.tree.map(lambda m, old: (m - b1 * old) / (1 - b1), mu, state.mu)
         nu = optax.tree.update_moment(grads, state.nu, b2, 2)
         fresh = moments.unbiased(nu, b2, step)
-        frozen = jax.tree.map(lambda v, w: jnp.where(warm, v, w), fresh, state.frozen)
-
         mu_hat = moments.unbiased(mu, b1, step)
+        frozen = state.frozen
+        if revise_variance:
+            frozen = _stale_variance.revised(frozen, mu_hat, eps)
+        frozen = jax.tree.map(lambda v, w: jnp.where(warm, v, w), fresh, frozen)
+
         adam = moments.precondition(mu_hat, frozen, eps)
         wide = precision.wide(params)
         direction = moments.decayed(adam, wide, weight_decay, caller)

@@ -8,7 +8,7 @@ import optax
 
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import checks, precision
-from bagua_jax.algorithms import gradients, moments
+from bagua_jax.algorithms import _stale_variance, gradients, moments
 from bagua_jax.compressors import Compressor, compatibility, minmax_uint8
 from bagua_jax.entries import algorithm
 from bagua_jax.error_feedback import ErrorFeedback, init_errors, scatter_reduce
@@ -41,6 +41,7 @@ def qadam(
     error_feedback: ErrorFeedback = "none",
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
+    revise_variance: bool = True,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Adam with exact steps first, then a frozen variance and compressed momentum.
 
@@ -72,10 +73,11 @@ def qadam(
         compressor: compresses the momentum; stateless. Use a contraction with error
             feedback, or one with a small error without it.
         warmup_steps: W, at least 2; static.
-        eps: epsilon > 0, added to the denominator. If gradients were tiny during the
-            whole warm-up, the frozen variance stays tiny, and the compression error of
-            the momentum becomes large: then use a longer warm-up or a larger eps.
         error_feedback: ``"none"``, ``"worker"``, ``"owner"`` or ``"both"``; static.
+        revise_variance: whether v becomes m^2 in entries where m exceeds ten times the
+            root of the bias-corrected v; static. ``False`` is the published rule, by
+            which a rare word can move its row by a million learning rates. A spike
+            slows its entries for the rest of the run, so clip gradients that spike.
 
     Communication:
         In the warm-up one all-reduce of float32 for each bucket; afterwards one
@@ -151,7 +153,7 @@ def qadam(
             return mu, moments.unbiased(nu, b2, now)
 
         def compressed_step(carry):
-            mu, error = carry
+            mu, nu, error = carry
             own = optax.tree.update_moment(precision.wide(grads), mu, b1, 1)
             key = jax.random.fold_in(state.key, step)
             mean, error = scatter_reduce(
@@ -163,13 +165,16 @@ def qadam(
                 key=key,
                 check=check_length,
             )
-            return primitives.vary_like(mean, mu), error
+            mu = primitives.vary_like(mean, mu)
+            if revise_variance:
+                nu = _stale_variance.revised(nu, moments.unbiased(mu, b1, step), eps)
+            return mu, nu, error
 
         mu, nu = branches.update_if(
             in_warmup, warm_up, (state.mu, state.nu), shares=(1, 0)
         )
-        mu, error = branches.update_if(
-            ~in_warmup, compressed_step, (mu, state.error), shares=(0, 1)
+        mu, nu, error = branches.update_if(
+            ~in_warmup, compressed_step, (mu, nu, state.error), shares=(0, 1)
         )
         mu_hat = moments.unbiased(mu, b1, step)
         seen = jnp.where(step < warmup_steps, step.astype(jnp.float32), jnp.inf)

@@ -10,7 +10,7 @@ from jax import lax
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import checks, precision, restarts
 from bagua_jax._internal.layouts import older_fields
-from bagua_jax.algorithms import moments, rates, weights
+from bagua_jax.algorithms import _stale_variance, moments, rates, weights
 from bagua_jax.compressors import Compressor, compatibility, sign
 from bagua_jax.entries import algorithm
 from bagua_jax.error_feedback import init_errors, scatter_reduce
@@ -52,6 +52,7 @@ def zero_one_adam(
     eps: float = 1e-8,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
+    revise_variance: bool = True,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Adam with few variance updates, and few synchronizations in one bit per element.
 
@@ -98,6 +99,11 @@ def zero_one_adam(
             a few times 1/(1 - b2) updates, steps are too long.
         bucket_bytes: target bucket size in bytes, counted in the updates' dtype;
             static. Every part of a bucket has one scale.
+        revise_variance: whether v becomes m^2 in entries where m exceeds ten times the
+            root of the bias-corrected v; static. ``False`` is the published rule, by
+            which a rare word can move its row by a million learning rates. A spike
+            slows its entries for the rest of the run, so clip gradients that spike.
+            Between synchronizations, steps are clipped at the same bound.
 
     Returns:
         All workers must start from equal params.
@@ -189,9 +195,9 @@ def zero_one_adam(
         primitives.require_local(updates, axis_name, caller)
         plan = buckets.plan(updates, bucket_bytes, axis_name)
         rate = rates.at(learning_rate, state.count)
-
-        def precondition(tree):
-            return moments.precondition(tree, state.nu, eps)
+        unfrozen_steps = jnp.minimum(state.count, var_freeze_step)
+        seen = _variance_updates(unfrozen_steps, var_update_scaler)
+        limit = _stale_variance.bound(b2, seen)
 
         mu = optax.tree.scale(restart_factor(state.count), state.mu)
         mu = optax.tree.update_moment(precision.wide(updates), mu, b1, 1)
@@ -199,7 +205,7 @@ def zero_one_adam(
         total = (state.rates + rate).astype(state.rates.dtype)
 
         def synchronize(carry):
-            mu, moved, total, anchor, unsent = carry
+            mu, nu, moved, total, anchor, unsent = carry
             is_idle = total == 0  # the learning rate was 0
             mean, error = scatter_reduce(
                 moved,
@@ -210,25 +216,30 @@ def zero_one_adam(
                 key=jax.random.fold_in(state.key, state.count),
                 check=check_length,
             )
-            anchor = optax.tree.sub(anchor, precondition(mean))
             total = jnp.where(is_idle, 1, total)
             mean_momentum = jax.tree.map(lambda u: u / total, mean)
+            if revise_variance:
+                nu = _stale_variance.revised(nu, mean_momentum, eps, limit)
+            anchor = optax.tree.sub(anchor, moments.precondition(mean, nu, eps))
             mu, error = jax.tree.map(
                 lambda old, new: jnp.where(is_idle, old, new),
                 (mu, unsent),
                 (mean_momentum, error),
             )
-            return mu, *optax.tree.zeros_like((moved, total)), anchor, error
+            return mu, nu, *optax.tree.zeros_like((moved, total)), anchor, error
 
-        mu, moved, total, anchor, error = branches.update_every(
+        mu, nu, moved, total, anchor, error = branches.update_every(
             _is_sync(state.count, *policy),
             local_step_clipper,
             synchronize,
-            (mu, moved, total, state.anchor, state.error),
+            (mu, state.nu, moved, total, state.anchor, state.error),
         )
         # The variance has not changed since the anchor was set, so the sum of the steps
         # can be preconditioned at once.
-        x = optax.tree.sub(anchor, precondition(moved))
+        move = moments.precondition(moved, nu, eps)
+        if revise_variance:
+            move = _stale_variance.clipped(move, limit * jnp.abs(total))
+        x = optax.tree.sub(anchor, move)
 
         def update_variance(nu):
             mean = primitives.exact_mean(updates, plan, axis_name=axis_name)
@@ -236,7 +247,7 @@ def zero_one_adam(
 
         due = _is_variance_update(state.count, var_update_scaler)
         due &= state.count < var_freeze_step
-        nu = branches.update_if(due, update_variance, state.nu, shares=(1, 0))
+        nu = branches.update_if(due, update_variance, nu, shares=(1, 0))
         count = branches.increment(state.count)
         return x, ZeroOneAdamState(
             count, state.key, mu, nu, moved, total, anchor, error
@@ -258,6 +269,13 @@ def _sync_interval(count: jax.Array, start: int, scaler: int, most: int) -> jax.
     """
     doublings = jnp.clip((count - start) // scaler, 0, (most - 1).bit_length())
     return jnp.minimum(2**doublings, most)
+
+
+def _variance_updates(count: jax.Array, kappa: int) -> jax.Array:
+    """Return the number of steps of T_v before step ``count``."""
+    doublings = 31 - lax.clz(count // kappa + 1)
+    gap = 2**doublings
+    return kappa * doublings + (count - kappa * (gap - 1) + gap - 1) // gap
 
 
 def _is_variance_update(count: jax.Array, kappa: int) -> jax.Array:

@@ -18,17 +18,18 @@ CASES = (
 RUNS = {
     "": Run(
         {"learning_rate": 0.1, "warmup_steps": 12, "b2": 0.9, "eps": 1e-6}
-        | {"bucket_bytes": 400},
+        | {"bucket_bytes": 400, "revise_variance": False},
         lambda p: oracle(0.1, p.buckets(400), 12, 0.9, 0.9, 1e-6),
     ),
 }
 
 
-def oracle(lr, buckets, warmup_steps, b1, b2, eps, compress=sign_l2):
+def oracle(lr, buckets, warmup_steps, b1, b2, eps, compress=sign_l2, bound=np.inf):
     """Run Adam for `warmup_steps` steps, then freeze the variance v.
 
     After the warm-up, the momentum is compressed, with error feedback at workers and
-    owners, and divided by the square root of the frozen v.
+    owners, and divided by the square root of the frozen v. Where m exceeds `bound`
+    times the root of the bias-corrected v, v becomes m^2; the paper has no bound.
     """
 
     def init(x0):
@@ -50,6 +51,8 @@ def oracle(lr, buckets, warmup_steps, b1, b2, eps, compress=sign_l2):
                     compress, local[:, b], state["d"][:, b], state["e"][:, b]
                 )
             m, v = new["m"], state["v"]
+            quotient = np.abs(m) / (np.sqrt(v) + eps) * np.sqrt(1 - b2**warmup_steps)
+            v = new["v"] = np.where(quotient > bound, m**2, v)
         new["x"] = state["x"] - lr * m / (np.sqrt(v) + eps)
         return new
 

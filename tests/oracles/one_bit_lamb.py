@@ -20,7 +20,7 @@ LIMITS = (10.0, 0.01, 0.9, 4.0, 0.5, 0.1)
 RUNS = {
     "": Run(
         {"learning_rate": 0.03, "warmup_steps": 20, "b2": 0.9, "eps": 1e-6}
-        | {"weight_decay": 0.1, "bucket_bytes": 400},
+        | {"weight_decay": 0.1, "bucket_bytes": 400, "revise_variance": False},
         lambda p: oracle(
             0.03, p.buckets(400), p.leaves, 20, 0.9, 0.9, 1e-6, 0.1, LIMITS
         ),
@@ -45,13 +45,24 @@ RUNS = {
 
 
 def oracle(
-    lr, buckets, leaves, warmup_steps, b1, b2, eps, decay, limits, compress=sign_l2
+    lr,
+    buckets,
+    leaves,
+    warmup_steps,
+    b1,
+    b2,
+    eps,
+    decay,
+    limits,
+    compress=sign_l2,
+    bound=np.inf,
 ):
     """Run LAMB for `warmup_steps` steps, then freeze the variances.
 
     The momentum is then compressed, with error feedback at workers and owners.
 
     `limits` is (max_coeff, min_coeff, coeff_beta, factor_max, factor_min, threshold).
+    Where Adam's quotient exceeds `bound`, it becomes 1; the paper has no bound.
     """
     max_coeff, min_coeff, beta, factor_max, factor_min, threshold = limits
 
@@ -80,6 +91,8 @@ def oracle(
         v = b2 * state["v"][0] + (1 - b2) * g**2
         fresh = v / (1 - b2**t)
         frozen = fresh if t <= warmup_steps else state["frozen"][0]
+        m_hat = np.abs(m) / (1 - b1**t)
+        frozen = np.where(m_hat / (np.sqrt(frozen) + eps) > bound, m_hat**2, frozen)
         x = state["x"][0].copy()
         for i, leaf in enumerate(leaves):
             adam = m[leaf] / (1 - b1**t) / (np.sqrt(frozen[leaf]) + eps)

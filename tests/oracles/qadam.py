@@ -39,6 +39,7 @@ def oracle(
     weight_decay=0.0,
     error_feedback="none",
     compressed=True,
+    bound=np.inf,
 ):
     """Run Adam, then freeze the variance and send only the compressed momentum m.
 
@@ -50,6 +51,7 @@ def oracle(
             v_hat = v / (1 - b2^min(t, W))
 
     The C_LP_S mean uses 8-bit ScatterReduce. `compressed=False` uses the exact mean.
+    Where the quotient exceeds `bound`, v_hat becomes m_hat^2; BAGUA has no bound.
     """
 
     def init(x0):
@@ -71,6 +73,9 @@ def oracle(
                 m, errors = compressed_mean(m, errors, buckets, rounding)
             else:
                 m = mean_over_workers(m)
+            m_hat, correction = m / f32(1 - b1**t), f32(1 - b2**warmup_steps)
+            quotient = np.abs(m_hat) / (np.sqrt(v / correction) + f32(eps))
+            v = np.where(quotient > bound, correction * m_hat**2, v)
         v_hat = v / f32(1 - b2 ** min(t, warmup_steps))
         direction = m / f32(1 - b1**t) / (np.sqrt(v_hat) + f32(eps))
         p = state["x"]

@@ -33,6 +33,7 @@ RUNS = {
             "b2": 0.9,
             "eps": 1e-6,
             "bucket_bytes": 400,
+            "revise_variance": False,
         },
         lambda p: oracle(
             lambda t: 0.03 - 0.02 * t / p.steps,
@@ -75,12 +76,13 @@ def sync_steps(start, scaler, clipper, total):
     return steps
 
 
-def oracle(lr, buckets, refreshes, syncs, b1, b2, eps, compress=sign_l2):
+def oracle(lr, buckets, refreshes, syncs, b1, b2, eps, compress=sign_l2, bound=np.inf):
     """Take local Adam steps, and average their sum on the steps in `syncs`.
 
     The average is applied to the parameters of the last synchronization.
 
     `lr` is a function of t. A parameter does not change while its variance v is 0.
+    `bound` limits m over the root of the bias-corrected v; the paper has no bound.
     """
 
     def init(x0):
@@ -99,8 +101,15 @@ def oracle(lr, buckets, refreshes, syncs, b1, b2, eps, compress=sign_l2):
             "u": state["u"] + lr(t) * m,
             "s": state["s"] + lr(t),
         }
+        limit = bound / np.sqrt(1 - b2 ** max(1, sum(k < t for k in refreshes)))
+        if bound < np.inf:
+            most = limit * new["s"]
+            new["x"] = state["common"] - np.clip(new["u"] / size, -most, most)
         if t in syncs:
             mean, errors = exchanged(compress, new["u"], state, buckets)
+            momentum = mean / new["s"]
+            v = new["v"] = np.where(np.abs(momentum) / size > limit, momentum**2, v)
+            size = np.where(v == 0, np.inf, np.sqrt(v) + eps)
             common = state["common"] - mean / size
             m = np.tile(mean / new["s"], (len(grads), 1))
             new |= {"x": common, "common": common, "m": m, "s": 0.0, **errors}

@@ -10,7 +10,7 @@ import numpy as np
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import processes
-from bagua_jax._internal import remainders
+from bagua_jax._internal import added_fields
 
 __all__ = [
     "Leaf",
@@ -136,7 +136,7 @@ def resize(
             f"state and the rest, of one length; got {type(state).__name__} and "
             f"{type(like).__name__}. Put them into one tuple."
         )
-    specs, like = remainders.match(specs, state), remainders.match(like, state)
+    specs, like = added_fields.match(specs, state), added_fields.match(like, state)
     placed_like, like = like, jax.tree.map(_fetch_if_distributed, like)
     if specs is None:
         specs = _specs_by_shapes(state, like, workers, nodes)

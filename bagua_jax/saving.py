@@ -16,7 +16,7 @@ from jax import lax
 from jax.sharding import NamedSharding
 
 from bagua_jax import processes
-from bagua_jax._internal import durable, formats, layouts, remainders
+from bagua_jax._internal import added_fields, durable, formats, layouts, remainders
 from bagua_jax._internal.layouts import older_fields
 from bagua_jax.processes import shard_files
 from bagua_jax.resizing import resize, spread
@@ -108,6 +108,10 @@ def use_remainders(use: bool) -> None:
     bytes per parameter. Version 0.3 had no such field. Without it the model is rounded
     up or down in turn, so that small moves still add up on average.
 
+    The same switch removes the field ``residual`` of ``exact_diffusion``, ``d2`` and
+    ``choco_sgd``, which they have since version 0.8, for every dtype. Without it,
+    rounding moves their mean model by a few percent in 30,000 steps.
+
     Call it in every process, before the first ``init``, loop or step is traced.
     ``update`` accepts states of both forms, and keeps their form.
 
@@ -171,7 +175,8 @@ def _from_leaves(stored: Any, like: Any) -> Any:
             [stored[name] for name in names] if set(names) == set(stored) else stored
         )
     if type(leaves) in (list, tuple) and all(hasattr(x, "dtype") for x in leaves):
-        for form in like, remainders.change(like, lambda _: None):
+        before_0_8 = added_fields.change(like, "residual", lambda _: None)
+        for form in like, before_0_8, remainders.change(before_0_8, lambda _: None):
             if (structure := jax.tree.structure(form)).num_leaves == len(leaves):
                 return structure.unflatten(leaves)
     return stored
@@ -334,11 +339,11 @@ def difference(
 def _require_same_types(caller: str, found: Mapping[str, Any], like: Mapping[str, Any]):
     if different := difference(found, like):
         path, have, want = different
-        if ".remainder" in path and path not in like:
+        if path not in like and any(f".{x}" in path for x in added_fields.NAMES):
             raise ValueError(
                 f"{caller}: the stored state has the leaf {path}, but like has none. "
                 "Make `like` with parameters of the same dtypes, and without "
-                f"{remainders.WAY_BACK}."
+                f"{added_fields.WAY_BACK}."
             )
         raise ValueError(
             f"{caller}: leaf {path} is {want} in like, but {have} in the stored state. "

@@ -6,7 +6,7 @@ import jax
 import optax
 
 from bagua_jax import buckets, resizing
-from bagua_jax._internal import checks
+from bagua_jax._internal import checks, residuals
 from bagua_jax.algorithms import weights
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import algorithm
@@ -67,8 +67,9 @@ def choco_sgd(
         For each bucket one collective-permute of the payload to each neighbour.
 
     State:
-        Two trees like params, worker-local, for any number of neighbours. Checkpoint
-        them for every worker. ``bagua_jax.resize`` keeps the mean of the public copies.
+        Three trees like params, worker-local, for any number of neighbours. The third,
+        ``residual``, is the rounding error of ``aggregate``. Checkpoint them for every
+        worker. ``bagua_jax.resize`` keeps the mean of the public copies.
         If a worker fails (``gone=`` in ``resize``), its share of the mean model is
         lost.
 
@@ -101,19 +102,25 @@ def choco_sgd(
     caller = "choco_sgd"
     checks.require_options(caller, consensus_step_size=consensus_step_size)
 
-    def gossip(send, x, public, aggregate):
-        own, mixed = send(x - public)
-        public, aggregate = public + own, aggregate + mixed
-        return x + consensus_step_size * (aggregate - public), public, aggregate
+    def gossip(send, x, public, aggregate, residual):
+        message, change = send(x - public, relative=True)
+        disagreement = residuals.join(aggregate, public, residual) + change
+        aggregate, public, residual = residuals.split(public + message, disagreement)
+        return x + consensus_step_size * disagreement, public, aggregate, residual
+
+    def make_state(count, key, public, aggregate, residual):
+        state = residuals.start(ChocoSGDState(count, key, public, aggregate))
+        return residuals.write(state, residual)
 
     return weights.compressed_gossip(
         caller,
         gossip,
-        ChocoSGDState,
+        make_state,
         compressor,
         axis_name,
         topology,
-        memories=2,
+        memories=3,
+        memories_of=lambda s: (s.public, s.aggregate, residuals.read(s, caller)),
         bucket_bytes=bucket_bytes,
         seed=seed,
     )

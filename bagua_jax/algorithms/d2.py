@@ -5,7 +5,8 @@ from typing import NamedTuple
 import optax
 
 from bagua_jax import buckets
-from bagua_jax.algorithms import weights
+from bagua_jax._internal import precision
+from bagua_jax.algorithms._diffusion import corrected_gossip
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
 from bagua_jax.topologies import Topology
@@ -14,7 +15,7 @@ __all__ = ["D2State", "d2"]
 
 
 class D2State(NamedTuple):
-    """State of :func:`d2`."""
+    """State of :func:`d2`; ``init`` adds the field ``residual``."""
 
     # The previous model plus its update, x_{t-1} + u_{t-1}; initially x_0. It is like
     # params in float32, worker-local.
@@ -22,7 +23,11 @@ class D2State(NamedTuple):
 
     def _shifted(self, errors):
         """Follow the rounding of the model, which every later step would repeat."""
-        return D2State(optax.tree.add(self.adapted, errors))
+        return self._replace(adapted=optax.tree.add(self.adapted, errors))
+
+    def resized(self, like, params, workers):
+        """Start the correction again: those that are left do not add up to zero."""
+        return D2State(precision.copy(params))
 
 
 @algorithm("weight", "gossip")
@@ -54,8 +59,9 @@ def d2(
         all-reduce for ``"complete"``, as in ``decentralized``.
 
     State:
-        One tree like params, worker-local; ``bagua_jax.resize`` keeps its mean, so that
-        the correction starts again.
+        Two trees like params, worker-local. The correction is ``params - adapted``
+        plus ``residual``, the rounding error of that difference. ``bagua_jax.resize``
+        sets the correction to zero.
         If a worker fails (``gone=`` in ``resize``), its share of the mean model is
         lost.
 
@@ -79,15 +85,4 @@ def d2(
         >>> jax.vmap(step, axis_name="workers")(updates, params).ravel().tolist()
         [3.0, 3.0]
     """
-    caller = "d2"
-    graph = weights.graph_of(topology, axis_name, caller)
-
-    def init(params):
-        return D2State(weights.worker_copy(params, axis_name))
-
-    def step(updates, state, params, plan):
-        adapted = weights.adapt(params, updates, axis_name)
-        extrapolated = weights.correct(adapted, params, state.adapted)
-        return weights.mix(extrapolated, plan, graph(), axis_name), D2State(adapted)
-
-    return weights.transform_updates(caller, init, step, axis_name, bucket_bytes)
+    return corrected_gossip("d2", D2State, 1, axis_name, topology, bucket_bytes)

@@ -94,8 +94,8 @@ def deep_squeeze(
 
     def gossip(send, x, error):
         v = x + error
-        own, mixed = send(v)
-        return x + consensus_step_size * (mixed - own), v - own
+        own, change = send(v, relative=True)
+        return x + consensus_step_size * change, v - own
 
     return weights.compressed_gossip(
         caller,

@@ -122,8 +122,8 @@ def delayed_choco(
     )
 
     def gossip(send, x, public, disagreement, *in_flight):
-        own, mixed = send(x - public)
-        arrived, *in_flight = [*in_flight, mixed - own]
+        own, change = send(x - public, relative=True)
+        arrived, *in_flight = [*in_flight, change]
         disagreement = disagreement + arrived
         x = x + consensus_step_size * disagreement
         return x, public + own, disagreement, *in_flight

@@ -138,7 +138,7 @@ def ecd_psgd(
             new = estimates + u
             z = x + t / 2 * (new - x)
             _, mixed = weights.send(z, compressor, mixing, axis_name, key)
-            return new, (1 - 2 / t) * estimates + 2 / t * mixed
+            return new, estimates + 2 / t * (mixed - estimates)
 
         x, estimates = weights.exchange(
             gossip,

@@ -2,11 +2,11 @@
 
 from typing import NamedTuple
 
-import jax
 import optax
 
 from bagua_jax import buckets
-from bagua_jax.algorithms import weights
+from bagua_jax._internal import precision
+from bagua_jax.algorithms._diffusion import corrected_gossip
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
 from bagua_jax.topologies import Topology
@@ -15,7 +15,7 @@ __all__ = ["ExactDiffusionState", "exact_diffusion"]
 
 
 class ExactDiffusionState(NamedTuple):
-    """State of :func:`exact_diffusion`."""
+    """State of :func:`exact_diffusion`; ``init`` adds the field ``residual``."""
 
     # psi: the last step's model plus its update, before mixing; initially x_0. It is
     # like params in float32, worker-local.
@@ -23,7 +23,11 @@ class ExactDiffusionState(NamedTuple):
 
     def _shifted(self, errors):
         """Follow the rounding of the model, which every later step would repeat."""
-        return ExactDiffusionState(optax.tree.add(self.adapted, errors))
+        return self._replace(adapted=optax.tree.add(self.adapted, errors))
+
+    def resized(self, like, params, workers):
+        """Start the correction again: those that are left do not add up to zero."""
+        return ExactDiffusionState(precision.copy(params))
 
 
 @algorithm("weight", "gossip")
@@ -54,8 +58,9 @@ def exact_diffusion(
         all-reduce for ``"complete"``, as in ``decentralized``.
 
     State:
-        One tree like params, worker-local; ``bagua_jax.resize`` keeps its mean, so that
-        the correction starts again.
+        Two trees like params, worker-local. The correction is ``params - adapted``
+        plus ``residual``, the rounding error of that difference. ``bagua_jax.resize``
+        sets the correction to zero.
         If a worker fails (``gone=`` in ``resize``), its share of the mean model is
         lost.
 
@@ -65,33 +70,20 @@ def exact_diffusion(
         constant step size and exact gradients every worker converges to the optimum of
         the mean, while the error of ``decentralized`` grows with the differences
         between workers. Every W is stable, because the eigenvalues of (I + W)/2 are
-        large enough. The state also accumulates rounding errors of float32: without
-        gradients that pull back, the mean drifts by about 1e-5 in 60 steps, and faster
-        later.
+        large enough.
 
     References:
         Yuan et al., `Exact Diffusion for Distributed Optimization and Learning`, 2017
         (arXiv 1702.05122).
 
     Example:
-        >>> import jax.numpy as jnp
+        >>> import jax, jax.numpy as jnp
         >>> tx = exact_diffusion(axis_name="workers", topology="complete")
         >>> params, updates = jnp.array([[0.0], [4.0]]), jnp.array([[2.0], [0.0]])
         >>> step = lambda u, x: x + tx.update(u, tx.init(x), x)[0]
         >>> jax.vmap(step, axis_name="workers")(updates, params).ravel().tolist()
         [2.5, 3.5]
     """
-    caller = "exact_diffusion"
-    graph = weights.graph_of(topology, axis_name, caller)
-
-    def init(params):
-        return ExactDiffusionState(weights.worker_copy(params, axis_name))
-
-    def step(updates, state, params, plan):
-        adapted = weights.adapt(params, updates, axis_name)
-        corrected = weights.correct(adapted, params, state.adapted)
-        mixed = weights.mix(corrected, plan, graph(), axis_name)
-        x = jax.tree.map(lambda c, m: (c + m) / 2, corrected, mixed)
-        return x, ExactDiffusionState(adapted)
-
-    return weights.transform_updates(caller, init, step, axis_name, bucket_bytes)
+    return corrected_gossip(
+        "exact_diffusion", ExactDiffusionState, 0.5, axis_name, topology, bucket_bytes
+    )

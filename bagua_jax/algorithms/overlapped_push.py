@@ -12,7 +12,7 @@ from bagua_jax._internal import checks, precision
 from bagua_jax.algorithms import weights
 from bagua_jax.algorithms.stochastic_gradient_push import biased_model
 from bagua_jax.entries import Late, algorithm
-from bagua_jax.primitives import AxisName
+from bagua_jax.primitives import AxisName, _mixing
 from bagua_jax.topologies import MixingStep, Topology
 
 __all__ = ["OverlappedPushState", "Parcel", "overlapped_push"]
@@ -146,6 +146,7 @@ def overlapped_push(
 
         def push(v, mixing: MixingStep):
             """Return the self weight, and the sum of the neighbours' messages."""
+            mixing = _mixing.conserving(mixing, v.dtype)
             own, self_only = jnp.ones([], v.dtype), mixing._replace(sends=())
             share = primitives.mix(own, (), self_only, axis_name=peers)
             received = primitives.neighbours(v, mixing, axis_name=peers)

@@ -160,10 +160,10 @@ def relay_sgd(
 
 
 def _weighted_sum(shares: jax.Array, models: list[jax.Array]) -> jax.Array:
-    weighted = (
-        share.astype(x.dtype) * x for share, x in zip(shares, models, strict=True)
-    )
-    return functools.reduce(jnp.add, weighted)
+    # By differences, because float32 shares do not add up to exactly 1.
+    first, *others = models
+    pairs = zip(shares[1:].astype(first.dtype), others, strict=True)
+    return first + sum(share * (x - first) for share, x in pairs)
 
 
 @functools.lru_cache(maxsize=64)

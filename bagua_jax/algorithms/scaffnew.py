@@ -110,7 +110,10 @@ def scaffnew(
 
     def step(x, state, plan):
         def average(x, correction):
-            mean = weights.average(x, plan, axis_name)
+            # The corrections' mean is zero, except for the rounding error of the last
+            # average. Subtracting them, as ProxSkip does, removes that error.
+            sent = optax.tree.add_scale(x, -period, correction)
+            mean = weights.average(sent, plan, axis_name)
             correction = jax.tree.map(
                 lambda c, m, x: c + (m - x) / period, correction, mean, x
             )

@@ -16,10 +16,10 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, primitives, topologies
-from bagua_jax._internal import checks, differences, precision, remainders
+from bagua_jax._internal import added_fields, checks, differences, precision, remainders
 from bagua_jax._internal.extra_args import given_to
 from bagua_jax.compressors import Compressor, compatibility
-from bagua_jax.primitives import AxisName, _whole_leaves
+from bagua_jax.primitives import AxisName, _mixing, _whole_leaves
 from bagua_jax.topologies import MixingStep, Topology, needs
 from bagua_jax.topologies.needs import (
     require_column_stochastic,
@@ -120,6 +120,8 @@ def transform_updates(
             params,
             axis_name,
         )
+        if hasattr(state, "_shifted"):
+            x, state = remainders.follow_narrow_moves(x, state, params, updates)
         return updates_to(x, params, updates), state
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
@@ -330,16 +332,20 @@ def send(
     mixing: MixingStep,
     axis_name: AxisName,
     key: jax.Array | None,
+    relative: bool = False,
 ) -> tuple[jax.Array, jax.Array]:
     r"""Send the compressed vector C(x) to the neighbours.
 
     Return this worker's :math:`C(x_i)`, and the sum :math:`\sum_j W_{ij} C(x_j)` with
-    the weights W of ``mixing``.
+    the weights W of ``mixing``. With ``relative``, the sum is :math:`\sum_j W_{ij}
+    (C(x_j) - C(x_i))`. Use that for a running sum: its rounding error is far smaller.
     """
     peers = primitives.peer_axis(axis_name)
     own, *theirs = primitives.exchange_compressed(
         x, compressor, mixing, axis_name=peers, key=key
     )
+    if relative:
+        return own, _mixing.weighted_differences(own, theirs, mixing, peers)
     return own, primitives.mix(own, tuple(theirs), mixing, axis_name=peers)
 
 
@@ -362,7 +368,8 @@ def compressed_gossip(
     Args:
         caller: the algorithm, named in errors.
         gossip: ``(send, x, *memories) -> (new x, *new memories)``, all vectors of one
-            bucket. ``send(z)`` returns :math:`C(z_i)` and :math:`\sum_j W_{ij} C(z_j)`.
+            bucket. ``send(z)`` returns :math:`C(z_i)` and :math:`\sum_j W_{ij} C(z_j)`;
+            it also takes ``relative``, as :func:`send` does.
         make_state: ``(count, key, *memories) -> state``.
         compressor: C.
         axis_name: the workers' axis, or ``("node", "local")``.
@@ -403,7 +410,8 @@ def compressed_gossip(
             padding=compressor.facts.padding,
             keys=jax.random.fold_in(state.key, state.count),
         )
-        return x, make_state(branches.increment(state.count), state.key, *new)
+        new_state = make_state(branches.increment(state.count), state.key, *new)
+        return x, added_fields.match(new_state, state, jnp.zeros_like)  # keep its form
 
     return transform(caller, init, step, axis_name, bucket_bytes)
 
@@ -450,6 +458,7 @@ def correct(adapted: Any, params: Any, previous: Any) -> Any:
 
     ``adapted`` is the model after this step's update, and ``previous`` is the same
     value from the last step. ``params - previous`` is thus the effect of the last
-    exchange.
+    exchange. In float32 the rounding errors of that difference pile up over thousands
+    of steps; docs/own_algorithm.md shows a form that avoids this.
     """
     return jax.tree.map(lambda psi, x, old: psi + (x - old), adapted, params, previous)

@@ -19,7 +19,7 @@ from bagua_jax._internal.replication import (
     worker_local,
 )
 from bagua_jax.compressors import Compressor
-from bagua_jax.primitives import collectives
+from bagua_jax.primitives import _mixing, collectives
 from bagua_jax.primitives.payloads import (
     as_row,
     narrow,
@@ -66,6 +66,8 @@ def mix(
 ) -> jax.Array:
     r"""Return the weighted sum of own and received vectors: :math:`\sum_j W_{ij} x_j`.
 
+    If the rows of W add up to 1, equal vectors stay as they are, bit for bit.
+
     Args:
         own: [N] x_i, the vector of this worker.
         received: the neighbours' vectors x_j, as :func:`neighbours` returns them.
@@ -75,17 +77,7 @@ def mix(
     Returns:
         [N] the mixed vector in float32 or wider. Nothing is communicated.
     """
-    index = lax.axis_index(peer_axis(axis_name))
-
-    def weight(weights: tuple[float, ...]):
-        if len(set(weights)) == 1:
-            return weights[0]
-        return jnp.asarray(weights, wide_dtype(own))[index]
-
-    total = weight(mixing.self_weights) * own.astype(wide_dtype(own))
-    for send, x in zip(mixing.sends, received, strict=True):
-        total = total + weight(send.weights) * x.astype(total.dtype)
-    return total
+    return _mixing.weighted_sum(own, received, mixing, peer_axis(axis_name))
 
 
 def d_fp_s(

@@ -12,7 +12,7 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import primitives
-from bagua_jax._internal import remainders
+from bagua_jax._internal import added_fields, remainders
 from bagua_jax.training._per_worker import mapping, meshes, mistakes
 from bagua_jax.training._per_worker.mapping import Traced
 from bagua_jax.training._per_worker.specs import (
@@ -110,7 +110,7 @@ def make(
         return mapping.run(workers, init, args, replicated, specs)
 
     def specs_of(state):
-        return remainders.match(carried.specs, state, lambda _: workers.spec)
+        return added_fields.match(carried.specs, state, lambda _: workers.spec)
 
     def advance(*args):
         specs = specs_of(args[0])
@@ -150,7 +150,7 @@ def make(
         return structure.unflatten(x if s == P() else average(x) for x, s in pairs)
 
     def stack(state):
-        shapes = jax.tree.leaves(remainders.match(types, state))
+        shapes = jax.tree.leaves(added_fields.match(types, state))
         found = [
             workers.spec if np.ndim(x) > t.ndim else P()
             for x, t in zip(jax.tree.leaves(state), shapes, strict=True)

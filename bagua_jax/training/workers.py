@@ -13,7 +13,7 @@ from jax.core import Tracer
 from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import remainders, warning
+from bagua_jax._internal import added_fields, warning
 from bagua_jax.primitives import AxisName
 from bagua_jax.training import loops
 from bagua_jax.training._per_worker import mapping, meshes, spmd_checks
@@ -326,7 +326,7 @@ class Workers:
 
         def run(workers, *args):
             specs = flat_specs(self, args, in_specs, "Workers.program")
-            fitted = lambda *args: remainders.match(fn(*args), out_specs)  # noqa: E731
+            fitted = lambda *args: added_fields.match(fn(*args), out_specs)  # noqa: E731
             return mapping.run(workers, fitted, args, specs, out_specs)
 
         compiled = meshes.jit(self, functools.partial(run, self))

@@ -14,7 +14,10 @@ from flax import serialization
 from selection import LAST_RELEASE as LAST
 
 from bagua_jax import saving
+from bagua_jax._internal import added_fields
 from bagua_jax.testing import algorithms as checks
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*the state has no field residual")
 
 FOLDER = Path(__file__).parent
 STORED = {
@@ -47,9 +50,10 @@ def test_upgrade_keeps_the_values_of_states_whose_layout_is_unchanged(version):
         like = jax.eval_shape(loop_of(name, version).init)
         for stored in run.state, pickle.loads(run.pickle):
             found = states.by_path(saving.upgrade(stored, like))
-            assert found.keys() == run.state.keys()
             for path, x in run.state.items():
-                np.testing.assert_array_equal(found[path], x)
+                np.testing.assert_array_equal(found.pop(path), x)
+            assert not found or name in states.WITH_RESIDUAL
+            assert all(".residual" in k and not x.any() for k, x in found.items())
 
 
 @pytest.mark.parametrize("name", [*states.CHANGED, "slowmo", "quasi_global_momentum"])
@@ -97,7 +101,8 @@ def test_upgrade_keeps_every_value_of_states_for_bfloat16(version):
             found = states.by_path(saving.upgrade(stored, like))
             for path, x in run.state.items():
                 np.testing.assert_array_equal(found.pop(path), x)
-            assert all(".remainder" in k and not x.any() for k, x in found.items())
+            assert all(".remainder" in k or ".residual" in k for k in found)
+            assert not any(x.any() for x in found.values())
 
 
 @pytest.mark.parametrize(
@@ -128,7 +133,11 @@ def test_the_states_of_both_doors_have_the_structure_that_was_stored(name, run):
     case = states.case_of(name, run.options)
     like = doors.door(case.make("workers"), case.placement)[0]
     describe = lambda tree: jax.tree.map(lambda x: (x.shape, x.dtype), tree)  # noqa: E731
-    assert describe(like) == describe(pickle.loads(run.pickle))
+    stored = pickle.loads(run.pickle)
+    if name in states.WITH_RESIDUAL:
+        assert describe(like) == describe(saving.upgrade(stored, like))
+        like = added_fields.match(like, stored)
+    assert describe(like) == describe(stored)
 
 
 @pytest.mark.parametrize(("name", "run"), DOORS.values(), ids=DOORS)
@@ -163,10 +172,16 @@ def test_one_template_can_upgrade_several_stored_states():
     assert not any(x.is_deleted() for x in jax.tree.leaves(like))
 
 
-@pytest.mark.parametrize("name", states.CHANGED)
-def test_upgrade_gives_the_same_state_for_every_way_of_saving_it(name, tmp_path):
-    run = STORED["2ad59cb"][name]
-    like = loop_of(name).init()
+@pytest.mark.parametrize(
+    ("version", "name"),
+    [("2ad59cb", name) for name in states.CHANGED]
+    + [("b9aecef4", name) for name in states.WITH_RESIDUAL],
+)
+def test_upgrade_gives_the_same_state_for_every_way_of_saving_it(
+    version, name, tmp_path
+):
+    run = STORED[version][name]
+    like = loop_of(name, version).init()
     expected = saving.upgrade(run.state, like)
     for stored in ways(pickle.loads(run.pickle), tmp_path):
         found = saving.upgrade(stored, like)

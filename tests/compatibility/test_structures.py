@@ -1,7 +1,8 @@
 """Every algorithm has the state and sends the bytes of each release, in three dtypes.
 
 ``structures.py`` made the records. Releases before 0.4 had no remainders, so their
-records are compared after ``saving.use_remainders(False)``.
+records are compared after ``saving.use_remainders(False)``. Three states have had
+one more field since 0.8, which is left out for earlier releases.
 """
 
 import ast
@@ -9,10 +10,12 @@ import functools
 import json
 from pathlib import Path
 
+import optax
 import pytest
 from compatibility import states, structures
 
 from bagua_jax import saving
+from bagua_jax._internal import added_fields
 from bagua_jax.algorithms import REGISTRY
 
 pytestmark = pytest.mark.filterwarnings("ignore::bagua_jax._internal.renamed.OldName")
@@ -38,12 +41,29 @@ OTHER_BYTES = {
 """Releases that sent other bytes than the later or the earlier ones."""
 
 
+def without_residual(tx):
+    def init(params):
+        return added_fields.change(tx.init(params), "residual", lambda _: None)
+
+    return optax.GradientTransformation(init, tx.update)
+
+
 @functools.cache
-def measured(measure, name: str, options: str, dtype: str, has_remainders: bool):
+def measured(
+    measure,
+    name: str,
+    options: str,
+    dtype: str,
+    has_remainders: bool,
+    lacks_residual: bool,
+):
     case = states.case_of(name, ast.literal_eval(options))
     saving.use_remainders(has_remainders)
     try:
-        return measure(case.chain("workers"), case.own_params, dtype)
+        tx = case.chain("workers")
+        if lacks_residual and measure is structures.structure:
+            tx = without_residual(tx)
+        return measure(tx, case.own_params, dtype)
     finally:
         saving.use_remainders(True)
 
@@ -53,10 +73,14 @@ def comparisons(measure, field: str, name: str):
     for commit, version in VERSIONS.items():
         for dtype in structures.DTYPES if name in RECORDS[commit] else ():
             record = RECORDS[commit][name]
-            is_old = tuple(map(int, version.split("."))) < (0, 4)
+            number = tuple(map(int, version.split(".")))
+            is_old = number < (0, 4)
+            lacks_residual = number < (0, 8) and name in states.WITH_RESIDUAL
             is_own = states.case_of(name, {}).own_params
             has_remainders = not (is_old and is_own and dtype != "float32")
-            found = measured(measure, name, record["options"], dtype, has_remainders)
+            found = measured(
+                measure, name, record["options"], dtype, has_remainders, lacks_residual
+            )
             yield version, dtype, found, record[dtype][field]
 
 

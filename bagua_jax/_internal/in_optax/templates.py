@@ -9,7 +9,7 @@ from typing import Any
 
 import jax
 
-from bagua_jax._internal import warning
+from bagua_jax._internal import added_fields, warning
 from bagua_jax._internal.in_optax.frames import callers
 
 
@@ -25,7 +25,7 @@ def for_map_params(template: Any, placeholder: Any, caller: str) -> Any:
         UserWarning: if ``map_params`` cannot pair a tree of the state with its further
             arguments, and so treats its leaves like counters.
     """
-    scope, kind = {}, type(template)
+    scope, kind = {}, added_fields.plain_class(template)
     for name, frame in callers():
         if name == "optax:tree_map_params":
             scope = frame.f_locals
@@ -35,8 +35,9 @@ def for_map_params(template: Any, placeholder: Any, caller: str) -> Any:
     if not hasattr(template, "_fields") or len({*map(jax.tree.structure, states)}) != 1:
         return template
     real, left_out = states[0], []
-    if real._fields == (*template._fields, "remainder"):
-        template = type(real)(*template, placeholder)
+    template = added_fields.match(template, real)
+    if "remainder" in added_fields.added(real):
+        template = added_fields.replaced(template, remainder=placeholder)
 
     def choose(path, node, tree):
         rest, is_leaf = scope.get("rest", ()), scope.get("is_leaf")

@@ -9,7 +9,7 @@ import numpy as np
 import optax
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import remainders
+from bagua_jax._internal import added_fields, remainders
 from bagua_jax.training import loops
 from bagua_jax.training._exchange.codecs import SCOPE
 from bagua_jax.training._exchange.grid import Grid
@@ -146,7 +146,9 @@ def spread(
         one = jax.tree.map(
             lambda g, dtype: jax.ShapeDtypeStruct(g.shape[1:], dtype), stacks, dtypes
         )
-        specs = remainders.match(state_specs(one, spec), state, lambda _: workers.spec)
+        specs = added_fields.match(
+            state_specs(one, spec), state, lambda _: workers.spec
+        )
         state = placing.annotate(grid, state, specs, undo=True)
         is_widened = any(jax.tree.leaves(jax.tree.map(_differs, stacks, dtypes)))
 

@@ -12,7 +12,7 @@ import numpy as np
 import optax
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import complex_pairs, precision, warning
+from bagua_jax._internal import added_fields, complex_pairs, precision, warning
 from bagua_jax._internal.remainders import is_narrow, rounded
 from bagua_jax._internal.selecting import Selection
 from bagua_jax.training._local import algorithm_checks, by_node, placing, trees
@@ -238,11 +238,16 @@ class Layout:
         """Return the arrays of a state, wherever they are.
 
         Version 0.4 stored a frozen master weight once, and all that follows from it.
-        Such leaves get a row for each of the state's workers.
+        Such leaves get a row for each of the state's workers. Versions before 0.8
+        stored no residual, which starts at zero.
 
         Raises:
             ValueError: if it has another number of them.
         """
+        if "exchange" in state:
+            like = self.exchange.structure.unflatten(self.types.exchange)
+            exchange = added_fields.match(state["exchange"], like, jnp.zeros_like)
+            state = {**state, "exchange": exchange}
         arrays = Arrays(
             trees.flatten(state["each"])[0],
             *(jax.tree.leaves(state.get(key)) for key in Arrays._fields[1:]),

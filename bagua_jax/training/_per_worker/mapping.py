@@ -14,7 +14,7 @@ import jax.numpy as jnp
 from jax.sharding import AbstractMesh, Mesh
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import remainders, replication
+from bagua_jax._internal import added_fields, remainders, replication
 from bagua_jax._internal.fusion import are_buckets_ordered
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax.primitives import _packed, on_nodes, varying_axes, worker_local
@@ -107,8 +107,8 @@ def _without_shared_remainders(
     tree = remainders.change(tree, lambda r: None if P() in jax.tree.leaves(r) else r)
 
     def plain(*args):
-        out = fn(*remainders.match(args, tree))
-        return remainders.match(out, types, jnp.zeros_like)
+        out = fn(*added_fields.match(args, tree))
+        return added_fields.match(out, types, jnp.zeros_like)
 
     return plain
 

@@ -15,7 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import remainders, warning
+from bagua_jax._internal import added_fields, warning
 
 BATCH = "batch"
 
@@ -71,7 +71,7 @@ def broadcast(args: tuple, specs: Any, caller: str, name: str = "in_specs") -> l
     if is_spec(specs):
         specs = (specs,) * len(args)
     try:
-        matched = remainders.match(tuple(specs), tuple(args), lambda _: P())
+        matched = added_fields.match(tuple(specs), tuple(args), lambda _: P())
         full = jax.tree.broadcast(matched, tuple(args), is_leaf=is_spec)
     except (TypeError, ValueError) as error:
         raise ValueError(

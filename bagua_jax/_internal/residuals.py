@@ -1,0 +1,65 @@
+"""Keep a small correction to its own precision, in a state that stores two models.
+
+The corrections of exact diffusion and of CHOCO-SGD must add up to zero over the
+workers, because every step adds them to the model again. Their released states hold a
+correction as the difference ``a - b`` of two models, which is rounded at the size of a
+model. The field ``residual`` holds what that difference lacks. The other fields keep
+their meaning, so an older state is one whose residual is zero.
+"""
+
+from typing import TypeVar
+
+import jax
+import optax
+
+from bagua_jax._internal import added_fields, remainders, warning
+from bagua_jax._internal.fusion import no_fuse
+
+State = TypeVar("State", bound=tuple)
+
+
+def start(state: State) -> State:
+    """Add a residual of zero, like the last field of the state."""
+    if not remainders.is_used:
+        return state
+    zeros = added_fields.Residual(optax.tree.zeros_like(state[-1]))
+    return added_fields.replaced(state, residual=zeros)
+
+
+def read(state: tuple, caller: str) -> optax.Params:
+    """Return the residual of a state; zeros, and a warning, for an older state."""
+    if residual := added_fields.added(state).get("residual"):
+        return residual.tree
+    if remainders.is_used:
+        warning.warn(
+            f"{caller}: the state has no field residual, as before version 0.8, so "
+            "rounding moves the mean model in long runs. Convert it with "
+            "bagua_jax.saving.upgrade(state, like), with a new state as `like`."
+        )
+    return optax.tree.zeros_like(state[-1])
+
+
+def write(state: State, residual: optax.Params) -> State:
+    """Replace the residual of a state. An older state keeps its form."""
+    if "residual" not in added_fields.added(state):
+        return state
+    return added_fields.replaced(state, residual=added_fields.Residual(residual))
+
+
+def join(a: jax.Array, b: jax.Array, residual: jax.Array) -> jax.Array:
+    """Return the correction that :func:`split` has stored."""
+    return (a - b) + residual
+
+
+def split(b: jax.Array, correction: jax.Array) -> tuple[jax.Array, ...]:
+    """Return ``a = b + correction``, ``b`` and the residual.
+
+    Example:
+        >>> b, correction = jax.numpy.float32(1), jax.numpy.float32(2**-40)
+        >>> bool(join(*split(b, correction)) == correction)
+        True
+    """
+    # XLA could compute them once for each result, and round each copy differently.
+    b, correction = no_fuse((b, correction))
+    a = b + correction
+    return a, b, correction - (a - b)

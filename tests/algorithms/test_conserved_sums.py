@@ -1,0 +1,137 @@
+"""Rounding does not pile up in the sums that algorithms conserve, on any graph."""
+
+import pickle
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import serialization
+
+from bagua_jax import Workers, compressors, primitives, saving, topologies
+from bagua_jax import algorithms as alg
+
+STEPS = 30_000
+SIGN = compressors.sign("l1")
+START = np.random.default_rng(0).normal(size=32).astype(np.float32)
+
+
+def directed(n):
+    """Return a graph whose columns add up to 1, and whose rows do not."""
+    links = np.eye(n) + np.roll(np.eye(n), 1, 0) + np.roll(np.eye(n), 2, 0)
+    links[0, 1] = 1
+    return topologies.from_matrix(links / links.sum(0), stochastic="column")
+
+
+CASES = {
+    "diffusion-star": (alg.exact_diffusion, {"topology": "star"}, (7,)),
+    "diffusion-complete": (alg.exact_diffusion, {"topology": "complete"}, (10,)),
+    "diffusion-nodes": (alg.exact_diffusion, {}, (5, 3)),
+    "d2-ring": (alg.d2, {"topology": topologies.ring(7, self_weight=0.4)}, (7,)),
+    "choco-sign": (
+        alg.choco_sgd,
+        {"compressor": SIGN, "consensus_step_size": 0.3},
+        (5,),
+    ),
+    "delayed-choco": (
+        alg.delayed_choco,
+        {"compressor": SIGN, "consensus_step_size": 0.1},
+        (5,),
+    ),
+    "proxskip": (alg.scaffnew, {"local_steps": 1, "probability": 0.3}, (10,)),
+    "push": (alg.stochastic_gradient_push, {"topology": directed(7)}, (7,)),
+    "overlapped-push": (
+        alg.overlapped_push,
+        {"topology": "ring", "staleness": 1},
+        (5,),
+    ),
+}
+
+
+def drift(factory, options, shape, dtype=jnp.float32):
+    """Return how far updates that add up to zero move the mean model, relatively."""
+    axes = ("node", "local")[: len(shape)]
+    tx = factory(axis_name=axes if len(axes) > 1 else axes[0], **options)
+    noise = np.random.default_rng(1).integers(-9, 10, (np.prod(shape), 997, 32)) / 2**16
+    noise -= np.roll(noise, 1, 0)
+
+    def train(noise):
+        def step(t, carry):
+            x, state = carry
+            updates, state = tx.update(noise[t % 997].astype(dtype), state, x)
+            return optax.apply_updates(x, updates), state
+
+        x = jnp.asarray(START)
+        return jax.lax.fori_loop(0, STEPS, step, (x, tx.init(x)))[0]
+
+    for axis in reversed(axes):
+        train = jax.vmap(train, axis_name=axis)
+    models = jax.jit(train)(np.float32(noise).reshape(*shape, 997, 32))
+    mean = np.reshape(models, (-1, 32)).mean(0)
+    return np.linalg.norm(mean - START) / np.linalg.norm(START)
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_the_mean_model_stays_for_30000_steps(case):
+    # An all-reduce multiplies by the rounded 1/n, which is 1.5e-8 off for ten workers.
+    assert drift(*CASES[case]) < (1e-3 if CASES[case][2] == (10,) else 2e-4)
+
+
+def test_narrow_updates_of_wide_parameters_do_not_enter_the_correction():
+    assert drift(alg.exact_diffusion, {}, (5,), jnp.bfloat16) < 1e-3
+
+
+@pytest.mark.parametrize(
+    "graph", [topologies.ring(5), topologies.star(7)], ids=["ring", "star"]
+)
+def test_mixing_equal_vectors_changes_no_bit(graph):
+    x = np.tile(np.random.default_rng(0).normal(size=5000).astype("f4"), (graph.n, 1))
+    mix = jax.vmap(lambda x: primitives.d_fp_s(x, graph, axis_name="w"), axis_name="w")
+    np.testing.assert_array_equal(jax.jit(mix)(x), x)
+
+
+# --- the field residual ---
+
+WITH_RESIDUAL = {
+    "exact_diffusion": alg.exact_diffusion(axis_name="workers"),
+    "choco_sgd": alg.choco_sgd(SIGN, axis_name="workers", consensus_step_size=0.3),
+}
+
+
+@pytest.mark.parametrize("dtype", [jnp.float32, jnp.bfloat16])
+@pytest.mark.parametrize("name", WITH_RESIDUAL)
+def test_a_state_with_a_residual_can_be_copied_in_the_usual_ways(name, dtype):
+    tx = WITH_RESIDUAL[name]
+    state = tx.init({"w": jnp.ones(3, dtype)})
+    released = type(state.plain())
+    for copy in (
+        released(*state),
+        released(**state._asdict()),
+        pickle.loads(pickle.dumps(state)),
+        serialization.from_state_dict(state, serialization.to_state_dict(state)),
+        optax.tree.map_params(tx, jnp.copy, state),
+    ):
+        assert jax.tree.structure(copy) == jax.tree.structure(state)
+
+
+@pytest.mark.parametrize("name", WITH_RESIDUAL)
+def test_a_loop_takes_a_state_without_a_residual_and_names_the_cure(name):
+    tx = WITH_RESIDUAL[name]
+
+    def step(carry, u):
+        updates, state = tx.update(u, carry[1], carry[0])
+        return (carry[0] + updates, state), ()
+
+    moves = jnp.arange(15.0).reshape(5, 3)
+    loop = Workers.simulate(5).loop(
+        lambda: (jnp.ones(3), tx.init(jnp.ones(3))), step, inputs=(moves,)
+    )
+    x, state = loop.step(loop.init(), moves)[0]
+    older = x, state.plain()
+    upgraded = jax.tree.map(jnp.copy, saving.upgrade(older, loop.init()))
+    expected = loop.step(upgraded, moves)[0][0]
+    with pytest.warns(UserWarning, match="no field residual.*saving.upgrade"):
+        (x, state), _ = loop.step(older, moves)
+    assert "residual" not in state._fields
+    np.testing.assert_allclose(x, expected, rtol=1e-6)

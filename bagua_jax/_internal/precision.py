@@ -29,6 +29,16 @@ def wide(tree: Any) -> Any:
     return jax.tree.map(lambda x: jnp.asarray(x).astype(wide_dtype(x)), tree)
 
 
+def wide_floats(tree: Any) -> Any:
+    """Cast floating arrays to at least float32, and keep all other leaves."""
+
+    def widened(x: Any) -> Any:
+        is_float = hasattr(x, "dtype") and jnp.issubdtype(x.dtype, jnp.floating)
+        return wide(x) if is_float else x
+
+    return jax.tree.map(widened, tree)
+
+
 def zeros(tree: Any) -> Any:
     """Return zeros like a tree, in at least float32 and with the same varying axes."""
     return jax.tree.map(lambda x: jnp.zeros_like(x, wide_dtype(x)), tree)

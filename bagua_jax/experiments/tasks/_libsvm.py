@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from bagua_jax._internal import extras
+from bagua_jax._internal import extras, precision
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.tasks import (
     _curvature,
@@ -85,6 +85,7 @@ def libsvm(
     _require_memory(path, [rows, *test_rows])
 
     def objective(x, batch):
+        x, batch = precision.wide_floats((x, batch))
         losses = batch["weights"] * kind.terms(rows.times(batch, x), batch)
         penalty = ridge / 2 * jnp.sum(x**2)
         if nonconvex:

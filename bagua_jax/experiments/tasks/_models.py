@@ -12,6 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.core import Tracer
 
+from bagua_jax._internal import precision
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.tasks import _checks, _owners, _supervised
 from bagua_jax.experiments.tasks.base import Task
@@ -118,7 +119,7 @@ def from_model(
 
     def batch_loss(params, batch, key, state=empty):
         outputs, state = apply(params, state, batch["x"], key)
-        value = criterion(outputs, batch["y"]).mean()
+        value = criterion(*precision.wide_floats((outputs, batch["y"]))).mean()
         return (value, state) if has_state else value
 
     def predict(params, samples, state=empty):

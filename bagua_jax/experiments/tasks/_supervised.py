@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
+from bagua_jax._internal import precision
 from bagua_jax.experiments.tasks import _chunks, _owners
 from bagua_jax.experiments.tasks.data import Data, generator, stratified_split
 
@@ -27,6 +28,7 @@ def default_loss(outputs: jax.Array, y: jax.Array) -> jax.Array:
 
 
 def _default_losses(outputs: jax.Array, y: jax.Array) -> Any:
+    outputs, y = precision.wide_floats((outputs, y))
     if are_classes(y):
         return optax.softmax_cross_entropy_with_integer_labels(outputs, y)
     if outputs.size != y.size:
@@ -49,7 +51,9 @@ def evaluation(
     """
 
     def scores(outputs, y):
-        found = {"loss": (loss or _default_losses)(outputs, y)}
+        found = {
+            "loss": (loss or _default_losses)(*precision.wide_floats((outputs, y)))
+        }
         shape: Any = getattr(outputs, "shape", ())
         if are_classes(y) and shape[:-1] == y.shape and shape[-1] > 1:
             found["accuracy"] = (jnp.argmax(outputs, -1) == y).astype(jnp.float32)

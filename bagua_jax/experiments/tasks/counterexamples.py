@@ -4,6 +4,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from bagua_jax._internal import precision
 from bagua_jax.experiments.tasks.base import Task
 from bagua_jax.experiments.tasks.data import Data, generator
 
@@ -29,6 +30,7 @@ def hostile_workers() -> Task:
         return jnp.zeros(dim)
 
     def loss(x, batch):
+        x, batch = precision.wide_floats((x, batch))
         half = 0.5 * jnp.sum((x[None] - batch["point"]) ** 2, axis=-1)
         # Scale the gradient by the factor. The stop_gradient term restores the value of
         # the loss.
@@ -86,6 +88,7 @@ def sign_counterexamples() -> Task:
         return 0.5 * magnitude(x[0] + x[1]) + magnitude(x[0] - x[1])
 
     def loss(params, batch):
+        params, batch = precision.wide_floats((params, batch))
         squares = (batch["row"] @ params["least_squares"]) ** 2
         slope = jnp.mean(batch["slope"])
         return slope * params["linear"] + kink(params["kink"]) + jnp.mean(squares)
@@ -126,6 +129,7 @@ def top1_counterexample() -> Task:
         return jnp.ones(3)
 
     def loss(x, batch):
+        x, batch = precision.wide_floats((x, batch))
         return jnp.mean((batch["row"] @ x) ** 2) + 0.25 * jnp.sum(x**2)
 
     def data(seed, workers):

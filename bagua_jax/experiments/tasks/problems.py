@@ -6,6 +6,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from bagua_jax._internal import precision
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.tasks import _curvature
 from bagua_jax.experiments.tasks.base import Task
@@ -31,6 +32,7 @@ def quadratic() -> Task:
         return jnp.zeros(dim)
 
     def loss(x, batch):
+        x, batch = precision.wide_floats((x, batch))
         residual = x[None] - batch["target"]
         return jnp.mean(jnp.sum(0.5 * batch["curvature"] * residual**2, axis=-1))
 
@@ -153,6 +155,7 @@ def _logistic_task(title: str, dim: int, decay: float, data: Any) -> Task:
         return jnp.zeros(dim)
 
     def loss(x, batch):
+        x, batch = precision.wide_floats((x, batch))
         margins = batch["rows"] @ x
         return jnp.mean(jax.nn.softplus(-margins)) + 0.5 * decay * jnp.sum(x**2)
 

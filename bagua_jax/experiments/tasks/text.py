@@ -12,6 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
+from bagua_jax._internal import precision
 from bagua_jax.experiments.config.messages import ConfigError, quote
 from bagua_jax.experiments.tasks import _chunks
 from bagua_jax.experiments.tasks.base import Task
@@ -237,7 +238,7 @@ def verses() -> Task:
 
     def token_losses(edge, params, batch):
         tokens = batch["text"][:, : edge + 1].astype(jnp.int32)
-        logits = network.apply({"params": params}, tokens[:, :-1])
+        logits = precision.wide(network.apply({"params": params}, tokens[:, :-1]))
         return optax.softmax_cross_entropy_with_integer_labels(logits, tokens[:, 1:])
 
     def mean(losses, batch):
@@ -333,7 +334,7 @@ def _next_token_task(
     def token_losses(params, batch):
         tokens = batch["text"].astype(jnp.int32)
         return optax.softmax_cross_entropy_with_integer_labels(
-            logits(params, tokens[:, :-1]), tokens[:, 1:]
+            precision.wide(logits(params, tokens[:, :-1])), tokens[:, 1:]
         )
 
     def loss(params, batch):

@@ -14,12 +14,15 @@ from bagua_jax.experiments.runs._files import integrity
 
 def warn_if_outdated(run: Run, folder: Path) -> None:
     """Warn, once for an experiment, if a version with a known fault began a run."""
-    if not (fault := _fault_before_0_7(run)):
+    faults = {7: _fault_before_0_7(run), 8: _fault_before_0_8(run)}
+    if not any(faults.values()):
         return
     facts = integrity.glance(folder / "environment.json") or {}
     version = str(facts.get("versions", {}).get("bagua-jax"))
-    if version.startswith(tuple(f"0.{minor}." for minor in range(1, 7))):
-        _warn_once(folder.parent.absolute(), version, fault)
+    for corrected_in, fault in faults.items():
+        earlier = tuple(f"0.{minor}." for minor in range(1, corrected_in))
+        if fault and version.startswith(earlier):
+            _warn_once(folder.parent.absolute(), version, fault)
 
 
 @functools.cache
@@ -44,6 +47,18 @@ def _fault_before_0_7(run: Run) -> str:
             "participation. Their numbers are wrong if they have BatchNorm or a local "
             "Adam, and their downlink if they compress"
         )
+    return ""
+
+
+def _fault_before_0_8(run: Run) -> str:
+    name = run.algorithm.name
+    is_long = run.steps >= 1000 and run.compute != "float64"
+    if is_long and name in ("exact_diffusion", "d2", "scaffnew", "choco_sgd"):
+        return f"{name}, whose mean model drifted in long float32 runs"
+    if name in ("qadam", "one_bit_adam", "one_bit_lamb", "zero_one_adam"):
+        return f"{name}, whose frozen variance could cause huge steps"
+    if run.compute == "bfloat16":
+        return "compute: bfloat16, in which most tasks also computed their loss"
     return ""
 
 

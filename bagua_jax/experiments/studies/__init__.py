@@ -431,7 +431,7 @@ _FINDING_FOOTER = """\
 ---
 
 *Written by `{command} {name}`, which runs
-[the notebook](../notebooks/{name}.ipynb); do not edit it.
+[the notebook](../notebooks/{name}.ipynb).
 `bagua_jax.theory` computes the predictions. The measurements are of
 `bagua_jax.algorithms` with simulated workers, ± one standard error over replicas
 ({seconds:.0f} s of CPU time on {machine}).*
@@ -452,7 +452,7 @@ _COMMAND = "python -m bagua_jax.experiments.studies"
 _PAGE_HEADER = """\
 # Studies: predictions and measurements
 
-*Written by `make notebooks`; do not edit it.*
+*Written by `make notebooks`.*
 
 Each study is an executed notebook, and `bagua-jax notebooks NAME` opens a copy of it in
 Jupyter ([their helpers](README.md#helpers-of-the-notebooks)). The first cell, shown below,

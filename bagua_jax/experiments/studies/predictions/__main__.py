@@ -79,7 +79,7 @@ def report(verdicts: Sequence[Verdict], effort: int) -> str:
     lines = [
         "# Predictions and measurements",
         "",
-        f"*Written by `{_COMMAND} --out FILE`; do not edit it.*",
+        f"*Written by `{_COMMAND} --out FILE`.*",
         "",
         f"{agree} of {len(verdicts)} rows agree (effort {effort}; jax "
         f"{jax.__version__}, {jax.default_backend()}; "
@@ -112,7 +112,7 @@ def _write_summary(
     lines = [
         "# Predictions and measurements",
         "",
-        f"*Written by `{_COMMAND} --summary --out FILE`; do not edit it.*",
+        f"*Written by `{_COMMAND} --summary --out FILE`.*",
         "",
         "Do the algorithms behave as `bagua_jax.theory` predicts? Each row compares a",
         "prediction with a simulation. They agree if they differ by at most",

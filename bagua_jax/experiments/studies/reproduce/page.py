@@ -269,7 +269,7 @@ def _plot_points(axes, table, found, rows, names) -> None:
 _PAGE = """\
 # BAGUA's evaluation, predicted
 
-*Written by `bagua-jax reproduce --docs experiments`; do not edit it.*
+*Written by `bagua-jax reproduce --docs experiments`.*
 
 Do the bytes of our compiled programs explain the times that BAGUA published? This page
 **predicts** the four tables of its tutorials, each with at most two fitted constants. Bandwidth

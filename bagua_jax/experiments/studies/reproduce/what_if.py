@@ -501,7 +501,7 @@ def _starts_family(families: Sequence[str], i: int) -> bool:
 _PAGE = """\
 # Predicted step times of all algorithms
 
-*Written by `bagua-jax what-if --docs experiments`; do not edit it.*
+*Written by `bagua-jax what-if --docs experiments`.*
 
 How much faster is a step than with the bfloat16 all-reduce that mixed-precision JAX runs?
 **Everything here is a prediction from stated constants.** {caveat}

@@ -11,6 +11,7 @@
 #   make test-all   lint, and run all five parts whole; ARGS=... passes options to pytest
 #   make test-ci    run the required cases, then further ones until LIMIT_S seconds are over
 #   make test-gpu   compile for GPUs, without one: plans, overlap and memory traffic
+#   make test-data  run the manual's recipes for data, with Hugging Face's datasets
 #   make check      lint, and run the fast tests at the same time
 #   make users      install as the README says, on the newest Python; run the demo and both wrappers
 #   make newest     the same, and then try the newest jax, its next flags and a plan
@@ -29,6 +30,7 @@ DEV := $(VENV)/.installed-dev
 DOCS := $(VENV)/.installed-docs
 PLAN := $(VENV)/.installed-plan
 GPU := $(VENV)/.installed-gpu
+DATA := $(VENV)/.installed-data
 # Two processes, because tracing and compiling use one core each.
 IN_TWO := -q -n 2 --dist worksteal
 # Orders the further cases, of which CI runs as many as it has time for: see tests/selection.py.
@@ -54,7 +56,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 
 .PHONY: help demo published notebooks tables trainers docs test test-all test-ci test-gpu \
-    gpu-tests check fast users newest lint format clean $(PARTS)
+    gpu-tests test-data data-tests check fast users newest lint format clean $(PARTS)
 
 help:
 	@sed -n 's/^#   //p' Makefile
@@ -74,7 +76,7 @@ test: lint
 # This scheduler keeps the order, so the required cases come first.
 test-ci: $(DEV)
 	@echo 'To repeat this order of cases: make test-ci COMMIT=$(COMMIT) LIMIT_S=$(LIMIT_S)'
-	$(BIN)/pytest -q -n 2 --dist load --maxschedchunk 40 --doctest-modules --rest=$(COMMIT) --seconds=$(LIMIT_S) tests bagua_jax
+	$(BIN)/pytest -q -n 2 --dist load --maxschedchunk 40 --doctest-modules --rest=$(COMMIT) --seconds=$(LIMIT_S) $(ARGS) tests bagua_jax
 
 test-all:
 	@$(MAKE) --no-print-directory --keep-going lint $(PARTS)
@@ -90,6 +92,13 @@ test-gpu:
 gpu-tests: $(GPU)
 	JAX_PLATFORMS=cpu $(BIN)/pytest $(IN_TWO) -m plan \
 	    $$(grep -rl --include='test_*.py' 'mark\.plan' tests)
+
+# In that environment too: datasets brings pyarrow, with which pandas behaves differently.
+test-data:
+	@$(MAKE) --no-print-directory data-tests VENV=.venv-gpu
+
+data-tests: $(DATA)
+	JAX_PLATFORMS=cpu $(BIN)/pytest -q tests/experiments/test_data_recipes.py
 
 # Pyright uses one core, so the fast tests run at the same time.
 check: $(DEV)
@@ -161,6 +170,10 @@ $(PLAN): pyproject.toml | $(BIN)/pip
 
 $(GPU): $(PLAN) $(EXPERIMENTS)
 	$(BIN)/python -m pip install --quiet --editable '.[testing]' hypothesis pytest-xdist
+	touch $@
+
+$(DATA): $(EXPERIMENTS)
+	$(BIN)/python -m pip install --quiet --editable '.[testing]' hypothesis 'datasets[vision]'
 	touch $@
 
 $(DEV): pyproject.toml | $(BIN)/pip

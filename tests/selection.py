@@ -3,7 +3,8 @@
 ``--sample`` gives every function the same fraction of a second. ``--required`` runs the
 sample and more: the same cases for every commit, however long they take. ``--rest
 COMMIT`` adds all other cases, in an order that the commit chooses. ``--seconds`` cuts
-only these, and counts what it cut.
+only these, and counts what it cut. ``--without-sample`` leaves out what ``make test``
+has run.
 
 A function without a stored duration is in the sample. The choice in one file does not
 depend on other files, so it can be repeated on that file.
@@ -36,6 +37,7 @@ REQUIRED = (
     "tests/compatibility/test_injection.py",
     "tests/compatibility/test_names.py",
     "tests/compatibility/test_old_names.py::test_every_released_module",
+    "tests/compatibility/test_own_runs.py",
     "tests/compatibility/test_sampled_runs.py",
     "tests/experiments/test_runner_oracle.py",
     "tests/test_ci.py",
@@ -139,6 +141,7 @@ def add_options(parser: pytest.Parser) -> None:
     add("--sample", nargs="?", const="", metavar="SEED", help="a quick sample of cases")
     add("--required", action="store_true", help="what CI runs for every commit")
     add("--rest", metavar="COMMIT", help="these, then the rest in this commit's order")
+    add("--without-sample", action="store_true", help="not the cases of `make test`")
     add("--seconds", type=float, help="skip the further cases that begin later")
     add("--store-durations", action="store_true", help="update tests/durations.json")
 
@@ -159,6 +162,8 @@ def thin_out(config: pytest.Config, items: list) -> None:
         kept = sample(cases, option("sample"))
     else:
         kept = thinned(cases)
+    if option("without_sample"):
+        kept -= sample(cases)
     further = rest(cases, option("rest")) if option("rest") else []
     for case in further:
         by_name[case].is_further = True

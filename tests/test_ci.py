@@ -48,7 +48,9 @@ def run(*command: str, cwd: Path, **environment: object) -> tuple[int, list[str]
     return ran.returncode, ran.stdout.splitlines()
 
 
-@pytest.mark.parametrize("failing", ["none", "newest", "test-gpu", "lint", "test-ci"])
+@pytest.mark.parametrize(
+    "failing", ["none", "newest", "test-gpu", "test-data", "lint", "test", "test-ci"]
+)
 def test_ci_prints_the_test_count_last_and_fails_if_any_part_fails(
     tmp_path: Path, failing: str
 ):
@@ -57,6 +59,7 @@ def test_ci_prints_the_test_count_last_and_fails_if_any_part_fails(
         tmp_path / "bin" / "make",
         f"""#!/bin/sh
         for target; do echo "ran $target"; [ $target != {failing} ] || status=2; done
+        echo "${{status:+1 failed, }}3 passed, 1 skipped in 61.20s (0:01:01)"
         [ -z "$status" ] || echo "make: *** Error" >&2
         exit ${{status:-0}}""",
     )
@@ -64,8 +67,10 @@ def test_ci_prints_the_test_count_last_and_fails_if_any_part_fails(
     path = f"{tmp_path / 'bin'}:{os.environ['PATH']}"
     found, lines = run(".ci/run", cwd=tmp_path, PATH=path, HOME=tmp_path)
     assert (found == 0) == (failing == "none")
-    assert {"ran newest", "ran test-gpu", "ran lint"} < set(lines)
-    assert lines[-1] == "ran test-ci"
+    assert {"ran newest", "ran test-gpu", "ran test-data", "ran lint"} < set(lines)
+    assert lines.index("ran test") < lines.index("ran ARGS=--without-sample")
+    failed = "1 failed, " * (failing in ("test", "test-ci"))
+    assert re.fullmatch(rf"{failed}6 passed, 2 skipped in \d+s", lines[-1])
 
 
 @pytest.mark.parametrize(
@@ -224,6 +229,26 @@ def test_the_clock_cuts_only_further_cases_and_counts_them(tmp_path, limit, furt
     assert status == 1 and lines[-1].startswith(f"{1 + further} failed")
     said = f"1 required cases, {further} further ones; {3 - further} cut by the clock"
     assert said in lines
+
+
+def test_ci_runs_each_case_once(tmp_path):
+    script(tmp_path / "tests/conftest.py", CONFTEST.partition("def ")[0])
+    script(tmp_path / "tests/test_x.py", FAILING + "def test_quick(): pass")
+
+    def collect(*options):
+        command = sys.executable, "-m", "pytest", "-q", "--collect-only", *options
+        _, lines = run(
+            *command,
+            cwd=tmp_path,
+            PYTHONPATH=ROOT / "tests",
+            PYTEST_DISABLE_PLUGIN_AUTOLOAD=1,
+        )
+        return [line for line in lines if "::" in line]
+
+    first, others = collect("--sample="), collect("--rest=a", "--without-sample")
+    assert (len(first), len(others), len({*first, *others})) == (1, 4, 5)
+    recipe = run("make", "-n", "test", "--assume-old=lint", cwd=ROOT)[1]
+    assert "--sample" in recipe[-1] and not any("pyright" in line for line in recipe)
 
 
 def test_ci_pins_the_oldest_versions_that_pyproject_allows():

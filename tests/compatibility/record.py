@@ -8,7 +8,8 @@ of its modules, ``tuples.txt`` the lengths of its tuples,
 ``structures.json.xz`` their structures and bytes in three dtypes, ``doors.msgpack.xz``
 the states of ``exchange_state`` and ``local_training``,
 ``runs.tar.xz`` its run folders, ``defaults.tar.xz`` runs whose defaults have changed
-since, ``sampled.tar.xz`` runs that sample clients, and ``pages/`` the programs that it
+since, ``sampled.tar.xz`` runs that sample clients, ``own.tar.xz`` users' own tasks and
+algorithms with their runs, and ``pages/`` the programs that it
 showed to users. The dependencies of that version must be installed, or on
 ``PYTHONPATH``.
 """
@@ -297,7 +298,8 @@ if __name__ == "__main__":
         importlib.import_module("stored_runs").record(folder)
         importlib.import_module("stored_runs").record_defaults(folder)
         # In a new process, because commands make their devices before JAX starts.
-        sampled = Path(__file__).with_name("sampled_runs.py")
-        subprocess.run([sys.executable, sampled, folder], check=True)
+        for name in ("sampled_runs.py", "own_runs.py"):
+            script = Path(__file__).with_name(name)
+            subprocess.run([sys.executable, script, folder], check=True)
     else:
         main(sys.argv[1])

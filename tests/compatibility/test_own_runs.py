@@ -1,0 +1,62 @@
+"""Users' own code gives the numbers of the release for which it was written."""
+
+import shutil
+import sys
+import tarfile
+from pathlib import Path
+
+import pytest
+from compatibility import stored_runs
+from compatibility.own_runs import ARCHIVE, STEPS
+
+from bagua_jax import experiments
+from bagua_jax.algorithms import REGISTRY
+from bagua_jax.experiments import cli
+
+pytestmark = pytest.mark.filterwarnings("default::UserWarning")  # they may be advised
+
+HERE = Path(__file__).parent
+
+
+def recorded():
+    for path in sorted(HERE.glob(f"*/{ARCHIVE}")):
+        with tarfile.open(path) as archive:
+            files = [Path(x) for x in archive.getnames() if "/" not in x]
+        yield from ((path.parent.name, x.stem) for x in files if x.suffix == ".yaml")
+
+
+@pytest.fixture
+def unpacked(release, tmp_path, monkeypatch, devices):
+    stored_runs.unpack(HERE / release, tmp_path, ARCHIVE)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    before = {*REGISTRY}
+    yield
+    sys.modules.pop("stored_code", None)
+    for name in REGISTRY.keys() - before:
+        del REGISTRY[name]
+
+
+def numbers(run) -> dict[tuple[int, str], float]:
+    return {
+        (record["step"], key): value
+        for record in run.metrics
+        for key, value in record.items()
+        if key.startswith(("train/", "eval/", "consensus/"))
+    }
+
+
+@pytest.mark.parametrize(("release", "name"), [*recorded()])
+def test_a_run_continues_and_repeats_with_its_numbers(unpacked, capsys, name):
+    (then,) = experiments.load(Path("runs", name))
+    (then.folder / "summary.json").unlink()
+    shutil.rmtree(then.folder / "checkpoints" / str(STEPS))
+    for output in "runs", "again":
+        assert (
+            cli.main(["run", f"{name}.yaml", "--no-figures", "--output", output]) == 0
+        )
+        assert ("continues after" in capsys.readouterr().out) == (output == "runs")
+        (now,) = experiments.load(Path(output, name))
+        assert now.folder.name == then.folder.name
+        found = {key: numbers(now).get(key) for key in numbers(then)}
+        assert found == pytest.approx(numbers(then), rel=1e-4, abs=1e-6)

@@ -307,7 +307,7 @@ def ring_mean(
     def add_own(hop, received, unsent):
         """Add this worker's values to the part that arrives, and compress the sum."""
         number = (index - 1 - hop) % n
-        v = lax.dynamic_slice_in_dim(value, number * length, length) / n
+        v = take_part(value, number, length, n, padding) / n
         v = v if received is None else decode(received) + v
         v = zero_padding(v, number, n, total, padding)
         payload, _ = compressor.compress(None if keys is None else keys[hop], v, ())

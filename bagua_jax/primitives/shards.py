@@ -16,6 +16,7 @@ from bagua_jax._internal.replication import (
     inside_shard_map,
     peer_axis,
 )
+from bagua_jax.compressors._sparse import require_indexable
 from bagua_jax.primitives.collectives import all_gather
 
 __all__ = ["NodeShard", "node_shard", "part_length", "shard_length"]
@@ -102,16 +103,15 @@ def pad(x: jax.Array, length: int, padding: str = "edge") -> jax.Array:
 
 def take_part(full: jax.Array, index: jax.Array, length: int, n: int, padding: str):
     """Slice part ``index`` of n parts of ``length`` out of a vector."""
-    padded = pad(full, n * length, padding)
-    return lax.dynamic_slice_in_dim(padded, index * length, length)
+    # Parts are rows, because an offset into the vector may not fit in int32.
+    parts = pad(full, n * length, padding).reshape(n, length)
+    return lax.dynamic_index_in_dim(parts, index, keepdims=False)
 
 
 def put_part(part: jax.Array, index: jax.Array, total: int, n: int) -> jax.Array:
     """Scatter part ``index`` of n parts into a vector of ``total`` zeros."""
-    length = part.shape[0]
-    full = zeros_after((n * length,), part.dtype, part)
-    full = lax.dynamic_update_slice_in_dim(full, part, index * length, 0)
-    return full[:total]
+    parts = zeros_after((n, *part.shape), part.dtype, part)
+    return lax.dynamic_update_index_in_dim(parts, part, index, 0).reshape(-1)[:total]
 
 
 def zero_padding(part: jax.Array, index, n: int, total: int, padding: str):
@@ -119,7 +119,7 @@ def zero_padding(part: jax.Array, index, n: int, total: int, padding: str):
     length = part.shape[0]
     if padding != "zero" or n * length == total:
         return part
-    return jnp.where(index * length + jnp.arange(length) < total, part, 0)
+    return jnp.where(jnp.arange(length) < _filled(index, length, total), part, 0)
 
 
 def restore_padding(part: jax.Array, index, n: int, total: int, padding: str):
@@ -127,7 +127,14 @@ def restore_padding(part: jax.Array, index, n: int, total: int, padding: str):
     length = part.shape[0]
     if n * length == total:
         return part
-    last = total - 1 - index * length  # negative if the vector ends before the part
+    last = _filled(index, length, total) - 1
     end = part[jnp.clip(last, 0, length - 1)]
     end = jnp.where((last >= 0) & (padding == "edge"), end, 0)
     return jnp.where(jnp.arange(length) <= last, part, end)
+
+
+def _filled(index: jax.Array, length: int, total: int) -> jax.Array:
+    """Count the elements of part ``index`` that are not padding."""
+    require_indexable("one worker's part of a mean", length)
+    whole_parts, rest = divmod(total, length)
+    return jnp.where(index < whole_parts, length, (index == whole_parts) * rest)

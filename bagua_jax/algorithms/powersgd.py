@@ -1,6 +1,7 @@
 """PowerSGD: gradients of matrices averaged through their low-rank factors."""
 
 import math
+from collections.abc import Callable, Hashable
 from typing import Any, NamedTuple
 
 import jax
@@ -200,20 +201,18 @@ def powersgd(
             products = [matmul(m, q) for m, q in zip(corrected, old, strict=True)]
             sums = mean_together([*products, *(leaves[i] for i in rest)], axis_name)
             means = dict(zip(rest, sums[len(groups) :], strict=True))
-            lefts = [jnp.linalg.qr(p)[0] for p in sums[: len(groups)]]
+            lefts = _by_shape(lambda p: jnp.linalg.qr(p)[0], sums[: len(groups)])
             local_rights = list(map(transposed_matmul, corrected, lefts))
             rights = mean_together(local_rights, axis_name) if groups else []
+            units = _by_shape(_unit_columns, rights, old)
 
             new_bases, new_errors = list(bases), list(errors)
             for g, group in enumerate(groups.values()):
                 estimate = low_rank_product(lefts[g], rights[g])
-                length = numerics.length(rights[g], axis=1)
-                unit = rights[g] / jnp.where(length == 0, 1, length)
-                basis = jnp.where(length == 0, old[g], unit)
                 for k, i in enumerate(group):
                     shape = leaves[i].shape
                     means[i] = estimate[k].reshape(shape)
-                    new_bases[i] = primitives.vary_like(basis[k], bases[i])
+                    new_bases[i] = primitives.vary_like(units[g][k], bases[i])
                     new_errors[i] = (corrected[g][k] - estimate[k]).reshape(shape)
             return [means[i] for i in range(len(leaves))], new_bases, new_errors
 
@@ -232,6 +231,26 @@ def powersgd(
         return structure.unflatten(mean), PowerSGDState(count, bases, errors)
 
     return gradients.transform(caller, init, step, axis_name)
+
+
+def _unit_columns(right: jax.Array, old: jax.Array) -> jax.Array:
+    """Normalize the columns of factors [k, columns, rank]; zero ones stay ``old``."""
+    length = numerics.length(right, axis=1)
+    return jnp.where(length == 0, old, right / jnp.where(length == 0, 1, length))
+
+
+def _by_shape(fn: Callable[..., jax.Array], *lists: list[jax.Array]) -> list[jax.Array]:
+    """Map ``fn`` over stacks of factors, with one call for all of equal shape."""
+    alike: dict[Hashable, list[int]] = {}
+    for i, x in enumerate(lists[0]):
+        kind = x.shape[1:], x.dtype, primitives.varying_axes(x)
+        alike.setdefault(kind, []).append(i)
+    results = {}
+    for group in alike.values():
+        joined = fn(*(jnp.concatenate([xs[i] for i in group]) for xs in lists))
+        parts = jax.lax.split(joined, [len(lists[0][i]) for i in group])
+        results.update(zip(group, parts, strict=True))
+    return [results[i] for i in range(len(results))]
 
 
 def _matrix_shape(leaf: jax.Array) -> tuple[int, int]:

@@ -47,6 +47,8 @@ from bagua_jax.compressors.compatibility import Plan, is_stateful
 from bagua_jax.compressors.compatibility import choose_plan as choose_plan
 from bagua_jax.error_feedback import ErrorFeedback, Memory, OwnParts, init_errors
 from bagua_jax.primitives import AxisName, Errors
+from bagua_jax.primitives._batches import each_bucket
+from bagua_jax.primitives._excess import warn_of_excess
 
 __all__ = [
     "Averaging",
@@ -224,7 +226,7 @@ class _Exchange:
             states.append(primitives.worker_local(init(vector), axes))
         return tuple(states)
 
-    def _each_bucket(self, act, layout, tree, errors, codec, key):
+    def _each_bucket(self, act, layout, tree, errors, codec, key, is_bulky=False):
         """Apply ``act`` to each bucket with its errors, codec state and key.
 
         Returns the output of ``act`` for each bucket, the errors before and after it,
@@ -240,15 +242,16 @@ class _Exchange:
             )
         old: Any = self.memory.recall(errors)
         in_parts = isinstance(old.owner, OwnParts)
+        parts = old.owner.buckets if in_parts else (None,) * len(codecs)
 
-        def on_bucket(bucket, x, worker, owner):
-            owner = old.owner.buckets[bucket] if in_parts else owner
-            return act(
-                x, worker, owner, codecs[bucket], jax.random.fold_in(key, bucket)
-            )
+        def on_bucket(x, worker, owner, part, codec, key):
+            return act(x, worker, part if in_parts else owner, codec, key)
 
-        packed = None if in_parts else old.owner
-        results = layout.each(on_bucket, tree, old.worker, packed)
+        trees = tree, old.worker, None if in_parts else old.owner
+        extras = [*zip(parts, codecs, strict=True)]
+        results = each_bucket(
+            layout, on_bucket, *trees, keys=key, extras=extras, is_bulky=is_bulky
+        )
         sent, worker, owner, codecs = zip(*results, strict=True)
         owner = OwnParts(owner) if in_parts else layout.unpack(owner)
         unsent = Errors(layout.unpack(worker), owner)  # pyright: ignore
@@ -273,8 +276,11 @@ class _Exchange:
 
     def average(self, tree, errors, codec, key, exchanges):
         layout = buckets.plan(tree, self.bucket_bytes, self.axis_name)
+        is_bulky = warn_of_excess(
+            self.caller, self.compressor, layout, self.axis_name, self.plan
+        )
         means, errors, codec = self._each_bucket(
-            self._average_bucket, layout, tree, errors, codec, key
+            self._average_bucket, layout, tree, errors, codec, key, is_bulky
         )
         errors = self.memory.keep(*errors, exchanges, key, self.axis_name)
         return layout.unpack(means), errors, codec

@@ -14,6 +14,7 @@ from bagua_jax.compressors import Compressor
 from bagua_jax.compressors.compatibility import ErrorFeedback
 from bagua_jax.compressors.numerics import largest_magnitude, randomly_up
 from bagua_jax.primitives import AxisName, Errors
+from bagua_jax.primitives._batches import map_buckets
 
 __all__ = [
     "ByteErrors",
@@ -75,7 +76,7 @@ def scatter_reduce(
         )
         return mean, *residuals
 
-    mean, *residuals = plan.map(exchange, tree, *errors, keys=key)
+    mean, *residuals = map_buckets(plan, exchange, tree, *errors, keys=key)
     return mean, Errors(*residuals)
 
 

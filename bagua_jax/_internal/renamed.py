@@ -329,6 +329,7 @@ NAMES: Mapping[str, str] = {
     "network.base:require_at_least": "_former:require_at_least",
     "network.matrices:question": "network.matrices:warn_if_milliseconds",
     "parts:Part": "_former:Part",
+    "primitives.payloads:gathered_mean": "primitives._gathered:gathered_mean",
     "primitives:compressed_neighbours": "_former:compressed_neighbours",
     "primitives:gather_payloads": "_former:gather_payloads",
     "primitives:share_and_total": "primitives:sample_weight_and_total",

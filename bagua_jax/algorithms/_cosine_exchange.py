@@ -17,14 +17,21 @@ from bagua_jax.averaging import Averaging
 from bagua_jax.compressors import Compressor, SparsePayload
 from bagua_jax.compressors._sparse import add_entries, require_indexable
 from bagua_jax.compressors.dct import block_dct, dct_matrix, join_blocks, split_blocks
+from bagua_jax.compressors.numerics import as_rows
 from bagua_jax.compressors.packing import index_dtype
 from bagua_jax.compressors.selection import group_maxima, group_width
 from bagua_jax.compressors.topk import largest_of_rows
 from bagua_jax.primitives import AxisName, Errors
+from bagua_jax.primitives._batches import each_bucket
+from bagua_jax.primitives._excess import dtypes_of, warn_of_gather
+from bagua_jax.primitives._gathered import may_gather_in_pieces
+from bagua_jax.primitives._sparse_sums import count_pieces, prefers_loop, sum_entries
 
 # Memory is read in sectors of eight float32. Visiting single entries moves fewer bytes
 # than a whole pass only if there is at most one of them in so many.
 _MIN_SPARSITY = 16
+
+_Entries = Callable[[jax.Array], tuple[jax.Array, jax.Array]]
 
 
 class _Tiling(NamedTuple):
@@ -91,15 +98,12 @@ class _Tiling(NamedTuple):
 
 
 def _mean_over_senders(
-    entries: Callable[[jax.Array], tuple[jax.Array, jax.Array]],
+    entries: _Entries,
     messages: jax.Array,
     size: int,
     sparse: bool,
 ) -> jax.Array:
     """Average each entry of a vector over the workers that sent it: [size].
-
-    Messages are added one after the other. A single scatter of all of them would add in
-    no fixed order, so replicas would drift apart.
 
     Args:
         entries: index of a worker -> the places and values in its message.
@@ -107,6 +111,25 @@ def _mean_over_senders(
         size: length of the vector.
         sparse: whether to decode all messages at once, and divide only their entries.
     """
+    dtype = jax.eval_shape(entries, jnp.int32(0))[1].dtype
+    in_a_loop = functools.partial(_mean_in_a_loop, entries, messages, size, sparse)
+    if prefers_loop(len(messages), size, dtype):
+        return in_a_loop()
+    at_once = functools.partial(_mean_at_once, entries, len(messages), size)
+    return lax.platform_dependent(cpu=in_a_loop, default=at_once)
+
+
+def _mean_at_once(entries: _Entries, n: int, size: int) -> jax.Array:
+    places, values = jax.vmap(entries)(jnp.arange(n))
+    senders = jnp.zeros(size, jnp.int32).at[places].add(1, wrap_negative_indices=False)
+    return sum_entries(places, values, size) / jnp.maximum(senders, 1).astype(
+        values.dtype
+    )
+
+
+def _mean_in_a_loop(
+    entries: _Entries, messages: jax.Array, size: int, sparse: bool
+) -> jax.Array:
     n = len(messages)
     everyones = jax.vmap(entries)(jnp.arange(n)) if sparse else None
 
@@ -140,32 +163,62 @@ def cosine_averaging(
         unsent = add_entries(total, tiling.places(own.indices, total.size), -own.values)
         return own, tiling.blocks(unsent)
 
-    def exchange(tiling, gradient, momentum):
-        """Exchange one bucket; both vectors hold one block after the other."""
-        if gradient.size == 0:
-            return primitives.c_fp_s(gradient, axis_name=axis_name), momentum
-        require_indexable("demo", gradient.size)
-        node = primitives.node_shard(gradient, axis_name, "demo")
-        own, unsent = tiling.run(select, node.gather(node.value), momentum)
+    def gathered_mean(tiling, own, size):
+        """Average the coefficients of whole blocks, and transform the means back."""
         coded, _ = code.compress(None, own.values, ())
-        with link_notes.of_a_mean(node.value.nbytes):
-            messages, unpack = primitives.gather_messages(
-                own._replace(values=coded), axis_name=axis_name
-            )
+        messages, unpack = primitives.gather_messages(
+            own._replace(values=coded), axis_name=axis_name
+        )
         like = jax.ShapeDtypeStruct(own.values.shape, own.values.dtype)
 
         def mean(tiling, messages):
             def entries(sender):
                 sent = unpack(messages, sender)
-                places = tiling.places(sent.indices, gradient.size)
+                places = tiling.places(sent.indices, size)
                 return places, code.decompress(sent.values, like)
 
-            is_sparse = len(messages) * like.size * _MIN_SPARSITY <= gradient.size
+            is_sparse = len(messages) * like.size * _MIN_SPARSITY <= size
             sparse = is_sparse and tiling.columns > 1
-            means = _mean_over_senders(entries, messages, gradient.size, sparse)
+            means = _mean_over_senders(entries, messages, size, sparse)
             return tiling.blocks(tiling.transform(means, inverse=True))
 
-        return tiling.run(mean, messages), unsent
+        return tiling.run(mean, messages)
+
+    def mean_in_pieces(tiling, own, size, pieces):
+        """Do ``gathered_mean`` for some of the blocks at a time."""
+        area = tiling.height * tiling.width
+        blocks = size // area
+        per_piece = -(-blocks // pieces)
+        length = per_piece * (own.values.size // blocks)
+
+        def mean(piece):
+            return gathered_mean(tiling._replace(columns=1), piece, per_piece * area)
+
+        rows = jax.tree.map(lambda x: as_rows(x, length), own)
+        return lax.map(mean, rows).reshape(-1)[:size]
+
+    def message_bytes(size, tiling, dtype):
+        area = max(1, tiling.height * tiling.width)
+        count = size // area * min(topk, area)
+        values = code.facts.payload_bytes(jax.ShapeDtypeStruct((count,), dtype))
+        return values + count * index_dtype(area).itemsize
+
+    def exchange(gradient, momentum, tiling):
+        """Exchange one bucket; both vectors hold one block after the other."""
+        size = gradient.size
+        if size == 0:
+            return primitives.c_fp_s(gradient, axis_name=axis_name), momentum
+        require_indexable("demo", size)
+        node = primitives.node_shard(gradient, axis_name, "demo")
+        own, unsent = tiling.run(select, node.gather(node.value), momentum)
+        n = primitives.num_peers(axis_name, "demo")
+        pieces = count_pieces(n * message_bytes(size, tiling, gradient.dtype), size)
+        whole = functools.partial(gathered_mean, tiling, own, size)
+        in_pieces = functools.partial(mean_in_pieces, tiling, own, size, pieces)
+        with link_notes.of_a_mean(node.value.nbytes):
+            if pieces > 1 and may_gather_in_pieces(primitives.peer_axis(axis_name)):
+                return lax.platform_dependent(cpu=whole, default=in_pieces), unsent
+            return whole(), unsent
 
     def average(tree, errors, codec, key, exchanges):
         blocks, momenta = (
@@ -176,21 +229,25 @@ def cosine_averaging(
         sides = [x.shape[1:] for x in jax.tree.leaves(blocks)]
         plan = buckets.plan(blocks, bucket_bytes, axis_name, kinds=sides)
 
-        def exchange_bucket(bucket, *vectors):
+        def tiling_of(bucket):
             # If the bucket is one matrix, the tiling undoes `split_blocks`. XLA then
             # removes both transposes, and the coefficients stay where they are.
-            first, *others = plan.buckets[bucket]
+            first, *others = bucket
             height, width = sides[first]
             is_matrix = not others and height > 1
             columns = shapes[first][-1] // width if is_matrix else 1
-            return exchange(_Tiling(height, width, columns), *vectors)
+            return _Tiling(height, width, columns)
 
         def unpack_blocks(vectors):
             return jax.tree.map(
                 lambda x, b: join_blocks(b, x.shape, chunk), tree, plan.unpack(vectors)
             )
 
-        means, unsent = zip(*plan.each(exchange_bucket, blocks, momenta), strict=True)
+        tilings = [*map(tiling_of, plan.buckets)]
+        messages = map(message_bytes, plan.sizes, tilings, dtypes_of(plan))
+        warn_of_gather("demo", sum(messages), plan, axis_name, "Use a smaller topk.")
+        results = each_bucket(plan, exchange, blocks, momenta, extras=[*zip(tilings)])
+        means, unsent = zip(*results, strict=True)
         return unpack_blocks(means), Errors(unpack_blocks(unsent)), codec
 
     return Averaging(init, average)

@@ -14,6 +14,8 @@ from bagua_jax.compressors import topk
 from bagua_jax.compressors.numerics import is_finite
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
+from bagua_jax.primitives._batches import map_buckets
+from bagua_jax.primitives._excess import warn_of_excess
 
 __all__ = ["DGCState", "dgc"]
 
@@ -129,8 +131,11 @@ def dgc(
             velocity = shard.put(jnp.where(sent == 0, u, 0))
             return shard.gather(mean).astype(g.dtype), velocity, shard.put(v - sent)
 
+        is_bulky = warn_of_excess(caller, compressor, plan, axis_name)
         grads = grads if clip is None else clip_gradients(grads)
-        mean, *memories = plan.map(exchange, grads, state.velocity, state.error)
+        mean, *memories = map_buckets(
+            plan, exchange, grads, state.velocity, state.error, is_bulky=is_bulky
+        )
         return mean, DGCState(*memories)
 
     return gradients.transform(caller, init, step, axis_name, bucket_bytes)

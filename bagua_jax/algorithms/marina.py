@@ -12,6 +12,8 @@ from bagua_jax._internal import checks, precision
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
+from bagua_jax.primitives._batches import map_buckets
+from bagua_jax.primitives._excess import warn_of_excess
 
 __all__ = ["MarinaState", "marina"]
 
@@ -150,6 +152,7 @@ def marina(
                 "params, gradient_fn=...)."
             )
         plan = buckets.plan(updates, bucket_bytes, axis_name)
+        is_bulky = warn_of_excess(caller, compressor, plan, axis_name)
         case_key, key = jax.random.split(jax.random.fold_in(state.key, state.count))
         gradient = precision.wide(updates)
 
@@ -177,7 +180,15 @@ def marina(
                     old_grad, updates, axis_name, f"{caller}'s gradient_fn"
                 )
                 old_grad = precision.wide(old_grad)
-            return plan.map(exchange, gradient, old_grad, state.estimate, keys=key)[0]
+            return map_buckets(
+                plan,
+                exchange,
+                gradient,
+                old_grad,
+                state.estimate,
+                keys=key,
+                is_bulky=is_bulky,
+            )[0]
 
         choices, shares = [dense, difference], (probability, 1 - probability)
         if probability == 1:

@@ -14,6 +14,7 @@ from bagua_jax.compressors.numerics import kept, poisoned
 from bagua_jax.compressors.selection import draw_places
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
+from bagua_jax.primitives._batches import map_buckets
 
 __all__ = ["SPARTAState", "sparta"]
 
@@ -113,7 +114,9 @@ def sparta(
             return (shard.gather(shard.value.at[places].set(mean)) - x,)
 
         keys = jax.random.fold_in(state.key, state.count)
-        (move,) = primitives.worker_local(plan.map(exchange, x, keys=keys), axis_name)
+        (move,) = primitives.worker_local(
+            map_buckets(plan, exchange, x, keys=keys), axis_name
+        )
         due, *in_flight = *state.in_flight, move
         count = branches.increment(state.count)
         return optax.tree.add(x, due), SPARTAState(count, state.key, tuple(in_flight))

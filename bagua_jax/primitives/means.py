@@ -22,8 +22,8 @@ from bagua_jax.buckets import Layout
 from bagua_jax.compressors import Compressor
 from bagua_jax.compressors._sparse import residual
 from bagua_jax.primitives import collectives
+from bagua_jax.primitives._gathered import gathered_mean
 from bagua_jax.primitives.payloads import (
-    gathered_mean,
     narrow,
     require_stateless,
     wide_dtype,

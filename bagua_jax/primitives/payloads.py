@@ -8,9 +8,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from bagua_jax._internal import link_notes, precision
-from bagua_jax._internal.fusion import materialize, zeros_after
-from bagua_jax._internal.jaxprs.weighting import is_weighted, weighted
+from bagua_jax._internal import precision
+from bagua_jax._internal.fusion import materialize
 from bagua_jax._internal.replication import AxisName, axis_names, axis_size, peer_axis
 from bagua_jax.compressors import Compressor, Payload
 from bagua_jax.primitives.collectives import all_gather
@@ -109,28 +108,6 @@ def _all_gather_message(message: jax.Array, axis_name: AxisName) -> jax.Array:
     parts = all_gather(all_gather(part, axis), local)
     rows = parts.swapaxes(0, 1).reshape(-1, size * length)[:, : flat.shape[0]]
     return rows.reshape(-1, *message.shape)
-
-
-def gathered_mean(
-    payload: Payload, compressor: Compressor, like: jax.Array, axis_name: str
-) -> jax.Array:
-    """Gather payloads, and average them in the same order on all workers.
-
-    Only one decoded vector is live at a time. A scatter of all payloads at once would
-    add them in any order, and replicas would drift apart.
-    """
-    with link_notes.of_a_mean(like.size * like.dtype.itemsize):
-        messages, unpack_one = gather_messages(payload, axis_name=axis_name)
-
-    def add(sender, total):
-        payload = unpack_one(messages, sender)
-        if compressor.add is not None and not is_weighted():
-            return compressor.add(total, payload)
-        return total + weighted(compressor.decompress(payload, like), sender)
-
-    n = messages.shape[0]
-    start = zeros_after(like.shape, like.dtype, messages)
-    return lax.fori_loop(0, n, add, start) / n
 
 
 def wide_dtype(x: jax.Array) -> jnp.dtype:

@@ -196,8 +196,11 @@ def executions(eqn: Any, totals: list[Any], warmup: bool) -> list[float]:
         case forms.Cond():
             if shares := scoped_shares(path):
                 return shares
-            if form.platforms or np.allclose(totals, totals[0], rtol=1e-12):
-                return [0.0] * (len(totals) - 1) + [1.0]  # the default platform is last
+            if form.platforms:  # notes describe one bucket, as CPUs send it
+                fits = [p is None or "cpu" in p for p in form.platforms]
+                return [float(k == np.argmax(fits)) for k in range(len(totals))]
+            if np.allclose(totals, totals[0], rtol=1e-12):
+                return [0.0] * (len(totals) - 1) + [1.0]
             raise UnknownError(
                 "branches differ in their cost, and it is unknown how often each is "
                 "taken. Use bagua_jax.branches.switch(..., shares=...)."

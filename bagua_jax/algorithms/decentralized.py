@@ -12,6 +12,7 @@ from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.algorithms import weights
 from bagua_jax.entries import Late, algorithm
 from bagua_jax.primitives import AxisName
+from bagua_jax.primitives._batches import each_bucket
 from bagua_jax.primitives._narrow_gossip import mix_narrow
 from bagua_jax.topologies import Topology
 
@@ -105,14 +106,18 @@ def decentralized(
 
         where = {"axis_name": axis_name, "step": exchanges}
 
-        def mix_bucket(bucket, x):
-            dtype = plan.leaves[plan.buckets[bucket][0]].dtype
+        def mix_bucket(x, dtype, topology):
             if remainders.is_narrow(dtype):
-                return mix_narrow(x, dtype, graph(), **where)
-            return primitives.d_fp_s(x, graph(), **where)
+                return mix_narrow(x, dtype, topology, **where)
+            return primitives.d_fp_s(x, topology, **where)
 
         def mix(x):
-            return plan.unpack(plan.each(mix_bucket, x))
+            dtypes = [(plan.leaves[bucket[0]].dtype,) for bucket in plan.buckets]
+            rotation = graph(), exchanges
+            mixed = each_bucket(
+                plan, mix_bucket, x, extras=dtypes, rotation=rotation, is_exact=True
+            )
+            return plan.unpack(mixed)
 
         def mix_if_due(x):
             x = primitives.worker_local(x, axis_name)

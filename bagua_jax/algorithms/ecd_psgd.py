@@ -146,6 +146,7 @@ def ecd_psgd(
             weights.worker_copy(params, axis_name),
             state.mixed_estimates,
             plan=plan,
+            batched=True,
             axis_name=axis_name,
             caller=caller,
             padding=compressor.facts.padding,

@@ -137,6 +137,7 @@ def low_precision_decentralized(
                 gossip,
                 *trees,
                 plan=plan,
+                batched=True,
                 axis_name=axis_name,
                 caller=caller,
                 padding=compressor.facts.padding,

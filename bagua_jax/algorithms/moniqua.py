@@ -16,6 +16,7 @@ from bagua_jax.compressors.numerics import all_finite
 from bagua_jax.compressors.packing import pack, packed_bytes, unpack
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
+from bagua_jax.primitives._batches import map_buckets
 from bagua_jax.topologies import MixingStep, Topology
 
 __all__ = ["MoniquaState", "moniqua"]
@@ -121,7 +122,7 @@ def moniqua(
         return MoniquaState(count=jnp.zeros([], jnp.int32))
 
     def step(updates, state, params, plan):
-        topology, peers = graph(), primitives.peer_axis(axis_name)
+        peers = primitives.peer_axis(axis_name)
         modulus = 2 * rates.at(theta, state.count) / (1 - 2.0**-bits)
 
         def move(x, mixing: MixingStep):
@@ -134,22 +135,18 @@ def moniqua(
             mixed = primitives.mix(own, tuple(theirs), mixing, axis_name=peers)
             return modulus * (mixed - own)
 
-        def gossip(x):
+        def gossip(x, topology):
+            shard = primitives.node_shard(x, axis_name, caller)
             moves = branches.switch(
                 state.count % topology.period,
                 [functools.partial(move, mixing=mixing) for mixing in topology.steps],
-                x,
+                shard.value,
                 shares=(1 / topology.period,) * topology.period,
             )
-            return (x + moves,)
+            return (shard.gather(shard.value + moves),)
 
-        (mixed,) = weights.exchange(
-            gossip,
-            weights.worker_copy(params, axis_name),
-            plan=plan,
-            axis_name=axis_name,
-            caller=caller,
-        )
+        x = weights.worker_copy(params, axis_name)
+        (mixed,) = map_buckets(plan, gossip, x, rotation=(graph(), state.count))
         x = weights.adapt(mixed, updates, axis_name)
         return x, MoniquaState(branches.increment(state.count))
 

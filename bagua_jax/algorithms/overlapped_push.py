@@ -142,7 +142,7 @@ def overlapped_push(
         return OverlappedPushState(jnp.zeros([], jnp.int32), *own)
 
     def step(updates, state, params, plan):
-        topology, peers = graph(), primitives.peer_axis(axis_name)
+        peers = primitives.peer_axis(axis_name)
 
         def push(v, mixing: MixingStep):
             """Return the self weight, and the sum of the neighbours' messages."""
@@ -154,7 +154,7 @@ def overlapped_push(
             incoming = primitives.mix(zeros, received, mixing, axis_name=peers)
             return primitives.worker_local((share, incoming), peers)
 
-        def exchange(v, *in_flight):
+        def exchange(v, *in_flight, topology):
             shard = primitives.node_shard(v, axis_name, caller)
             share, incoming = branches.switch(
                 state.count % topology.period,
@@ -169,7 +169,9 @@ def overlapped_push(
 
         x = biased_model(params, updates, state.mass)
         models, masses = zip(Parcel(x, state.mass), *state.in_flight, strict=True)
-        exchanged = weights.exchange_with_numbers(exchange, models, masses, plan)
+        exchanged = weights.exchange_with_numbers(
+            exchange, models, masses, plan, (graph(), state.count)
+        )
         (kept, mass), *in_flight = (
             # Cast the model back, because the mass may have a wider dtype.
             Parcel(optax.tree.cast_like(model, x), mass)

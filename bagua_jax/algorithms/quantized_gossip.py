@@ -11,6 +11,7 @@ from bagua_jax.algorithms import weights
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
+from bagua_jax.primitives._batches import map_buckets
 from bagua_jax.topologies import Topology
 
 __all__ = ["QuantizedGossipState", "quantized_gossip"]
@@ -84,13 +85,13 @@ def quantized_gossip(
         return QuantizedGossipState(jnp.zeros([], jnp.int32), jax.random.key(seed))
 
     def step(x, state, plan):
-        topology, key = graph(), jax.random.fold_in(state.key, state.count)
+        key = jax.random.fold_in(state.key, state.count)
 
-        def mix(v, key):
+        def mix(v, key, topology):
             where = {"axis_name": axis_name, "step": state.count, "key": key}
             return (primitives.d_lp_s(v, compressor, topology, **where),)
 
-        (mixed,) = plan.map(mix, x, keys=key)
+        (mixed,) = map_buckets(plan, mix, x, keys=key, rotation=(graph(), state.count))
         return mixed, QuantizedGossipState(branches.increment(state.count), state.key)
 
     return weights.transform(caller, init, step, axis_name, bucket_bytes)

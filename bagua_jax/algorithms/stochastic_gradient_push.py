@@ -99,14 +99,14 @@ def stochastic_gradient_push(
         )
 
     def step(updates, state, params, plan):
-        topology = graph()
-
-        def push(v):
+        def push(v, topology):
             where = {"axis_name": axis_name, "step": state.count}
             return (primitives.d_fp_s(v, topology, **where),)
 
         x = biased_model(params, updates, state.mass)
-        ((pushed, mass),) = weights.exchange_with_numbers(push, [x], [state.mass], plan)
+        ((pushed, mass),) = weights.exchange_with_numbers(
+            push, [x], [state.mass], plan, (graph(), state.count)
+        )
         z = jax.tree.map(lambda v: v / mass, pushed)
         return z, StochasticGradientPushState(branches.increment(state.count), mass)
 

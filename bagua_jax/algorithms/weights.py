@@ -20,6 +20,7 @@ from bagua_jax._internal import added_fields, checks, differences, precision, re
 from bagua_jax._internal.extra_args import given_to
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.primitives import AxisName, _mixing, _whole_leaves
+from bagua_jax.primitives._batches import each_bucket, map_buckets
 from bagua_jax.topologies import MixingStep, Topology, needs
 from bagua_jax.topologies.needs import (
     require_column_stochastic,
@@ -282,8 +283,11 @@ def mix(
     W is the topology's mixing matrix, and x_j is the tree of worker j. ``step`` selects
     W if the topology changes from step to step.
     """
-    where = {"axis_name": axis_name, "step": step}
-    return plan.map(lambda v: (primitives.d_fp_s(v, topology, **where),), x)[0]
+    mix_bucket = functools.partial(primitives.d_fp_s, axis_name=axis_name, step=step)
+    rotation = topology, step
+    return plan.unpack(
+        each_bucket(plan, mix_bucket, x, rotation=rotation, is_exact=True)
+    )
 
 
 def exchange(
@@ -295,6 +299,7 @@ def exchange(
     caller: str,
     padding: str = "edge",
     keys: jax.Array | None = None,
+    batched: bool = False,
 ) -> tuple[Any, ...]:
     """Apply a function that communicates to each bucket of some trees.
 
@@ -312,6 +317,8 @@ def exchange(
         caller: the algorithm, named in errors.
         padding: see ``CompressorFacts.padding``.
         keys: as for ``Layout.map``.
+        batched: whether accelerators may call ``fn`` once, under ``vmap``, for buckets
+            of equal shape. Large models then compile faster; ``fn`` must be pure.
 
     Returns:
         A tree for each result, worker-local.
@@ -322,7 +329,8 @@ def exchange(
         x, *memories = fn(shard.value, *map(shard.take, memories), **key)
         return shard.gather(x), *map(shard.put, memories)
 
-    results = plan.map(on_shard, x, *memories, keys=keys)
+    on_buckets = functools.partial(map_buckets, plan) if batched else plan.map
+    results = on_buckets(on_shard, x, *memories, keys=keys)
     return primitives.worker_local(results, axis_name)
 
 
@@ -409,6 +417,7 @@ def compressed_gossip(
             caller=caller,
             padding=compressor.facts.padding,
             keys=jax.random.fold_in(state.key, state.count),
+            batched=True,
         )
         new_state = make_state(branches.increment(state.count), state.key, *new)
         return x, added_fields.match(new_state, state, jnp.zeros_like)  # keep its form
@@ -421,6 +430,7 @@ def exchange_with_numbers(
     trees: Sequence[Any],
     numbers: Sequence[jax.Array],
     plan: buckets.Layout,
+    rotation: tuple[Topology, jax.Array] | None = None,
 ) -> list[tuple[Any, jax.Array]]:
     """Apply a function to each bucket of some trees, and to one number for each tree.
 
@@ -433,23 +443,35 @@ def exchange_with_numbers(
         trees: trees with the structure of the plan.
         numbers: this worker's scalars, one for each tree.
         plan: the bucket layout of the trees.
+        rotation: a topology and the step. ``fn`` then takes ``topology``; accelerators
+            branch once for all buckets, and pass only the graph of this step.
 
     Returns:
         The tree and the number of each result.
     """
-    arrived: list[jax.Array] = []
+    axes = primitives.varying_axes(numbers[0])
+    fits = [primitives.varying_axes(x) <= axes for x in jax.tree.leaves(trees[0])]
+    carriers = [k for k, b in enumerate(plan.buckets) if all(fits[i] for i in b)][:1]
+    extras = [
+        (tuple(numbers) if k in carriers else (),) for k in range(len(plan.buckets))
+    ]
 
-    def on_bucket(bucket, *vectors):
-        axes = primitives.varying_axes(numbers[0])
-        if arrived or not primitives.varying_axes(vectors[0]) <= axes:
-            return fn(*vectors)
-        results = fn(*map(jnp.append, vectors, numbers))
-        arrived.extend(v[-1] for v in results)
-        return tuple(v[:-1] for v in results)
+    def on_bucket(*args, **graph):
+        *vectors, appended = args
+        if not appended:
+            return fn(*vectors, **graph), []
+        results = fn(*map(jnp.append, vectors, appended), **graph)
+        return tuple(v[:-1] for v in results), [v[-1] for v in results]
 
-    results = zip(*plan.each(on_bucket, *trees), strict=True)
-    if not arrived:
-        arrived.extend(v[0] for v in fn(*(number[None] for number in numbers)))
+    outputs = each_bucket(
+        plan, on_bucket, *trees, extras=extras, rotation=rotation, is_exact=True
+    )
+    results = zip(*(vectors for vectors, _ in outputs), strict=True)
+    if carriers:
+        arrived = outputs[carriers[0]][1]
+    else:
+        graph = {"topology": rotation[0]} if rotation else {}
+        arrived = [v[0] for v in fn(*(number[None] for number in numbers), **graph)]
     return list(zip(map(plan.unpack, results), arrived, strict=True))
 
 

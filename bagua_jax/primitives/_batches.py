@@ -8,7 +8,7 @@ grows with the model. CPUs are faster with one bucket after the other.
 
 import functools
 from collections.abc import Callable, Hashable, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -29,11 +29,8 @@ _MAX_SHARE = 1 / 8
 _MAX_ELEMENTS = 2**29
 
 
-class Rotation(NamedTuple):
-    """A topology, and the step that selects one of its graphs."""
-
-    topology: Topology
-    step: jax.Array | int  # equal on all workers
+Rotation = tuple[Topology, jax.Array | int]
+"""A topology, and the step that selects one of its graphs; equal on all workers."""
 
 
 def map_buckets(
@@ -83,8 +80,8 @@ def each_bucket(
     def one_by_one(fn):
         return layout.each(lambda k, *xs: call(fn, k, *xs, *extras[k]), *trees)
 
-    on_any_step = functools.partial(fn, topology=rotation.topology) if rotation else fn
-    if rotation and rotation.topology.period == 1:
+    on_any_step = functools.partial(fn, topology=rotation[0]) if rotation else fn
+    if rotation and rotation[0].period == 1:
         rotation = None
     # Simulations send nothing, and a step that is split orders its buckets itself.
     may_batch = manual_axes() and are_buckets_ordered() and len(layout.buckets) > 1

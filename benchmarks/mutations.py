@@ -85,9 +85,9 @@ MUTATIONS = {
     ),
     "same key in the buckets of compressed_mean": Mutation(
         "its loop does not fold in the bucket",
-        "bagua_jax/averaging.py",
-        "jax.random.fold_in(key, bucket)",
-        "key",
+        "bagua_jax/primitives/_batches.py",
+        "jax.random.fold_in(keys, bucket)",
+        "keys",
         f"{_ALGORITHMS}/test_keys.py -k compressed_mean",
     ),
     "same key on every worker": Mutation(
@@ -208,8 +208,8 @@ MUTATIONS = {
     "bases are not orthogonal": Mutation(
         "powersgd omits Gram-Schmidt",
         "bagua_jax/algorithms/powersgd.py",
-        "lefts = [jnp.linalg.qr(p)[0] for p in sums[: len(groups)]]",
-        "lefts = [p / jnp.linalg.norm(p) for p in sums[: len(groups)]]",
+        "lambda p: jnp.linalg.qr(p)[0]",
+        "lambda p: p / jnp.linalg.norm(p)",
         f"{_ALGORITHMS}/test_equations.py -k powersgd",
     ),
     "trackers overshoot": Mutation(

@@ -210,7 +210,8 @@ def test_a_server_sends_the_dense_mean_of_every_bucket():
 )
 def test_a_rotating_topology_branches_once(name, options):
     step = lowered(name, 8, [(9,), (8,), (9,)], bucket_bytes=1, **ROTATING, **options)
-    assert step.as_text().count("}, {\n") == 2  # between the three branches
+    hlo = step.as_text("hlo")
+    assert len(re.findall(r"branch_computations={[^,}]+,[^,}]+,[^,}]+}", hlo)) == 1
 
 
 @pytest.mark.parametrize(

@@ -16,9 +16,13 @@ BOUND = 10.0
 
 
 def bound(b2: ArrayLike, updates: ArrayLike) -> jax.Array:
-    """Return the bound for a variance without bias correction, after some updates."""
+    """Return the bound for a variance without bias correction, after some updates.
+
+    After few updates such a variance is so small that healthy steps exceed ``BOUND``.
+    The bound is then three times the step of a constant gradient.
+    """
     count = jnp.maximum(updates, 1).astype(jnp.float32)
-    return BOUND / jnp.sqrt(1 - jnp.asarray(b2, jnp.float32) ** count)
+    return jnp.maximum(BOUND, 3 / jnp.sqrt(1 - jnp.asarray(b2, jnp.float32) ** count))
 
 
 def revised(

@@ -76,10 +76,11 @@ def one_bit_adam(
             corrected for its start at zero, and the step grows by 1/sqrt(1 - b2^W).
         bucket_bytes: target bucket size in bytes, counted in the updates' dtype;
             static. Every part of a bucket has one scale.
-        revise_variance: whether v becomes m^2 in entries where m exceeds ten times the
-            root of the bias-corrected v; static. ``False`` is the published rule, by
-            which a rare word can move its row by a million learning rates. A spike
-            slows its entries for the rest of the run, so clip gradients that spike.
+        revise_variance: whether v becomes m^2 in entries where the size of m / sqrt(v)
+            exceeds both 10 and 3 / sqrt(1 - b2^W), after W updates of v; static.
+            ``False`` is the published rule, by which a rare word can move its row by a
+            million learning rates. A spike slows its entries for the rest of the run,
+            so clip gradients that spike.
 
     Communication:
         In the warm-up one all-reduce of float32 for each bucket; afterwards one

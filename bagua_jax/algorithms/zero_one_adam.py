@@ -99,10 +99,11 @@ def zero_one_adam(
             a few times 1/(1 - b2) updates, steps are too long.
         bucket_bytes: target bucket size in bytes, counted in the updates' dtype;
             static. Every part of a bucket has one scale.
-        revise_variance: whether v becomes m^2 in entries where m exceeds ten times the
-            root of the bias-corrected v; static. ``False`` is the published rule, by
-            which a rare word can move its row by a million learning rates. A spike
-            slows its entries for the rest of the run, so clip gradients that spike.
+        revise_variance: whether v becomes m^2 in entries where the size of m / sqrt(v)
+            exceeds both 10 and 3 / sqrt(1 - b2^k), after k updates of v; static.
+            ``False`` is the published rule, by which a rare word can move its row by a
+            million learning rates. A spike slows its entries for the rest of the run,
+            so clip gradients that spike.
             Between synchronizations, steps are clipped at the same bound.
 
     Returns:

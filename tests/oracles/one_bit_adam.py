@@ -29,7 +29,7 @@ def oracle(lr, buckets, warmup_steps, b1, b2, eps, compress=sign_l2, bound=np.in
 
     After the warm-up, the momentum is compressed, with error feedback at workers and
     owners, and divided by the square root of the frozen v. Where m exceeds `bound`
-    times the root of the bias-corrected v, v becomes m^2; the paper has no bound.
+    times the root of v, v becomes m^2; the paper has no bound.
     """
 
     def init(x0):
@@ -51,8 +51,9 @@ def oracle(lr, buckets, warmup_steps, b1, b2, eps, compress=sign_l2, bound=np.in
                     compress, local[:, b], state["d"][:, b], state["e"][:, b]
                 )
             m, v = new["m"], state["v"]
-            quotient = np.abs(m) / (np.sqrt(v) + eps) * np.sqrt(1 - b2**warmup_steps)
-            v = new["v"] = np.where(quotient > bound, m**2, v)
+            quotient = np.abs(m) / (np.sqrt(v) + eps)
+            limit = max(bound, 3 / np.sqrt(1 - b2**warmup_steps))
+            v = new["v"] = np.where(quotient > limit, m**2, v)
         new["x"] = state["x"] - lr * m / (np.sqrt(v) + eps)
         return new
 

@@ -82,7 +82,7 @@ def oracle(lr, buckets, refreshes, syncs, b1, b2, eps, compress=sign_l2, bound=n
     The average is applied to the parameters of the last synchronization.
 
     `lr` is a function of t. A parameter does not change while its variance v is 0.
-    `bound` limits m over the root of the bias-corrected v; the paper has no bound.
+    `bound` limits m over the root of v; the paper has no bound.
     """
 
     def init(x0):
@@ -101,7 +101,8 @@ def oracle(lr, buckets, refreshes, syncs, b1, b2, eps, compress=sign_l2, bound=n
             "u": state["u"] + lr(t) * m,
             "s": state["s"] + lr(t),
         }
-        limit = bound / np.sqrt(1 - b2 ** max(1, sum(k < t for k in refreshes)))
+        updates = max(1, sum(k < t for k in refreshes))
+        limit = max(bound, 3 / np.sqrt(1 - b2**updates))
         if bound < np.inf:
             most = limit * new["s"]
             new["x"] = state["common"] - np.clip(new["u"] / size, -most, most)

@@ -34,6 +34,8 @@ LAST_RELEASE = "b9aecef4"
 REQUIRED = (
     LAST_RELEASE,
     "tests/algorithms/test_equations.py::test_oracle",
+    "tests/algorithms/test_outcomes.py",
+    "tests/algorithms/test_conserved_sums.py",
     "tests/compatibility/test_injection.py",
     "tests/compatibility/test_names.py",
     "tests/compatibility/test_old_names.py::test_every_released_module",

@@ -93,6 +93,9 @@ def ecd_psgd(
         with t and does not average out. With ``identity()`` it is
         ``decentralized(combine="before")``.
 
+        A long run at a constant rate leaves the optimum, in any precision: gradient
+        noise makes z grow with t, and a quantizer's noise grows with its range.
+
     Differences from the paper:
         The state has the mixture of the estimates, not one estimate per neighbour:
         equal up to rounding, because W does not change.

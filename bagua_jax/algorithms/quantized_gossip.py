@@ -64,6 +64,9 @@ def quantized_gossip(
         norm, are proportional to the model itself, so they do not vanish as the workers
         converge. ``identity()`` makes it ``decentralized(combine="after")``.
 
+        A long run leaves the optimum, in any precision: where the loss is flat, nothing
+        undoes the errors of the code, and they grow with the model.
+
     References:
         The schemes that do not converge in Koloskova et al., `Decentralized Stochastic
         Optimization and Gossip Algorithms with Compressed Communication`, 2019 (arXiv

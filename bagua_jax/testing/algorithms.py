@@ -20,6 +20,7 @@ from bagua_jax._internal.extra_args import extra_args
 from bagua_jax._internal.own_code import is_own_file
 from bagua_jax._internal.replication import AxisName, worker_local
 from bagua_jax.entries import Placement
+from bagua_jax.testing import _outcomes
 from bagua_jax.testing.base import chex, run_all
 from bagua_jax.traffic import Sends
 from bagua_jax.training._per_worker import meshes
@@ -672,6 +673,23 @@ CHECKS: Mapping[Callable[[Case, int], None], str] = {
 """Every check, with the usual fix for its failure."""
 
 
+def _long_run(case: Case, n: int) -> None:
+    _outcomes.require_a_steady_long_run(case.chain, n)
+
+
+def _uneven_gradients(case: Case, n: int) -> None:
+    _outcomes.require_bounded_updates(case.chain(), n)
+
+
+_ON_REQUEST = {
+    _long_run: "If a sum over the workers must stay zero, store its terms themselves, "
+    "not as differences of two models, and add only differences between workers to "
+    "them. If float64 climbs too, lower the method's step size.",
+    _uneven_gradients: "Bound every quotient whose divisor comes from earlier "
+    "gradients, such as a frozen variance.",
+}
+
+
 def check_algorithm(
     factory: Callable[..., optax.GradientTransformationExtraArgs],
     placement: Placement,
@@ -683,6 +701,7 @@ def check_algorithm(
     tolerance: float = 5e-3,
     workers: Sequence[int] = (2, 8),
     skip: Sequence[str] = (),
+    outcomes: bool | int = False,
 ) -> None:
     """Check that an algorithm passes all tests of the library's own algorithms.
 
@@ -698,6 +717,11 @@ def check_algorithm(
         tolerance: see :class:`Case`.
         workers: numbers of workers to test; needs as many devices as the largest.
         skip: names of checks to leave out.
+        outcomes: whether to add two checks of whole runs, with six simulated workers;
+            or another number of workers for them. In ``long_run``, 30,000 steps in
+            float32 must end near those in float64, and must not climb. In
+            ``uneven_gradients``, no update may explode when gradients differ by a
+            factor of a million, and rows get their first real gradient late.
 
     Raises:
         AssertionError: with every failed check, the reason, and the fix.
@@ -709,28 +733,34 @@ def check_algorithm(
     """
     case = Case(factory, placement, options or {}, floor, sends, oracle, tolerance)
     available = len(jax.devices())
-    if max(workers) > available:
+    if max(workers, default=0) > available:
         raise ValueError(
             f"check_algorithm: workers={list(workers)} needs {max(workers)} devices, "
             f"and there are {available}. Test fewer workers, or "
             f"{meshes.on_cpus(max(workers))}."
         )
-    names = [check.__name__ for check in CHECKS]
-    if wrong := sorted(set(skip) - set(names)):
+    cures = {**CHECKS, **_ON_REQUEST}
+    names = {check: check.__name__.removeprefix("_") for check in cures}
+    if wrong := sorted(set(skip) - set(names.values())):
         raise ValueError(
             f"check_algorithm: skip must have names of checks, got {wrong}. They are "
-            f"{', '.join(names)}."
+            f"{', '.join(names.values())}."
         )
+    wanted = [(check, n) for n in workers for check in CHECKS]
+    if outcomes:
+        # Six is no power of two, so that means and weights are rounded.
+        wanted += [
+            (check, 6 if outcomes is True else outcomes) for check in _ON_REQUEST
+        ]
     chosen = {
-        f"{check.__name__} (n = {n})": (check, n)
-        for n in workers
-        for check in CHECKS
-        if check.__name__ not in skip
+        f"{names[check]} (n = {n})": (check, n)
+        for check, n in wanted
+        if names[check] not in skip
     }
     run_all(
         getattr(factory, "__name__", "the algorithm") + _defined_at(factory),
         (
-            (name, functools.partial(check, case, n), CHECKS[check])
+            (name, functools.partial(check, case, n), cures[check])
             for name, (check, n) in chosen.items()
         ),
         lambda name: _blame_compressor(case, *chosen[name]),

@@ -108,9 +108,10 @@ def use_remainders(use: bool) -> None:
     bytes per parameter. Version 0.3 had no such field. Without it the model is rounded
     up or down in turn, so that small moves still add up on average.
 
-    The same switch removes the field ``residual`` of ``exact_diffusion``, ``d2`` and
-    ``choco_sgd``, which they have since version 0.8, for every dtype. Without it,
-    rounding moves their mean model by a few percent in 30,000 steps.
+    The same switch removes the field ``residual`` of ``exact_diffusion``, ``d2``,
+    ``choco_sgd`` and ``gradient_tracking``, which they have for every dtype since
+    version 0.8. Without it, rounding can move their mean model by a few percent in
+    30,000 steps.
 
     Call it in every process, before the first ``init``, loop or step is traced.
     ``update`` accepts states of both forms, and keeps their form.

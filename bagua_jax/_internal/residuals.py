@@ -4,7 +4,8 @@ The corrections of exact diffusion and of CHOCO-SGD must add up to zero over the
 workers, because every step adds them to the model again. Their released states hold a
 correction as the difference ``a - b`` of two models, which is rounded at the size of a
 model. The field ``residual`` holds what that difference lacks. The other fields keep
-their meaning, so an older state is one whose residual is zero.
+their meaning, so an older state is one whose residual is zero. Gradient tracking keeps
+its tracker in the same way, as the difference of two vectors of a gradient's size.
 """
 
 from typing import TypeVar

@@ -89,6 +89,10 @@ def diana(
         of order 1/(L (1 + 6 omega/n)), while compressed gradients stall. With a mask
         that is common to all workers, the noise does not average out over them.
 
+        In float32 the mean tracker and the trackers are rounded separately, and only a
+        dense message could align them again. In 30,000 steps the estimate gets a bias
+        of up to about 1e-4 of the workers' own gradients.
+
     References:
         Mishchenko et al., `Distributed Learning with Compressed Gradient Differences`,
         2019 (arXiv 1901.09269).

@@ -52,6 +52,10 @@ def ef21(
         converges to the optimum itself. The gradients' noise is also sent, and stays in
         the copies. For stochastic gradients use ``ef21_sgdm``.
 
+        In float32 the mean tracker and the trackers are rounded separately, and only a
+        dense message could align them again. In 30,000 steps the estimate gets a bias
+        of up to about 1e-4 of the workers' own gradients.
+
     Differences from the paper:
         The first message is C of the first gradient, the paper's second choice of
         initial values.

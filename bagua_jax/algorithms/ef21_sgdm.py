@@ -81,6 +81,10 @@ def ef21_sgdm(
         optimum. ``theory.predict`` computes this distance for both methods, for
         compressors whose mean is linear.
 
+        In float32 the mean tracker and the trackers are rounded separately, and only a
+        dense message could align them again. In 30,000 steps the estimate gets a bias
+        of up to about 1e-4 of the workers' own gradients.
+
     Differences from the paper:
         The momentum starts from zero, not from the first gradient: the first steps are
         shorter.

@@ -7,7 +7,8 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, primitives, resizing
-from bagua_jax._internal import precision
+from bagua_jax._internal import precision, residuals
+from bagua_jax._internal.fusion import no_fuse
 from bagua_jax.algorithms import rates, weights
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
@@ -62,8 +63,8 @@ def gradient_tracking(
         each neighbour, or one all-reduce for ``"complete"``.
 
     State:
-        One tree like params, worker-local; ``bagua_jax.resize`` sets it to 0, which is
-        its mean.
+        Two trees like params, worker-local: the correction, and its rounding error
+        ``residual``. ``bagua_jax.resize`` sets them to 0, which is their mean.
         If a worker fails (``gone=`` in ``resize``), its share of the mean model is
         lost.
 
@@ -100,22 +101,29 @@ def gradient_tracking(
 
     def init(params):
         zeros = precision.zeros(params)
-        return GradientTrackingState(
+        state = GradientTrackingState(
             count=jnp.zeros([], jnp.int32),
             correction=primitives.worker_local(zeros, axis_name),
         )
+        return residuals.start(state)
 
     def step(updates, state, params, plan):
         primitives.require_local(updates, axis_name, caller)
-        grads = precision.wide(updates)
-        y = optax.tree.add(state.correction, grads)
+        # The correction is as large as a gradient, while y vanishes at the optimum.
+        descent = jax.tree.map(lambda g: no_fuse(-g), precision.wide(updates))
+        residual = residuals.read(state, caller)
+        y = jax.tree.map(residuals.join, state.correction, descent, residual)
         move = optax.tree.scale(jnp.negative(rates.at(learning_rate, state.count)), y)
         both = (weights.adapt(params, move, axis_name), y)
         plan = buckets.plan(both, bucket_bytes, axis_name)
         x, mixed = weights.mix(both, plan, graph(), axis_name, state.count)
-        return x, GradientTrackingState(
-            count=branches.increment(state.count),
-            correction=optax.tree.sub(mixed, grads),
+        correction, _, residual = jax.tree.transpose(
+            jax.tree.structure(mixed),
+            jax.tree.structure((0, 0, 0)),
+            jax.tree.map(residuals.split, descent, mixed),
         )
+        count = branches.increment(state.count)
+        state = state._replace(count=count, correction=correction)
+        return x, residuals.write(state, residual)
 
     return weights.transform_updates(caller, init, step, axis_name, bucket_bytes)

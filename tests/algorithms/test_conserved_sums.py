@@ -78,6 +78,24 @@ def test_the_mean_model_stays_for_30000_steps(case):
     assert drift(*CASES[case]) < (1e-3 if CASES[case][2] == (10,) else 2e-4)
 
 
+@pytest.mark.parametrize("topology", ["ring", "complete", "one_peer_exponential"])
+def test_gradient_tracking_rests_although_the_workers_gradients_are_large(topology):
+    tx = alg.gradient_tracking(0.1, axis_name="w", topology=topology)
+    slopes = np.random.default_rng(1).normal(size=(6, 32))
+
+    def train(slope):
+        def step(_, carry):
+            x, state = carry
+            updates, state = tx.update(0.01 * (x - START) + slope, state, x)
+            return x + updates, state
+
+        x = jnp.zeros(32)
+        return jax.lax.fori_loop(0, STEPS, step, (x, tx.init(x)))[0]
+
+    models = jax.jit(jax.vmap(train, axis_name="w"))(slopes - slopes.mean(0))
+    np.testing.assert_allclose(models.mean(0), START, atol=5e-4)
+
+
 def test_narrow_updates_of_wide_parameters_do_not_enter_the_correction():
     assert drift(alg.exact_diffusion, {}, (5,), jnp.bfloat16) < 1e-3
 

@@ -1,7 +1,7 @@
 """Every algorithm has the state and sends the bytes of each release, in three dtypes.
 
 ``structures.py`` made the records. Releases before 0.4 had no remainders, so their
-records are compared after ``saving.use_remainders(False)``. Three states have had
+records are compared after ``saving.use_remainders(False)``. Four states have had
 one more field since 0.8, which is left out for earlier releases.
 """
 

@@ -53,7 +53,8 @@ def _fault_before_0_7(run: Run) -> str:
 def _fault_before_0_8(run: Run) -> str:
     name = run.algorithm.name
     is_long = run.steps >= 1000 and run.compute != "float64"
-    if is_long and name in ("exact_diffusion", "d2", "scaffnew", "choco_sgd"):
+    drifting = "exact_diffusion", "d2", "scaffnew", "choco_sgd", "gradient_tracking"
+    if is_long and name in drifting:
         return f"{name}, whose mean model drifted in long float32 runs"
     if name in ("qadam", "one_bit_adam", "one_bit_lamb", "zero_one_adam"):
         return f"{name}, whose frozen variance could cause huge steps"

@@ -318,7 +318,7 @@ selects the matrices, and to the function that is passed for this argument."""
 
 
 def _matrix_axes(
-    optimizer: str, choice: str | None, where: str, layers: stacking.Names | None
+    optimizer: str, choice: object, where: str, layers: stacking.Names | None
 ) -> Callable[[optax.Params], Any]:
     """Return the function that selects the leaves which Adam does not train."""
     argument, matrix_axes = _MATRIX_AXES_ARGUMENTS[optimizer]

@@ -10,7 +10,7 @@ def run_two(program, *arguments, devices, statuses=(0, 0)):
     """Run ``python PROGRAM ADDRESS INDEX ARGUMENTS``; return what each one printed.
 
     ``program`` is a list, such as ``["-c", text]``. Each process has ``devices`` CPU
-    devices, and must end with its status.
+    devices, and must end with its status, unless ``statuses`` is ``None``.
     """
     with socket.create_server(("localhost", 0)) as server:
         address = f"localhost:{server.getsockname()[1]}"
@@ -35,5 +35,6 @@ def run_two(program, *arguments, devices, statuses=(0, 0)):
         for process in started:
             process.kill()
             process.wait()
-    assert [process.returncode for process in started] == list(statuses), said
+    if statuses is not None:
+        assert [process.returncode for process in started] == list(statuses), said
     return said

@@ -88,9 +88,13 @@ for comment in "", "# the stored program has other line numbers":
         found = processes.fetch(workers.spmd(step, in_specs=workers.spec)(x))
         right = first + [[2 + k, 1 + k] for k in range(8)]
         assert [y[:, 0].tolist() for y in found] == right
+print("all agree", flush=True)
+jax.distributed.shutdown()  # waits for the other; an exit closes the connections first
 """
 
 
 def test_processes_agree_although_only_the_first_one_has_stored_programs(tmp_path):
-    run_two(["-c", CACHED], tmp_path, devices=1)
+    # A process can abort at shutdown, so its assertions decide, and not its status.
+    said = run_two(["-c", CACHED], tmp_path, devices=1, statuses=None)
+    assert all("all agree" in text for text in said), said
     assert any(tmp_path.glob("*nested*"))

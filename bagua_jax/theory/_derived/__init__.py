@@ -22,7 +22,7 @@ from bagua_jax._internal.warning import warn
 from bagua_jax.theory._derived import edge, rounds, traffic
 from bagua_jax.theory._derived import target as targets
 from bagua_jax.theory._derived.model import Code, Model
-from bagua_jax.theory._derived.step import Make, NoPredictionError
+from bagua_jax.theory._derived.step import ROUNDED_CONSTANTS, Make, NoPredictionError
 from bagua_jax.theory.problems import Quadratic
 from bagua_jax.topologies import _drawn
 
@@ -114,6 +114,24 @@ def _note_fixed_draw(model: Model, notes: set[str]) -> None:
         )
 
 
+def _judge_rounding(model: Model, notes: set[str]) -> None:
+    """Refuse a limit that a run misses, and name one that it leaves much later."""
+    factor = model.factors[0].max()
+    if not factor < rounds.STABLE:
+        return
+    settled = max(math.ceil(40 / (1 - factor)), 2 * model.reader.entries.shape[1])
+    if not model.drift(settled) < 1e-2:
+        raise NoPredictionError(
+            "a run drifts away before it has converged, as theory.trajectory shows. "
+            f"The usual cause is {ROUNDED_CONSTANTS}"
+        )
+    if not model.drift(settled + 10**6 // (model.timing.period or 1)) < 1e-3:
+        notes.add(
+            "a run reaches the floor, but drifts away from it within a million further "
+            f"steps. The usual cause is {ROUNDED_CONSTANTS}."
+        )
+
+
 def _error(model: Model, variants: np.ndarray) -> np.ndarray | None:
     return rounds.standard_error(variants) if model.timing.random_round else None
 
@@ -123,6 +141,7 @@ def _limit(
 ) -> tuple[np.ndarray, np.ndarray | None, range]:
     """Return rate, floor, consensus and steps; their errors; and some whole rounds."""
     _note_fixed_draw(model, notes)
+    _judge_rounding(model, notes)
     period = model.timing.period or 1
     rate, floors = model.factors.max(1) ** (1 / period), model.floors()
     steps = np.full(len(rate), math.nan)

@@ -85,7 +85,11 @@ class Code:
                 else:
                     found = timing.find(prober, rate, steps)
                 if self._timing is None:
-                    self._require_linear_when_large(prober.step, rate, found, steps)
+                    times = _telling_times(prober.step, found, steps)
+                    self._require_linear_in_float32(
+                        prober.step, self.problem, rate, times
+                    )
+                    self._require_linear_when_large(rate, times)
                 self._timing = self._timing or found
                 if prober not in self._readers:
                     self._readers[prober] = Reader(
@@ -97,16 +101,24 @@ class Code:
             except CoupledError:
                 self._readers, self._by_element = {}, False
 
-    def _require_linear_when_large(
-        self, small: Step, rate: float, found: Timing, steps: int | None
+    def _require_linear_in_float32(
+        self, wide: Step, problem: Quadratic, rate: float, times: list[int]
     ) -> None:
+        """Test the code for float32, if it has operations that float64 has not."""
+        try:
+            step = Step(self.make, problem, rate, in_float32=True)
+        except TypeError:  # the code is written for float64
+            return
+        if step.operations - wide.operations:
+            try:
+                timing.visit(Prober(step, problem, 0 * problem.target, 4), rate, times)
+            except NoPredictionError as error:
+                raise NoPredictionError(f"in float32 {error}") from None
+
+    def _require_linear_when_large(self, rate: float, times: list[int]) -> None:
         """Test a larger matrix of parameters: a codec may be exact for few elements."""
         n, d = self.x.shape
         side = math.isqrt(max(min(_LARGE // n, 4096), 4 * n)) + 1
-        numbers, period = small.whole_numbers(compared=True)[-10:], found.period or 1
-        times = {t + k for t in numbers for k in (-1, 0)}
-        times |= {t + period - 1 for t in (0, found.warmup, *numbers)}
-        times = sorted(t for t in times if steps is None or t < steps)
         for shape in [(side, side + 1), (side * (side + 1),)] if side**2 > d else []:
             target = np.random.default_rng(0).standard_normal((n, *shape))
             large = Quadratic(self.problem.curvature.min() + 0 * target, target)
@@ -117,12 +129,21 @@ class Code:
             prober = Prober(step, large, 0 * target, chunk=4)
             try:
                 timing.visit(prober, rate, times)
+                self._require_linear_in_float32(step, large, rate, times)
             except NoPredictionError as error:
                 raise NoPredictionError(
                     f"it is linear with d={d} parameters, but with a model of the "
                     f"shape {shape} {error}"
                 ) from None
             return
+
+
+def _telling_times(step: Step, found: Timing, steps: int | None) -> list[int]:
+    """Return the steps that end a period, or at which the code may switch."""
+    numbers = step.whole_numbers(compared=True)[-10:]
+    times = {t + k for t in numbers for k in (-1, 0)}
+    times |= {t + (found.period or 1) - 1 for t in (0, found.warmup, *numbers)}
+    return sorted(t for t in times if steps is None or t < steps)
 
 
 class Model:
@@ -248,6 +269,30 @@ class Model:
     def factors(self) -> np.ndarray:
         """[variants, blocks], the long-run factor of a round."""
         return np.array([[limit.factor() for limit in each] for each in self.limits]).T
+
+    def drift(self, count: int) -> float:
+        """Return how far from its limit the mean is after many stable rounds.
+
+        ``limits`` drops faint directions as rounding, and this run keeps them. The
+        result is a share of the size of the parameters.
+        """
+        step = self._prober.step
+        params = step.params // len(self.reader.entries)
+        size = self._prober.target_size
+        distances = [0.0]
+        for (repeated, *_), (limit, *_) in zip(
+            self._repeated, self.limits, strict=True
+        ):
+            matrix = repeated.matrices[0]
+            start = limit.anchors[:, 0]
+            rest = limit.centred()[0].anchors[:, 0]
+            size = max(size, abs(start[:params]).max(), abs(rest[:params]).max())
+            soon = functools.reduce(lambda z, a: a @ z, [matrix] * 4, rest)
+            if step.is_rounded or abs(soon - rest)[:params].max() > 1e-11 * size:
+                last = np.linalg.matrix_power(matrix, count) @ start
+                distances.append(abs(last - rest)[:params].max())
+        of_float64 = 1e-15 * count / (1 - self.factors[0].max())
+        return float(np.max(distances) / (size or 1.0) - of_float64)
 
     def floors(self) -> np.ndarray:
         """Return the limits of the errors of mean and consensus [variants, 2]."""

@@ -52,11 +52,13 @@ class Prober:
     Attributes:
         is_data: [size], the entries that are known to be data.
         start: ``rate -> vector`` after ``init``.
+        target_size: the largest absolute target of the problem.
     """
 
     def __init__(self, step: Step, problem: Quadratic, x: np.ndarray, chunk: int):
         self.step, self._chunk = step, chunk
         self.is_data = np.arange(step.size) < step.params
+        self.target_size = float(abs(problem.target).max())
         self._rng = rng = np.random.default_rng(0)
         arrays = problem.curvature, problem.target, problem.sigma
         flat = (np.broadcast_to(a, problem.target.shape).ravel() for a in arrays)

@@ -5,7 +5,9 @@ them. The second holds the gradients. The result is laid out like the first, wit
 updates in the place of the parameters. Everything here runs under ``jax_enable_x64``.
 """
 
+import contextlib
 import math
+import warnings
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -43,10 +45,19 @@ def quick_jit(function: Callable[..., Any]) -> Callable[..., Any]:
     return jax.jit(function, compiler_options=options)
 
 
+@contextlib.contextmanager
+def without_float64() -> Iterator[None]:
+    """Trace as JAX does by default, also code that asks for 64 bits."""
+    with jax.enable_x64(False), warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Explicitly requested dtype")
+        yield
+
+
 class Step:
     """The traced step of n workers whose parameters are shaped like their targets.
 
-    The learning rate is an input of the trace, unless ``fixed_rate`` is given.
+    The learning rate is an input of the trace, unless ``fixed_rate`` is given. The
+    parameters are float64 if the code accepts that, unless ``in_float32`` is set.
 
     Attributes:
         size: length of the first vector.
@@ -56,22 +67,33 @@ class Step:
         has_draws: whether the step draws random numbers.
         starts_with_draws: whether ``init`` does.
         is_single: whether it computes anything in less than float64.
+        is_rounded: whether it does, or has constants that look rounded to float32.
+        operations: its kinds of operations, and the narrower types that floats get.
         offset: the size of the full gradients at 0, if it uses them. They may cancel,
             and leave their rounding errors.
     """
 
-    def __init__(self, make: Make, problem: Quadratic, fixed_rate: float | None):
+    def __init__(
+        self,
+        make: Make,
+        problem: Quadratic,
+        fixed_rate: float | None,
+        in_float32: bool = False,
+    ):
         n, shape = len(problem.target), problem.target.shape[1:]
         self.offset = 0.0
         self._losses = np.broadcast_arrays(problem.curvature, problem.target)
         self.n, self.shape, self.params = n, shape, n * math.prod(shape)
         self._make = make if fixed_rate is None else lambda _: make(fixed_rate)
-        try:
-            self._trace(jnp.float64)
-        except jax.errors.JAXTypeError:
-            raise
-        except TypeError:  # code that was written for float32 may not accept float64
-            with jax.enable_x64(False):
+        if not in_float32:
+            try:
+                self._trace(jnp.float64)
+            except jax.errors.JAXTypeError:
+                raise
+            except TypeError:  # code that was written for float32
+                in_float32 = True
+        if in_float32:
+            with without_float64():
                 self._trace(jnp.float32)
 
     def _trace(self, dtype: Any) -> None:
@@ -126,6 +148,8 @@ class Step:
         self.is_single = any(
             jnp.issubdtype(t, jnp.floating) and t != jnp.float64 for t in dtypes
         )
+        self.is_rounded = self.is_single or has_rounded_constants(self._body)
+        self.operations = set(map(_kind, eqns)) - {None}
         if names := draws.out_of_reach(self._body.jaxpr):
             raise NoPredictionError(f"the draws of {names[0]} cannot be sampled")
         if any("callback" in e.primitive.name and e.outvars for e in eqns):
@@ -214,6 +238,15 @@ def has_rounded_constants(body: forms.Body, learning_rate: float = 0.0) -> bool:
     x = abs(np.concatenate([np.zeros(0), *(a for a in arrays if a.dtype.kind == "f")]))
     is_long = np.frexp(x)[0] * 2**16 % 1 > 0
     return bool(np.any(is_long & (x.astype(np.float32) == x) & (x != learning_rate)))
+
+
+def _kind(eqn: Any) -> str | None:
+    """Name an operation, unless it is a cast that keeps float32 as it is."""
+    if eqn.primitive.name != "convert_element_type":
+        return eqn.primitive.name
+    old, new = eqn.invars[0].aval.dtype, eqn.outvars[0].aval.dtype
+    rounds = jnp.issubdtype(old, jnp.floating) and new not in (np.float32, np.float64)
+    return f"cast to {new}" if rounds else None
 
 
 def _elements(shape: tuple[int, ...], d: int) -> np.ndarray:

@@ -236,7 +236,7 @@ def _model_of(params: Any) -> Any:
 
 
 def _open_arguments(algorithm: Any, options: Mapping[str, Any]) -> dict[str, bool]:
-    """Return a function's arguments that have no value yet, and whether each needs one."""
+    """Return the arguments that have no value yet, and whether each needs one."""
     if not callable(algorithm):
         return {}
     return {

@@ -252,7 +252,7 @@ def common_stride(axes: Iterable[tuple[Blocks, int]]) -> int:
 
 
 def aligned(xs: Sequence[Blocks], skipped: int | None = None) -> list[Blocks]:
-    """Give arrays the same strides and points, and on all but one axis the same edges."""
+    """Give arrays equal strides and points, and equal edges on all but one axis."""
     axes = range(len(xs[0].edges))
     for axis in axes:
         if axis != skipped and len(distinct := {x.edges[axis] for x in xs}) > 1:

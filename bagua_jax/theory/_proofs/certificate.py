@@ -2,8 +2,8 @@
 
 All that is assumed of losses and compressors has the form ``w' F w + f . values >= 0``,
 for the variables w of a period and the values of phi. V has the same form. A
-*certificate* shows that V, and ``factor * V - E V(after the period)``, are each a sum of
-assumptions with positive weights, of a positive definite form, and of positive values.
+*certificate* shows that V, and ``factor * V - E V(after the period)``, are each a sum
+of assumptions with positive weights, a positive definite form, and positive values.
 
 This is the search of Taylor, Van Scoy and Lessard, `Lyapunov Functions for First-Order
 Methods`, 2018.

@@ -90,7 +90,7 @@ class Side:
 
 
 def sides() -> Iterator[Side]:
-    """Yield all sides. The caller runs the step with each, which reveals further ones."""
+    """Yield all sides. Running the step with one of them may reveal more."""
     waiting: list[tuple[bool, ...]] = [()]
     for _ in range(MAX_SIDES):
         yield Side(waiting.pop(), waiting)

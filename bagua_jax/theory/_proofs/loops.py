@@ -17,7 +17,7 @@ _LONG = 16
 
 @functools.lru_cache(256)
 def as_sum(eqn: Any) -> forms.Body | None:
-    """Return a program without the loop, if a long scan has only counters and totals."""
+    """Return a long scan without its loop, if it has only counters and totals."""
     form = forms.nested(eqn)
     if not isinstance(form, forms.Scan) or form.length < _LONG or form.reverse:
         return None

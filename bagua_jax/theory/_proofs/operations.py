@@ -1,4 +1,4 @@
-"""Run one of JAX's operations on ordinary arrays or on blocks, with floats in float64."""
+"""Run an operation of JAX on arrays or on blocks, with floats in float64."""
 
 import itertools
 from collections.abc import Callable, Sequence

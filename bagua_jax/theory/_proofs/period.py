@@ -282,7 +282,7 @@ def _distinct(
         a, b = step.sources[i], step.sources[j]
         if (a.compressors, a.key) != (b.compressors, b.key):
             return False
-        # Opposite deviations are different vectors, so virtual workers share only means.
+        # Opposite deviations differ, so virtual workers share only means.
         if a.worker != b.worker and (
             not a.compressors or (workers.is_reduced and not have_one_query(j, j ^ 1))
         ):

@@ -20,6 +20,7 @@ from bagua_jax._internal.extra_args import extra_args
 from bagua_jax._internal.jaxprs import flow, forms, running
 from bagua_jax.theory._by_name import AXIS, update
 from bagua_jax.theory._derived.step import NoPredictionError, prune
+from bagua_jax.theory._proofs import coins
 
 COPIES = frozenset("copy copy_p device_put name stop_gradient".split())
 MOVES = COPIES | frozenset(
@@ -61,7 +62,7 @@ ad.primitive_jvps[ORACLE] = _differentiated
 
 
 class Compressors(NamedTuple):
-    """The class of compressors for an argument of the algorithm; one constant is set."""
+    """The class of compressors that an argument stands for; one constant is set."""
 
     argument: str
     delta: float | None = None
@@ -89,6 +90,7 @@ class Compressors(NamedTuple):
         facts = exact.facts._replace(
             name="the worst compressor",
             linear=False,
+            payload_bytes=lambda _: 0,  # unknown, so no advice on traffic applies
             unbiased=delta is None,
             omega=None if omega is None else lambda _: omega,
             delta=None if delta is None else lambda _: delta,
@@ -104,7 +106,7 @@ def _ask(kind: Compressors | None, key: Any, arrays: list[Any]) -> list[jax.Arra
 def traced(
     make: Callable[[], Any], like: Any, trace: Callable[[Callable], Callable]
 ) -> tuple[Any, Any, Any]:
-    """Return the jaxprs of ``init`` and the step, and the types of ``(params, state)``."""
+    """Return the jaxprs of ``init`` and the step, and the types of their results."""
     tree = jax.tree.structure(like)
 
     def gradient(x):
@@ -172,6 +174,8 @@ def _require_linear(eqn: Any, is_data: list[bool]) -> list[bool]:
         return [True] * len(eqn.outvars)
     if forms.label(eqn) is not None:
         return is_data
+    if forms.is_draw(eqn) and eqn.outvars[0].aval.size > eqn.invars[0].aval.size:
+        raise coins.refusal(f"it draws an array ({where()})")
     if forms.nested(eqn) or "callback" in name or forms.has_effects(eqn):
         raise NoPredictionError(f"the code of {where()} cannot be read")
     if any(is_data):

@@ -8,7 +8,11 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from bagua_jax.theory._derived.step import NoPredictionError, has_rounded_constants
+from bagua_jax.theory._derived.step import (
+    NoPredictionError,
+    has_rounded_constants,
+    without_float64,
+)
 from bagua_jax.theory._proofs import blocks, clock, steps, symmetry
 from bagua_jax.theory._proofs.program import Program
 from bagua_jax.theory._proofs.steps import Layout, Step, TooLargeError
@@ -204,7 +208,8 @@ def _shapes(model: Any) -> tuple[tuple[int, ...], ...]:
 
 
 def _trace(make: Callable[[], Any], workers: Workers, model: Any) -> Program:
-    with jax.enable_x64(any(x.dtype == np.float64 for x in jax.tree.leaves(model))):
+    is_wide = any(x.dtype == np.float64 for x in jax.tree.leaves(model))
+    with jax.enable_x64() if is_wide else without_float64():
         if workers.is_reduced:
             symmetry.require_alike(make, model, workers.n)
         return Program(make, model, workers.n)

@@ -18,7 +18,8 @@ from bagua_jax.theory._proofs.blocks import LEAF, UNLIKE, Blocks
 from bagua_jax.theory._proofs.program import Compressors, Program
 from bagua_jax.theory._proofs.symmetry import Workers, are_close
 
-_MAX_ROWS = 224
+_MAX_ROWS = 256
+_OTHER_SCALE = math.e / 2  # each point is read twice, with other rounding errors
 _PARTS = (
     "it compresses parts of a vector, or several vectors as one, so one coordinate "
     "does not stand for all. If it has the argument, pass plan='all_gather'"
@@ -75,7 +76,7 @@ class Step(NamedTuple):
 
 
 Layout = dict[int, Blocks]
-"""For each leaf of ``(params, state)`` that is data, where it holds which coordinates."""
+"""For each leaf of ``(params, state)`` that is data, the coordinates that it holds."""
 
 
 def read(program: Program, workers: Workers, count: int) -> tuple[list[Step], Layout]:
@@ -101,7 +102,7 @@ def read(program: Program, workers: Workers, count: int) -> tuple[list[Step], La
 
 
 def places(x: Blocks) -> Iterator[tuple[tuple[int, ...], int]]:
-    """Yield each block of data on a worker, and the leaf of the model that it serves."""
+    """Yield each block of data on a worker, and the model's leaf that it serves."""
     for index in map(tuple, np.argwhere(x.origins[0] >= 0).tolist()):
         yield index, int(x.origins[0, *index]) // LEAF
 
@@ -164,7 +165,8 @@ class _Run:
 
     def fresh(self, like: Blocks, refusal: str = UNLIKE) -> Blocks:
         """Return an array in which each vector is a new variable."""
-        count = self.workers.count
+        points = np.kron(self.workers.points, [1, _OTHER_SCALE])
+        count = points.shape[1]
         columns = {}
         for index, leaf in places(like):
             pairs = zip(like.edges[1:], index, strict=True)
@@ -174,14 +176,14 @@ class _Run:
             columns[index] = 1 + count * self._vectors[leaf]
             self._vectors[leaf] += 1
         end = max(columns.values(), default=0) + count
-        if end > 1 + _MAX_ROWS:
+        if end > 1 + 2 * _MAX_ROWS:
             raise TooLargeError(
                 f"it is too large. A step has more than {_MAX_ROWS} stored vectors, "
                 "gradients and compressions"
             )
         values = np.zeros((*like.origins.shape, end))
         for index, column in columns.items():
-            values[:, *index, column : column + count] = self.workers.points
+            values[:, *index, column : column + count] = points
         return like.with_values(values)
 
     def _ask(
@@ -259,25 +261,35 @@ class _Run:
     def _of_leaf(
         self, leaf: int, stored: list[np.ndarray]
     ) -> tuple[np.ndarray, list[_Call]]:
-        """Return the rows of the new state and of the queries, and the queries' calls."""
+        """Return the rows of the new state and of the queries, and their calls."""
         count = self.workers.count
         queries = self._queries[leaf]
-        width = 1 + count * self._vectors[leaf]
+        width = 1 + 2 * count * self._vectors[leaf]
         vectors = [*stored, *(query for _, query in queries)]
         results = np.array([blocks.widened(x[:, :width], width) for x in vectors])
+        slopes = _without_noise(results[..., 1::2], results[..., 2::2] / _OTHER_SCALE)
         if not queries:
-            return self.workers.rows(results[..., 1:]), []
+            return self.workers.rows(slopes), []
         # Under vmap every branch runs, so some inputs have no effect.
-        reads = (
-            results[..., 1:].reshape(len(vectors), -1, len(vectors), count).any((1, 3))
-        )
+        reads = slopes.any(1).reshape(len(vectors), len(vectors), count).any(2)
         is_kept = np.arange(len(vectors)) <= len(stored)
         for j in reversed(range(len(stored) + 1, len(vectors))):
             is_kept[j] = reads[is_kept, j].any()
         if results[is_kept, :, 0].any():
             raise NoPredictionError(_CONSTANT)
-        matrix = self.workers.rows(results[is_kept, :, 1:][..., is_kept.repeat(count)])
+        matrix = self.workers.rows(slopes[is_kept][..., is_kept.repeat(count)])
         return matrix, [queries[j][0] for j in np.flatnonzero(is_kept[len(stored) :])]
+
+
+def _without_noise(slopes: np.ndarray, again: np.ndarray) -> np.ndarray:
+    """Remove what is zero in exact arithmetic, such as a stored rounding error.
+
+    Size alone cannot tell it from a faint term, but that is the same in both readings.
+    """
+    sizes = abs(slopes)
+    is_faint = sizes < 1e-14 * sizes.max((0, 1))
+    is_noise = abs(slopes - again) > np.where(is_faint, 1e-9, 1e-2) * sizes
+    return np.where(is_noise, 0, slopes)
 
 
 class _Keys:

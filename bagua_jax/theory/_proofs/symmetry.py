@@ -79,7 +79,7 @@ class Workers:
 
     @functools.cached_property
     def points(self) -> np.ndarray:
-        """[n, count], the values of one vector on all workers at which a step is read."""
+        """[n, count], the workers' values of a vector at which a step is read."""
         if not self.is_reduced:
             return np.eye(self.n)
         whole = np.random.default_rng(0).integers(2**30, size=self.n)
@@ -87,7 +87,7 @@ class Workers:
         return np.column_stack([np.ones(self.n), deviations])
 
     def rows(self, results: np.ndarray) -> np.ndarray:
-        """Return a matrix [vectors * count, k] from results [vectors, n, k] at the points."""
+        """Return a matrix [v * count, k] from v results [v, n, k] at the points."""
         if not self.is_reduced:
             return results.reshape(-1, results.shape[-1])
         largest = abs(self.points[:, 1]).argmax()
@@ -101,7 +101,7 @@ class Workers:
         )
 
     def virtual(self, x: np.ndarray) -> np.ndarray:
-        """Return vectors [count, c, d] for real ones [n, d]; products average over c."""
+        """Return [count, c, d] for real vectors [n, d]; products average over c."""
         return np.stack([x, 2 * x.mean(0) - x]) if self.is_reduced else x[:, None]
 
 

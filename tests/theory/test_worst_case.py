@@ -335,7 +335,10 @@ def draw(*salts):
 @pytest.mark.parametrize(
     ("moves", "probability"),
     [
-        (lambda t: draw(t) > 0.3, 0.7),
+        (
+            lambda t: jax.lax.cond(t > 0, lambda u: u > 0.3, lambda _: True, draw(t)),
+            0.7,
+        ),
         (lambda t: (draw(t) > 0.3) & (draw(t) <= 0.5), 0.2),
         (lambda t: (draw(t, 0) > 0.3) & (draw(t, 1) <= 0.5), 0.35),
         (lambda t: jax.random.bernoulli(jax.random.PRNGKey(t), 0.4), 0.4),

@@ -280,6 +280,8 @@ class _Run:
         is_cast = name == "convert_element_type"
         if name in MOVES or (is_cast and result.dtype in (np.float32, np.float64)):
             return inputs * len(eqn.outvars)
+        if name == "select_n" and all(x is inputs[1] for x in inputs[2:]):
+            return inputs[1:2]  # under vmap, an operand of a branch
         if self._side and name in ("lt", "le", "gt", "ge"):
             is_first = isinstance(inputs[0].array, coins.Coin)
             coin, threshold = inputs if is_first else inputs[::-1]

@@ -120,6 +120,7 @@ class Layers(nn.Module):
     def __call__(self, tokens):
         x = nn.LayerNorm()(nn.Embed(5, 4)(tokens))
         x = nn.MultiHeadAttention(2)(x, mask=nn.make_causal_mask(tokens))
+        x = jnp.concatenate([jnp.tile(jnp.ones((1, 1, 4)), (len(x), 1, 1)), x], 1)
         x = nn.GroupNorm(2)(nn.BatchNorm(True)(nn.Conv(4, 3)(nn.gelu(x))))
         x = nn.RNN(nn.LSTMCell(4))(nn.max_pool(x, (2,)))
         x = nn.Dense(4)(x.reshape(-1, 4)).reshape(x.shape).at[..., 0].set(0)

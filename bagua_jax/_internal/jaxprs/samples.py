@@ -24,10 +24,10 @@ _TOLD_BY_SHAPES = ELEMENTWISE | frozenset(
     "acos acosh argmax argmin asin asinh atan atan2 atanh bitcast_convert_type "
     "broadcast_in_dim cbrt ceil complex concatenate conj cos cosh device_put digamma "
     "dot_general dynamic_slice dynamic_update_slice erf erf_inv erfc exp2 floor imag "
-    "lgamma name optimization_barrier real reduce reduce_and reduce_max reduce_min "
-    "reduce_or reduce_prod reduce_sum rem round sharding_constraint shift_left "
-    "shift_right_arithmetic shift_right_logical sin sinh slice split squeeze stack "
-    "stop_gradient tan tile transpose unstack xor".split()
+    "lgamma log2 name optimization_barrier polynomial real reduce reduce_and "
+    "reduce_max reduce_min reduce_or reduce_prod reduce_sum rem round "
+    "sharding_constraint shift_left shift_right_arithmetic shift_right_logical sin "
+    "sinh slice split squeeze stack stop_gradient tan tile transpose unstack xor".split()
 )
 _BY_SIZE = "its program depends on the number of samples"
 
@@ -135,6 +135,8 @@ def _keeps_apart(whole: JaxprEqn, part: JaxprEqn) -> bool:
     inputs = {place: axis for place, axis in axes.items() if place not in outputs}
     if whole.primitive.name == "iota":
         return whole.params["dimension"] != axes[0]
+    if not inputs and whole.primitive.name == "tile":
+        return shapes[0][axes[1]] == 1
     if not inputs:
         return whole.primitive.name == "broadcast_in_dim"
     return all(_spares(whole, place, axis) for place, axis in inputs.items())

@@ -27,7 +27,8 @@ _TOLD_BY_SHAPES = ELEMENTWISE | frozenset(
     "lgamma log2 name optimization_barrier polynomial real reduce reduce_and "
     "reduce_max reduce_min reduce_or reduce_prod reduce_sum rem round "
     "sharding_constraint shift_left shift_right_arithmetic shift_right_logical sin "
-    "sinh slice split squeeze stack stop_gradient tan tile transpose unstack xor".split()
+    "sinh slice split squeeze stack stop_gradient tan tile transpose "
+    "unstack xor".split()
 )
 _BY_SIZE = "its program depends on the number of samples"
 

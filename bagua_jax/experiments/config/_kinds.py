@@ -30,7 +30,7 @@ def of(parameter: inspect.Parameter, value: Any) -> str:
         A value of ``_BY_NAME``; or ``"formula"``, or ``"whole formula"`` for an int.
 
     Example:
-        >>> def method(up: compressors.Compressor, down, mode, p=0.5): ...
+        >>> def method(up: "Compressor", down, mode, p=0.5): ...
         >>> parameters = inspect.signature(method).parameters.values()
         >>> [*map(of, parameters, ["sign", "topk(0.1)", "sign", "mu/L"])]
         ['compressor', '', '', 'formula']

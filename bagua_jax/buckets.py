@@ -177,7 +177,8 @@ class Layout(NamedTuple):
     def each(self, fn: Callable[..., Any], *trees: Any) -> list[Any]:
         """Apply a function to the vectors of each bucket, in order.
 
-        At most two buckets are in memory: one is sent while the next is compressed.
+        On CPUs at most two buckets are in memory: one is sent while the next is
+        compressed. On accelerators XLA chooses the order.
 
         Args:
             fn: function of the bucket's index, and one vector per tree.

@@ -27,6 +27,12 @@ from bagua_jax.topologies import Topology
 # most this share of the tree, and this many elements.
 _MAX_SHARE = 1 / 8
 _MAX_ELEMENTS = 2**29
+# Fewer buckets of one shape are no repeated layers, and save few kernels. They may be
+# the embedding and the head, whose gradients are a whole backward pass apart.
+_MIN_ALIKE = 4
+# XLA tries to decode each result again in each of its leaves. With more results, such
+# as a mean and two errors, that takes very long, so they are stored first.
+_MAX_FUSED_RESULTS = 2
 
 
 Rotation = tuple[Topology, jax.Array | int]
@@ -125,8 +131,8 @@ def group(
     """Divide buckets into batches of one kind; those of a kind have equal sizes.
 
     Example:
-        >>> group("abababa", [10, 1] * 3 + [10], share=0.5)
-        [[0, 2], [1, 3, 5], [4, 6]]
+        >>> group("abababab", [10, 1] * 4, share=0.5)
+        [[0, 2], [4, 6], [1, 3, 5, 7]]
     """
     limit = min(int(share * sum(sizes)), _MAX_ELEMENTS)
     alike: dict[Hashable, list[int]] = {}
@@ -135,7 +141,7 @@ def group(
     batches = []
     for buckets in alike.values():
         size = sizes[buckets[0]]
-        most = max(1, limit // size) if size else 1
+        most = max(1, limit // size) if size and len(buckets) >= _MIN_ALIKE else 1
         parts = np.array_split(buckets, -(-len(buckets) // most))
         batches += [part.tolist() for part in parts]
     return sorted(batches, key=max)
@@ -173,6 +179,8 @@ def _stack(trees: Sequence[Any]) -> Any:
 def _unstack(tree: Any, count: int) -> list[Any]:
     if count == 1:
         return [tree]
+    if len(jax.tree.leaves(tree)) > _MAX_FUSED_RESULTS:
+        tree = jax.tree.map(lax.optimization_barrier, tree)
     return [jax.tree.map(lambda x, k=k: x[k], tree) for k in range(count)]
 
 

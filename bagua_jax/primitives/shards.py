@@ -78,13 +78,14 @@ def node_shard(
     total, size = x.shape[0], axis_size(local)
     length = -(-total // size)
     index = lax.axis_index(local)
-    padded = pad(x, size * length, padding)
-    mean = lax.psum_scatter(padded / size, local, scatter_dimension=0, tiled=True)
+    # Shards are rows. With flat vectors, XLA would interleave the buckets of a batch.
+    rows = pad(x, size * length, padding).reshape(size, length)
+    mean = lax.psum_scatter(rows / size, local)
     return NodeShard(
         value=mean,
         take=lambda full: take_part(full, index, length, size, padding),
         put=lambda part: put_part(part, index, total, size),
-        gather=lambda part: all_gather(part, local, tiled=True)[:total],
+        gather=lambda part: lax.collapse(all_gather(part, local), 0, 2)[:total],
     )
 
 

@@ -17,6 +17,7 @@ _SECTOR_BYTES = 32  # a GPU reads and writes its memory in pieces of this size
 _USUAL_SHARE = 0.5  # of the peak, for a product that XLA cannot price
 _WORST = 4  # a product is mispriced at this many times its least time
 _LAUNCH_US = 10.0  # also XLA's price of a call that it does not know
+_LEAST_US = 1.0  # of any kernel: XLA's price of a launch, which it omits for some
 
 
 class Guesses(NamedTuple):
@@ -38,7 +39,7 @@ def price(kernel: Kernel, estimate: float, bandwidth: float, chip: str) -> float
         estimate = max(computing / _USUAL_SHARE, min(estimate, _LAUNCH_US))
     elif computing and estimate > _WORST * max(computing, moving, _LAUNCH_US):
         estimate = max(computing / _USUAL_SHARE, _LAUNCH_US)
-    return max(estimate, computing, moving)
+    return max(estimate, computing, moving, _LEAST_US)
 
 
 def guesses(

@@ -142,7 +142,8 @@ def timeline(
     shares, the longest branch is used. A collective in flight across a loop or branch
     is timed as if the loop took no time.
 
-    No kernel takes less time than its bytes need at the bandwidth of the GPU's memory.
+    No kernel takes less time than its bytes need at the bandwidth of the GPU's memory,
+    or less than a microsecond.
     A scatter costs its bytes and a sector of memory for each element, instead of XLA's
     pass over the whole target. No product is faster than the GPU's peak. One that XLA
     prices at over four times its least time gets half of the peak, as convolutions do.

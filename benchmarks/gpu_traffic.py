@@ -7,12 +7,18 @@ a GPU. Needs ``bagua-jax[experiments,plan-gpu]``, and about 2 s for each row.
 Without arguments it compiles all rows, and writes benchmarks/results/gpu_traffic.json
 and the table in docs/gpu_traffic.md. Rows that are named as in a config, such as
 ``"diloco(local_steps=30)"``, or just ``diloco``, are only printed.
+
+``--real`` compiles the main algorithms for GPT-2 and Llama-8B with 8, 64 and 512
+workers, and also measures compile time and temporary memory, in about 45 minutes. It
+stores each row when it is ready, and skips stored rows unless you name them. Names,
+``--model`` and ``--workers`` choose a part.
 """
 
 import argparse
 import functools
 import json
 import math
+import os
 import re
 import warnings
 from pathlib import Path
@@ -34,8 +40,9 @@ from bagua_jax.experiments.config import (
     catalog,
 )
 from bagua_jax.experiments.config.strict_yaml import read_call_text
+from bagua_jax.planning import compiling
 from bagua_jax.planning._kernels import Kernel, kernels, traffic
-from bagua_jax.planning.compiling import _optimized_hlo
+from benchmarks import gpu_sizes
 
 HOME = Path(__file__).parents[1]
 RESULT = HOME / "benchmarks" / "results" / "gpu_traffic.json"
@@ -62,7 +69,39 @@ def decoder(width: int, layers: int) -> dict[str, Any]:
     return {"embed": (32768, width), "layers": stacked}
 
 
+def gpt2(layers: int = 12, width: int = 768) -> dict[str, Any]:
+    """Return the shapes of GPT-2, with separate layers."""
+    sides = {"qkv": (1, 3), "out": (1, 1), "up": (1, 4), "down": (4, 1)}
+    norm = {"scale": (width,), "bias": (width,)}
+    layer = {"ln_1": norm, "ln_2": norm} | {
+        name: {"kernel": (rows * width, columns * width), "bias": (columns * width,)}
+        for name, (rows, columns) in sides.items()
+    }
+    return {
+        "wte": (50257, width),
+        "wpe": (1024, width),
+        "ln_f": norm,
+        "h": [layer] * layers,
+    }
+
+
+def llama(layers: int = 32, width: int = 4096, wide: int = 14336) -> dict[str, Any]:
+    """Return the shapes of Llama 3 with 8 billion parameters, with separate layers."""
+    layer = {
+        **dict.fromkeys(("q", "o"), (width, width)),
+        **dict.fromkeys(("k", "v"), (width, 1024)),
+        **dict.fromkeys(("gate", "up"), (width, wide)),
+        **dict.fromkeys(("norm1", "norm2"), (width,)),
+        "down": (wide, width),
+    }
+    ends = {"embed": (128256, width), "head": (width, 128256), "norm": (width,)}
+    return ends | {"h": [layer] * layers}
+
+
 MODELS = {
+    "gpt2": gpt2(),
+    "llama8b": llama(),
+    "deep": {"h": [{"up": (1024, 2048)}] * 32},
     "1b": decoder(2048, 24),
     "100m": decoder(1024, 6),
     "unstacked": {f"layer{k}": decoder(1024, 1)["layers"] for k in range(2)},
@@ -80,9 +119,13 @@ def parameters(model: str) -> int:
     return sum(math.prod(x.shape) for x in shapes)
 
 
-@functools.cache
-def program(row: str, model: str = "leaf", workers: int = 8) -> str:
-    """Compile a step with AdamW for H100s, eight in a node; return its HLO."""
+def transform(
+    row: str, workers: int, layers: str | None
+) -> tuple[optax.GradientTransformation, bool]:
+    """Return a row's algorithm with AdamW, and whether the workers' models differ."""
+    if row == gpu_sizes.PLAIN:
+        mean = optax.stateless(lambda grads, _: jax.lax.pmean(grads, "workers"))
+        return optax.chain(mean, optax.adamw(3e-4)), False
     options = read_call_text(row) if "(" in row else {"name": row}
     name = options.pop("name")
     options = options or dict(survey.FIRST[name].options)
@@ -94,11 +137,21 @@ def program(row: str, model: str = "leaf", workers: int = 8) -> str:
         workers=workers,
     )
     (run,) = catalog.resolve(config)
-    tx = catalog.transform(run, "workers", layers="layers")
+    return catalog.transform(run, "workers", layers=layers), catalog.entry(
+        name
+    ).own_params
+
+
+def lower(
+    row: str, model: str, workers: int
+) -> tuple[jax.stages.Lowered, planning.Cluster]:
+    """Lower a step with AdamW for H100s, eight in a node."""
+    layers = "layers" if "layers" in MODELS[model] else None
+    tx, has_own_params = transform(row, workers, layers)
 
     def init():
         params = zeros(model)
-        if catalog.entry(name).own_params:
+        if has_own_params:
             params = worker_local(params, "workers")
         return params, tx.init(params)
 
@@ -116,7 +169,13 @@ def program(row: str, model: str = "leaf", workers: int = 8) -> str:
     args = jax.eval_shape(place.spmd(init)), jax.eval_shape(inputs)
     specs = place.specs(init), place.spec
     lowered = planning.lower(step, args, cluster, in_specs=specs, donate_argnums=0)
-    return _optimized_hlo(lowered, cluster)
+    return lowered, cluster
+
+
+@functools.cache
+def program(row: str, model: str = "leaf", workers: int = 8) -> str:
+    """Compile a step; return its HLO."""
+    return compiling._optimized_hlo(*lower(row, model, workers))
 
 
 def counted(hlo: str, step: Any = "busiest") -> list[Kernel]:
@@ -131,6 +190,26 @@ def measure(row: str, model: str = "leaf", workers: int = 8) -> dict[str, float]
         "kernels": sum(kernel.runs for kernel in busiest),
         "bytes": round(traffic(busiest) / count, 1),
         "between": round(traffic(quietest) / count, 1),
+    }
+
+
+def measure_size(
+    row: str, model: str, workers: int, limit_s: float = math.inf
+) -> dict[str, float]:
+    """Compile with XLA's default flags and no cache; also count seconds and memory."""
+    request, text, _ = compiling._describe(*lower(row, model, workers), None, None)
+    start = sum(os.times()[2:4])
+    optimized = compiling._run_until_optimized(request | {"flags": []}, text, limit_s)
+    if optimized is None:
+        raise planning.CompileError(
+            f"{row} did not compile. Without --real, XLA says why."
+        )
+    busiest, count = counted(optimized.hlo), parameters(model)
+    return {
+        "compile_s": round(sum(os.times()[2:4]) - start, 1),
+        "kernels": sum(kernel.runs for kernel in busiest),
+        "bytes": round(traffic(busiest) / count, 1),
+        "temporary": round(optimized.temporary_bytes / count, 1),
     }
 
 
@@ -167,20 +246,27 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     add = parser.add_argument
     add("rows", nargs="*", help="algorithms, as in a config (default: all)")
-    add("--model", choices=MODELS, default="leaf", help="shapes of the parameters")
-    add("--workers", type=int, default=8, help="1 to 8, or a multiple of 8")
+    add("--model", choices=MODELS, help="shapes of the parameters (default: leaf)")
+    add("--workers", type=int, help="1 to 8, or a multiple of 8 (default: 8)")
+    add("--real", action="store_true", help="real models, with compile time and memory")
+    add("--limit", type=float, default=300, help="seconds for a row of --real")
     add("--top", type=int, default=0, help="list so many kernels with the most traffic")
     add("--between", action="store_true", help="list those of a step between exchanges")
     given = parser.parse_args()
-    if given.workers < 1 or given.workers > 8 and given.workers % 8:
-        parser.error(
-            f"--workers must be 1 to 8 or a multiple of 8; got {given.workers}"
-        )
-    where = given.model, given.workers
+    workers = 8 if given.workers is None else given.workers
+    if workers < 1 or workers > 8 and workers % 8:
+        parser.error(f"--workers must be 1 to 8 or a multiple of 8; got {workers}")
+    if given.real and (given.top or given.between):
+        parser.error("--top and --between do not work with --real; use --model gpt2")
+    model = given.model or "leaf"
+    where = model, workers
     warnings.simplefilter("ignore", UserWarning)  # about convergence, not traffic
     bar = Console(stderr=True)
     rows = track(given.rows or ROWS, "compiling", console=bar, transient=True)
     try:
+        if given.real:
+            size_of = functools.partial(measure_size, limit_s=given.limit)
+            return gpu_sizes.run(size_of, given.rows, given.model, given.workers, PAGE)
         results = {row: measure(row, *where) for row in rows}
     except (ValueError, planning.CompileError) as error:
         parser.exit(1, f"{error}\n")
@@ -189,7 +275,7 @@ def main() -> None:
         print(profile(row, *where, step, given.top))
     print(columns(cells(results), "<>>>"))
     print(
-        f"{parameters(given.model):,} float32 parameters, {given.workers} H100s, jax "
+        f"{parameters(model):,} float32 parameters, {workers} H100s, jax "
         f"{jax.__version__}; counted, not run. AdamW alone needs 28 bytes."
     )
     if not given.rows and where == ("leaf", 8):

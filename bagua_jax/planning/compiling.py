@@ -309,7 +309,8 @@ def _optimized_hlo(lowered: jax.stages.Lowered, cluster: Cluster) -> str:
     path = _cache_folder() / f"{key}.hlo.gz"
     with contextlib.suppress(OSError, EOFError, zlib.error):
         return gzip.decompress(path.read_bytes()).decode()
-    hlo = _run_until_optimized(request, program) or _run(request, program)["hlo"]
+    optimized = _run_until_optimized(request, program)
+    hlo = optimized.hlo if optimized else _run(request, program)["hlo"]
     _write_atomically(path, hlo.encode())
     return hlo
 
@@ -402,8 +403,20 @@ def _workspace(request: Mapping[str, Any], program: str) -> Iterator[Path]:
         yield folder
 
 
-def _run_until_optimized(request: Mapping[str, Any], program: str) -> str | None:
-    """Return the HLO that XLA dumps before code generation; None if there is none."""
+class _Optimized(NamedTuple):
+    hlo: str
+    temporary_bytes: int
+
+
+def _run_until_optimized(
+    request: Mapping[str, Any], program: str, limit_s: float = math.inf
+) -> _Optimized | None:
+    """Return what XLA dumps before code generation; None if there is nothing.
+
+    Raises:
+        TimeoutError: after ``limit_s`` seconds.
+    """
+    deadline = time.monotonic() + limit_s
     with _workspace(request, program) as folder:
         flags = [flag for flag in request["flags"] if flag != _DUMP_FLAG]
         command = _child_command(str(folder), [*flags, f"--xla_dump_to={folder}"])
@@ -413,11 +426,20 @@ def _run_until_optimized(request: Mapping[str, Any], program: str) -> str | None
                 while not (reports := [*folder.glob("*-memory-usage-report.txt")]):
                     if child.poll() is not None:
                         return None
+                    if time.monotonic() > deadline:
+                        raise TimeoutError(f"not compiled after {limit_s:g} s")
                     time.sleep(0.05)
             finally:
                 child.kill()
         dump = Path(str(reports[0]).replace("-memory-usage-report", ""))
-        return dump.read_text("utf-8") if dump.exists() else None
+        buffers = dump.with_stem(f"{dump.stem}-buffer-assignment")
+        if not (dump.exists() and buffers.exists()):
+            return None
+        sizes = re.findall(
+            r"allocation \d+: size (\d+),.*preallocated-temp",
+            buffers.read_text("utf-8"),
+        )
+        return _Optimized(dump.read_text("utf-8"), sum(map(int, sizes)))
 
 
 def _run(request: Mapping[str, Any], program: str) -> dict[str, Any]:

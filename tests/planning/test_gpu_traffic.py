@@ -99,6 +99,7 @@ def test_loops_and_branches_count_as_they_run(control, busiest, quietest):
     ("estimate", "kernel", "length", "wait"),
     [
         (30, {"bytes": 10}, 30, 70),  # XLA's estimate is kept
+        (0, {"bytes": 0}, 1, 99),  # every kernel is launched
         (0, {"bytes": 40}, 40, 60),
         (0, {"bytes": 150}, 150, 0),
         (80, {"bytes": 6, "scattered": 1}, 70, 30),
@@ -202,6 +203,50 @@ def test_memory_traffic_on_h100s_stays_within_its_bounds(
     where = benchmark.profile(row, model, workers, "busiest", 12)
     assert least <= found["bytes"] <= most, where
     assert found["kernels"] <= count, where
+
+
+SIZES = [  # row, model, workers; most kernels, and temporary bytes per parameter
+    ("bytegrad", "gpt2", 512, 400, 5),
+    (MEAN("topk(0.01)"), "deep", 64, 300, 14),
+    (MEAN("topk(0.01)"), "deep", 512, 500, 14),
+    ("demo", "deep", 512, 700, 14),
+    ("low_precision_decentralized", "deep", 64, 350, 14),
+]
+
+
+@pytest.mark.plan
+@pytest.mark.filterwarnings("ignore:.*sends more than the exact mean")
+@pytest.mark.parametrize(("row", "model", "workers", "count", "memory"), SIZES)
+def test_programs_stay_small_with_many_buckets_and_workers(
+    cuda, benchmark, row, model, workers, count, memory
+):
+    size = benchmark.measure_size(row, model, workers)
+    assert size["kernels"] <= count and 1 <= size["temporary"] <= memory, size
+
+
+def test_the_page_shows_the_stored_sizes_of_real_models(benchmark):
+    sizes, page = benchmark.gpu_sizes, benchmark.PAGE.read_text("utf-8")
+    assert (
+        page == sizes.with_tables(page, sizes.stored()) != sizes.with_tables(page, {})
+    )
+
+
+def test_a_stopped_benchmark_continues(benchmark, monkeypatch, tmp_path):
+    sizes, page, asked = benchmark.gpu_sizes, tmp_path / "page.md", []
+    monkeypatch.setattr(sizes, "RESULT", tmp_path / "sizes.json")
+    page.write_text("| GPT-2, |\n")
+
+    def measure(row, model, workers):
+        asked.append(row)
+        if len(asked) in (2, 4):
+            raise TimeoutError if len(asked) == 2 else KeyboardInterrupt
+        return dict.fromkeys(sizes.COLUMNS, 7)
+
+    with pytest.raises(KeyboardInterrupt):
+        sizes.run(measure, [], "gpt2", 64, page)
+    assert "| `bytegrad` | - / 7 / - |" in page.read_text()
+    sizes.run(measure, [], "gpt2", 64, page)
+    assert asked[4:] == [sizes.ROWS[1], *sizes.ROWS[3:]]
 
 
 def test_the_page_shows_the_stored_count_of_every_algorithm(benchmark):

@@ -383,18 +383,20 @@ of an all-reduce hardly does.
 |---|---:|
 {growing}
 
-`plan="scatter_reduce"` (the default of `compressed_mean` where it sends less) and codecs whose
-payloads can be summed do not grow. In a hierarchy only the number of nodes counts.
+An algorithm warns if it sends more than the exact mean. `plan="scatter_reduce"` and codecs whose
+payloads can be summed do not grow. `compressed_mean` chooses its plan by the compressor alone, and
+gathers payloads below half a bit per element. In a hierarchy only the number of nodes counts.
 
 On Ethernet of 100 Gbit/s with one worker per node and 1,024 workers, communication is predicted
 to take longer than that of the exact mean for {slower}. Codecs and compute are not included.
 
 ## Less memory
 
-Algorithms process two buckets at a time, so a larger model or a smaller `bucket_bytes` needs
+On CPUs, algorithms process two buckets at a time, so a larger model or a smaller `bucket_bytes` needs
 proportionally less temporary memory. `diloco`, `edit`, `eager_diloco` and `async_model_average`
 are exceptions: XLA joins all leaves of their exact mean into one message. Algorithms that gather
-also keep the payloads of two buckets from all workers.
+also keep the payloads of two buckets from all workers. GPUs exchange
+[many buckets at once](gpu_traffic.md#how-programs-stay-small), in the order that XLA chooses.
 
 ## Faster compilation
 

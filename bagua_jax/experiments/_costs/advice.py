@@ -7,6 +7,7 @@ in loss come from :mod:`.losses`.
 import collections
 import math
 import operator
+import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -384,8 +385,10 @@ def _count(option: Option, question: Question) -> wire.WireCount:
     place, model = Workers.abstract(question.shape), question.model
     given = option.algorithm, option.arguments, model.shapes
     if (key := repr((*given, question.shape))) not in _counted:
-        step, args, specs = survey.program(*given, place)
-        traced = place.spmd(step, in_specs=specs).trace(*args)
+        with warnings.catch_warnings():  # the table shows the bytes of every option
+            warnings.filterwarnings("ignore", ".* sends more than the exact mean")
+            step, args, specs = survey.program(*given, place)
+            traced = place.spmd(step, in_specs=specs).trace(*args)
         _counted[key] = wire.intended(traced.lower(lowering_platforms=("cpu",)))
     return _combined(_counted[key], model)
 

@@ -40,6 +40,7 @@ import optax
 
 from bagua_jax import buckets, primitives
 from bagua_jax._internal import checks, link_notes, precision
+from bagua_jax._internal.worker_weights import is_one
 from bagua_jax.aggregators import Aggregator, Rows
 from bagua_jax.compressors import Compressor, compatibility, identity
 from bagua_jax.compressors._sparse import Scatter, residual
@@ -76,7 +77,7 @@ class Averaging(NamedTuple):
         init: tree -> (errors, codec), worker-local.
         average: (tree, errors, codec, key, exchanges) -> (mean, errors, codec). Runs
             where the workers' axis is mapped, and communicates. The mean is typed as
-            equal on all workers.
+            equal on all workers. The keyword ``weight`` is this worker's in the mean.
         offer: (tree, errors, codec, key, exchanges, worker) -> (message, errors,
             codec). Adds the residual to the tree of worker number ``worker``, and
             compresses it. The message is a pytree of arrays in their wire dtypes. May
@@ -269,24 +270,32 @@ class _Exchange:
 
     # --- inside a compiled step, where the axis is mapped ---
 
-    def average_exactly(self, tree, errors, codec, key, exchanges):
+    def average_exactly(self, tree, errors, codec, key, exchanges, weight=1.0):
         layout = buckets.plan(tree, self.bucket_bytes, self.axis_name)
-        mean = primitives.exact_mean(tree, layout, axis_name=self.axis_name)
+        mean = primitives.exact_mean(
+            tree, layout, axis_name=self.axis_name, weight=weight
+        )
         return mean, errors, codec
 
-    def average(self, tree, errors, codec, key, exchanges):
+    def average(self, tree, errors, codec, key, exchanges, weight=1.0):
+        if self.aggregator is not None and not is_one(weight):
+            raise ValueError(
+                f"{self.caller}: {self.aggregator.name} takes no weights. Leave them "
+                "out; in a config, write weighting: equal."
+            )
+        average = functools.partial(self._average_bucket, weight)
         layout = buckets.plan(tree, self.bucket_bytes, self.axis_name)
         is_bulky = warn_of_excess(
             self.caller, self.compressor, layout, self.axis_name, self.plan
         )
         means, errors, codec = self._each_bucket(
-            self._average_bucket, layout, tree, errors, codec, key, is_bulky
+            average, layout, tree, errors, codec, key, is_bulky
         )
         errors = self.memory.keep(*errors, exchanges, key, self.axis_name)
         return layout.unpack(means), errors, codec
 
-    def _average_bucket(self, x, worker, owner, codec, key):
-        where = {"axis_name": self.axis_name, "key": key}
+    def _average_bucket(self, weight, x, worker, owner, codec, key):
+        where = {"axis_name": self.axis_name, "key": key, "weight": weight}
         if self.plan in ("scatter_reduce", "ring"):
             self.check_length(primitives.part_length(x, self.axis_name))
         if self.plan == "scatter_reduce":

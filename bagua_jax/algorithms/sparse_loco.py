@@ -197,8 +197,8 @@ def _split_by_ndim(matrices: Averaging, vectors: Averaging, caller: str) -> Aver
             unsent.append((positions, new.worker))
         return sent, Errors(join(tree, unsent)), codec
 
-    def average(tree, *arguments):
-        means, errors, codec = call_per_group("average", tree, *arguments)
+    def average(tree, *arguments, weight=1.0):
+        means, errors, codec = call_per_group("average", tree, *arguments, weight)
         return join(tree, means), errors, codec
 
     def offer(tree, *arguments):

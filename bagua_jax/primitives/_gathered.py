@@ -5,32 +5,38 @@ import functools
 import jax
 import jax.numpy as jnp
 from jax import lax
+from jax.typing import ArrayLike
 
 from bagua_jax._internal import link_notes
 from bagua_jax._internal.fusion import are_buckets_ordered, zeros_after
-from bagua_jax._internal.jaxprs.weighting import is_weighted, weighted
 from bagua_jax._internal.replication import (
     axis_size,
     inside_shard_map,
     varying_axes,
     worker_local,
 )
+from bagua_jax._internal.worker_weights import is_one, of_worker, times_weight
 from bagua_jax.compressors import Compressor, Payload
 from bagua_jax.compressors._sparse import Scatter
 from bagua_jax.primitives._sparse_sums import count_pieces, prefers_loop, sum_entries
-from bagua_jax.primitives.collectives import all_gather
+from bagua_jax.primitives.collectives import all_gather, all_weights
 from bagua_jax.primitives.payloads import gather_messages, unpack
 
 _MAX_DECODED = 2**25  # elements of dense payloads that accelerators decode at a time
 
 
 def gathered_mean(
-    payload: Payload, compressor: Compressor, like: jax.Array, axis_name: str
+    payload: Payload,
+    compressor: Compressor,
+    like: jax.Array,
+    axis_name: str,
+    weight: ArrayLike = 1.0,
 ) -> jax.Array:
     """Gather the payloads of vectors like ``like``, and average them."""
     n = axis_size(axis_name)
     scatter = compressor.decompress
-    loops = is_weighted() or prefers_loop(n, like.size, like.dtype)
+    weights = all_weights(weight, axis_name)
+    loops = not is_one(weights) or prefers_loop(n, like.size, like.dtype)
 
     def gather(payload):
         with link_notes.of_a_mean(like.size * like.dtype.itemsize):
@@ -39,9 +45,11 @@ def gathered_mean(
     def one_by_one(messages, unpack_one):
         def add(sender, total):
             payload = unpack_one(messages, sender)
-            if compressor.add is not None and not is_weighted():
+            if compressor.add is not None and is_one(weights):
                 return compressor.add(total, payload)
-            return total + weighted(compressor.decompress(payload, like), sender)
+            return total + times_weight(
+                compressor.decompress(payload, like), of_worker(weights, sender)
+            )
 
         return lax.fori_loop(0, n, add, zeros_after(like.shape, like.dtype, messages))
 

@@ -8,8 +8,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
+from jax.typing import ArrayLike
 
-from bagua_jax._internal.jaxprs.weighting import weighted
+from bagua_jax._internal import link_notes
+from bagua_jax._internal.jaxprs.weighting import imposed_weights
 from bagua_jax._internal.replication import (
     AxisName,
     axis_names,
@@ -19,6 +21,7 @@ from bagua_jax._internal.replication import (
     is_simulated,
     worker_local,
 )
+from bagua_jax._internal.worker_weights import is_one, times_weight
 from bagua_jax.primitives import _two_workers
 
 __all__ = [
@@ -35,12 +38,13 @@ __all__ = [
 # --- arrays ---------------------------------------------------------------------------
 
 
-def mean(x: jax.Array, axis: str) -> jax.Array:
+def mean(x: jax.Array, axis: str, weight: ArrayLike = 1.0) -> jax.Array:
     """Average over one axis by an all-reduce; the result is replicated."""
+    if is_simulated(axis) and x.dtype in (jnp.float32, jnp.float64):
+        return _sum_on_device(x, axis, weight) / axis_size(axis)
+    x = times_weight(x, weight)
     if x.dtype == jnp.float16:  # divide first, because the sum may overflow
         return lax.psum(x / axis_size(axis), axis)
-    if is_simulated(axis) and x.dtype in (jnp.float32, jnp.float64):
-        return _sum_on_device(x, axis) / axis_size(axis)
     mesh = jax.sharding.get_abstract_mesh()
     if x.dtype == jnp.bfloat16 and set(mesh.axis_names) - set(mesh.manual_axes):
         # Average in float32 on CPU, because XLA:CPU aborts on bfloat16 if the compiler
@@ -50,17 +54,30 @@ def mean(x: jax.Array, axis: str) -> jax.Array:
     return lax.pmean(x, axis)
 
 
-def _sum_on_device(x: jax.Array, axis: str) -> jax.Array:
+def _sum_on_device(x: jax.Array, axis: str, weight: ArrayLike = 1.0) -> jax.Array:
     """Sum over an axis of ``vmap``."""
     x = jnp.asarray(x)
     if not x.ndim or x.dtype not in (jnp.float32, jnp.float64):
-        return lax.psum(x, axis)
+        return lax.psum(times_weight(x, weight), axis)
     # Here psum is a reduction. Gradients end with a batched matrix product, and XLA:CPU
     # computes such a product element by element if a reduction follows it. So the sum
     # is written as a product instead.
     rows = lax.all_gather(x, axis)
-    ones = weighted(jnp.ones(len(rows), x.dtype))
-    return jnp.tensordot(ones, rows, 1, precision="highest")
+    shares = times_weight(jnp.ones(len(rows), x.dtype), all_weights(weight, axis))
+    return jnp.tensordot(shares, rows, 1, precision="highest")
+
+
+def extrema(x: jax.Array, axis: str) -> tuple[jax.Array, jax.Array]:
+    """Return the least and the largest value of each element; a NaN may be lost."""
+    return lax.pmin(x, axis), lax.pmax(x, axis)
+
+
+def all_weights(weight: ArrayLike, axis: str) -> ArrayLike:
+    """Return the weights [n] of all workers, or the number 1 if there are none."""
+    if is_one(weight):
+        return imposed_weights()
+    with link_notes.stands_for("reduce", times=0):  # a server knows them
+        return all_gather(jnp.asarray(weight), axis)
 
 
 def all_gather(x: jax.Array, axis: str, *, tiled: bool = False) -> jax.Array:

@@ -7,17 +7,20 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
+from jax.typing import ArrayLike
 
 from bagua_jax._internal.replication import (
     AxisName,
     axis_names,
     axis_size,
     inside_shard_map,
+    is_simulated,
     num_peers,
     peer_axis,
     worker_key,
     worker_local,
 )
+from bagua_jax._internal.worker_weights import is_one, times_weight
 from bagua_jax.buckets import Layout
 from bagua_jax.compressors import Compressor
 from bagua_jax.compressors._sparse import residual
@@ -71,7 +74,13 @@ def c_fp_s(x: jax.Array, *, axis_name: AxisName) -> jax.Array:
     return shard.gather(collectives.mean(shard.value, peer_axis(axis_name)))
 
 
-def exact_mean(tree: Any, layout: Layout, *, axis_name: AxisName) -> Any:
+def exact_mean(
+    tree: Any,
+    layout: Layout,
+    *,
+    axis_name: AxisName,
+    weight: ArrayLike = 1.0,
+) -> Any:
     """Average a tree in full precision.
 
     Leaves are normally not copied into buckets, because XLA combines their messages.
@@ -82,6 +91,7 @@ def exact_mean(tree: Any, layout: Layout, *, axis_name: AxisName) -> Any:
         tree: this worker's tree of arrays of any shapes.
         layout: the bucket layout of the tree.
         axis_name: a name, or ``("node", "local")``.
+        weight: this worker's weight in the mean; the workers' weights have mean 1.
 
     Returns:
         A tree like ``tree``, invariant.
@@ -92,10 +102,18 @@ def exact_mean(tree: Any, layout: Layout, *, axis_name: AxisName) -> Any:
     Raises:
         NameError: if the axis is not mapped here.
     """
+    axis, *inner_axes = axis_names(axis_name)
+    if not inner_axes and not is_one(weight) and is_simulated(axis):
+        return jax.tree.map(lambda x: collectives.mean(x, axis, weight), tree)
+    tree = _weighted_terms(tree, weight)
     mean = functools.partial(c_fp_s, axis_name=axis_name)
-    if len(axis_names(axis_name)) == 1 and not uses_gloo():
+    if not inner_axes and not uses_gloo():
         return jax.tree.map(mean, tree)
     return layout.unpack([mean(vector) for vector in layout.pack(tree)])
+
+
+def _weighted_terms(tree: Any, weight: ArrayLike) -> Any:
+    return jax.tree.map(lambda x: times_weight(x, weight), tree)
 
 
 def group_mean(x: jax.Array, size: int, *, axis_name: AxisName) -> jax.Array:
@@ -155,6 +173,7 @@ def gather_mean(
     axis_name: AxisName,
     key: jax.Array | None = None,
     state: Any = (),
+    weight: ArrayLike = 1.0,
 ) -> tuple[jax.Array, jax.Array | None, Any]:
     r"""Average compressed vectors whose payloads cannot be summed.
 
@@ -172,6 +191,8 @@ def gather_mean(
         key: PRNG key, equal on all workers (each worker derives its own key from it);
             or ``None``.
         state: the compressor's state for this vector (for the shard in a hierarchy).
+        weight: this worker's weight in the mean; the workers' weights have mean 1.
+            Weights other than the default are gathered, too.
 
     Returns:
         The mean [N], dtype of x, invariant; the new error; the new compressor state.
@@ -187,7 +208,7 @@ def gather_mean(
     own = None if key is None else worker_key(key, axis)
 
     def average(payload, like):
-        return gathered_mean(payload, compressor, like, axis)
+        return gathered_mean(payload, compressor, like, axis, weight)
 
     return _compressed_mean(
         x, compressor, error, axis_name, own, state, "gather_mean", average
@@ -202,6 +223,7 @@ def linear_mean(
     axis_name: AxisName,
     key: jax.Array | None = None,
     state: Any = (),
+    weight: ArrayLike = 1.0,
 ) -> tuple[jax.Array, jax.Array | None, Any]:
     r"""Average compressed vectors whose payloads may be summed.
 
@@ -219,6 +241,7 @@ def linear_mean(
         key: PRNG key, equal on all workers, and used unchanged: all workers draw the
             same mask, as a sum requires.
         state: the compressor's state for this vector (for the shard in a hierarchy).
+        weight: this worker's weight in the mean; the workers' weights have mean 1.
 
     Returns:
         The mean [N], dtype of x, invariant; the new error; the new compressor state.
@@ -238,7 +261,9 @@ def linear_mean(
     axis = peer_axis(axis_name)
 
     def average(payload, like):
-        return compressor.decompress(lax.pmean(payload, axis), like)
+        return compressor.decompress(
+            lax.pmean(_weighted_terms(payload, weight), axis), like
+        )
 
     return _compressed_mean(
         x, compressor, error, axis_name, key, state, "linear_mean", average
@@ -266,6 +291,7 @@ def mean_and_own(
     *,
     axis_name: str,
     key: jax.Array | None = None,
+    weight: ArrayLike = 1.0,
 ) -> tuple[jax.Array, jax.Array]:
     r"""Average compressed vectors, and return this worker's compressed vector, too.
 
@@ -283,6 +309,8 @@ def mean_and_own(
         key: PRNG key, equal on all workers. If payloads are summed, all workers use
             this key; otherwise each worker derives its own key from it. ``None`` for
             deterministic compressors.
+        weight: this worker's weight in the mean; the workers' weights have mean 1.
+            Weights other than the default are gathered, too.
 
     Returns:
         The mean [N] in float32 or wider, invariant; and C(x_j) of this worker, varying.
@@ -301,9 +329,11 @@ def mean_and_own(
         return empty_like(x), worker_local(empty_like(x), axis_name)
     if compressor.facts.linear:
         payload, _ = compressor.compress(key, x, ())
-        mean = compressor.decompress(lax.pmean(payload, axis_name), x)
+        mean = compressor.decompress(
+            lax.pmean(_weighted_terms(payload, weight), axis_name), x
+        )
     else:
         own = None if key is None else worker_key(key, axis_name)
         payload, _ = compressor.compress(own, x, ())
-        mean = gathered_mean(payload, compressor, x, axis_name)
+        mean = gathered_mean(payload, compressor, x, axis_name, weight)
     return mean, compressor.decompress(payload, x)

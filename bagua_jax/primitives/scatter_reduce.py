@@ -10,12 +10,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
+from jax.typing import ArrayLike
 
 from bagua_jax import resizing
 from bagua_jax._internal import link_notes, warning
 from bagua_jax._internal.cut_marks import mark
 from bagua_jax._internal.fusion import keep_apart, materialize, zeros_after
-from bagua_jax._internal.jaxprs.weighting import weighted
 from bagua_jax._internal.replication import (
     AxisName,
     axis_names,
@@ -23,8 +23,14 @@ from bagua_jax._internal.replication import (
     peer_axis,
     worker_key,
 )
+from bagua_jax._internal.worker_weights import is_one, of_worker, times_weight
 from bagua_jax.compressors import Compressor, Payload
-from bagua_jax.primitives.collectives import all_gather, all_to_all, permute
+from bagua_jax.primitives.collectives import (
+    all_gather,
+    all_to_all,
+    all_weights,
+    permute,
+)
 from bagua_jax.primitives.payloads import (
     as_row,
     narrow,
@@ -86,6 +92,7 @@ def c_lp_s(
     *,
     axis_name: AxisName,
     key: jax.Array | None = None,
+    weight: ArrayLike = 1.0,
 ) -> tuple[jax.Array, Errors]:
     r"""Average compressed vectors by ScatterReduce (C_LP_S).
 
@@ -112,6 +119,8 @@ def c_lp_s(
         axis_name: a name, or ``("node", "local")``: then x is first averaged inside
             the node in full precision and d, e belong to this device's shard.
         key: PRNG key, equal on all workers; ``None`` for deterministic compressors.
+        weight: this worker's weight in the mean; the workers' weights have mean 1.
+            Weights other than the default are gathered, too.
 
     Returns:
         The mean [N], dtype of x, invariant; and the new errors.
@@ -143,13 +152,15 @@ def c_lp_s(
     shard = node_shard(x, axis_name, "c_lp_s", compressor.facts.padding)
     is_full = [d is not None and d.shape == x.shape for d in errors]
     own = (shard.take(d) if w else d for d, w in zip(errors, is_full, strict=True))
-    parts, own = _scatter_reduce(shard.value, compressor, Errors(*own), axis_name, key)
+    parts, own = _scatter_reduce(
+        shard.value, compressor, Errors(*own), axis_name, key, weight
+    )
     mean = parts.reshape(-1)[: x.shape[0]]
     new = (shard.put(d) if w else d for d, w in zip(own, is_full, strict=True))
     return narrow(mean, x.dtype), Errors(*new)
 
 
-def _scatter_reduce(x, compressor, errors, axis_name, key):
+def _scatter_reduce(x, compressor, errors, axis_name, key, weight: ArrayLike = 1.0):
     """Run both phases of :func:`c_lp_s` between peers; return each device's shard."""
     axis, padding = peer_axis(axis_name), compressor.facts.padding
     n, total = axis_size(axis), x.shape[0]
@@ -186,7 +197,8 @@ def _scatter_reduce(x, compressor, errors, axis_name, key):
     if len(axis_names(axis_name)) == 1:
         nbytes = message[0].size * message.dtype.itemsize
         _warn_if_flat(n, total, x.dtype.itemsize, nbytes, compressor.facts.name)
-    mean = _mean_of_rows(weighted(decode(unpack(all_to_all(message, axis), like))))
+    rows = decode(unpack(all_to_all(message, axis), like))
+    mean = _mean_of_rows(times_weight(rows, all_weights(weight, axis)))
     is_part = errors.owner is not None and errors.owner.shape == (length,) != (total,)
     if errors.owner is not None:
         owner = errors.owner
@@ -235,6 +247,7 @@ def ring_mean(
     *,
     axis_name: AxisName,
     key: jax.Array | None = None,
+    weight: ArrayLike = 1.0,
 ) -> tuple[jax.Array, jax.Array | None]:
     r"""Average vectors in a ring all-reduce whose sums are compressed at every hop.
 
@@ -258,6 +271,7 @@ def ring_mean(
             the node in full precision and d belongs to this device's shard.
         key: PRNG key, equal on all workers (each worker derives its own key from it);
             or ``None``.
+        weight: this worker's weight in the mean; the workers' weights have mean 1.
 
     Returns:
         The mean [N], dtype of x, invariant; and the new error.
@@ -288,7 +302,9 @@ def ring_mean(
         return empty_like(x), error
     axis, padding = peer_axis(axis_name), compressor.facts.padding
     shard = node_shard(x, axis_name, "ring_mean", padding)
-    value = weighted(shard.value.astype(wide_dtype(x)), lax.axis_index(axis))
+    if is_one(weight):
+        weight = of_worker(all_weights(weight, axis), lax.axis_index(axis))
+    value = times_weight(shard.value.astype(wide_dtype(x)), weight)
     if error is not None:
         value = value + shard.take(error)
     n, total = axis_size(axis), value.shape[0]

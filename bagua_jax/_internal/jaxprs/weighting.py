@@ -1,41 +1,55 @@
-"""Give simulated workers different weights in the means of an algorithm."""
+"""Weight the means of code that takes no weight, as version 0.7 promised it."""
 
+import functools
 from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.typing import ArrayLike
 
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax._internal.jaxprs.collectives import exchanges, is_collective
 from bagua_jax._internal.jaxprs.running import apply, evaluate, rebuild
+from bagua_jax._internal.worker_weights import times_weight
 
-_WEIGHTS: ContextVar[jax.Array | None] = ContextVar("weights", default=None)
+_WEIGHTS: ContextVar[ArrayLike] = ContextVar("weights", default=1.0)
 
 
 def with_weights(fn: Callable[[], Any], weights: jax.Array, axis: str) -> Any:
     """Call a worker's function, and weight each term of its sums over the workers.
 
-    All-reduces of floats are found in its jaxpr. Primitives that add up messages
-    themselves call :func:`weighted`.
+    All-reduces are found in its jaxpr. Primitives that add up messages
+    themselves call :func:`imposed_weights`.
 
     Args:
         fn: returns a tree of arrays.
         weights: [n], with mean 1.
         axis: the workers' axis, of a ``vmap``.
+
+    Raises:
+        ValueError: for a sum of integers that stays an integer.
     """
 
     def run(body: forms.Body, inputs: list[Any]) -> list[Any]:
-        return evaluate(body.jaxpr, body.consts, inputs, equation)
+        return evaluate(
+            body.jaxpr, body.consts, inputs, functools.partial(equation, body.jaxpr)
+        )
 
-    def equation(eqn, inputs):
+    def equation(jaxpr, eqn, inputs):
         form = forms.nested(eqn)
         if isinstance(form, forms.Call | forms.Scan | forms.While | forms.Cond):
             if any(exchanges(body.jaxpr, [axis]) for body in form.bodies):
                 return rebuild(form, run, inputs)
         elif eqn.primitive.name == "psum" and is_collective(eqn, [axis]):
-            inputs = [weighted(x, jax.lax.axis_index(axis)) for x in inputs]
+            terms = map(functools.partial(_as_term, jaxpr), inputs, eqn.outvars)
+            inputs = [
+                times_weight(x, weights[jax.lax.axis_index(axis)])
+                if jnp.issubdtype(x.dtype, jnp.inexact)
+                else x
+                for x in terms
+            ]
         return apply(eqn, *inputs)
 
     token = _WEIGHTS.set(weights)
@@ -46,15 +60,23 @@ def with_weights(fn: Callable[[], Any], weights: jax.Array, axis: str) -> Any:
         _WEIGHTS.reset(token)
 
 
-def is_weighted() -> bool:
-    """Return whether the caller is traced by :func:`with_weights`."""
-    return _WEIGHTS.get() is not None
-
-
-def weighted(x: jax.Array, worker: Any = slice(None)) -> jax.Array:
-    """Multiply a worker's term, or rows [n, ...] of all, by the weights if any."""
-    weights = _WEIGHTS.get()
-    if weights is None or not jnp.issubdtype(x.dtype, jnp.inexact):
+def _as_term(jaxpr: Any, x: jax.Array, total: Any) -> jax.Array:
+    """Make an integer a float if its sum becomes one, as in ``pmean``."""
+    x = jnp.asarray(x)
+    if jnp.issubdtype(x.dtype, jnp.inexact):
         return x
-    own = weights[worker]
-    return (x * jnp.expand_dims(own, range(own.ndim, x.ndim))).astype(x.dtype)
+    readers = [eqn for eqn in jaxpr.eqns if any(v is total for v in eqn.invars)]
+    dtypes = [v.aval.dtype for eqn in readers for v in eqn.outvars]
+    is_returned = any(v is total for v in jaxpr.outvars)
+    if not is_returned and all(dtype == jnp.bool for dtype in dtypes):
+        return x  # a flag, such as whether all workers are finite
+    are_casts = all(eqn.primitive.name == "convert_element_type" for eqn in readers)
+    are_floats = all(jnp.issubdtype(dtype, jnp.inexact) for dtype in dtypes)
+    if is_returned or not (are_casts and are_floats):
+        raise ValueError("a sum of integers cannot be weighted by size. Sum floats")
+    return x.astype(jnp.result_type(*dtypes))
+
+
+def imposed_weights() -> ArrayLike:
+    """Return the weights [n] of :func:`with_weights` around the caller, or 1."""
+    return _WEIGHTS.get()

@@ -55,6 +55,7 @@ class CompareCommand:
             as 350e6.
         metric: Metric to compare, such as accuracy. The default is the task's first
             metric. accuracy_worker_mean is the mean over the workers' own models.
+            A name from an algorithm's client.record works too.
         until: Show the cost of reaching this value of the metric, instead of the best
             value that all runs reached.
         figure: File for the figure: PNG, SVG or PDF. By default compare.png in the
@@ -155,6 +156,7 @@ def _compare_task_runs(
         traffic,
     )
 
+    runs = _with_number_of_method(runs, command.metric)
     runs = [_with_worker_metric(run, f"eval/{command.metric}") for run in runs]
     common = [
         key.removeprefix("eval/")
@@ -279,6 +281,28 @@ def _compare_task_runs(
     else:
         aligned.draw(shown, metric, against, path, network, title, layout)
     console.print(f"written: {path}", soft_wrap=True)
+
+
+def _with_number_of_method(runs: "Sequence[Finished]", name: str) -> "list[Finished]":
+    """Show a number of ``client.record`` as a metric, for the runs that have it."""
+    recorded = f"method/{name.removeprefix('method/')}"
+    having = [run for run in runs if recorded in run.summary]
+    if not having or any(f"eval/{name}" in run.summary for run in runs):
+        return list(runs)
+    if others := dict.fromkeys(x.label for x in runs if recorded not in x.summary):
+        base.console().print(f"{', '.join(others)} did not record {name}.")
+
+    def shown(record):
+        return (
+            record | {f"eval/{name}": record[recorded]}
+            if recorded in record
+            else record
+        )
+
+    return [
+        run._replace(summary=shown(run.summary), metrics=[*map(shown, run.metrics)])
+        for run in having
+    ]
 
 
 def _with_worker_metric(run: "Finished", key: str) -> "Finished":

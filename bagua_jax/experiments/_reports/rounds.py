@@ -28,14 +28,11 @@ def per_step(run: Finished, warmup_steps: int) -> float | None:
         return None
     if are_steps(run):
         return 1.0
-    # A period is exact at every step; a total has lost the run's last, partial round.
-    is_own = names.is_own(name)
-    if not is_own and (share := _by_arguments(run)):
-        return share
     if (total := run.summary.get("rounds")) is not None:
         return (total - warmup_steps) / max(1, run.summary["steps"] - warmup_steps)
-    if not is_own:
-        return None
+    # The rest is for runs whose summary has no rounds, as before version 0.7.
+    if not names.is_own(name):
+        return _by_arguments(run)
     period = run.settings.get("algorithm.local_steps")
     return _by_collectives(run) or (1 / period if period else None)
 

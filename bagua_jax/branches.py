@@ -15,7 +15,7 @@ from jax import lax
 from jax.typing import ArrayLike
 
 from bagua_jax._internal import replication
-from bagua_jax._internal.local_steps import LocalSteps
+from bagua_jax._internal.local_steps import UnequalSteps
 
 __all__ = ["increment", "switch", "update_every", "update_if", "update_one_of"]
 __dir__ = __all__.copy  # tab completion shows public names only
@@ -147,8 +147,8 @@ def update_every(
     Returns:
         The result of ``act``, or the carry.
     """
-    if isinstance(period, LocalSteps):  # the runner knows which step is the last
-        return act(carry) if period.is_last else carry
+    if isinstance(period, UnequalSteps):  # the runner knows which step is the last
+        return act(carry) if period.place.is_last else carry
     if period == 1:
         return act(carry)
     shares = (1 - 1 / period, 1 / period, *(0,) * has_warmup)

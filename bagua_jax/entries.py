@@ -275,7 +275,9 @@ def algorithm(
     """
     arguments.require_choice("algorithm", "placement", placement, get_args(Placement))
     arguments.require_choice("algorithm", "family", family, get_args(Family))
-    takes = (takes,) if isinstance(takes, str) else takes
+    arguments.require(
+        not isinstance(takes, str), "algorithm: takes must be a tuple", takes
+    )
     for name in takes:
         arguments.require_choice("algorithm", "takes", name, get_args(_Supplied))
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from bagua_jax._internal.local_steps import LocalSteps
+from bagua_jax._internal.local_steps import UnequalSteps
 from bagua_jax._internal.renamed import takes_old_names
 
 __all__ = [
@@ -40,7 +40,7 @@ def require_integer(
     caller: str, name: str, value: Any, low: int, high: float, cure: str
 ) -> None:
     """Raise if an argument is not an integer in [low, high]."""
-    if isinstance(value, LocalSteps) and low <= 1 and math.isinf(high):
+    if isinstance(value, UnequalSteps) and low <= 1 and math.isinf(high):
         return
     require_static(caller, name, value)
     is_integer = isinstance(value, int) and not isinstance(value, bool)

@@ -45,7 +45,7 @@ def wrapped(
 def given_to(
     step: Callable[..., Any], extra: Mapping[str, Any], caller: str
 ) -> Callable[..., Any]:
-    """Bind the gradient functions that an algorithm's step has parameters for.
+    """Bind the gradient functions and the client, if a step has parameters for them.
 
     Raises:
         ValueError: if it requires one that ``extra`` lacks.
@@ -53,6 +53,8 @@ def given_to(
     parameters = inspect.signature(step).parameters
     takes_all = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
     given = {}
+    if "client" in extra and (takes_all or "client" in parameters):
+        given["client"] = extra["client"]
     for name in NAMES:
         if extra.get(name) is not None and (takes_all or name in parameters):
             given[name] = extra[name]

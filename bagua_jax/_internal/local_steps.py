@@ -1,76 +1,102 @@
-"""The ``local_steps`` of an algorithm whose clients take different numbers of steps."""
+"""What a run tells an algorithm about the client that takes a step."""
 
 import dataclasses
-import operator
-from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple, NoReturn
 
-_CURE = (
-    "with local_epochs, local_steps differs between clients, so it cannot shape the "
-    "program. Use it in arithmetic, and in weights.every_h_steps"
-)
+import jax
+from jax.typing import ArrayLike
 
 
-def _arithmetic(op: Callable[[Any, Any], Any]) -> tuple[Any, Any]:
-    return lambda self, x: op(self.steps, x), lambda self, x: op(x, self.steps)
+class ClientFacts(NamedTuple):
+    """What only the run knows of a client; scalars, or [m] for a cohort.
+
+    Attributes:
+        id: its number in the population.
+        size: its samples.
+        weight: with mean 1 in the cohort; ``None`` if all weights are equal.
+        numbers: NaN for each name that the algorithm records.
+    """
+
+    id: ArrayLike
+    size: ArrayLike
+    weight: ArrayLike | None
+    numbers: dict[str, ArrayLike]
+
+
+class Place(NamedTuple):
+    """Where a client is in a round of ``local_epochs``.
+
+    Attributes:
+        position: [] int, its earlier steps in this round.
+        steps: [] int, all its steps in this round.
+        is_last: whether this step ends the round; static.
+    """
+
+    position: jax.Array
+    steps: jax.Array
+    is_last: bool
+
+
+@dataclasses.dataclass(kw_only=True)
+class Briefing:
+    """The keyword ``briefing`` of one ``update``, from which ``client`` is made.
+
+    Attributes:
+        facts: ``None`` if the clients are the workers, and equal.
+        population: the number of all clients, if some are absent.
+        seed: the run's seed.
+        place: ``None`` if it follows from the count of steps.
+        numbers: filled with what the step records.
+        reads: filled with the names of the facts that the step reads.
+    """
+
+    facts: ClientFacts | None = None
+    population: int | None = None
+    seed: ArrayLike = 0
+    place: Place | None = None
+    numbers: dict[str, Any] = dataclasses.field(default_factory=dict)
+    reads: set[str] = dataclasses.field(default_factory=set)
+
+    def __post_init__(self):
+        if self.facts:
+            self.numbers = dict(self.facts.numbers)
 
 
 def _at_least_one(bound: int, answer: bool) -> Any:
     """Make a comparison for checks of arguments, such as ``local_steps < 1``."""
 
     def compare(self, other):
-        if isinstance(other, int) and other <= bound:
-            return answer
-        raise TypeError(_CURE)
+        return answer if isinstance(other, int) and other <= bound else self._refuse()
 
     return compare
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class LocalSteps:
-    """Stands for ``local_steps`` in one step of one client.
+class UnequalSteps:
+    """The argument ``local_steps`` under ``local_epochs``, where it has no one value.
 
-    In arithmetic it is the client's number of steps. The algorithm's counter counts
-    rounds and rests within one; ``count % local_steps`` still is the position in the
-    round, and ``count // local_steps`` its number. Any other use raises ``TypeError``.
-
-    Attributes:
-        count: [] int, the algorithm's counter: the rounds before this one.
-        position: [] int, the client's earlier steps in this round.
-        steps: [] int, all its steps in this round.
-        is_last: whether this step ends the round; static.
-
-    Example:
-        >>> h = LocalSteps(count=7, position=3, steps=4, is_last=True)
-        >>> 2 / h, (7 + 1) % h, 7 // h
-        (0.5, 0, 7)
+    It passes a check that it is positive. Any other use raises ``TypeError``.
     """
 
-    count: Any
-    position: Any
-    steps: Any
-    is_last: bool
+    place: Place
+
+    def _refuse(self, *args: object, **kwargs: object) -> NoReturn:
+        raise TypeError(
+            "with local_epochs, local_steps differs between clients, so it is no "
+            "number and cannot shape the program. Use client.steps"
+        )
 
     __array_ufunc__ = None  # NumPy's numbers then use the methods below
-    __add__, __radd__ = _arithmetic(operator.add)
-    __sub__, __rsub__ = _arithmetic(operator.sub)
-    __mul__, __rmul__ = _arithmetic(operator.mul)
-    __truediv__, __rtruediv__ = _arithmetic(operator.truediv)
-    __pow__, __rpow__ = _arithmetic(operator.pow)
-    __lt__, __ge__ = _at_least_one(1, False), _at_least_one(1, True)
-    __le__, __gt__ = _at_least_one(0, False), _at_least_one(0, True)
-    __eq__, __ne__ = _at_least_one(0, False), _at_least_one(0, True)
-
-    def __rmod__(self, count: Any) -> Any:
-        return (count - self.count + self.position) % self.steps
-
-    def __rfloordiv__(self, count: Any) -> Any:
-        return self.count + (count - self.count + self.position) // self.steps
-
-    def __index__(self) -> int:
-        raise TypeError(_CURE)
+    __index__ = __float__ = __array__ = __neg__ = _refuse
+    __add__ = __sub__ = __mul__ = __truediv__ = __floordiv__ = __pow__ = _refuse
+    __radd__ = __rsub__ = __rmul__ = __rtruediv__ = __rfloordiv__ = __rpow__ = _refuse
+    __rmod__ = _refuse
+    __lt__ = _at_least_one(1, False)
+    __ge__ = _at_least_one(1, True)
+    __le__ = __eq__ = _at_least_one(0, False)
+    __gt__ = __ne__ = _at_least_one(0, True)
 
 
 def counts_per_round(local_steps: int) -> int:
-    """Return how far an algorithm's counter, and so a schedule, advances in a round."""
-    return 1 if isinstance(local_steps, LocalSteps) else local_steps
+    """Return ``client.period``; users' copies of the algorithms of 0.7 import this."""
+    return 1 if isinstance(local_steps, UnequalSteps) else local_steps

@@ -11,6 +11,7 @@ from bagua_jax._internal import checks
 from bagua_jax._internal.layouts import older_fields
 from bagua_jax.aggregators import Aggregator
 from bagua_jax.algorithms import weights
+from bagua_jax.algorithms._client import at_weight
 from bagua_jax.averaging import Averaging, Plan, averaging, merge
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import Sampling, algorithm
@@ -199,34 +200,35 @@ def outer_steps(
         start = jnp.zeros([], jnp.int32), jax.random.key(seed)
         return DiLoCoState(*start, theta, outer.init(theta), *exchange.init(theta))
 
-    def step(theta_i, state, plan):
+    def step(theta_i, state, plan, client):
         count, key, *carry = state
 
         def outer_step(theta_i, theta, outer_state, error, codec):
-            mean, error, codec = exchange.average(
+            average = at_weight(exchange.average, client.weight, axis_name)
+            mean, error, codec = average(
                 optax.tree.sub(theta, theta_i),
                 error,
                 codec,
                 jax.random.fold_in(key, count),
-                count // local_steps,
+                client.round,
             )
             theta, outer_state = merge(theta, outer_state, mean, outer)
             return theta, theta, outer_state, error, codec
 
-        theta_i, *carry = weights.every_h_steps(
-            outer_step, count, local_steps, theta_i, *carry
-        )
+        theta_i, *carry = client.at_end(outer_step, theta_i, *carry)
         return theta_i, DiLoCoState(count, key, *carry)
 
     if warmup_steps and follows:
         step = _with_warmup(step, warmup_steps, local_steps, outer, axis_name)
 
-    def update(theta_i, state, plan):
-        new, state = step(theta_i, state, plan)
-        return new, state._replace(count=branches.increment(state.count))
-
     return weights.transform(
-        caller, init, update, axis_name, warmup_steps=0 if follows else warmup_steps
+        caller,
+        init,
+        step,
+        axis_name,
+        warmup_steps=0 if follows else warmup_steps,
+        local_steps=local_steps,
+        counter="count",
     )
 
 
@@ -242,11 +244,11 @@ def _with_warmup(step, warmup_steps, local_steps, outer, axis_name):
         theta, outer_state = _select_if_due(state.count, local_steps, new, old)
         return mean, state._replace(anchor=theta, outer_state=outer_state)
 
-    def step_or_warm_up(theta_i, state, plan):
+    def step_or_warm_up(theta_i, state, plan, client):
         return branches.update_one_of(
             (state.count < warmup_steps).astype(jnp.int32),
             [
-                lambda carry: step(carry[0], carry[1], plan),
+                lambda carry: step(carry[0], carry[1], plan, client),
                 lambda carry: warm_up(carry[0], carry[1], plan),
             ],
             (theta_i, state),

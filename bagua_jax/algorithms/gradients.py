@@ -8,6 +8,7 @@ import optax
 from bagua_jax import buckets
 from bagua_jax._internal import checks
 from bagua_jax._internal.extra_args import given_to
+from bagua_jax.algorithms import _client
 from bagua_jax.primitives import AxisName
 
 __all__ = ["transform"]
@@ -19,6 +20,8 @@ def transform(
     step: Callable[..., tuple[Any, Any]],
     axis_name: AxisName,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
+    *,
+    seed: int | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Make an optax transform from an algorithm's step on each worker's gradient.
 
@@ -27,10 +30,11 @@ def transform(
         init: params -> state.
         step: (gradients, state, params, plan) -> (updates, new state). ``plan`` is the
             bucket layout of the gradients. The updates are cast to their dtypes.
-            It also gets ``gradient_fn`` and ``full_gradient_fn``, if it has parameters
-            of these names; see docs/own_algorithm.md.
+            It also gets ``gradient_fn``, ``full_gradient_fn`` and ``client``, if it has
+            parameters of these names; see docs/own_algorithm.md.
         axis_name: the workers' axis.
         bucket_bytes: target bucket size in bytes.
+        seed: of the keys of ``client``; by default the run's, or 0.
     """
     checks.require_options(caller, bucket_bytes=bucket_bytes)
 
@@ -46,4 +50,14 @@ def transform(
         new_updates, state = bound(updates, state, params, plan)
         return optax.tree.cast_like(new_updates, updates), state
 
-    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+    tx = optax.GradientTransformationExtraArgs(init_fn, update_fn)
+    if not _client.is_asked_by(step, positional=4):
+        return tx
+    rounds = _client.Rounds(
+        axis_name=axis_name,
+        bucket_bytes=bucket_bytes,
+        local_steps=1,
+        counter=None,
+        seed=seed,
+    )
+    return _client.supplying(tx, caller, rounds)

@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax import branches, buckets
+from bagua_jax import buckets
 from bagua_jax._internal import checks
 from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.algorithms import weights
@@ -82,10 +82,20 @@ def local_sgd(
     def init(params):
         return LocalSGDState(count=jnp.zeros([], jnp.int32))
 
-    def step(x, state, plan):
-        x = weights.average_every_h_steps(
-            x, plan, axis_name, state.count, local_steps, warmup_steps
-        )
-        return x, LocalSGDState(branches.increment(state.count))
+    def step(x, state, plan, client):
+        if warmup_steps:
+            x = weights.average_every_h_steps(
+                x, plan, axis_name, client.count, local_steps, warmup_steps
+            )
+            return x, state
+        return client.at_end(client.mean, x), state
 
-    return weights.transform(caller, init, step, axis_name, bucket_bytes)
+    return weights.transform(
+        caller,
+        init,
+        step,
+        axis_name,
+        bucket_bytes,
+        local_steps=local_steps,
+        counter="count",
+    )

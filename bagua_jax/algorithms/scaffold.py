@@ -7,9 +7,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax import branches, buckets, resizing
+from bagua_jax import buckets, resizing
 from bagua_jax._internal import checks
-from bagua_jax._internal.local_steps import counts_per_round
 from bagua_jax.algorithms import rates, weights
 from bagua_jax.entries import Sampling, algorithm
 from bagua_jax.primitives import AxisName
@@ -114,31 +113,38 @@ def scaffold(
         return ScaffoldState(jnp.zeros([], jnp.int32), x, *zeros)
 
     def rate(count):
-        return 1 if schedule is None else schedule(warmup_steps + count)
+        return 1 if schedule is None else schedule(count)
 
-    def end_round(count, y, x, c_i, c):
+    def end_round(client, y, x, c_i, c):
         def control(c_i, c, y, x):
             if schedule is None:
-                return c_i - c + (y - x) / local_steps
-            counts = count - jnp.arange(counts_per_round(local_steps))
-            total = (jnp.mean(jax.vmap(rate)(counts)) * local_steps).astype(x.dtype)
+                return c_i - c + (y - x) / client.steps
+            counts = client.count - jnp.arange(client.period)
+            total = (jnp.mean(jax.vmap(rate)(counts)) * client.steps).astype(x.dtype)
             return jnp.where(total == 0, c_i, c_i - c + rates.divide(y - x, total))
 
         c_i = jax.tree.map(control, c_i, c, y, x)
-        sent = optax.tree.sub(y, x), c_i
-        plan = buckets.plan(sent, bucket_bytes, axis_name)
-        move, c = weights.average(sent, plan, axis_name)
+        move, c = client.mean((optax.tree.sub(y, x), c_i))
         x = jax.tree.map(lambda x, move: x + outer_learning_rate * move, x, move)
         return x, x, c_i, c
 
-    def step(y, state, plan):
+    def step(y, state, plan, client):
         count, x, c_i, c = state
-        s = rate(count)
+        s = rate(client.count)
         y = jax.tree.map(
             lambda y, c_i, c: y + (s * (c - c_i)).astype(y.dtype), y, c_i, c
         )
-        end = functools.partial(end_round, count)
-        y, *rest = weights.every_h_steps(end, count, local_steps, y, x, c_i, c)
-        return y, ScaffoldState(branches.increment(count), *rest)
+        end = functools.partial(end_round, client)
+        y, *rest = client.at_end(end, y, x, c_i, c)
+        return y, ScaffoldState(count, *rest)
 
-    return weights.transform(caller, init, step, axis_name, bucket_bytes, warmup_steps)
+    return weights.transform(
+        caller,
+        init,
+        step,
+        axis_name,
+        bucket_bytes,
+        warmup_steps,
+        local_steps=local_steps,
+        counter="count",
+    )

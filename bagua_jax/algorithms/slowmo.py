@@ -7,9 +7,8 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax import branches, buckets
+from bagua_jax import buckets
 from bagua_jax._internal import checks, restarts
-from bagua_jax._internal.local_steps import counts_per_round
 from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.algorithms import rates, weights
 from bagua_jax.entries import Sampling, algorithm
@@ -132,21 +131,20 @@ def slowmo(
         velocity = optax.tree.zeros_like(anchor)
         return SlowMoState(jnp.zeros([], jnp.int32), anchor, velocity)
 
-    def step(updates, state, params, plan):
+    def step(updates, state, params, plan, client):
         x = weights.adapt(params, updates, axis_name)
         if proximal:
-            pull = proximal * rates.at(learning_rate, warmup_steps + state.count)
+            pull = proximal * rates.at(learning_rate, client.count)
             away = optax.tree.sub(optax.tree.cast_like(params, x), state.anchor)
             x = optax.tree.cast_like(optax.tree.add_scale(x, -pull, away), x)
 
         def slow_step(x, anchor, velocity):
-            mean = weights.average(x, plan, axis_name)
-            taken = warmup_steps + state.count
-            rate = rates.at(learning_rate, taken)
-            period = counts_per_round(local_steps)
+            mean = client.mean(x)
+            rate = rates.at(learning_rate, client.count)
+            period = client.period
             decay = outer_momentum ** (1 / period)
             factor = restarts.momentum_factor(
-                learning_rate, taken, decay, since=period, interval=period
+                learning_rate, client.count, decay, since=period, interval=period
             )
             move = optax.tree.sub(anchor, mean)
             decayed = optax.tree.scale(outer_momentum * factor, velocity)
@@ -161,11 +159,16 @@ def slowmo(
             )
             return anchor, anchor, velocity
 
-        x, *slow = weights.every_h_steps(
-            slow_step, state.count, local_steps, x, state.anchor, state.slow_velocity
-        )
-        return x, SlowMoState(branches.increment(state.count), *slow)
+        x, *slow = client.at_end(slow_step, x, state.anchor, state.slow_velocity)
+        return x, SlowMoState(state.count, *slow)
 
     return weights.transform_updates(
-        caller, init, step, axis_name, bucket_bytes, warmup_steps
+        caller,
+        init,
+        step,
+        axis_name,
+        bucket_bytes,
+        warmup_steps,
+        local_steps=local_steps,
+        counter="count",
     )

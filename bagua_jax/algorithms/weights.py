@@ -18,6 +18,8 @@ import optax
 from bagua_jax import branches, buckets, primitives, topologies
 from bagua_jax._internal import added_fields, checks, differences, precision, remainders
 from bagua_jax._internal.extra_args import given_to
+from bagua_jax.algorithms import _client
+from bagua_jax.algorithms._client import Client
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.primitives import AxisName, _mixing, _whole_leaves
 from bagua_jax.primitives._batches import each_bucket, map_buckets
@@ -30,6 +32,7 @@ from bagua_jax.topologies.needs import (
 from bagua_jax.training.wrappers import local
 
 __all__ = [
+    "Client",
     "adapt",
     "average",
     "average_every_h_steps",
@@ -62,6 +65,10 @@ def transform(
     axis_name: AxisName,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     warmup_steps: int = 0,
+    *,
+    local_steps: int | None = None,
+    counter: str | None = None,
+    seed: int | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Make an optax transform from an algorithm's step on each worker's model.
 
@@ -70,23 +77,39 @@ def transform(
         init: params -> state.
         step: (x, state, plan) -> (new x, new state). ``x`` is this worker's model after
             its own optimizer step, see :func:`adapt`; ``plan`` is its bucket layout.
-            It also gets ``gradient_fn`` and ``full_gradient_fn``, if it has parameters
-            of these names; see docs/own_algorithm.md.
+            It also gets ``gradient_fn``, ``full_gradient_fn`` and a :class:`Client`
+            ``client``, if it has parameters of these names; see docs/own_algorithm.md.
         axis_name: the workers' axis.
         bucket_bytes: target bucket size in bytes.
         warmup_steps: number of initial steps in which the models are averaged instead
             of calling ``step``. The state needs a field ``count``; the value that
             ``step`` sees excludes the warm-up. If the state has a field ``anchor``, the
             warm-up sets it to the mean model.
+        local_steps: the steps of a round; required if ``step`` asks for ``client``.
+        counter: a field of the state in which the transform keeps ``client.count``. By
+            default it keeps that beside the state.
+        seed: of the keys of ``client``; by default the run's, or 0.
     """
 
     def step_from_updates(updates, state, params, plan, **extra_args):
         bound = given_to(step, extra_args, caller)
         return bound(adapt(params, updates, axis_name), state, plan)
 
-    return transform_updates(
+    tx = transform_updates(
         caller, init, step_from_updates, axis_name, bucket_bytes, warmup_steps
     )
+    if not _client.is_asked_by(step, positional=3):
+        return tx
+    rounds = _client.Rounds(
+        axis_name=axis_name,
+        bucket_bytes=bucket_bytes,
+        local_steps=local_steps,
+        warmup_steps=warmup_steps,
+        counter=counter,
+        seed=seed,
+        sees_updates=False,
+    )
+    return _client.supplying(tx, caller, rounds)
 
 
 def transform_updates(
@@ -96,6 +119,10 @@ def transform_updates(
     axis_name: AxisName,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     warmup_steps: int = 0,
+    *,
+    local_steps: int | None = None,
+    counter: str | None = None,
+    seed: int | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Make an optax transform like :func:`transform`, from a four-argument step.
 
@@ -125,7 +152,18 @@ def transform_updates(
             x, state = remainders.follow_narrow_moves(x, state, params, updates)
         return updates_to(x, params, updates), state
 
-    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+    tx = optax.GradientTransformationExtraArgs(init_fn, update_fn)
+    if not _client.is_asked_by(step, positional=4):
+        return tx
+    rounds = _client.Rounds(
+        axis_name=axis_name,
+        bucket_bytes=bucket_bytes,
+        local_steps=local_steps,
+        warmup_steps=warmup_steps,
+        counter=counter,
+        seed=seed,
+    )
+    return _client.supplying(tx, caller, rounds)
 
 
 def _with_warmup(step: Callable[..., Any], warmup_steps: int, axis_name: AxisName):

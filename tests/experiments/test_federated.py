@@ -12,7 +12,7 @@ from bagua_jax.experiments import cli, config, load, tasks
 from bagua_jax.experiments._data import cohorts, partitions
 from bagua_jax.experiments._data.feed import feed
 from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs._federated import store
+from bagua_jax.experiments.runs._federated import memory
 from bagua_jax.experiments.runs._files import checkpoint
 from bagua_jax.experiments.runs._training import evaluation, train
 from bagua_jax.experiments.tasks._owners import with_owners
@@ -104,16 +104,15 @@ def test_every_compressed_mean_takes_the_weights(name, n):
     rows = np.random.default_rng(0).normal(size=(n, 4099)).astype(np.float32)
     weights = np.arange(1.0, n + 1) / (n + 1) * 2
 
-    def mean(x):
-        def call():
-            return getattr(primitives, name)(x, compressors.identity(), axis_name="w")[
-                0
-            ]
+    def mean(x, weight):
+        def call(**weight):
+            average = getattr(primitives, name)
+            return average(x, compressors.identity(), axis_name="w", **weight)[0]
 
-        return with_weights(call, jnp.asarray(weights), "w")
+        return call(weight=weight), with_weights(call, jnp.asarray(weights), "w")
 
-    found = jax.jit(jax.vmap(mean, axis_name="w"))(rows)
-    np.testing.assert_allclose(found[-1], np.average(rows, 0, weights), atol=1e-5)
+    for found in jax.jit(jax.vmap(mean, axis_name="w"))(rows, weights):
+        np.testing.assert_allclose(found[-1], np.average(rows, 0, weights), atol=1e-5)
 
 
 @pytest.mark.parametrize("cohort", [2, 12])  # more than there are host devices
@@ -261,24 +260,21 @@ def test_the_workers_own_models_are_tested_unless_turned_off(monkeypatch, on_dev
         ({"algorithms": ["own_federated:fednova(fault=always)"]}, "only in the last"),
         ({"algorithms": ["own_federated:fednova(fault=static)"]}, "cannot shape"),
         ({"algorithms": ["diloco(aggregator=median)"]}, "weighting: equal"),
-        (
-            {"algorithms": ["own_federated:undeclared"], "participation": 2},
-            "server=...",
-        ),
+        ({"algorithms": ["sparse_loco"]}, "weighting: equal"),
         ({"algorithms": ["scaffnew"]}, "in every exchange"),
         ({"algorithms": ["bytegrad"]}, "does not exchange models"),
         ({"algorithms": ["local_sgd(local_steps=5)"]}, "Remove one"),
         ({"algorithms": ["scaffold"]}, "up to 5 clients need"),
         ({"optimizer": "schedule_free_sgd(0.1)"}, "a second model"),
         ({"on_nan": "skip"}, "Use on_nan: stop"),
-        ({"where": "devices"}, "needs where: simulate"),
+        ({"where": "devices", "background": True}, "combined with background"),
         ({"steps": 200}, "and so is steps"),
         ({"rounds": None}, "rounds: is required"),
-        ({"local_epochs": None, "weighting": "size"}, "needs local_epochs"),
+        ({"local_epochs": None, "client_optimizer": "reset"}, "needs local_epochs"),
         ({"workers": 5000}, "Sample a cohort"),
     ],
 )
 def test_check_names_what_cannot_run(lab, plain, monkeypatch, changes, words):
-    monkeypatch.setattr(store, "_memory_bytes", lambda: 100 if "need" in words else 1e9)
+    monkeypatch.setattr(memory, "memory_bytes", lambda: 100 if "need" in words else 1e9)
     status, _, complaint = lab.run("--check", **EPOCHS | changes)
     assert status == 2 and words in complaint

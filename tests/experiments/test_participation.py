@@ -151,7 +151,7 @@ def test_a_sweep_samples_each_run_as_if_it_were_alone(lab):
         ({"algorithms": [FEDAVG | {"warmup_steps": 2}]}, "with warmup_steps"),
         ({"algorithms": [FEDAVG], "on_nan": "skip"}, "into the next round"),
         ({"algorithms": ["compressed_mean(compressor=round_robin)"]}, "keeps a state"),
-        ({"where": "devices"}, "needs where: simulate"),
+        ({"per_node": 2}, "combined with per_node"),
         *(({"participation": x}, "from 1 to the 6") for x in (0, 7, 1.5, "some", True)),
     ],
 )

@@ -20,6 +20,7 @@ from bagua_jax.experiments._commands import base, run
 from bagua_jax.experiments._commands.calibrate import CalibrateCommand
 from bagua_jax.experiments._commands.terminal import interruptible
 from bagua_jax.experiments.config import require_ranges
+from bagua_jax.experiments.config._participation import require_everyone
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.runs._files.folders import require_writable
 from bagua_jax.experiments.runs._processes import supervise
@@ -103,7 +104,12 @@ def main(command: LaunchCommand) -> int:
         folder = Path("runs") / "calibrate" / "processes"
     else:
         config = command.command.experiment
-        workers, labels = config.workers, [each.label for each in config.algorithms]
+        workers = config.workers
+        if config._needs_server:
+            from bagua_jax.experiments.runs._training import devices  # imports jax
+
+            workers = devices.slots_of(config, n)
+        labels = [each.label for each in config.algorithms]
         folder = Path(config.output) / config.experiment / "processes"
     if workers % n:
         raise ConfigError(
@@ -186,6 +192,7 @@ def _launch_elastic(command: LaunchCommand) -> int:
             "--",
             *command.words,
         ]
+        require_everyone(config, "launch --elastic")
         workers, top = config.workers, Path(config.output) / config.experiment
     if workers < most:
         raise ConfigError(

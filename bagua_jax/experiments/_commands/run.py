@@ -74,6 +74,7 @@ def main(command: RunCommand) -> int:
     task, data = with_data(config.task, config.seed, config.workers)
     notes: list[str] = []
     eval_metrics = checks.try_out(runs, task, data, notes.append)
+    checks.warn_of_the_length(config, runs, task)
 
     stated = [claims.parse(text) for text in config.claims]
     for run in runs if stated else ():
@@ -180,6 +181,9 @@ def headline(config: ExperimentConfig, title: str) -> str:
     if config.where == "simulate":
         place = f"simulation of {workers} on one device"
         place += f", {config.taking} in each round" * config.is_sampled
+    elif config._needs_server:
+        used = f"{len(devices.for_cohorts(config))} x {device.device_kind}"
+        place = f"{workers}, {config.taking} in each round, on {used}"
     elif device.platform == "cpu":
         place = f"{workers} on host devices"
         place += " of one machine" if config.where == "devices" else ""

@@ -101,6 +101,13 @@ class Feed(NamedTuple):
         for _ in range(epochs):
             yield from map(self.take, np.resize(rng.permutation(own), shape))
 
+    def one_of_each_shape(self) -> list[int]:
+        """Return a client for each shape that :meth:`local_batches` yields."""
+        if self.draw:
+            return [0]
+        sizes = enumerate(self.sizes.tolist())
+        return [*{(size - 1).bit_length(): client for client, size in sizes}.values()]
+
     @property
     def steps_per_epoch(self) -> float:
         """Steps in which as many samples are used as all clients have."""

@@ -1,4 +1,7 @@
-"""Turn the ``epochs`` of a config into steps."""
+"""What a config needs of its task: the steps of ``epochs``, and the model's shapes."""
+
+import jax
+import optax
 
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments._data.constants import source_of
@@ -17,3 +20,8 @@ def steps_of(config: Conditions) -> int:
         _, data = tasks.with_data(config.task, config.seed, config.workers)
         _known[key] = feed(config, data).steps_per_epoch
     return max(1, round(config.epochs * _known[key]))
+
+
+def model_of(config: Conditions) -> optax.Params:
+    """Return the shapes and dtypes of the task's parameters."""
+    return jax.eval_shape(tasks.load(config.task).init, jax.random.key(0))

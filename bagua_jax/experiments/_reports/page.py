@@ -42,6 +42,7 @@ from bagua_jax.experiments._reports.seeds import (
     used_settings,
     written,
 )
+from bagua_jax.experiments.config import catalog
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 
 
@@ -137,7 +138,7 @@ def _chart_data(run: Finished, name: str, most: int, between: str) -> dict[str, 
     kept = thinned(len(losses))
     steps = np.array([r["step"] for r in trained], int)[kept]
     evals = [r for r in run.metrics if any(k.startswith("eval/") for k in r)]
-    has_server = bool(run.run and run.run._has_server)
+    has_server = bool(run.run and catalog._has_server(run.run))
     # A server has the only model, so these would repeat its metrics.
     repeats = [
         k for k in run.summary if has_server and re.search("_worker_|^consensus/", k)

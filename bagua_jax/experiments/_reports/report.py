@@ -33,7 +33,7 @@ from bagua_jax.experiments._reports.seeds import (
     written,
 )
 from bagua_jax.experiments._reports.terminal import Table
-from bagua_jax.experiments.config import ExperimentConfig, claims
+from bagua_jax.experiments.config import ExperimentConfig, catalog, claims
 from bagua_jax.experiments.runs._files import folders, integrity
 from bagua_jax.experiments.runs.finished import Finished
 
@@ -222,7 +222,7 @@ def _table(results: Sequence[Result], width: int) -> Table:
         short["workers' training loss"] = "train loss"
         columns = {short.get(name, name): show for name, show in columns.items()}
     run = results[0].found.run
-    if run and run._has_server:  # it has one model, and no peers
+    if run and catalog._has_server(run):  # it has one model, and no peers
         columns = {
             words(metric): columns[words(metric)],
             "clients' training loss": lambda s: f"{s['train/loss_last_10']:.3g}",
@@ -309,7 +309,7 @@ def _format_consensus(summary: dict[str, Any]) -> str:
 
 
 def _caption(config: ExperimentConfig, metric: str) -> str:
-    if config._has_server:
+    if config._needs_server:
         return (
             f"{words(metric)}: of the server's model. training loss: mean over the "
             "cohorts of the last 10 steps. uplink, downlink: bytes per step, as a mean "

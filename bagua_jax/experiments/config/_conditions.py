@@ -73,13 +73,12 @@ class Conditions:
             custom package.module:function. See docs/federated.md.
         steps: Number of optimizer steps.
         epochs: Passes over the training data, instead of `steps`.
-        rounds: Number of rounds, instead of `steps`. A round has `local_epochs`, or the
-            algorithm's `local_steps`, or one step. `eval_every` and `checkpoint_every`
-            then count rounds.
+        rounds: Number of rounds, instead of `steps`. A round is a worker's steps up to
+            an exchange. `eval_every` and `checkpoint_every` then count rounds.
         local_epochs: Passes of a client over its own samples in each round, instead of
             the algorithm's `local_steps`. Schedules and records then count rounds.
         weighting: Weight of a client in the server's mean. By default `size` with
-            `local_epochs`; without, it is `equal`.
+            `local_epochs`, and otherwise `equal`.
         client_optimizer: Whether a client's optimizer starts anew in each round. By
             default `reset` with `local_epochs`; without, it is `keep`.
         batch_size: Samples per worker and batch; `full` takes all that a worker has.
@@ -205,18 +204,16 @@ class Conditions:
                 f"workers: must be from 1 to {_MAX_WORKERS:,} in a round, got "
                 f"{self.taking:,}. Sample a cohort, such as participation: 100."
             )
-        if self._has_server and (self.where != "simulate" or self.per_node > 1):
+        if self._needs_server and (name := self._of_fixed_workers):
             raise ConfigError(
-                f"{_participation.field_of(self)}: needs where: simulate and per_node: "
-                "1, because on devices and in nodes every worker is in every "
-                "collective, and takes equally many steps."
+                f"{_participation.field_of(self)}: cannot be combined with {name}, "
+                "which is about fixed workers and their links. Remove one of the two."
             )
-        for name, value in ("weighting", "size"), ("client_optimizer", "reset"):
-            if getattr(self, name) == value and not self.local_epochs:
-                raise ConfigError(
-                    f"{name}: {value} needs local_epochs. Write local_epochs: 1 in "
-                    "place of the algorithm's local_steps, or remove the field."
-                )
+        if self.client_optimizer == "reset" and not self.local_epochs:
+            raise ConfigError(
+                "client_optimizer: reset needs local_epochs. Write local_epochs: 1 in "
+                "place of the algorithm's local_steps, or remove the field."
+            )
         if self.local_epochs and not self.rounds:
             raise ConfigError(
                 "rounds: is required with local_epochs, because clients differ in "
@@ -262,7 +259,38 @@ class Conditions:
         size = self.batch_size
         return size if size == "full" else size * self.accumulate
 
+    # --- what the federated fields mean together ---
+
     @property
-    def _has_server(self) -> bool:
-        """Whether the workers are clients that get a server's model in each round."""
-        return self.is_sampled or self.local_epochs is not None
+    def _needs_server(self) -> bool:
+        """Whether the config is defined only for a server's clients."""
+        return self.is_sampled or self._is_by_rounds or self._is_by_size
+
+    @property
+    def _is_by_rounds(self) -> bool:
+        """Whether clients train one after the other, and a round is recorded once."""
+        return self.local_epochs is not None
+
+    @property
+    def _unit(self) -> str:
+        """What records, schedules and checkpoints count."""
+        return "round" if self._is_by_rounds else "step"
+
+    @property
+    def _is_by_size(self) -> bool:
+        """Whether the server weights clients by their samples."""
+        return self.weighting == "size" or (self._is_by_rounds and not self.weighting)
+
+    @property
+    def _resets_optimizer(self) -> bool:
+        """Whether a client's optimizer starts anew in each round."""
+        return self._is_by_rounds and self.client_optimizer != "keep"
+
+    @property
+    def _of_fixed_workers(self) -> str:
+        """The name of a setting that rules out a server, if one is in effect."""
+        names = (
+            () if self.where == "simulate" else ("placement", "overlap", "background")
+        )
+        given = [name for name in names if getattr(self, name)]
+        return "per_node" if self.per_node > 1 else "".join(given[:1])

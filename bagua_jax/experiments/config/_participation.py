@@ -1,7 +1,7 @@
 """Read the field ``participation``: which workers take part in a round."""
 
 import re
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 from bagua_jax.experiments.config.messages import ConfigError, quote
 
@@ -42,31 +42,37 @@ def read(value: Any, workers: int) -> Participation:
 
 def field_of(config: Any) -> str:
     """Name the field that makes the workers of a config a server's clients."""
-    return "local_epochs" if config.local_epochs else "participation"
+    if config.local_epochs:
+        return "local_epochs"
+    return "weighting" if config.participation is None else "participation"
 
 
 def require_everyone(config: Any, command: str) -> None:
     """Refuse a config with a server's clients for a command that does not simulate."""
-    if config._has_server:
+    if config._needs_server:
         raise ConfigError(
-            f"{field_of(config)}: works only with `bagua-jax run` and `sweep`, in a "
-            f"simulation; `{command}` is about real workers, which all take part in "
+            f"{field_of(config)}: works only with `bagua-jax run` and `sweep`; "
+            f"`{command}` is about fixed workers, which all take part in "
             "every step. Remove the field."
         )
 
 
 def require_rounds(algorithm: Any, entry: Any, known: Any, given: Any) -> None:
     """Refuse an algorithm for ``local_epochs``, by its known and given arguments."""
-    if entry.placement != "weight" or "local_steps" not in known:
+    argument = entry._declared.round_steps
+    if entry.family == "local steps" and entry.sampling is None:
+        _refuse_sampling("local_epochs", algorithm.name, entry)
+    if not entry.own_params or argument not in known:
         raise ConfigError(
             f"local_epochs: {algorithm.name} does not exchange models after local "
-            f"steps of an optimizer. Use {_WITH_EPOCHS}; or remove local_epochs, and "
-            "clients may still differ in size."
+            "steps, whose number is an argument such as local_steps. Use "
+            f"{_WITH_EPOCHS}; or remove local_epochs, and clients may still differ in "
+            "size."
         )
-    if given.get("local_steps", 1) != 1:
+    if given.get(argument) not in (None, 1):
         raise ConfigError(
-            f"algorithms.{algorithm.label}.local_steps: local_epochs sets the steps of "
-            f"each client; got {quote(given['local_steps'])}. Remove one of the two."
+            f"algorithms.{algorithm.label}.{argument}: local_epochs sets the steps of "
+            f"each client; got {quote(given[argument])}. Remove one of the two."
         )
 
 
@@ -84,16 +90,7 @@ def require_suitable(run: Any, entry: Any, period: int) -> None:
     name, arguments = run.algorithm.name, run.algorithm.arguments
     field = field_of(run)
     if entry.sampling is None:
-        why = "its state and its update assume that every worker is in every exchange"
-        if entry.family == "gossip":
-            why = "its workers mix with fixed neighbours, and no server samples them"
-        cure = "Use gradient_allreduce, compressed_mean, diana, local_sgd or diloco."
-        cure = f"Use {_WITH_EPOCHS}." if run.local_epochs else cure
-        if ":" in name:
-            cure = "If it is, say so with @algorithm(..., sampling=Sampling(...))."
-        raise ConfigError(
-            f"{field}: {name} is not defined for a server's clients: {why}. {cure}"
-        )
+        _refuse_sampling(field, name, entry)
     has_rounds = period > 1 or run.local_epochs
     reasons = dict.fromkeys(entry.sampling.unless, "needs every worker in every round")
     if has_rounds:
@@ -103,14 +100,22 @@ def require_suitable(run: Any, entry: Any, period: int) -> None:
             raise ConfigError(
                 f"{field}: {name} with {argument} {why}. Remove one of the two."
             )
-    is_robust = arguments.get("aggregator") or name == "sparse_loco"
-    if run.local_epochs and run.weighting != "equal" and is_robust:
-        raise ConfigError(
-            f"local_epochs: {name} combines the clients by an aggregator, which their "
-            "sizes cannot weight. Write weighting: equal."
-        )
     if has_rounds and run.on_nan == "skip":
         raise ConfigError(
             f"{field}: with on_nan: skip, a skipped step would move the exchange "
             f"of {name} into the next round. Use on_nan: stop."
         )
+
+
+def _refuse_sampling(field: str, name: str, entry: Any) -> NoReturn:
+    why = "its state and its update assume that every worker is in every exchange"
+    if entry.family == "gossip":
+        why = "its workers mix with fixed neighbours, and no server samples them"
+    cure = f"Use {_WITH_EPOCHS}."
+    if field == "participation":
+        cure = "Use gradient_allreduce, compressed_mean, diana, local_sgd or diloco."
+    if ":" in name:
+        cure = "If it is, say so with @algorithm(..., sampling=Sampling(...))."
+    raise ConfigError(
+        f"{field}: {name} is not defined for a server's clients: {why}. {cure}"
+    )

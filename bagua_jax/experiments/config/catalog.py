@@ -4,6 +4,7 @@ import copy
 import dataclasses
 import inspect
 import os
+import sys
 import warnings
 from collections.abc import Callable
 from pathlib import Path
@@ -151,38 +152,72 @@ def try_out(run: Run) -> None:
     """
     if run.resume_from:  # its schedules and rounds also count its ancestor's steps
         run = dataclasses.replace(run, steps=max(run.steps, 2**30))
-    if run._has_server:
-        _participation.require_suitable(run, entry(run.algorithm.name), _period(run))
-        _require_no_codec_state(run)
+    if run._needs_server:
+        _require_fit_for_a_server(run)
     transform(run, axis_name="workers")
-    _trace(run, lambda x: x)
+    _trace(run)
     _warn_if_too_short(run)
     _check_optimizer(run)
 
 
-def _needs_full_gradient(run: Run) -> bool:
-    """Return whether an algorithm calls ``full_gradient_fn``; none of ours does."""
-    calls = []
-    if names.is_own(run.algorithm.name):
-        with warnings.catch_warnings(action="ignore"):  # try_out has shown them
-            _trace(
-                dataclasses.replace(run, steps=2**30), lambda x: calls.append(1) or x
-            )
-    return bool(calls)
+def _has_server(run: Run) -> bool:
+    """Return whether the workers are clients that get a server's model in each round.
+
+    With ``participation: 1.0`` they are if a smaller cohort would be accepted.
+    """
+    if run._needs_server or run.participation is None or run._of_fixed_workers:
+        return run._needs_server
+    name = run.algorithm.name
+    if names.is_own(name) and name.partition(":")[0] not in sys.modules:
+        return True  # a report of a stored run asks, and imports no code for that
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            _require_fit_for_a_server(_endless(run))
+    except ConfigError:
+        return False
+    return True
 
 
-def _trace(run: Run, full_gradient_fn: Callable[[Any], Any]) -> None:
+def _endless(run: Run) -> Run:
+    """Return a run for traces, in which any warm-up of a schedule fits."""
+    return dataclasses.replace(run, steps=2**30)
+
+
+def _of_cohort(run: Run) -> Run:
+    """Return the run as the workers of one round see it: they are all there are."""
+    if not run.is_sampled:
+        return run
+    run, _ = _evaluate(run)  # formulas are about all clients
+    return dataclasses.replace(
+        run, workers=run.taking, participation=None, placement=""
+    )
+
+
+def _trace(run: Run) -> None:
+    """Trace a step on a vector; if the algorithm names layers, on the task's model."""
     tx = transform(run, axis_name="workers", turns=_MAX_TRACED_STEPS)
+    workers = min(run.peers, run.taking)
+    dtype = jnp.result_type(float) if run.compute == "float64" else jnp.float32
 
     def step(x):
-        return tx.update(x, tx.init(x), x, **extra_args(lambda x: x, full_gradient_fn))
+        return tx.update(x, tx.init(x), x, **extra_args(lambda x: x))
 
+    def trace(params):
+        rows = jax.tree.map(
+            lambda x: jax.ShapeDtypeStruct((workers, *x.shape), dtype), params
+        )
+        jax.eval_shape(jax.vmap(step, axis_name="workers"), rows)
+
+    params = jax.ShapeDtypeStruct((2,), dtype)
+    if keys := run.algorithm.arguments.get("layers"):
+        params = dict.fromkeys([keys] if isinstance(keys, str) else keys, params)
     try:
-        dtype = jnp.result_type(float) if run.compute == "float64" else jnp.float32
-        vectors = jax.ShapeDtypeStruct((min(run.peers, run.taking), 2), dtype)
-        if keys := run.algorithm.arguments.get("layers"):
-            vectors = dict.fromkeys([keys] if isinstance(keys, str) else keys, vectors)
-        jax.eval_shape(jax.vmap(step, axis_name="workers"), vectors)
+        try:
+            trace(params)
+        except (AttributeError, LookupError, TypeError):
+            from bagua_jax.experiments._data.lengths import model_of  # needs the task
+
+            trace(model_of(run))
     except Exception as error:
         raise _refusal(run, error) from None
 
@@ -209,9 +244,7 @@ def _argument_kinds(run: Run) -> dict[str, str]:
     endless = copy.copy(run)  # a resumed run's schedules span its ancestor's steps
     vars(endless).update(steps=2**30)
     factory = entry(algorithm.name).factory
-    return kinds | _unannotated.kinds(
-        algorithm, factory, lambda: _trace(endless, lambda x: x)
-    )
+    return kinds | _unannotated.kinds(algorithm, factory, lambda: _trace(endless))
 
 
 def _evaluate(run: Run) -> tuple[Run, dict[str, float]]:
@@ -277,7 +310,8 @@ def _check_optimizer(run: Run) -> None:
         warn(located(doubt.message))
 
 
-def _require_no_codec_state(run: Run) -> None:
+def _require_fit_for_a_server(run: Run) -> None:
+    _participation.require_suitable(run, entry(run.algorithm.name), _period(run))
     built = relaxation(run, "workers", 1, factory=dict)
     for codec in (x for x in built.values() if isinstance(x, Compressor)):
         if jax.tree.leaves(jax.eval_shape(codec.init, jnp.zeros(64))):

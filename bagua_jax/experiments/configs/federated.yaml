@@ -16,5 +16,5 @@ algorithms:
   - {name: local_sgd, label: FedAvg}
   - {name: diloco, label: FedAvgM, outer_optimizer: "sgd(1.0, momentum=0.9)"}
   - {name: diloco, label: FedAdam, outer_optimizer: "adam(0.03, b2=0.99, eps=0.001)"}
-  - {name: slowmo, label: FedProx, learning_rate: 0.05, outer_momentum: 0, proximal: 0.1}
+  - {name: slowmo, label: FedProx, outer_momentum: 0, proximal: 0.1}
   - {name: scaffold, label: SCAFFOLD}

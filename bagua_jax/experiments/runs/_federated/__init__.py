@@ -2,5 +2,25 @@
 
 A *client* has data, a weight and perhaps state. A *worker* is a slot of the compiled
 step, which knows only the round's cohort. Shapes use n for the clients, and m for those
-of a cohort.
+of a cohort. The rest of the runner uses only the names below.
 """
+
+from bagua_jax.experiments.runs._federated import costs
+from bagua_jax.experiments.runs._federated.checks import (
+    check,
+    describe,
+    doubts,
+    require_same_rounds,
+)
+from bagua_jax.experiments.runs._federated.population import Population
+from bagua_jax.experiments.runs._federated.server import server_of
+
+__all__ = [
+    "Population",
+    "check",
+    "costs",
+    "describe",
+    "doubts",
+    "require_same_rounds",
+    "server_of",
+]

@@ -2,18 +2,23 @@
 
 import dataclasses
 import enum
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jax.sharding import PartitionSpec as P
 from jax.tree_util import DictKey, GetAttrKey, keystr
+from jax.typing import ArrayLike
 
 from bagua_jax import Workers
 from bagua_jax._internal import remainders
+from bagua_jax.algorithms._client import CountedState
 from bagua_jax.experiments.config import Run, catalog
 from bagua_jax.experiments.config._participation import field_of
 from bagua_jax.experiments.config.messages import ConfigError
+from bagua_jax.experiments.runs._federated.parts import Part, Tree, is_key, size_of
 from bagua_jax.experiments.runs._training.step import functions, model_state
 from bagua_jax.experiments.tasks import Task
 
@@ -34,7 +39,8 @@ class Role(enum.Enum):
     RESET = "starts anew"
 
 
-class Leaf(NamedTuple):
+@dataclasses.dataclass(frozen=True)
+class Leaf:
     """A leaf of the train state.
 
     Attributes:
@@ -42,12 +48,23 @@ class Leaf(NamedTuple):
         like: its shape and dtype on one worker.
         role: its role.
         rows: length of its leading axis on the device; 0 if it has none.
+        is_exchanged: whether it is a parameter, or in the algorithm's state.
+        is_remainder: whether it holds the rounding errors of a narrow parameter.
+        mean_of: the path of the clients' leaf whose mean it is, if any.
     """
 
     path: str
     like: jax.ShapeDtypeStruct
     role: Role
     rows: int
+    is_exchanged: bool
+    is_remainder: bool
+    mean_of: str | None
+
+    @property
+    def is_param(self) -> bool:
+        """Whether it is a parameter."""
+        return self.path.startswith(".params")
 
     @property
     def is_counter(self) -> bool:
@@ -63,83 +80,76 @@ class RoundState(NamedTuple):
         cohort: a train state with the rows that :class:`Leaf` states.
         server: parameters and model state at the start of the round; ``None`` if a
             round is one step.
+        unequal: [] int32, what :mod:`.agreement` has found in the rounds so far.
     """
 
-    cohort: Any
-    server: Any
+    cohort: Tree
+    server: Tree
+    unequal: ArrayLike = np.int32(0)
 
 
-class Roles(NamedTuple):
+@dataclasses.dataclass(frozen=True)
+class Roles:
     """The leaves of a run's train state.
 
     Attributes:
         run: the run.
-        structure: the tree of the train state.
-        leaves: its leaves.
-        means: by the index of a server's leaf, that of the clients' leaf whose mean it
-            is.
+        tree: a train state with a :class:`Leaf` in place of each array.
+        period: the recorded steps of a round.
         is_hosted: whether the clients' leaves are on the host between their rounds.
     """
 
     run: Run
-    structure: Any
-    leaves: list[Leaf]
-    means: dict[int, int]
+    tree: Tree
+    period: int
     is_hosted: bool
 
-    def having(self, role: Role) -> list[int]:
-        """Return the indices of the leaves with a role."""
-        return [i for i, leaf in enumerate(self.leaves) if leaf.role is role]
+    @property
+    def leaves(self) -> list[Leaf]:
+        """All leaves, in the order of the tree."""
+        return jax.tree.leaves(self.tree)
+
+    def map(self, fn: Callable[..., object], *states: Part) -> Tree:
+        """Call ``fn(leaf, *arrays)`` for each leaf of some train states."""
+        return jax.tree.map(fn, self.tree, *states)
+
+    def having(self, role: Role, state: Part) -> Part:
+        """Return the leaves of a train state that have a role."""
+        return self.map(lambda leaf, x: x if leaf.role is role else None, state)
 
     @property
-    def client_bytes(self) -> int:
-        """The size of one client's state."""
-        return size_of([self.leaves[i].like for i in self.having(Role.CLIENT)])
+    def shapes(self) -> Tree:
+        """The shapes and dtypes of one worker's train state."""
+        return self.map(lambda leaf: leaf.like)
 
-    def arrange(self, initial: Any) -> RoundState:
+    def arrange(self, initial: Tree) -> RoundState:
         """Convert the train state of a cohort that has taken no step."""
-        leaves = []
-        for leaf, x in zip(self.leaves, jax.tree.leaves(initial), strict=True):
+
+        def with_rows(leaf: Leaf, x: jax.Array) -> jax.Array:
+            if leaf.rows == self.run.workers and x.shape == (
+                leaf.rows,
+                *leaf.like.shape,
+            ):
+                return x  # the cohort is everyone
             x = x[0] if x.ndim > leaf.like.ndim else x
-            leaves.append(
-                jnp.broadcast_to(x, (leaf.rows, *x.shape)) if leaf.rows else x
-            )
-        return self.between_rounds(leaves)
+            return jnp.broadcast_to(x, (leaf.rows, *x.shape)) if leaf.rows else x
 
-    def between_rounds(self, leaves: list[Any]) -> RoundState:
-        """Make the state from leaves in which every worker has the server's model."""
-        state = RoundState(self.structure.unflatten(leaves), None)
-        return (
-            state._replace(server=self.model(state))
-            if catalog._period(self.run) > 1
-            else state
-        )
+        return self.between_rounds(self.map(with_rows, initial))
 
-    def model(self, state: RoundState) -> tuple[Any, Any]:
+    def between_rounds(self, cohort: Tree) -> RoundState:
+        """Make the state in which every worker has the server's model."""
+        state = RoundState(cohort, None)
+        return state._replace(server=self.model(state)) if self.period > 1 else state
+
+    def model(self, state: RoundState) -> tuple[Tree, Tree]:
         """Return the server's parameters and model state."""
         if state.server is not None:
             return state.server
-        own, rows = state.cohort, self.structure.unflatten(x.rows for x in self.leaves)
         return jax.tree.map(
-            lambda x, rows: x[0] if rows else x,
-            (own.params, model_state(own)),
-            (rows.params, model_state(rows)),
+            lambda leaf, x: x[0] if leaf.rows else x,
+            (self.tree.params, model_state(self.tree)),
+            (state.cohort.params, model_state(state.cohort)),
         )
-
-
-def size_of(tree: Any) -> int:
-    """Return the bytes of a tree of arrays or shapes."""
-    return sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(tree))
-
-
-def of_cohort(run: Run) -> Run:
-    """Return the run as the workers of one round see it: they are all there are."""
-    if not run.is_sampled:
-        return run
-    run, _ = catalog._evaluate(run)  # formulas are about all clients
-    return dataclasses.replace(
-        run, workers=run.taking, participation=None, placement=""
-    )
 
 
 def find(run: Run, task: Task) -> Roles:
@@ -148,54 +158,67 @@ def find(run: Run, task: Task) -> Roles:
     Raises:
         ConfigError: if the ``Sampling`` names a field that the state lacks.
     """
-    workers = Workers.simulate(run.taking)
+    workers = Workers.simulate(catalog._of_cohort(run).shape)
     init, _ = functions(run, task, workers.axis_name)
     params = jax.eval_shape(task.init, jax.random.key(0))
-    flat, structure = jax.tree.flatten_with_path(
-        jax.eval_shape(workers.spmd(init), params)
-    )
-    varies = [spec != P() for spec in jax.tree.leaves(workers.specs(init, params))]
-    state: Any = structure.unflatten(range(len(flat)))  # each leaf is its own index
-    optimizer, algorithm = _parts(run, state.opt_state)
-    roles = [Role.CLIENT if own else Role.SERVER for own in varies]
+    stacked = jax.eval_shape(workers.spmd(init), params)
+    paths = jax.tree.map_with_path(lambda path, _: keystr(path), stacked)
+    varies, shapes = {}, {}
+    leaves = map(jax.tree.leaves, (paths, stacked, workers.specs(init, params)))
+    for path, x, spec in zip(*leaves, strict=True):
+        varies[path] = spec != P()
+        shapes[path] = jax.ShapeDtypeStruct(x.shape[varies[path] :], x.dtype)
+    roles = {path: Role.CLIENT if varies[path] else Role.SERVER for path in varies}
 
-    def declare(part: Any, role: Role) -> None:
-        for i in jax.tree.leaves(part):
-            roles[i] = role
+    def declare(part: Tree, role: Role) -> None:
+        roles.update(dict.fromkeys(jax.tree.leaves(part), role))
 
+    optimizer, algorithm = split(run, task, paths)
     # Adam's counter is equal on all workers, but counts the steps of its moments.
-    is_reset = run.local_epochs and run.client_optimizer != "keep"
-    declare(optimizer, Role.RESET if is_reset else Role.CLIENT)
+    declare(optimizer, Role.RESET if run._resets_optimizer else Role.CLIENT)
     for part in jax.tree.leaves(optimizer, is_leaf=is_schedule):
-        if is_schedule(part) or (is_key(flat[part][1]) and not varies[part]):
+        if is_schedule(part) or (is_key(shapes[part]) and not varies[part]):
             declare(part, Role.SERVER)
     declare(_fields(algorithm, "owner"), Role.PARTS)
-    declare(model_state(state), Role.AVERAGED)
-    servers, means = _declared(run, algorithm)
-    declare((state.params, remainders.find(algorithm), servers, [*means]), Role.SERVER)
+    declare(model_state(paths), Role.AVERAGED)
+    of_server, means = _declared(run, algorithm)
+    of_rounding = remainders.find(algorithm)
+    declare((paths.params, of_rounding, of_server, [*means]), Role.SERVER)
 
-    likes = [
-        jax.ShapeDtypeStruct(x.shape[own:], x.dtype)
-        for (_, x), own in zip(flat, varies, strict=True)
-    ]
-    each = size_of(
-        [x for x, role in zip(likes, roles, strict=True) if role is Role.CLIENT]
+    client_bytes = size_of([shapes[x] for x in roles if roles[x] is Role.CLIENT])
+    is_hosted = client_bytes > 0 and _needs_host(run, client_bytes)
+    exchanged = {*jax.tree.leaves((paths.params, algorithm))}
+
+    def describe(path: str) -> Leaf:
+        if run._is_by_rounds:  # clients train one after the other
+            rows = run.taking * (roles[path] is Role.PARTS)
+        elif roles[path] is Role.CLIENT:
+            rows = run.taking if is_hosted else run.workers
+        else:
+            rows = run.taking * varies[path]
+        return Leaf(
+            path,
+            shapes[path],
+            roles[path],
+            rows,
+            is_exchanged=path in exchanged,
+            is_remainder=path in of_rounding,
+            mean_of=means.get(path),
+        )
+
+    return Roles(run, jax.tree.map(describe, paths), catalog._period(run), is_hosted)
+
+
+def _needs_host(run: Run, client_bytes: int) -> bool:
+    """Return whether the state of all clients cannot be a table on one device."""
+    if run._is_by_rounds or not run.is_sampled:
+        return run._is_by_rounds
+    return (
+        client_bytes * run.workers > _MAX_TABLE_BYTES
+        or run.workers > _MAX_TABLE_ROWS
+        or run.where != "simulate"
+        or run._is_by_size  # only the store knows the weights of absent clients
     )
-    is_large = each * run.workers > _MAX_TABLE_BYTES or run.workers > _MAX_TABLE_ROWS
-    is_hosted = bool(each and (run.local_epochs or is_large))
-
-    def rows(role: Role, is_own: bool) -> int:
-        if run.local_epochs:  # clients train one after the other
-            return run.taking * (role is Role.PARTS)
-        if role is Role.CLIENT:
-            return run.taking if is_hosted else run.workers
-        return run.taking * is_own
-
-    leaves = [
-        Leaf(keystr(path), like, role, rows(role, own))
-        for (path, _), like, role, own in zip(flat, likes, roles, varies, strict=True)
-    ]
-    return Roles(run, structure, leaves, means, is_hosted)
 
 
 def is_schedule(state: Any) -> bool:
@@ -203,33 +226,25 @@ def is_schedule(state: Any) -> bool:
     return type(state).__name__ in _SCHEDULES
 
 
-def is_key(x: Any) -> bool:
-    """Return whether an array holds typed random keys."""
-    return jnp.issubdtype(x.dtype, jax.dtypes.prng_key)
+def split(run: Run, task: Task, state: Tree) -> tuple[Tree, Tree]:
+    """Return the states of the clients' optimizer and of the algorithm."""
+    chain = state.opt_state.inner_state if run.on_nan == "skip" else state.opt_state
+    return catalog._chain_of(run, task.stacks()).split(chain)
 
 
-def _parts(run: Run, opt_state: Any) -> tuple[Any, Any]:
-    """Return the states of the clients' optimizer, if any, and of the algorithm."""
-    chain = opt_state.inner_state if run.on_nan == "skip" else opt_state
-    placement = catalog.entry(run.algorithm.name).placement
-    if placement == "weight":
-        return chain
-    return None, chain[0] if placement == "gradient" else chain
-
-
-def _declared(run: Run, algorithm: Any) -> tuple[list[Any], dict[int, int]]:
-    """Return the leaves of ``Sampling.server``, and those of ``Sampling.means``."""
+def _declared(run: Run, algorithm: Tree) -> tuple[list[list[str]], dict[str, str]]:
+    """Return the paths of ``Sampling.server``, and those of ``Sampling.means``."""
     sampling = catalog.entry(run.algorithm.name).sampling
     assert sampling is not None  # the config was checked
 
-    def leaves(name: str) -> list[int]:
-        if not (found := _fields(algorithm, name)):
+    def leaves(name: str) -> list[str]:
+        if not (fields := _fields(algorithm, name)):
             raise ConfigError(
                 f"{field_of(run)}: the Sampling of {run.algorithm.name} names "
                 f"{name!r}, and its state has no such field. Make the state a "
                 "NamedTuple or a dict."
             )
-        return jax.tree.leaves(found)
+        return jax.tree.leaves(fields)
 
     means = {}
     for mean, each in sampling.means.items():
@@ -243,7 +258,7 @@ def _fields(state: Any, name: str) -> list[Any]:
 
     Deeper ones may be parameters of the same name.
     """
-    level = [state]
+    level = [state.inner if isinstance(state, CountedState) else state]
     while level:
         children = [
             (path[0], child)

@@ -60,6 +60,11 @@ def _fault_before_0_8(run: Run) -> str:
         return f"{name}, whose frozen variance could cause huge steps"
     if run.compute == "bfloat16":
         return "compute: bfloat16, in which most tasks also computed their loss"
+    if ":" in name and (run.local_epochs or run.participation is not None):
+        return (
+            f"{name} on a server's clients. Its downlink left out the server's fields, "
+            "and its keys, counters and means of integers were not checked"
+        )
     return ""
 
 

@@ -26,8 +26,7 @@ from bagua_jax import Workers, resize
 from bagua_jax._internal import warning
 from bagua_jax.experiments.config import Run, _paths, catalog, optimizers
 from bagua_jax.experiments.config.messages import AGAIN, ConfigError, RunError
-from bagua_jax.experiments.runs._federated.population import Population
-from bagua_jax.experiments.runs._federated.roles import of_cohort
+from bagua_jax.experiments.runs._federated import Population, require_same_rounds
 from bagua_jax.experiments.runs._files import checkpoint, folders, integrity, migrations
 from bagua_jax.experiments.runs._training import float64
 from bagua_jax.experiments.runs._training.program import (
@@ -171,8 +170,7 @@ def _warn_of_the_rate(run: Run, source: Run, counter: int) -> None:
             return
         cure = "For a new schedule use --start-from."
         if counter < planned:
-            flag = "--rounds" if run.local_epochs else "--steps"
-            cure = f"To finish it as planned, use {flag} {planned - counter}."
+            cure = f"To finish it as planned, use --{run._unit}s {planned - counter}."
         warning.warn(
             f"resume_from: the schedule was made for {planned:,} steps, and now spans "
             f"{counter:,} + {run.steps:,}. Step {counter + 1:,} has the learning rate "
@@ -351,7 +349,7 @@ def started(ancestor: Ancestor, run: Run, task: Task) -> TrainState:
         old = moments.get(keystr(path))
         return new if old is None else jax.device_put(np.broadcast_to(old, new.shape))
 
-    workers = Workers.simulate(of_cohort(run).shape)
+    workers = Workers.simulate(catalog._of_cohort(run).shape)
     init, _ = functions(run, task, workers.axis_name)
     return jax.tree.map_with_path(keep_moment, workers.spmd(init)(params))
 
@@ -388,25 +386,8 @@ def find(run: Run) -> Ancestor:
                 f"is {here}. They must be equal: use --{flag} {there}. To take only "
                 "the parameters, use --start-from."
             )
-    if run.resume_from and (own._has_server or run._has_server):
-        for name, of in (
-            ("workers", lambda x: x.workers),
-            ("participation", lambda x: x.participation),
-            ("local_epochs", lambda x: x.local_epochs),
-            ("local_steps", catalog._period),
-            ("weighting", lambda x: x.local_epochs and (x.weighting or "size")),
-            (
-                "client_optimizer",
-                lambda x: x.local_epochs and (x.client_optimizer or "reset"),
-            ),
-            ("sharding", lambda x: x.local_epochs and x.sharding),
-        ):
-            if of(own) != of(run):
-                raise ConfigError(
-                    f"resume_from: clients continue their rounds, so {name} "
-                    f"must be {of(own)} as in {folder}; got {of(run)}. To take only "
-                    "the parameters, use --start-from."
-                )
+    if run.resume_from:
+        require_same_rounds(own, run, folder)
     if own.seed != run.seed:
         warning.warn(
             f"{field}: {folder} has seed {own.seed}, and this run {run.seed}. If "

@@ -22,18 +22,17 @@ from jax.sharding import PartitionSpec as P
 from bagua_jax import Workers
 from bagua_jax.experiments._data.feed import feed
 from bagua_jax.experiments.config import Run, catalog
-from bagua_jax.experiments.config.messages import RunError
-from bagua_jax.experiments.runs._federated import rounds
-from bagua_jax.experiments.runs._federated.roles import Roles
-from bagua_jax.experiments.runs._federated.rounds import Turn
 from bagua_jax.experiments.runs._training.gradients import gradient, is_stateful
+from bagua_jax.experiments.runs._training.needs import needs_of
 from bagua_jax.experiments.runs._training.program import (
+    Cohorts,
     Program,
     TrainState,
     functions,
     host_text,
     initial_params,
 )
+from bagua_jax.experiments.runs._training.step import Turn
 from bagua_jax.experiments.tasks import Task, data_of
 
 _MAX_PARAMETERS = 10_000
@@ -132,7 +131,7 @@ def build(
     workers: Workers,
     batches: Sequence[Any],
     *,
-    roles: Roles | None = None,
+    roles: Cohorts | None = None,
     shared: Sequence[int] | None = None,
 ) -> Program:
     """Make one program of several runs with the same :func:`kind`.
@@ -151,9 +150,7 @@ def build(
             traced here, for example to check its range.
     """
     run, listed = runs[0], [_traceable_arguments(run) for run in runs]
-    if roles and roles.is_hosted:
-        raise RunError("the state of their clients is on the host")
-    if is_stateful(task):  # its key and its model state depend on the seed
+    if is_stateful(task) or "seed" in needs_of(run, task).reads:  # keys depend on it
         for own, each in zip(listed, runs, strict=True):
             own["run", "seed"] = each.seed
     differ = [k for k in listed[0] if len({own[k] for own in listed}) > 1]
@@ -177,14 +174,14 @@ def build(
         return init_and_step(numbers)[1](state, batch)
 
     initial = [initial_params(run, task) for run in runs]
-    start = of_workers = workers.spmd(init_run, in_specs=P())
+    start = workers.spmd(init_run, in_specs=P())
     batch, batch_axes = batches[0], cast(Any, 0)
     if roles is None:
         specs = workers.specs(init_run, initial[0], numbers[0])
         step = workers.spmd(step_run, in_specs=(specs, workers.spec, P()))
     else:  # the rounds of all runs end together
-        start = jax.jit(lambda *args: roles.arrange(of_workers(*args)))
-        step = rounds.spmd(roles, workers, step_run, P())
+        start = roles.init(workers, init_run)
+        step = roles.step(workers, step_run, P())
         batch, batch_axes = (
             Turn(batch, np.zeros(run.taking, np.int32), None),
             Turn(0, 0, None),

@@ -2,22 +2,23 @@
 
 import dataclasses
 import functools
+import warnings
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import jax
 import numpy as np
-from optax.contrib import ScheduleFreeState
 
 from bagua_jax._internal import warning
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments._data.feed import Feed, feed
-from bagua_jax.experiments.config import Run, _sharding, catalog, names
+from bagua_jax.experiments.config import Conditions, Run, _sharding, catalog, names
 from bagua_jax.experiments.config.messages import (
     ConfigError,
 )
-from bagua_jax.experiments.runs._federated import roles, store, trials
-from bagua_jax.experiments.runs._training import batched, float64, gradients
+from bagua_jax.experiments.runs import _federated
+from bagua_jax.experiments.runs._training import background, batched, float64, gradients
+from bagua_jax.experiments.runs._training.links import work_facts
+from bagua_jax.experiments.runs._training.needs import model_shapes, needs_of
 from bagua_jax.experiments.runs._training.step import takes_local_steps
 from bagua_jax.experiments.tasks import Data, Shards, Task
 from bagua_jax.experiments.tasks._owners import owners_of
@@ -49,21 +50,15 @@ def try_out(
     if own.draw is None and not own.is_equal:
         gradients.require_paddable(task)
     for run in runs:
-        if run._has_server:
-            # A resumed run's schedule also spans its ancestor's steps.
-            whole = dataclasses.replace(run, steps=2**30) if run.resume_from else run
-            store.require_room(roles.find(whole, task)._replace(run=run))
-        if run.local_epochs:
-            trials.require_fit(run)
-            if unfit := _unfit_optimizer(run, task) or trials.unequal_models(run):
-                raise ConfigError(unfit)
+        _federated.check(run, task, own, say)
+        _require_briefing(run, task)
         if task.weight and takes_local_steps(run):
             say(
                 f"{run.label}: the task's weight counts within each worker's batch, "
                 "and not in the mean of the models."
             )
-    if not own.is_equal or runs[0].local_epochs:
-        say(_describe(own))
+    if not own.is_equal or runs[0]._is_by_rounds:
+        say(_federated.describe(own))
     if owners_of(data) is not None and _sharding.read(runs[0].sharding)[0] not in (
         "natural",
         "own",
@@ -118,25 +113,20 @@ def without_training(runs: Sequence[Run], say: Callable[[str], None]) -> None:
 
 
 def _has_clients(run: Run) -> bool:
-    return run._has_server or _sharding.read(run.sharding)[0] not in _sharding.EQUAL
-
-
-def _describe(data: Feed) -> str:
-    def span(numbers):
-        return " to ".join(f"{x:,}" for x in sorted({numbers.min(), numbers.max()}))
-
-    run = data.run
-    text = f"{run.workers:,} clients with {span(data.sizes)} samples"
-    if not run.local_epochs:
-        return (
-            f"{text}: each cycles through its own, and all have equal weight. So the "
-            "run minimizes the mean of the clients' losses, not that of all samples."
-        )
     return (
-        f"{text} take {span(data.local_steps(slice(None)))} steps in a round "
-        f"(weighting: {run.weighting or 'size'}, "
-        f"client_optimizer: {run.client_optimizer or 'reset'})."
+        catalog._has_server(run)
+        or _sharding.read(run.sharding)[0] not in _sharding.EQUAL
     )
+
+
+def _require_briefing(run: Run, task: Task) -> None:
+    """Refuse the background for an algorithm that needs more than its host knows."""
+    needs = needs_of(run, task)
+    if (needs.records or needs.reads & {"size", "seed"}) and background.applies_to(run):
+        raise ConfigError(
+            f"background: {run.algorithm.name} would run on the host, where client has "
+            "no size, no seed of the run and no records. Remove background."
+        )
 
 
 def doubts(run: Run, task: Task, data: Feed) -> list[str]:
@@ -150,33 +140,30 @@ def doubts(run: Run, task: Task, data: Feed) -> list[str]:
             "Use a number of workers that divides them, or a split that has every row "
             "of data.train."
         )
-    if run.is_sampled and not run.local_epochs:  # released versions accepted these
-        found += filter(None, (_unfit_optimizer(run, task), trials.unequal_models(run)))
-    return found
+    return found + _federated.doubts(run, task)
 
 
-def _unfit_optimizer(run: Run, task: Task) -> str:
-    """Say why an optimizer is not defined on a server's clients, if so."""
-    if catalog.entry(run.algorithm.name).placement != "weight":
-        return ""
-    optimizer = catalog.optimizer(dataclasses.replace(run, steps=2**30), task.stacks())
-    state = jax.eval_shape(
-        lambda key: optimizer.init(task.init(key)), jax.random.key(0)
-    )
-
-    def has(test: Callable[[Any], bool]) -> bool:
-        return any(map(test, jax.tree.leaves(state, is_leaf=test)))
-
-    where = f"optimizer: {run.optimizer.name}"
-    if has(lambda x: isinstance(x, ScheduleFreeState)):
-        return (
-            f"{where} keeps a second model on each client, which the server neither "
-            "averages nor tests. Use sgd or adam."
-        )
-    rate = catalog._evaluate(run)[0].optimizer.learning_rate
-    if isinstance(rate, str | dict) and not has(roles.is_schedule):
-        return (
-            f"{where} has no separate counter for its schedule, which would follow a "
-            "client's own steps. Use a constant rate, or sgd or adam."
-        )
-    return ""
+def warn_of_the_length(config: Conditions, runs: Sequence[Run], task: Task) -> None:
+    """Warn if a table will not show the ``epochs`` or ``rounds`` of its config."""
+    if config._is_by_rounds or not (config.epochs or config.rounds):
+        return
+    for run in runs:
+        traced = catalog._of_cohort(catalog._endless(run))
+        with warnings.catch_warnings(action="ignore"):  # the summary names unknowns
+            batches, wholes, rounds = work_facts(traced, task, model_shapes(run, task))
+        if config.epochs and batches is not None and wholes is not None:
+            passes = wholes * run.steps * run.taking / run.workers
+            passes += batches * config.epochs
+            if passes > 1.01 * config.epochs:
+                warning.warn(
+                    f"epochs: {run.label} evaluates second gradients, so its "
+                    f"{run.steps:,} steps cost {passes:.3g} epochs, not "
+                    f"{config.epochs:g}. For equal cost, run it with --epochs "
+                    f"{config.epochs**2 / passes:.3g}."
+                )
+        if config.rounds and rounds and rounds * run.steps < 0.9 * config.rounds:
+            warning.warn(
+                f"rounds: {run.label} exchanges {rounds * run.steps:.3g} times in its "
+                f"{run.steps:,} steps, not {config.rounds:,}. Use steps, or state the "
+                "length of its round with @algorithm(..., round_steps=...)."
+            )

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import jax
+import numpy as np
 import platformdirs
 
 from bagua_jax import Workers, processes
@@ -47,9 +48,18 @@ def prepare(config: ExperimentConfig) -> None:
             _compile_cache.share(copies.folder / "compiled")
         usual = SLOW_LINK_SECONDS if config.background else HEARTBEAT_SECONDS
         limit = config.heartbeat_seconds or usual
-        join_processes(config.workers, facts_of(config), heartbeat_seconds=limit)
+        if config._is_by_rounds:  # it must not depend on the number of processes
+            os.environ.setdefault("NPROC", "2")
+        process = processes.find()
+        slots = slots_of(config, process.count, process.hosts) if process else 1
+        join_processes(slots, facts_of(config), heartbeat_seconds=limit)
     else:
         prepare_host_devices(config)
+    if config._needs_server and config.where != "simulate":
+        used = len(for_cohorts(config))
+        if used < jax.device_count() and not are_cpus() and processes.is_first():
+            _say(f"the cohort uses {used} of {jax.device_count()} devices.")
+        return
     n, found = config.workers, jax.devices()
     if config.where == "processes" and len(found) > n:
         raise ConfigError(
@@ -65,14 +75,59 @@ def prepare(config: ExperimentConfig) -> None:
         _say(f"{n} workers share {n // each} x {found[0].device_kind}, {each} on each.")
 
 
+def slots_of(config: Conditions, count: int, hosts: int = 1) -> int:
+    """Return how many workers ``count`` processes run at the same time.
+
+    Raises:
+        ConfigError: if a cohort cannot be divided among them.
+    """
+    cohort = config.taking
+    if config._is_by_rounds and cohort >= count:  # one client on each device
+        each = (accelerators.offered() or 0) * hosts // count
+        return count * max(1, min(each, cohort // count))
+    if config._needs_server and cohort % count:
+        cure = "at most" if config._is_by_rounds else "a number that divides"
+        raise ConfigError(
+            f"participation: a cohort of {cohort} cannot be divided among {count} "
+            f"processes. For the processes, use {cure} {cohort}."
+        )
+    return cohort
+
+
+def for_cohorts(config: Conditions) -> list[Any]:
+    """Return the devices among which a server's cohort is divided."""
+    if config.where == "simulate":
+        return jax.local_devices()[:1]
+    most = min(jax.device_count(), config.taking)
+    if not config._is_by_rounds:  # each device takes equally many clients
+        counts = range(processes.count(), most + 1, processes.count())
+        return evenly(max(x for x in counts if config.taking % x == 0))
+    if config.where == "devices" and are_cpus():
+        most = min(most, _cores())
+    return evenly(most)
+
+
+def _cores() -> int:
+    return os.cpu_count() or 1
+
+
+def to_host(x: Any) -> np.ndarray:
+    """Copy an array to this host; if it spans processes, all of them must call this."""
+    if isinstance(x, jax.Array) and not x.is_fully_addressable:
+        return processes.fetch(x)
+    return np.asarray(x)
+
+
 def make_workers(run: Conditions) -> Workers:
     """Return the workers of a run, on the devices that :func:`prepare` has found.
 
     Raises:
         ConfigError: if devices are fewer than workers, which cannot share them.
     """
-    if run.where == "simulate":
-        return Workers.simulate(run.shape)
+    if run.where == "simulate" or run._is_by_rounds:
+        return Workers.simulate(run.taking if run.is_sampled else run.shape)
+    if run._needs_server:
+        return Workers.devices(run.taking, devices=for_cohorts(run))
     if jax.device_count() < run.workers:
         return _on_shared_devices(run)
     used = evenly(run.workers)
@@ -104,14 +159,9 @@ def _on_shared_devices(run: Conditions) -> Workers:
 
 def _about_idle_devices(config: ExperimentConfig) -> str:
     """Say that a simulation uses one of several accelerators, and what uses more."""
-    count, n = jax.device_count(), config.workers
+    count, n = jax.device_count(), config.taking
     cure = f"`where: devices` (--where devices) uses {min(count, n)}"
-    if config._has_server:
-        cure = (
-            "With a cohort it cannot use more; `bagua-jax sweep --launcher "
-            f"processes -n {count}` trains one run on each"
-        )
-    elif n > count and n % count:
+    if n > count and n % count and not config._is_by_rounds:
         cure += f", if the workers are a multiple of {count}"
     kind = jax.devices()[0].device_kind
     return (
@@ -216,9 +266,13 @@ def prepare_host_devices(config: ExperimentConfig) -> None:
     devices to count its traffic: one for each worker that takes part in a step. So
     do workers that share GPUs.
     """
-    if config.where != "simulate" and (are_cpus() or config.workers <= _MAX_SIMULATED):
-        request_host_devices(config.workers)
-    elif config.taking <= _MAX_SIMULATED:
+    is_few = config.taking <= _MAX_SIMULATED
+    if config.where != "simulate" and config._is_by_rounds:
+        os.environ.setdefault("NPROC", str(2 * _cores()))
+        _set_host_devices(config.taking if is_few else _cores())
+    elif config.where != "simulate" and (are_cpus() or is_few):
+        request_host_devices(config.taking)
+    elif is_few:
         _set_host_devices(config.taking)
     if jax.config.values["jax_compilation_cache_dir"] is None:
         home = os.environ.get("BAGUA_JAX_CACHE")

@@ -13,6 +13,7 @@ from optax.contrib import ScheduleFreeState, schedule_free_eval_params
 from bagua_jax import processes
 from bagua_jax.experiments.config import Run
 from bagua_jax.experiments.config.messages import Diverged, RunError
+from bagua_jax.experiments.runs._training.devices import to_host
 from bagua_jax.experiments.runs._training.program import Program, TrainState
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.experiments.tasks._chunks import limited
@@ -37,7 +38,7 @@ def compile_judge(task: Task) -> Callable[..., dict]:
 
 def judge_of(run: Run, task: Task, batch_size: int) -> Callable[..., dict]:
     """Return the task's ``evaluate``, for at most as many samples at once as a step."""
-    at_once = run.taking if run.where == "simulate" and not run.local_epochs else 1
+    at_once = run.taking if run.where == "simulate" and not run._is_by_rounds else 1
     return compile_judge(limited(task, at_once * batch_size // run.accumulate))
 
 
@@ -96,7 +97,7 @@ def measure(
         RunError: if the task returns no metric.
     """
     if not _stays_on_devices():
-        params, state = processes.fetch((params, state))
+        params, state = jax.tree.map(to_host, (params, state))
 
     def judged(params, state):
         if _stays_on_devices():  # for small models this takes longer than `judge`

@@ -1,7 +1,6 @@
 """The training loop: take steps, and record, evaluate and save at intervals."""
 
 import contextlib
-import functools
 import math
 import signal
 import threading
@@ -15,14 +14,12 @@ from rich.console import Console
 
 from bagua_jax import Workers, processes
 from bagua_jax._internal import warning
-from bagua_jax.experiments.config import Run
+from bagua_jax.experiments.config import catalog
 from bagua_jax.experiments.config._fields import Default
 from bagua_jax.experiments.config.messages import (
     RunError,
 )
-from bagua_jax.experiments.runs._federated import roles
-from bagua_jax.experiments.runs._federated.epochs import Epochs
-from bagua_jax.experiments.runs._federated.population import Population
+from bagua_jax.experiments.runs import _federated
 from bagua_jax.experiments.runs._files.folders import (
     as_begun,
     log,
@@ -75,15 +72,11 @@ def train(members: Sequence[Member], task: Task, console: Console) -> None:
     start = loop.restore()
     with (
         contextlib.ExitStack() as files,
-        progress(console, label, start, run.steps, _unit(run)) as show,
+        progress(console, label, start, run.steps, run._unit) as show,
         _defer_interrupt() as interrupted,
     ):
         loop.open(files, start)
         loop.run_from(start, show, interrupted)
-
-
-def _unit(run: Run) -> str:
-    return "round" if run.local_epochs else "step"
 
 
 class _Loop:
@@ -93,45 +86,41 @@ class _Loop:
         self.members, self.task, self.run = members, task, members[0].run
         sources = [member.source(task) for member in members]
         run, first = members[0].before.whole(self.run), sources[0]
-        found = roles.find(run, task) if run._has_server else None
-        for member, source in zip(members, sources, strict=True):
-            member.population = found and Population(found, source)
+        server = _federated.server_of(run, task, sources)
+        for i, member in enumerate(members):
+            member.population = server and server.populations[i]
+        cohorts = server and server.cohorts
         _place_test_data(members)
-        cohort, self.copies = roles.of_cohort(run), recovery.current()
-        self.workers = workers = devices.make_workers(cohort)
-        batch = first.batch(0, slice(run.taking) if found else workers.own)
+        self.copies = recovery.current()
+        self.workers = workers = devices.make_workers(run)
+        batch = None if run._is_by_rounds else first.batch(0, workers.own)
         if len(members) > 1:
             runs = [member.run for member in members]
             shared = stepping.distinct(sources)[1] if first.is_shared else None
             self.program = batched.build(
-                runs, task, workers, [batch], roles=found, shared=shared
+                runs, task, workers, [batch], roles=cohorts, shared=shared
             )
         else:
             self.program = build(
-                run, task, workers, batch, roles=found, donate=True, counts=False
+                run, task, workers, batch, roles=cohorts, donate=True, counts=False
             )
         del batch  # a full one is a copy of the data
-        self.take = self._compile(sources)
+        if server:
+            self.take = server.compile(self.program)
+        else:
+            self.take = stepping.choose(self.program, sources).take
         self.judge = evaluation.judge_of(run, task, first.feed.batch_size)
         rows = first.feed.take(first.feed.indices(0, [0]))
         doubts = checks.doubts(run, task, first.feed)
-        for sentence in doubts + float64.narrow_parts(cohort, task, rows):
+        for sentence in doubts + float64.narrow_parts(
+            catalog._of_cohort(run), task, rows
+        ):
             warning.warn(sentence)
             for member in members if processes.is_first() else ():
                 log(member.folder.path, sentence)
         # Only the loop holds the state, so that a step can overwrite it.
         self.state: Any = self.program.state
         self.program = self.program._replace(state=None)
-
-    def _compile(self, sources: Sequence[stepping.Source]) -> Callable[..., Any]:
-        """Return ``(state, step, most) -> state, reports``, which takes some steps."""
-        clients = self.members[0].population
-        if clients and self.run.local_epochs:
-            return Epochs(clients, self.task, self.program.state).take
-        steps = stepping.choose(self.program, sources)
-        if clients and clients.roles.is_hosted:
-            return functools.partial(clients.take, steps)
-        return steps.take
 
     def restore(self) -> int:
         """Restore the state, and return the step from which all runs continue."""
@@ -150,7 +139,7 @@ class _Loop:
         for i, member in enumerate(self.members):
             member.open(files)
             if start:
-                member.folder.say(f"continues after {_unit(self.run)} {start}")
+                member.folder.say(f"continues after {self.run._unit} {start}")
                 continue
             model = member.model(self.program, self.program.part(self.state, i))
             found = member.evaluate(self.program, self.judge, *model)
@@ -164,9 +153,10 @@ class _Loop:
     ) -> None:
         """Take the remaining steps, and record them in groups."""
         run = self.run
-        pending, note, stride = [], "", 1 if run.local_epochs else 8
+        pending, note, stride = [], "", 1 if run._is_by_rounds else 8
         step, since, saving = start, time.perf_counter(), _Saving(self.members)
         eval_every = run._in_steps(run.eval_every)
+        has_replicas = run.where != "simulate" and self.program.checksums is not None
         while step < run.steps:
             ends = (x - step % x for x in (eval_every, saving.every))
             most = min(run.steps - step, stride - len(pending), *ends)
@@ -174,7 +164,7 @@ class _Loop:
             self.state, reports = self.take(self.state, step, most)
             step += len(reports)
             pending += reports
-            if run.where != "simulate" and step % run.check_replicas_every == 0:
+            if has_replicas and step % run.check_replicas_every == 0:
                 _require_equal_replicas(step, self.program, self.state)
             last = step == run.steps
             evaluated = last or step % eval_every == 0
@@ -234,8 +224,9 @@ class _Loop:
             if saved:
                 member.save(step, own)
             if self.copies and step < self.run.steps:
+                kept = None if member.population else state
                 self.copies.keep(
-                    member.folder, self.workers, step, state, member.marks, agreed
+                    member.folder, self.workers, step, kept, member.marks, agreed
                 )
         return newest
 
@@ -260,7 +251,7 @@ class _Saving:
         self._is_timed = isinstance(run.checkpoint_every, Default)
         self.every = run._in_steps(run.checkpoint_every)
         if self._is_timed:
-            self.every = 1 if run.local_epochs else int(run.checkpoint_every)
+            self.every = 1 if run._is_by_rounds else int(run.checkpoint_every)
         self._least_s = _SAVE_EVERY_S * (run.where == "simulate")
         self._spent_s = 0.0
         self.restart()
@@ -314,30 +305,31 @@ def _defer_interrupt() -> Iterator[Callable[[], bool]]:
 def _gather(
     workers: Workers, pending: list[jax.Array], since: float, votes: tuple[float, float]
 ) -> tuple[np.ndarray, tuple[float, float, float]]:
-    """All-gather the per-step reports (loss, finite flag, skips) of all workers.
+    """All-gather the per-step reports of all workers.
 
     The message has the same shape for any number of steps, so it compiles once.
 
     Returns:
-        The reports, [steps, workers, runs, 3], and three numbers: the seconds since
+        The reports, [steps, workers, runs, numbers], and three more: the seconds since
         ``since``, and the two ``votes``. Each number is the maximum over all processes,
         so that all processes end the next group of steps together.
     """
-    rows = [x.reshape(len(x), -1, 3) for x in map(workers.rows, pending)]
+    rows = [x.reshape(len(x), -1, x.shape[-1]) for x in map(workers.rows, pending)]
+    agreed = time.perf_counter() - since, *votes
     if processes.count() == 1:
-        return np.stack(rows), (time.perf_counter() - since, *votes)
-    shape = len(rows[0]), _MAX_PENDING + 1, *rows[0].shape[1:]
-    message = np.zeros(shape, rows[0].dtype)
+        return np.stack(rows), agreed
+    agreed = tuple(processes.fetch(np.array([agreed], np.float32)).max(0).tolist())
+    if workers.mesh is None:  # each process has the reports of a whole round
+        return np.stack(rows), agreed
+    message = np.zeros((len(rows[0]), _MAX_PENDING, *rows[0].shape[1:]), rows[0].dtype)
     message[:, : len(rows)] = np.stack(rows, 1)
-    message[:, -1] = time.perf_counter() - since, *votes
     message = processes.fetch(workers.stack(message))
-    agreed = tuple(message[:, -1].max((0, 1)).tolist())
     return message[:, : len(pending)].swapaxes(0, 1), agreed
 
 
 def _require_equal_replicas(step: int, program: Program, state: TrainState) -> None:
     """Raise if leaves that all workers share differ between workers."""
-    assert program.checksums is not None  # None only if several runs share a program
+    assert program.checksums is not None
     sums = processes.fetch(program.checksums(state))
     values, counts = np.unique(sums, return_counts=True)
     if len(values) > 1:

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-import jax
 import numpy as np
 from jax.sharding import Mesh
 
@@ -17,7 +16,7 @@ from bagua_jax.experiments.config.messages import (
     Diverged,
     RunError,
 )
-from bagua_jax.experiments.runs._federated.population import Population
+from bagua_jax.experiments.runs._federated import Population
 from bagua_jax.experiments.runs._files import checkpoint, migrations
 from bagua_jax.experiments.runs._files.folders import (
     METRICS,
@@ -30,6 +29,7 @@ from bagua_jax.experiments.runs._training import (
     ancestry,
     evaluation,
     recovery,
+    reports,
     stepping,
 )
 from bagua_jax.experiments.runs._training.program import Program
@@ -145,13 +145,10 @@ class Member:
         """Return the parameters and the workers' model states to evaluate."""
         if self.population is None:
             return evaluation.judged_params(state), model_state(state)
-        # The server counts as the only worker.
-        params, own = jax.tree.map(
-            lambda x: x[None], self.population.roles.model(state)
-        )
-        return params if program.stacked else evaluation.judged_params(
-            state.cohort
-        ), own
+        params, model = self.population.model(state)  # the server is the only worker
+        if not program.stacked:
+            params = evaluation.judged_params(state.cohort)
+        return params, model
 
     def evaluate(
         self, program: Program, judge: Callable[..., dict], params: Any, state: Any
@@ -184,7 +181,7 @@ class Member:
             program: the program that took the steps.
             judge: the task's ``evaluate``, compiled.
             step: the last step of the group.
-            table: loss, finite flag and skip count of each worker, [steps, workers, 3].
+            table: the reports of each worker, [steps, workers, numbers].
             model: parameters to evaluate, or ``None``.
             stretch: the number of steps in the group, and the seconds they took.
             state: the workers' model states, if the task has one.
@@ -193,18 +190,22 @@ class Member:
             The last record, or an empty dict if the run has ended.
         """
         records, end = [], None
+        numbers = reports.unpack(table, self.source(self._task).needs.records)
+        losses = numbers[reports.LOSS]
         self.seconds["steps"] += stretch["seconds"]
         try:
             # Rows are contiguous, so that a mean does not depend on the group's length.
             with np.errstate(invalid="ignore", over="ignore"):
-                means = np.ascontiguousarray(table[..., 0], np.float64).mean(1).tolist()
-            are_skipped = table[:, 0, 2].tolist()
+                means = np.ascontiguousarray(losses, np.float64).mean(1).tolist()
+            are_skipped = numbers[reports.SKIPS][:, 0].tolist()
             for i, taken in enumerate(range(step + 1 - len(table), step + 1)):
                 if are_skipped[i]:
-                    records.append(self._skipped(program.workers, taken, table[i]))
+                    of_step = {name: x[i] for name, x in numbers.items()}
+                    records.append(self._skipped(program.workers, taken, of_step))
                 else:
-                    self._require_bounded(program.workers, taken, table[i], means[i])
+                    self._require_bounded(program.workers, taken, losses[i], means[i])
                     records.append({"step": taken, "train/loss": means[i]})
+                    records[-1] |= reports.further_means(numbers, i)
                 if self._first_loss is None:
                     self._first_loss = records[-1].get("train/loss")
             if model is not None:
@@ -221,9 +222,13 @@ class Member:
             self.finish(program, diverged=True)
         return {}
 
-    def _skipped(self, workers: Workers, step: int, reports: np.ndarray) -> dict:
+    def _skipped(
+        self, workers: Workers, step: int, numbers: Mapping[str, np.ndarray]
+    ) -> dict:
         """Report a skipped step, and return its metrics; it may have no loss."""
-        losses, is_ok, skips = reports.T
+        losses = numbers[reports.LOSS]
+        is_ok = numbers[reports.IS_FINITE]
+        skips = numbers[reports.SKIPS]
         cause = "the update is not finite, though every gradient is"
         if not is_ok.all():
             cause = f"not finite on {self._name(workers, step, is_ok == 0)}"
@@ -236,7 +241,7 @@ class Member:
         return record
 
     def _require_bounded(
-        self, workers: Workers, step: int, reports: np.ndarray, loss: float
+        self, workers: Workers, step: int, losses: np.ndarray, loss: float
     ) -> None:
         """Raise ``Diverged`` if the mean loss of a step is too large or not finite."""
         limit = math.inf
@@ -244,7 +249,7 @@ class Member:
             limit = _DIVERGED_RATIO * max(1, self._first_loss)
         if math.isfinite(loss) and loss <= limit:
             return
-        bad = ~np.isfinite(reports[:, 0])
+        bad = ~np.isfinite(losses)
         first = f", first on {self._name(workers, step, bad)}" if bad.any() else ""
         raise Diverged(
             f"the training loss is {loss:.6g} on step {step}{first}. "
@@ -292,6 +297,7 @@ class Member:
             self._task,
             program,
             self.source(self._task).feed,
+            self.population,
             self._journals,
             diverged=diverged,
         )

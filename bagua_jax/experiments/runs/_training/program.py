@@ -2,7 +2,7 @@
 
 import functools
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import jax
 import jax.numpy as jnp
@@ -18,8 +18,6 @@ from bagua_jax._internal.jaxprs import seeded
 from bagua_jax.experimental import programs
 from bagua_jax.experiments.config import Run, catalog
 from bagua_jax.experiments.config.messages import ConfigError
-from bagua_jax.experiments.runs._federated import rounds
-from bagua_jax.experiments.runs._federated.roles import Roles
 from bagua_jax.experiments.runs._training import background, float64
 from bagua_jax.experiments.runs._training.compiling import compile_once
 from bagua_jax.experiments.runs._training.compiling import (
@@ -33,6 +31,20 @@ from bagua_jax.experiments.runs._training.step import TrainState, functions
 from bagua_jax.experiments.tasks import Task
 
 
+class Cohorts(Protocol):
+    """Maps the functions of a worker over the cohorts of a server."""
+
+    def init(self, workers: Workers, init: Callable[..., Any]) -> Callable[..., Any]:
+        """Return the jitted function that makes the first state of a run."""
+        ...
+
+    def step(
+        self, workers: Workers, step: Callable[..., Any], *more: P
+    ) -> Callable[..., Any]:
+        """Return ``(state, Turn, *more) -> state, reports``, jitted."""
+        ...
+
+
 class Program(NamedTuple):
     """The compiled program of a run, or of several runs at once.
 
@@ -42,8 +54,8 @@ class Program(NamedTuple):
         workers: the workers.
         state: the initial state, on its devices.
         step: ``(state, batch) -> state, reports``. Leaves of the batch are
-            [n, B, ...], from ``workers.stack``; reports are [n, 3], see
-            :func:`functions`. For sampled workers see :func:`.rounds.spmd`.
+            [n, B, ...], from ``workers.stack``; reports are [n, numbers], see
+            :func:`functions`. With a server, see :class:`Cohorts`.
         checksums: ``state -> [n]``, a checksum of each worker's copy of the leaves that
             all workers share.
         text: optimized HLO of the step with one device per worker; ``None`` if there
@@ -51,7 +63,7 @@ class Program(NamedTuple):
         stacked: whether each worker has its own parameters.
         own: ``None`` for one run. For R runs (see :mod:`.batched`) a tree that says
             which leaves of the state have a leading axis of runs; leaves of the batch
-            are then [R, n, B, ...], and reports are [n, R, 3].
+            are then [R, n, B, ...], and reports are [n, R, numbers].
     """
 
     workers: Workers
@@ -99,7 +111,7 @@ def build(
     workers: Workers,
     batch: Any,
     *,
-    roles: Roles | None = None,
+    roles: Cohorts | None = None,
     donate: bool = False,
     counts: bool = True,
 ) -> Program:
@@ -127,8 +139,8 @@ def build(
     init, step = functions(run, task, workers.axis_name)
     text = host_text(run, task, initial) if counts and workers.mesh is None else None
     if roles is not None:
-        state = jax.jit(lambda x: roles.arrange(workers.spmd(init)(x)))(initial)
-        mapped = rounds.spmd(roles, workers, step)
+        state = roles.init(workers, init)(initial)
+        mapped = roles.step(workers, step)
         return Program(workers, state, mapped, None, text, stacked)
     specs = workers.specs(init, initial)
     state, checksums = workers.spmd(init)(initial), replica_checksums(workers, specs)

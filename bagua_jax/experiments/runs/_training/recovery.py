@@ -135,7 +135,7 @@ class Recovery:
             folder: folder of the run.
             workers: workers of the run.
             step: steps taken.
-            state: the state after these steps.
+            state: the state after these steps; ``None`` if only checkpoints hold it.
             marks: count and last checksum of the records up to ``step``, by file name.
             agreed: the seconds of the steps since the last call, and the two values of
                 :meth:`votes`. Each is the maximum over all processes, so that all
@@ -143,7 +143,7 @@ class Recovery:
         """
         seconds, cost, leaves = agreed
         self._seconds_since_copy += seconds
-        if cost <= COST * self._seconds_since_copy or leaves:
+        if state is not None and (cost <= COST * self._seconds_since_copy or leaves):
             line, self._seconds_since_copy = self.line, 0.0
             peers = line.entry.peers if line else None
             try:

@@ -15,10 +15,11 @@ from bagua_jax import (
 )
 from bagua_jax._internal import differences, fusion, replication
 from bagua_jax._internal.extra_args import extra_args
+from bagua_jax._internal.local_steps import Briefing, ClientFacts
 from bagua_jax.compressors import numerics
 from bagua_jax.experiments.config import Run, catalog
 from bagua_jax.experiments.config.messages import ConfigError
-from bagua_jax.experiments.runs._training import float64, gradients
+from bagua_jax.experiments.runs._training import float64, gradients, reports
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.primitives import AxisName
 from bagua_jax.training.guards import SkipNotFiniteState
@@ -44,11 +45,32 @@ def model_state(state: Any) -> Any:
     return state.task.model if isinstance(state, StatefulTrainState) else None
 
 
-class WithWhole(NamedTuple):
-    """A batch, and all samples of its worker, for an algorithm's full gradients."""
+class Inputs(NamedTuple):
+    """A batch, for an algorithm that needs more.
+
+    Attributes:
+        batch: leaves [batch size, ...].
+        whole: all samples of the worker; ``None`` if the batch stands for them.
+        facts: for ``client``; ``None`` if the algorithm reads none.
+    """
 
     batch: Any
-    whole: Any
+    whole: Any = None
+    facts: ClientFacts | None = None
+
+
+class Turn(NamedTuple):
+    """The input of a step of a server's cohort.
+
+    Attributes:
+        batch: a batch or :class:`Inputs`, with leaves [m, ...].
+        who: [m] int32, the cohort.
+        is_last: [] bool, whether the step ends its round.
+    """
+
+    batch: Any
+    who: Any
+    is_last: Any
 
 
 def functions(
@@ -65,10 +87,9 @@ def functions(
     Returns:
         ``params -> state`` and ``(state, batch) -> state, report``, per-worker
         functions for ``Workers.specs`` and ``Workers.spmd``. Leaves of the batch are
-        [batch size, ...]. The report has three numbers. The first is the loss
-        of the worker's batch. The second is 1 if loss and gradient are finite, else 0.
-        The third is the number of consecutive skipped steps up to this one. Unless
-        ``on_nan`` is "skip", the last two are always 1 and 0.
+        [batch size, ...]. The report is a vector of :mod:`.reports`: the loss of the
+        worker's batch, whether it is finite, the skipped steps in a row, and what the
+        algorithm records.
 
     Raises:
         ConfigError: if ``on_nan`` is "drop".
@@ -88,7 +109,7 @@ def functions(
     # Comparing the weights of the workers' batches costs a message in every step.
     weighed = None if task.weight and takes_local_steps(run) else axis_name
     # With local_epochs, the step that exchanges is compiled apart from the others.
-    exchanges_in_loop = exchanges and takes_local_steps(run) and not run.local_epochs
+    exchanges_in_loop = exchanges and takes_local_steps(run) and not run._is_by_rounds
     update = _update_in_place if exchanges_in_loop else _update
 
     def init(params):
@@ -107,7 +128,8 @@ def functions(
             gradients.stateful_gradient(run, task, differentiate, weighed, parts=parts)
             for parts in (run.accumulate, 1)
         )
-        batch, whole = batch if isinstance(batch, WithWhole) else (batch, batch)
+        batch, whole, facts = batch if isinstance(batch, Inputs) else Inputs(batch)
+        whole = batch if whole is None else whole
         before = state.task if gradients.is_stateful(task) else None
         worker = None if before is None else replication.axis_index(axis_name)
         loss, grads, after = compute(state.params, batch, before, worker)
@@ -124,11 +146,19 @@ def functions(
             lambda params: compute(params, batch, before, worker)[1],
             lambda params: compute_whole(params, whole, before, worker)[1],
         )
+        briefing = Briefing(facts=facts, population=run.workers, seed=run.seed)
+        if facts:
+            extra["briefing"] = briefing
         params, opt_state = update(tx, grads, state.opt_state, state.params, extra)
         if skips:
             in_a_row = cast(SkipNotFiniteState, opt_state).consecutive
         dtype = jnp.float64 if run.compute == "float64" else jnp.float32
-        report = jnp.stack([jnp.asarray(x, dtype) for x in (loss, is_finite, in_a_row)])
+        numbers = {
+            reports.LOSS: loss,
+            reports.IS_FINITE: is_finite,
+            reports.SKIPS: in_a_row,
+        }
+        report = reports.pack(numbers, briefing.numbers, dtype)
         if before is None:
             return TrainState(params, opt_state), report
         if skips:  # the statistics of a skipped batch may not be finite
@@ -169,4 +199,4 @@ def takes_local_steps(run: Run) -> bool:
     if steps is None:
         steps = 2 if entry.family == "local steps" else 1
     is_rare = isinstance(steps, jax.Array) or steps > 1  # a sweep may trace them
-    return entry.own_params and bool(is_rare or run.local_epochs)
+    return entry.own_params and bool(is_rare or run._is_by_rounds)

@@ -10,15 +10,17 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from bagua_jax._internal.local_steps import ClientFacts
 from bagua_jax.experiments._data import cohorts
 from bagua_jax.experiments._data.feed import Feed, feed
 from bagua_jax.experiments.config import Run, catalog
-from bagua_jax.experiments.runs._federated.rounds import Turn
 from bagua_jax.experiments.runs._training import float64
 from bagua_jax.experiments.runs._training.compiling import compile_once
 from bagua_jax.experiments.runs._training.gradients import is_stateful
+from bagua_jax.experiments.runs._training.needs import Needs, needs_of
 from bagua_jax.experiments.runs._training.program import Program
-from bagua_jax.experiments.runs._training.step import TrainState, WithWhole
+from bagua_jax.experiments.runs._training.reports import names
+from bagua_jax.experiments.runs._training.step import Inputs, TrainState, Turn
 from bagua_jax.experiments.tasks import Data, Task
 
 _MAX_DATA_BYTES = 2**28
@@ -40,40 +42,64 @@ class Source(NamedTuple):
         run: the run.
         feed: its data.
         counter: the step counter in the state before the run's first step.
-        has_whole: whether a batch comes with all samples of its worker.
+        needs: what the algorithm needs besides a batch.
+        period: the recorded steps of a server's round; 0 without a server.
     """
 
     run: Run
     feed: Feed
     counter: int = 0
-    has_whole: bool = False
+    needs: Needs = Needs()
+    period: int = 0
+
+    @property
+    def has_whole(self) -> bool:
+        """Whether a batch comes with all samples of its worker."""
+        return self.needs.full_gradient and self.feed.draw is not None
 
     def cohort(self, step: int) -> tuple[np.ndarray, int]:
         """Return who takes the step after ``step``, and its position in the round."""
-        length = catalog._period(self.run)
+        length = self.period or 1
         number, position = divmod(self.counter + step, length)
         skipped = (self.feed.first - self.counter) // length
         return cohorts.of_round(self.run, skipped + number), position
 
+    def facts(self, step: int) -> ClientFacts:
+        """Return the facts [m] of the workers that take the step after ``step``."""
+        who, _ = self.cohort(step)
+        sizes = self.feed.sizes[who]
+        weights = sizes / sizes.mean() if self.run._is_by_size else None
+        numbers = dict.fromkeys(self.needs.records, np.full(len(who), np.nan))
+        return ClientFacts(who, sizes, weights, {**numbers})
+
     def turn(self, step: int) -> Turn:
-        """Return the step after ``step``, with sample indices if they change."""
+        """Return the step after ``step``, with sample indices in place of a batch."""
         who = is_last = None
-        if self.run.is_sampled:
+        if self.period:
             who, position = self.cohort(step)
-            is_last = np.bool_(position == catalog._period(self.run) - 1)
+            is_last = np.bool_(position == self.period - 1)
         rows = slice(None) if who is None else who
         indices = self.feed.draw and self.feed.indices(step, rows).astype(np.int32)
-        return Turn(indices, who, is_last)
+        return Turn(Inputs(indices, None, self._needed_facts(step)), who, is_last)
 
-    def batch(self, step: int, clients: Any = slice(None)) -> Any:
-        """Return the batches of some clients for the step after ``step``."""
-        batch = self.feed.batch(step, clients)
-        return WithWhole(batch, self.feed.whole(clients)) if self.has_whole else batch
+    def batch(self, step: int, workers: Any = slice(None)) -> Any:
+        """Return the batches of some workers for the step after ``step``."""
+        clients = self.cohort(step)[0][workers] if self.run.is_sampled else workers
+        whole = self.feed.whole(clients) if self.has_whole else None
+        facts = jax.tree.map(lambda x: x[workers], self._needed_facts(step))
+        return _inputs(self.feed.batch(step, clients), whole, facts)
+
+    def _needed_facts(self, step: int) -> ClientFacts | None:
+        return self.facts(step) if self.needs.reads or self.needs.records else None
 
     @property
     def is_shared(self) -> bool:
         """Whether batches hold all data, so that runs of one seed get only one."""
         return self.feed.draw is None or self.has_whole
+
+
+def _inputs(batch: Any, whole: Any, facts: ClientFacts | None) -> Any:
+    return batch if whole is None and facts is None else Inputs(batch, whole, facts)
 
 
 def source_of(
@@ -82,8 +108,10 @@ def source_of(
     """Return the batches of a run; ``skipped`` are those that earlier runs took."""
     # The order inside a full batch matters to micro-batches, and to random keys.
     own = feed(run, data, order_matters=run.accumulate > 1 or is_stateful(task))
-    has_whole = own.draw is not None and catalog._needs_full_gradient(run)
-    return Source(run, own._replace(first=skipped), counter, has_whole)
+    period = catalog._period(run) if catalog._has_server(run) else 0
+    return Source(
+        run, own._replace(first=skipped), counter, needs_of(run, task), period
+    )
 
 
 def choose(program: Program, sources: Sequence[Source]) -> "Single | Many":
@@ -123,15 +151,17 @@ class Single:
             args = _as_argument(program.step), program.state, self._batch(0)
             compiled = compile_once(_call.lower(*args))
             self._step = lambda state, batch: compiled(args[0], state, batch)
+        elif isinstance(program.step, jax.stages.Wrapped) and sources[0].period:
+            self._step = program.step.lower(program.state, self._batch(0)).compile()
 
     def _batch(self, step: int) -> Any:
         program, sources = self._program, self._sources
-        if not sources[0].run.is_sampled:
-            rows = program.workers.own
+        rows = program.workers.own
+        if not sources[0].period:
             return program.feed([own.batch(step, rows) for own in sources])
         turns = [own.turn(step) for own in sources]
         batches = [
-            (own.batch(step, turn.who), turn.who)
+            (own.batch(step, rows), turn.who[rows])
             for own, turn in zip(sources, turns, strict=True)
         ]
         batch, who = program.feed(batches)
@@ -168,12 +198,12 @@ class Many:
         self._data = jax.device_put(float64.cast(run, (_stack(trains), _stack(wholes))))
         self._step, self._pace = _as_argument(program.step), 1
         turn = self._turn(0)
-        self._room = min(_MAX_STEPS, max(1, _MAX_INDICES // np.size(turn.batch)))
+        self._room = min(_MAX_STEPS, max(1, _MAX_INDICES // np.size(turn.batch.batch)))
         self._turns = jax.tree.map(
             lambda x: np.zeros((self._room, *x.shape), x.dtype), turn
         )
         of_run: Any = 0 if program.own is None else np.array(which, np.int32)
-        shape = (run.taking, *np.shape(of_run), 3)
+        shape = (run.taking, *np.shape(of_run), len(names(first.needs.records)))
         of_run = slice(None) if first.is_shared and np.ndim(of_run) else of_run
         dtype = np.float64 if run.compute == "float64" else np.float32
 
@@ -185,10 +215,10 @@ class Many:
             )
 
         def batch_of(data, turns, i):
-            indices, who, is_last = jax.tree.map(lambda x: x[i], turns)
-            whole = data[1] if who is None else rows(data[1], who)
+            (indices, _, facts), who, is_last = jax.tree.map(lambda x: x[i], turns)
+            whole = rows(data[1], who) if run.is_sampled else data[1]
             batch = whole if indices is None else rows(data[0], indices)
-            batch = WithWhole(batch, whole) if first.has_whole else batch
+            batch = _inputs(batch, whole if first.has_whole else None, facts)
             batch, who = jax.tree.map(lambda x: x[of_run], (batch, who))
             return batch if who is None else Turn(batch, who, is_last)
 
@@ -206,21 +236,20 @@ class Many:
 
     def _turn(self, step: int) -> Turn:
         """Stack the turns of all distinct sources."""
-        indices, who, is_last = zip(
-            *(own.turn(step) for own in self._sources), strict=True
-        )
-        who = None if who[0] is None else np.array(who)
-        return Turn(None if indices[0] is None else np.array(indices), who, is_last[0])
+        turns = [source.turn(step) for source in self._sources]
+        stacked = jax.tree.map(lambda *rows: np.array(rows), *turns)
+        return stacked._replace(is_last=turns[0].is_last)
 
     def take(
         self, state: TrainState, step: int, most: int
     ) -> tuple[TrainState, Sequence[Any]]:
         """Take one to ``most`` steps after ``step``; return the reports of each."""
         begun, count = time.perf_counter(), min(most, self._pace, self._room)
-        for i in range(count if jax.tree.leaves(self._turns) else 0):
-            for rows, row in zip(self._turns, self._turn(step + i), strict=True):
-                if rows is not None:
-                    rows[i] = row
+        tables = jax.tree.leaves(self._turns)
+        for i in range(count if tables else 0):
+            turn = jax.tree.leaves(self._turn(step + i))
+            for rows, row in zip(tables, turn, strict=True):
+                rows[i] = row
         state, table = self._steps(
             self._step, state, self._data, self._turns, np.int32(count)
         )

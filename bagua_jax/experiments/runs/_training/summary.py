@@ -6,20 +6,21 @@ from typing import Any
 import jax
 
 from bagua_jax import processes
-from bagua_jax.experiments._data import cohorts
 from bagua_jax.experiments._data.feed import Feed
 from bagua_jax.experiments.config import Run, catalog
-from bagua_jax.experiments.runs._federated import roles
+from bagua_jax.experiments.runs._federated import Population, costs
 from bagua_jax.experiments.runs._files.folders import (
     METRICS,
     TIMING,
 )
 from bagua_jax.experiments.runs._files.integrity import Journal, Mark
 from bagua_jax.experiments.runs._processes import machine
-from bagua_jax.experiments.runs._training import ancestry, float64
+from bagua_jax.experiments.runs._training import ancestry
 from bagua_jax.experiments.runs._training.counting import host_text, wire_facts
 from bagua_jax.experiments.runs._training.links import link_facts, work_facts
+from bagua_jax.experiments.runs._training.needs import model_shapes
 from bagua_jax.experiments.runs._training.program import Program
+from bagua_jax.experiments.runs._training.reports import OF_METHOD
 from bagua_jax.experiments.tasks import Task
 
 SKIP_METRIC = "train/skipped_by"
@@ -33,6 +34,7 @@ def summarize(
     task: Task,
     program: Program,
     data: Feed,
+    population: Population | None,
     journals: Mapping[str, Journal],
     *,
     diverged: bool,
@@ -49,22 +51,27 @@ def summarize(
     evaluated = [line for line in lines if any(k.startswith("eval/") for k in line)]
     of_step = ("step", "train/loss", SKIP_METRIC)
     final = {k: v for k, v in evaluated[-1].items() if k not in of_step}
-    params, state = jax.eval_shape(
-        lambda key: float64.cast(run, task.params_and_state(key)), jax.random.key(0)
-    )
+    for line in lines:  # the last value of each
+        final |= {k: x for k, x in line.items() if k.startswith(OF_METHOD)}
+    params = model_shapes(run, task)
     text = program.text
-    if run.where == "simulate" and program.own is None:  # it began without waiting
+    is_uncounted = run.where == "simulate" or population  # it began without waiting
+    if is_uncounted and program.own is None:
         text = host_text(before.whole(run), task, params)
     sent = wire_facts(text, run.algorithm.arguments, params)
     if sent:  # a resumed run has only the rest of the warm-up
         sent["warmup_steps"] = max(0, sent["warmup_steps"] - before.steps)
-    cohort, steps = roles.of_cohort(before.whole(run)), lines[-1]["step"]
+    cohort, steps = catalog._of_cohort(before.whole(run)), lines[-1]["step"]
     links = link_facts(cohort, task, params)
-    links = _with_server(run, links, params, state) if run._has_server else links
+    if population:
+        links = costs.links(population.roles, task, links)
+        sent = sent and costs.of_population(run, sent)
     counts = range(before.steps, before.steps + steps)
     batches, wholes, rounds = work_facts(cohort, task, params, counts)
     epochs = None
-    if batches is not None and wholes is not None:
+    if run._is_by_rounds and (batches, wholes) != (1, 0):
+        epochs = costs.epochs(cohort, task, data, steps)
+    elif batches is not None and wholes is not None:
         epochs = (
             batches * data.epochs(steps) + wholes * steps * run.taking / run.workers
         )
@@ -80,35 +87,10 @@ def summarize(
         "train/loss_last_10": sum(losses) / len(losses) if losses else None,
         **final,
         "consensus/distance_sq": final.get("consensus/distance_sq", 0.0),
-        "wire": sent and _of_population(run, sent),
-        **_of_population(run, links),
+        "wire": sent,
+        **links,
         "time/steps_per_s": sum(t["steps"] for t in timing) / seconds,
         "processor": machine.processor(),
         "devices": jax.devices()[0].device_kind,
     }
     return summary, {name: journal.mark for name, journal in journals.items()}
-
-
-def _of_population(run: Run, facts: dict[str, Any]) -> dict[str, Any]:
-    """Turn the traffic of a client that takes part into the mean over all clients."""
-    return facts | {
-        name: x * run.taking / run.workers
-        for name, x in facts.items()
-        if name.endswith("_per_worker") and x and run.is_sampled
-    }
-
-
-def _with_server(
-    run: Run, links: dict[str, Any], params: Any, state: Any
-) -> dict[str, Any]:
-    """Add the model's state to both links, and what a client missed to the downlink."""
-    links, steps = dict(links), catalog._period(run)
-    for phase in "", "warmup_":
-        up, down = (f"{phase}{x}link_bytes_per_worker" for x in ("up", "down"))
-        if links[down] is not None:
-            model = roles.size_of(params) / steps
-            links[down] = cohorts.catching_up(run, links[down], model)
-        for name in up, down:
-            if links[name] is not None:
-                links[name] += roles.size_of(state) / steps
-    return links

@@ -1,0 +1,299 @@
+"""The argument ``client`` of an algorithm's step."""
+
+import dataclasses
+import functools
+import inspect
+from collections.abc import Callable
+from typing import Any, NamedTuple, cast
+
+import jax
+import jax.numpy as jnp
+import optax
+from jax.typing import ArrayLike
+
+from bagua_jax import branches, buckets, primitives
+from bagua_jax._internal import checks, replication
+from bagua_jax._internal.jaxprs.weighting import with_weights
+from bagua_jax._internal.local_steps import Briefing, Place, UnequalSteps
+from bagua_jax._internal.worker_weights import is_one
+from bagua_jax.primitives import AxisName, collectives
+
+# These separate the keys of clients from each other's, and from those of the task.
+_OWN_STREAM = 0x6F776E
+_SHARED_STREAM = 0x616C6C
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Rounds:
+    """How a transform makes its ``client``; see ``weights.transform``.
+
+    ``sees_updates`` is false if the step gets only the sum of updates and parameters.
+    """
+
+    axis_name: AxisName
+    bucket_bytes: int
+    local_steps: int | UnequalSteps | None
+    warmup_steps: int = 0
+    counter: str | None
+    seed: int | None
+    sees_updates: bool = True
+
+
+class Client:
+    """The worker that takes a step, and where it is in its round.
+
+    A step gets it if it has a parameter ``client``; see docs/federated.md. Values are
+    numbers or scalar arrays. Outside of a config's run, the workers are all clients,
+    and each has size and weight 1.
+
+    Attributes:
+        count: [] int32, the argument of the optimizer's schedule: the earlier steps, or
+            with ``local_epochs`` the earlier rounds.
+
+    Example:
+        >>> from bagua_jax.algorithms import weights
+        >>> def step(x, state, plan, client):
+        ...     return client.at_end(client.mean, x), state
+        >>> tx = weights.transform("fedavg", lambda x: (), step, "w", local_steps=1)
+        >>> one = lambda x: x + tx.update(0 * x, tx.init(x), x)[0]
+        >>> jax.vmap(one, axis_name="w")(jnp.array([1.0, 3.0])).tolist()
+        [2.0, 2.0]
+    """
+
+    # Values are properties, so that a program holds only those that its step reads.
+
+    def __init__(self, count: jax.Array, rounds: Rounds, briefing: Briefing):
+        self.count = count
+        self._rounds = rounds
+        self._briefing = briefing
+        self._place: Place | None = briefing.place
+        if isinstance(rounds.local_steps, UnequalSteps):
+            self._place = rounds.local_steps.place
+
+    @property
+    def period(self) -> int:
+        """How far ``count`` advances in a round; static."""
+        steps = self._rounds.local_steps
+        return steps if isinstance(steps, int) and not self._place else 1
+
+    @property
+    def round(self) -> jax.Array:
+        """The number of earlier rounds."""
+        return self._after_warmup // self.period
+
+    @property
+    def position(self) -> jax.Array:
+        """This client's earlier steps in this round."""
+        return self._place.position if self._place else self._after_warmup % self.period
+
+    @property
+    def steps(self) -> jax.Array | int:
+        """All of this client's steps in this round."""
+        return self._place.steps if self._place else self.period
+
+    @property
+    def is_last(self) -> jax.Array:
+        """Whether this step ends the round."""
+        if self._place:
+            return jnp.asarray(self._place.is_last)
+        return (self._after_warmup + 1) % self.period == 0
+
+    @property
+    def id(self) -> ArrayLike:
+        """This client's number in the population, from 0."""
+        facts = self._read("id").facts
+        return facts.id if facts else replication.axis_index(self._rounds.axis_name)
+
+    @property
+    def size(self) -> ArrayLike:
+        """The number of this client's samples."""
+        facts = self._read("size").facts
+        return facts.size if facts else 1
+
+    @property
+    def weight(self) -> ArrayLike:
+        """This client's weight; the weights of a cohort have mean 1."""
+        facts = self._read("weight").facts
+        return 1.0 if facts is None or facts.weight is None else facts.weight
+
+    @property
+    def cohort(self) -> int:
+        """The number of clients in this round; static."""
+        return primitives.axis_size(self._rounds.axis_name)
+
+    @property
+    def population(self) -> int:
+        """The number of all clients; static."""
+        return self._read("population").population or self.cohort
+
+    @property
+    def key(self) -> jax.Array:
+        """A PRNG key that is new for each client and step."""
+        of_client = jax.random.fold_in(self._round_key(_OWN_STREAM), self.id)
+        return jax.random.fold_in(of_client, self.position)
+
+    @property
+    def shared_key(self) -> jax.Array:
+        """A PRNG key that is equal in the cohort, and new in each round."""
+        return self._round_key(_SHARED_STREAM)
+
+    def mean(self, tree: Any) -> Any:
+        """Average a tree over the cohort, by ``weight``; integers become floats.
+
+        Communication:
+            One all-reduce of the tree.
+        """
+        axis_name = self._rounds.axis_name
+
+        def term(x: ArrayLike) -> jax.Array:
+            x = jnp.asarray(x)
+            return x if jnp.issubdtype(x.dtype, jnp.inexact) else x.astype(float)
+
+        terms = primitives.worker_local(jax.tree.map(term, tree), axis_name)
+        plan = buckets.plan(terms, self._rounds.bucket_bytes, axis_name)
+        return primitives.exact_mean(
+            terms, plan, axis_name=axis_name, weight=self.weight
+        )
+
+    def at_end(self, exchange: Callable[..., Any], *values: Any) -> Any:
+        """Return ``exchange(*values)`` in the last step of a round, else the values.
+
+        Args:
+            exchange: may communicate. It returns new values with the same shapes: one,
+                or a tuple of several. They are cast to the dtypes of the old ones.
+            *values: trees of arrays.
+        """
+        numbers = self._briefing.numbers
+        names = [*numbers]
+        is_single = len(values) == 1
+
+        def end(carry):
+            old, _ = carry
+            new = (exchange(*old),) if is_single else tuple(exchange(*old))
+            if jax.tree.structure(new) != jax.tree.structure(old):
+                raise ValueError(
+                    "client.at_end: the function must return its arguments' structure, "
+                    f"{jax.tree.structure(old)}; got {jax.tree.structure(new)}."
+                )
+            new = jax.tree.map(_in_dtype_of, new, old)
+            return replication.vary_like((new, [numbers[x] for x in names]), carry)
+
+        carry = values, [numbers[x] for x in names]
+        if self._place is None:
+            carry = branches.update_every(self.is_last, self.period, end, carry)
+        elif self._place.is_last:
+            carry = end(carry)
+        values, recorded = carry
+        numbers.update(zip(names, recorded, strict=True))
+        return values[0] if is_single else values
+
+    def record(self, **numbers: ArrayLike) -> None:
+        """Record scalars; a run stores their means over the cohort as ``method/NAME``.
+
+        Call it in the step or in the function of :meth:`at_end`, and not inside a loop
+        or a branch of ``jax.lax``. Outside of a config's run it does nothing.
+
+        Raises:
+            ValueError: if a value is not a scalar.
+        """
+        for name, value in numbers.items():
+            if jnp.shape(value):
+                raise ValueError(
+                    f"client.record: {name} must be a scalar, got the shape "
+                    f"{jnp.shape(value)}. Record its norm or its mean."
+                )
+            if self._briefing.facts:
+                self._briefing.numbers[name] = jnp.asarray(
+                    value, jnp.result_type(float)
+                )
+
+    @property
+    def _after_warmup(self) -> jax.Array:
+        warmup = self._rounds.warmup_steps
+        return self.count - warmup if warmup else self.count
+
+    def _read(self, name: str) -> Briefing:
+        self._briefing.reads.add(name)
+        return self._briefing
+
+    def _round_key(self, stream: int) -> jax.Array:
+        seed = self._rounds.seed
+        key = jax.random.key(self._read("seed").seed if seed is None else seed)
+        return jax.random.fold_in(jax.random.fold_in(key, stream), self.round)
+
+    def _next_count(self) -> jax.Array:
+        is_inside = self._place and not self._place.is_last
+        return self.count if is_inside else branches.increment(self.count)
+
+
+def _in_dtype_of(new: Any, old: Any) -> Any:
+    dtype = jax.typeof(old).dtype
+    if jnp.issubdtype(dtype, jnp.floating) and jax.typeof(new).dtype != dtype:
+        return jnp.asarray(new, dtype)
+    return new
+
+
+class CountedState(NamedTuple):
+    """The state of a step that asks for ``client``, and names no counter of its own."""
+
+    count: jax.Array  # [] int32, ``Client.count``; equal on all workers
+    inner: Any  # what the step sees
+
+
+def supplying(
+    tx: optax.GradientTransformationExtraArgs, caller: str, rounds: Rounds
+) -> optax.GradientTransformationExtraArgs:
+    """Count the steps of a transform, and pass ``client`` to its ``update``.
+
+    Raises:
+        ValueError: if the steps of a round are missing or not positive.
+    """
+    if rounds.local_steps is None:
+        raise ValueError(
+            f"{caller}: its step asks for client, which needs the steps of a round. "
+            "Write weights.transform(..., local_steps=local_steps)."
+        )
+    checks.require_options(caller, local_steps=rounds.local_steps)
+    counter = rounds.counter
+
+    def init(params):
+        state = tx.init(params)
+        return state if counter else CountedState(jnp.zeros([], jnp.int32), state)
+
+    def update(updates, state, params=None, *, briefing=None, **extra_args):
+        client = Client(
+            getattr(state, counter or "count"), rounds, briefing or Briefing()
+        )
+        inner = state if counter else state.inner
+        extra_args["client"] = client
+        updates, inner = tx.update(updates, inner, params, **extra_args)
+        if counter:
+            return updates, cast(Any, inner)._replace(**{counter: client._next_count()})
+        return updates, CountedState(client._next_count(), inner)
+
+    vars(update)["_rounds"] = rounds
+    return optax.GradientTransformationExtraArgs(init, update)
+
+
+def is_asked_by(step: Callable[..., Any], positional: int) -> bool:
+    """Return whether a step has a parameter ``client`` after its positional ones."""
+    return "client" in [*inspect.signature(step).parameters][positional:]
+
+
+def rounds_of(tx: optax.GradientTransformation) -> Rounds | None:
+    """Return the rounds of a transform whose step asks for ``client``, else None."""
+    return getattr(tx.update, "_rounds", None)
+
+
+def at_weight(
+    average: Callable[..., Any], weight: ArrayLike, axis: Any
+) -> Callable[..., Any]:
+    """Bind the weight of an ``Averaging.average``; an older one has no such keyword."""
+    if is_one(weight):
+        return average
+    if "weight" in inspect.signature(average).parameters:
+        return functools.partial(average, weight=weight)
+    if not replication.is_simulated(axis):
+        raise ValueError("weights need an Averaging whose average takes weight=")
+    weights = collectives.all_gather(jnp.asarray(weight), axis)
+    return lambda *args: with_weights(lambda: average(*args), weights, axis)

@@ -1,4 +1,4 @@
-"""Runs that sampled clients in 0.6.0 open, and continue where they were interrupted."""
+"""Runs that sampled clients in 0.6.0 and 0.7.0 open, and continue."""
 
 import shutil
 import sys
@@ -9,7 +9,7 @@ import jax
 import numpy as np
 import pytest
 from compatibility import sampled_runs, stored_runs
-from compatibility.sampled_runs import RUNS, STEPS, STOPS
+from compatibility.sampled_runs import RUNS, RUNS_SINCE_0_7, STEPS, STOPS
 
 from bagua_jax import experiments
 from bagua_jax.experiments import cli
@@ -25,10 +25,11 @@ OTHER_EVALUATION = (*OTHER_TRAINING, "batch_norm", "batch_norm_gradients")
 
 
 @pytest.fixture
-def run(tmp_path, capsys, devices, monkeypatch):
+def run(request, tmp_path, capsys, devices, monkeypatch):
     """Unpack the runs; give a function that runs a config and returns the output."""
     del devices
-    stored_runs.unpack(RELEASE, tmp_path, sampled_runs.ARCHIVE)
+    release = RELEASE.with_name(getattr(request, "param", RELEASE.name))
+    stored_runs.unpack(release, tmp_path, sampled_runs.ARCHIVE)
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
 
@@ -53,6 +54,24 @@ def curves(name: str) -> tuple[list[float], list[float]]:
     return train, test
 
 
+def interrupt(name: str, stop: int) -> None:
+    (summary,) = Path("runs", name).glob("*/summary.json")
+    summary.unlink()
+    for later in (x for x in (*STOPS.values(), STEPS) if x > stop):
+        shutil.rmtree(summary.parent / "checkpoints" / str(later))
+
+
+@pytest.mark.parametrize("run", ["b9aecef4"], indirect=True)
+@pytest.mark.parametrize("name", RUNS | RUNS_SINCE_0_7)
+def test_an_interrupted_run_of_0_7_continues(run, name):
+    train_then, test_then = curves(name)
+    interrupt(name, stop := STOPS["inside_a_round"])
+    unit = "round" if name.startswith("epochs") else "step"
+    assert f"continues after {unit} {stop}" in run(name)
+    train, test = curves(name)
+    np.testing.assert_allclose(train + test, train_then + test_then, rtol=1e-4)
+
+
 def test_finished_runs_are_not_repeated(run):
     for name in RUNS:
         then = curves(name)
@@ -64,10 +83,7 @@ def test_finished_runs_are_not_repeated(run):
 @pytest.mark.parametrize("name", RUNS)
 def test_an_interrupted_run_continues(run, name, stop):
     train_then, test_then = curves(name)
-    (summary,) = Path("runs", name).glob("*/summary.json")
-    summary.unlink()
-    for later in (x for x in (*STOPS.values(), STEPS) if x > stop):
-        shutil.rmtree(summary.parent / "checkpoints" / str(later))
+    interrupt(name, stop)
     assert f"continues after step {stop}" in run(name)
     train, test = curves(name)
     assert train[:stop] == train_then[:stop]

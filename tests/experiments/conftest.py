@@ -95,6 +95,7 @@ def plain(monkeypatch):
     before = dict(REGISTRY)
     yield importlib.import_module("plain_trainer")
     sys.modules.pop("own_federated", None)
+    sys.modules.pop("own_methods", None)
     for name in REGISTRY.keys() - before:
         del REGISTRY[name]
 

@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import plain_trainer as plain
 
 from bagua_jax import primitives, worker_local
@@ -101,3 +102,52 @@ def bad_split(data, workers, seed, fault: str):
 
 def one_each(data, workers, seed):
     return np.arange(workers)[:, None] % len(data.labels)
+
+
+@algorithm("weight", "local steps", sampling=Sampling(server=("anchor",)))
+def spelled(way: str = "", *, axis_name, local_steps: int):
+    """FedNova without ``client``, in spellings that unequal steps make doubtful."""
+
+    def step(y, state, plan):
+        count, anchor, taken = state
+        if way == "restart":
+            taken = jnp.where(count % local_steps == 0, 1, taken + 1)
+        if way in ("noise", "own_noise"):
+            key = jax.random.fold_in(jax.random.key(0), count)
+            y += jax.random.normal(
+                key if way == "noise" else primitives.worker_key(key, axis_name)
+            )
+
+        def exchange(y, x):
+            tau = worker_local(jnp.asarray(1 * local_steps), axis_name)
+            mean_tau = jax.lax.pmean(tau, axis_name)
+            if way == "floor":
+                mean_tau = jax.lax.psum(tau, axis_name) // 2
+            if way == "warmup":
+                mean_tau *= jnp.where(count < 3 * local_steps, 0.1, 1)
+            if way == "decay":
+                mean_tau *= 0.5 ** (count // (4 * local_steps))
+            new = x + mean_tau * jax.lax.pmean((y - x) / tau, axis_name)
+            return new, new
+
+        y, anchor = weights.every_h_steps(exchange, count, local_steps, y, anchor)
+        return y, State(count + 1, anchor, taken)
+
+    def init(params):
+        return State(jnp.int32(0), weights.worker_copy(params, axis_name), jnp.int32(0))
+
+    return weights.transform("spelled", init, step, axis_name)
+
+
+@algorithm("gradient", sampling=Sampling(means={"mean": "last"}))
+def saga(*, axis_name, local_steps=None):
+    """Leave a mean to the server. Its ``update`` names only one keyword."""
+
+    def update(g, state, params=None, gradient_fn=None):
+        change = jax.lax.pmean(g - state["last"], axis_name)
+        return state["mean"] + change, state | {"last": g}
+
+    def init(x):
+        return {"mean": 0 * x, "last": worker_local(0 * x, axis_name)}
+
+    return optax.GradientTransformationExtraArgs(init, update)

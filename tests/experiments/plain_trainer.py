@@ -100,6 +100,10 @@ def gradient(c, w, rows, state, key):
     return value / count, total / count, count, state
 
 
+def has_server(c):
+    return c.sampling or c.epochs or c.weighting == "size"
+
+
 def links(c):
     """Return the bytes of a round to and from the server, as means over all clients."""
     taking, model = len(cohort(c.sampling, 0)), 8 * DIM
@@ -110,7 +114,7 @@ def links(c):
         # A client of the last round needs its messages; for others the model is less.
         recent = 1 / 3 if c.sampling == "cyclic(3)" else taking / N
         down = recent * min(taking * up, model) + (1 - recent) * model
-    state = model * bool(c.state and (c.sampling or c.epochs))
+    state = model * bool(c.state and has_server(c))
     return np.add([up, down], state) * taking / N
 
 
@@ -123,7 +127,7 @@ def train(c):
     parts = unequal(None, N, SEED)
     if c.split == "iid":
         parts = stream("shard").permutation(30).reshape(N, -1)
-    by_size = c.epochs and c.weighting != "equal"
+    by_size = c.weighting == "size" or (c.epochs and not c.weighting)
     sizes = np.array([len(own) if by_size else 1 for own in parts])
     steps = 1 if c.algorithm == "FedSGD" or c.epochs else LOCAL_STEPS
     client = {
@@ -194,7 +198,7 @@ def train(c):
         }
         x = x + scale.get(c.algorithm, 1) * np.asarray(update)
         state = np.average(states[who], 0, sizes[who])
-        if c.sampling or c.epochs:
+        if has_server(c):
             states[:] = state
         found.append(np.append(x, state))
     return SimpleNamespace(models=np.array(found), losses=losses, epochs=epochs)

@@ -142,6 +142,28 @@ def test_the_federated_default_equals_the_plain_trainer(lab, plain, monkeypatch,
     compare(lab, plain, monkeypatch, DEFAULT | {"algorithm": name})
 
 
+@pytest.mark.parametrize(
+    ("name", "sampling"),
+    [
+        ("FedAvg", 2),
+        ("FedAvgM top-k", 2),
+        ("FedProx", 5),
+        ("SCAFFOLD", 2),
+        ("SCAFFOLD", None),
+    ],
+)
+def test_fixed_steps_with_weights_equal_the_plain_trainer(
+    lab, plain, monkeypatch, name, sampling
+):
+    changes = {"epochs": None, "weighting": "size", "resuming": "killed"}
+    compare(
+        lab,
+        plain,
+        monkeypatch,
+        DEFAULT | changes | {"algorithm": name, "sampling": sampling},
+    )
+
+
 def compare(lab, plain, monkeypatch, options):
     c = SimpleNamespace(**options)
     config, unit = written(c, plain), "rounds" if c.epochs else "steps"

@@ -1,0 +1,89 @@
+"""An unchanged copy of an algorithm's file is run exactly like the original."""
+
+import inspect
+import shutil
+import sys
+
+import pytest
+
+from bagua_jax.algorithms import REGISTRY
+from bagua_jax.experiments import load
+from bagua_jax.experiments._catalog import survey
+from bagua_jax.experiments._reports import rounds
+from bagua_jax.experiments.config import catalog
+
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")  # of so short a run
+
+OURS = [name for name in REGISTRY if ":" not in name]
+SHORT = {
+    "local_steps": 4,
+    "warmup_steps": 2,
+    "fragments": 2,
+    "staleness": 1,
+    "periods": {2: 2, 4: None},
+}
+RATE = "cosine(0.05, end=0.005)"
+SAMPLED = {"participation": 2}
+EPOCHS = SAMPLED | {
+    "local_epochs": 1,
+    "rounds": 4,
+    "sharding": "dirichlet_classes(1.0)",
+    "batch_size": 128,
+}
+
+
+def compare(lab, monkeypatch, name, fields):
+    module = f"copy_of_{name}"
+    source = inspect.getfile(inspect.unwrap(REGISTRY[name].factory))
+    shutil.copy(source, lab.root / f"{module}.py")
+    monkeypatch.syspath_prepend(lab.root)
+    parameters = catalog.parameters(name)
+    options = {k: SHORT.get(k, x) for k, x in survey.FIRST[name].options.items()}
+    given = {"learning_rate": RATE, "local_steps": 1 if "local_epochs" in fields else 4}
+    given["outer_optimizer"] = {"name": "sgd", "learning_rate": "cosine(1.0)"}
+    options |= {k: x for k, x in given.items() if k in parameters}
+    for supplied in REGISTRY[name]._declared.takes:
+        options.pop(supplied, None)
+    algorithms = [
+        options | {"name": name, "label": "original"},
+        options | {"name": f"{module}:{name}", "label": "copy"},
+    ]
+    try:
+        status, _, complaint = lab.run(
+            task="digits",
+            where="simulate",
+            optimizer={"learning_rate": RATE},
+            algorithms=algorithms,
+            **fields,
+        )
+    finally:
+        sys.modules.pop(module, None)
+        REGISTRY.pop(f"{module}:{name}", None)
+    assert status == 0, complaint
+    assert lab.lines("copy") == lab.lines("original")
+    assert lab.state("copy") == lab.state("original")
+    copy, original = load(lab.root / "runs")
+    for key in copy.summary.keys() - {"label", "algorithm", "time/steps_per_s"}:
+        assert copy.summary[key] == original.summary[key], key
+    assert rounds.per_step(copy, 0) == rounds.per_step(original, 0)
+
+
+@pytest.mark.sampled(10)
+@pytest.mark.parametrize("name", OURS)
+def test_a_copy_has_the_curves_and_bytes_of_its_original(lab, monkeypatch, name):
+    compare(lab, monkeypatch, name, {})
+
+
+@pytest.mark.sampled(5)
+@pytest.mark.parametrize("name", [x for x in OURS if REGISTRY[x].sampling])
+def test_a_copy_is_sampled_like_its_original(lab, monkeypatch, name):
+    compare(lab, monkeypatch, name, SAMPLED)
+
+
+@pytest.mark.sampled(3)
+@pytest.mark.parametrize(
+    "name", ["scaffold", "local_sgd", "diloco", "slowmo", "sparse_loco"]
+)
+def test_a_copy_takes_local_epochs_like_its_original(lab, monkeypatch, name):
+    weighting = "equal" if name == "sparse_loco" else None
+    compare(lab, monkeypatch, name, EPOCHS | {"weighting": weighting})

@@ -6,16 +6,21 @@ own process. The first round compiles, and is left out.
 
 With FedJAX (`pip install fedjax`) it also compares the models after five rounds of
 FedAvg and of FedAdam, without dropout, whose keys would differ.
+
+`--processes` instead compares `bagua-jax launch` with one process and with two, each
+on one core of its own (Linux).
 """
 
 import argparse
 import importlib.util
 import json
+import os
 import resource
 import subprocess
 import sys
 import tempfile
 import time
+from pathlib import Path
 
 import jax
 import numpy as np
@@ -23,7 +28,7 @@ import optax
 from flax import linen as nn
 from rich.console import Console
 
-from bagua_jax.experiments import config, tasks
+from bagua_jax.experiments import config, load, tasks
 from bagua_jax.experiments._data import cohorts
 from bagua_jax.experiments._data.feed import feed
 from bagua_jax.experiments.config import catalog
@@ -131,13 +136,17 @@ def with_fedjax(run, task, server, report):
 PROGRAMS = {"by hand": by_hand, "bagua_jax": ours, "FedJAX": with_fedjax}
 
 
+def fields_of(method, clients, rounds, output):
+    fields = dict(experiment="e", task="emnist", output=output, workers=clients)
+    fields |= dict(participation=10, sharding="natural", local_epochs=1)
+    fields |= dict(rounds=rounds, eval_every=1, batch_size=20)
+    return fields | dict(optimizer=f"sgd({RATE})", algorithms=[SERVERS[method][0]])
+
+
 def execute(program, task, clients, rounds, method, report):
-    algorithm, server = SERVERS[method]
+    _, server = SERVERS[method]
     with tempfile.TemporaryDirectory() as output:
-        fields = dict(experiment="e", task="emnist", output=output, workers=clients)
-        fields |= dict(participation=10, sharding="natural", local_epochs=1)
-        fields |= dict(rounds=rounds, eval_every=1, batch_size=20)
-        fields |= dict(optimizer=f"sgd({RATE})", algorithms=[algorithm])
+        fields = fields_of(method, clients, rounds, output)
         (run,) = catalog.resolve(config.parse_experiment(fields))
         program(run, task, server, report)
 
@@ -151,6 +160,47 @@ def measure(name, clients, rounds):
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     unit = 1 if sys.platform == "darwin" else 1024
     return (times[-1] - times[-1 - rounds]) / rounds, peak * unit / 1e9
+
+
+def on_one_core(clients: int):
+    """Make the task of a launched process, which notes its times at each evaluation."""
+    cores = sorted(os.sched_getaffinity(0))
+    for thread in os.listdir("/proc/self/task"):
+        os.sched_setaffinity(int(thread), [cores[jax.process_index() % len(cores)]])
+    task = make_task(CNN(), clients)
+
+    def note():
+        with open(f"times-{jax.process_index()}", "a") as file:
+            print(time.perf_counter(), time.process_time(), file=file)
+
+    def evaluate(params, test):
+        jax.debug.callback(note)
+        return task.evaluate(params, test)
+
+    return task._replace(evaluate=evaluate)
+
+
+def compare_processes(clients, rounds):
+    print(f"{machine.processor()}\nprocesses  s per round  CPU s of the busiest  loss")
+    seconds = []
+    for count in 1, 2:
+        with tempfile.TemporaryDirectory() as folder:
+            fields = fields_of("FedAdam", clients, rounds, "runs")
+            fields["task"] = f"benchmarks.federated:on_one_core({clients})"
+            Path(folder, "e.yaml").write_text(json.dumps(fields))
+            words = f"launch -n {count} -- run e.yaml --no-figures"
+            path = {"PYTHONPATH": str(Path(__file__).parents[1])}
+            subprocess.check_output(
+                [sys.executable, "-m", "bagua_jax.experiments", *words.split()],
+                cwd=folder,
+                env=os.environ | path,
+            )
+            times = np.array([np.loadtxt(x) for x in Path(folder).glob("times-*")])
+            (run,) = load(Path(folder, "runs"))
+        seconds.append((times[:, -1] - times[:, -1 - rounds]).max(0) / rounds)
+        wall, cpu = seconds[-1]
+        print(f"{count:9} {wall:12.2f} {cpu:21.2f}  {run.summary['eval/loss']}")
+    print("speedup   {:12.2f} {:21.2f}".format(*seconds[0] / seconds[1]))
 
 
 def compare_models():
@@ -172,7 +222,10 @@ def main():
     parser.add_argument("--clients", type=int, default=3400)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--only", choices=PROGRAMS, help="print one result as JSON")
+    parser.add_argument("--processes", action="store_true", help="one against two")
     flags = parser.parse_args()
+    if flags.processes:
+        return compare_processes(flags.clients, flags.rounds)
     if flags.only:
         return print(json.dumps(measure(flags.only, flags.clients, flags.rounds)))
     has_fedjax, first = importlib.util.find_spec("fedjax") is not None, None

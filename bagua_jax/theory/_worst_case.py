@@ -253,7 +253,7 @@ def _classes(
     """Decide which argument gets which class of compressors."""
     given = {k: v for k, v in {"omega": omega, "delta": delta}.items() if v is not None}
     named = {k: dict(v) for k, v in given.items() if isinstance(v, Mapping)}
-    plain = {k: v for k, v in given.items() if k not in named}
+    plain = {k: v for k, v in given.items() if not isinstance(v, Mapping)}
     taken = {**options, **named.get("omega", {}), **named.get("delta", {})}
     is_required = _open_arguments(algorithm, taken)
     names = [name for name in is_required if is_required[name]]

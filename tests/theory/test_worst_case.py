@@ -386,6 +386,22 @@ def test_the_proof_is_for_the_model_that_is_given():
             prove(make, params={"a": huge, **other})
 
 
+def test_the_function_of_a_tree_is_that_of_its_leaves_in_a_row():
+    def as_tree(x):
+        return {"a": x[..., 0], "b": x[..., 1:].reshape(*x.shape[:-1], 2, 2)}
+
+    def losses(x):
+        return sum((a**2).reshape(2, -1).sum(1) for a in jax.tree.leaves(x)) / 4
+
+    x, trace = np.random.default_rng(0).normal(size=(2, 2, 5)).astype(np.float32)
+    values = []
+    for form in as_tree, np.asarray:
+        given = {"shared_optimum": True, "params": form(VECTOR)}
+        proof = prove(lambda rate: optax.sgd(rate, 0.2), **given).lyapunov
+        values.append(proof(form(x), form(trace), losses, form(VECTOR)))
+    assert values[0] == pytest.approx(values[1], rel=1e-5)
+
+
 def test_a_function_that_takes_params_still_gets_them():
     found = prove(lambda rate, params: optax.sgd(rate * params), workers=1, params=2)
     assert_tight(found.rate, 0.81)
@@ -508,11 +524,13 @@ def inner_signs(rate):
     return optax.chain(optax.stateless(signs), optax.sgd(rate))
 
 
-def extra(rate, dtype=np.float32):
+def extra(rate, dtype=np.float32, by_differences=False):
     weights = ((1 - np.roll(np.eye(4), 2, 0)) / 3).astype(dtype)
 
     def mix(x):
-        return jnp.asarray(weights)[worker()] @ jax.lax.all_gather(x, AXIS)
+        row = jnp.asarray(weights)[worker()]
+        others = jax.lax.all_gather(x, AXIS)
+        return x + row @ (others - x) if by_differences else row @ others
 
     def update(g, state, x):
         count, old_x, old_g = state
@@ -526,6 +544,9 @@ def test_a_proof_says_if_its_constants_need_float64():
     found = prove(extra, 0.1, 4, dtype=np.float64, params=VECTOR)
     assert_tight(found.rate, 0.9801)
     assert "it trains in float64" in found.assumptions
+    cured = prove(extra, 0.1, 4, 1e-3, by_differences=True, params=VECTOR)
+    assert_tight(cured.rate, 0.9999**2)
+    assert "float64" not in cured.assumptions
 
 
 def test_predict_judges_rounding_too():

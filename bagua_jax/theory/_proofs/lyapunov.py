@@ -100,7 +100,8 @@ class Lyapunov:
         """Return the value at a state of a run."""
         z = self._stored(jax.tree.leaves((params, state)))
         x = z[0]
-        unravel = jax.vmap(ravel_pytree(jax.tree.map(lambda a: a[0], params))[1])
+        first = jax.tree.map(lambda leaf: leaf[0], params)
+        unravel: Callable[[Any], Any] = jax.vmap(ravel_pytree(first)[1])
         gradient = jax.grad(lambda x: losses(unravel(x)).sum())
 
         def on_all(vectors: Any) -> np.ndarray:

@@ -271,10 +271,10 @@ class _Run:
         if not queries:
             return self.workers.rows(slopes), []
         # Under vmap every branch runs, so some inputs have no effect.
-        reads = slopes.any(1).reshape(len(vectors), len(vectors), count).any(2)
+        reads = slopes.reshape(len(vectors), -1, len(vectors), count)
         is_kept = np.arange(len(vectors)) <= len(stored)
         for j in reversed(range(len(stored) + 1, len(vectors))):
-            is_kept[j] = reads[is_kept, j].any()
+            is_kept[j] = reads[is_kept, :, j].any()
         if results[is_kept, :, 0].any():
             raise NoPredictionError(_CONSTANT)
         matrix = self.workers.rows(slopes[is_kept][..., is_kept.repeat(count)])

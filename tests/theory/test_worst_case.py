@@ -208,9 +208,10 @@ def test_storm_has_the_rate_of_gradient_descent():
 # --- any number of workers, coins, and two compressors ---
 
 
+@pytest.mark.filterwarnings("error::UserWarning")
 def test_a_thousand_independent_errors_average_out():
     options = {"plan": "all_gather", "error_feedback": "none", "shared_optimum": True}
-    found = prove("compressed_mean", 0.5, 1000, 1.0, omega=99, params=VECTOR, **options)
+    found = prove("compressed_mean", 0.5, 1000, 1.0, omega=99, **options)
     assert_tight(found.rate, 0.25 + 0.25 * 99 / 1000)
     assert 'mask="private"' in found.assumptions
 

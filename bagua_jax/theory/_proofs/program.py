@@ -90,7 +90,6 @@ class Compressors(NamedTuple):
         facts = exact.facts._replace(
             name="the worst compressor",
             linear=False,
-            payload_bytes=lambda _: 0,  # unknown, so no advice on traffic applies
             unbiased=delta is None,
             omega=None if omega is None else lambda _: omega,
             delta=None if delta is None else lambda _: delta,

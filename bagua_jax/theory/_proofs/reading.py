@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import warnings
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
@@ -209,7 +210,9 @@ def _shapes(model: Any) -> tuple[tuple[int, ...], ...]:
 
 def _trace(make: Callable[[], Any], workers: Workers, model: Any) -> Program:
     is_wide = any(x.dtype == np.float64 for x in jax.tree.leaves(model))
-    with jax.enable_x64() if is_wide else without_float64():
+    with jax.enable_x64() if is_wide else without_float64(), warnings.catch_warnings():
+        # The bytes of a stand-in say nothing about those of a real compressor.
+        warnings.filterwarnings("ignore", ".* sends more than the exact mean")
         if workers.is_reduced:
             symmetry.require_alike(make, model, workers.n)
         return Program(make, model, workers.n)

@@ -25,7 +25,12 @@ from bagua_jax.primitives import AxisName, Errors
 from bagua_jax.primitives._batches import each_bucket
 from bagua_jax.primitives._excess import dtypes_of, warn_of_gather
 from bagua_jax.primitives._gathered import may_gather_in_pieces
-from bagua_jax.primitives._sparse_sums import count_pieces, prefers_loop, sum_entries
+from bagua_jax.primitives._sparse_sums import (
+    count_entries,
+    count_pieces,
+    prefers_loop,
+    sum_entries,
+)
 
 # Memory is read in sectors of eight float32. Visiting single entries moves fewer bytes
 # than a whole pass only if there is at most one of them in so many.
@@ -121,10 +126,8 @@ def _mean_over_senders(
 
 def _mean_at_once(entries: _Entries, n: int, size: int) -> jax.Array:
     places, values = jax.vmap(entries)(jnp.arange(n))
-    senders = jnp.zeros(size, jnp.int32).at[places].add(1, wrap_negative_indices=False)
-    return sum_entries(places, values, size) / jnp.maximum(senders, 1).astype(
-        values.dtype
-    )
+    senders = jnp.maximum(count_entries(places, size), 1)
+    return sum_entries(places, values, size) / senders.astype(values.dtype)
 
 
 def _mean_in_a_loop(

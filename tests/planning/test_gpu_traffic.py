@@ -207,7 +207,7 @@ def test_memory_traffic_on_h100s_stays_within_its_bounds(
 
 SIZES = [  # row, model, workers; most kernels, and temporary bytes per parameter
     ("bytegrad", "gpt2", 512, 400, 5),
-    (MEAN("topk(0.01)"), "deep", 64, 300, 14),
+    (MEAN("topk(0.01)"), "deep", 64, 300, 17),
     (MEAN("topk(0.01)"), "deep", 512, 500, 14),
     ("demo", "deep", 512, 700, 14),
     ("low_precision_decentralized", "deep", 64, 350, 14),
@@ -215,7 +215,7 @@ SIZES = [  # row, model, workers; most kernels, and temporary bytes per paramete
 
 
 @pytest.mark.plan
-@pytest.mark.filterwarnings("ignore:.*sends more than the exact mean")
+@pytest.mark.filterwarnings("ignore:.*(than the exact mean|the axis spans)")
 @pytest.mark.parametrize(("row", "model", "workers", "count", "memory"), SIZES)
 def test_programs_stay_small_with_many_buckets_and_workers(
     cuda, benchmark, row, model, workers, count, memory

@@ -169,3 +169,14 @@ def test_the_field_is_a_flag_and_leaves_other_runs_their_identity(lab):
     for command, *flags in ("wire",), ("async",), ("what-if", "--network", "10gbit"):
         status, _, complaint = lab.main(command, lab.config(**SAMPLED), *flags)
         assert status == 2 and "works only with `bagua-jax run`" in complaint
+
+
+@pytest.mark.parametrize("shares", [(1.0, 1.0), (None, 1.0), (1.0, None)])
+def test_full_participation_resumes_on_other_workers(lab, shares):
+    for name, (first, then) in {"plain": (None, None), "server": shares}.items():
+        trained(lab, FEDAVG, name, participation=first, optimizer="adam(0.1)")
+        parent = str(lab.folder("local_sgd", name))
+        changes = {"participation": then, "workers": 3, "resume_from": parent}
+        trained(lab, FEDAVG, f"{name}_rest", optimizer="adam(0.1)", **changes)
+    ends = [lab.lines("local_sgd", f"{x}_rest")[-1] for x in ("plain", "server")]
+    assert ends[0] == pytest.approx(ends[1])

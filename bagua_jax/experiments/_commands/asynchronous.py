@@ -146,6 +146,8 @@ def main(command: AsyncCommand) -> int:
     task, data = tasks.with_data(config.task, config.seed, config.workers)
     console = base.console()
     checks.try_out(chosen, task, data, console.print)
+    for run in chosen:
+        checks.require_no_facts(run, task, "async")
     failed = False
     for run in chosen:
         folder = _run_folder(run, command)

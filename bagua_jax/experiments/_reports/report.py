@@ -82,7 +82,7 @@ def _write_all(
     folder, results = Path(config.output) / config.experiment, compared.results
     console.print(f"\n{headline}", style="bold")
     console.print(_table(results, console.width))
-    caption = _caption(config, _first_metric(results))
+    caption = _caption(config, results)
     console.print(rounds.worded(caption, (r.found for r in results)), style="dim")
     if line := _describe_optimizers(results):
         console.print(line, soft_wrap=True)
@@ -308,8 +308,9 @@ def _format_consensus(summary: dict[str, Any]) -> str:
     return "same" if is_rounding else f"{distance:.2g}"
 
 
-def _caption(config: ExperimentConfig, metric: str) -> str:
-    if config._needs_server:
+def _caption(config: ExperimentConfig, results: Sequence[Result]) -> str:
+    metric = _first_metric(results)
+    if (run := results[0].found.run) and catalog._has_server(run):
         return (
             f"{words(metric)}: of the server's model. training loss: mean over the "
             "cohorts of the last 10 steps. uplink, downlink: bytes per step, as a mean "

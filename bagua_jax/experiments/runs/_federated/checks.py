@@ -114,7 +114,7 @@ def require_same_rounds(ancestor: Run, run: Run, folder: Path) -> None:
             "sharding": (run._is_by_rounds or run._is_by_size) and run.sharding,
         }
 
-    if not (catalog._has_server(ancestor) or catalog._has_server(run)):
+    if not (ancestor._needs_server or run._needs_server):
         return
     here = settings(run)
     for name, there in settings(ancestor).items():

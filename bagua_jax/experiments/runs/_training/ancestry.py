@@ -217,9 +217,13 @@ def convert(
     try:
         if run.resume_from:
             ancestor = _in_units_of(run, ancestor)
-        if clients and run.resume_from:
+        if clients and run.resume_from and _has_same_clients(ancestor.run, run):
             return clients.from_checkpoint(ancestor.arrays, 0, like, ancestor._writer)
-        if clients:
+        if clients and run.resume_from:  # all take part, so they are plain workers
+            plain = started(ancestor, before.whole(run), task)
+            state = _resumed(ancestor, run, task, plain, before.steps)
+            state = jax.jit(clients.roles.arrange)(plain._make(state))
+        elif clients:
             state = jax.jit(clients.roles.arrange)(started(ancestor, run, task))
             clients.begin(state)
         elif run.start_from:
@@ -236,6 +240,11 @@ def convert(
             f"{str(error).rstrip('.')}.{cure}"
         ) from None
     return like._make(placed)
+
+
+def _has_same_clients(source: Run, run: Run) -> bool:
+    sizes = {(x.workers, catalog._period(x)) for x in (source, run)}
+    return catalog._has_server(source) and len(sizes) == 1
 
 
 def _in_units_of(run: Run, ancestor: Ancestor) -> Ancestor:
@@ -262,7 +271,18 @@ def _resumed(
     whole = Before(_counter(source)).whole(source)
     init, _ = functions(whole, task, workers.axis_name)
     initial = initial_params(run, task)
-    state = from_arrays(ancestor.arrays, workers.spmd(init)(initial))
+    state = workers.spmd(init)(initial)
+    arrays = ancestor.arrays
+    if catalog._has_server(source):
+        # It has stored the model once, and Adam's counter for each client.
+        arrays = {
+            path: arrays[path][0]
+            if arrays[path].ndim > x.ndim
+            else np.broadcast_to(arrays[path], x.shape)
+            for path, x in to_arrays(state).items()
+            if path in arrays
+        }
+    state = from_arrays(arrays, state)
     specs = workers.specs(init, initial)
     if path := catalog.optimizer_state_path(run):
         state = _with_schedule_of(like, state, path, lambda: np.int32(counter))

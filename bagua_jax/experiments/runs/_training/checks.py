@@ -18,7 +18,7 @@ from bagua_jax.experiments.config.messages import (
 from bagua_jax.experiments.runs import _federated
 from bagua_jax.experiments.runs._training import background, batched, float64, gradients
 from bagua_jax.experiments.runs._training.links import work_facts
-from bagua_jax.experiments.runs._training.needs import model_shapes, needs_of
+from bagua_jax.experiments.runs._training.needs import model_shapes, require_no_facts
 from bagua_jax.experiments.runs._training.step import takes_local_steps
 from bagua_jax.experiments.tasks import Data, Shards, Task
 from bagua_jax.experiments.tasks._owners import owners_of
@@ -51,7 +51,8 @@ def try_out(
         gradients.require_paddable(task)
     for run in runs:
         _federated.check(run, task, own, say)
-        _require_briefing(run, task)
+        if names.is_own(run.algorithm.name) and background.applies_to(run):
+            require_no_facts(run, task, "background")
         if task.weight and takes_local_steps(run):
             say(
                 f"{run.label}: the task's weight counts within each worker's batch, "
@@ -117,16 +118,6 @@ def _has_clients(run: Run) -> bool:
         catalog._has_server(run)
         or _sharding.read(run.sharding)[0] not in _sharding.EQUAL
     )
-
-
-def _require_briefing(run: Run, task: Task) -> None:
-    """Refuse the background for an algorithm that needs more than its host knows."""
-    needs = needs_of(run, task)
-    if (needs.records or needs.reads & {"size", "seed"}) and background.applies_to(run):
-        raise ConfigError(
-            f"background: {run.algorithm.name} would run on the host, where client has "
-            "no size, no seed of the run and no records. Remove background."
-        )
 
 
 def doubts(run: Run, task: Task, data: Feed) -> list[str]:

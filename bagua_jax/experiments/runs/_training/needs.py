@@ -9,7 +9,7 @@ import optax
 
 from bagua_jax._internal.extra_args import accepting, extra_args
 from bagua_jax._internal.local_steps import Briefing, ClientFacts
-from bagua_jax.experiments.config import Run, catalog, names
+from bagua_jax.experiments.config import ConfigError, Run, catalog, names
 from bagua_jax.experiments.runs._training import float64
 from bagua_jax.experiments.tasks import Task
 
@@ -51,6 +51,17 @@ def needs_of(run: Run, task: Task) -> Needs:
         with warnings.catch_warnings(action="ignore"):  # the run shows them
             _known[key] = _trace(catalog._endless(run), task)
     return _known[key]
+
+
+def require_no_facts(run: Run, task: Task, setting: str) -> None:
+    """Refuse a setting that runs the algorithm apart from the step, if that matters."""
+    needs = needs_of(run, task)
+    if needs.records or needs.reads & {"size", "seed"}:
+        raise ConfigError(
+            f"{setting}: {run.algorithm.name} would run apart from the step, where "
+            "client has no size, no records and no seed of the run. Use none of these "
+            f"(weights.transform takes a seed), or run it without {setting}."
+        )
 
 
 def model_shapes(run: Run, task: Task) -> optax.Params:

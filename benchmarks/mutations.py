@@ -398,6 +398,70 @@ MUTATIONS = {
         "if True:",
         "tests/training/local/test_background.py -k whole_trainer",
     ),
+    # --- the runner
+    "model state without weights": Mutation(
+        "the server averages batch statistics equally",
+        "bagua_jax/experiments/runs/_federated/round.py",
+        "average(rows, facts.weight)",
+        "average(rows)",
+        "tests/experiments/test_runner_oracle.py -k 'default and FedAdam'",
+    ),
+    "controls without weights": Mutation(
+        "SCAFFOLD's mean control ignores the clients' sizes",
+        "bagua_jax/experiments/runs/_federated/store.py",
+        "mean += self._shares[client] * change",
+        "mean += change / len(self._shares)",
+        "tests/experiments/test_runner_oracle.py -k 'default and SCAFFOLD'",
+    ),
+    "no client misses a round": Mutation(
+        "the downlink leaves out the messages that a client missed",
+        "bagua_jax/experiments/runs/_federated/costs.py",
+        "min(cohorts.catching_up(run, message, model), model)",
+        "min(message, model)",
+        "tests/experiments/test_runner_oracle.py -k 'default and FedAvgM'",
+    ),
+    "one dropout mask for all": Mutation(
+        "all clients get the task's key of client 0",
+        "bagua_jax/experiments/runs/_federated/round.py",
+        "client = inputs.facts.id",
+        "client = 0",
+        "tests/experiments/test_runner_oracle.py -k 'default and FedAdam'",
+    ),
+    "a summed training loss": Mutation(
+        "a client reports the sum of its losses",
+        "bagua_jax/experiments/runs/_federated/epochs.py",
+        "return sums / counts",
+        "return sums",
+        "tests/experiments/test_runner_oracle.py -k 'default and FedAdam'",
+    ),
+    "a client twice in a cohort": Mutation(
+        "cohorts of large populations are drawn with replacement",
+        "bagua_jax/experiments/_data/cohorts.py",
+        "replace=False",
+        "replace=True",
+        "tests/experiments/test_federated.py -k twice",
+    ),
+    "epochs without local epochs": Mutation(
+        "a round counts as one pass of its clients",
+        "bagua_jax/experiments/_data/feed.py",
+        "float(self.run.local_epochs * used /",
+        "float(used /",
+        "tests/experiments/test_runner_oracle.py -k 'default and FedAdam'",
+    ),
+    "controls in the old unit": Mutation(
+        "SCAFFOLD's controls of 0.6 are not converted",
+        "bagua_jax/experiments/runs/_files/migrations.py",
+        "1 / rate if rate else 0.0",
+        "1.0",
+        "tests/compatibility/test_sampled_runs.py -k 'scaffold_cosine and inside'",
+    ),
+    "a copy gets no schedule": Mutation(
+        "only the built-in scaffold gets the optimizer's schedule",
+        "bagua_jax/experiments/config/catalog.py",
+        'if "schedule" in supplied:',
+        'if algorithm.name == "scaffold":',
+        "tests/experiments/test_copies.py --all -k 'sampled_like and scaffold'",
+    ),
 }
 
 

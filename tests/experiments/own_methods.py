@@ -140,6 +140,8 @@ def probe(fault: str = "", *, axis_name, local_steps: int):
             y /= local_steps
         if fault == "split":
             key, _ = jax.random.split(key)
+        if fault == "unmarked":
+            key = client.key
         names = "round position steps is_last id size weight cohort population count"
         client.record(**{name: getattr(client, name) for name in names.split()})
         client.record(noise=jax.random.normal(client.key))

@@ -278,3 +278,17 @@ def test_check_names_what_cannot_run(lab, plain, monkeypatch, changes, words):
     monkeypatch.setattr(memory, "memory_bytes", lambda: 100 if "need" in words else 1e9)
     status, _, complaint = lab.run("--check", **EPOCHS | changes)
     assert status == 2 and words in complaint
+
+
+def test_a_sweep_trains_its_possible_settings(lab):
+    path = lab.config(where="simulate", participation=2, output=str(lab.root / "runs"))
+    status, _, _ = lab.main("sweep", path, "--grid", "batch_size=1000,16")
+    assert status == 1 and len([*lab.root.glob("runs/*/*/summary.json")]) == 1
+
+
+def test_an_undefined_metric_of_one_worker_is_left_out():
+    models = np.array([[0.0], [1.0], [2.0]])
+    metrics = evaluation.measure(
+        lambda w, test: {"precision": w[0] or np.nan}, models, (), None, stacked=True
+    )
+    assert evaluation.require_finite(metrics)["eval/precision_worker_mean"] == 1.5

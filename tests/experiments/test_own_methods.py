@@ -239,6 +239,7 @@ def test_check_refuses_what_would_be_wrong(lab, plain, algorithm, words):
     [
         ("own_methods:probe(fault=split)", EPOCHS, ".inner"),
         ("own_methods:probe(fault=apart, local_steps=2)", COMMON, ".params"),
+        ("own_methods:probe(fault=unmarked, local_steps=2)", COMMON, ".inner"),
         ("own_federated:spelled(way=restart)", EPOCHS, ".taken"),
         ("own_federated:undeclared", EPOCHS, ".params"),
     ],
@@ -249,6 +250,21 @@ def test_a_round_must_leave_the_servers_state_equal(
     status, _, complaint = lab.run(**fields, algorithms=[algorithm])
     assert status == 1 and f"{leaf} different on its clients" in complaint
     assert not [*lab.root.rglob("summary.json")]
+
+
+@pytest.mark.parametrize("epochs", [1, None])
+def test_a_diverged_cohort_is_not_called_unequal(lab, epochs):
+    diloco = {"name": "diloco", "local_steps": 1 if epochs else 4, "may_diverge": True}
+    fields = {
+        "task": "digits",
+        "sharding": "iid",
+        "batch_size": 64,
+        "optimizer": "sgd(1e20)",
+    }
+    status, _, complaint = lab.run(
+        **COMMON | fields, local_epochs=epochs, algorithms=[diloco]
+    )
+    assert status == 0 and lab.summary("diloco")["diverged"], complaint
 
 
 def test_all_clients_have_a_server_if_the_method_can_be_sampled(lab, plain):

@@ -1,6 +1,7 @@
 """``bagua-jax sweep``: run a config with many values for some of its fields."""
 
 import collections
+import contextlib
 import dataclasses
 import functools
 import sys
@@ -97,6 +98,7 @@ def main(command: SweepCommand) -> int:
 
     found: dict[Path, Run] = {}
     tried: set[str] = set()
+    firsts: dict[str, tuple[ExperimentConfig, Run]] = {}
     labels = [algorithm.label for algorithm in config.algorithms]
     console = base.console()
     for place, algorithm in enumerate(config.algorithms):
@@ -113,6 +115,7 @@ def main(command: SweepCommand) -> int:
             if setting not in tried:  # find invalid settings before the first run
                 tried.add(setting)
                 catalog.try_out(run)
+                firsts.setdefault(run.label, (chosen, run))
             # In a sweep, divergence is a result and not an error.
             own = dataclasses.replace(run.algorithm, may_diverge=True)
             run = dataclasses.replace(run, algorithm=own)
@@ -141,6 +144,9 @@ def main(command: SweepCommand) -> int:
     console.print(f"{config.experiment}: {settings}", soft_wrap=True)
     runs = _replace_old_runs(command, runs, load, console)
     if command.launcher == "here":
+        for chosen, run in firsts.values():
+            with contextlib.suppress(ConfigError):  # its run reports that
+                checks.warn_of_the_length(chosen, [run], load(run.task))
         console.print(f"Task: {load(config.task).title}", soft_wrap=True)
         failures = _train_runs(runs, load, console)
     else:

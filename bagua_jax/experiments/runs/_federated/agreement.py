@@ -5,6 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.typing import ArrayLike
 
+from bagua_jax.compressors.numerics import all_finite
 from bagua_jax.experiments.config.messages import RunError
 from bagua_jax.experiments.runs._federated.parts import (
     Part,
@@ -39,6 +40,8 @@ def find_unequal(roles: Roles, state: Part) -> jax.Array:
     arrays = jax.tree.structure(roles.tree).flatten_up_to(state)
     for number, (leaf, x) in enumerate(zip(roles.leaves, arrays, strict=True), 1):
         is_taken = leaf.role is Role.SERVER and not (leaf.is_remainder or leaf.mean_of)
+        if leaf.is_param and leaf.like.dtype.itemsize < 4:
+            continue  # each client rounds its own move to the same model coarsely
         if is_taken and leaf.is_exchanged and x is not None and x.size:
             unequal = jnp.where(_differs(x, leaf.is_param), jnp.int32(number), unequal)
     return unequal
@@ -51,7 +54,8 @@ def _differs(x: jax.Array, is_param: bool) -> jax.Array:
         return jnp.any(high != low)
     tolerance = max(_TOLERANCE, 2 * float(jnp.finfo(x.dtype).eps))
     scale = jnp.maximum(abs(high), abs(low)).max()
-    return jnp.any(high - low > tolerance * scale + _TOLERANCE * is_param)
+    differs = jnp.any(high - low > tolerance * scale + _TOLERANCE * is_param)
+    return differs & all_finite(high) & all_finite(low)  # else the run has diverged
 
 
 def require_equal(roles: Roles, unequal: ArrayLike) -> None:

@@ -14,6 +14,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import Workers, branches
+from bagua_jax.experiments.config.messages import RunError
 from bagua_jax.experiments.runs._federated.agreement import average, find_unequal
 from bagua_jax.experiments.runs._federated.parts import (
     Tree,
@@ -61,6 +62,12 @@ class Lockstep:
             def store(leaf: Leaf, old: jax.Array, new: jax.Array) -> jax.Array:
                 if leaf.rows > workers.num_workers:  # a table of all clients
                     return old.at[turn.who].set(new)
+                if new.ndim > old.ndim:
+                    raise RunError(
+                        f"a step of {roles.run.algorithm.name} may leave {leaf.path} "
+                        "different on its clients. Mark it with worker_local in init. "
+                        "If it is the server's, also name it in Sampling(server=...)."
+                    )
                 return jnp.broadcast_to(new, old.shape)
 
             cohort, numbers = mapped(roles.map(load, state.cohort), turn.batch, *more)

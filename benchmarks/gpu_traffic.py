@@ -126,7 +126,7 @@ def transform(
     if row == gpu_sizes.PLAIN:
         mean = optax.stateless(lambda grads, _: jax.lax.pmean(grads, "workers"))
         return optax.chain(mean, optax.adamw(3e-4)), False
-    options = read_call_text(row) if "(" in row else {"name": row}
+    options = (read_call_text(row) if "(" in row else None) or {"name": row}
     name = options.pop("name")
     options = options or dict(survey.FIRST[name].options)
     config = ExperimentConfig(

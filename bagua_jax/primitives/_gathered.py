@@ -56,7 +56,8 @@ def gathered_mean(
     def together(messages):
         if not isinstance(scatter, Scatter):
             return _sum_decoded(messages, payload, compressor, like)
-        entries = jax.vmap(lambda sent: scatter.entries(sent, like))
+        entries_of = scatter.entries
+        entries = jax.vmap(lambda sent: entries_of(sent, like))
         places, values = entries(unpack(messages, payload))
         return sum_entries(places, values.astype(like.dtype), like.size)
 

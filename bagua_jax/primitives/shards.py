@@ -138,4 +138,6 @@ def _filled(index: jax.Array, length: int, total: int) -> jax.Array:
     """Count the elements of part ``index`` that are not padding."""
     require_indexable("one worker's part of a mean", length)
     whole_parts, rest = divmod(total, length)
-    return jnp.where(index < whole_parts, length, (index == whole_parts) * rest)
+    return jnp.where(
+        index < whole_parts, length, jnp.where(index == whole_parts, rest, 0)
+    )

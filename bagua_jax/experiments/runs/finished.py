@@ -153,7 +153,9 @@ def flat(facts: dict[str, Any], above: str = "") -> dict[str, Any]:
     found: dict[str, Any] = {}
     for name, value in facts.items():
         is_nested = isinstance(value, dict)
-        found |= flat(value, f"{above}{name}.") if is_nested else {above + name: value}
+        found |= (
+            flat(value, f"{above}{name}.") if is_nested else {f"{above}{name}": value}
+        )
     return found
 
 

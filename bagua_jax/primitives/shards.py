@@ -111,8 +111,18 @@ def take_part(full: jax.Array, index: jax.Array, length: int, n: int, padding: s
 
 def put_part(part: jax.Array, index: jax.Array, total: int, n: int) -> jax.Array:
     """Scatter part ``index`` of n parts into a vector of ``total`` zeros."""
-    parts = zeros_after((n, *part.shape), part.dtype, part)
-    return lax.dynamic_update_index_in_dim(parts, part, index, 0).reshape(-1)[:total]
+
+    def written(part, index):
+        parts = zeros_after((n, *part.shape), part.dtype, part)
+        return lax.dynamic_update_index_in_dim(parts, part, index, 0)
+
+    def selected(part, index):  # a GPU would write the zeros early, and copy them
+        return jnp.where(
+            jnp.arange(n, dtype=index.dtype)[:, None] == index, part[None], 0
+        )
+
+    parts = lax.platform_dependent(part, index, cpu=written, default=selected)
+    return parts.reshape(-1)[:total]
 
 
 def zero_padding(part: jax.Array, index, n: int, total: int, padding: str):

@@ -134,7 +134,7 @@ CASES = {  # workers, algorithm, options
         MEAN,
         {"compressor": C.topk(0.5), "aggregator": aggregators.median()},
     ),
-    "hierarchy": ((2, 2), "bytegrad", {}),
+    "hierarchy": ((2, 2), "bytegrad", {"error_feedback": "both"}),
     "hierarchy in pieces": ((4, 2), "ef21", {"compressor": C.topk(0.4)}),
     "demo": (3, "demo", {"learning_rate": 0.1}),
     "demo in pieces": (8, "demo", {"learning_rate": 0.1, "topk": 200}),

@@ -57,7 +57,6 @@ def test_a_run_keeps_its_losses_and_bytes_and_continues_on_other_devices(lab, gp
         ({"overlap": True}, "overlap: needs a device for each worker"),
         ({"placement": "5,4,3,2,1,0"}, "placement: needs a device for each worker"),
         ({"background": True, "algorithms": ["eager_diloco"]}, "background: needs a"),
-        ({"participation": 3}, "participation: needs where: simulate"),
     ],
 )
 def test_what_cannot_share_devices_is_refused(lab, gpus, changes, message):

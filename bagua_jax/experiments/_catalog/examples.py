@@ -273,7 +273,7 @@ EXAMPLES: Mapping[str, tuple[Example, ...]] = {
     "scaffnew": (
         Example(
             {"local_steps": 8},
-            peers="(FedJAX, fl_pytorch: SCAFFOLD)",
+            peers="(fl_pytorch: SCAFFOLD)",
             invariant=_MEAN_KEPT + "; corrections add up to zero",
         ),
     ),

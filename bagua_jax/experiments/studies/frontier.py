@@ -24,7 +24,7 @@ from bagua_jax.experiments.config import catalog, sweep
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.runs._training import devices
 from bagua_jax.experiments.runs.finished import Finished
-from bagua_jax.experiments.studies import articles
+from bagua_jax.experiments.studies import _untuned, articles
 from bagua_jax.experiments.studies.loss_table import ALONE, BUDGET, Row, measure
 from bagua_jax.experiments.studies.trials import OutOfTime, Trials
 from bagua_jax.network import GBIT, Link, Network
@@ -209,7 +209,7 @@ chooses the setting, and other seeds have no part in the choice.
 
 {tuning}
 
-## Limits
+{untuned}## Limits
 
 - The model is small, and the order may differ for large ones. Seeds also change the
   test split, so compare methods seed by seed.
@@ -237,7 +237,11 @@ is prepared for one GPU.
 
 
 def _page(
-    rows: Mapping[str, Row], trials: Trials, figure: str, budget: int = BUDGET
+    rows: Mapping[str, Row],
+    trials: Trials,
+    figure: str,
+    budget: int = BUDGET,
+    untuned: str = "",
 ) -> str:
     config, facts = trials.config, rows[_REFERENCE].wire
     order = sorted(rows.values(), key=lambda row: row.losses.mean())
@@ -257,6 +261,7 @@ def _page(
         compute=COMPUTE,
         budget=budget,
         tuning=_tuning_table(rows),
+        untuned=untuned,
         config=config.experiment,
         results=trials.file.name,
         machine="; ".join(sorted(machines)),
@@ -444,11 +449,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         rows = measure(trials, given.budget)
         if reason := rows[_REFERENCE].unranked:
             raise RunError(f"{_REFERENCE}: {reason}. Lower the learning rate.")
+        is_published = given.config == "loss_table" and not flags
+        untuned = _untuned.section(_untuned.measure(trials)) if is_published else ""
     except (ConfigError, RunError, OutOfTime) as error:
         print(error, file=sys.stderr)
         return 3 if isinstance(error, OutOfTime) else 2
     figure = f"frontier{suffix}.png"
-    articles.write(page, _page(rows, trials, figure, given.budget))
+    articles.write(page, _page(rows, trials, figure, given.budget, untuned))
     _plot_losses(rows, given.out / "figures" / figure)
     return 0
 

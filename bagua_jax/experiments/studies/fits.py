@@ -156,6 +156,8 @@ def outcome(
 
     with warnings.catch_warnings(record=True) as seen:
         warnings.simplefilter("always")
+        # That warning depends on the number of workers, not on the compressor's class.
+        warnings.filterwarnings("ignore", ".* sends more than the exact mean")
         try:
             tx = user.make(compressor)
             vectors = jax.ShapeDtypeStruct((_WORKERS, d * _WORKERS), jnp.float32)

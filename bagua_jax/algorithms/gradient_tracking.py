@@ -110,18 +110,14 @@ def gradient_tracking(
     def step(updates, state, params, plan):
         primitives.require_local(updates, axis_name, caller)
         # The correction is as large as a gradient, while y vanishes at the optimum.
-        descent = jax.tree.map(lambda g: no_fuse(-g), precision.wide(updates))
+        (descent,) = plan.map(lambda g: (no_fuse(-g),), precision.wide(updates))
         residual = residuals.read(state, caller)
         y = jax.tree.map(residuals.join, state.correction, descent, residual)
         move = optax.tree.scale(jnp.negative(rates.at(learning_rate, state.count)), y)
         both = (weights.adapt(params, move, axis_name), y)
-        plan = buckets.plan(both, bucket_bytes, axis_name)
-        x, mixed = weights.mix(both, plan, graph(), axis_name, state.count)
-        correction, _, residual = jax.tree.transpose(
-            jax.tree.structure(mixed),
-            jax.tree.structure((0, 0, 0)),
-            jax.tree.map(residuals.split, descent, mixed),
-        )
+        messages = buckets.plan(both, bucket_bytes, axis_name)
+        x, mixed = weights.mix(both, messages, graph(), axis_name, state.count)
+        correction, _, residual = plan.map(residuals.split, descent, mixed)
         count = branches.increment(state.count)
         state = state._replace(count=count, correction=correction)
         return x, residuals.write(state, residual)

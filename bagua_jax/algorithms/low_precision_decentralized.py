@@ -12,7 +12,7 @@ from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.algorithms import weights
 from bagua_jax.compressors import Compressor, compatibility, minmax_uint8
 from bagua_jax.entries import algorithm
-from bagua_jax.primitives import AxisName, _mixing
+from bagua_jax.primitives import AxisName
 from bagua_jax.topologies import Topology
 
 __all__ = ["LowPrecisionDecentralizedState", "low_precision_decentralized"]
@@ -126,7 +126,7 @@ def low_precision_decentralized(
         mixing, peers = graph().steps[0], primitives.peer_axis(axis_name)
 
         def gossip(x, own, *theirs, key):
-            z = (x - own) + _mixing.weighted_differences(own, theirs, mixing, peers)
+            z = x + primitives.mix(own, theirs, mixing, axis_name=peers) - 2 * own
             own, *theirs = primitives.exchange_compressed(
                 z, compressor, mixing, axis_name=peers, key=key, onto=(own, *theirs)
             )

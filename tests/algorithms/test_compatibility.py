@@ -209,6 +209,8 @@ PUBLISHED = {(name, "delta <= 0") for name in ONE_BIT}
 def test_refused_compressors_really_diverge(name):
     """A refused compressor does diverge if false facts get it past the check."""
     user = next(user for user in fits.USERS if user.algorithm == name)
+    if name == "one_bit_adam":  # a revised variance follows the exploding momentum
+        user = user._replace(options={**user.options, "revise_variance": False})
     bad = compressors.randk(0.1, mask="private")
     lying = bad._replace(facts=bad.facts._replace(omega=lambda d: 0.5))
     assert largest(user, lying) > 1e3

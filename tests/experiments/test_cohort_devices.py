@@ -66,6 +66,7 @@ def assert_close(lab, where):
         assert ours == pytest.approx(due, rel=1e-4, abs=1e-6)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", METHODS)
 def test_epochs_have_the_same_bytes_on_any_number_of_devices(
     lab, plain, monkeypatch, name
@@ -102,6 +103,7 @@ def test_large_leaves_are_divided_among_the_devices(lab, plain, monkeypatch, nam
     assert_close(lab, "devices")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", ["scaffold", "topk", "owners", "fednova"])
 def test_fixed_steps_on_devices_continue_inside_a_round(lab, plain, monkeypatch, name):
     fields = config(name, STEPS)

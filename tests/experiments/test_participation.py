@@ -8,6 +8,7 @@ import pytest
 from oracles import scaffold, trajectory
 
 from bagua_jax import virtual
+from bagua_jax._internal import formats
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.experiments import config, load, tasks
 from bagua_jax.experiments._data import cohorts
@@ -180,3 +181,16 @@ def test_full_participation_resumes_on_other_workers(lab, shares):
         trained(lab, FEDAVG, f"{name}_rest", optimizer="adam(0.1)", **changes)
     ends = [lab.lines("local_sgd", f"{x}_rest")[-1] for x in ("plain", "server")]
     assert ends[0] == pytest.approx(ends[1])
+
+
+def test_full_participation_continues_from_the_layout_of_format_4(lab, monkeypatch):
+    common = {"participation": 1.0, "optimizer": "adam(0.1)"}
+    due, _ = trained(lab, FEDAVG, "whole", **common)
+    with monkeypatch.context() as earlier:
+        earlier.setattr(catalog, "_has_server", lambda run: False)
+        earlier.setattr(formats, "stamp", lambda: {"format": 4, "version": "0.7.0"})
+        old, _ = trained(lab, FEDAVG, "first", **common, steps=5)
+    assert len(old[".params"]) == N
+    parent = str(lab.folder("local_sgd", "first"))
+    state, _ = trained(lab, FEDAVG, "rest", **common, steps=7, resume_from=parent)
+    np.testing.assert_allclose(state[".params"], due[".params"], rtol=1e-11)

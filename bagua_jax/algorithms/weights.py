@@ -135,7 +135,7 @@ def transform_updates(
         checks.require_floats(params, caller)
         return remainders.start(init(params), params, axis_name)
 
-    def update_fn(updates, state, params=None, **extra_args):
+    def update_fn(updates, state, params: Any = None, **extra_args):
         checks.require_weights(updates, params, axis_name, caller)
         plan = buckets.plan(params, bucket_bytes, axis_name)
         bound = given_to(step, extra_args, caller)

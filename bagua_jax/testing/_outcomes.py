@@ -1,6 +1,7 @@
 """Checks of how a training run ends: in float32, and with a real model's gradients."""
 
 from collections.abc import Callable
+from typing import cast
 
 import jax
 import jax.numpy as jnp
@@ -37,7 +38,7 @@ def _train(
             x, state = carry
             extra = extra_args(lambda x: gradient(x, index, t))
             updates, state = tx.update(gradient(x, index, t), state, x, **extra)
-            x = optax.apply_updates(x, updates)
+            x = cast(_Tree, optax.apply_updates(x, updates))
             return (x, state), x
 
         return jax.lax.scan(step, (start, tx.init(start)), jnp.arange(steps))[1]

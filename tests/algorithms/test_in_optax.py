@@ -308,7 +308,7 @@ def train(tx, scale, start):
         params, state = carry
         x = params.fast if isinstance(params, optax.LookaheadParams) else params
         grads = jax.tree.map(lambda x: scale[0] * x - scale[1], x)
-        extra = {"value": 1.0} if _takes_extras(tx) else {}
+        extra = {"value": jnp.float32(1)} if _takes_extras(tx) else {}
         updates, state = tx.update(grads, state, params, **extra)
         return (optax.apply_updates(params, updates), state), None
 

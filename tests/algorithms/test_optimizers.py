@@ -74,6 +74,7 @@ class TestZeroOneAdam:
             local_step_clipper=1,
             b2=0.9,
             compressor=identity(),
+            revise_variance=False,
         )
         xs, _ = feed(tx, 12)
         x, m, v = np.ones(37), np.zeros(37), np.zeros(37)

@@ -104,7 +104,8 @@ def zero_one_adam(
             ``False`` is the published rule, by which a rare word can move its row by a
             million learning rates. A spike slows its entries for the rest of the run,
             so clip gradients that spike.
-            Between synchronizations, steps are clipped at the same bound.
+            Between synchronizations, steps are clipped at the same bound. Under a
+            schedule, it bounds the steps relative to the highest rate so far.
 
     Returns:
         All workers must start from equal params.
@@ -179,6 +180,17 @@ def zero_one_adam(
             learning_rate, count, decay, since=since, interval=local_step_clipper
         )
 
+    def peak_total(count, total):
+        # Unsent errors keep the size of earlier rates. After a fall of the rate they
+        # would look like a huge momentum, so the bound refers to the highest rate.
+        if not callable(learning_rate):
+            return jnp.abs(total)
+        shares = jnp.linspace(0, 1, 64, dtype=jnp.float32) ** 2
+        earlier = (shares * count.astype(jnp.float32)).astype(count.dtype)
+        peak = jax.vmap(lambda t: jnp.abs(rates.at(learning_rate, t)))(earlier).max()
+        steps = _sync_interval(count, *policy).astype(total.dtype)
+        return jnp.maximum(jnp.abs(total), steps * peak.astype(total.dtype))
+
     def init(params):
         anchor = weights.worker_copy(params, axis_name)
         return ZeroOneAdamState(
@@ -220,7 +232,8 @@ def zero_one_adam(
             total = jnp.where(is_idle, 1, total)
             mean_momentum = jax.tree.map(lambda u: u / total, mean)
             if revise_variance:
-                nu = _stale_variance.revised(nu, mean_momentum, eps, limit)
+                per_step = optax.tree.scale(1 / peak_total(state.count, total), mean)
+                nu = _stale_variance.revised(nu, per_step, eps, limit)
             anchor = optax.tree.sub(anchor, moments.precondition(mean, nu, eps))
             mu, error = jax.tree.map(
                 lambda old, new: jnp.where(is_idle, old, new),
@@ -239,7 +252,7 @@ def zero_one_adam(
         # can be preconditioned at once.
         move = moments.precondition(moved, nu, eps)
         if revise_variance:
-            move = _stale_variance.clipped(move, limit * jnp.abs(total))
+            move = _stale_variance.clipped(move, limit * peak_total(state.count, total))
         x = optax.tree.sub(anchor, move)
 
         def update_variance(nu):

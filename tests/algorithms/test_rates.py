@@ -181,7 +181,7 @@ def zero_one_paper(p, gamma):
         (
             "zero_one_adam",
             {"var_freeze_step": 12, "local_step_scaler": 8}
-            | {"local_step_clipper": 4, "b2": 0.9},
+            | {"local_step_clipper": 4, "b2": 0.9, "revise_variance": False},
             zero_one_paper,
         ),
     ],

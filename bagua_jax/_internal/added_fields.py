@@ -162,7 +162,9 @@ def _form(plain: Any, names: tuple[str, ...]) -> Any:
     if hasattr(plain, "resized"):
         members["resized"] = resized
     fields = namedtuple(plain.__name__, (*plain._fields, *names))
-    extended = _NamesTheWayBack(plain.__name__, (fields, plain), members)
+    extended = _NamesTheWayBack(
+        plain.__name__, (fields, _form(plain, names[:-1])), members
+    )
     return layouts.grown_from(_form(plain, names[1:]), extended, migrate)
 
 

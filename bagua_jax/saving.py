@@ -180,6 +180,12 @@ def _from_leaves(stored: Any, like: Any) -> Any:
         for form in like, before_0_8, remainders.change(before_0_8, lambda _: None):
             if (structure := jax.tree.structure(form)).num_leaves == len(leaves):
                 return structure.unflatten(leaves)
+        if isinstance(stored, np.lib.npyio.NpzFile):
+            raise ValueError(
+                f"upgrade: the file has {len(leaves)} leaves, and like has "
+                f"{len(jax.tree.leaves(like))}. Make `like` with the same transform "
+                "and parameters, and save random keys as jax.random.key_data(key)."
+            )
     return stored
 
 

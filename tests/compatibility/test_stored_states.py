@@ -210,3 +210,13 @@ def test_fields_of_an_earlier_version_can_be_read_with_a_warning(name, field):
     assert found.keys() == {path.partition(f".{field}")[2] for path in expected}
     for path, x in expected.items():
         np.testing.assert_array_equal(found[path.partition(f".{field}")[2]], x)
+
+
+def test_upgrade_counts_the_leaves_of_a_file_that_lacks_some(tmp_path):
+    np.savez(tmp_path / "short.npz", np.ones(2), np.ones(2))
+    message = "the file has 2 leaves, and like has 3"
+    with (
+        np.load(tmp_path / "short.npz") as file,
+        pytest.raises(ValueError, match=message),
+    ):
+        saving.upgrade(file, [np.ones(2)] * 3)

@@ -460,7 +460,7 @@ MUTATIONS = {
         "bagua_jax/experiments/config/catalog.py",
         'if "schedule" in supplied:',
         'if algorithm.name == "scaffold":',
-        "tests/experiments/test_copies.py --all -k 'sampled_like and scaffold'",
+        "tests/experiments/test_copies.py -k 'sampled_like and scaffold' --all",
     ),
 }
 

@@ -39,13 +39,14 @@ h = problem.curvature[0]
 
 # %%
 given = {"axis_name": AXIS, "b1": b1, "b2": b2}
+published = {"revise_variance": False}  # the variance stays frozen, as in the paper
 signs = compressors.sign("l1")
 
 
 def one_bit(compressor, warmup_steps=warm):
     """1-bit Adam with any compressor."""
     more = {"compressor": compressor, "warmup_steps": warmup_steps}
-    return lambda: algorithms.one_bit_adam(gamma, **given, **more)
+    return lambda: algorithms.one_bit_adam(gamma, **given, **more, **published)
 
 
 def adam_after(transform):

@@ -170,6 +170,7 @@ def one_bit_adam(learning_rate):
         b1=0.9,
         b2=0.0,
         compressor=compressors.identity(),
+        revise_variance=False,
     )
 
 

@@ -1,10 +1,13 @@
 """What a run tells an algorithm about the client that takes a step."""
 
-import dataclasses
-from typing import Any, NamedTuple, NoReturn
+from __future__ import annotations
 
-import jax
-from jax.typing import ArrayLike
+import dataclasses
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+
+if TYPE_CHECKING:  # `network` imports this module, and must not import JAX
+    import jax
+    from jax.typing import ArrayLike
 
 
 class ClientFacts(NamedTuple):

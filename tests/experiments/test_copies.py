@@ -32,6 +32,14 @@ EPOCHS = SAMPLED | {
 }
 
 
+@pytest.fixture(autouse=True)
+def forget_the_copies():
+    yield
+    for name in [name for name in REGISTRY if name.startswith("copy_of_")]:
+        del REGISTRY[name]
+        sys.modules.pop(name.partition(":")[0], None)
+
+
 def compare(lab, monkeypatch, name, fields):
     module = f"copy_of_{name}"
     source = inspect.getfile(inspect.unwrap(REGISTRY[name].factory))
@@ -48,17 +56,13 @@ def compare(lab, monkeypatch, name, fields):
         options | {"name": name, "label": "original"},
         options | {"name": f"{module}:{name}", "label": "copy"},
     ]
-    try:
-        status, _, complaint = lab.run(
-            task="digits",
-            where="simulate",
-            optimizer={"learning_rate": RATE},
-            algorithms=algorithms,
-            **fields,
-        )
-    finally:
-        sys.modules.pop(module, None)
-        REGISTRY.pop(f"{module}:{name}", None)
+    status, _, complaint = lab.run(
+        task="digits",
+        where="simulate",
+        optimizer={"learning_rate": RATE},
+        algorithms=algorithms,
+        **fields,
+    )
     assert status == 0, complaint
     assert lab.lines("copy") == lab.lines("original")
     assert lab.state("copy") == lab.state("original")

@@ -75,6 +75,7 @@ def test_an_interrupted_run_equals_an_uninterrupted_one(lab, monkeypatch, label)
     require_equal(lab, label, "cut", "whole")
 
 
+@pytest.mark.filterwarnings("ignore:.*muon takes only matrices")
 def test_a_run_of_an_earlier_version_resumes_with_its_old_optimizer_state(
     lab, monkeypatch
 ):

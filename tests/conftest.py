@@ -51,7 +51,7 @@ settings.register_profile(
 settings.load_profile("any machine")
 
 # A user's module, which can be imported only from its own folder.
-collect_ignore = ["experiments/own_federated.py"]
+collect_ignore = ["experiments/own_federated.py", "experiments/own_methods.py"]
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

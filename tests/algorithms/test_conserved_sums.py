@@ -96,6 +96,23 @@ def test_gradient_tracking_rests_although_the_workers_gradients_are_large(topolo
     np.testing.assert_allclose(models.mean(0), START, atol=5e-4)
 
 
+@pytest.mark.parametrize("name", ["diana", "ef21", "ef21_sgdm"])
+def test_a_mean_tracker_drifts_no_more_than_its_docstring_says(name):
+    codec = compressors.randk(0.25) if name == "diana" else compressors.topk(0.25)
+    tx = alg.REGISTRY[name].factory(codec, axis_name="w")
+    rng = np.random.default_rng(1)
+    grads = rng.normal(size=(6, 1, 32)) + 0.1 * rng.normal(size=(6, 997, 32))
+
+    def train(grads):
+        def step(t, state):
+            return tx.update(grads[t % 997], state, START)[1]
+
+        return jax.lax.fori_loop(0, STEPS, step, tx.init(START))
+
+    state = jax.jit(jax.vmap(train, axis_name="w"))(np.float32(grads))
+    np.testing.assert_allclose(state.mean_tracker[0], state.tracker.mean(0), atol=1e-4)
+
+
 def test_narrow_updates_of_wide_parameters_do_not_enter_the_correction():
     assert drift(alg.exact_diffusion, {}, (5,), jnp.bfloat16) < 1e-3
 

@@ -115,6 +115,23 @@ def test_fixed_steps_on_devices_continue_inside_a_round(lab, plain, monkeypatch,
     assert_close(lab, "devices")
 
 
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("places", [("simulate", "devices"), ("devices", "simulate")])
+def test_resume_from_moves_between_simulation_and_devices(lab, plain, places):
+    fields = config("scaffold", STEPS) | {"optimizer": "sgd(0.05, momentum=0.5)"}
+    for output, more in {
+        "whole": {"where": "simulate"},
+        "first": {"where": places[0], "steps": 4},
+        "second": {"where": places[1], "steps": 4},
+    }.items():
+        if output == "second":
+            more["resume_from"] = str(lab.folder("it", "first"))
+        status, _, complaint = lab.run(**fields | more, output=output)
+        assert status == 0, complaint
+    last = lab.lines("it", "whole")[-1] | {"step": 4}
+    assert lab.lines("it", "second")[-1] == pytest.approx(last, rel=1e-4, abs=1e-6)
+
+
 @pytest.mark.parametrize("fields", [EPOCHS, STEPS], ids=["epochs", "steps"])
 def test_launch_continues_on_another_number_of_processes(lab, plain, fields):
     fields = config("scaffold", fields)

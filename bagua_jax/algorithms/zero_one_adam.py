@@ -105,7 +105,9 @@ def zero_one_adam(
             million learning rates. A spike slows its entries for the rest of the run,
             so clip gradients that spike.
             Between synchronizations, steps are clipped at the same bound. Under a
-            schedule, it bounds the steps relative to the highest rate so far.
+            schedule, it bounds the steps relative to the highest rate so far. If an
+            injected number falls by far more than 100 times at once, unsent errors look
+            like a spike in every entry; pass the schedule itself.
 
     Returns:
         All workers must start from equal params.

@@ -130,6 +130,9 @@ def require_suitable(run: Run, setting: Setting) -> None:
 def island_options(run: Run) -> dict[str, Any]:
     """Return the arguments of ``Island`` that match the config's algorithm.
 
+    Islands run their own asynchronous rule, and never the algorithm's code. So a name
+    only selects their settings, and a user's algorithm is refused.
+
     Raises:
         ConfigError: if islands do not support the algorithm or its arguments.
     """
@@ -137,8 +140,8 @@ def island_options(run: Run) -> dict[str, Any]:
     known = "diloco", "streaming_diloco", "local_sgd", "sparse_loco"
     if name not in known:
         raise ConfigError(
-            f"{where}: islands share an outer model, and {name} has none. These "
-            f"algorithms have one: {', '.join(known)}."
+            f"{where}: islands share an outer model, and have no rule for {name}. Use "
+            f"one of {', '.join(known)}."
         )
     defaults = {k: p.default for k, p in catalog.parameters(name).items()}
     given = catalog.relaxation(run, "learners", factory=lambda **options: options)

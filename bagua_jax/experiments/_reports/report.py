@@ -310,18 +310,20 @@ def _format_consensus(summary: dict[str, Any]) -> str:
 
 def _caption(config: ExperimentConfig, results: Sequence[Result]) -> str:
     metric = _first_metric(results)
+    last = min(10, max(result.found.summary["steps"] for result in results))
     if (run := results[0].found.run) and catalog._has_server(run):
         return (
             f"{words(metric)}: of the server's model. training loss: mean over the "
-            "cohorts of the last 10 steps. uplink, downlink: bytes per step, as a mean "
-            "over all clients, also the absent ones. steps/s: on this machine."
+            f"cohorts of the last {last} steps. uplink, downlink: bytes per step, as a "
+            "mean over all clients, also the absent ones. steps/s: on this machine."
         )
     sent = "would send" if config.where == "simulate" else "sends"
     return (
         f"{words(metric)}: of the averaged model. workers' own models: mean (lowest "
         "to highest), if they differ. training loss: each worker's model on its "
-        "own batches, mean over workers and the last 10 steps. bytes, messages: what a "
-        f"worker {sent} per step after any warm-up, counted in the compiled program. "
+        f"own batches, mean over workers and the last {last} steps. bytes, messages: "
+        f"what a worker {sent} per step after any warm-up, counted in the compiled "
+        "program. "
         + "bytes between nodes: those of a whole node. "
         * (config.per_node > 1)
         + "consensus distance²: mean over workers of |x_i - mean|². steps/s: on this "

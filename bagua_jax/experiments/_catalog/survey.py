@@ -329,6 +329,18 @@ _PAGE = """\
 
 <!-- Written by `make tables`; do not edit it. -->
 
+Each name below is a function of `bagua_jax.algorithms`, and an entry of a config's `algorithms`. One command explains it:
+
+```text
+$ bagua-jax list bytegrad
+bytegrad, of algorithms
+Replace each worker's gradient by the mean, exchanged in 8 bits.
+...
+position: before the optimizer
+B/param: 1.75
+...
+```
+
 {families}
 
 With gossip and local steps, workers have different parameters. `bagua-jax list NAME` and the

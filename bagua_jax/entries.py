@@ -104,6 +104,7 @@ class _Declared:
     schedule_lengths: Callable[[_Options, int], Mapping[str, int]] | None = None
     scaled_by_rate: tuple[str, ...] = ()
     check: Callable[[_Options, _Options], None] | None = None
+    overlaps: bool = False
 
 
 class Example(NamedTuple):
@@ -228,6 +229,7 @@ def algorithm(
     schedule_lengths: Callable[[_Options, int], Mapping[str, int]] | None = None,
     scaled_by_rate: tuple[str, ...] = (),
     check: Callable[[_Options, _Options], None] | None = None,
+    overlaps: bool = False,
 ) -> Callable[[Factory], Factory]:
     """Add the decorated function to :data:`REGISTRY`.
 
@@ -255,6 +257,8 @@ def algorithm(
             rate. ``resume_from`` converts them if the rate changes.
         check: takes all arguments, and the optimizer's as a config writes them. It
             warns, or raises ``ValueError``, if the two do not fit.
+        overlaps: whether later steps run during a ``late`` exchange with
+            ``background=True``. Only predicted times depend on it.
 
     Returns:
         A decorator, which must be above all other decorators. The transforms of the
@@ -295,6 +299,7 @@ def algorithm(
             schedule_lengths=schedule_lengths,
             scaled_by_rate=scaled_by_rate,
             check=check,
+            overlaps=overlaps,
         )
         module, name = factory.__module__, factory.__name__
         if module.startswith("bagua_jax.algorithms."):

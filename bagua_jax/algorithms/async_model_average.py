@@ -31,7 +31,7 @@ class AsyncModelAverageState(NamedTuple):
         return AsyncModelAverageState(count, zeros)
 
 
-@algorithm("weight", "local steps")
+@algorithm("weight", "local steps", overlaps=True)
 @takes_old_names
 def async_model_average(
     *,

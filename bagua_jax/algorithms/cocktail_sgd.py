@@ -34,7 +34,7 @@ class CocktailSGDState(NamedTuple):
     pending: optax.Updates | None
 
 
-@algorithm("weight")
+@algorithm("weight", overlaps=True)
 @takes_old_names
 def cocktail_sgd(
     compressor: Compressor = chain(topk(0.5), blockwise(8, 128)),  # noqa: B008

@@ -37,7 +37,12 @@ class DelayedChocoState(NamedTuple):
         return DelayedChocoState(count, key, public, zeros, in_flight)
 
 
-@algorithm("weight", "gossip", late=lambda o: Late(1, o["staleness"], inside=False))
+@algorithm(
+    "weight",
+    "gossip",
+    late=lambda o: Late(1, o["staleness"], inside=False),
+    overlaps=True,
+)
 def delayed_choco(
     compressor: Compressor,
     *,

@@ -26,7 +26,10 @@ class UnderWay(NamedTuple):
 
 
 @algorithm(
-    "weight", "local steps", late=lambda o: Late(o["local_steps"], o["local_steps"])
+    "weight",
+    "local steps",
+    late=lambda o: Late(o["local_steps"], o["local_steps"]),
+    overlaps=True,
 )
 def eager_diloco(
     *,

@@ -49,7 +49,12 @@ class OverlappedPushState(NamedTuple):
         return OverlappedPushState(count, jnp.ones_like(like.mass), empty)
 
 
-@algorithm("weight", "gossip", late=lambda o: Late(1, o["staleness"], inside=False))
+@algorithm(
+    "weight",
+    "gossip",
+    late=lambda o: Late(1, o["staleness"], inside=False),
+    overlaps=True,
+)
 def overlapped_push(
     *,
     axis_name: AxisName,

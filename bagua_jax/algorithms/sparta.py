@@ -28,7 +28,7 @@ class SPARTAState(NamedTuple):
     in_flight: tuple[Any, ...]
 
 
-@algorithm("weight")
+@algorithm("weight", overlaps=True)
 def sparta(
     *,
     axis_name: AxisName,

@@ -67,6 +67,7 @@ class StreamingDiLoCoState(NamedTuple):
     "weight",
     "local steps",
     late=lambda o: Late(o["local_steps"] / o["fragments"], o["staleness"]),
+    overlaps=True,
     by_leaf=True,
 )
 def streaming_diloco(

@@ -9,7 +9,7 @@ import pytest
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.experiments import load
 from bagua_jax.experiments._catalog import survey
-from bagua_jax.experiments._reports import rounds
+from bagua_jax.experiments._reports import clock, rounds
 from bagua_jax.experiments.config import catalog
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")  # of so short a run
@@ -70,6 +70,8 @@ def compare(lab, monkeypatch, name, fields):
     for key in copy.summary.keys() - {"label", "algorithm", "time/steps_per_s"}:
         assert copy.summary[key] == original.summary[key], key
     assert rounds.per_step(copy, 0) == rounds.per_step(original, 0)
+    late = options | {"staleness": 1}
+    assert clock.delay(f"{module}:{name}", late) == clock.delay(name, late)
 
 
 @pytest.mark.sampled(10)

@@ -27,7 +27,7 @@ from bagua_jax.experiments._costs import baseline
 from bagua_jax.experiments._data.feed import feed
 from bagua_jax.experiments._reports import direction, hosts, traffic
 from bagua_jax.experiments._reports.aligned import reached
-from bagua_jax.experiments._reports.clock import OVERLAPPING, Clock
+from bagua_jax.experiments._reports.clock import Clock
 from bagua_jax.experiments.config import ExperimentConfig, Run, catalog, sweep
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs._training import background
@@ -265,7 +265,8 @@ def how(
             options["placement"] = ["", ",".join(map(str, best.device_of))]
     if is_predicted and on_cpus and not config.overlap:
         options["overlap"] = [False, True]
-    is_open = is_predicted and algorithm.name in OVERLAPPING and not config.background
+    overlaps = catalog.entry(algorithm.name)._declared.overlaps
+    is_open = is_predicted and overlaps and not config.background
     if is_open and not against_background(config, task, parameters):
         options["background"] = [False, True]
     if per_node > config.per_node:  # the config may be written for smaller nodes

@@ -2,7 +2,6 @@
 
 import dataclasses
 import functools
-import math
 import re
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -156,27 +155,20 @@ def _parameters_of(task: str) -> int:
     return sum(x.size for x in jax.tree.leaves(shapes))
 
 
-OVERLAPPING = {
-    **dict.fromkeys(
-        ("async_model_average", "eager_diloco", "streaming_diloco"), math.inf
-    ),
-    **dict.fromkeys(hosts.COPY_EVERY_STEP, 1),
-}
-"""The most steps that run during an algorithm's exchange, with ``background=True``."""
-
-
 def delay(algorithm: str, arguments: Mapping[str, Any]) -> Late | None:
     """Return how long an exchange may take in the background; ``None`` if steps wait.
 
     In one compiled program every exchange ends within its step, whatever its delay.
     """
-    if algorithm not in OVERLAPPING:
+    entry = catalog.entry(algorithm)
+    if not entry._declared.overlaps:
         return None
     defaults = {k: v.default for k, v in catalog.parameters(algorithm).items()}
-    late = catalog.entry(algorithm).late(defaults | dict(arguments))
+    late = entry.late(defaults | dict(arguments))
     if late is None or not late.steps:
         return None
-    steps = int(min(late.steps, OVERLAPPING[algorithm]))
+    # Without local steps, the next step already starts the next exchange.
+    steps = int(late.steps) if entry.family == "local steps" else 1
     return Late(max(late.period, steps), steps, late.inside)  # one exchange at a time
 
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from bagua_jax.entries import Late
-from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments.config import _rounds, catalog
 
 COPY_BYTES = 4  # per parameter, round and direction
 COPY_RATE = 25e9  # bytes/s of a node: pinned memory over 16 lanes of PCIe 4
@@ -22,9 +22,6 @@ ASSUMPTIONS = (
     f"{CPU_SECONDS * 1e9:g} ns per parameter on {CORES} cores per GPU, and holds "
     f"{STATE_BYTES} bytes per parameter in its {MEMORY / 1e9:g} GB per GPU."
 )
-
-COPY_EVERY_STEP = ("cocktail_sgd", "delayed_choco", "overlapped_push", "sparta")
-"""Algorithms whose exchange reads the whole model in every step."""
 
 
 class Host(NamedTuple):
@@ -74,6 +71,5 @@ class Host(NamedTuple):
 def period(algorithm: str, arguments: Mapping[str, Any]) -> float:
     """Return the number of steps in which the host gets the whole model once."""
     known = catalog.parameters(algorithm)
-    if algorithm in COPY_EVERY_STEP or "local_steps" not in known:
-        return 1
-    return arguments.get("local_steps", known["local_steps"].default)
+    name = _rounds.argument(catalog.entry(algorithm)) or "local_steps"
+    return arguments.get(name, known[name].default) if name in known else 1

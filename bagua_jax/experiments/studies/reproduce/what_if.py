@@ -20,7 +20,7 @@ from bagua_jax.algorithms import REGISTRY
 from bagua_jax.entries import Family, Late
 from bagua_jax.experiments._costs import baseline
 from bagua_jax.experiments._reports import hosts
-from bagua_jax.experiments._reports.clock import OVERLAPPING, delay, overlapped
+from bagua_jax.experiments._reports.clock import delay, overlapped
 from bagua_jax.experiments._reports.figures import drawing
 from bagua_jax.experiments.studies.reproduce import counts
 from bagua_jax.network import GBIT, NVLINKS, Cost, Link, step_time
@@ -540,9 +540,10 @@ it has RDMA on every network from 100 Gbit/s on, and compression takes no time.
 def to_markdown() -> str:
     """Return the Markdown page with the predicted step times."""
     numbers, found = counts.read()["workloads"][counts.LIBRARY], predict("none")
+    overlapping = [name for name, x in REGISTRY.items() if x._declared.overlaps]
     return _PAGE.format(
         caveat=_CAVEAT,
-        overlapping=", ".join(f"`{name}`" for name in sorted(OVERLAPPING)),
+        overlapping=", ".join(f"`{name}`" for name in sorted(overlapping)),
         counted=len(found.labels),
         parameters=numbers["parameters"],
         batch=BATCH,

@@ -198,6 +198,9 @@ def test_compare_plots_a_recorded_number(lab, plain):
     )
     assert status == 0 and figure.exists() and "local_sgd did not record" in out
     assert f"{lab.summary('fednova')['method/tau']:.4g}" in out
+    assert "is better" not in out and "first reaches" not in out
+    flags = "--metric", "tau", "--panel", "rounds", "--better", "lower"
+    assert "first reaches" in lab.main("compare", str(lab.root / "runs"), *flags)[1]
 
 
 @pytest.mark.usefixtures("plain", "devices")

@@ -55,7 +55,8 @@ class CompareCommand:
             as 350e6.
         metric: Metric to compare, such as accuracy. The default is the task's first
             metric. accuracy_worker_mean is the mean over the workers' own models.
-            A name from an algorithm's client.record works too.
+            A name from an algorithm's client.record works too; it ranks the runs only
+            with --better, --until or --best.
         until: Show the cost of reaching this value of the metric, instead of the best
             value that all runs reached.
         figure: File for the figure: PNG, SVG or PDF. By default compare.png in the
@@ -156,6 +157,7 @@ def _compare_task_runs(
         traffic,
     )
 
+    is_goal = _is_goal(command, runs)
     runs = _with_number_of_method(runs, command.metric)
     runs = [_with_worker_metric(run, f"eval/{command.metric}") for run in runs]
     common = [
@@ -225,6 +227,7 @@ def _compare_task_runs(
     contenders = seeds.contenders(groups)
     by = next(axis for axis in axes if axis in known)
     best, notes = _choose_best(shown, metric, command.until, by)
+    best = best if is_goal else set()
     by = by if command.best and command.until is not None else ""
     if command.best and best:
         shown = [own for own in shown if own.name in best]
@@ -235,28 +238,34 @@ def _compare_task_runs(
     is_wide = console.width >= 120 and not links
     printed = [cost for cost in costs if cost != "bytes" or cost in (*usual, *axes)]
     table, caption = aligned.table(shown, metric, command.until, is_wide, printed, by)
+    if not is_goal:
+        table, caption = aligned.final_values(shown, metric)
     title = seeds.experiments_of(runs)
     title += f" (task {task})" * (task != title)
     console.print(title, style="bold")
     console.print(table)
-    if any("predicted" in axes for own in shown for axes in own.axes):
-        predicted = clock.caption(command.network, command.compute, size)
-        caption += f" {rounds.worded(predicted, runs)}"
-    if traffic.has_server(runs) and {"bytes", "predicted"} & {*printed} & {*known}:
-        caption += " Bytes and predictions are of peers without a server."
-    hint = " --until sets another target." * (command.until is None)
-    hint += " --against uplink counts bits as papers with a server do." * (
-        "uplink" in known and not links
-    )
-    console.print(caption + hint, style="dim")
-    console.print(direction.advice(metric), soft_wrap=True)
-    edges = [
-        *unknown_links,
-        *notes * command.best,
-        *ranking.edges(groups, metric, best),
-    ]
-    for line in edges:
-        console.print(line, soft_wrap=True)
+    if is_goal:
+        if any("predicted" in axes for own in shown for axes in own.axes):
+            predicted = clock.caption(command.network, command.compute, size)
+            caption += f" {rounds.worded(predicted, runs)}"
+        if traffic.has_server(runs) and {"bytes", "predicted"} & {*printed} & {*known}:
+            caption += " Bytes and predictions are of peers without a server."
+        hint = " --until sets another target." * (command.until is None)
+        hint += " --against uplink counts bits as papers with a server do." * (
+            "uplink" in known and not links
+        )
+        console.print(caption + hint, style="dim")
+        console.print(direction.advice(metric), soft_wrap=True)
+        edges = [
+            *unknown_links,
+            *notes * command.best,
+            *ranking.edges(groups, metric, best),
+        ]
+        for line in edges:
+            console.print(line, soft_wrap=True)
+    else:
+        console.print(f"{caption} --better or --until makes it a goal.", style="dim")
+        edges = []
     if command.best and (
         lost := {*contenders.values()} - {contenders[own.name] for own in shown}
     ):
@@ -265,6 +274,7 @@ def _compare_task_runs(
     for file in tables:
         whole, _ = aligned.table(shown, metric, command.until, against=axes, by=by)
         records = aligned.records(shown, metric, command.until, costs, by)
+        whole = whole if is_goal else table
         export.write(file, whole, " ".join([caption, *edges]), records)
         console.print(f"written: {file}", soft_wrap=True)
     if len(shown) > max(8, len(best)) and best and not command.every:
@@ -283,11 +293,28 @@ def _compare_task_runs(
     console.print(f"written: {path}", soft_wrap=True)
 
 
+def _is_goal(command: CompareCommand, runs: "Sequence[Finished]") -> bool:
+    """Return whether the metric ranks runs; a recorded step size, say, does not."""
+    if command.better != "auto" or command.until is not None or command.best:
+        return True
+    return not _recording(runs, command.metric)
+
+
+def _key_of_method(name: str) -> str:
+    return f"method/{name.removeprefix('method/')}"
+
+
+def _recording(runs: "Sequence[Finished]", name: str) -> "list[Finished]":
+    """Return the runs whose method records a number, unless the task has its name."""
+    if any(f"eval/{name}" in run.summary for run in runs):
+        return []
+    return [run for run in runs if _key_of_method(name) in run.summary]
+
+
 def _with_number_of_method(runs: "Sequence[Finished]", name: str) -> "list[Finished]":
     """Show a number of ``client.record`` as a metric, for the runs that have it."""
-    recorded = f"method/{name.removeprefix('method/')}"
-    having = [run for run in runs if recorded in run.summary]
-    if not having or any(f"eval/{name}" in run.summary for run in runs):
+    recorded = _key_of_method(name)
+    if not (having := _recording(runs, name)):
         return list(runs)
     if others := dict.fromkeys(x.label for x in runs if recorded not in x.summary):
         base.console().print(f"{', '.join(others)} did not record {name}.")

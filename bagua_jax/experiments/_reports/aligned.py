@@ -373,6 +373,18 @@ def table(
     return Table(headers, rows, optional=optional), note
 
 
+def final_values(aligned: Sequence[Aligned], metric: str) -> tuple[Table, str]:
+    """Tabulate a number that is no goal, without a target or a ranking."""
+    rows = []
+    for row in _rows(aligned, metric, None)[0]:
+        end = "diverged" if row.diverged else _format_metric(None, row.ends)
+        rows.append([Text(row.name, "bold"), str(len(row.ends)), end])
+    several = any(len(own.runs) > 1 for own in aligned)
+    headers = ["run", "seeds", f"final {metric.removeprefix('eval/')}"]
+    note = "The method's last record." + " ± is the standard error." * several
+    return Table(headers, rows), note
+
+
 def _is_reached_at_once(runs: Sequence[Finished], metric: str, target: float) -> bool:
     """Return whether a run has the target at its first evaluation after step 1."""
     for run, step in zip(runs, reached(runs, metric, target)[1], strict=True):

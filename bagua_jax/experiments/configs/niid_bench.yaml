@@ -1,5 +1,5 @@
 # Claim: FedAvg on Fashion-MNIST with a Dir(0.5) label skew reaches about 88 %, as in NIID-Bench (Li et al., 2022).
-# Expected: 88.1 % in one run; Flower's replication reports 88.4 %. The data are those of Debian's package dataset-fashion-mnist.
+# Expected: 87.6 % in one run; Flower's replication reports 88.4 %. The data are those of Debian's package dataset-fashion-mnist.
 # Cost: 30 million samples, about an hour of CPU time on an AMD EPYC.
 # Command: bagua-jax run niid_bench
 #

@@ -74,7 +74,7 @@ def test_rare_words_follow_the_oracle_of_each_rule(name, revises):
 def test_a_healthy_run_keeps_the_numbers_of_the_paper(name):
     published = trained(name, gradients(), revise_variance=False)
     # These are two programs, which some processors round differently.
-    np.testing.assert_allclose(trained(name, gradients()), published, 1e-5, 1e-5)
+    np.testing.assert_allclose(trained(name, gradients()), published, 1e-5, 1e-6)
 
 
 @every_optimizer

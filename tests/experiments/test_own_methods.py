@@ -186,6 +186,7 @@ def test_runs_of_one_program_have_their_own_clients(lab, plain):
 def test_compare_plots_a_recorded_number(lab, plain):
     assert lab.run(**EPOCHS, algorithms=["local_sgd", "own_methods:fednova"])[0] == 0
     figure = lab.root / "tau.png"
+    table = lab.root / "tau.csv"
     status, out, _ = lab.main(
         "compare",
         str(lab.root / "runs"),
@@ -195,8 +196,15 @@ def test_compare_plots_a_recorded_number(lab, plain):
         "rounds",
         "--figure",
         str(figure),
+        "--table",
+        str(table),
     )
     assert status == 0 and figure.exists() and "local_sgd did not record" in out
+    header, row = table.read_text("utf-8-sig").splitlines()
+    assert header == "run,seeds,diverged,final tau,standard error of final tau"
+    assert float(row.split(",")[3]) == pytest.approx(
+        lab.summary("fednova")["method/tau"]
+    )
     assert f"{lab.summary('fednova')['method/tau']:.4g}" in out
     assert "is better" not in out and "first reaches" not in out
     flags = "--metric", "tau", "--panel", "rounds", "--better", "lower"

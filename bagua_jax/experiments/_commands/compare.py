@@ -146,20 +146,54 @@ def _compare_task_runs(
     path: Path,
     tables: Sequence[Path],
 ) -> None:
-    from bagua_jax.experiments._reports import (
-        aligned,
-        clock,
-        direction,
-        export,
-        ranking,
-        rounds,
-        seeds,
-        traffic,
-    )
+    from bagua_jax.experiments._reports import aligned, direction, seeds, traffic
 
     is_goal = _is_goal(command, runs)
     runs = _with_number_of_method(runs, command.metric)
     runs = [_with_worker_metric(run, f"eval/{command.metric}") for run in runs]
+    metric = direction.stated(f"eval/{_metric_name(command, runs)}", command.better)
+    # Put gradient_allreduce first, so that it is drawn in black.
+    runs = sorted(runs, key=lambda run: run.label != "gradient_allreduce")
+    cluster = _flags.parse_cluster(command.cluster)[:2] if command.cluster else None
+    size = _size(command)
+    runs = traffic.with_links_of_other_seeds(runs)
+    runs = traffic.on_same_nodes(runs, cluster, command.network)
+    runs = traffic.for_parameters(runs, size) if size else runs
+    shown = aligned.align(runs, command.network, command.compute)
+    axes = _choose_axes(command, runs, aligned.known_axes(shown))
+    title = seeds.experiments_of(runs)
+    title += f" (task {task})" * (task != title)
+    contenders = seeds.contenders({own.name: own.runs for own in shown})
+    if is_goal:
+        best = _tabulate_costs(command, shown, metric, axes, title, tables)
+    else:
+        best = set()
+        _tabulate_final_values(shown, metric, title, tables)
+
+    console = base.console()
+    is_crowded = len(shown) > max(8, len(best)) and not command.every
+    if best and (command.best or is_crowded):
+        shown = [own for own in shown if own.name in best]
+        if not command.best:
+            console.print(
+                "Drawing the best of each algorithm (--every draws all) ...",
+                style="dim",
+            )
+    network, layout = command.network, command.layout
+    if command.panel:
+        key = "train/loss" if command.panel.startswith("training:") else metric
+        if command.best and best:  # the table has the settings
+            shown = [own._replace(name=contenders[own.name]) for own in shown]
+        aligned.draw_panel(
+            shown, key, axes.drawn[0], path, network, command.width, layout
+        )
+    else:
+        aligned.draw(shown, metric, axes.drawn, path, network, title, layout)
+    console.print(f"written: {path}", soft_wrap=True)
+
+
+def _metric_name(command: CompareCommand, runs: "Sequence[Finished]") -> str:
+    """Return the metric to compare, which all runs must have."""
     common = [
         key.removeprefix("eval/")
         for key in runs[0].summary
@@ -188,16 +222,26 @@ def _compare_task_runs(
                 f"Run without that setting, or use one of {', '.join(common)}."
             )
         raise unknown("--metric", command.metric, common, "metric")
-    metric = direction.stated(f"eval/{command.metric or common[0]}", command.better)
-    # Put gradient_allreduce first, so that it is drawn in black.
-    runs = sorted(runs, key=lambda run: run.label != "gradient_allreduce")
-    cluster = _flags.parse_cluster(command.cluster)[:2] if command.cluster else None
-    size = _flags.parse_parameters(command.parameters) if command.parameters else 0
-    runs = traffic.with_links_of_other_seeds(runs)
-    runs = traffic.on_same_nodes(runs, cluster, command.network)
-    runs = traffic.for_parameters(runs, size) if size else runs
-    shown = aligned.align(runs, command.network, command.compute)
-    known = aligned.known_axes(shown)
+    return command.metric or common[0]
+
+
+@dataclass(frozen=True)
+class _Axes:
+    """The costs by which the runs of one task are compared."""
+
+    drawn: Sequence[str]  # the horizontal axes of the figure
+    known: Sequence[str]  # those that the runs have
+    usual: Sequence[str]  # bytes; or uplink and downlink, if there is a server
+    links: Sequence[str]  # further columns of the table
+    notes: Sequence[str]  # why some runs lack one of these columns
+
+
+def _choose_axes(
+    command: CompareCommand, runs: "Sequence[Finished]", known: Sequence[str]
+) -> _Axes:
+    """Read --against and --panel, and refuse axes that the runs do not have."""
+    from bagua_jax.experiments._reports import traffic
+
     of_training, _, axis = command.panel.rpartition(":")
     usual, against = traffic.usual_costs(runs), command.against
     if against is CompareCommand.against:  # the flag is not given
@@ -223,74 +267,91 @@ def _compare_task_runs(
             f"--panel: must be AXIS or training:AXIS, with one of {', '.join(known)}; "
             f"got {quote(command.panel)}. `predicted` needs --network."
         )
+    return _Axes(axes, known, usual, links, [*unknown_links])
+
+
+def _tabulate_costs(
+    command: CompareCommand,
+    shown: "Sequence[Aligned]",
+    metric: str,
+    axes: _Axes,
+    title: str,
+    files: Sequence[Path],
+) -> set[str]:
+    """Print and write the costs to the target; return each algorithm's best setting."""
+    from bagua_jax.experiments._reports import (
+        aligned,
+        clock,
+        direction,
+        export,
+        ranking,
+        rounds,
+        seeds,
+        traffic,
+    )
+
+    runs = [run for own in shown for run in own.runs]
     groups = {own.name: own.runs for own in shown}
     contenders = seeds.contenders(groups)
-    by = next(axis for axis in axes if axis in known)
-    best, notes = _choose_best(shown, metric, command.until, by)
-    best = best if is_goal else set()
+    by = next(axis for axis in axes.drawn if axis in axes.known)
+    best, choices = _choose_best(shown, metric, command.until, by)
     by = by if command.best and command.until is not None else ""
     if command.best and best:
         shown = [own for own in shown if own.name in best]
     console = base.console()
-    costs = (*aligned.USUAL_AXES, *links)
-    if "rounds" in links and all(map(rounds.are_steps, runs)):
+    costs = (*aligned.USUAL_AXES, *axes.links)
+    if "rounds" in axes.links and all(map(rounds.are_steps, runs)):
         costs = tuple(cost for cost in costs if cost != "steps")
-    is_wide = console.width >= 120 and not links
-    printed = [cost for cost in costs if cost != "bytes" or cost in (*usual, *axes)]
+    is_wide = console.width >= 120 and not axes.links
+    has_bytes = "bytes" in (*axes.usual, *axes.drawn)
+    printed = [cost for cost in costs if cost != "bytes" or has_bytes]
     table, caption = aligned.table(shown, metric, command.until, is_wide, printed, by)
-    if not is_goal:
-        table, caption = aligned.final_values(shown, metric)
-    title = seeds.experiments_of(runs)
-    title += f" (task {task})" * (task != title)
+    if any("predicted" in of_run for own in shown for of_run in own.axes):
+        predicted = clock.caption(command.network, command.compute, _size(command))
+        caption += f" {rounds.worded(predicted, runs)}"
+    if traffic.has_server(runs) and {"bytes", "predicted"} & {*printed} & {*axes.known}:
+        caption += " Bytes and predictions are of peers without a server."
+    hint = " --until sets another target." * (command.until is None)
+    if "uplink" in axes.known and not axes.links:
+        hint += " --against uplink counts bits as papers with a server do."
+    notes = [*axes.notes, *choices * command.best, *ranking.edges(groups, metric, best)]
+    if lost := {*contenders.values()} - {contenders[own.name] for own in shown}:
+        notes.append(f"Every setting diverged: {'; '.join(sorted(lost))}.")
+
     console.print(title, style="bold")
     console.print(table)
-    if is_goal:
-        if any("predicted" in axes for own in shown for axes in own.axes):
-            predicted = clock.caption(command.network, command.compute, size)
-            caption += f" {rounds.worded(predicted, runs)}"
-        if traffic.has_server(runs) and {"bytes", "predicted"} & {*printed} & {*known}:
-            caption += " Bytes and predictions are of peers without a server."
-        hint = " --until sets another target." * (command.until is None)
-        hint += " --against uplink counts bits as papers with a server do." * (
-            "uplink" in known and not links
+    console.print(caption + hint, style="dim")
+    for line in (direction.advice(metric), *notes):
+        console.print(line, soft_wrap=True)
+    for file in files:
+        whole, _ = aligned.table(
+            shown, metric, command.until, against=axes.drawn, by=by
         )
-        console.print(caption + hint, style="dim")
-        console.print(direction.advice(metric), soft_wrap=True)
-        edges = [
-            *unknown_links,
-            *notes * command.best,
-            *ranking.edges(groups, metric, best),
-        ]
-        for line in edges:
-            console.print(line, soft_wrap=True)
-    else:
-        console.print(f"{caption} --better or --until makes it a goal.", style="dim")
-        edges = []
-    if command.best and (
-        lost := {*contenders.values()} - {contenders[own.name] for own in shown}
-    ):
-        edges.append(f"Every setting diverged: {'; '.join(sorted(lost))}.")
-        console.print(edges[-1], soft_wrap=True)
-    for file in tables:
-        whole, _ = aligned.table(shown, metric, command.until, against=axes, by=by)
         records = aligned.records(shown, metric, command.until, costs, by)
-        whole = whole if is_goal else table
-        export.write(file, whole, " ".join([caption, *edges]), records)
+        export.write(file, whole, " ".join([caption, *notes]), records)
         console.print(f"written: {file}", soft_wrap=True)
-    if len(shown) > max(8, len(best)) and best and not command.every:
-        shown = [own for own in shown if own.name in best]
-        console.print(
-            "Drawing the best of each algorithm (--every draws all) ...", style="dim"
-        )
-    network, layout = command.network, command.layout
-    if command.panel:
-        key = "train/loss" if of_training else metric
-        if command.best and best:  # the table has the settings
-            shown = [own._replace(name=contenders[own.name]) for own in shown]
-        aligned.draw_panel(shown, key, axis, path, network, command.width, layout)
-    else:
-        aligned.draw(shown, metric, against, path, network, title, layout)
-    console.print(f"written: {path}", soft_wrap=True)
+    return best
+
+
+def _tabulate_final_values(
+    shown: "Sequence[Aligned]", metric: str, title: str, files: Sequence[Path]
+) -> None:
+    """Print and write the table of a number that is no goal."""
+    from bagua_jax.experiments._reports import aligned, export
+
+    table, caption = aligned.final_values(shown, metric)
+    console = base.console()
+    console.print(title, style="bold")
+    console.print(table)
+    console.print(f"{caption} --better or --until makes it a goal.", style="dim")
+    for file in files:
+        export.write(file, table, caption, aligned.final_records(shown, metric))
+        console.print(f"written: {file}", soft_wrap=True)
+
+
+def _size(command: CompareCommand) -> int:
+    """Return the number of --parameters; 0 without the flag."""
+    return _flags.parse_parameters(command.parameters) if command.parameters else 0
 
 
 def _is_goal(command: CompareCommand, runs: "Sequence[Finished]") -> bool:

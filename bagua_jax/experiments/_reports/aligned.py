@@ -275,18 +275,10 @@ def records(
     headers, found = _cost_headers(aligned), []
     for row in rows:
         mean, margin, _ = row.difference or (math.nan, math.nan, False)
-        record = {"run": row.name, "seeds": len(row.ends), "diverged": row.diverged}
-        numbers = {
-            f"final {metric.removeprefix('eval/')}": row.ends * (not row.diverged)
-        }
-        numbers |= {
-            f"{headers[axis]} to target": costs
-            for axis, costs in row.costs.items()
-            if axis in against
-        }
-        for name, values in numbers.items():
-            pair = over_seeds(values) if values else (math.nan, math.nan)
-            record |= dict(zip((name, f"standard error of {name}"), pair, strict=True))
+        record = _final_record(row, metric)
+        for axis, costs in row.costs.items():
+            if axis in against:
+                record |= _with_error(f"{headers[axis]} to target", costs)
         record |= {"target": target, "best": row.name in best}
         record |= {
             ranking.DIFFERENCE: mean,
@@ -295,6 +287,22 @@ def records(
         }
         found.append(record)
     return found
+
+
+def final_records(aligned: Sequence[Aligned], metric: str) -> list[dict[str, Any]]:
+    """Return the rows of :func:`final_values` as plain numbers."""
+    return [_final_record(row, metric) for row in _rows(aligned, metric, None)[0]]
+
+
+def _final_record(row: _Row, metric: str) -> dict[str, Any]:
+    record = {"run": row.name, "seeds": len(row.ends), "diverged": row.diverged}
+    ends = [] if row.diverged else row.ends
+    return record | _with_error(f"final {metric.removeprefix('eval/')}", ends)
+
+
+def _with_error(name: str, values: Sequence[float]) -> dict[str, float]:
+    mean, error = over_seeds(values) if values else (math.nan, math.nan)
+    return {name: mean, f"standard error of {name}": error}
 
 
 def table(

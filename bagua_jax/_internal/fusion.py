@@ -127,21 +127,6 @@ def delay_until(x: Any, after: Any) -> Any:
     return lax.platform_dependent(x, after, cpu=wait, default=lambda x, after: x)
 
 
-def one_at_a_time() -> Callable[[Callable, jax.Array], jax.Array]:
-    """Return ``call(fn, x)``. On CPU, each of its calls waits for the one before.
-
-    A batched QR of jaxlib 0.10 blocks its thread until other threads of the same pool
-    have done its work. As many QRs at once as the pool has threads therefore hang.
-    """
-    results: list[jax.Array] = []
-
-    def call(fn: Callable, x: jax.Array) -> jax.Array:
-        results.append(fn(delay_until(x, results[-1]) if results else x))
-        return results[-1]
-
-    return call
-
-
 def compile_separately(fn: Callable[..., Any], *args: Any) -> Any:
     """Compile a function separately on CPU, so that all calls round the same way.
 

@@ -10,7 +10,7 @@ import optax
 
 from bagua_jax import branches, primitives, stacking
 from bagua_jax._internal import checks, precision
-from bagua_jax._internal.fusion import one_at_a_time
+from bagua_jax._internal.decompositions import qr
 from bagua_jax._internal.products import matmul, transposed_matmul
 from bagua_jax.algorithms import gradients, rates
 from bagua_jax.averaging import average_batched
@@ -217,27 +217,27 @@ def orthonormal_steps(
     # Each leaf is updated by one of the next three generators. A generator yields an
     # array, and receives its mean over the workers.
 
-    def factored_step(g, m, q, in_turn):
+    def factored_step(g, m, q):
         m = m + g
         m_times, m_transposed_times, _ = _oriented_matmuls(m)
-        p = in_turn(_orthonormalize, (yield m_times(m, q)))
+        p = _orthonormalize((yield m_times(m, q)))
         r = yield m_transposed_times(m, p)
-        return finish_step(m, p, r, q, in_turn)
+        return finish_step(m, p, r, q)
 
-    def dense_step(g, m, q, in_turn):
+    def dense_step(g, m, q):
         m = m + (yield g)
         m_times, m_transposed_times, _ = _oriented_matmuls(m)
-        p = in_turn(_orthonormalize, m_times(m, q))
-        return finish_step(m, p, m_transposed_times(m, p), q, in_turn)
+        p = _orthonormalize(m_times(m, q))
+        return finish_step(m, p, m_transposed_times(m, p), q)
 
     def non_matrix_step(g):
         return (yield g), None, None
 
-    def finish_step(m, p, r, q, in_turn):
+    def finish_step(m, p, r, q):
         *_, outer = _oriented_matmuls(m)
         m = m - (1 - momentum) * outer(p, r)
         is_zero = jnp.all(r == 0, axis=(-2, -1), keepdims=True)  # no gradient yet
-        q = jnp.where(is_zero, q, in_turn(normalized, r))
+        q = jnp.where(is_zero, q, normalized(r))
         return jnp.where(is_zero, 0, outer(p, q)), m, q
 
     def step(updates, state, params, plan):
@@ -251,10 +251,9 @@ def orthonormal_steps(
         momenta, bases = map(structure.flatten_up_to, (state.momentum, state.basis))
 
         steps = []
-        in_turn = one_at_a_time()
         for g, m, q in zip(grads, momenta, bases, strict=True):
             rule = factored_step if m is not None and is_factored(g) else dense_step
-            steps.append(non_matrix_step(g) if m is None else rule(g, m, q, in_turn))
+            steps.append(non_matrix_step(g) if m is None else rule(g, m, q))
         directions, new_momenta, bases = zip(
             *average_batched(steps, axis_name), strict=True
         )
@@ -304,4 +303,4 @@ def _oriented_matmuls(m: jax.Array) -> tuple[Callable[..., jax.Array], ...]:
 
 
 def _orthonormalize(x: jax.Array) -> jax.Array:
-    return jnp.linalg.qr(x)[0]
+    return qr(x)[0]

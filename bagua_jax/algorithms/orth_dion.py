@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax._internal import checks
+from bagua_jax._internal.decompositions import qr
 from bagua_jax.algorithms.dion import orthonormal_steps
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
@@ -107,6 +108,6 @@ def orth_dion(
 
 def _orthonormalize(w: jax.Array) -> jax.Array:
     """Return Q of the QR decomposition of ``w``, with R's diagonal not negative."""
-    q, triangle = jnp.linalg.qr(w)
+    q, triangle = qr(w)
     signs = jnp.sign(jnp.diagonal(triangle, axis1=-2, axis2=-1))
     return q * jnp.where(signs == 0, 1, signs)[..., None, :]

@@ -1,6 +1,5 @@
 """PowerSGD: gradients of matrices averaged through their low-rank factors."""
 
-import functools
 import math
 from collections.abc import Callable, Hashable
 from typing import Any, NamedTuple
@@ -11,7 +10,7 @@ import optax
 
 from bagua_jax import branches, primitives
 from bagua_jax._internal import checks, precision, warning
-from bagua_jax._internal.fusion import one_at_a_time
+from bagua_jax._internal.decompositions import qr
 from bagua_jax._internal.products import low_rank_product, matmul, transposed_matmul
 from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.algorithms import gradients
@@ -203,8 +202,7 @@ def powersgd(
             products = [matmul(m, q) for m, q in zip(corrected, old, strict=True)]
             sums = mean_together([*products, *(leaves[i] for i in rest)], axis_name)
             means = dict(zip(rest, sums[len(groups) :], strict=True))
-            qr = functools.partial(one_at_a_time(), lambda p: jnp.linalg.qr(p)[0])
-            lefts = _by_shape(qr, sums[: len(groups)])
+            lefts = _by_shape(lambda p: qr(p)[0], sums[: len(groups)])
             local_rights = list(map(transposed_matmul, corrected, lefts))
             rights = mean_together(local_rights, axis_name) if groups else []
             units = _by_shape(_unit_columns, rights, old)

@@ -8,6 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from bagua_jax._internal.arguments import require_integer
+from bagua_jax._internal.decompositions import qr
 from bagua_jax._internal.products import matmul, transposed_matmul
 from bagua_jax.compressors import numerics
 from bagua_jax.compressors.base import Compressor, CompressorFacts
@@ -96,7 +97,7 @@ def powersgd(rank: int = 2, seed: int = 0) -> Compressor:
         rows, columns = _matrix_shape(d)
         unit, scale = unit_scale(x)
         matrix = jnp.pad(unit, (0, rows * columns - d)).reshape(rows, columns)
-        left, _ = jnp.linalg.qr(matmul(matrix, state))
+        left, _ = qr(matmul(matrix, state))
         right = transposed_matmul(matrix, left / math.sqrt(rows))
         length = numerics.length(right, axis=0)
         # Keep the old column of Q if the new one is zero or not finite.

@@ -208,7 +208,7 @@ MUTATIONS = {
     "bases are not orthogonal": Mutation(
         "powersgd omits Gram-Schmidt",
         "bagua_jax/algorithms/powersgd.py",
-        "lambda p: jnp.linalg.qr(p)[0]",
+        "lambda p: qr(p)[0]",
         "lambda p: p / jnp.linalg.norm(p)",
         f"{_ALGORITHMS}/test_equations.py -k powersgd",
     ),

@@ -2,7 +2,8 @@
 
 Each test asserts the right behavior, and is a strict ``xfail`` on the versions with the
 fault. If one passes on a new version, give its mark that bound. The workaround that the
-mark names can go once the oldest supported version is past it.
+mark names can go once the oldest supported version is past it. The mark of a race is
+not strict, because a race may end well.
 """
 
 import os
@@ -27,9 +28,11 @@ VERSION = tuple(map(int, re.findall(r"\d+", metadata.version("jaxlib"))[:3]))
 IS_X86 = platform.machine() in ("x86_64", "AMD64")
 
 
-def fault(workaround, *, when=True):
+def fault(workaround, *, when=True, is_race=False):
     reason = f"a fault of JAX; see {workaround}"
-    return pytest.mark.xfail(when, reason=reason, raises=AssertionError, strict=True)
+    return pytest.mark.xfail(
+        when, reason=reason, raises=AssertionError, strict=not is_race
+    )
 
 
 def on_two_devices(function, in_specs):
@@ -138,10 +141,10 @@ mesh = Mesh(np.array(jax.devices()).reshape(2, 2), ("i", "j"))
 """
 
 
-def assert_ends_well(program, symptom, flags=""):
+def assert_ends_well(program, symptom, flags="", prelude=FOUR_DEVICES):
     """Run a program; a failure without the fault's symptom is not expected."""
     settings = {"JAX_PLATFORMS": "cpu", "JAX_NUM_CPU_DEVICES": "4", "XLA_FLAGS": flags}
-    command = [sys.executable, "-c", FOUR_DEVICES + program]
+    command = [sys.executable, "-c", prelude + program]
     ran = subprocess.run(
         command, env=os.environ | settings, capture_output=True, text=True, timeout=300
     )
@@ -223,3 +226,21 @@ if start(lambda: total(x).block_until_ready(), int(sys.argv[3])).is_alive():
 """
     seconds = "1" if MATCHES_BY_PROGRAM else "100"
     run_two(["-c", TWO_PROCESSES + program], seconds, devices=1)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="holds the program to two cores")
+@fault("_internal.decompositions", when=VERSION < (0, 12, 2), is_race=True)
+def test_batched_qrs_that_run_at_once_end():
+    program = """
+import faulthandler, os
+os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:2])
+import jax, jax.numpy as jnp
+jax.config.update("jax_num_cpu_devices", 1)
+xs = [jax.random.normal(jax.random.key(i), (8, 256, 32)) for i in range(8)]
+step = jax.jit(lambda xs: [jnp.linalg.qr(x)[0] for x in xs]).lower(xs).compile()
+for _ in range(50):
+    faulthandler.dump_traceback_later(15, exit=True)
+    jax.block_until_ready(step(xs))
+faulthandler.cancel_dump_traceback_later()
+"""
+    assert_ends_well(program, "Timeout", prelude="")

@@ -228,12 +228,11 @@ if start(lambda: total(x).block_until_ready(), int(sys.argv[3])).is_alive():
     run_two(["-c", TWO_PROCESSES + program], seconds, devices=1)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="holds the program to two cores")
 @fault("_internal.decompositions", when=VERSION < (0, 12, 2), is_race=True)
 def test_batched_qrs_that_run_at_once_end():
     program = """
 import faulthandler, os
-os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:2])
+os.environ["NPROC"] = "2"  # the threads of the pool
 import jax, jax.numpy as jnp
 jax.config.update("jax_num_cpu_devices", 1)
 xs = [jax.random.normal(jax.random.key(i), (8, 256, 32)) for i in range(8)]

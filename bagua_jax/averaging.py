@@ -48,7 +48,6 @@ from bagua_jax.compressors.compatibility import Plan, is_stateful
 from bagua_jax.compressors.compatibility import choose_plan as choose_plan
 from bagua_jax.error_feedback import ErrorFeedback, Memory, OwnParts, init_errors
 from bagua_jax.primitives import AxisName, Errors
-from bagua_jax.primitives._batches import each_bucket
 from bagua_jax.primitives._excess import warn_of_excess
 
 __all__ = [
@@ -250,8 +249,8 @@ class _Exchange:
 
         trees = tree, old.worker, None if in_parts else old.owner
         extras = [*zip(parts, codecs, strict=True)]
-        results = each_bucket(
-            layout, on_bucket, *trees, keys=key, extras=extras, is_bulky=is_bulky
+        results = layout.collect(
+            on_bucket, *trees, keys=key, extras=extras, is_bulky=is_bulky, batched=True
         )
         sent, worker, owner, codecs = zip(*results, strict=True)
         owner = OwnParts(owner) if in_parts else layout.unpack(owner)

@@ -1,5 +1,6 @@
 """Buckets: pack a parameter tree into a few flat vectors."""
 
+import functools
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, NamedTuple
 
@@ -8,6 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
+from bagua_jax import _batches
 from bagua_jax._internal import replication
 from bagua_jax._internal.cut_marks import mark
 from bagua_jax._internal.fusion import (
@@ -17,6 +19,7 @@ from bagua_jax._internal.fusion import (
     materialize,
 )
 from bagua_jax._internal.replication import AxisName
+from bagua_jax._internal.tracing import traced_once
 
 __all__ = ["DEFAULT_BUCKET_BYTES", "Layout", "plan"]
 __dir__ = __all__.copy  # tab completion shows public names only
@@ -136,6 +139,8 @@ class Layout(NamedTuple):
         fn: Callable[..., tuple[jax.Array | None, ...]],
         *trees: Any,
         keys: jax.Array | None = None,
+        batched: bool = False,
+        **options: Any,
     ) -> tuple[Any, ...]:
         """Apply a function of flat vectors to each bucket.
 
@@ -145,6 +150,11 @@ class Layout(NamedTuple):
             *trees: trees of this structure; ``None`` passes ``None`` for each bucket.
             keys: a PRNG key, from which a key for each bucket is derived and passed to
                 ``fn`` as ``key``; ``None`` passes none.
+            batched: whether accelerators may call ``fn`` once, under ``vmap``, for
+                buckets of equal shape. They then share kernels and messages, and get
+                the same results. ``fn`` must be pure, as for ``jax.jit``: it must not
+                count its calls, or append to a list.
+            **options: the other keywords of :meth:`collect`.
 
         Returns:
             A tree for each result; ``None`` if the function returns ``None``.
@@ -160,13 +170,7 @@ class Layout(NamedTuple):
             >>> bool((noise["a"] == noise["b"]).any())
             False
         """
-
-        def call_with_key(bucket: int, *vectors):
-            if keys is None:
-                return fn(*vectors)
-            return fn(*vectors, key=jax.random.fold_in(keys, bucket))
-
-        results = self.each(call_with_key, *trees)
+        results = self.collect(fn, *trees, keys=keys, batched=batched, **options)
         if any(isinstance(x, jax.Array) and x.ndim < 2 for x in results):
             raise ValueError(
                 "Layout.map: fn must return a tuple of vectors; got one array. Write "
@@ -174,26 +178,91 @@ class Layout(NamedTuple):
             )
         return tuple(map(self.unpack, zip(*results, strict=True)))
 
-    def each(self, fn: Callable[..., Any], *trees: Any) -> list[Any]:
-        """Apply a function to the vectors of each bucket, in order.
+    def collect(
+        self,
+        fn: Callable[..., Any],
+        *trees: Any,
+        keys: jax.Array | None = None,
+        batched: bool = False,
+        extras: Sequence[tuple[Any, ...]] | None = None,
+        rotation: _batches.Rotation | None = None,
+        is_bulky: bool = False,
+    ) -> list[Any]:
+        """Apply a function to each bucket, and list its results of any shapes.
 
         On CPUs at most two buckets are in memory: one is sent while the next is
         compressed. On accelerators XLA chooses the order.
 
         Args:
-            fn: function of the bucket's index, and one vector per tree.
-            *trees: trees of this structure; ``None`` passes ``None`` for each bucket.
+            fn: takes one vector per tree, and then the bucket's extras.
+            *trees: as in :meth:`map`.
+            keys: as in :meth:`map`.
+            batched: as in :meth:`map`. A batch is a copy, so it does not pay for
+                uncompressed vectors on a fixed graph, which need few kernels.
+            extras: further arguments for each bucket: trees of arrays, or of hashable
+                values. Only buckets whose hashable values are equal share a batch.
+            rotation: a topology, and the step that selects its graph. ``fn`` gets the
+                keyword ``topology``. With ``batched``, accelerators branch once for all
+                buckets, and pass a topology that has only this step's graph.
+            is_bulky: whether the messages that arrive are larger than the vectors. Each
+                batch then waits for the last one, which saves memory but ends overlap.
 
         Returns:
             The result for each bucket.
+
+        Example:
+            >>> tree = [jnp.ones(2), jnp.ones(3)]
+            >>> [float(x) for x in plan(tree, bucket_bytes=8).collect(jnp.sum, tree)]
+            [3.0, 2.0]
         """
         leaves = [self._checked_leaves(tree) for tree in trees]
-        results: list[Any] = []
-        for bucket in range(len(self.buckets)):
-            done = results[bucket - 2] if bucket > 1 and are_buckets_ordered() else ()
-            vectors = (self._concat(of_tree, bucket, done) for of_tree in leaves)
-            results.append(fn(bucket, *vectors))
-        return results
+        extras = extras or [()] * len(self.buckets)
+        rotates = rotation is not None and rotation[0].period > 1
+        if rotation:
+            fn = functools.partial(fn, topology=rotation[0])
+        batches = batched and _batches.choose(
+            self._kinds(leaves, extras), self.sizes, rotates, is_bulky
+        )
+        if not batches:
+            results: list[Any] = []
+            for k in range(len(self.buckets)):
+                done = results[k - 2] if k > 1 and are_buckets_ordered() else ()
+                vectors = [self._concat(of_tree, k, done) for of_tree in leaves]
+                results.append(fn(*vectors, *extras[k], **_batches.key_of(keys, k)))
+            return results
+
+        once = traced_once(fn)
+
+        def in_batches():
+            rows = zip(*map(self.pack, trees), extras, strict=True)
+            return _batches.run(
+                fn if rotates else once,
+                batches,
+                [(*vectors, *more) for *vectors, more in rows],
+                keys=keys,
+                rotation=rotation if rotates else None,
+                is_bulky=is_bulky,
+            )
+
+        in_turn = functools.partial(
+            self.collect, once, *trees, keys=keys, extras=extras
+        )
+        return lax.platform_dependent(cpu=in_turn, default=in_batches)
+
+    def _kinds(
+        self, leaves: Sequence[list[Any] | None], extras: Sequence[Any]
+    ) -> list[Hashable]:
+        return [
+            _batches.kind_of(
+                size, [[xs[k] for k in bucket] for xs in leaves if xs], more
+            )
+            for size, bucket, more in zip(self.sizes, self.buckets, extras, strict=True)
+        ]
+
+    def each(self, fn: Callable[..., Any], *trees: Any) -> list[Any]:
+        """Do :meth:`collect` with a function of the bucket's index and its vectors."""
+        indices = [(k,) for k in range(len(self.buckets))]
+        return self.collect(lambda *xs: fn(xs[-1], *xs[:-1]), *trees, extras=indices)
 
 
 def _split_vector(vector: jax.Array, sizes: Sequence[int]) -> Sequence[jax.Array]:

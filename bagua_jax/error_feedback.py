@@ -14,7 +14,6 @@ from bagua_jax.compressors import Compressor
 from bagua_jax.compressors.compatibility import ErrorFeedback
 from bagua_jax.compressors.numerics import largest_magnitude, randomly_up
 from bagua_jax.primitives import AxisName, Errors
-from bagua_jax.primitives._batches import map_buckets
 
 __all__ = [
     "ByteErrors",
@@ -76,7 +75,7 @@ def scatter_reduce(
         )
         return mean, *residuals
 
-    mean, *residuals = map_buckets(plan, exchange, tree, *errors, keys=key)
+    mean, *residuals = plan.map(exchange, tree, *errors, keys=key, batched=True)
     return mean, Errors(*residuals)
 
 

@@ -79,13 +79,13 @@ MUTATIONS = {
     "same key in every bucket": Mutation(
         "all buckets draw the same numbers",
         "bagua_jax/buckets.py",
-        "key=jax.random.fold_in(keys, bucket)",
-        "key=jax.random.fold_in(keys, 0)",
+        "key_of(keys, k)",
+        "key_of(keys, 0)",
         f"tests/core/test_buckets.py {_ALGORITHMS}/test_keys.py",
     ),
     "same key in the buckets of compressed_mean": Mutation(
         "its loop does not fold in the bucket",
-        "bagua_jax/primitives/_batches.py",
+        "bagua_jax/_batches.py",
         "jax.random.fold_in(keys, bucket)",
         "keys",
         f"{_ALGORITHMS}/test_keys.py -k compressed_mean",

@@ -22,7 +22,6 @@ from bagua_jax.compressors.packing import index_dtype
 from bagua_jax.compressors.selection import group_maxima, group_width
 from bagua_jax.compressors.topk import largest_of_rows
 from bagua_jax.primitives import AxisName, Errors
-from bagua_jax.primitives._batches import each_bucket
 from bagua_jax.primitives._excess import dtypes_of, warn_of_gather
 from bagua_jax.primitives._gathered import may_gather_in_pieces
 from bagua_jax.primitives._sparse_sums import (
@@ -249,7 +248,9 @@ def cosine_averaging(
         tilings = [*map(tiling_of, plan.buckets)]
         messages = map(message_bytes, plan.sizes, tilings, dtypes_of(plan))
         warn_of_gather("demo", sum(messages), plan, axis_name, "Use a smaller topk.")
-        results = each_bucket(plan, exchange, blocks, momenta, extras=[*zip(tilings)])
+        results = plan.collect(
+            exchange, blocks, momenta, extras=[*zip(tilings)], batched=True
+        )
         means, unsent = zip(*results, strict=True)
         return unpack_blocks(means), Errors(unpack_blocks(unsent)), codec
 

@@ -18,7 +18,6 @@ from bagua_jax.compressors.selection import draw_places
 from bagua_jax.entries import algorithm
 from bagua_jax.error_feedback import init_errors
 from bagua_jax.primitives import AxisName, Errors
-from bagua_jax.primitives._batches import map_buckets
 
 __all__ = ["CocktailSGDState", "cocktail_sgd"]
 
@@ -176,7 +175,8 @@ def cocktail_sgd(
         progress = weights.worker_copy(updates, axis_name)
         keys = jax.random.fold_in(state.key, state.count)
         move, *error = primitives.worker_local(
-            map_buckets(plan, exchange, progress, *state.error, keys=keys), axis_name
+            plan.map(exchange, progress, *state.error, keys=keys, batched=True),
+            axis_name,
         )
         if staleness:
             shared = optax.tree.add(state.shared, state.pending)

@@ -12,7 +12,6 @@ from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.algorithms import weights
 from bagua_jax.entries import Late, algorithm
 from bagua_jax.primitives import AxisName
-from bagua_jax.primitives._batches import each_bucket
 from bagua_jax.primitives._narrow_gossip import mix_narrow
 from bagua_jax.topologies import Topology
 
@@ -114,8 +113,12 @@ def decentralized(
         def mix(x):
             dtypes = [(plan.leaves[bucket[0]].dtype,) for bucket in plan.buckets]
             rotation = graph(), exchanges
-            mixed = each_bucket(
-                plan, mix_bucket, x, extras=dtypes, rotation=rotation, is_exact=True
+            mixed = plan.collect(
+                mix_bucket,
+                x,
+                extras=dtypes,
+                rotation=rotation,
+                batched=graph().period > 1,
             )
             return plan.unpack(mixed)
 

@@ -14,7 +14,6 @@ from bagua_jax.compressors import topk
 from bagua_jax.compressors.numerics import is_finite
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
-from bagua_jax.primitives._batches import map_buckets
 from bagua_jax.primitives._excess import warn_of_excess
 
 __all__ = ["DGCState", "dgc"]
@@ -133,8 +132,13 @@ def dgc(
 
         is_bulky = warn_of_excess(caller, compressor, plan, axis_name)
         grads = grads if clip is None else clip_gradients(grads)
-        mean, *memories = map_buckets(
-            plan, exchange, grads, state.velocity, state.error, is_bulky=is_bulky
+        mean, *memories = plan.map(
+            exchange,
+            grads,
+            state.velocity,
+            state.error,
+            is_bulky=is_bulky,
+            batched=True,
         )
         return mean, DGCState(*memories)
 

@@ -13,7 +13,6 @@ from bagua_jax.algorithms import gradients
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.entries import Sampling, algorithm
 from bagua_jax.primitives import AxisName
-from bagua_jax.primitives._batches import map_buckets
 from bagua_jax.primitives._excess import warn_of_excess
 
 __all__ = ["TrackerState", "diana", "difference_coding"]
@@ -174,14 +173,14 @@ def difference_coding(
 
         is_bulky = warn_of_excess(caller, compressor, plan, axis_name)
         keys = jax.random.fold_in(state.key, state.count)
-        estimate, *trackers = map_buckets(
-            plan,
+        estimate, *trackers = plan.map(
             exchange,
             grads,
             state.tracker,
             state.mean_tracker,
             keys=keys,
             is_bulky=is_bulky,
+            batched=True,
         )
         count = branches.increment(state.count)
         return estimate, TrackerState(count, state.key, *trackers)

@@ -13,7 +13,6 @@ from bagua_jax.algorithms.moments import decayed, descend
 from bagua_jax.algorithms.signum import Ties, lean, signs
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
-from bagua_jax.primitives._batches import map_buckets
 
 __all__ = ["DistributedLionState", "distributed_lion"]
 
@@ -114,10 +113,10 @@ def distributed_lion(
         own = optax.tree.update_moment(wide, state.momentum, b1, 1)
         momentum = optax.tree.update_moment(wide, state.momentum, b2, 1)
         tie = lean(grads, state.count, ties)
-        (direction,) = map_buckets(
-            plan,
+        (direction,) = plan.map(
             majority_vote if vote == "majority" else mean_vote,
             optax.tree.mul(tie, own),
+            batched=True,
         )
         direction = optax.tree.mul(tie, direction)
         direction = decayed(direction, params, weight_decay, caller)

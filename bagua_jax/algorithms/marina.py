@@ -12,7 +12,6 @@ from bagua_jax._internal import checks, precision
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
-from bagua_jax.primitives._batches import map_buckets
 from bagua_jax.primitives._excess import warn_of_excess
 
 __all__ = ["MarinaState", "marina"]
@@ -180,14 +179,14 @@ def marina(
                     old_grad, updates, axis_name, f"{caller}'s gradient_fn"
                 )
                 old_grad = precision.wide(old_grad)
-            return map_buckets(
-                plan,
+            return plan.map(
                 exchange,
                 gradient,
                 old_grad,
                 state.estimate,
                 keys=key,
                 is_bulky=is_bulky,
+                batched=True,
             )[0]
 
         choices, shares = [dense, difference], (probability, 1 - probability)

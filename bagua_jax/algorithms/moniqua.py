@@ -16,7 +16,6 @@ from bagua_jax.compressors.numerics import all_finite
 from bagua_jax.compressors.packing import pack, packed_bytes, unpack
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
-from bagua_jax.primitives._batches import map_buckets
 from bagua_jax.topologies import MixingStep, Topology
 
 __all__ = ["MoniquaState", "moniqua"]
@@ -146,7 +145,7 @@ def moniqua(
             return (shard.gather(shard.value + moves),)
 
         x = weights.worker_copy(params, axis_name)
-        (mixed,) = map_buckets(plan, gossip, x, rotation=(graph(), state.count))
+        (mixed,) = plan.map(gossip, x, rotation=(graph(), state.count), batched=True)
         x = weights.adapt(mixed, updates, axis_name)
         return x, MoniquaState(branches.increment(state.count))
 

@@ -11,7 +11,6 @@ from bagua_jax.algorithms import weights
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
-from bagua_jax.primitives._batches import map_buckets
 from bagua_jax.topologies import Topology
 
 __all__ = ["QuantizedGossipState", "quantized_gossip"]
@@ -94,7 +93,9 @@ def quantized_gossip(
             where = {"axis_name": axis_name, "step": state.count, "key": key}
             return (primitives.d_lp_s(v, compressor, topology, **where),)
 
-        (mixed,) = map_buckets(plan, mix, x, keys=key, rotation=(graph(), state.count))
+        (mixed,) = plan.map(
+            mix, x, keys=key, rotation=(graph(), state.count), batched=True
+        )
         return mixed, QuantizedGossipState(branches.increment(state.count), state.key)
 
     return weights.transform(caller, init, step, axis_name, bucket_bytes)

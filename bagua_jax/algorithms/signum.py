@@ -17,7 +17,6 @@ from bagua_jax.compressors.numerics import all_finite
 from bagua_jax.compressors.packing import pack, packed_bytes, unpack
 from bagua_jax.entries import Sampling, algorithm
 from bagua_jax.primitives import AxisName
-from bagua_jax.primitives._batches import map_buckets
 
 __all__ = ["SignumState", "Ties", "lean", "signs", "signum"]
 
@@ -106,7 +105,7 @@ def signum(
             precision.wide(grads), state.momentum, momentum, 1
         )
         tie_signs = lean(grads, state.count, ties)
-        (direction,) = map_buckets(plan, vote, optax.tree.mul(tie_signs, own))
+        (direction,) = plan.map(vote, optax.tree.mul(tie_signs, own), batched=True)
         direction = optax.tree.mul(tie_signs, direction)
         direction = decayed(direction, params, weight_decay, caller)
         updates = descend(direction, learning_rate, state.count, grads)

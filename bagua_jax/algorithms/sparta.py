@@ -14,7 +14,6 @@ from bagua_jax.compressors.numerics import kept, poisoned
 from bagua_jax.compressors.selection import draw_places
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
-from bagua_jax.primitives._batches import map_buckets
 
 __all__ = ["SPARTAState", "sparta"]
 
@@ -115,7 +114,7 @@ def sparta(
 
         keys = jax.random.fold_in(state.key, state.count)
         (move,) = primitives.worker_local(
-            map_buckets(plan, exchange, x, keys=keys), axis_name
+            plan.map(exchange, x, keys=keys, batched=True), axis_name
         )
         due, *in_flight = *state.in_flight, move
         count = branches.increment(state.count)

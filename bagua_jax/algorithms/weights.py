@@ -22,7 +22,6 @@ from bagua_jax.algorithms import _client
 from bagua_jax.algorithms._client import Client
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.primitives import AxisName, _mixing, _whole_leaves
-from bagua_jax.primitives._batches import each_bucket, map_buckets
 from bagua_jax.topologies import MixingStep, Topology, needs
 from bagua_jax.topologies.needs import (
     require_column_stochastic,
@@ -324,7 +323,7 @@ def mix(
     mix_bucket = functools.partial(primitives.d_fp_s, axis_name=axis_name, step=step)
     rotation = topology, step
     return plan.unpack(
-        each_bucket(plan, mix_bucket, x, rotation=rotation, is_exact=True)
+        plan.collect(mix_bucket, x, rotation=rotation, batched=topology.period > 1)
     )
 
 
@@ -367,8 +366,7 @@ def exchange(
         x, *memories = fn(shard.value, *map(shard.take, memories), **key)
         return shard.gather(x), *map(shard.put, memories)
 
-    on_buckets = functools.partial(map_buckets, plan) if batched else plan.map
-    results = on_buckets(on_shard, x, *memories, keys=keys)
+    results = plan.map(on_shard, x, *memories, keys=keys, batched=batched)
     return primitives.worker_local(results, axis_name)
 
 
@@ -501,8 +499,9 @@ def exchange_with_numbers(
         results = fn(*map(jnp.append, vectors, appended), **graph)
         return tuple(v[:-1] for v in results), [v[-1] for v in results]
 
-    outputs = each_bucket(
-        plan, on_bucket, *trees, extras=extras, rotation=rotation, is_exact=True
+    rotates = rotation is not None and rotation[0].period > 1
+    outputs = plan.collect(
+        on_bucket, *trees, extras=extras, rotation=rotation, batched=rotates
     )
     results = zip(*(vectors for vectors, _ in outputs), strict=True)
     if carriers:

@@ -10,10 +10,18 @@ import pytest
 from exchanging import compile_for
 from oracles.scatter_reduce import c_lp_s
 
-from bagua_jax import Workers, aggregators, algorithms, topologies, wire, worker_local
+from bagua_jax import (
+    Workers,
+    _batches,
+    aggregators,
+    algorithms,
+    topologies,
+    wire,
+    worker_local,
+)
 from bagua_jax import compressors as C
 from bagua_jax.error_feedback import Memory
-from bagua_jax.primitives import _batches, _gathered, _sparse_sums, shards
+from bagua_jax.primitives import _gathered, _sparse_sums, shards
 from bagua_jax.wire._links import count_links
 
 AXIS = "workers"

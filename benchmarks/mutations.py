@@ -186,7 +186,7 @@ MUTATIONS = {
     ),
     "one local step too many": Mutation(
         "local_sgd averages a step late",
-        "bagua_jax/algorithms/weights.py",
+        "bagua_jax/algorithms/weights/_averages.py",
         "((step + 1) % local_steps == 0)",
         "(step % local_steps == 0)",
         f"{_ALGORITHMS}/test_equations.py -k local_sgd",

@@ -1,0 +1,60 @@
+"""Shared by algorithms that exchange models: local steps, averages, mixing, topologies.
+
+Such an algorithm is called *weight-side*. It consists of an ``init`` and a ``step`` for
+:func:`transform`, or for :func:`transform_updates` if it needs the model before the
+optimizer's step. If parameters are narrower than float32, these functions add a field
+``remainder`` to the state, which keeps their rounding errors; ``step`` sees the sum.
+A state that has its own field of that name gets none, and is rounded with a dither.
+"""
+
+from bagua_jax.algorithms._client import Client
+from bagua_jax.algorithms.weights._averages import (
+    average,
+    average_every_h_steps,
+    every_h_steps,
+    outer_optimizer,
+)
+from bagua_jax.algorithms.weights._gossip import (
+    compressed_gossip,
+    correct,
+    exchange,
+    exchange_with_numbers,
+    graph_of,
+    mix,
+    send,
+)
+from bagua_jax.algorithms.weights._transforms import (
+    adapt,
+    transform,
+    transform_updates,
+    updates_to,
+    worker_copy,
+)
+from bagua_jax.topologies.needs import (
+    require_column_stochastic,
+    require_doubly_stochastic,
+    static,
+)
+
+__all__ = [
+    "Client",
+    "adapt",
+    "average",
+    "average_every_h_steps",
+    "compressed_gossip",
+    "correct",
+    "every_h_steps",
+    "exchange",
+    "exchange_with_numbers",
+    "graph_of",
+    "mix",
+    "outer_optimizer",
+    "require_column_stochastic",
+    "require_doubly_stochastic",
+    "send",
+    "static",
+    "transform",
+    "transform_updates",
+    "updates_to",
+    "worker_copy",
+]

@@ -1,0 +1,77 @@
+"""Local steps, and the averages that end them."""
+
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import optax
+
+from bagua_jax import branches, buckets, primitives
+from bagua_jax._internal import checks
+from bagua_jax.primitives import AxisName, _whole_leaves
+from bagua_jax.training.wrappers import local
+
+
+def average(x: Any, plan: buckets.Layout, axis_name: AxisName) -> Any:
+    """Average a tree over the workers exactly; typed as varying."""
+    return primitives.worker_local(
+        primitives.exact_mean(x, plan, axis_name=axis_name), axis_name
+    )
+
+
+def every_h_steps(
+    fn: Callable[..., tuple[Any, ...]], count: jax.Array, local_steps: int, *carry: Any
+) -> tuple[Any, ...]:
+    """Return ``fn(*carry)`` once every ``local_steps`` steps, else ``carry``."""
+    due = (count + 1) % local_steps == 0
+    return branches.update_every(due, local_steps, lambda carry: fn(*carry), carry)
+
+
+def average_every_h_steps(
+    x: Any,
+    plan: buckets.Layout,
+    axis_name: AxisName,
+    count: jax.Array,
+    local_steps: int,
+    warmup_steps: int,
+) -> Any:
+    """Average a tree every ``local_steps`` steps, and after each warm-up step."""
+
+    def mean(x):
+        return average(x, plan, axis_name)
+
+    step = count - warmup_steps
+    due = (step < 0) | ((step + 1) % local_steps == 0)
+    return branches.update_every(due, local_steps, mean, x, has_warmup=warmup_steps > 0)
+
+
+def outer_optimizer(
+    caller: str,
+    learning_rate: float,
+    momentum: float,
+    given: optax.GradientTransformation | None,
+    axis_name: AxisName,
+) -> optax.GradientTransformationExtraArgs:
+    """Return the outer optimizer, which updates the shared model after local steps.
+
+    Its gradient is the shared model minus the mean of the workers' models. It is SGD
+    with Nesterov momentum unless another one is ``given``. Its state and updates are
+    typed as varying, as the workers' models are.
+    """
+    checks.require_options(
+        caller, outer_learning_rate=learning_rate, outer_momentum=momentum
+    )
+    if given is None:
+        given = optax.sgd(learning_rate, momentum, nesterov=True)
+    if not isinstance(given, optax.GradientTransformation):
+        raise ValueError(
+            f"{caller}: outer_optimizer must be an optax transform, got {given!r}. "
+            "Call its factory, as in optax.adam(0.1)."
+        )
+    optimizer = _whole_leaves.optimizer(local(given, axis_name), caller)
+
+    def update_fn(updates, state, params=None, **extra_args):
+        mean = primitives.worker_local(updates, axis_name)
+        return optimizer.update(mean, state, params, **extra_args)
+
+    return optax.GradientTransformationExtraArgs(optimizer.init, update_fn)

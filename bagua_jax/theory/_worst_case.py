@@ -120,6 +120,7 @@ def worst_case(
             ``jax.ShapeDtypeStruct``. The proof is then for this model. By default it
             is for some typical models, which the result lists. A ``make`` that has an
             argument of this name gets the value instead, unless ``options`` has one.
+            Its ``**kwargs`` get a value that is no such tree.
         **more_options: options as keywords, such as ``topology="ring"``.
 
     Returns:
@@ -148,7 +149,7 @@ def worst_case(
     from threadpoolctl import threadpool_limits
 
     options = {**(options or {}), **more_options}
-    if params is not None and "params" in _open_arguments(algorithm, options):
+    if params is not None and _is_for_make(params, algorithm, options):
         options["params"] = params
         params = None
     model = None if params is None else _model_of(params)
@@ -212,6 +213,28 @@ def _checked(problems: Problems) -> Problems:
         _CALLER, "strong_convexity", mu, 0, smoothness, **ends, cure=why
     )
     return Problems(n, float(smoothness), float(mu), shared)
+
+
+def _is_for_make(params: Any, algorithm: Any, options: Mapping[str, Any]) -> bool:
+    """Return whether ``params=`` is a keyword for ``make``, as before version 0.8."""
+    if "params" in _open_arguments(algorithm, options):
+        return True
+    if "params" in options or not callable(algorithm):
+        return False
+    parameters = inspect.signature(algorithm).parameters.values()
+    if not any(each.kind is each.VAR_KEYWORD for each in parameters):
+        return False
+    try:
+        _model_of(params)
+    except ValueError:
+        return True
+    if not all(isinstance(x, jax.ShapeDtypeStruct) for x in jax.tree.leaves(params)):
+        warn(
+            f"{_CALLER}: params= is read as the model, so the **kwargs of make do not "
+            'get it. For make, write options={"params": ...}. For the model, pass its '
+            "shapes: params=jax.eval_shape(lambda: model)."
+        )
+    return False
 
 
 def _model_of(params: Any) -> Any:

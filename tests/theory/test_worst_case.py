@@ -409,6 +409,18 @@ def test_a_function_that_takes_params_still_gets_them():
     assert "pass params=" in found.assumptions
 
 
+def test_kwargs_of_make_get_params_that_are_no_model_and_others_warn():
+    def make(rate, **keywords):
+        return optax.sgd(rate * float(keywords.get("params", [1.0])[0]))
+
+    half = np.array([0.5])
+    assert_tight(prove(make, 1.0, 1, params=[0.5]).rate, 0.95**2)
+    with pytest.warns(UserWarning, match="params= is read as the model"):
+        assert_tight(prove(make, 1.0, 1, params=half).rate, 0.9**2)
+    assert_tight(prove(make, 1.0, 1, options={"params": half}).rate, 0.95**2)
+    assert_tight(prove(make, 1.0, 1, params=jax.eval_shape(lambda: half)).rate, 0.9**2)
+
+
 # --- never a false proof ---
 
 

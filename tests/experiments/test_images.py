@@ -152,8 +152,8 @@ def test_square_images_show_their_channels(tmp_path, count, axis):
 
 def test_doubtful_channels_are_asked_for(tmp_path):
     npz(tmp_path, np.zeros((12, 13, 20, 30), np.uint8))
-    with pytest.raises(ConfigError, match="Add channels=first or channels=last"):
-        tasks.load(f"images(path={tmp_path})")
+    with pytest.warns(UserWarning, match="Add channels=first or channels=last"):
+        assert _image_files.read(tmp_path)[1].x.shape == (2, 13, 20, 30)
     assert "20x30x13" in tasks.load(f"images(path={tmp_path}, channels=first)").title
     assert _image_files.read(tmp_path, "last")[1].x.shape == (2, 13, 20, 30)
 

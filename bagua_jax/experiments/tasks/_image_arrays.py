@@ -6,6 +6,7 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
+from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.tasks import _memory
 
 _MAX_BYTES = 16 * 2**30  # of a file, unpacked
@@ -71,12 +72,12 @@ def _place_of_channels(shape: tuple[int, ...]) -> Channels:
         return "last"
     if first in (1, 3) or first != middle == last:
         return "first"
-    if last <= 4 < first:
-        return "last"
-    raise ValueError(
-        f"an image of the shape {shape} may have its channels first or last. Add "
-        "channels=first or channels=last to the task"
-    )
+    if not last <= 4 < first:
+        warn(
+            f"images: the shape {shape} is read with its channels last, but may have "
+            "them first. Add channels=first or channels=last to the task."
+        )
+    return "last"
 
 
 def _as_pixels(x: np.ndarray) -> np.ndarray:

@@ -65,6 +65,10 @@ class Briefing:
             self.numbers = dict(self.facts.numbers)
 
 
+class NoNumberError(TypeError):
+    """Code has used :class:`UnequalSteps` as a number."""
+
+
 def _at_least_one(bound: int, answer: bool) -> Any:
     """Make a comparison for checks of arguments, such as ``local_steps < 1``."""
 
@@ -84,7 +88,7 @@ class UnequalSteps:
     place: Place
 
     def _refuse(self, *args: object, **kwargs: object) -> NoReturn:
-        raise TypeError(
+        raise NoNumberError(
             "with local_epochs, local_steps differs between clients, so it is no "
             "number and cannot shape the program. Use client.steps"
         )

@@ -120,7 +120,7 @@ def spelled(way: str = "", *, axis_name, local_steps: int):
 
         def exchange(y, x):
             tau = worker_local(jnp.asarray(1 * local_steps), axis_name)
-            mean_tau = jax.lax.pmean(tau, axis_name)
+            mean_tau = jax.lax.pmean(taken if way == "restart" else tau, axis_name)
             if way == "floor":
                 mean_tau = jax.lax.psum(tau, axis_name) // 2
             if way == "warmup":
@@ -151,3 +151,27 @@ def saga(*, axis_name, local_steps=None):
         return {"mean": 0 * x, "last": worker_local(0 * x, axis_name)}
 
     return optax.GradientTransformationExtraArgs(init, update)
+
+
+@algorithm("weight", "local steps", sampling=Sampling())
+def noting(used: str = "", *, axis_name, local_steps: int):
+    """FedAvg with two statistics. A later round may use one, by a third field."""
+
+    def exchange(y, notes):
+        new = {
+            "sent": notes["sent"] + jax.lax.psum(jnp.count_nonzero(y), axis_name),
+            "norms": notes["norms"] + jnp.linalg.norm(y),
+            "shift": jnp.float32(notes.get(used, 0)),
+        }
+        return jax.lax.pmean(y + notes["shift"], axis_name), new
+
+    def step(y, state, plan):
+        count, notes = state
+        y, notes = weights.every_h_steps(exchange, count, local_steps, y, notes)
+        return y, (count + 1, notes)
+
+    def init(params):
+        zero = jnp.float32(0)
+        return jnp.int32(0), {"sent": jnp.int32(0), "norms": zero, "shift": zero}
+
+    return weights.transform("noting", init, step, axis_name)

@@ -22,10 +22,12 @@ def fields(axis_name, *zeros):
 
 
 @algorithm("weight", "local steps", sampling=Sampling(server=("x",)))
-def fednova(*, axis_name, local_steps: int):
+def fednova(*, axis_name, local_steps: int, by_argument: bool = False):
     def step(y, state, plan, client):
+        steps = 1 * local_steps if by_argument else client.steps
+
         def exchange(y, x):
-            tau, move = client.mean((client.steps, scale(1 / client.steps, sub(y, x))))
+            tau, move = client.mean((steps, scale(1 / steps, sub(y, x))))
             client.record(tau=tau)
             x = add_scale(x, tau, move)
             return x, x
@@ -137,7 +139,11 @@ def probe(fault: str = "", *, axis_name, local_steps: int):
         if fault == "index":
             y += jax.random.normal(primitives.worker_key(key, axis_name))
         if fault == "local_steps":
-            y /= local_steps
+            y /= float(local_steps)
+        if fault == "warmup":
+            y *= client.count < 3 * local_steps
+        if fault == "remainder":
+            y *= client.size % local_steps
         if fault == "split":
             key, _ = jax.random.split(key)
         if fault == "unmarked":

@@ -219,6 +219,36 @@ def test_a_step_gets_its_client_outside_of_the_runner():
     )
 
 
+def test_a_method_with_client_may_compute_with_local_steps(lab, plain):
+    lines = run(lab, {"name": "own_methods:fednova", "by_argument": True}, **EPOCHS)
+    due, _ = in_numpy(plain, "fednova", 2)
+    np.testing.assert_allclose(models(lines), due, atol=1e-5)
+
+
+def test_statistics_that_never_reach_the_model_are_not_checked(lab, plain):
+    noting = {"name": "own_federated:noting"}
+    due, _ = in_numpy(plain, "fedavg", 2)
+    np.testing.assert_allclose(models(run(lab, noting, **EPOCHS)), due, atol=1e-5)
+    fixed = run(lab, noting | {"local_steps": 3}, "fixed", **COMMON)
+    fedavg = run(lab, {"name": "local_sgd", "local_steps": 3}, "fedavg", **COMMON)
+    np.testing.assert_allclose(models(fixed), models(fedavg), atol=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("participation", "steps", "eval_every", "warned"),
+    [(1.0, 16, 4, 2), (2, 16, 4, 1), (1.0, 20, 10, 0), (None, 16, 4, 0)],
+)
+def test_steps_that_a_result_lacks_are_named(
+    lab, plain, participation, steps, eval_every, warned
+):
+    warnings.simplefilter("default", UserWarning)
+    fields = COMMON | {"participation": participation, "rounds": None}
+    fields |= {"steps": steps, "eval_every": eval_every}
+    status, _, complaint = lab.run(**fields, algorithms=["local_sgd(local_steps=10)"])
+    assert status == 0 and complaint.count("inside a round") == warned
+    assert ("drops the last 6. Add 4" in complaint) == bool(warned)
+
+
 def test_a_mean_of_integers_is_weighted_without_client(lab, plain):
     lines = run(lab, "own_federated:spelled", **EPOCHS)
     np.testing.assert_allclose(
@@ -233,6 +263,9 @@ def test_a_mean_of_integers_is_weighted_without_client(lab, plain):
         ("own_methods:probe(fault=early)", "into client.at_end"),
         ("own_methods:probe(fault=index)", "client.id or client.key"),
         ("own_methods:probe(fault=local_steps)", "Use client.steps"),
+        ("own_methods:probe(fault=warmup)", "client.round"),
+        ("own_methods:probe(fault=remainder)", "not its counter"),
+        ("own_federated:noting(used=sent)", "a sum of integers"),
         ("own_federated:spelled(way=warmup)", "client.round"),
         ("own_federated:spelled(way=decay)", "client.round"),
         ("own_federated:spelled(way=noise)", "the same noise"),
@@ -252,6 +285,7 @@ def test_check_refuses_what_would_be_wrong(lab, plain, algorithm, words):
         ("own_methods:probe(fault=apart, local_steps=2)", COMMON, ".params"),
         ("own_methods:probe(fault=unmarked, local_steps=2)", COMMON, ".inner"),
         ("own_federated:spelled(way=restart)", EPOCHS, ".taken"),
+        ("own_federated:noting(used=norms)", EPOCHS, "['norms']"),
         ("own_federated:undeclared", EPOCHS, ".params"),
     ],
 )

@@ -11,13 +11,19 @@ from jax.typing import ArrayLike
 
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax._internal.jaxprs.collectives import exchanges, is_collective
+from bagua_jax._internal.jaxprs.flow import propagate
 from bagua_jax._internal.jaxprs.running import apply, evaluate, rebuild
 from bagua_jax._internal.worker_weights import times_weight
 
 _WEIGHTS: ContextVar[ArrayLike] = ContextVar("weights", default=1.0)
 
 
-def with_weights(fn: Callable[[], Any], weights: jax.Array, axis: str) -> Any:
+def with_weights(
+    fn: Callable[[], Any],
+    weights: jax.Array,
+    axis: str,
+    essential: Callable[[Any], Any] = lambda result: result,
+) -> Any:
     """Call a worker's function, and weight each term of its sums over the workers.
 
     All-reduces are found in its jaxpr. Primitives that add up messages
@@ -27,10 +33,12 @@ def with_weights(fn: Callable[[], Any], weights: jax.Array, axis: str) -> Any:
         fn: returns a tree of arrays.
         weights: [n], with mean 1.
         axis: the workers' axis, of a ``vmap``.
+        essential: selects the results that must be weighted. Others may be counts.
 
     Raises:
-        ValueError: for a sum of integers that stays an integer.
+        ValueError: if an essential result depends on a sum that stays an integer.
     """
+    counts = set()  # the variables of such sums
 
     def run(body: forms.Body, inputs: list[Any]) -> list[Any]:
         return evaluate(
@@ -43,7 +51,12 @@ def with_weights(fn: Callable[[], Any], weights: jax.Array, axis: str) -> Any:
             if any(exchanges(body.jaxpr, [axis]) for body in form.bodies):
                 return rebuild(form, run, inputs)
         elif eqn.primitive.name == "psum" and is_collective(eqn, [axis]):
-            terms = map(functools.partial(_as_term, jaxpr), inputs, eqn.outvars)
+            terms = [*map(functools.partial(_as_term, jaxpr), inputs, eqn.outvars)]
+            for term, total in zip(terms, eqn.outvars, strict=True):
+                if not (
+                    jnp.issubdtype(term.dtype, jnp.inexact) or _is_flag(jaxpr, total)
+                ):
+                    counts.add(total)
             inputs = [
                 times_weight(x, weights[jax.lax.axis_index(axis)])
                 if jnp.issubdtype(x.dtype, jnp.inexact)
@@ -52,29 +65,49 @@ def with_weights(fn: Callable[[], Any], weights: jax.Array, axis: str) -> Any:
             ]
         return apply(eqn, *inputs)
 
+    def follow(eqn, marks):
+        return [any(marks) or v in counts for v in eqn.outvars]
+
     token = _WEIGHTS.set(weights)
     try:
         traced, like = jax.make_jaxpr(fn, return_shape=True)()
-        return jax.tree.structure(like).unflatten(run(forms.Body.of(traced), []))
+        results = run(forms.Body.of(traced), [])
     finally:
         _WEIGHTS.reset(token)
+    structure = jax.tree.structure(like)
+    if counts:
+        has_count = structure.unflatten(propagate(traced, [], any, follow))
+        if any(jax.tree.leaves(essential(has_count))):
+            raise ValueError("a sum of integers cannot be weighted by size. Sum floats")
+    return structure.unflatten(results)
 
 
 def _as_term(jaxpr: Any, x: jax.Array, total: Any) -> jax.Array:
     """Make an integer a float if its sum becomes one, as in ``pmean``."""
     x = jnp.asarray(x)
-    if jnp.issubdtype(x.dtype, jnp.inexact):
+    if jnp.issubdtype(x.dtype, jnp.inexact) or _is_returned(jaxpr, total):
         return x
-    readers = [eqn for eqn in jaxpr.eqns if any(v is total for v in eqn.invars)]
+    readers = _readers(jaxpr, total)
     dtypes = [v.aval.dtype for eqn in readers for v in eqn.outvars]
-    is_returned = any(v is total for v in jaxpr.outvars)
-    if not is_returned and all(dtype == jnp.bool for dtype in dtypes):
-        return x  # a flag, such as whether all workers are finite
     are_casts = all(eqn.primitive.name == "convert_element_type" for eqn in readers)
     are_floats = all(jnp.issubdtype(dtype, jnp.inexact) for dtype in dtypes)
-    if is_returned or not (are_casts and are_floats):
-        raise ValueError("a sum of integers cannot be weighted by size. Sum floats")
-    return x.astype(jnp.result_type(*dtypes))
+    if readers and are_casts and are_floats:
+        return x.astype(jnp.result_type(*dtypes))
+    return x
+
+
+def _is_flag(jaxpr: Any, total: Any) -> bool:
+    """Return whether a sum is only compared, as to tell if all workers are finite."""
+    dtypes = [v.aval.dtype for eqn in _readers(jaxpr, total) for v in eqn.outvars]
+    return not _is_returned(jaxpr, total) and all(x == jnp.bool for x in dtypes)
+
+
+def _readers(jaxpr: Any, total: Any) -> list[Any]:
+    return [eqn for eqn in jaxpr.eqns if any(v is total for v in eqn.invars)]
+
+
+def _is_returned(jaxpr: Any, total: Any) -> bool:
+    return any(v is total for v in jaxpr.outvars)
 
 
 def imposed_weights() -> ArrayLike:

@@ -19,7 +19,12 @@ from jax.extend.core import ClosedJaxpr, JaxprEqn
 
 from bagua_jax._internal import jaxprs
 from bagua_jax._internal.jaxprs.weighting import with_weights
-from bagua_jax._internal.local_steps import ClientFacts, Place, UnequalSteps
+from bagua_jax._internal.local_steps import (
+    ClientFacts,
+    NoNumberError,
+    Place,
+    UnequalSteps,
+)
 from bagua_jax.experiments.config import catalog
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs._federated.method import (
@@ -94,11 +99,55 @@ class LocalSteps(UnequalSteps):
         return self.round + since // self.place.steps
 
 
+def with_client(roles: Roles, task: Task) -> Method:
+    """Return the method of an algorithm whose step asks for ``client``."""
+    try:
+        return Method(roles, task)
+    except ConfigError as error:
+        if not isinstance(error.__context__, NoNumberError):
+            raise
+    return _Computing(roles, task)
+
+
+class _Computing(Method):
+    """A method with ``client`` that computes with its argument ``local_steps``.
+
+    Functions around the built-in algorithms did so before these asked for ``client``.
+    """
+
+    def __init__(self, roles: Roles, task: Task):
+        _, self._leaves = split(roles.run, task, roles.tree)
+        super().__init__(roles, task)
+
+    def _local_steps(self, place: Place, call: Call) -> UnequalSteps:
+        return LocalSteps(place, call.round)
+
+    def _check(self, local: ClosedJaxpr, last: ClosedJaxpr) -> None:
+        super()._check(local, last)
+        state = jax.tree.map(
+            lambda leaf, changes: _COUNT if leaf.is_counter and not changes else _OTHER,
+            self._leaves,
+            self.changes,
+        )
+        marks = jax.tree.map(lambda _: _OTHER, self._example)
+        marks = marks._replace(state=state, steps=_STEPS, round=_ROUNDS)
+        try:
+            for jaxpr in local, last:
+                jaxprs.propagate(jaxpr, jax.tree.leaves(marks), _join, _units)
+        except ValueError as error:
+            raise self._refusal(error) from None
+
+
 class Adapter(Method):
     """A :class:`Method` whose step does not ask for ``client``."""
 
     def __init__(self, roles: Roles, task: Task):
         _, self._leaves = split(roles.run, task, roles.tree)
+        self._read = {
+            path
+            for path, leaf in jax.tree.leaves_with_path(self._leaves)
+            if leaf.path not in roles.unread
+        }
         super().__init__(roles, task)
 
     def alone(self, call: Call, fns: GradientFns) -> Result:
@@ -129,7 +178,12 @@ class Adapter(Method):
         step = functools.partial(super()._apply, call, fns, is_last=is_last)
         if weight is None or not is_last:
             return step()
-        return with_weights(step, all_gather(jnp.asarray(weight), AXIS), AXIS)
+        weights = all_gather(jnp.asarray(weight), AXIS)
+        return with_weights(step, weights, AXIS, self._essential)
+
+    def _essential(self, result: Result) -> Result:
+        state = jax.tree.leaves_with_path(result.state)
+        return result._replace(state=[x for path, x in state if path in self._read])
 
     def _refusal(self, error: Exception) -> ConfigError:
         return ConfigError(f"{str(super()._refusal(error)).rstrip('.')}. {_CURE}")
@@ -218,6 +272,7 @@ class Adapter(Method):
 _COUNT = frozenset({"count"})  # the resting counter, plus a constant
 _STEPS = frozenset({"steps"})  # a multiple of local_steps, plus a constant
 _NOISE = frozenset({"noise"})  # drawn with a key that was made from the counter
+_ROUNDS = frozenset({"rounds"})  # what `%` and `//` of LocalSteps take off the counter
 _OTHER = frozenset({"other"})
 
 
@@ -232,6 +287,11 @@ def _units(eqn: JaxprEqn, marks: list[frozenset[str]]) -> list[frozenset[str]]:
         raise ValueError(
             "it compares its counter with local_steps, but with local_epochs the "
             "counter advances once in a round. client.round is the round's number."
+        )
+    if name == "sub" and marks[1] == _ROUNDS and not marks[0] >= _COUNT:
+        raise ValueError(
+            "it applies % or // with local_steps to a number that is not its counter. "
+            "Use client.steps."
         )
     mark = _join(marks[1:] if name == "select_n" else marks)
     keeps_unit = name in ("add", "sub", "convert_element_type", "select_n")

@@ -40,6 +40,8 @@ def find_unequal(roles: Roles, state: Part) -> jax.Array:
     arrays = jax.tree.structure(roles.tree).flatten_up_to(state)
     for number, (leaf, x) in enumerate(zip(roles.leaves, arrays, strict=True), 1):
         is_taken = leaf.role is Role.SERVER and not (leaf.is_remainder or leaf.mean_of)
+        if leaf.path in roles.unread:
+            continue
         if leaf.is_param and leaf.like.dtype.itemsize < 4:
             continue  # each client rounds its own move to the same model coarsely
         if is_taken and leaf.is_exchanged and x is not None and x.size:

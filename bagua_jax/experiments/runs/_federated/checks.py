@@ -33,7 +33,7 @@ def check(run: Run, task: Task, data: Feed, say: Callable[[str], None]) -> None:
     if not catalog._has_server(run):
         require_no_server_needed(whole, task)
         return
-    roles = find(whole, task)
+    roles = fields.with_unread(find(whole, task), task)
     source = stepping.Source(run, data, needs=needs_of(run, task))
     needed = memory.cohort_bytes(roles, checked_round(roles, task, source))
     if needed >= _NOTED_BYTES:
@@ -93,12 +93,34 @@ def require_no_server_needed(run: Run, task: Task) -> None:
 
 def doubts(run: Run, task: Task) -> list[str]:
     """Return warnings for settings that released versions accepted."""
-    unfit = (
-        catalog._has_server(run)
-        and not run._is_by_rounds
-        and _unfit_optimizer(run, task)
+    if run._is_by_rounds or not catalog._has_server(run):
+        return []
+    found = _unfit_optimizer(run, task), _unfinished_round(run), _stale_evaluation(run)
+    return [sentence for sentence in found if sentence]
+
+
+def _unfinished_round(run: Run) -> str:
+    period = catalog._period(run)
+    if not (rest := run.steps % period):
+        return ""
+    return (
+        f"steps: {run.label} ends inside a round of {period:,} steps. The server's "
+        f"model is evaluated, so the result drops the last {rest:,}. Add "
+        f"{period - rest:,} to steps, or give the length as rounds."
     )
-    return [unfit] if unfit else []
+
+
+def _stale_evaluation(run: Run) -> str:
+    """Warn of ``participation: 1.0``, which had no server before version 0.8."""
+    period = catalog._period(run)
+    interval = run._in_steps(run.eval_every)
+    if run._needs_server or interval >= run.steps or not interval % period:
+        return ""
+    return (
+        f"eval_every: {run.label} is evaluated inside a round of {period:,} steps, "
+        "where the server still has the last round's model. Use a multiple of "
+        f"{period:,}, or remove participation for the workers' mean, as in version 0.7."
+    )
 
 
 def require_same_rounds(ancestor: Run, run: Run, folder: Path) -> None:

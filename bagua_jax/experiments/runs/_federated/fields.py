@@ -1,17 +1,20 @@
-"""Follow the fields of an algorithm's state through a round of one step."""
+"""Follow the fields of an algorithm's state through its traced step."""
 
+import dataclasses
 import warnings
 from collections.abc import Sequence
 from typing import NamedTuple
 
 import jax
+import jax.numpy as jnp
 import optax
 from jax.extend.core import JaxprEqn
 
 from bagua_jax._internal import fusion, jaxprs
 from bagua_jax._internal.extra_args import accepting, extra_args
 from bagua_jax._internal.jaxprs.collectives import is_collective
-from bagua_jax.experiments.config import Run, _rounds, catalog
+from bagua_jax._internal.local_steps import Briefing, ClientFacts
+from bagua_jax.experiments.config import Run, _rounds, catalog, names
 from bagua_jax.experiments.runs._federated.parts import (
     Tree,
 )
@@ -40,9 +43,11 @@ class Flow(NamedTuple):
     is_served: bool
 
 
-def algorithm_of(run: Run, task: Task) -> optax.GradientTransformationExtraArgs:
-    """Build a run's algorithm so that each step ends a round."""
-    run = _rounds.with_steps(run, catalog.entry(run.algorithm.name), 1)
+def algorithm_of(
+    run: Run, task: Task, steps: int = 1
+) -> optax.GradientTransformationExtraArgs:
+    """Build a run's algorithm with rounds of so many steps."""
+    run = _rounds.with_steps(run, catalog.entry(run.algorithm.name), steps)
     with warnings.catch_warnings(action="ignore"):  # the run has shown them
         return accepting(catalog.relaxation(run, AXIS, None, task.stacks()))
 
@@ -63,20 +68,69 @@ def follow(roles: Roles, task: Task) -> Flow:
     sent: set[str] = set()
     notes: set[str] = set()
 
-    def join(marks: Sequence[frozenset[str]]) -> frozenset[str]:
-        return frozenset().union(*marks)
-
     def rule(eqn: JaxprEqn, marks: list[frozenset[str]]) -> list[frozenset[str]]:
         notes.update(notes_of(eqn))
-        if eqn.primitive.name == "optimization_barrier":
-            return marks
         if is_collective(eqn, [AXIS]):
             sent.update(*marks)
             return [_MEAN] * len(eqn.outvars)
-        return [_MEAN if "server" in notes_of(eqn) else join(marks)] * len(eqn.outvars)
+        if "server" in notes_of(eqn) and not _is_barrier(eqn):
+            return [_MEAN] * len(eqn.outvars)
+        return _sources(eqn, marks)
 
     marks = [frozenset({leaf.path}) for leaf in leaves]
     marks += [frozenset()] * len(jax.tree.leaves(roles.shapes.params))
-    new = zip(leaves, jaxprs.propagate(jaxpr, marks, join, rule), strict=True)
+    new = zip(leaves, jaxprs.propagate(jaxpr, marks, _join, rule), strict=True)
     averaged = {leaf.path for leaf, mark in new if mark >= _MEAN}
     return Flow(sent, averaged, "server" in notes)
+
+
+def with_unread(roles: Roles, task: Task) -> Roles:
+    """Find the leaves of the algorithm's state that can change no result.
+
+    They reach the model in no later step, like a norm that a method only notes.
+    """
+    run = roles.run
+    if not names.is_own(run.algorithm.name):  # ours have none, which saves a trace
+        return roles
+    # With two steps, the program has both a local step and an exchange.
+    tx = algorithm_of(run, task, 2 if run._is_by_rounds else roles.period)
+    leaves = jax.tree.leaves(split(run, task, roles.tree)[1])
+    _, state = split(run, task, roles.shapes)
+    briefing = Briefing(population=run.workers)
+
+    def step(state: Tree, params: Tree) -> Tree:
+        one = jnp.ones([], int)
+        briefing.facts = ClientFacts(one, one, None, {})
+        extra = extra_args(lambda x: x)
+        updates, state = tx.update(params, state, params, briefing=briefing, **extra)
+        return state, updates
+
+    trace = jax.make_jaxpr(step, axis_env=[(AXIS, min(run.peers, run.taking))])
+    with fusion.unordered_buckets(), warnings.catch_warnings(action="ignore"):
+        jaxpr = trace(state, roles.shapes.params)
+    if briefing.numbers:  # they are results too, but no outputs of this trace
+        return roles
+    marks = [frozenset({leaf.path}) for leaf in leaves]
+    marks += [frozenset()] * len(jax.tree.leaves(roles.shapes.params))
+    outputs = jaxprs.propagate(jaxpr, marks, _join, _sources)
+    sources = {
+        leaf.path: mark | {leaf.mean_of or leaf.path}
+        for leaf, mark in zip(leaves, outputs, strict=False)
+    }
+    read = _join(outputs[len(leaves) :])
+    while further := _join([sources[path] for path in read]) - read:
+        read |= further
+    return dataclasses.replace(roles, unread=frozenset(sources) - read)
+
+
+def _join(marks: Sequence[frozenset[str]]) -> frozenset[str]:
+    return frozenset().union(*marks)
+
+
+def _is_barrier(eqn: JaxprEqn) -> bool:
+    return eqn.primitive.name == "optimization_barrier"
+
+
+def _sources(eqn: JaxprEqn, marks: list[frozenset[str]]) -> list[frozenset[str]]:
+    """Give each output the marks of the inputs that it is computed from."""
+    return marks if _is_barrier(eqn) else [_join(marks)] * len(eqn.outvars)

@@ -62,6 +62,8 @@ class Lockstep:
             def store(leaf: Leaf, old: jax.Array, new: jax.Array) -> jax.Array:
                 if leaf.rows > workers.num_workers:  # a table of all clients
                     return old.at[turn.who].set(new)
+                if new.ndim > old.ndim and leaf.path in roles.unread:
+                    return new[0]
                 if new.ndim > old.ndim:
                     raise RunError(
                         f"a step of {roles.run.algorithm.name} may leave {leaf.path} "

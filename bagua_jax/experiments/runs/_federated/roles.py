@@ -97,12 +97,14 @@ class Roles:
         tree: a train state with a :class:`Leaf` in place of each array.
         period: the recorded steps of a round.
         is_hosted: whether the clients' leaves are on the host between their rounds.
+        unread: the paths of leaves that change no result; see ``fields.with_unread``.
     """
 
     run: Run
     tree: Tree
     period: int
     is_hosted: bool
+    unread: frozenset[str] = frozenset()
 
     @property
     def leaves(self) -> list[Leaf]:

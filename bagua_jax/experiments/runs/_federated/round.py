@@ -22,13 +22,12 @@ from bagua_jax._internal.extra_args import extra_args
 from bagua_jax._internal.local_steps import ClientFacts
 from bagua_jax.algorithms._client import rounds_of
 from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs._federated.adapter import Adapter
+from bagua_jax.experiments.runs._federated.adapter import Adapter, with_client
 from bagua_jax.experiments.runs._federated.agreement import average, find_unequal
 from bagua_jax.experiments.runs._federated.method import (
     STAND_INS,
     Call,
     GradientFns,
-    Method,
 )
 from bagua_jax.experiments.runs._federated.parts import (
     Mask,
@@ -123,7 +122,7 @@ class Round:
         self.is_adapted = not rounds_of(
             catalog.relaxation(run, AXIS, None, task.stacks())
         )
-        self._method = (Adapter if self.is_adapted else Method)(roles, task)
+        self._method = (Adapter if self.is_adapted else with_client)(roles, task)
         is_narrow = any(map(remainders.is_narrow, jax.tree.leaves(roles.shapes.params)))
         self._hands_updates = self._method.sees_updates or is_narrow
         # The counter of the optimizer's schedule advances once in a round.

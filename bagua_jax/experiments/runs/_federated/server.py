@@ -8,7 +8,7 @@ import jax
 
 from bagua_jax.experiments.config import Run, catalog
 from bagua_jax.experiments.config.messages import RunError
-from bagua_jax.experiments.runs._federated import agreement, checks
+from bagua_jax.experiments.runs._federated import agreement, checks, fields
 from bagua_jax.experiments.runs._federated.epochs import Epochs
 from bagua_jax.experiments.runs._federated.lockstep import Lockstep
 from bagua_jax.experiments.runs._federated.parts import (
@@ -42,7 +42,7 @@ def server_of(
     if not catalog._has_server(run):
         checks.require_no_server_needed(run, task)
         return None
-    return Server(find(run, task), task, sources)
+    return Server(fields.with_unread(find(run, task), task), task, sources)
 
 
 class Server:

@@ -203,7 +203,7 @@ def blockwise(
         "blockwise", "bits", bits, 2, 8, "For one bit per element use sign()."
     )
     require_integer(
-        "blockwise", "block", block, 2, 2**31 - 1, "512 is a common choice."
+        "blockwise", "block", block, 2, 2**31 - 1, "128 suits transformers."
     )
     require_choice(
         "blockwise",

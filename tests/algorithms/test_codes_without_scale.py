@@ -71,7 +71,7 @@ def test_only_casts_without_a_scale_have_a_limited_range():
 
 @every_format
 def test_an_8_bit_cast_warns_once_and_suggests_blockwise(dtype):
-    with pytest.warns(UserWarning, match=r"needs a scale.*blockwise\(8, 256, ") as seen:
+    with pytest.warns(UserWarning, match=r"needs a scale.*blockwise\(8, 128, ") as seen:
         tx = compressed_mean(compressors.cast(dtype), axis_name="workers")
     assert len(seen) == 1 and seen[0].filename == __file__
     # The update neither warns again nor uses error feedback.
@@ -95,7 +95,7 @@ def test_16_bit_casts_use_error_feedback_without_a_warning(dtype):
 @every_format
 @pytest.mark.parametrize("feedback", ["worker", "both"])
 def test_error_feedback_with_an_8_bit_cast_is_refused(dtype, feedback):
-    with pytest.raises(ValueError, match=r"needs a scale.*blockwise\(8, 256, "):
+    with pytest.raises(ValueError, match=r"needs a scale.*blockwise\(8, 128, "):
         compressed_mean(
             compressors.cast(dtype),
             axis_name="workers",

@@ -20,6 +20,12 @@ CASES = (
         sends=traffic.scatter_reduce(compressors.minmax_uint8()),
         plain=None,
     ),
+    Contract(
+        {"block": 128},
+        floor=0.1,
+        sends=traffic.scatter_reduce(compressors.blockwise(8, 128, keep_zero=True)),
+        plain=None,
+    ),
 )
 
 

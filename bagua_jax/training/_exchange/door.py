@@ -261,8 +261,7 @@ def _check_ranges(exchange: Any, params: Any, caller: str) -> None:
             f"{caller}: bytegrad rounds all arrays of a bucket in one range. The "
             f"gradients of a new transformer's {' and '.join(dict.fromkeys(found))} "  # type: ignore[arg-type]
             "are far smaller than the others, so most of their elements may become "
-            "zero. Use exchange=blockwise(8, 128, keep_zero=True), which sends about "
-            "as many bytes."
+            "zero. Pass block=128 to bytegrad, which sends 6 % more bytes."
         )
 
 

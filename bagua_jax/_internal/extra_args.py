@@ -5,6 +5,7 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import jax
 import optax
 
 from bagua_jax._internal.warning import warn
@@ -13,6 +14,13 @@ GradientFn = Callable[[Any], Any]
 """``params -> gradient`` of one worker, a tree like ``params``."""
 
 NAMES = ("gradient_fn", "full_gradient_fn")
+
+starts_from_init = jax.make_user_context(False)
+"""True while we trace an ``update`` whose first call gets the weights of ``init``.
+
+An algorithm then leaves out its search for weights that were loaded in between, which
+is not linear and is no part of the method's traffic. JAX's caches see this context.
+"""
 
 
 def extra_args(
@@ -70,12 +78,16 @@ def given_to(
 def accepting(
     tx: optax.GradientTransformation,
 ) -> optax.GradientTransformationExtraArgs:
-    """Let a transform ignore the keywords that its ``update`` does not name."""
+    """Let a transform ignore the keywords that its ``update`` does not name.
+
+    It is for loops of ours, whose first update gets the weights of ``init``.
+    """
     inner = optax.with_extra_args_support(tx)
 
     def update(updates, state, params=None, **extra):
         try:
-            return inner.update(updates, state, params, **extra)
+            with starts_from_init(True):
+                return inner.update(updates, state, params, **extra)
         except TypeError as error:  # a chain hides the signatures of its members
             refused = "unexpected keyword argument {!r}".format
             fewer = {k: v for k, v in extra.items() if refused(k) not in str(error)}

@@ -8,7 +8,7 @@ import optax
 
 from bagua_jax import branches, primitives
 from bagua_jax._internal import precision
-from bagua_jax.algorithms import gradients
+from bagua_jax.algorithms import _first_update, gradients
 from bagua_jax.buckets import DEFAULT_BUCKET_BYTES
 from bagua_jax.entries import Late, algorithm
 from bagua_jax.primitives import AxisName
@@ -124,6 +124,7 @@ def acco(
                 f"{caller}: it moves the parameters to an estimate and back, and "
                 "params is None. Call tx.update(updates, state, params)."
             )
+        state = _first_update.renewed(state, "committed", params, axis_name)
         # first and second are mean gradients of earlier steps.
         count, committed, inner_state, first, second = state
         mean = primitives.exact_mean(precision.wide(grads), plan, axis_name=axis_name)

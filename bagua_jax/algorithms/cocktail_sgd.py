@@ -187,4 +187,6 @@ def cocktail_sgd(
         count = branches.increment(state.count)
         return x, CocktailSGDState(count, state.key, shared, Errors(*error), pending)
 
-    return weights.transform_updates(caller, init, step, axis_name, bucket_bytes)
+    return weights.transform_updates(
+        caller, init, step, axis_name, bucket_bytes, model_copy="shared"
+    )

@@ -52,7 +52,8 @@ def d2(
             because a ring with weights 1/3 and an even n has an eigenvalue of -1/3.
 
     Returns:
-        All workers must start from equal params.
+        All workers must start from equal params. Load weights before ``init``, or call
+        it again afterwards: the state has no counter that tells the first update.
 
     Communication:
         For each bucket one collective-permute of float32 to each neighbour, or one

@@ -97,7 +97,8 @@ def diloco(
     ================================  ============================================
 
     Unsent errors act like additional momentum. With a coarse compressor choose a
-    smaller eta and beta, or the model diverges.
+    smaller eta and beta, or the model diverges. So it can with Lion as the inner
+    optimizer, whose steps keep their size near an optimum: try ``outer_momentum=0.5``.
 
     Args:
         compressor: compresses the moves; ``None`` averages them exactly.
@@ -109,7 +110,7 @@ def diloco(
         plan, error_feedback, memory, aggregator: as in ``compressed_mean``.
 
     Returns:
-        All workers must start from equal params.
+        All workers must start from equal params, which may be loaded after ``init``.
 
     Communication:
         Every H steps one all-reduce of float32 for each bucket, or the messages that
@@ -229,6 +230,7 @@ def outer_steps(
         warmup_steps=0 if follows else warmup_steps,
         local_steps=local_steps,
         counter="count",
+        model_copy="anchor",
     )
 
 

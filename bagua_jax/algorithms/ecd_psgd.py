@@ -157,4 +157,6 @@ def ecd_psgd(
         )
         return x, EcdPsgdState(count, state.key, estimates)
 
-    return weights.transform_updates(caller, init, step, axis_name, bucket_bytes)
+    return weights.transform_updates(
+        caller, init, step, axis_name, bucket_bytes, model_copy="mixed_estimates"
+    )

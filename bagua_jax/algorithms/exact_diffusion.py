@@ -51,7 +51,8 @@ def exact_diffusion(
             ``Topology``.
 
     Returns:
-        Its ``init`` must get the same params on all workers.
+        All workers must start from equal params. Load weights before ``init``, or call
+        it again afterwards: the state has no counter that tells the first update.
 
     Communication:
         For each bucket one collective-permute of float32 to each neighbour, or one

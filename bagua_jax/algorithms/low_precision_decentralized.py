@@ -150,7 +150,9 @@ def low_precision_decentralized(
         count = branches.increment(state.count)
         return x, LowPrecisionDecentralizedState(count, state.key, tuple(replicas))
 
-    return weights.transform(caller, init, step, axis_name, bucket_bytes)
+    return weights.transform(
+        caller, init, step, axis_name, bucket_bytes, model_copy="replicas"
+    )
 
 
 def _num_neighbours(topology: str | Topology, axis_name: AxisName, caller: str) -> int:

@@ -119,4 +119,6 @@ def noloco(
         )
         return x, NoLoCoState(branches.increment(state.count), *outer)
 
-    return weights.transform(caller, init, step, axis_name, bucket_bytes, warmup_steps)
+    return weights.transform(
+        caller, init, step, axis_name, bucket_bytes, warmup_steps, model_copy="anchor"
+    )

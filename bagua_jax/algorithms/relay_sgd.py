@@ -66,7 +66,8 @@ def relay_sgd(
             not matter.
 
     Returns:
-        All workers must start from equal params.
+        All workers must start from equal params. Load weights before ``init``, or call
+        it again afterwards: the state has no counter that tells the first update.
 
     Communication:
         Each worker sends a different message to each neighbour: for each bucket and

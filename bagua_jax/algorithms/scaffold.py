@@ -147,4 +147,5 @@ def scaffold(
         warmup_steps,
         local_steps=local_steps,
         counter="count",
+        model_copy="anchor",
     )

@@ -171,4 +171,5 @@ def slowmo(
         warmup_steps,
         local_steps=local_steps,
         counter="count",
+        model_copy="anchor",
     )

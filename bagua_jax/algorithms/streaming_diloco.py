@@ -282,7 +282,9 @@ def streaming_diloco(
             count, key, structure.unflatten(model), tuple(states)
         )
 
-    return weights.transform(caller, init, step, axis_name, warmup_steps=warmup_steps)
+    return weights.transform(
+        caller, init, step, axis_name, warmup_steps=warmup_steps, model_copy="anchor"
+    )
 
 
 def _assign_fragments(

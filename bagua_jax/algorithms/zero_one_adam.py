@@ -269,7 +269,9 @@ def zero_one_adam(
             count, state.key, mu, nu, moved, total, anchor, error
         )
 
-    return weights.transform_updates(caller, init, step, axis_name, bucket_bytes)
+    return weights.transform_updates(
+        caller, init, step, axis_name, bucket_bytes, model_copy="anchor"
+    )
 
 
 def _is_sync(count: jax.Array, start: int, scaler: int, most: int) -> jax.Array:

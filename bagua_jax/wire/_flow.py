@@ -14,7 +14,7 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax._internal import fusion, jaxprs, link_notes
-from bagua_jax._internal.extra_args import extra_args
+from bagua_jax._internal.extra_args import extra_args, starts_from_init
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax._internal.jaxprs.collectives import is_collective
 from bagua_jax._internal.replication import AxisName, worker_local
@@ -42,7 +42,8 @@ def noted_step(tx: Any, params: Any, axis_name: AxisName) -> None:
 
     old = jax.tree.map_with_path(carried, {"model": params, "state": tx.init(params)})
     x, extra = old["model"], extra_args(gradient("batch"), gradient("full"))
-    with fusion.unordered_buckets():  # or buckets would seem to need each other
+    # Ordered buckets would seem to need each other.
+    with fusion.unordered_buckets(), starts_from_init(True):
         updates, state = tx.update(gradient("batch")(x), old["state"], x, **extra)
     new = {"model": optax.apply_updates(x, updates), "state": state}
     jax.tree.map_with_path(carried, new)

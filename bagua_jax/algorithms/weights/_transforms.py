@@ -9,7 +9,7 @@ import optax
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import checks, differences, precision, remainders
 from bagua_jax._internal.extra_args import given_to
-from bagua_jax.algorithms import _client
+from bagua_jax.algorithms import _client, _first_update
 from bagua_jax.algorithms.weights._averages import average
 from bagua_jax.primitives import AxisName
 
@@ -25,6 +25,7 @@ def transform(
     local_steps: int | None = None,
     counter: str | None = None,
     seed: int | None = None,
+    model_copy: str | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Make an optax transform from an algorithm's step on each worker's model.
 
@@ -45,6 +46,9 @@ def transform(
         counter: a field of the state in which the transform keeps ``client.count``. By
             default it keeps that beside the state.
         seed: of the keys of ``client``; by default the run's, or 0.
+        model_copy: a field of the state that ``init`` fills with the parameters, or
+            with a tuple of copies. The first update takes them again, in case weights
+            were loaded in between. The state needs a field ``count``.
     """
 
     def step_from_updates(updates, state, params, plan, **extra_args):
@@ -52,7 +56,13 @@ def transform(
         return bound(adapt(params, updates, axis_name), state, plan)
 
     tx = transform_updates(
-        caller, init, step_from_updates, axis_name, bucket_bytes, warmup_steps
+        caller,
+        init,
+        step_from_updates,
+        axis_name,
+        bucket_bytes,
+        warmup_steps,
+        model_copy=model_copy,
     )
     if not _client.is_asked_by(step, positional=3):
         return tx
@@ -79,6 +89,7 @@ def transform_updates(
     local_steps: int | None = None,
     counter: str | None = None,
     seed: int | None = None,
+    model_copy: str | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Make an optax transform like :func:`transform`, from a four-argument step.
 
@@ -93,6 +104,8 @@ def transform_updates(
 
     def update_fn(updates, state, params: Any = None, **extra_args):
         checks.require_weights(updates, params, axis_name, caller)
+        if model_copy:
+            state = _first_update.renewed(state, model_copy, params, axis_name)
         plan = buckets.plan(params, bucket_bytes, axis_name)
         bound = given_to(step, extra_args, caller)
         if warmup_steps:

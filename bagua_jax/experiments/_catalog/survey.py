@@ -208,7 +208,7 @@ def program(
     import optax
 
     from bagua_jax import worker_local
-    from bagua_jax._internal.extra_args import extra_args
+    from bagua_jax._internal.extra_args import accepting, extra_args
     from bagua_jax.experiments.config import AlgorithmConfig, ExperimentConfig, catalog
 
     chosen = AlgorithmConfig(algorithm, arguments=dict(options), may_diverge=True)
@@ -230,7 +230,7 @@ def program(
         params, opt_state = state
         # A stand-in that depends on both, so that XLA can drop no message.
         extra = extra_args(lambda x: optax.tree.add(grads, x))
-        updates, opt_state = tx.update(grads, opt_state, params, **extra)
+        updates, opt_state = accepting(tx).update(grads, opt_state, params, **extra)
         return optax.apply_updates(params, updates), opt_state
 
     state = jax.eval_shape(place.spmd(init))

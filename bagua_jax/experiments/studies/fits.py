@@ -18,7 +18,7 @@ import jax
 import jax.numpy as jnp
 
 from bagua_jax import compressors
-from bagua_jax._internal.extra_args import extra_args
+from bagua_jax._internal.extra_args import accepting, extra_args
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.compressors import Compressor
 from bagua_jax.compressors.compatibility import is_stateful, relative_error
@@ -152,7 +152,7 @@ def outcome(
     """Make an algorithm with a compressor, and trace a step on d elements."""
 
     def step(x):
-        return tx.update(x, tx.init(x), x, **extra_args(lambda y: x + y))[0]
+        return accepting(tx).update(x, tx.init(x), x, **extra_args(lambda y: x + y))[0]
 
     with warnings.catch_warnings(record=True) as seen:
         warnings.simplefilter("always")

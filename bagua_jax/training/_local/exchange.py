@@ -1,6 +1,8 @@
 """Run the algorithm on each device's shard of the workers' parameters."""
 
 import contextlib
+import functools
+import warnings
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -12,6 +14,8 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax import primitives
 from bagua_jax._internal import differences, precision
+from bagua_jax._internal.extra_args import accepting
+from bagua_jax._internal.jaxprs import rewriting
 from bagua_jax.primitives import _whole_leaves
 from bagua_jax.training._local import algorithm_checks, by_node, placing, trees
 from bagua_jax.training._per_worker import mapping, meshes
@@ -57,7 +61,7 @@ class Exchange:
             specs: for each leaf, its spec over the devices of a worker.
             peers: see :func:`.algorithm_checks.peers`.
         """
-        self._algorithm = optax.with_extra_args_support(algorithm)
+        self._algorithm = accepting(algorithm)
         self._types, self._structure = jax.tree.flatten(params)
         self._inner = list(specs)
         self.peers = peers
@@ -74,6 +78,17 @@ class Exchange:
     def has_rows_of_devices(self) -> bool:
         """Whether the algorithm runs on each of several devices with equal models."""
         return self.peers.mesh is not None and self.peers.shape[1:] > (1,)
+
+    @functools.cached_property
+    def keeps_model(self) -> bool:
+        """Whether the algorithm's first state depends on the parameters' values."""
+        axes = list(zip(self.peers.axes, self.peers.shape, strict=True))
+        types = [t.update(dtype=precision.wide_dtype(t)) for t in self._types]
+        with placing.context(None), warnings.catch_warnings(action="ignore"):
+            traced = jax.make_jaxpr(self._algorithm.init, axis_env=axes)(
+                self._tree(types)
+            )
+        return any(rewriting.only_outputs(traced, [True] * len(traced.out_avals))[1])
 
     def has_state_like(self, other: "Exchange") -> bool:
         """Return whether both states have one tree, and this one no leaf per shard."""

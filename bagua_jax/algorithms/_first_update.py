@@ -1,0 +1,65 @@
+"""Let a copy of the model begin from the weights of the first update.
+
+People call ``init`` with random weights, and load pretrained ones afterwards. A stale
+copy would make the difference look like progress.
+"""
+
+from typing import Any, TypeVar, cast
+
+import jax
+import jax.numpy as jnp
+import optax
+
+from bagua_jax import branches
+from bagua_jax._internal import extra_args, replication
+from bagua_jax.primitives import AxisName, _agreement
+
+State = TypeVar("State", bound=tuple)
+
+
+def renewed(
+    state: State, field: str, params: optax.Params, axis_name: AxisName
+) -> State:
+    """In the first update, set a copy of the model to the parameters.
+
+    Where workers differ in a leaf, the copy from ``init`` stays, so that they meet.
+
+    Args:
+        state: a named tuple whose field ``count`` is 0 before the first update.
+        field: its copy; a tree like ``params``, or a tuple of such trees.
+        params: this worker's parameters before the update.
+        axis_name: the workers' axis, or ``("node", "local")``.
+
+    Communication:
+        In the first update, an all-reduce of eight bytes for each leaf. A copy that is
+        typed as replicated also needs one of the model. Later updates read no weight.
+    """
+    weights = list(map(jnp.asarray, jax.tree.leaves(params)))
+    if extra_args.starts_from_init.value or not weights:
+        return state
+    fields = cast(Any, state)
+    copies, structure = jax.tree.flatten(getattr(state, field))
+    models = len(copies) // len(weights)
+
+    def renew_leaf(copy, x, is_common):
+        x = x.astype(copy.dtype)
+        for axis in replication.axis_names(axis_name):
+            if _would_stop_being_replicated(copy, x, axis):
+                x = _agreement.of_first_worker(x, axis)
+        return jnp.where(is_common, x, copy)
+
+    def renew(copies):
+        are_common = _agreement.are_equal(weights, axis_name)
+        return list(map(renew_leaf, copies, weights * models, are_common * models))
+
+    copies = branches.update_if(fields.count == 0, renew, copies, shares=(1, 0))
+    return fields._replace(**{field: structure.unflatten(copies)})
+
+
+def _would_stop_being_replicated(copy: jax.Array, x: jax.Array, axis: str) -> bool:
+    """Return whether ``out_specs=P()`` or ``out_axes=None`` may fit only the copy."""
+    if replication.is_simulated(axis):
+        return True
+    return replication.is_invariant(copy, axis) and not replication.is_invariant(
+        x, axis
+    )

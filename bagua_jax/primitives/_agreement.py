@@ -1,0 +1,48 @@
+"""Find out whether workers hold the same arrays, without sending the arrays."""
+
+from collections.abc import Sequence
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+
+from bagua_jax._internal.replication import (
+    AxisName,
+    axis_names,
+    varying_axes,
+    worker_local,
+)
+from bagua_jax.compressors import numerics
+
+
+@jax.jit
+def checksum(x: jax.Array) -> jax.Array:
+    """Return [] uint32, which changes if an element or the order of elements does."""
+    bits = jnp.atleast_1d(x).view(f"uint{min(32, 8 * x.dtype.itemsize)}")
+    places = jnp.arange(bits.size, dtype=jnp.uint32).reshape(bits.shape)
+    mixed = numerics.hashed(jnp.stack([0 * places, places]), bits.astype(jnp.uint32))
+    return jnp.sum(mixed, dtype=jnp.uint32)
+
+
+def are_equal(arrays: Sequence[jax.Array], axis_name: AxisName) -> list[jax.Array]:
+    """Return [] bool for each array: whether its checksum is the same on all workers.
+
+    Communication:
+        An all-reduce of eight bytes for each array.
+    """
+    sums = worker_local([checksum(lax.stop_gradient(x)) for x in arrays], axis_name)
+    types = list(map(varying_axes, sums))
+    answers: dict[int, jax.Array] = {}
+    for axes in dict.fromkeys(types):  # a stack would vary over the axes of all
+        group = [k for k, each in enumerate(types) if each == axes]
+        own = jnp.stack([sums[k] for k in group])
+        bounds = jnp.stack([own, ~own])
+        for axis in axis_names(axis_name):
+            bounds = lax.pmax(bounds, axis)
+        answers.update(zip(group, bounds[0] == ~bounds[1], strict=True))
+    return [answers[k] for k in range(len(arrays))]
+
+
+def of_first_worker(x: jax.Array, axis: str) -> jax.Array:
+    """Return the array of worker 0, typed as replicated; by one all-reduce."""
+    return lax.psum(jnp.where(lax.axis_index(axis) == 0, x, 0), axis)

@@ -115,7 +115,7 @@ def measure(shards: int, options: dict, steps: int) -> dict[str, float]:
     init_seconds, local = cpu_seconds(lambda: step.init(like, whole))
 
     def compile_quiet_step():
-        program, (arrays, inputs) = step._prepare(local, (whole,), {})
+        program, _, (arrays, inputs) = step._prepare(local, (whole,), {})
         jitted = program.alone if options else program.jitted
         with jax.set_mesh(workers.mesh):
             arrays = arrays._replace(exchange=[]) if options else arrays

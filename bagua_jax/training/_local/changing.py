@@ -1,98 +1,13 @@
-"""Change the workers' state between steps: its values, or the number of workers."""
-
-from collections.abc import Callable
-from typing import Any
+"""Convert the workers' state to another number of workers."""
 
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jax.core import Tracer
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import resizing
 from bagua_jax.training._local import exchange, placing
 from bagua_jax.training._local.layout import Arrays, Layout, LocalState, mean
-
-
-def replace(
-    layout: Layout, state: LocalState, change: Callable[[Any], Any]
-) -> LocalState:
-    """Apply a function to each worker's ordinary state; see ``LocalStep.replace``."""
-    arrays = layout.unwrap(state)
-    with placing.context(layout.workers.mesh):
-        own, shared = _changes(layout, arrays.each, change)
-    groups = [
-        [p, *c] for p, c in zip(layout.params.indices, layout.ties.copies, strict=True)
-    ]
-    for group in groups:  # a parameter and its copies stay equal
-        for changed in (own, shared):
-            for k in [k for k in group if k in changed][:1]:
-                changed |= {j: changed[k] for j in group if j not in own | shared}
-    each = list(arrays.each)
-    for k, x in (own | shared).items():
-        like = layout.types.each[k]
-        if k in shared:
-            x = placing.put(x, layout.inner[k])
-        with placing.context(layout.workers.mesh):
-            each[k] = placing.filled(x, like.shape, like.dtype, like.sharding)
-    new = arrays._replace(each=each)
-    if set(shared) & set(layout.params.indices):  # the algorithm's copies are outdated
-        pairs = zip(layout.narrow, new.remainder, strict=True)
-        with placing.context(layout.workers.mesh):
-            new = new._replace(
-                remainder=[0 * r if k in shared else r for k, r in pairs]
-            )
-        means = layout.average(new)
-        tied = {k for group in groups for k in group}
-        for k in set(shared) & tied:
-            means[k] = shared[k]  # exactly, without the rounding of a mean
-        fresh = layout.start(means)
-        new = fresh._replace(
-            each=[fresh.each[k] if k in tied else x for k, x in enumerate(each)]
-        )
-    return layout.wrap(new)
-
-
-def _changes(
-    layout: Layout, each: list, change: Callable[[Any], Any]
-) -> tuple[dict, dict]:
-    """Return the changed arrays by index: those [n, ...], and those for all workers."""
-    ordinary, shared = layout.ordinary, {}
-
-    def on_worker(old):
-        state = ordinary.unflatten(old)
-        result = change(state)
-        result = state if result is None else result
-        _require_same_shapes(layout, ordinary.view.tree(result))
-        own = {}
-        for k, x in enumerate(ordinary.flatten(result)):
-            if x is not old[k]:
-                (own if isinstance(x, Tracer) else shared)[k] = x
-        return own
-
-    own = jax.vmap(on_worker, ([0 if yes else None for yes in layout.stacked],))(each)
-    for k in [k for k in own if not layout.stacked[k]]:
-        raise ValueError(
-            f"replace: state{ordinary.form.names()[k]} is stored once for all workers, "
-            "so its new value must not depend on leaves that differ between them. "
-            "Compute it from step.average(state)."
-        )
-    return own, shared
-
-
-def _require_same_shapes(layout: Layout, tree: Any) -> None:
-    form = layout.ordinary.form
-    if jax.tree.structure(tree) != form.structure:
-        raise ValueError(
-            "replace: the function must return the whole state in its structure, as in "
-            f"lambda s: s.replace(params=restored); got {type(tree).__name__}."
-        )
-    for k, x in enumerate(form.pick(jax.tree.leaves(tree))):
-        if np.shape(x) != (shape := layout.ordinary.types[k].shape):
-            raise ValueError(
-                f"replace: state{form.names()[k]} must keep the shape {shape} that it "
-                f"has on one worker, got {np.shape(x)}."
-            )
 
 
 def abstract(layout: Layout, n: int) -> LocalState:

@@ -58,7 +58,8 @@ def local_training(
             all inputs except scalars and keys. A tuple has an integer, ``None`` (not
             divided) or a tree of them for each input. By default, an input is divided
             along the dimension that is sharded over the workers' axis.
-        donate: whether a step may overwrite the workers' state that it gets.
+        donate: whether a step may overwrite the workers' state that it gets. After
+            Ctrl-C that state is valid in both cases.
         background: whether the algorithm's state and its exchanges are on the host,
             next to training. A step then waits only if it needs a result, so an
             algorithm with a delay, such as ``streaming_diloco``, hides the link. The
@@ -80,13 +81,16 @@ def local_training(
         ValueError: if ``background=True`` finds no address for gloo. In the first call,
             if the algorithm needs gradients, if no input is divided, or if the step
             does not return the state.
-        RuntimeError: in a later call, if an exchange has failed in the background.
+        RuntimeError: in a later call, if an exchange has failed in the background, or
+            if an earlier call has overwritten the state.
         FloatingPointError: see ``not_finite``.
 
     Warns:
         UserWarning: if the step seems to use the global batch size, if a random draw is
             equal on all workers, if the state is sharded over the workers' axis, or if
-            steps wait for the background in more than a tenth of the time.
+            steps wait for the background in more than a tenth of the time. Also if
+            processes pass different weights or global batches, and if an integer
+            ``batch_axes`` divides inputs of different lengths.
         RuntimeWarning: if a worker computes parameters that are not finite.
 
     Communication:

@@ -10,11 +10,12 @@ import jax.numpy as jnp
 import numpy as np
 
 from bagua_jax._internal import warning
-from bagua_jax.compressors import numerics
+from bagua_jax.primitives._agreement import checksum
 from bagua_jax.training import _keras_files
 from bagua_jax.training._local import placing
 from bagua_jax.training._local.layout import LocalState
-from bagua_jax.training._local.step import LocalStep, warn_that_calls_count
+from bagua_jax.training._local.step import LocalStep
+from bagua_jax.training._local.variant import warn_that_calls_count
 
 _PARTS = "trainable", "non_trainable", "optimizer", "metrics"  # of Keras' state
 _AT_THE_WORKERS: Any = ([], [], [], [])  # stands for Keras' state during an epoch
@@ -87,7 +88,8 @@ class LocalFit(LocalStep):
                 f"{model.steps_per_execution}. Compile the model without it."
             )
         if model.train_function is None:  # compiled again, maybe with other variables
-            self._state = self._given = None
+            self._state = None
+            self._variants.clear()
             if getattr(model.optimizer, "gradient_accumulation_steps", None):
                 warn_that_calls_count("the optimizer has gradient_accumulation_steps")
         model.train_function = self._train
@@ -223,12 +225,4 @@ def _own_mean(x: jax.Array) -> np.floating:
 
 def _checksums(variables: Any) -> np.ndarray:
     """Return a number for each variable that changes if its value does."""
-    return np.array(jax.device_get([_checksum(x) for x in jax.tree.leaves(variables)]))
-
-
-@jax.jit
-def _checksum(x: jax.Array) -> jax.Array:
-    bits = jnp.atleast_1d(x).view(f"uint{min(32, 8 * x.dtype.itemsize)}")
-    places = jnp.arange(bits.size, dtype=jnp.uint32).reshape(bits.shape)
-    mixed = numerics.hashed(jnp.stack([0 * places, places]), bits.astype(jnp.uint32))
-    return jnp.sum(mixed, dtype=jnp.uint32)
+    return np.array(jax.device_get([checksum(x) for x in jax.tree.leaves(variables)]))

@@ -37,6 +37,16 @@ def is_local_state(state: Any) -> bool:
     return {"each"} <= keys <= {"each", "exchange", "remainder"} and len(keys) > 1
 
 
+def require_unused(caller: str, state: LocalState) -> None:
+    """Refuse a state that was donated; with it, JAX can crash the process."""
+    if any(isinstance(x, jax.Array) and x.is_deleted() for x in jax.tree.leaves(state)):
+        raise RuntimeError(
+            f"{caller}: the arrays of this state have been deleted, because a step "
+            "overwrites the state that it gets. Go on with the state that it returned. "
+            "To use a state twice, pass donate=False to local_training."
+        )
+
+
 class Arrays(NamedTuple):
     """The arrays of a :class:`LocalState`."""
 
@@ -113,6 +123,9 @@ class Layout:
         self._start = self._jit(self._broadcast, here)
         self._start_exchange = self._jit(self._init_exchange, self.shardings.exchange)
         self._mean = self._jit(self._average, self.inner)
+        self._mean_masters = self._jit(
+            self._average_masters, [self.shardings.each[k] for k in ties.masters]
+        )
         with placing.context(workers.mesh):
             types = self._start.eval_shape(list(map(placing.put, plain, self.inner)))
         if self.is_apart:
@@ -307,11 +320,22 @@ class Layout:
         if not self.is_apart:
             return started
         jax.block_until_ready(started)  # this frees the copies of NumPy arrays
-        pairs = zip(self.ties.masters, self.exchange.param_slots, strict=True)
-        masters = [self.to_host(started.each[k], slot.outside) for k, slot in pairs]
-        jax.block_until_ready(masters)  # no copy may be under way when Python exits
+        masters = [started.each[k] for k in self.ties.masters]
+        return started._replace(exchange=self._exchange_from(masters))
+
+    def start_exchange_at_mean(self, arrays: Arrays) -> list:
+        """Return the algorithm's first state for the workers' mean parameters."""
+        with placing.context(self.workers.mesh):
+            masters = self._mean_masters(arrays._replace(exchange=[]))
+        return self._exchange_from(jax.block_until_ready(masters))
+
+    def _exchange_from(self, masters: list) -> list:
+        if self.is_apart:
+            pairs = zip(masters, self.exchange.param_slots, strict=True)
+            masters = [self.to_host(x, slot.outside) for x, slot in pairs]
+            jax.block_until_ready(masters)  # no copy may be under way when Python exits
         with placing.context(self.host):
-            return started._replace(exchange=self._start_exchange(masters))
+            return self._start_exchange(masters)
 
     def average(self, arrays: Arrays) -> list:
         """Return the arrays of the workers' mean state, in the trainer's shardings."""
@@ -348,6 +372,10 @@ class Layout:
             jnp.array(mean(x) if yes else x, t.dtype)
             for x, t, yes in zip(each, self.ordinary.types, self.stacked, strict=True)
         ]
+
+    def _average_masters(self, arrays: Arrays) -> list:
+        exact = self.exact(arrays.each, arrays.remainder)
+        return [jnp.broadcast_to(mean(x), x.shape) for x in exact]
 
     def _jit(self, fn: Callable[..., Any], shardings: Any) -> Any:
         return jax.jit(

@@ -107,8 +107,8 @@ def _is_type(x: Any) -> bool:
 def put(x: Any, sharding: Any) -> Any:
     """Give an array a sharding; with ``None``, take it off any mesh.
 
-    An array that is in this process only must be equal in all processes. That is not
-    checked, because a check would make the workers wait for each other.
+    An array that is in this process only must be equal in all processes. A check here
+    would make the workers wait for each other; :mod:`.equal_arrays` checks once.
     """
     now = getattr(x, "sharding", None)
     if _is_type(x):

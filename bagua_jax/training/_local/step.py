@@ -1,8 +1,7 @@
 """The step that :func:`bagua_jax.local_training` returns."""
 
 import functools
-import itertools
-import re
+import operator
 import weakref
 from collections.abc import Callable
 from typing import Any, TypeVar, cast
@@ -11,45 +10,38 @@ import jax
 import optax
 from jax.core import Tracer
 
-from bagua_jax._internal import checks, selecting, warning
-from bagua_jax._internal.complex_pairs import is_complex
+from bagua_jax._internal import checks, warning
 from bagua_jax.training._local import (
-    batch_size,
     batches,
     changing,
+    editing,
+    equal_arrays,
     forks,
-    marks,
+    interrupts,
     not_finite,
     objects,
     placing,
-    shard_rows,
-    ties,
     tracing,
     trees,
 )
 from bagua_jax.training._local.background import host
 from bagua_jax.training._local.background.runner import Runner
 from bagua_jax.training._local.background.waiting import Exchanges
+from bagua_jax.training._local.dispatch import Found, Variants
 from bagua_jax.training._local.layout import (
+    Arrays,
     Layout,
     LocalState,
-    check_placement,
     is_local_state,
+    require_unused,
 )
 from bagua_jax.training._local.not_finite import Watch
 from bagua_jax.training._local.program import Program
+from bagua_jax.training._local.variant import Settings, Signature, split_inputs
 from bagua_jax.training.workers import Workers
 
 _Method = TypeVar("_Method", bound=Callable[..., Any])
-_CURE_OF_STATE = (
-    "This state is of version 0.5, or of background=False. To convert it, start the "
-    "algorithm again from the workers' mean: state = step.average(state)."
-)
-_CURE_OF_LAYOUT = (
-    "Only this library's algorithms are divided, and among several processes only if "
-    "the shapes divide. Shard the parameters inside a node, and name only the nodes' "
-    "axis, in Workers.on and in axis_name."
-)
+_FREQUENT = 8  # number of edits after consecutive steps that causes a warning
 
 
 def _with_transfers(method: _Method) -> _Method:
@@ -93,21 +85,31 @@ class LocalStep:
     ):
         self.workers = workers
         self.draws: dict[str, set[str]] = {"own": set(), "equal": set()}
-        self._train_step, self._algorithm, self._params = train_step, algorithm, params
-        self._metrics, self._batch_axes, self._donate = metrics, batch_axes, donate
-        self._noise = noise if workers.shape[0] > 1 else "equal"
-        self._given: tracing.Ordinary | None = None  # the last state that `init` got
-        self._known_layout: Layout | None = None
-        self._programs: dict[Any, Program] = {}
+        self._donate = donate
         self._undoes = not_finite == "undo"
         self._watch = Watch(self._undoes)
         self._host = host.mesh_for(workers) if background else None
-        # An exchange can be refused only if it is a program of its own.
-        self._is_split = self._host is not None or not self._undoes
         self._exchanges = Exchanges(overlap=self._host is not None)
-        self._runner: Runner | None = None
-        self._other_layout: Layout | None = None  # see `_layout_of`
-        self._other_runner: Runner | None = None
+        self._equal = equal_arrays.EqualArrays(workers.mesh)
+        self._variants = Variants(
+            Settings(
+                train_step=train_step,
+                algorithm=algorithm,
+                workers=workers,
+                params=params,
+                metrics=metrics,
+                noise=noise if workers.shape[0] > 1 else "equal",
+                batch_axes=batch_axes,
+                donate=donate,
+                undoes=self._undoes,
+                host=self._host,
+                exchanges=self._exchanges,
+                draws=self.draws,
+            )
+        )
+        self._started: Arrays | None = None  # weak references to the result of `init`
+        self._calls = 0
+        self._edited: list[int] = []  # calls in a row after which weights were edited
         self._restarts = 0  # consecutive calls with an ordinary state
         self._last_others: list[weakref.ref] | None = None  # of the last call
 
@@ -130,24 +132,24 @@ class LocalStep:
                 "local_training: init needs the trainer's ordinary state, got the "
                 "state of all workers. Pass step.average(state)."
             )
-        _require_outside_jit((state, inputs, named))
-        arrays, ordinary = tracing.describe(state)
-        if ordinary != self._given:
-            check_placement(ordinary, self.workers)
-            self._given, self._known_layout, self._programs = ordinary, None, {}
-        self._program(inputs, named)
-        if any(isinstance(x, jax.ShapeDtypeStruct) for x in arrays):
-            return self.abstract()
-        self._exchanges.finish()  # see `background.gate`
-        return self._layout.wrap(self._layout.start(arrays))
+        started = self._start(state, inputs, named)
+        layout = self._layout
+        arrays = layout.arrays(started)
+        if all(isinstance(x, jax.Array) for x in arrays.each):
+            self._started = jax.tree.map(weakref.ref, arrays)
+            self._note_weights(layout, dict(enumerate(tracing.describe(state)[0])))
+        return started
 
-    @_with_transfers
     def __call__(self, state: Any, /, *inputs: Any, **named: Any) -> Any:
         """Run a step. An ordinary state is first converted by :meth:`init`.
 
         Returns:
             The result of the training step, with the workers' state in the place of the
-            new state.
+            new state. After Ctrl-C, the ``dict`` that was passed holds a valid state:
+            the old one, or that after this step.
+
+        Raises:
+            RuntimeError: if an earlier call has overwritten the state.
         """
         self._restarts = 0 if is_local_state(state) else self._restarts + 1
         if self._restarts == 3:
@@ -156,9 +158,40 @@ class LocalStep:
                 "workers always start again. Pass on the state that it returns, also "
                 "for NNX objects: state, loss = step(state, batch)."
             )
+        if not is_local_state(state):
+            self._require_no_other_result(state)
+            state = self.init(state, *inputs, **named)
+        require_unused("local_training", state)
+        if not self._donate:
+            return self._step(state, inputs, named, lambda new: None)
+        with interrupts.rescuing(state) as keep:
+            return self._step(state, inputs, named, keep)
+
+    @_with_transfers
+    def _step(
+        self,
+        state: LocalState,
+        inputs: tuple,
+        named: dict,
+        keep: Callable[[LocalState], None],
+    ) -> Any:
+        """Run a step, and pass the new state to ``keep`` as soon as it exists."""
         program, layout, (arrays, given) = self._prepare(state, inputs, named)
-        mesh, others = self.workers.mesh, []
-        runner = self._runner if layout is self._layout else self._other_runner
+        variant = self._variants.last
+        runner = variant.runners.get(layout)
+        mesh = self.workers.mesh
+        others = []
+        if loaded := self._loaded_since_init(layout, state):
+            arrays = editing.after_loading(layout, arrays, loaded)
+        if self._calls == 0:
+            self._note_batch(program, inputs, named)
+        self._calls += 1
+        self._equal.compare()
+
+        def finish(arrays):
+            new = self._variants.hand_out(layout.wrap(arrays), variant)
+            keep(new)
+            return new
 
         def train(arrays):
             jitted = program.alone if runner else program.jitted
@@ -168,19 +201,25 @@ class LocalStep:
                     lowered = functools.partial(jitted.lower, arrays, given)
                     forks.warn_if_stuck(lines, mesh, self.workers.axes[0], lowered)
                 arrays, others[:], failed = jitted(arrays, given)
-            if placing.is_on_cpus(mesh):  # two steps in flight can deadlock (jax 0.10)
-                jax.block_until_ready(arrays)
-            self._watch.add(failed)
+            try:
+                # Two steps in flight can deadlock (jax 0.10).
+                if placing.is_on_cpus(mesh):
+                    jax.block_until_ready(arrays)
+                self._watch.add(failed)
+            except BaseException:  # such as from the handler of another signal
+                if runner is None:
+                    finish(arrays)
+                raise
             return arrays
 
         if runner is None:
-            arrays = train(arrays)
+            new = finish(train(arrays))
         else:
             check = None if self._undoes else self._watch.require_finite
-            arrays = runner(arrays, train, check)
+            new = finish(runner(arrays, train, check))
         others = layout.to_home(others)
         self._last_others = list(map(weakref.ref, others))
-        return program.result.rebuild(layout.wrap(arrays), others)
+        return program.result.rebuild(new, others)
 
     @property
     def waited(self) -> float:
@@ -198,6 +237,9 @@ class LocalStep:
     @_with_transfers
     def trace(self, state: Any, /, *inputs: Any, **named: Any) -> jax.stages.Traced:
         """Trace a step as ``jax.jit(...).trace`` does, to lower it for any platform."""
+        if not is_local_state(state):
+            self._require_no_other_result(state)
+            state = self._start(state, inputs, named)
         program, layout, (arrays, given) = self._prepare(state, inputs, named)
         with placing.context(self.workers.mesh):
             if layout.is_apart:
@@ -223,14 +265,16 @@ class LocalStep:
             return state
         _require_local_state("average", state)
         self._watch.report(wait=True)
-        layout = self._layout_of(state)
-        means = layout.average(layout.unwrap(state))
+        require_unused("average", state)
+        found = self._variants.find(state)
+        layout = found.layout
+        means = layout.average(layout.unwrap(found.state))
         if not self._undoes:
             with placing.context(self.workers.mesh):
                 params = map(placing.put, *map(layout.pick, (means, layout.inner)))
                 if not_finite.is_in(list(params)):
                     raise not_finite.refusal("a worker")
-        return layout.ordinary.unflatten(means)
+        return found.ordinary.unflatten(means)
 
     @_with_transfers
     def replace(self, state: LocalState, change: Callable[[Any], Any]) -> LocalState:
@@ -240,16 +284,23 @@ class LocalStep:
             state: the state of all workers. Use only the result afterwards.
             change: a function from one worker's state to the changed state, such as
                 ``lambda s: s.replace(params=restored)``. It is traced as by
-                ``jax.vmap``. It may instead change NNX objects in place.
+                ``jax.vmap``. It may instead change NNX objects in place. If it
+                changes static fields or the optimizer, the step is traced again.
 
         Returns:
             The new state. If a parameter gets a value that is not computed from the
             worker's own state, the other parameters are averaged and the algorithm
-            starts again, so that it does not pull the model back.
+            starts again, so that it does not pull the model back. After another edit,
+            such as pruning, an algorithm with a copy of the model starts again for
+            the weights that have changed; the others keep their outer momentum.
 
         Raises:
-            ValueError: if a shape or the structure changes, or if a leaf that is stored
-                once would differ between workers.
+            ValueError: if a shape or the set of parameters changes, or if a leaf that
+                is stored once would differ between workers.
+
+        Communication:
+            In these two cases, an all-reduce of the parameters. Every process must
+            call it.
         """
         _require_local_state("replace", state)
         if not callable(change) or objects.has_objects(change):
@@ -258,13 +309,18 @@ class LocalStep:
                 f"{type(change).__name__}. To replace all of it, pass lambda _: "
                 "new_state."
             )
-        new = changing.replace(self._layout_of(state), state, change)
-        pairs = zip(
-            *(jax.tree.leaves(s.get("exchange")) for s in (state, new)), strict=True
-        )
-        if any(before is not after for before, after in pairs):
+        require_unused("replace", state)
+        found = self._variants.find(state)
+        old = found.layout.unwrap(found.state)
+        edit = editing.run(found.layout, found.ordinary, old.each, change)
+        layout, new = self._apply(edit, found, old, found.variant.signature)
+        is_loaded = any(k in edit.shared for k in layout.params.indices)
+        if is_loaded or self._calls == 0:
+            self._note_weights(layout, edit.shared)
+        if any(map(operator.is_not, old.exchange, new.exchange)):
             self._exchanges.finish()  # see `background.gate`
-        return new
+            self._warn_if_always_edited()
+        return self._variants.hand_out(layout.wrap(new), self._variants.last)
 
     def abstract(self, num_workers: int | None = None) -> LocalState:
         """Return shapes, dtypes and shardings of a state, to restore a checkpoint into.
@@ -298,53 +354,114 @@ class LocalStep:
         _require_local_state("resize", saved)
         _require_local_state("resize", like)
         self._exchanges.finish()  # see `background.gate`
-        rows = len(self._layout.pick(self._layout.arrays(saved).each)[0])
-        layout = self._layout_of(saved) if rows == self.workers.shape[0] else None
-        if layout and layout.fits(saved):
-            return layout.wrap(layout.unwrap(saved))
-        return changing.resize(self._layout, saved, like)
+        require_unused("resize", saved)
+        found = self._variants.find(saved)
+        saved = found.state
+        layout = found.variant.layout
+        rows = len(layout.pick(layout.arrays(saved).each)[0])
+        if rows == self.workers.shape[0] and found.layout.fits(saved):
+            new = found.layout.wrap(found.layout.unwrap(saved))
+        else:
+            require_unused("resize", like)
+            new = changing.resize(layout, saved, like)
+        new["each"] = found.ordinary.form.unflatten(trees.flatten(new["each"])[0])
+        return self._variants.hand_out(new, found.variant)
 
     @property
     def _layout(self) -> Layout:
-        if self._known_layout is None:
-            raise ValueError(
-                "local_training: the step has not seen the trainer's state yet. Call "
-                "step.init(ordinary_state, *inputs) first, also before a restore; both "
-                "may hold jax.ShapeDtypeStruct instead of arrays."
-            )
-        return self._known_layout
+        return self._variants.last.layout
 
-    def _layout_of(self, state: LocalState) -> Layout:
-        """Return the layout of a state, which may be that of the other ``background``.
+    @property
+    def _runner(self) -> Runner | None:
+        return self._variants.last.runners.get(self._layout)
 
-        Such a state keeps its form, so that its run goes on with the same numbers.
-        """
-        layout = self._layout
-        if layout.fits(state):
-            return layout
-        if self._other_layout is None and self._host is None:
-            self._other_layout = layout.once_per_node(self.workers.mesh)
-        other = self._other_layout
-        if other is None or not other.fits(state):
-            return layout  # which will refuse it
-        if self._other_runner is None:
-            self._other_runner = Runner(other, self._exchanges, self._donate)
-            _warn_if_host_repeats(other, _CURE_OF_STATE)
-        return other
+    def _start(self, state: Any, inputs: tuple, named: dict) -> LocalState:
+        _require_outside_jit((state, inputs, named))
+        arrays, ordinary = tracing.describe(state)
+        _, signature = split_inputs(inputs, named)
+        variant = self._variants.for_start(ordinary, signature)
+        variant.program(signature)
+        if any(isinstance(x, jax.ShapeDtypeStruct) for x in arrays):
+            return self.abstract()
+        self._exchanges.finish()  # see `background.gate`
+        layout = variant.layout
+        return self._variants.hand_out(layout.wrap(layout.start(arrays)), variant)
 
     def _prepare(
-        self, state: Any, inputs: tuple, named: dict
+        self, state: LocalState, inputs: tuple, named: dict
     ) -> tuple[Program, Layout, tuple]:
         """Return a call's program and layout, and its arguments on their devices."""
-        if not is_local_state(state):
-            self._require_no_other_result(state)
-            state = self.init(state, *inputs, **named)
         _require_outside_jit((inputs, named))
-        layout = self._layout_of(state)
-        arrays = layout.unwrap(state)
-        program, given = self._program(inputs, named)
+        given, signature = split_inputs(inputs, named)
+        found = self._variants.find(state)
+        layout = found.layout
+        arrays = layout.unwrap(found.state)
+        if found.ordinary is layout.ordinary:
+            self._variants.use(found.variant)
+        else:  # its static fields are new
+            edit = editing.Edit(found.ordinary, {k: k for k in range(len(arrays.each))})
+            layout, arrays = self._apply(edit, found, arrays, signature)
+        program = self._variants.last.program(signature)
         shardings = [x.sharding for x in program.inputs]
         return program, layout, (arrays, list(map(placing.put, given, shardings)))
+
+    def _apply(
+        self, edit: editing.Edit, found: Found, arrays: Arrays, signature: Signature
+    ) -> tuple[Layout, Arrays]:
+        """Change to the variant that an edit needs; return the state in its layout."""
+        differing = edit.differing(found.layout)
+        variant = self._variants.after(
+            found.variant, edit.ordinary, differing, signature
+        )
+        if variant is not found.variant:
+            self._exchanges.finish()  # see `background.gate`
+        layout = variant.layout_of(found.state)
+        return layout, editing.apply(edit, arrays, found.layout, layout)
+
+    def _loaded_since_init(self, layout: Layout, state: LocalState) -> list[int]:
+        """Return the parameters that the caller has put into the result of ``init``."""
+        started = self._started
+        self._started = None
+        if started is None or not started.exchange:
+            return []
+        held = set(map(id, jax.tree.leaves(state)))
+        is_held = jax.tree.map(lambda ref: id(ref()) in held, started)
+        if not all(is_held.exchange) or len(is_held.each) != len(layout.stacked):
+            return []
+        return [k for k in layout.params.indices if not is_held.each[k]]
+
+    def _note_weights(self, layout: Layout, arrays: dict[int, Any]) -> None:
+        """Have the next step compare the weights that no exchange would make equal."""
+        if jax.process_count() == 1:
+            return
+        names = layout.ordinary.form.names()
+        copied = layout.params.indices if layout.exchange.keeps_model else ()
+        weights = {
+            f"state{names[k]}": x
+            for k, x in arrays.items()
+            if k in copied
+            or (not layout.stacked[k] and trees.is_float(layout.types.each[k]))
+        }
+        self._equal.note(equal_arrays.WEIGHTS, weights)
+
+    def _note_batch(self, program: Program, inputs: tuple, named: dict) -> None:
+        arrays, signature = split_inputs(inputs, named)
+        rows = zip(signature.form.names(), arrays, program.inputs, strict=True)
+        divided = {batches.readable(name): x for name, x, given in rows if given.cut}
+        self._equal.note(equal_arrays.BATCHES, divided)
+
+    def _warn_if_always_edited(self) -> None:
+        if self._calls in self._edited or len(self._edited) == _FREQUENT:
+            return
+        if self._calls - 1 not in self._edited:
+            self._edited.clear()
+        self._edited.append(self._calls)
+        if len(self._edited) == _FREQUENT:
+            warning.warn(
+                f"replace: weights were edited after {_FREQUENT} steps in a row. Each "
+                "time the model is sent, and these weights lose their outer momentum. "
+                "Put a mask or a decay that belongs to every step into the step."
+            )
 
     def _require_no_other_result(self, state: Any) -> None:
         """Refuse the metrics of the last call in the place of its state."""
@@ -355,135 +472,6 @@ class LocalStep:
                 "results of the last call. They come in the order of your own step, "
                 "such as: loss, state = step(state, batch)."
             )
-
-    def _program(self, inputs: tuple, named: dict) -> tuple[Program, list]:
-        arrays, form = trees.flatten((inputs, named), constant=bool)
-        types = tuple(map(trees.type_of, arrays))
-        if (form, types) not in self._programs:
-            self._programs[form, types] = self._compile(form, list(types))
-        return self._programs[form, types], arrays
-
-    def _compile(self, form: trees.Form, types: list) -> Program:
-        """Trace the step for inputs of these types; the first fixes the layout."""
-        layout = self._known_layout
-        given: Any = self._given if layout is None else layout.ordinary
-        inputs = batches.divide(types, form, self._batch_axes, self.workers)
-        params = self._select(given) if layout is None else layout.params
-        traced, ordinary = tracing.trace_own_rows(self._train_step, given, form, inputs)
-        differs = [k in params.indices for k in range(len(ordinary.types))]
-        names = ordinary.form.names()
-        tied = (
-            layout.ties
-            if layout
-            else ties.find(traced.jaxpr, ordinary.types, params.indices, names)
-        )
-        for k in itertools.chain(*tied.copies):
-            differs[k] = True
-        flow = marks.Flow(self._noise)
-        found = tracing.follow(
-            flow, traced.jaxpr, layout.stacked if layout else differs, inputs
-        )
-        stacked = [bool(mark & marks.DIFFERS) for mark in found.inputs[: len(differs)]]
-        if layout is None:
-            layout = Layout(
-                ordinary,
-                stacked,
-                params,
-                tied,
-                self._algorithm,
-                self.workers,
-                self._host,
-            )
-            self._other_layout = self._other_runner = None
-            if self._host and (lean := layout.once_per_node(self._host)):
-                layout, self._other_layout = lean, layout
-            _warn_if_host_repeats(layout, _CURE_OF_LAYOUT)
-            if self._is_split:
-                self._runner = Runner(layout, self._exchanges, self._donate)
-            layout.exchange.warn_if_repeated()
-            self._warn_if_accumulating(names)
-            _warn_if_complex_is_left(layout, names)
-        elif (stacked, ordinary.types) != (layout.stacked, given.types):
-            raise ValueError(
-                "local_training: with these inputs more leaves of the state differ "
-                "between workers, or have other dtypes, than with the first inputs. "
-                "Start a new local_training with step.init(state, *these_inputs)."
-            )
-        self._report_draws(found.draws)
-        whole = tracing.with_all_rows(self._train_step, ordinary, form, types)
-        batch_size.warn_if_built_in(traced.jaxpr, inputs, whole)
-        shard_rows.warn_if_divided_twice(
-            traced.jaxpr, ordinary.types, self.workers, whole
-        )
-        self._known_layout = layout
-        like = whole if self._metrics == "mean" else None
-        return Program(
-            layout,
-            traced,
-            inputs,
-            flow,
-            found,
-            like,
-            donate=self._donate,
-            undoes=self._undoes,
-        )
-
-    def _select(self, ordinary: tracing.Ordinary) -> selecting.Selection:
-        """Find the parameters among the arrays of the state."""
-        select = objects.selector(self._params)
-
-        def of_arrays(arrays):
-            selected = select(ordinary.unflatten(arrays))
-            # A module of Equinox also holds functions and settings.
-            found, form = trees.flatten(selected)
-            return form.structure.unflatten(
-                None if constant else found.pop(0) for constant in form.constants
-            )
-
-        return selecting.select(of_arrays, ordinary.types, "local_training")
-
-    def _warn_if_accumulating(self, names: list[str]) -> None:
-        """Warn if the state has the counter of micro-batches of a known wrapper."""
-        for name in [n for n in names if re.search(r"\b(mini|micro)_step\b", n)][:1]:
-            warn_that_calls_count(f"state{name} counts micro-batches")
-
-    def _report_draws(self, draws: frozenset[marks.Draw]) -> None:
-        marks.require_same_recomputation(draws)
-        equal = [d for d in draws if not d.is_own and d.line not in self.draws["equal"]]
-        self.draws["own"] |= {draw.line for draw in draws if draw.is_own}
-        self.draws["equal"] |= {draw.line for draw in equal}
-        if self._noise != "equal":
-            marks.warn_of_equal(equal)
-
-
-def _warn_if_host_repeats(layout: Layout, cure: str) -> None:
-    if layout.is_apart and layout.exchange.has_rows_of_devices:
-        warning.warn(
-            "local_training: the host keeps the algorithm's state for each of a node's "
-            f"{layout.workers.shape[1]} devices, and not once. {cure}"
-        )
-
-
-def _warn_if_complex_is_left(layout: Layout, names: list[str]) -> None:
-    """Warn if the workers train complex arrays, and exchange only real ones."""
-    types = layout.ordinary.types
-    own = [k for k, t in enumerate(types) if layout.stacked[k] and is_complex(t)]
-    if own and not set(own) & set(layout.params.indices):
-        warning.warn(
-            f"local_training: the complex array state{names[own[0]]} differs between "
-            "the workers, and params= selects only real arrays, so it is never "
-            "exchanged. If it is a weight, select it too."
-        )
-
-
-def warn_that_calls_count(sign: str) -> None:
-    """Warn that a step accumulates gradients over calls; ``sign`` is the evidence."""
-    warning.warn(
-        f"local_training: {sign}, but the algorithm counts calls, not optimizer steps. "
-        "With k micro-batches per update, multiply its local_steps, staleness and "
-        "warmup_steps by k; you can then ignore this warning. Or loop over the "
-        "micro-batches inside the step."
-    )
 
 
 def _require_local_state(caller: str, state: Any) -> None:

@@ -30,9 +30,13 @@ class Form(NamedTuple):
 
     def names(self) -> list[str]:
         """Return the path of each array, such as ``.params['kernel']``."""
-        numbered = self.structure.unflatten(range(len(self.constants)))
-        paths = jax.tree.leaves_with_path(numbered)
-        return self.pick(jax.tree_util.keystr(path) for path, _ in paths)
+        return self.pick(map(jax.tree_util.keystr, paths(self.structure)))
+
+
+def paths(structure: Any) -> list[jax.tree_util.KeyPath]:
+    """Return the path of each leaf of a tree structure."""
+    numbered = structure.unflatten(range(structure.num_leaves))
+    return [path for path, _ in jax.tree.leaves_with_path(numbered)]
 
 
 def flatten(tree: Any, constant: type | tuple[type, ...] = ()) -> tuple[list, Form]:
@@ -42,17 +46,30 @@ def flatten(tree: Any, constant: type | tuple[type, ...] = ()) -> tuple[list, Fo
     ``constant``, and those in modules of Equinox, which are settings.
     """
     leaves, structure = jax.tree.flatten(tree)
-    is_array = [isinstance(x, _ARRAYS) for x in leaves]
-    if not all(is_array):
-        is_array = [
+    counts = [isinstance(x, _ARRAYS) for x in leaves]
+    if not all(counts):
+        counts = [
             yes or (isinstance(x, int | float) and not isinstance(x, constant) and free)
-            for x, yes, free in zip(
-                leaves, is_array, _outside_modules(tree), strict=True
-            )
+            for x, yes, free in zip(leaves, counts, _outside_modules(tree), strict=True)
         ]
-    pairs = zip(leaves, is_array, strict=True)
+    pairs = zip(leaves, counts, strict=True)
     form = Form(structure, tuple(None if yes else (x, type(x)) for x, yes in pairs))
     return form.pick(leaves), form
+
+
+def flatten_like(tree: Any, like: Form) -> tuple[list, Form]:
+    """Flatten a tree; any number counts as an array where ``like`` has an array."""
+    arrays, form = flatten(tree)
+    if form.structure != like.structure:
+        return arrays, form
+    pairs = zip(form.constants, like.constants, strict=True)
+    form = form._replace(constants=tuple(old and new for new, old in pairs))
+    return form.pick(jax.tree.leaves(tree)), form
+
+
+def is_array(x: Any) -> bool:
+    """Return whether a leaf is an array, or the type of one."""
+    return isinstance(x, _ARRAYS)
 
 
 def _outside_modules(tree: Any) -> list[bool]:

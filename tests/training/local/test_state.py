@@ -224,16 +224,18 @@ def test_replace_changes_leaves_and_keeps_each_workers_others(in_mid_round):
     assert step(state, ROWS_OF_TWO)[0]["each"]["total"].tolist() == [6, 18]
 
 
-def test_a_change_of_a_workers_own_parameters_counts_as_a_local_move(in_mid_round):
+def test_an_edit_starts_the_algorithm_again_only_for_its_weights(in_mid_round):
     step, state, before = in_mid_round
+    factors = {"a": 2.0, "b": 1.0}
     state = step.replace(
-        state, lambda s: s | {"params": optax.tree.scale(2, s["params"])}
+        state, lambda s: s | {"params": optax.tree.mul(factors, s["params"])}
     )
-    assert (
-        distance(state["each"]["params"], optax.tree.scale(2, before["each"]["params"]))
-        == 0
-    )
-    assert distance(state["exchange"], before["exchange"]) == 0
+    edited = optax.tree.mul(factors, before["each"]["params"])
+    old, new = before["exchange"], state["exchange"]
+    assert distance(state["each"]["params"], edited) == 0
+    assert distance(new.anchor, old.anchor | {"a": edited["a"].mean()}) < 1e-6
+    assert distance(new.outer_velocity, old.outer_velocity | {"a": 0}) == 0
+    assert new.count == old.count
 
 
 def test_a_restored_model_starts_the_algorithm_again(in_mid_round):

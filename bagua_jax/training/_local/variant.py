@@ -1,0 +1,250 @@
+"""The step as it is traced for states of one structure, with the same static fields."""
+
+import dataclasses
+import itertools
+import re
+from collections.abc import Callable, Collection
+from typing import Any, NamedTuple
+
+import optax
+
+from bagua_jax._internal import selecting, warning
+from bagua_jax._internal.complex_pairs import is_complex
+from bagua_jax.training._local import (
+    batch_size,
+    batches,
+    marks,
+    objects,
+    shard_rows,
+    ties,
+    tracing,
+    trees,
+)
+from bagua_jax.training._local.background.runner import Runner
+from bagua_jax.training._local.background.waiting import Exchanges
+from bagua_jax.training._local.layout import Layout, LocalState
+from bagua_jax.training._local.program import Program
+from bagua_jax.training.workers import Workers
+
+_MANY_PROGRAMS = 8  # for the same arrays; a few flags explain fewer
+_CURE_OF_STATE = (
+    "This state is of version 0.5, or of background=False. To convert it, start the "
+    "algorithm again from the workers' mean: state = step.average(state)."
+)
+_CURE_OF_LAYOUT = (
+    "Only this library's algorithms are divided, and among several processes only if "
+    "the shapes divide. Shard the parameters inside a node, and name only the nodes' "
+    "axis, in Workers.on and in axis_name."
+)
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Settings:
+    """The arguments of ``local_training``, and what all variants of its step share."""
+
+    train_step: Callable[..., Any]
+    algorithm: optax.GradientTransformation
+    workers: Workers
+    params: Any
+    metrics: str
+    noise: str
+    batch_axes: Any
+    donate: bool
+    undoes: bool
+    host: Any  # the mesh of the background, or None
+    exchanges: Exchanges
+    draws: dict[str, set[str]]
+
+
+class Signature(NamedTuple):
+    """The inputs of a call, ``(args, kwargs)``, without the values of their arrays."""
+
+    form: trees.Form
+    types: tuple
+
+
+def split_inputs(inputs: tuple, named: dict) -> tuple[list, Signature]:
+    """Return the arrays among the inputs of a call, and their signature."""
+    arrays, form = trees.flatten((inputs, named), constant=bool)
+    return arrays, Signature(form, tuple(map(trees.type_of, arrays)))
+
+
+class Variant:
+    """The layout and the programs for one kind of state.
+
+    Attributes:
+        given: the description of the ordinary state.
+        differing: its arrays that differ between workers, whatever the step does.
+        signature: the inputs that have fixed the layout.
+        layout: of the workers' state.
+        runners: for a layout whose exchanges are programs of their own, its runner.
+    """
+
+    layout: Layout
+
+    def __init__(
+        self,
+        settings: Settings,
+        given: tracing.Ordinary,
+        differing: Collection[int],
+        signature: Signature,
+    ):
+        self.given = given
+        self.differing = differing
+        self.signature = signature
+        self.runners: dict[Layout, Runner] = {}
+        self._settings = settings
+        self._other_layout: Layout | None = None  # see `layout_of`
+        self._programs = {signature: self._compile(signature, None)}
+
+    def program(self, signature: Signature) -> Program:
+        """Return the program for inputs of these types."""
+        if signature not in self._programs:
+            self._programs[signature] = self._compile(signature, self.layout)
+            alike = [x for x in self._programs if x.types == signature.types]
+            if len(alike) == _MANY_PROGRAMS:
+                warning.warn(
+                    f"local_training: the step was compiled {len(alike)} times for "
+                    "inputs that differ only in leaves that are no arrays, such as the "
+                    "names of samples. Take these out of the batch."
+                )
+        return self._programs[signature]
+
+    def layout_of(self, state: LocalState) -> Layout:
+        """Return the layout of a state, which may be that of the other ``background``.
+
+        Such a state keeps its form, so that its run goes on with the same numbers.
+        """
+        settings = self._settings
+        if self.layout.fits(state):
+            return self.layout
+        if self._other_layout is None and settings.host is None:
+            self._other_layout = self.layout.once_per_node(settings.workers.mesh)
+        other = self._other_layout
+        if other is None or not other.fits(state):
+            return self.layout  # which will refuse it
+        if other not in self.runners:
+            self.runners[other] = Runner(other, settings.exchanges, settings.donate)
+            _warn_if_host_repeats(other, _CURE_OF_STATE)
+        return other
+
+    def _compile(self, signature: Signature, layout: Layout | None) -> Program:
+        """Trace the step for inputs of these types; the first fixes the layout."""
+        settings = self._settings
+        step = settings.train_step
+        form = signature.form
+        types = list(signature.types)
+        given = layout.ordinary if layout else self.given
+        inputs = batches.divide(types, form, settings.batch_axes, settings.workers)
+        params = layout.params if layout else self._select(given)
+        traced, ordinary = tracing.trace_own_rows(step, given, form, inputs)
+        if layout:
+            tied = layout.ties
+            differs = layout.stacked
+        else:
+            names = ordinary.form.names()
+            tied = ties.find(traced.jaxpr, ordinary.types, params.indices, names)
+            known = {*itertools.chain(params.indices, self.differing, *tied.copies)}
+            differs = [k in known for k in range(len(names))]
+        flow = marks.Flow(settings.noise)
+        found = tracing.follow(flow, traced.jaxpr, differs, inputs)
+        stacked = [bool(mark & marks.DIFFERS) for mark in found.inputs[: len(differs)]]
+        if layout is None:
+            shared = settings.algorithm, settings.workers, settings.host
+            self._adopt(Layout(ordinary, stacked, params, tied, *shared))
+        elif (stacked, ordinary.types) != (layout.stacked, given.types):
+            raise ValueError(
+                "local_training: with these inputs more leaves of the state differ "
+                "between workers, or have other dtypes, than with the first inputs. "
+                "Start a new local_training with step.init(state, *these_inputs)."
+            )
+        self._report_draws(found.draws)
+        whole = tracing.with_all_rows(step, ordinary, form, types)
+        batch_size.warn_if_built_in(traced.jaxpr, inputs, whole)
+        shard_rows.warn_if_divided_twice(
+            traced.jaxpr, ordinary.types, settings.workers, whole
+        )
+        return Program(
+            self.layout,
+            traced,
+            inputs,
+            flow,
+            found,
+            whole if settings.metrics == "mean" else None,
+            donate=settings.donate,
+            undoes=settings.undoes,
+        )
+
+    def _adopt(self, layout: Layout) -> None:
+        """Take a layout, or its smaller form on the host, and warn of its faults."""
+        settings = self._settings
+        if settings.host and (lean := layout.once_per_node(settings.host)):
+            self._other_layout = layout
+            layout = lean
+        self.layout = layout
+        _warn_if_host_repeats(layout, _CURE_OF_LAYOUT)
+        # An exchange can be refused only if it is a program of its own.
+        if settings.host is not None or not settings.undoes:
+            self.runners[layout] = Runner(layout, settings.exchanges, settings.donate)
+        layout.exchange.warn_if_repeated()
+        names = layout.ordinary.form.names()
+        self._warn_if_accumulating(names)
+        _warn_if_complex_is_left(layout, names)
+
+    def _select(self, ordinary: tracing.Ordinary) -> selecting.Selection:
+        """Find the parameters among the arrays of the state."""
+        select = objects.selector(self._settings.params)
+
+        def of_arrays(arrays):
+            selected = select(ordinary.unflatten(arrays))
+            # A module of Equinox also holds functions and settings.
+            found, form = trees.flatten(selected)
+            return form.structure.unflatten(
+                None if constant else found.pop(0) for constant in form.constants
+            )
+
+        return selecting.select(of_arrays, ordinary.types, "local_training")
+
+    def _warn_if_accumulating(self, names: list[str]) -> None:
+        """Warn if the state has the counter of micro-batches of a known wrapper."""
+        for name in [n for n in names if re.search(r"\b(mini|micro)_step\b", n)][:1]:
+            warn_that_calls_count(f"state{name} counts micro-batches")
+
+    def _report_draws(self, draws: frozenset[marks.Draw]) -> None:
+        marks.require_same_recomputation(draws)
+        known = self._settings.draws
+        equal = [d for d in draws if not d.is_own and d.line not in known["equal"]]
+        known["own"] |= {draw.line for draw in draws if draw.is_own}
+        known["equal"] |= {draw.line for draw in equal}
+        if self._settings.noise != "equal":
+            marks.warn_of_equal(equal)
+
+
+def _warn_if_host_repeats(layout: Layout, cure: str) -> None:
+    if layout.is_apart and layout.exchange.has_rows_of_devices:
+        warning.warn(
+            "local_training: the host keeps the algorithm's state for each of a node's "
+            f"{layout.workers.shape[1]} devices, and not once. {cure}"
+        )
+
+
+def _warn_if_complex_is_left(layout: Layout, names: list[str]) -> None:
+    """Warn if the workers train complex arrays, and exchange only real ones."""
+    types = layout.ordinary.types
+    own = [k for k, t in enumerate(types) if layout.stacked[k] and is_complex(t)]
+    if own and not set(own) & set(layout.params.indices):
+        warning.warn(
+            f"local_training: the complex array state{names[own[0]]} differs between "
+            "the workers, and params= selects only real arrays, so it is never "
+            "exchanged. If it is a weight, select it too."
+        )
+
+
+def warn_that_calls_count(sign: str) -> None:
+    """Warn that a step accumulates gradients over calls; ``sign`` is the evidence."""
+    warning.warn(
+        f"local_training: {sign}, but the algorithm counts calls, not optimizer steps. "
+        "With k micro-batches per update, multiply its local_steps, staleness and "
+        "warmup_steps by k; you can then ignore this warning. Or loop over the "
+        "micro-batches inside the step."
+    )

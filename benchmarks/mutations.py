@@ -137,8 +137,8 @@ MUTATIONS = {
     "errors with the wrong sign": Mutation(
         "decoded minus exact, not exact minus decoded",
         "bagua_jax/primitives/scatter_reduce.py",
-        "unsent = corrected.reshape(n, length) - decode(payload)",
-        "unsent = decode(payload) - corrected.reshape(n, length)",
+        "unsent = _parts.unsent(compressor, corrected",
+        "unsent = -_parts.unsent(compressor, corrected",
         "tests/primitives/test_primitives.py -k telescopes",
     ),
     "owners forget their error": Mutation(

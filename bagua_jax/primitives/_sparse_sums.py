@@ -61,20 +61,20 @@ def sum_entries(places: jax.Array, values: jax.Array, size: int) -> jax.Array:
     def last_bit(largest):  # the exponent of the unit in which a place counts
         return jnp.maximum((largest >> 23) - 126 - bits, -126)
 
-    largest = _late_zeros(size, magnitudes).at[places].max(magnitudes, **options)
+    largest = late_zeros(size, magnitudes).at[places].max(magnitudes, **options)
     beside = largest.at[places].get(mode="clip", wrap_negative_indices=False)
     terms = jnp.rint(values * power_of_two(-last_bit(beside))).astype(jnp.int32)
-    total = _late_zeros(size, largest).at[places].add(terms, **options)
+    total = late_zeros(size, largest).at[places].add(terms, **options)
     total = total.astype(jnp.float32) * power_of_two(last_bit(largest))
     return jnp.where(largest < infinity, total, jnp.nan)
 
 
 def count_entries(places: jax.Array, size: int) -> jax.Array:
     """Count the senders of each place; [size] int32, for ``places`` [n, k]."""
-    return _late_zeros(size, places).at[places].add(1, wrap_negative_indices=False)
+    return late_zeros(size, places).at[places].add(1, wrap_negative_indices=False)
 
 
-def _late_zeros(size: int, after: jax.Array) -> jax.Array:
+def late_zeros(size: int, after: jax.Array) -> jax.Array:
     """Make zeros from an array of integers that are not negative.
 
     XLA would write constant zeros for all buckets first, and keep them in memory.

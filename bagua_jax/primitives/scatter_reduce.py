@@ -25,6 +25,7 @@ from bagua_jax._internal.replication import (
 )
 from bagua_jax._internal.worker_weights import is_one, of_worker, times_weight
 from bagua_jax.compressors import Compressor, Payload
+from bagua_jax.primitives import _parts
 from bagua_jax.primitives.collectives import (
     all_gather,
     all_to_all,
@@ -51,9 +52,6 @@ from bagua_jax.primitives.shards import (
 )
 
 __all__ = ["Errors", "c_lp_s", "on_nodes", "ring_mean"]
-
-# Loops over workers are unrolled up to this many; longer programs compile slowly.
-_MAX_UNROLLED = 32
 
 
 class Errors(NamedTuple):
@@ -178,9 +176,6 @@ def _scatter_reduce(x, compressor, errors, axis_name, key, weight: ArrayLike = 1
         compress = lambda k, v: compressor.compress(k, v, ())[0]  # noqa: E731
         return jax.vmap(compress, in_axes=(None if keys is None else 0, 0))(keys, parts)
 
-    def decode(payload):
-        return jax.vmap(lambda p: compressor.decompress(p, part))(payload)
-
     corrected = x.astype(part.dtype)
     if errors.worker is not None:
         corrected = corrected + errors.worker
@@ -189,7 +184,7 @@ def _scatter_reduce(x, compressor, errors, axis_name, key, weight: ArrayLike = 1
     payload = encode(corrected.reshape(n, length), to_owners)
     like = jax.eval_shape(row_of, payload)
     if errors.worker is not None:
-        unsent = corrected.reshape(n, length) - decode(payload)
+        unsent = _parts.unsent(compressor, corrected.reshape(n, length), payload)
         errors = errors._replace(worker=materialize(unsent).reshape(-1)[:total])
         payload = keep_apart(payload)
 
@@ -197,8 +192,8 @@ def _scatter_reduce(x, compressor, errors, axis_name, key, weight: ArrayLike = 1
     if len(axis_names(axis_name)) == 1:
         nbytes = message[0].size * message.dtype.itemsize
         _warn_if_flat(n, total, x.dtype.itemsize, nbytes, compressor.facts.name)
-    rows = decode(unpack(all_to_all(message, axis), like))
-    mean = _mean_of_rows(times_weight(rows, all_weights(weight, axis)))
+    arrived = unpack(all_to_all(message, axis), like)
+    mean = _parts.mean(compressor, arrived, part, all_weights(weight, axis))
     is_part = errors.owner is not None and errors.owner.shape == (length,) != (total,)
     if errors.owner is not None:
         owner = errors.owner
@@ -206,7 +201,7 @@ def _scatter_reduce(x, compressor, errors, axis_name, key, weight: ArrayLike = 1
     mean = mark(zero_padding(mean, index, n, total, padding))
     payload = encode(mean[None], to_all)
     if errors.owner is not None:
-        unsent = mean - decode(payload)[0]
+        unsent = _parts.unsent(compressor, mean[None], payload)[0]
         if is_part:
             unsent = restore_padding(unsent, index, n, total, padding)
         else:
@@ -214,19 +209,9 @@ def _scatter_reduce(x, compressor, errors, axis_name, key, weight: ArrayLike = 1
         errors = errors._replace(owner=unsent)
         payload = keep_apart(payload)
 
-    decoded = materialize(mark(decode(_gather_parts(payload, like, axis_name))))
+    gathered = _gather_parts(payload, like, axis_name)
+    decoded = materialize(mark(_parts.decode(compressor, gathered, part)))
     return decoded.reshape(-1, n * length)[:, :total], errors
-
-
-def _mean_of_rows(rows: jax.Array) -> jax.Array:
-    """Average [n, ...] over n by a chain of additions, unless n is large.
-
-    On CPU, XLA does not vectorize a sum over the first axis: it is 50 times slower.
-    """
-    n = rows.shape[0]
-    if n > _MAX_UNROLLED:
-        return jnp.mean(rows, axis=0)
-    return functools.reduce(jnp.add, [rows[k] for k in range(n)]) / n
 
 
 def _gather_parts(payload: Payload, like: Payload, axis_name: AxisName) -> Payload:
@@ -339,7 +324,7 @@ def ring_mean(
 
     unsent = None if error is None else zeros_after((n, length), value.dtype, value)
     carry = add_own(0, None, unsent)
-    if n <= _MAX_UNROLLED:
+    if n <= _parts.MAX_UNROLLED:
         for hop in range(1, n):
             carry = run_hop(hop, carry)
     else:

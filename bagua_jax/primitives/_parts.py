@@ -1,0 +1,86 @@
+"""Decode, subtract and average the payloads [n, ...] of the parts of a vector.
+
+A sparse payload is used as a list of entries, so only results are dense.
+"""
+
+import functools
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+from jax.typing import ArrayLike
+
+from bagua_jax._internal.fusion import keep_apart, zeros_after
+from bagua_jax._internal.worker_weights import times_weight
+from bagua_jax.compressors import Compressor, Payload
+from bagua_jax.compressors._sparse import Scatter, add_entries, residual
+from bagua_jax.primitives._sparse_sums import late_zeros, prefers_loop, sum_entries
+
+MAX_UNROLLED = 32
+"""Loops over workers are unrolled up to this many; longer programs compile slowly."""
+
+
+def decode(
+    compressor: Compressor, payloads: Payload, part: jax.ShapeDtypeStruct
+) -> jax.Array:
+    """Return the parts [n, length]."""
+    decompress = compressor.decompress
+    dense = jax.vmap(lambda payload: decompress(payload, part))
+    if not isinstance(decompress, Scatter):
+        return dense(payloads)
+
+    def into_late_zeros(payload):
+        places, values = decompress.entries(payload, part)
+        zeros = late_zeros(part.size, places).astype(part.dtype)
+        values = values.astype(part.dtype)
+        return zeros.at[places].set(values, mode="drop", unique_indices=True)
+
+    return lax.platform_dependent(
+        payloads, cpu=dense, default=jax.vmap(into_late_zeros)
+    )
+
+
+def unsent(compressor: Compressor, parts: jax.Array, payloads: Payload) -> jax.Array:
+    """Return the parts [n, length] minus their decoded payloads."""
+    if isinstance(compressor.decompress, Scatter):
+        # A scatter that reads its values from the parts would work on a copy of them.
+        payloads = keep_apart(payloads)
+    return jax.vmap(functools.partial(residual, compressor))(parts, payloads)
+
+
+def mean(
+    compressor: Compressor,
+    payloads: Payload,
+    part: jax.ShapeDtypeStruct,
+    weights: ArrayLike,
+) -> jax.Array:
+    """Average the payloads that n workers have sent for one part; [length]."""
+    scatter = compressor.decompress
+    if not isinstance(scatter, Scatter):
+        return _mean_of_rows(times_weight(decode(compressor, payloads, part), weights))
+    places, values = jax.vmap(lambda sent: scatter.entries(sent, part))(payloads)
+    values = times_weight(values.astype(part.dtype), weights)
+    n = len(places)
+
+    def one_by_one(places, values):
+        def add(total, entries):
+            return add_entries(total, *entries), None
+
+        zeros = zeros_after(part.shape, part.dtype, values)
+        return lax.scan(add, zeros, (places, values))[0]
+
+    if prefers_loop(n, part.size, part.dtype):
+        return one_by_one(places, values) / n
+    together = functools.partial(sum_entries, size=part.size)
+    return lax.platform_dependent(places, values, cpu=one_by_one, default=together) / n
+
+
+def _mean_of_rows(rows: jax.Array) -> jax.Array:
+    """Average [n, ...] over n by a chain of additions, unless n is large.
+
+    On CPU, XLA does not vectorize a sum over the first axis: it is 50 times slower.
+    """
+    n = rows.shape[0]
+    if n > MAX_UNROLLED:
+        return jnp.mean(rows, axis=0)
+    return functools.reduce(jnp.add, [rows[k] for k in range(n)]) / n

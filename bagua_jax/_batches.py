@@ -30,8 +30,8 @@ _MAX_ELEMENTS = 2**29
 # Fewer buckets of one shape are no repeated layers, and save few kernels. They may be
 # the embedding and the head, whose gradients are a whole backward pass apart.
 _MIN_ALIKE = 4
-# XLA tries to decode each result again in each of its leaves. With more results, such
-# as a mean and two errors, that takes very long, so they are stored first.
+# XLA tries to decode each result again in each of its leaves. With more whole results,
+# such as a mean and two errors, that takes very long, so they are stored first.
 _MAX_FUSED_RESULTS = 2
 
 
@@ -137,7 +137,8 @@ def _stack(trees: Sequence[Any]) -> Any:
 def _unstack(tree: Any, count: int) -> list[Any]:
     if count == 1:
         return [tree]
-    if len(jax.tree.leaves(tree)) > _MAX_FUSED_RESULTS:
+    sizes = [x.size for x in jax.tree.leaves(tree)]
+    if sizes.count(max(sizes, default=0)) > _MAX_FUSED_RESULTS:
         tree = jax.tree.map(lax.optimization_barrier, tree)
     return [jax.tree.map(lambda x, k=k: x[k], tree) for k in range(count)]
 

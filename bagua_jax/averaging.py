@@ -41,13 +41,14 @@ import optax
 from bagua_jax import buckets, primitives
 from bagua_jax._internal import checks, link_notes, precision
 from bagua_jax._internal.worker_weights import is_one
+from bagua_jax._storage import Storage
 from bagua_jax.aggregators import Aggregator, Rows
 from bagua_jax.compressors import Compressor, compatibility, identity
 from bagua_jax.compressors._sparse import Scatter, residual
 from bagua_jax.compressors.compatibility import Plan, is_stateful
 from bagua_jax.compressors.compatibility import choose_plan as choose_plan
-from bagua_jax.error_feedback import ErrorFeedback, Memory, OwnParts, init_errors
-from bagua_jax.primitives import AxisName, Errors
+from bagua_jax.error_feedback import ErrorFeedback, Memory, OwnParts
+from bagua_jax.primitives import AxisName, Errors, _owned
 from bagua_jax.primitives._excess import warn_of_excess
 
 __all__ = [
@@ -201,10 +202,18 @@ class _Exchange:
     def is_stateful(self) -> bool:
         return is_stateful(self.compressor)
 
+    @property
+    def _number_of_owners(self) -> int:
+        """The n of ``Memory(owners=n)``, which stores :class:`OwnParts`; else 0."""
+        return 0 if isinstance(self.memory.owners, Sequence) else self.memory.owners
+
     def init(self, tree):
-        errors, codec = init_errors(tree, self.error_feedback, self.axis_name), ()
-        if errors.owner is not None and self.memory.owners:
-            n = self.memory.owners
+        owners = self.memory.owners
+        shape = owners if isinstance(owners, tuple) else ()
+        storage = Storage(self.caller, self.axis_name, self.bucket_bytes, shape)
+        errors = storage.errors(tree, self.error_feedback)
+        codec = ()
+        if errors.owner is not None and (n := self._number_of_owners):
             parts = self._init_buckets(tree, lambda x: x[: -(-x.size // n)])
             errors = errors._replace(owner=OwnParts(parts))
         if self.is_stateful:
@@ -249,12 +258,19 @@ class _Exchange:
 
         trees = tree, old.worker, None if in_parts else old.owner
         extras = [*zip(parts, codecs, strict=True)]
-        results = layout.collect(
-            on_bucket, *trees, keys=key, extras=extras, is_bulky=is_bulky, batched=True
+        results = _owned.collect(
+            layout,
+            on_bucket,
+            *trees,
+            padding=self.compressor.facts.padding,
+            keys=key,
+            extras=extras,
+            is_bulky=is_bulky,
+            batched=True,
         )
         sent, worker, owner, codecs = zip(*results, strict=True)
-        owner = OwnParts(owner) if in_parts else layout.unpack(owner)
-        unsent = Errors(layout.unpack(worker), owner)  # pyright: ignore
+        owner = OwnParts(owner) if in_parts else _owned.unpack(layout, owner, old.owner)
+        unsent = Errors(_owned.unpack(layout, worker, old.worker), owner)  # pyright: ignore
         return sent, (old, unsent), codecs if self.is_stateful else ()
 
     def _compress(self, x, error, codec, key):
@@ -298,7 +314,7 @@ class _Exchange:
         if self.plan in ("scatter_reduce", "ring"):
             self.check_length(primitives.part_length(x, self.axis_name))
         if self.plan == "scatter_reduce":
-            if owner is not None and self.memory.owners:
+            if owner is not None and self._number_of_owners:
                 self.memory.require_owners(self.caller, self.axis_name)
             errors = Errors(worker, owner)
             mean, errors = primitives.c_lp_s(x, self.compressor, errors, **where)
@@ -336,7 +352,7 @@ class _Exchange:
         if isinstance(decompress, Scatter):
             rows = rows._replace(entries=of_sender(decompress.entries))
         combined = shard.gather(aggregator.combine(rows)).astype(x.dtype)
-        return combined, None if error is None else shard.put(own)
+        return combined, None if error is None else shard.put(own, error)
 
     # --- in programs that exchange messages by other means ---
 

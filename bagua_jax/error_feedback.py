@@ -1,7 +1,7 @@
 """Error feedback: keep the compression error, and add it to the next message."""
 
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Literal, NamedTuple, get_args
 
 import jax
@@ -9,11 +9,12 @@ import jax.numpy as jnp
 
 from bagua_jax import branches, primitives
 from bagua_jax._internal import checks, precision
+from bagua_jax._internal.arguments import require
 from bagua_jax.buckets import Layout
 from bagua_jax.compressors import Compressor
 from bagua_jax.compressors.compatibility import ErrorFeedback
 from bagua_jax.compressors.numerics import largest_magnitude, randomly_up
-from bagua_jax.primitives import AxisName, Errors
+from bagua_jax.primitives import AxisName, Errors, _owned
 
 __all__ = [
     "ByteErrors",
@@ -75,7 +76,15 @@ def scatter_reduce(
         )
         return mean, *residuals
 
-    mean, *residuals = plan.map(exchange, tree, *errors, keys=key, batched=True)
+    mean, *residuals = _owned.map_buckets(
+        plan,
+        exchange,
+        tree,
+        *errors,
+        padding=compressor.facts.padding,
+        keys=key,
+        batched=True,
+    )
     return mean, Errors(*residuals)
 
 
@@ -103,10 +112,13 @@ class Memory:
         dtype: dtype of the stored errors: ``"float32"``, ``"bfloat16"``, or ``"int8"``
             with a scale for each leaf and stochastic rounding. ``"int8"`` needs a
             quarter of the memory and adds noise of about 1/127 of the largest error.
-        owners: n, the number of workers. The owner of a part of the mean then stores
-            the errors of that part only. With 0 it stores a whole tree that is zero
-            elsewhere. ``init`` cannot know n, because it also runs where no axis is
-            mapped.
+        owners: the shape of the workers, ``workers.shape``: ``(nodes, devices per
+            node)``, or ``(n,)``. A device then stores only the part of errors and
+            replicas that it uses, as one vector for each bucket. With 0 it stores whole
+            trees that are zero elsewhere. Results are the same. ``init`` needs the
+            shape if it runs outside the axes. Inside them it takes their sizes, so a
+            run can continue on other workers. A number n saves as much as ``(n,)``, and
+            also works with ``"int8"``, but only for exactly n workers.
 
     Raises:
         ValueError: if a value is out of range.
@@ -132,7 +144,7 @@ class Memory:
     smoothing: float = 0.0
     reset: int = 0
     dtype: Literal["float32", "bfloat16", "int8"] = "float32"
-    owners: int = 0
+    owners: int | Sequence[int] = 0
 
     def __post_init__(self) -> None:
         """Raise if a value is out of range."""
@@ -143,10 +155,24 @@ class Memory:
         checks.require_share("Memory", "decay", self.decay, why)
         checks.require_within("Memory", "smoothing", self.smoothing, 0, 1)
         checks.require_at_least("Memory", "reset", self.reset, 0, "0 is never.")
-        why = "It is the number of workers; 0 if that is not known."
-        checks.require_at_least("Memory", "owners", self.owners, 0, why)
         choices = get_args(type(self).__annotations__["dtype"])
         checks.require_choice("Memory", "dtype", self.dtype, choices)
+        why = "It is the number or the shape of the workers; 0 if that is not known."
+        if not isinstance(self.owners, tuple | list):
+            checks.require_at_least("Memory", "owners", self.owners, 0, why)
+            return
+        shape = tuple(self.owners)
+        object.__setattr__(self, "owners", shape)  # configs have lists
+        rule = "Memory: owners must be (n,) or (nodes, devices per node)"
+        require(len(shape) in (1, 2), rule, shape, "Pass workers.shape.")
+        for size in shape:
+            checks.require_at_least("Memory", "owners", size, 1, why)
+        require(
+            self.dtype != "int8",
+            "Memory: dtype='int8' has a scale for each leaf, so owners must be a number",
+            shape,
+            "With a shape, use dtype='bfloat16'.",
+        )
 
     def require_owners(self, caller: str, axis_name: AxisName) -> None:
         """Raise unless there is one axis of workers, and ``owners`` is its size."""
@@ -154,8 +180,8 @@ class Memory:
         if not isinstance(axis_name, str) or n != self.owners:
             raise ValueError(
                 f"{caller}: Memory(owners=...) must be the number of workers on one "
-                f"axis, here {n} on {axis_name!r}; got {self.owners}. owners=0 works "
-                "for any number of workers."
+                f"axis, here {n} on {axis_name!r}; got {self.owners}. Pass their shape "
+                "instead: owners=workers.shape."
             )
 
     def store(self, errors: Errors, key: jax.Array | None = None) -> Any:

@@ -32,6 +32,8 @@ _ARGUMENTS = {
     "eps": "epsilon > 0, added to the denominator.",
     "learning_rate": "gamma; a number, or a schedule of the steps already taken.",
     "local_steps": "H, the steps from one exchange to the next, at least 1; static.",
+    "memory": "with ``Memory(owners=workers.shape)`` a device stores only the part of "
+    "the state that it uses; results are the same. It takes no other field.",
     "outer_learning_rate": "eta > 0.",
     "outer_momentum": "beta of the Nesterov momentum, in [0, 1).",
     "outer_optimizer": "any optax transform, instead of SGD with eta and beta.",

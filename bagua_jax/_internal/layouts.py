@@ -163,6 +163,24 @@ def to_current(
         new = _convert_state(old, state, leaf)
         found = {name: x for name, x in found.items() if name not in own}
         found |= {start + name: x for name, x in new.items()}
+    return _to_own_parts(found, like)
+
+
+def is_own_part(x: Any) -> bool:
+    """Return whether a tree holds only a device's part; see ``primitives._owned``."""
+    return isinstance(x, tuple) and hasattr(x, "from_whole")
+
+
+def _to_own_parts(found: dict[str, Any], like: Any) -> dict[str, Any]:
+    """Cut whole trees where ``like`` was made with ``Memory(owners=shape)``."""
+    for path, small in jax.tree.leaves_with_path(like, is_leaf=is_own_part):
+        if not is_own_part(small):
+            continue
+        start = jax.tree_util.keystr(path, simple=True, separator="/") + "/"
+        own = {name for name in found if f"{name}/".startswith(start)}
+        if cut := small.from_whole({name[len(start) :]: found[name] for name in own}):
+            found = {name: x for name, x in found.items() if name not in own}
+            found |= {start + name: x for name, x in by_name(cut).items() if x.size}
     return found
 
 

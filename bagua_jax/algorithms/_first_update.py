@@ -4,6 +4,7 @@ People call ``init`` with random weights, and load pretrained ones afterwards. A
 copy would make the difference look like progress.
 """
 
+import itertools
 from typing import Any, TypeVar, cast
 
 import jax
@@ -11,8 +12,8 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches
-from bagua_jax._internal import extra_args, replication
-from bagua_jax.primitives import AxisName, _agreement
+from bagua_jax._internal import extra_args, layouts, replication
+from bagua_jax.primitives import AxisName, _agreement, _owned
 
 State = TypeVar("State", bound=tuple)
 
@@ -39,6 +40,7 @@ def renewed(
         return state
     fields = cast(Any, state)
     copies, structure = jax.tree.flatten(getattr(state, field))
+    first = jax.tree.leaves(getattr(state, field), is_leaf=layouts.is_own_part)[:1]
     models = len(copies) // len(weights)
 
     def renew_leaf(copy, x, is_common):
@@ -50,10 +52,33 @@ def renewed(
 
     def renew(copies):
         are_common = _agreement.are_equal(weights, axis_name)
+        if first and isinstance(first[0], _owned.Owned):
+            shards = _owned.in_form_of(first[0], params)
+            return _renewed_shards(copies, shards, params, are_common)
         return list(map(renew_leaf, copies, weights * models, are_common * models))
 
     copies = branches.update_if(fields.count == 0, renew, copies, shares=(1, 0))
     return fields._replace(**{field: structure.unflatten(copies)})
+
+
+def _renewed_shards(
+    copies: list[jax.Array],
+    shards: _owned.Owned,
+    params: optax.Params,
+    are_common: list[jax.Array],
+) -> list[jax.Array]:
+    """Renew copies of a device's shards. An ``init`` outside the axes left them zero."""
+    is_common = dict(zip(_owned.names_of(params), are_common, strict=True))
+    cut = shards.cut
+    pieces = [_agreement.of_first_worker(x, cut.axes[0]) for x in shards.buckets]
+
+    def renew(copy, piece, bucket):
+        agree = jnp.stack([is_common[name] for name, _ in bucket]).all()
+        return jnp.where(agree | ~copy.any(), piece, copy)
+
+    return list(
+        map(renew, copies, itertools.cycle(pieces), itertools.cycle(cut.buckets))
+    )
 
 
 def _would_stop_being_replicated(copy: jax.Array, x: jax.Array, axis: str) -> bool:

@@ -7,10 +7,11 @@ import optax
 from bagua_jax import buckets
 from bagua_jax._internal import checks, plain_means
 from bagua_jax._internal.arguments import require_integer
+from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import gradients
 from bagua_jax.compressors import blockwise, minmax_uint8
 from bagua_jax.entries import Sampling, algorithm
-from bagua_jax.error_feedback import ErrorFeedback, init_errors, scatter_reduce
+from bagua_jax.error_feedback import ErrorFeedback, Memory, scatter_reduce
 from bagua_jax.primitives import AxisName, Errors
 
 __all__ = ["ByteGradState", "bytegrad"]
@@ -29,6 +30,7 @@ def bytegrad(
     error_feedback: ErrorFeedback = "none",
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     block: int | None = None,
+    memory: Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Replace each worker's gradient by the mean, exchanged in 8 bits.
 
@@ -101,11 +103,13 @@ def bytegrad(
     else:
         require_integer(caller, "block", block, 2, 2**31 - 1, "128 suits transformers.")
         compressor = blockwise(8, block, keep_zero=True)
+    storage = Storage.of(caller, memory, axis_name, bucket_bytes)
 
     def init(params):
-        return ByteGradState(init_errors(params, error_feedback, axis_name))
+        return ByteGradState(storage.errors(params, error_feedback))
 
     def step(grads, state, params, plan):
+        warn_of_zeros(caller, axis_name, state.error)
         mean, error = scatter_reduce(
             grads, state.error, plan, compressor, axis_name=axis_name
         )

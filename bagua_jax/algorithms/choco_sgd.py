@@ -10,7 +10,8 @@ from bagua_jax._internal import checks, residuals
 from bagua_jax.algorithms import weights
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import algorithm
-from bagua_jax.primitives import AxisName
+from bagua_jax.error_feedback import Memory
+from bagua_jax.primitives import AxisName, _owned
 from bagua_jax.topologies import Topology
 
 __all__ = ["ChocoSGDState", "choco_sgd"]
@@ -26,8 +27,8 @@ class ChocoSGDState(NamedTuple):
 
     def resized(self, like, params, workers):
         """Set all public copies, and therefore their mixture, to the mean copy."""
-        public = resizing.whole(self.public)
-        count, key, public = resizing.mean((self.count, self.key, public), workers)
+        public = _owned.mean(self.public, like.public, workers)
+        count, key = resizing.mean((self.count, self.key), workers)
         return ChocoSGDState(count, key, public, public)
 
 
@@ -40,6 +41,7 @@ def choco_sgd(
     consensus_step_size: float,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
+    memory: Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Gossip with compressed differences and a small consensus step (CHOCO-SGD).
 
@@ -123,4 +125,5 @@ def choco_sgd(
         memories_of=lambda s: (s.public, s.aggregate, residuals.read(s, caller)),
         bucket_bytes=bucket_bytes,
         seed=seed,
+        memory=memory,
     )

@@ -10,14 +10,15 @@ from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import checks
 from bagua_jax._internal.fusion import zeros_after
 from bagua_jax._internal.renamed import takes_old_names
+from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import weights
 from bagua_jax.compressors import Compressor, blockwise, chain, compatibility, topk
 from bagua_jax.compressors._sparse import require_indexable
 from bagua_jax.compressors.numerics import kept, poisoned
 from bagua_jax.compressors.selection import draw_places
 from bagua_jax.entries import algorithm
-from bagua_jax.error_feedback import init_errors
-from bagua_jax.primitives import AxisName, Errors
+from bagua_jax.error_feedback import Memory
+from bagua_jax.primitives import AxisName, Errors, _owned
 
 __all__ = ["CocktailSGDState", "cocktail_sgd"]
 
@@ -43,6 +44,7 @@ def cocktail_sgd(
     staleness: int = 0,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
+    memory: Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Update a shared model copy with masked, sparsified, quantized differences.
 
@@ -122,6 +124,7 @@ def cocktail_sgd(
     check_length = compatibility.require_compressor(
         caller, compressor, compatibility.FED_BACK
     )
+    storage = Storage.of(caller, memory, axis_name, bucket_bytes)
 
     def init(params):
         shared = weights.worker_copy(params, axis_name)
@@ -129,11 +132,12 @@ def cocktail_sgd(
             count=jnp.zeros([], jnp.int32),
             key=jax.random.key(seed),
             shared=shared,
-            error=init_errors(params, "both", axis_name),
+            error=storage.errors(params, "both"),
             pending=optax.tree.zeros_like(shared) if staleness else None,
         )
 
     def step(updates, state, params, plan):
+        warn_of_zeros(caller, axis_name, state.error)
         n = primitives.num_peers(axis_name, caller)
 
         def exchange(progress, error, owner_error, key):
@@ -155,27 +159,44 @@ def cocktail_sgd(
                 return rows.reshape(-1)[:size]
 
             delta = shard.value + shard.take(error)
-            unsent = shard.take(owner_error)
+            is_part = owner_error.shape != progress.shape  # see `memory`
+            if is_part:
+                unsent = owner_error[mask]
+            else:
+                owner_error = shard.take(owner_error)
+                unsent = to_parts(owner_error)[:, mask].reshape(-1)
             masked = poisoned(to_parts(delta)[:, mask].reshape(-1), delta)
             move, new_errors = primitives.c_lp_s(
                 masked,
                 compressor,
-                Errors(jnp.zeros_like(masked), to_parts(unsent)[:, mask].reshape(-1)),
+                Errors(jnp.zeros_like(masked), unsent),
                 axis_name=primitives.peer_axis(axis_name),
                 key=codec_key,
             )
+            if is_part:
+                owner_error = owner_error.at[mask].set(new_errors.owner)
+            else:
+                owner_error = shard.put(set_masked(owner_error, new_errors.owner))
             return (
                 shard.gather(
                     set_masked(zeros_after(delta.shape, delta.dtype, move), move)
                 ),
-                shard.put(set_masked(delta, new_errors.worker)),
-                shard.put(set_masked(unsent, new_errors.owner)),
+                shard.put(set_masked(delta, new_errors.worker), error),
+                owner_error,
             )
 
         progress = weights.worker_copy(updates, axis_name)
         keys = jax.random.fold_in(state.key, state.count)
         move, *error = primitives.worker_local(
-            plan.map(exchange, progress, *state.error, keys=keys, batched=True),
+            _owned.map_buckets(
+                plan,
+                exchange,
+                progress,
+                *state.error,
+                padding="zero",
+                keys=keys,
+                batched=True,
+            ),
             axis_name,
         )
         if staleness:

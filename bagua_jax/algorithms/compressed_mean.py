@@ -9,6 +9,7 @@ import optax
 from bagua_jax import branches, buckets, resizing
 from bagua_jax._internal import plain_means
 from bagua_jax._internal.renamed import takes_old_names
+from bagua_jax._storage import warn_of_zeros
 from bagua_jax.aggregators import Aggregator
 from bagua_jax.algorithms import gradients
 from bagua_jax.averaging import Plan, averaging
@@ -100,7 +101,8 @@ def compressed_mean(
             ``"auto"`` keeps none for unbiased compressors and for ``cast`` to 8 bits,
             and all of them for others.
         memory: how errors are kept: decayed, smoothed, reset, or in 1 or 2 bytes per
-            element; see :class:`Memory`. ``None`` keeps them unchanged, in float32.
+            element, and whether a device stores only its own part; see :class:`Memory`.
+            ``None`` keeps them unchanged, as whole trees in float32.
         aggregator: replaces the mean of the workers' messages, such as
             ``aggregators.median()``, which tolerates some wrong ones. It needs the plan
             ``all_gather``: each worker then sends n - 1 payloads, even with
@@ -177,6 +179,7 @@ def compressed_mean(
         return CompressedMeanState(*start, *exchange.init(params))
 
     def step(grads, state, params, plan):
+        warn_of_zeros(caller, axis_name, state.error)
         count, key, error, codec = state
         mean, error, codec = exchange.average(
             grads, error, codec, jax.random.fold_in(key, count), count

@@ -11,7 +11,8 @@ from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.algorithms import weights
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import algorithm
-from bagua_jax.primitives import AxisName
+from bagua_jax.error_feedback import Memory
+from bagua_jax.primitives import AxisName, _owned
 from bagua_jax.topologies import Topology
 
 __all__ = ["DeepSqueezeState", "deep_squeeze"]
@@ -27,8 +28,8 @@ class DeepSqueezeState(NamedTuple):
 
     def resized(self, like, params, workers):
         """Give every worker the mean error."""
-        error = resizing.whole(self.error)
-        return DeepSqueezeState(*resizing.mean((self.count, self.key, error), workers))
+        error = _owned.mean(self.error, like.error, workers)
+        return DeepSqueezeState(*resizing.mean((self.count, self.key), workers), error)
 
 
 @algorithm("weight", "gossip")
@@ -41,6 +42,7 @@ def deep_squeeze(
     consensus_step_size: float,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
+    memory: Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Gossip on compressed models with error feedback (DeepSqueeze).
 
@@ -107,4 +109,5 @@ def deep_squeeze(
         memories=1,
         bucket_bytes=bucket_bytes,
         seed=seed,
+        memory=memory,
     )

@@ -11,7 +11,8 @@ from bagua_jax._internal import checks
 from bagua_jax.algorithms import weights
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import Late, algorithm
-from bagua_jax.primitives import AxisName
+from bagua_jax.error_feedback import Memory
+from bagua_jax.primitives import AxisName, _owned
 from bagua_jax.topologies import Topology
 
 __all__ = ["DelayedChocoState", "delayed_choco"]
@@ -29,10 +30,9 @@ class DelayedChocoState(NamedTuple):
 
     def resized(self, like, params, workers):
         """Set all public copies to their mean, so that the disagreement is zero."""
-        sent = resizing.whole((self.public, self.in_flight))
-        count, key, (public, in_flight) = resizing.mean(
-            (self.count, self.key, sent), workers
-        )
+        count, key = resizing.mean((self.count, self.key), workers)
+        public = _owned.mean(self.public, like.public, workers)
+        in_flight = tuple(_owned.mean(x, like.public, workers) for x in self.in_flight)
         zeros = jax.tree.map(jnp.zeros_like, like.disagreement)
         return DelayedChocoState(count, key, public, zeros, in_flight)
 
@@ -52,6 +52,7 @@ def delayed_choco(
     staleness: int = 1,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
+    memory: Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Gossip with compressed differences that arrive tau steps late.
 
@@ -147,4 +148,5 @@ def delayed_choco(
         memories_of=lambda s: (s.public, s.disagreement, *s.in_flight),
         bucket_bytes=bucket_bytes,
         seed=seed,
+        memory=memory,
     )

@@ -6,9 +6,10 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax import branches, buckets
+from bagua_jax import branches, buckets, resizing
 from bagua_jax._internal import checks, precision
 from bagua_jax._internal.layouts import older_fields
+from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import gradients, rates
 from bagua_jax.algorithms._cosine_exchange import cosine_averaging
 from bagua_jax.algorithms.moments import decayed, descend
@@ -17,7 +18,8 @@ from bagua_jax.averaging import averaging
 from bagua_jax.compressors import Compressor, identity
 from bagua_jax.compressors.numerics import is_finite
 from bagua_jax.entries import algorithm
-from bagua_jax.primitives import AxisName, Errors
+from bagua_jax.error_feedback import Memory
+from bagua_jax.primitives import AxisName, Errors, _owned
 
 __all__ = ["DeMoState", "demo"]
 
@@ -33,6 +35,13 @@ class DeMoState(NamedTuple):
     momentum: optax.Updates
     codec: tuple[Any, ...]  # states of a stateful compressor; worker-local
 
+    def resized(self, like, params, workers):
+        """Give every worker the mean momentum."""
+        count, key = resizing.mean((self.count, self.key), workers)
+        momentum = _owned.mean(self.momentum, like.momentum, workers)
+        codec = resizing.walk(self.codec, like.codec, params, workers)
+        return DeMoState(count, key, momentum, codec)
+
 
 @algorithm("optimizer", by_leaf=True)
 def demo(
@@ -47,6 +56,7 @@ def demo(
     signs: bool = False,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
+    memory: Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Exchange the momenta's largest DCT coefficients, and take a sign step (DeMo).
 
@@ -140,6 +150,12 @@ def demo(
     checks.require_at_least(caller, "topk", topk, 1, "It counts coefficients.")
     checks.require_at_least(caller, "chunk", chunk, 1, "The paper uses 64.")
     checks.require_options(caller, weight_decay=weight_decay)
+    owners = Storage.of(caller, memory, axis_name, bucket_bytes).owners
+    if compressor is None and owners:
+        raise ValueError(
+            f"{caller}: memory needs a compressor, because every device uses all cosine "
+            "coefficients. Leave it out."
+        )
     if compressor is None:
         code = sign_codes() if signs else identity()
         exchange = cosine_averaging(topk, chunk, code, axis_name, bucket_bytes)
@@ -155,6 +171,7 @@ def demo(
             axis_name,
             plan="linear_sum" if compressor.facts.linear else "all_gather",
             error_feedback="worker",
+            memory=Memory(owners=owners or 0),
             bucket_bytes=bucket_bytes,
         )
 
@@ -164,6 +181,8 @@ def demo(
         return DeMoState(*start, errors.worker, codec)
 
     def step(grads, state, params, plan):
+        if compressor is not None:
+            warn_of_zeros(caller, axis_name, state.momentum)
         rate = rates.at(learning_rate, state.count)
         mean, new_errors, codec = exchange.average(
             optax.tree.scale(rate, precision.wide(grads)),

@@ -6,14 +6,16 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax import buckets, primitives, resizing
+from bagua_jax import buckets, primitives
 from bagua_jax._internal import checks, precision
 from bagua_jax._internal.renamed import takes_old_names
+from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import gradients
 from bagua_jax.compressors import topk
 from bagua_jax.compressors.numerics import is_finite
 from bagua_jax.entries import algorithm
-from bagua_jax.primitives import AxisName
+from bagua_jax.error_feedback import Memory
+from bagua_jax.primitives import AxisName, _owned
 from bagua_jax.primitives._excess import warn_of_excess
 
 __all__ = ["DGCState", "dgc"]
@@ -27,7 +29,10 @@ class DGCState(NamedTuple):
 
     def resized(self, like, params, workers):
         """Give every worker the mean of both trees."""
-        return DGCState(*resizing.mean(resizing.whole(tuple(self)), workers))
+        return DGCState(
+            _owned.mean(self.velocity, like.velocity, workers),
+            _owned.mean(self.error, like.error, workers),
+        )
 
 
 @algorithm("gradient")
@@ -39,6 +44,7 @@ def dgc(
     momentum: float = 0.9,
     clip: float | None = None,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
+    memory: Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Average the largest entries of accumulated, momentum-corrected gradients.
 
@@ -103,10 +109,10 @@ def dgc(
     if clip is not None:
         checks.require_positive(caller, "clip", clip)
     compressor = topk(ratio)
+    storage = Storage.of(caller, memory, axis_name, bucket_bytes)
 
     def init(params):
-        velocity, error = precision.zeros(params), precision.zeros(params)
-        return DGCState(*primitives.worker_local((velocity, error), axis_name))
+        return DGCState(storage.zeros(params), storage.zeros(params))
 
     def clip_gradients(grads):
         what, cure = "the norm that clip bounds", "Leave clip out."
@@ -120,6 +126,8 @@ def dgc(
         return jax.tree.map(lambda g: (g * scale).astype(g.dtype), grads)
 
     def step(grads, state, params, plan):
+        warn_of_zeros(caller, axis_name, *state)
+
         def exchange(g, velocity, error):
             shard = primitives.node_shard(g, axis_name, caller, "zero")
             u = momentum * shard.take(velocity) + shard.value
@@ -127,16 +135,19 @@ def dgc(
             mean, sent = primitives.mean_and_own(
                 v, compressor, axis_name=primitives.peer_axis(axis_name)
             )
-            velocity = shard.put(jnp.where(sent == 0, u, 0))
-            return shard.gather(mean).astype(g.dtype), velocity, shard.put(v - sent)
+            velocity = shard.put(jnp.where(sent == 0, u, 0), velocity)
+            error = shard.put(v - sent, error)
+            return shard.gather(mean).astype(g.dtype), velocity, error
 
         is_bulky = warn_of_excess(caller, compressor, plan, axis_name)
         grads = grads if clip is None else clip_gradients(grads)
-        mean, *memories = plan.map(
+        mean, *memories = _owned.map_buckets(
+            plan,
             exchange,
             grads,
             state.velocity,
             state.error,
+            padding="zero",
             is_bulky=is_bulky,
             batched=True,
         )

@@ -9,10 +9,12 @@ import optax
 
 from bagua_jax import branches, buckets, primitives, resizing
 from bagua_jax._internal import checks, precision
+from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import gradients
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.entries import Sampling, algorithm
-from bagua_jax.primitives import AxisName
+from bagua_jax.error_feedback import Memory
+from bagua_jax.primitives import AxisName, _owned
 from bagua_jax.primitives._excess import warn_of_excess
 
 __all__ = ["TrackerState", "diana", "difference_coding"]
@@ -34,9 +36,7 @@ class TrackerState(NamedTuple):
         count, key, mean_tracker = resizing.mean(
             (self.count, self.key, self.mean_tracker), workers
         )
-        tracker = jax.tree.map(
-            lambda x, like: jnp.broadcast_to(x, like.shape), mean_tracker, like.tracker
-        )
+        tracker = _owned.for_workers(mean_tracker, like.tracker)
         return TrackerState(count, key, tracker, mean_tracker)
 
 
@@ -48,6 +48,7 @@ def diana(
     alpha: float | None = None,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
+    memory: Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Average compressed differences between gradients and learned shifts.
 
@@ -117,7 +118,13 @@ def diana(
         return 1 / (1 + omega(d)) if alpha is None and omega else alpha
 
     return difference_coding(
-        caller, compressor, rate, axis_name, bucket_bytes=bucket_bytes, seed=seed
+        caller,
+        compressor,
+        rate,
+        axis_name,
+        bucket_bytes=bucket_bytes,
+        seed=seed,
+        memory=memory,
     )
 
 
@@ -130,6 +137,7 @@ def difference_coding(
     bucket_bytes: int,
     seed: int,
     check: Callable[[int], None] = lambda d: None,
+    memory: Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     """Make an optax transform that sends differences between gradients and trackers.
 
@@ -143,17 +151,21 @@ def difference_coding(
         seed: random seed of the compressor.
         check: called with a vector length; raises if the compressor cannot be used for
             it.
+        memory: its ``owners`` lets a device store only its shard of the tracker.
     """
+    storage = Storage.of(caller, memory, axis_name, bucket_bytes)
 
     def init(params):
         return TrackerState(
             count=jnp.zeros([], jnp.int32),
             key=jax.random.key(seed),
-            tracker=primitives.worker_local(precision.zeros(params), axis_name),
+            tracker=storage.zeros(params),
             mean_tracker=precision.zeros(params),
         )
 
     def step(grads, state, params, plan):
+        warn_of_zeros(caller, axis_name, state.tracker)
+
         def exchange(g, tracker, mean_tracker, key):
             padding = compressor.facts.padding
             shard = primitives.node_shard(g, axis_name, caller, padding)
@@ -167,17 +179,19 @@ def difference_coding(
             alpha, mean = rate(own.shape[0]), shard.gather(mean)
             return (
                 (mean_tracker + mean).astype(g.dtype),
-                tracker + alpha * shard.put(own),
+                tracker + alpha * shard.put(own, tracker),
                 mean_tracker + alpha * mean,
             )
 
         is_bulky = warn_of_excess(caller, compressor, plan, axis_name)
         keys = jax.random.fold_in(state.key, state.count)
-        estimate, *trackers = plan.map(
+        estimate, *trackers = _owned.map_buckets(
+            plan,
             exchange,
             grads,
             state.tracker,
             state.mean_tracker,
+            padding=compressor.facts.padding,
             keys=keys,
             is_bulky=is_bulky,
             batched=True,

@@ -9,6 +9,7 @@ import optax
 from bagua_jax import branches, buckets
 from bagua_jax._internal import checks
 from bagua_jax._internal.layouts import older_fields
+from bagua_jax._storage import warn_of_zeros
 from bagua_jax.aggregators import Aggregator
 from bagua_jax.algorithms import weights
 from bagua_jax.algorithms._client import at_weight
@@ -202,6 +203,7 @@ def outer_steps(
         return DiLoCoState(*start, theta, outer.init(theta), *exchange.init(theta))
 
     def step(theta_i, state, plan, client):
+        warn_of_zeros(caller, axis_name, state.error)
         count, key, *carry = state
 
         def outer_step(theta_i, theta, outer_state, error, codec):

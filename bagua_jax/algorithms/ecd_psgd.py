@@ -7,10 +7,12 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, resizing
+from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import weights
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.entries import algorithm
-from bagua_jax.primitives import AxisName
+from bagua_jax.error_feedback import Memory
+from bagua_jax.primitives import AxisName, _owned
 from bagua_jax.topologies import Topology
 
 __all__ = ["EcdPsgdState", "ecd_psgd"]
@@ -27,13 +29,14 @@ class EcdPsgdState(NamedTuple):
 
     def _shifted(self, errors):
         """Follow the rounding of the model, which later steps would extrapolate."""
+        errors = _owned.in_form_of(self.mixed_estimates, errors)
         estimates = optax.tree.add(self.mixed_estimates, errors)
         return self._replace(mixed_estimates=estimates)
 
     def resized(self, like, params, workers):
         """Give every worker the mean estimate."""
-        estimates = resizing.whole(self.mixed_estimates)
-        return EcdPsgdState(*resizing.mean((self.count, self.key, estimates), workers))
+        estimates = _owned.mean(self.mixed_estimates, like.mixed_estimates, workers)
+        return EcdPsgdState(*resizing.mean((self.count, self.key), workers), estimates)
 
 
 @algorithm("weight", "gossip")
@@ -44,6 +47,7 @@ def ecd_psgd(
     topology: str | Topology = "ring",
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
+    memory: Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Mix model estimates that are updated with compressed extrapolations (ECD).
 
@@ -124,15 +128,17 @@ def ecd_psgd(
     compatibility.require_compressor(caller, compressor, compatibility.WEIGHED)
     static = weights.static("the mixture of estimates needs constant weights")
     graph = weights.graph_of(topology, axis_name, caller, static)
+    storage = Storage.of(caller, memory, axis_name, bucket_bytes)
 
     def init(params):
         return EcdPsgdState(
             count=jnp.zeros([], jnp.int32),
             key=jax.random.key(seed),
-            mixed_estimates=weights.worker_copy(params, axis_name),
+            mixed_estimates=storage.copy(params),
         )
 
     def step(updates, state, params, plan):
+        warn_of_zeros(caller, axis_name, state.mixed_estimates)
         mixing = graph().steps[0]
         count = branches.increment(state.count)
 

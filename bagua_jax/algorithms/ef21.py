@@ -6,6 +6,7 @@ from bagua_jax import buckets
 from bagua_jax.algorithms.diana import difference_coding
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.entries import algorithm
+from bagua_jax.error_feedback import Memory
 from bagua_jax.primitives import AxisName
 
 __all__ = ["ef21"]
@@ -18,6 +19,7 @@ def ef21(
     axis_name: AxisName,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
+    memory: Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Average gradient estimates that are updated with compressed differences.
 
@@ -84,5 +86,6 @@ def ef21(
         axis_name,
         bucket_bytes=bucket_bytes,
         seed=seed,
+        memory=memory,
         check=compatibility.require_compressor(caller, compressor),
     )

@@ -11,6 +11,7 @@ from bagua_jax.algorithms import gradients
 from bagua_jax.algorithms.diana import TrackerState, difference_coding
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.entries import algorithm
+from bagua_jax.error_feedback import Memory
 from bagua_jax.primitives import AxisName
 
 __all__ = ["EF21MomentumState", "ef21_sgdm"]
@@ -43,6 +44,7 @@ def ef21_sgdm(
     momentum: float = 0.9,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
+    memory: Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Average momentum estimates that are updated with compressed differences.
 
@@ -111,12 +113,15 @@ def ef21_sgdm(
         axis_name,
         bucket_bytes=bucket_bytes,
         seed=seed,
+        memory=memory,
         check=compatibility.require_compressor(caller, compressor),
     )
 
     def init(params):
         zeros = primitives.worker_local(precision.zeros(params), axis_name)
-        return EF21MomentumState(*cast(TrackerState, ef21.init(params)), zeros)
+        return EF21MomentumState(
+            *cast(TrackerState, ef21.init(precision.zeros(params))), zeros
+        )
 
     def step(grads, state, params, plan):
         grads = precision.wide(grads)

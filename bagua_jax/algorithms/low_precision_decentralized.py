@@ -9,10 +9,12 @@ import optax
 from bagua_jax import branches, buckets, primitives, resizing, topologies
 from bagua_jax._internal import checks
 from bagua_jax._internal.renamed import takes_old_names
+from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import weights
 from bagua_jax.compressors import Compressor, compatibility, minmax_uint8
 from bagua_jax.entries import algorithm
-from bagua_jax.primitives import AxisName
+from bagua_jax.error_feedback import Memory
+from bagua_jax.primitives import AxisName, _owned
 from bagua_jax.topologies import Topology
 
 __all__ = ["LowPrecisionDecentralizedState", "low_precision_decentralized"]
@@ -30,8 +32,8 @@ class LowPrecisionDecentralizedState(NamedTuple):
 
     def resized(self, like, params, workers):
         """Make every replica the mean of the public models."""
-        public = resizing.whole(self.replicas[0])
-        count, key, public = resizing.mean((self.count, self.key, public), workers)
+        public = _owned.mean(self.replicas[0], like.replicas[0], workers)
+        count, key = resizing.mean((self.count, self.key), workers)
         replicas = (public,) * len(like.replicas)
         return LowPrecisionDecentralizedState(count, key, replicas)
 
@@ -46,6 +48,7 @@ def low_precision_decentralized(
     local_steps: int = 1,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
+    memory: Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Mix with neighbours by compressed differences to replicas (DCD-PSGD).
 
@@ -111,18 +114,18 @@ def low_precision_decentralized(
     graph = weights.graph_of(topology, axis_name, caller)
     checks.require_options(caller, local_steps=local_steps)
     compatibility.require_compressor(caller, compressor)
+    storage = Storage.of(caller, memory, axis_name, bucket_bytes)
 
     def init(params):
         copies = 1 + _num_neighbours(topology, axis_name, caller)
         return LowPrecisionDecentralizedState(
             count=jnp.zeros([], jnp.int32),
             key=jax.random.key(seed),
-            replicas=tuple(
-                weights.worker_copy(params, axis_name) for _ in range(copies)
-            ),
+            replicas=tuple(storage.copy(params) for _ in range(copies)),
         )
 
     def step(x, state, plan):
+        warn_of_zeros(caller, axis_name, *state.replicas)
         mixing, peers = graph().steps[0], primitives.peer_axis(axis_name)
 
         def gossip(x, own, *theirs, key):

@@ -9,10 +9,11 @@ import optax
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import checks, precision
 from bagua_jax._internal.layouts import older_fields
+from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import _stale_variance, gradients, moments
 from bagua_jax.compressors import Compressor, compatibility, sign
 from bagua_jax.entries import algorithm
-from bagua_jax.error_feedback import init_errors, scatter_reduce
+from bagua_jax.error_feedback import Memory, scatter_reduce
 from bagua_jax.primitives import AxisName, Errors
 
 __all__ = ["OneBitAdamState", "one_bit_adam"]
@@ -42,6 +43,7 @@ def one_bit_adam(
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
     revise_variance: bool = True,
+    memory: Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Adam first, then a frozen variance and momentum in one bit per element.
 
@@ -126,6 +128,7 @@ def one_bit_adam(
     check_length = compatibility.require_compressor(
         caller, compressor, compatibility.FED_BACK, published="sign(l2)"
     )
+    storage = Storage.of(caller, memory, axis_name, bucket_bytes)
 
     def init(params):
         return OneBitAdamState(
@@ -133,10 +136,11 @@ def one_bit_adam(
             key=jax.random.key(seed),
             mu=precision.zeros(params),
             nu=precision.zeros(params),
-            error=init_errors(params, "both", axis_name),
+            error=storage.errors(params, "both"),
         )
 
     def update(grads, state, params, plan):
+        warn_of_zeros(caller, axis_name, state.error)
         step = branches.increment(state.count)
 
         def warm_up(carry):

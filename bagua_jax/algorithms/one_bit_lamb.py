@@ -10,11 +10,12 @@ import optax
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import checks, precision
 from bagua_jax._internal.layouts import older_fields
+from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import _stale_variance, gradients, moments, rates
 from bagua_jax.compressors import Compressor, compatibility, sign
 from bagua_jax.compressors.numerics import largest_magnitude
 from bagua_jax.entries import algorithm
-from bagua_jax.error_feedback import init_errors, scatter_reduce
+from bagua_jax.error_feedback import Memory, scatter_reduce
 from bagua_jax.primitives import AxisName, Errors
 
 __all__ = ["OneBitLambState", "one_bit_lamb"]
@@ -69,6 +70,7 @@ def one_bit_lamb(
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
     revise_variance: bool = True,
+    memory: Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""LAMB first, then momentum in one bit per element, with a rate for each layer.
 
@@ -185,6 +187,7 @@ def one_bit_lamb(
     check_length = compatibility.require_compressor(
         caller, compressor, compatibility.FED_BACK, published="sign(l2)"
     )
+    storage = Storage.of(caller, memory, axis_name, bucket_bytes)
 
     def init(params):
         def init_statistics(x):
@@ -198,10 +201,11 @@ def one_bit_lamb(
             nu=precision.zeros(params),
             frozen=precision.zeros(params),
             layers=jax.tree.map(init_statistics, params),
-            error=init_errors(params, "both", axis_name),
+            error=storage.errors(params, "both"),
         )
 
     def update(updates, state, params, plan):
+        warn_of_zeros(caller, axis_name, state.error)
         if params is None:
             raise ValueError(
                 f"{caller}: a layer's rate depends on its parameters, and params is "

@@ -9,10 +9,12 @@ import optax
 
 from bagua_jax import branches, buckets, primitives, resizing
 from bagua_jax._internal import checks, precision
+from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import weights
 from bagua_jax.algorithms.stochastic_gradient_push import biased_model
 from bagua_jax.entries import Late, algorithm
-from bagua_jax.primitives import AxisName, _mixing
+from bagua_jax.error_feedback import Memory
+from bagua_jax.primitives import AxisName, _mixing, _owned
 from bagua_jax.topologies import MixingStep, Topology
 
 __all__ = ["OverlappedPushState", "Parcel", "overlapped_push"]
@@ -35,9 +37,9 @@ class OverlappedPushState(NamedTuple):
 
     def common_model(self, params):
         """Average the models and the messages in flight, weighted by mass."""
-        parcels = resizing.whole(self.in_flight)
-        masses = [self.mass, *(parcel.mass for parcel in parcels)]
-        return resizing.by_mass(params, masses, *(p.model for p in parcels))
+        masses = resizing.whole([parcel.mass for parcel in self.in_flight])
+        models = [_owned.node_rows(parcel.model, params) for parcel in self.in_flight]
+        return resizing.by_mass(params, [self.mass, *masses], *models)
 
     def resized(self, like, params, workers):
         """Set the masses to 1, and drop the messages in flight.
@@ -61,6 +63,7 @@ def overlapped_push(
     topology: str | Topology = "one_peer_exponential",
     staleness: int = 1,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
+    memory: Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Push-sum gossip whose messages arrive tau steps late (overlapped SGP).
 
@@ -136,17 +139,20 @@ def overlapped_push(
     checks.require_options(caller, staleness=staleness)
     require = functools.partial(_require_push_topology, staleness=staleness)
     graph = weights.graph_of(topology, axis_name, caller, require)
+    storage = Storage.of(caller, memory, axis_name, bucket_bytes)
 
     def init(params):
         dtype = precision.wide_dtype(params)
+        # Whole trees are cut into shards together with the mass.
         in_flight = tuple(
-            Parcel(precision.zeros(params), jnp.zeros([], dtype))
+            Parcel(storage.zeros(params, is_shifted=True), jnp.zeros([], dtype))
             for _ in range(staleness)
         )
         own = primitives.worker_local((jnp.ones([], dtype), in_flight), axis_name)
         return OverlappedPushState(jnp.zeros([], jnp.int32), *own)
 
     def step(updates, state, params, plan):
+        warn_of_zeros(caller, axis_name, *(parcel.model for parcel in state.in_flight))
         peers = primitives.peer_axis(axis_name)
 
         def push(v, mixing: MixingStep):
@@ -167,20 +173,25 @@ def overlapped_push(
                 shard.value,
                 shares=(1 / topology.period,) * topology.period,
             )
-            arrived, *in_flight = [*map(shard.take, in_flight), incoming]
+            arrived, *later = [*map(shard.take, in_flight), incoming]
             kept = share * shard.value
-            results = shard.gather(kept + arrived), *map(shard.put, in_flight)
+            results = shard.gather(kept + arrived), *map(shard.put, later, in_flight)
             return primitives.worker_local(results, axis_name)
 
         x = biased_model(params, updates, state.mass)
         models, masses = zip(Parcel(x, state.mass), *state.in_flight, strict=True)
+        if isinstance(models[-1], _owned.Owned):
+            # One device of a node has a mass in flight, and the two forms differ in which.
+            local = axis_name[1]
+            shares = primitives.c_fp_s(jnp.stack(masses[1:]), axis_name=local)
+            masses = state.mass, *(primitives.axis_size(local) * shares)
         exchanged = weights.exchange_with_numbers(
             exchange, models, masses, plan, (graph(), state.count)
         )
         (kept, mass), *in_flight = (
             # Cast the model back, because the mass may have a wider dtype.
-            Parcel(optax.tree.cast_like(model, x), mass)
-            for model, mass in exchanged
+            Parcel(optax.tree.cast_like(model, old), mass)
+            for (model, mass), old in zip(exchanged, models, strict=True)
         )
         z = jax.tree.map(lambda v: v / mass, kept)
         count = branches.increment(state.count)

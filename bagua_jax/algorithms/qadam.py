@@ -8,10 +8,11 @@ import optax
 
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import checks, precision
+from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import _stale_variance, gradients, moments
 from bagua_jax.compressors import Compressor, compatibility, minmax_uint8
 from bagua_jax.entries import algorithm
-from bagua_jax.error_feedback import ErrorFeedback, init_errors, scatter_reduce
+from bagua_jax.error_feedback import ErrorFeedback, Memory, scatter_reduce
 from bagua_jax.primitives import AxisName, Errors
 
 __all__ = ["QAdamState", "qadam"]
@@ -42,6 +43,7 @@ def qadam(
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
     revise_variance: bool = True,
+    memory: Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Adam with exact steps first, then a frozen variance and compressed momentum.
 
@@ -127,6 +129,7 @@ def qadam(
         cure="Use more levels or smaller blocks, or a contraction with "
         "error_feedback='both'.",
     )
+    storage = Storage.of(caller, memory, axis_name, bucket_bytes)
 
     def init(params):
         return QAdamState(
@@ -134,10 +137,11 @@ def qadam(
             key=jax.random.key(seed),
             mu=precision.zeros(params),
             nu=precision.zeros(params),
-            error=init_errors(params, error_feedback, axis_name),
+            error=storage.errors(params, error_feedback),
         )
 
     def update(grads, state, params, plan):
+        warn_of_zeros(caller, axis_name, state.error)
         step = branches.increment(state.count)
         in_warmup = step <= warmup_steps
 

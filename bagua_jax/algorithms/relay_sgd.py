@@ -9,9 +9,11 @@ import numpy as np
 import optax
 
 from bagua_jax import buckets, primitives
+from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import weights
 from bagua_jax.entries import algorithm
-from bagua_jax.primitives import AxisName
+from bagua_jax.error_feedback import Memory
+from bagua_jax.primitives import AxisName, _owned
 from bagua_jax.topologies import Topology
 
 __all__ = ["RelaySGDState", "relay_sgd"]
@@ -30,7 +32,7 @@ class RelaySGDState(NamedTuple):
     def resized(self, like, params, workers):
         """Replace all messages by the new model, as at the start."""
         return RelaySGDState(
-            tuple(optax.tree.cast_like(params, heard) for heard in like.heard)
+            tuple(_owned.for_workers(params, heard) for heard in like.heard)
         )
 
 
@@ -40,6 +42,7 @@ def relay_sgd(
     axis_name: AxisName,
     topology: str | Topology = "binary_tree",
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
+    memory: Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Relay models along a tree, so that every worker averages all models (RelaySGD).
 
@@ -126,6 +129,7 @@ def relay_sgd(
             f"{', '.join(map(repr, _MAX_DEGREES))}, got {topology!r}. Pass any other "
             "tree as a Topology, such as topologies.star(8)."
         )
+    storage = Storage.of(caller, memory, axis_name, bucket_bytes)
 
     def init(params):
         if isinstance(topology, Topology):
@@ -133,10 +137,11 @@ def relay_sgd(
         else:
             slots = _MAX_DEGREES[topology]  # the number of workers may be unknown here
         return RelaySGDState(
-            heard=tuple(weights.worker_copy(params, axis_name) for _ in range(slots))
+            heard=tuple(storage.copy(params, is_renewed=False) for _ in range(slots))
         )
 
     def step(x, state, plan):
+        warn_of_zeros(caller, axis_name, *state.heard)
         tree = graph()
         mixing, peers = tree.steps[0], primitives.peer_axis(axis_name)
         links = [mixing._replace(sends=(send,)) for send in mixing.sends]

@@ -6,13 +6,14 @@ import jax
 import optax
 
 from bagua_jax import aggregators, buckets, stacking
+from bagua_jax._storage import Storage
 from bagua_jax.algorithms import weights
 from bagua_jax.algorithms.diloco import outer_steps
 from bagua_jax.averaging import Averaging, averaging
 from bagua_jax.compressors import Compressor, block_topk, chain, identity, table
 from bagua_jax.entries import Sampling, algorithm
 from bagua_jax.error_feedback import Memory
-from bagua_jax.primitives import AxisName, Errors
+from bagua_jax.primitives import AxisName, Errors, _owned
 
 __all__ = ["sparse_loco"]
 
@@ -29,6 +30,7 @@ def sparse_loco(
     seed: int = 0,
     sparse_vectors: bool = False,
     warmup_steps: int = 0,
+    memory: Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Average sparsified model changes after H local steps (SparseLoCo).
 
@@ -104,7 +106,7 @@ def sparse_loco(
         [[4.0, 4.0], [4.0, 4.0]]
     """
     exchange = sparse_exchange(
-        compressor, axis_name, decay, bucket_bytes, sparse_vectors
+        compressor, axis_name, decay, bucket_bytes, sparse_vectors, memory
     )
     caller = "sparse_loco"
     outer = weights.outer_optimizer(caller, outer_learning_rate, 0.0, None, axis_name)
@@ -126,9 +128,11 @@ def sparse_exchange(
     decay: float = 0.95,
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     sparse_vectors: bool = False,
+    memory: Memory | None = None,
 ) -> Averaging:
     """Return the ``Averaging`` of :func:`sparse_loco`; see its arguments there."""
     caller = "sparse_loco"
+    owners = Storage.of(caller, memory, axis_name, bucket_bytes).owners
     published = chain(block_topk(64 / 4096), table(2))
     compressor = published if compressor is None else compressor
 
@@ -139,7 +143,7 @@ def sparse_exchange(
             axis_name,
             plan="all_gather",
             error_feedback="worker",
-            memory=Memory(decay=decay),
+            memory=Memory(decay=decay, owners=owners or 0),
             aggregator=aggregators.median_norm_clip(senders=senders),
             published=published.facts.name,
             bucket_bytes=bucket_bytes,
@@ -167,12 +171,20 @@ def _split_by_ndim(matrices: Averaging, vectors: Averaging, caller: str) -> Aver
         return [(matrices, range(len(ndims)))]
 
     def select(tree, positions):
-        leaves = jax.tree.leaves(tree)
-        return [leaves[i] for i in positions]
+        """Replace the leaves of other groups by ``None``."""
+        leaves, structure = jax.tree.flatten(tree)
+        kept = set(positions)
+        return structure.unflatten(
+            x if i in kept else None for i, x in enumerate(leaves)
+        )
 
     def join(tree, parts) -> Any:
-        """Build a tree like ``tree`` from each group's (positions, leaves)."""
-        leaves = dict(pair for part in parts for pair in zip(*part, strict=True))
+        """Build a tree like ``tree`` from each group's (positions, tree)."""
+        if isinstance(parts[0][1], _owned.Owned):
+            return _owned.joined([part for _, part in parts])
+        leaves = {}
+        for positions, part in parts:
+            leaves.update(zip(positions, jax.tree.leaves(part), strict=True))
         structure = jax.tree.structure(tree)
         return structure.unflatten(leaves[i] for i in range(len(leaves)))
 
@@ -190,8 +202,11 @@ def _split_by_ndim(matrices: Averaging, vectors: Averaging, caller: str) -> Aver
     def call_per_group(method, tree, errors, codec, *arguments):
         sent, unsent = [], []
         for exchange, positions in groups(tree):
-            old = errors._replace(worker=select(errors.worker, positions))
             own = select(tree, positions)
+            if isinstance(errors.worker, _owned.Owned):
+                old = errors._replace(worker=errors.worker.only(own))
+            else:
+                old = errors._replace(worker=select(errors.worker, positions))
             result, new, _ = getattr(exchange, method)(own, old, codec, *arguments)
             sent.append((positions, result))
             unsent.append((positions, new.worker))

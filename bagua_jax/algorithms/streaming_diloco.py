@@ -11,12 +11,13 @@ import optax
 from bagua_jax import branches, buckets
 from bagua_jax._internal import checks
 from bagua_jax._internal.layouts import hidden_fields, older_fields
+from bagua_jax._storage import warn_of_zeros
 from bagua_jax.algorithms import weights
 from bagua_jax.averaging import Plan, averaging, merge
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import Late, algorithm
 from bagua_jax.error_feedback import ErrorFeedback, Memory
-from bagua_jax.primitives import AxisName, Errors
+from bagua_jax.primitives import AxisName, Errors, _owned
 from bagua_jax.stacking import layers_of
 
 __all__ = ["Fragment", "StreamingDiLoCoState", "streaming_diloco"]
@@ -223,6 +224,7 @@ def streaming_diloco(
         return StreamingDiLoCoState(*start, model, tuple(states))
 
     def step(x, state, plan):
+        warn_of_zeros(caller, axis_name, *(part.error for part in state.fragments))
         count, key = branches.increment(state.count), state.key
         owners = _assign_fragments(x, fragments, layers, caller)
         own, structure = jax.tree.flatten(x)
@@ -333,6 +335,8 @@ def _join_fragments(whole: Any, parts: Sequence[Any]) -> Any:
     """Join all fragments into a tree like ``whole``; None if they are None."""
     if parts[0] is None:
         return None
+    if small := [part for part in parts if isinstance(part, _owned.Owned)]:
+        return _owned.joined(small)
 
     def join(like, *pieces):
         pieces = [x for x in pieces if x is not None]

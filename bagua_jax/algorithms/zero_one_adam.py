@@ -10,10 +10,11 @@ from jax import lax
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import checks, precision, restarts
 from bagua_jax._internal.layouts import older_fields
+from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import _stale_variance, moments, rates, weights
 from bagua_jax.compressors import Compressor, compatibility, sign
 from bagua_jax.entries import algorithm
-from bagua_jax.error_feedback import init_errors, scatter_reduce
+from bagua_jax.error_feedback import Memory, scatter_reduce
 from bagua_jax.primitives import AxisName, Errors
 
 __all__ = ["ZeroOneAdamState", "zero_one_adam"]
@@ -53,6 +54,7 @@ def zero_one_adam(
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
     revise_variance: bool = True,
+    memory: Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Adam with few variance updates, and few synchronizations in one bit per element.
 
@@ -172,6 +174,7 @@ def zero_one_adam(
     )
 
     policy = var_freeze_step, local_step_scaler, local_step_clipper
+    storage = Storage.of(caller, memory, axis_name, bucket_bytes)
 
     def restart_factor(count):
         # The momentum dates from the last whole interval, and from the steps since.
@@ -203,10 +206,11 @@ def zero_one_adam(
             moved=optax.tree.zeros_like(anchor),
             rates=jnp.zeros([], jnp.float32),
             anchor=anchor,
-            error=init_errors(params, "both", axis_name),
+            error=storage.errors(params, "both"),
         )
 
     def step(updates, state, params, plan):
+        warn_of_zeros(caller, axis_name, state.error)
         primitives.require_local(updates, axis_name, caller)
         plan = buckets.plan(updates, bucket_bytes, axis_name)
         rate = rates.at(learning_rate, state.count)

@@ -280,7 +280,7 @@ def _compressed_mean(x, compressor, error, axis_name, key, state, caller, averag
         corrected = corrected + shard.take(error)
     payload, state = compressor.compress(key, corrected, state)
     if error is not None:
-        error = shard.put(residual(compressor, corrected, payload))
+        error = shard.put(residual(compressor, corrected, payload), error)
     mean = average(payload, corrected)
     return narrow(shard.gather(mean), x.dtype), error, state
 

@@ -7,12 +7,10 @@ from contextvars import ContextVar
 from typing import Any, NamedTuple
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 from jax import lax
 from jax.typing import ArrayLike
 
-from bagua_jax import resizing
 from bagua_jax._internal import link_notes, warning
 from bagua_jax._internal.cut_marks import mark
 from bagua_jax._internal.fusion import keep_apart, materialize, zeros_after
@@ -25,7 +23,7 @@ from bagua_jax._internal.replication import (
 )
 from bagua_jax._internal.worker_weights import is_one, of_worker, times_weight
 from bagua_jax.compressors import Compressor, Payload
-from bagua_jax.primitives import _parts
+from bagua_jax.primitives import _owned, _parts
 from bagua_jax.primitives.collectives import (
     all_gather,
     all_to_all,
@@ -59,7 +57,8 @@ class Errors(NamedTuple):
 
     Both fields have the length of the vector, so that they can be created before the
     number of workers is known, and are zero outside the part that this worker handles.
-    ``owner`` may instead hold only that part, with :func:`part_length` elements.
+    They may instead hold only that part: ``worker`` with :func:`shard_length` elements,
+    and ``owner`` with :func:`part_length`.
     """
 
     worker: jax.Array | None = None  # [N], error of this worker's messages; varying
@@ -71,12 +70,13 @@ class Errors(NamedTuple):
 
         The mean of the ``worker`` errors and all ``owner`` errors are preserved.
         """
+        like = like or Errors()
         parts = getattr(self.owner, "resized", None)
         return Errors(
-            resizing.mean(resizing.whole(self.worker), workers),
+            _owned.mean(self.worker, like.worker, workers),
             parts(like.owner, params, workers)
             if parts
-            else resizing.total(self.owner, workers),
+            else _owned.total(self.owner, like.owner, workers),
         )
 
 
@@ -334,7 +334,7 @@ def ring_mean(
     decoded = materialize(mark(jax.vmap(decode)(gathered)))
     mean = decoded.reshape(-1, n * length)[:, :total].reshape(-1)[: x.shape[0]]
     if unsent is not None:
-        error = shard.put(unsent.reshape(-1)[:total])
+        error = shard.put(unsent.reshape(-1)[:total], error)
     return narrow(mean, x.dtype), error
 
 

@@ -33,11 +33,15 @@ def part_length(x: jax.Array, axis_name: AxisName) -> int:
 
 
 class NodeShard(NamedTuple):
-    """The s elements of a vector [N] that this device handles for its node."""
+    """The s elements of a vector [N] that this device handles for its node.
+
+    A state may store only such a shard. ``take(old)`` then returns it as it is, and so
+    does ``put(new, old)``.
+    """
 
     value: jax.Array  # [s], mean over the node
     take: Callable[[Any], jax.Array]  # [N] -> [s], this device's shard
-    put: Callable[[Any], jax.Array]  # [s] -> [N], zero elsewhere
+    put: Callable[..., jax.Array]  # [s] -> [N], zero elsewhere
     gather: Callable[[Any], jax.Array]  # [s] -> [N], from the node's devices
 
 
@@ -63,9 +67,9 @@ def node_shard(
     peer_axis(axis_name)
     axis_size(axis_name, caller)
     if len(axis_names(axis_name)) == 1:
-        return NodeShard(x, lambda v: v, lambda v: v, lambda v: v)
+        return NodeShard(x, lambda v: v, lambda v, old=None: v, lambda v: v)
     if x.size == 0:
-        return NodeShard(x, lambda v: v, lambda v: v, empty_like)
+        return NodeShard(x, lambda v: v, lambda v, old=None: v, empty_like)
     node, local = axis_names(axis_name)
     if not inside_shard_map(node) and inside_shard_map(local) and axis_size(local) > 1:
         warning.warn(
@@ -81,10 +85,20 @@ def node_shard(
     # Shards are rows. With flat vectors, XLA would interleave the buckets of a batch.
     rows = pad(x, size * length, padding).reshape(size, length)
     mean = lax.psum_scatter(rows / size, local)
+
+    def is_shard(old):
+        return jnp.shape(old) == (length,) != (total,)
+
+    def take(old):
+        return old if is_shard(old) else take_part(old, index, length, size, padding)
+
+    def put(new, old=x):
+        return new if is_shard(old) else put_part(new, index, total, size)
+
     return NodeShard(
         value=mean,
-        take=lambda full: take_part(full, index, length, size, padding),
-        put=lambda part: put_part(part, index, total, size),
+        take=take,
+        put=put,
         gather=lambda part: lax.collapse(all_gather(part, local), 0, 2)[:total],
     )
 
@@ -138,7 +152,13 @@ def restore_padding(part: jax.Array, index, n: int, total: int, padding: str):
     length = part.shape[0]
     if n * length == total:
         return part
-    last = _filled(index, length, total) - 1
+    return padded_after(part, _filled(index, length, total), padding)
+
+
+def padded_after(part: jax.Array, filled: jax.Array, padding: str) -> jax.Array:
+    """Replace all but the first ``filled`` elements by the padding of :func:`pad`."""
+    length = part.shape[0]
+    last = filled - 1
     end = part[jnp.clip(last, 0, length - 1)]
     end = jnp.where((last >= 0) & (padding == "edge"), end, 0)
     return jnp.where(jnp.arange(length) <= last, part, end)

@@ -429,6 +429,7 @@ def test_a_resolved_config_includes_default_arguments():
     assert run.algorithm.arguments == {
         "bucket_bytes": 10 * 2**20,
         "block": None,
+        "memory": None,
         "error_feedback": "none",
     }
     qadam = config.parse_algorithms("[{name: qadam, learning_rate: 1}]")

@@ -9,7 +9,7 @@ from typing import Any
 
 import jax
 
-from bagua_jax._internal import added_fields, warning
+from bagua_jax._internal import added_fields, layouts, warning
 from bagua_jax._internal.in_optax.frames import callers
 
 
@@ -41,6 +41,8 @@ def for_map_params(template: Any, placeholder: Any, caller: str) -> Any:
 
     def choose(path, node, tree):
         rest, is_leaf = scope.get("rest", ()), scope.get("is_leaf")
+        if layouts.is_own_part(tree):
+            return tree
         if not is_placeholder(node) or _can_pair(tree, rest, is_leaf):
             return node
         if jax.tree.leaves(tree):

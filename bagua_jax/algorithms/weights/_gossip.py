@@ -1,6 +1,7 @@
 """Exchanges of models with neighbours."""
 
 import functools
+import itertools
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -9,10 +10,12 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, primitives, topologies
-from bagua_jax._internal import added_fields, precision
+from bagua_jax._internal import added_fields
+from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms.weights._transforms import transform
 from bagua_jax.compressors import Compressor, compatibility
-from bagua_jax.primitives import AxisName, _mixing
+from bagua_jax.error_feedback import Memory
+from bagua_jax.primitives import AxisName, _mixing, _owned
 from bagua_jax.topologies import MixingStep, Topology, needs
 from bagua_jax.topologies.needs import (
     static,
@@ -107,10 +110,14 @@ def exchange(
 
     def on_shard(x, *memories, **key):
         shard = primitives.node_shard(x, axis_name, caller, padding)
-        x, *memories = fn(shard.value, *map(shard.take, memories), **key)
-        return shard.gather(x), *map(shard.put, memories)
+        new, *results = fn(shard.value, *map(shard.take, memories), **key)
+        # The last results get the forms of the last memories, and others are whole.
+        forms = [*[x] * len(results), *memories][len(memories) :]
+        return shard.gather(new), *map(shard.put, results, forms)
 
-    results = plan.map(on_shard, x, *memories, keys=keys, batched=batched)
+    results = _owned.map_buckets(
+        plan, on_shard, x, *memories, padding=padding, keys=keys, batched=batched
+    )
     return primitives.worker_local(results, axis_name)
 
 
@@ -150,6 +157,7 @@ def compressed_gossip(
     memories_of: Callable[[Any], Sequence[Any]] = lambda state: state[2:],
     bucket_bytes: int,
     seed: int,
+    memory: Memory | None = None,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Make an optax transform of gossip whose messages are compressed.
 
@@ -168,18 +176,21 @@ def compressed_gossip(
         memories_of: state -> memories.
         bucket_bytes: target bucket size in bytes.
         seed: random seed of the compressor.
+        memory: its ``owners`` lets a device store only its shard of the memories.
     """
     require = static(why_static) if why_static else None
     resolve = graph_of(topology, axis_name, caller, require)
     check_length = compatibility.require_compressor(caller, compressor)
+    storage = Storage.of(caller, memory, axis_name, bucket_bytes)
 
     def init(params):
-        zeros = [precision.zeros(params) for _ in range(memories)]
-        local = primitives.worker_local(zeros, axis_name)
-        return make_state(jnp.zeros([], jnp.int32), jax.random.key(seed), *local)
+        zeros = [storage.zeros(params) for _ in range(memories)]
+        return make_state(jnp.zeros([], jnp.int32), jax.random.key(seed), *zeros)
 
     def step(x, state, plan):
         mixing = resolve().steps[0]
+        old = memories_of(state)
+        warn_of_zeros(caller, axis_name, *old)
 
         def gossip_bucket(x, *memories, key):
             check_length(x.shape[0])
@@ -191,7 +202,7 @@ def compressed_gossip(
         x, *new = exchange(
             gossip_bucket,
             x,
-            *memories_of(state),
+            *old,
             plan=plan,
             axis_name=axis_name,
             caller=caller,
@@ -215,8 +226,8 @@ def exchange_with_numbers(
     """Apply a function to each bucket of some trees, and to one number for each tree.
 
     The numbers are appended to the first bucket that does not vary over other mesh
-    axes, such as an expert axis. If every bucket does, the numbers are exchanged in a
-    separate message.
+    axes, such as an expert axis. If every bucket does, or if a device stores only its
+    shard of a tree, the numbers are exchanged in a separate message.
 
     Args:
         fn: takes a vector of each tree, returns a tuple of vectors of the same length.
@@ -232,6 +243,8 @@ def exchange_with_numbers(
     axes = primitives.varying_axes(numbers[0])
     fits = [primitives.varying_axes(x) <= axes for x in jax.tree.leaves(trees[0])]
     carriers = [k for k, b in enumerate(plan.buckets) if all(fits[i] for i in b)][:1]
+    if any(isinstance(tree, _owned.Owned) for tree in trees):
+        carriers = []
     extras = [
         (tuple(numbers) if k in carriers else (),) for k in range(len(plan.buckets))
     ]
@@ -244,8 +257,14 @@ def exchange_with_numbers(
         return tuple(v[:-1] for v in results), [v[-1] for v in results]
 
     rotates = rotation is not None and rotation[0].period > 1
-    outputs = plan.collect(
-        on_bucket, *trees, extras=extras, rotation=rotation, batched=rotates
+    outputs = _owned.collect(
+        plan,
+        on_bucket,
+        *trees,
+        padding="edge",
+        extras=extras,
+        rotation=rotation,
+        batched=rotates,
     )
     results = zip(*(vectors for vectors, _ in outputs), strict=True)
     if carriers:
@@ -253,7 +272,9 @@ def exchange_with_numbers(
     else:
         graph = {"topology": rotation[0]} if rotation else {}
         arrived = [v[0] for v in fn(*(number[None] for number in numbers), **graph)]
-    return list(zip(map(plan.unpack, results), arrived, strict=True))
+    forms = itertools.chain(trees, itertools.repeat(None))
+    unpack = functools.partial(_owned.unpack, plan)
+    return list(zip(map(unpack, results, forms), arrived, strict=True))
 
 
 def correct(adapted: Any, params: Any, previous: Any) -> Any:

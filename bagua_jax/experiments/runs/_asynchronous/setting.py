@@ -153,7 +153,8 @@ def island_options(run: Run) -> dict[str, Any]:
         options |= {"outer_learning_rate": 1.0, "outer_momentum": 0.0}
     if name == "sparse_loco":
         parts = ("compressor", "axis_name", "decay", "bucket_bytes", "sparse_vectors")
-        exchange = sparse_exchange(**{part: options.pop(part) for part in parts})
+        own = {part: options.pop(part) for part in (*parts, "memory")}
+        exchange = sparse_exchange(**own)
         options |= {"exchange": exchange, "weighted": False, "outer_momentum": 0.0}
     codec, plan = options.get("compressor"), options.pop("plan", None)
     if codec is not None and (plan or choose_plan(codec)) != "all_gather":

@@ -2,12 +2,15 @@
 
 import functools
 import re
+import types
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
 from exchanging import compile_for
+from oracles import exchanges, low_precision_decentralized, one_bit_adam
 from oracles.scatter_reduce import c_lp_s
 
 from bagua_jax import (
@@ -26,6 +29,7 @@ from bagua_jax.wire._links import count_links
 
 AXIS = "workers"
 SHAPE = (66, 65)
+LONG = (257, 256)  # its indices have 32 bits, so its messages can be cut into pieces
 EXCESS = "sends more than the exact mean"
 pytestmark = pytest.mark.filterwarnings(f"ignore:.*{EXCESS}")
 
@@ -84,6 +88,14 @@ def lowered(*args, **options):
     return traced(*args, **options).lower(lowering_platforms=("cuda",))
 
 
+@pytest.fixture
+def in_pieces():
+    """Record whether entries are gathered in pieces."""
+    real = _gathered._sum_in_pieces
+    with mock.patch.object(_gathered, "_sum_in_pieces", wraps=real) as spy:
+        yield spy
+
+
 # --- results ---
 
 
@@ -99,11 +111,12 @@ def test_each_bucket_of_a_batch_has_its_own_range(n):
             assert_close(mean[0, t].ravel(), expected, ties=0.002)
 
 
-@pytest.mark.parametrize(("n", "ratio"), [(3, 0.1), (8, 0.4)], ids=["whole", "pieces"])
-def test_topk_with_feedback_equals_numpy(n, ratio):
-    grads = gradients(n)
+@pytest.mark.parametrize(("n", "ratio"), [(3, 0.1), (5, 0.25)], ids=["whole", "pieces"])
+def test_topk_with_feedback_equals_numpy(n, ratio, in_pieces):
+    grads = gradients(n, shape=LONG if n == 5 else SHAPE)
     options = {"compressor": C.topk(ratio), "plan": "all_gather"}
     means, _ = run("cuda", Workers.devices(n), "compressed_mean", grads, **options)
+    assert in_pieces.called == (n == 5)
     for leaf, mean in zip(grads, means, strict=True):
         np.testing.assert_array_equal(mean, mean[[0] * n])
         error = 0
@@ -156,14 +169,81 @@ CASES = {  # workers, algorithm, options
 
 @pytest.mark.sampled(8)
 @pytest.mark.parametrize("case", CASES)
-def test_gpus_get_the_results_and_states_of_cpus(case):
+def test_gpus_get_the_results_and_states_of_cpus(case, in_pieces):
     shape, name, options = CASES[case]
     workers = Workers.devices(shape)
-    grads = gradients(workers.num_workers)
+    is_cut = case == "hierarchy in pieces"
+    grads = gradients(
+        workers.num_workers, shape=(2, np.prod(LONG)) if is_cut else SHAPE
+    )
     on_gpus, on_cpus = (
         run(p, workers, name, grads, **options) for p in ("cuda", "cpu")
     )
     jax.tree.map(functools.partial(assert_close, ties=0.002), on_gpus, on_cpus)
+    assert in_pieces.called == is_cut
+
+
+def _with_errors(exchange):
+    def updates(grads):
+        errors = np.zeros((2, *grads[0].shape), "f4")
+        for g in grads:
+            mean, *errors = exchange(g, *errors)
+            yield mean
+
+    return updates
+
+
+def _from_zero(oracle):
+    def updates(grads):
+        zeros = np.zeros_like(grads[0])
+        state = oracle.init(zeros)
+        for t, g in enumerate(grads):
+            state = oracle.step(state | {"x": zeros}, g, t, np.rint)
+            yield state["x"]
+
+    return updates
+
+
+def _largest(x):
+    """Top-k that ranks NaN first."""
+    return np.where(exchanges.topk(0.1)(np.nan_to_num(x, nan=1e30)), x, 0)
+
+
+AS_GIVEN = types.SimpleNamespace(init=lambda x: {}, update=lambda state, g: (g, {}))
+OWN_PARTS = {  # options, and the updates of one shard in NumPy
+    "bytegrad": ({"error_feedback": "both"}, _with_errors(c_lp_s)),
+    MEAN: (
+        {"compressor": C.topk(0.1), "plan": "scatter_reduce"},
+        _with_errors(functools.partial(exchanges.scatter_reduced, _largest)),
+    ),
+    "one_bit_adam": (
+        {"learning_rate": 0.1, "warmup_steps": 1, "eps": 1.0, "revise_variance": False},
+        _from_zero(one_bit_adam.oracle(0.1, [slice(None)], 1, 0.9, 0.999, 1.0)),
+    ),
+    "low_precision_decentralized": (
+        {},
+        _from_zero(low_precision_decentralized.oracle(AS_GIVEN, [slice(None)])),
+    ),
+}
+
+
+@pytest.mark.filterwarnings("ignore:invalid value:RuntimeWarning")
+@pytest.mark.parametrize("name", OWN_PARTS)
+def test_own_parts_in_a_hierarchy_equal_numpy(name):
+    options, oracle = OWN_PARTS[name]
+    grads = gradients(6, steps=3, shape=(2, 4099))  # each row is a shard
+    memory = Memory(owners=(3, 2))
+    updates, _ = run(
+        "cuda", Workers.devices((3, 2)), name, grads, **options, memory=memory
+    )
+    assert np.isnan(updates[3]).any()
+    for leaf, update in zip(grads, updates, strict=True):
+        np.testing.assert_array_equal(update[::2], update[1::2])
+        of_nodes = (leaf[::2] + leaf[1::2]) / 2
+        for shard in range(2):
+            for t, expected in enumerate(oracle(of_nodes[:, :, shard].swapaxes(0, 1))):
+                expected = np.broadcast_to(expected, (3, 4099))
+                assert_close(update[::2, t, shard], expected, ties=0.002)
 
 
 @pytest.mark.parametrize("n", [3, 127, 512])

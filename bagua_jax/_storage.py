@@ -93,8 +93,8 @@ class Storage:
         if not is_renewed:
             raise ValueError(
                 f"{self.caller}: with Memory(owners={self.owners}) each device copies "
-                f"its shard of the parameters, so call `init` where {self.axis_name} is "
-                "mapped, as in workers.spmd(tx.init)(params)."
+                f"its shard of the parameters, so call `init` where {self.axis_name} "
+                "is mapped, as in workers.spmd(tx.init)(params)."
             )
         return zeros
 
@@ -131,9 +131,9 @@ def warn_of_zeros(caller: str, axis_name: AxisName, *trees: Any) -> None:
         owners = shape[0] if is_int8 and len(shape) == 1 else shape
         dtype = ', dtype="bfloat16"' * (is_int8 and len(shape) > 1)
         _warn_once(
-            f"{caller}: each device stores {wasted / 1e9:.1f} {_WASTE}, because it uses "
-            f"only its own part of the state. Pass memory=Memory(owners={owners}{dtype}) "
-            "to leave them out; see docs/gpu_traffic.md."
+            f"{caller}: each device stores {wasted / 1e9:.1f} {_WASTE}, because it "
+            "uses only its own part of the state. To leave them out, pass "
+            f"memory=Memory(owners={owners}{dtype}); see docs/gpu_traffic.md."
         )
 
 

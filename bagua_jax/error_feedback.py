@@ -169,7 +169,7 @@ class Memory:
             checks.require_at_least("Memory", "owners", size, 1, why)
         require(
             self.dtype != "int8",
-            "Memory: dtype='int8' has a scale for each leaf, so owners must be a number",
+            "Memory: dtype='int8' has a scale per leaf, so owners must be a number",
             shape,
             "With a shape, use dtype='bfloat16'.",
         )

@@ -163,7 +163,7 @@ def to_current(
         new = _convert_state(old, state, leaf)
         found = {name: x for name, x in found.items() if name not in own}
         found |= {start + name: x for name, x in new.items()}
-    return _to_own_parts(found, like)
+    return to_own_parts(found, like)
 
 
 def is_own_part(x: Any) -> bool:
@@ -171,7 +171,7 @@ def is_own_part(x: Any) -> bool:
     return isinstance(x, tuple) and hasattr(x, "from_whole")
 
 
-def _to_own_parts(found: dict[str, Any], like: Any) -> dict[str, Any]:
+def to_own_parts(found: dict[str, Any], like: Any) -> dict[str, Any]:
     """Cut whole trees where ``like`` was made with ``Memory(owners=shape)``."""
     for path, small in jax.tree.leaves_with_path(like, is_leaf=is_own_part):
         if not is_own_part(small):

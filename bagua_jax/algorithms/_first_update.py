@@ -67,7 +67,7 @@ def _renewed_shards(
     params: optax.Params,
     are_common: list[jax.Array],
 ) -> list[jax.Array]:
-    """Renew copies of a device's shards. An ``init`` outside the axes left them zero."""
+    """Renew a device's shards. An ``init`` outside the axes left them zero."""
     is_common = dict(zip(_owned.names_of(params), are_common, strict=True))
     cut = shards.cut
     pieces = [_agreement.of_first_worker(x, cut.axes[0]) for x in shards.buckets]

@@ -153,8 +153,8 @@ def demo(
     owners = Storage.of(caller, memory, axis_name, bucket_bytes).owners
     if compressor is None and owners:
         raise ValueError(
-            f"{caller}: memory needs a compressor, because every device uses all cosine "
-            "coefficients. Leave it out."
+            f"{caller}: memory needs a compressor, because every device uses all "
+            "cosine coefficients. Leave it out."
         )
     if compressor is None:
         code = sign_codes() if signs else identity()

@@ -181,7 +181,7 @@ def overlapped_push(
         x = biased_model(params, updates, state.mass)
         models, masses = zip(Parcel(x, state.mass), *state.in_flight, strict=True)
         if isinstance(models[-1], _owned.Owned):
-            # One device of a node has a mass in flight, and the two forms differ in which.
+            # One device of a node has a mass in flight; the forms differ in which.
             local = axis_name[1]
             shares = primitives.c_fp_s(jnp.stack(masses[1:]), axis_name=local)
             masses = state.mass, *(primitives.axis_size(local) * shares)

@@ -12,7 +12,13 @@ from bagua_jax.primitives._owned.on_devices import (
     map_buckets,
     unpack,
 )
-from bagua_jax.primitives._owned.on_hosts import for_workers, mean, node_rows, total
+from bagua_jax.primitives._owned.on_hosts import (
+    for_workers,
+    mean,
+    node_rows,
+    total,
+    types_on,
+)
 
 __all__ = [
     "Cut",
@@ -27,5 +33,6 @@ __all__ = [
     "names_of",
     "node_rows",
     "total",
+    "types_on",
     "unpack",
 ]

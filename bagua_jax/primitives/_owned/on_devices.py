@@ -88,16 +88,16 @@ def _pieces(tree: Owned, plan: Layout, padding: str) -> list[jax.Array]:
     shape = tuple(map(axis_size, cut.axes))
     if shape != cut.shape:
         raise ValueError(
-            f"Memory: the state was made for owners={cut.shape}, but {cut.axes} has the "
-            f"shape {shape}. Pass Memory(owners={shape}); bagua_jax.resize converts a "
-            "state that you have."
+            f"Memory: the state was made for owners={cut.shape}, but {cut.axes} has "
+            f"the shape {shape}. Pass Memory(owners={shape}); bagua_jax.resize "
+            "converts a state that you have."
         )
     if buckets_of(plan) != cut.buckets:
         raise ValueError(
             "Memory: with `owners`, `update` must get the buckets that `init` saw. The "
             f"state has {len(cut.buckets)} buckets, and the updates fill "
-            f"{len(plan.buckets)} with other leaves. Give `init` a tree with the dtypes "
-            "of the gradients, inside the same shard_map as `update`."
+            f"{len(plan.buckets)} with other leaves. Give `init` a tree with the "
+            "dtypes of the gradients, inside the same shard_map as `update`."
         )
 
     def padded(piece, size):

@@ -43,7 +43,7 @@ def node_rows(old: Any, params: Any) -> Any:
 
 
 def for_workers(tree: Any, like: Any) -> Any:
-    """Broadcast a tree, or its leaves by name, to all workers in the form of ``like``."""
+    """Broadcast a tree, or its leaves by name, to the rows and form of ``like``."""
     leaves = dict(zip(names_of(tree), jax.tree.leaves(tree), strict=True))
     if not isinstance(like, Owned):
         pairs = zip(names_of(like), jax.tree.leaves(like), strict=True)
@@ -57,6 +57,21 @@ def for_workers(tree: Any, like: Any) -> Any:
         for name, shape in bucket
     }
     return jax.tree.map(jnp.asarray, like.from_whole(views))
+
+
+def types_on(shape: tuple[int, ...], state: Any, leading: tuple[int, ...] = ()) -> Any:
+    """Replace the small trees of one worker's state by their types on other workers."""
+
+    def convert(tree):
+        if not isinstance(tree, Owned) or not all(shape):
+            return tree
+        cut = dataclasses.replace(tree.cut, shape=shape)
+        return cut.holding(
+            jax.ShapeDtypeStruct((*leading, *x.shape[:-1], cut.length(size)), x.dtype)
+            for x, size in zip(tree.buckets, cut.sizes, strict=True)
+        )
+
+    return jax.tree.map(convert, state, is_leaf=lambda x: isinstance(x, Owned))
 
 
 def _by_node(old: Owned) -> dict[str, resizing.Leaf]:

@@ -14,10 +14,12 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import primitives, processes, resizing
+from bagua_jax._internal import layouts
 from bagua_jax._internal.complex_pairs import is_complex
 from bagua_jax._internal.precision import wide_dtype
 from bagua_jax.compressors import Compressor, numerics
 from bagua_jax.entries import REGISTRY
+from bagua_jax.primitives import _owned
 from bagua_jax.training import loops
 from bagua_jax.training._exchange import arguments, trees
 from bagua_jax.training._exchange.codecs import SCOPE
@@ -263,8 +265,10 @@ def _continued(
         "exchange_state: saved must have {}. Pass the state of the same exchange and "
         "the same parameters, or start without it."
     )
-    old = plan.from_dict(saved, count, lambda x: x[0], error)
     shape = (count,) if nodes is None else (nodes, count // nodes)
+    before = plan._replace(types=_owned.types_on(shape, plan.types))
+    saved = layouts.to_own_parts(saved, _owned.types_on(shape, plan.types, (count,)))
+    old = before.from_dict(saved, count, lambda x: x[0], error)
     if shape == workers.shape:
         return {name: saved[name].astype(x.dtype) for name, x in fresh.items()}
     n = workers.num_workers

@@ -8,11 +8,12 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax import branches, primitives, stacking
+from bagua_jax import branches, primitives, resizing, stacking
 from bagua_jax._internal import checks, precision
 from bagua_jax._internal.decompositions import qr
 from bagua_jax._internal.products import matmul, transposed_matmul
 from bagua_jax.algorithms import gradients, rates
+from bagua_jax.algorithms._lost_rows import mean_or_zeros
 from bagua_jax.averaging import average_batched
 from bagua_jax.compressors import numerics
 from bagua_jax.entries import algorithm
@@ -28,6 +29,12 @@ class DionState(NamedTuple):
     momentum: optax.Updates  # M [..., m, n] float32; worker-local if it is factored
     basis: optax.Updates  # Q [..., min(m, n), r] float32; equal on all workers
     others: optax.OptState  # optimizer state of all other leaves; equal on all workers
+
+    def resized(self, like, params, workers):
+        """Keep the mean momentum, unless a worker is lost."""
+        count, basis = resizing.mean((self.count, self.basis), workers)
+        others = resizing.walk(self.others, like.others, params, workers)
+        return DionState(count, mean_or_zeros(self.momentum, workers), basis, others)
 
 
 @algorithm("optimizer", by_leaf=True, takes=("matrices",))
@@ -93,8 +100,8 @@ def dion(
         For each matrix, M (worker-local if the matrix is factored) and Q; and the state
         of ``others``. ``bagua_jax.resize`` keeps the mean momentum, because the next
         step depends only on this mean.
-        If a worker fails (``gone=`` in ``resize``), its momentum is lost; the model is
-        not affected.
+        If a worker fails (``gone=`` in ``resize``), the mean is lost with it, and
+        factored momenta start from zero; the model is not affected.
 
     Theory:
         Parameters and the mean momentum move like those of one worker with the mean

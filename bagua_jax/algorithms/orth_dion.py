@@ -62,8 +62,8 @@ def orth_dion(
     State:
         As for ``dion``: :class:`~bagua_jax.algorithms.dion.DionState`, with V as its
         basis.
-        If a worker fails (``gone=`` in ``resize``), its momentum is lost; the model is
-        not affected.
+        If a worker fails (``gone=`` in ``resize``), the mean is lost with it, and
+        factored momenta start from zero; the model is not affected.
 
     Differences from the original:
         The defaults are those of the published code, where mu is 1 - beta. That code

@@ -8,12 +8,13 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax import branches, primitives
+from bagua_jax import branches, primitives, resizing
 from bagua_jax._internal import checks, precision, warning
 from bagua_jax._internal.decompositions import qr
 from bagua_jax._internal.products import low_rank_product, matmul, transposed_matmul
 from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.algorithms import gradients
+from bagua_jax.algorithms._lost_rows import mean_or_zeros
 from bagua_jax.averaging import mean_together
 from bagua_jax.compressors import numerics
 from bagua_jax.entries import Sampling, algorithm
@@ -34,6 +35,11 @@ class PowerSGDState(NamedTuple):
     basis: optax.Updates
     # Like params, float32, worker-local; zero for leaves that are sent exactly.
     error: optax.Updates
+
+    def resized(self, like, params, workers):
+        """Keep the mean error, unless a worker is lost."""
+        count, basis = resizing.mean((self.count, self.basis), workers)
+        return PowerSGDState(count, basis, mean_or_zeros(self.error, workers))
 
 
 @algorithm("gradient", by_leaf=True, sampling=Sampling())
@@ -86,8 +92,8 @@ def powersgd(
     State:
         Q of each matrix, equal on all workers, and a tree of errors like params,
         worker-local. Checkpoint both. ``bagua_jax.resize`` keeps the mean error.
-        If a worker fails (``gone=`` in ``resize``), its unsent errors are lost; the
-        model is not affected.
+        If a worker fails (``gone=`` in ``resize``), that mean is lost with it, and all
+        errors start from zero; the model is not affected.
 
     Theory:
         u is an orthogonal projection of the mean matrix M: the squared norms of u and

@@ -14,6 +14,7 @@ from jax.sharding import PartitionSpec as P
 from bagua_jax import primitives
 from bagua_jax._internal import added_fields, remainders
 from bagua_jax.training._per_worker import mapping, meshes, mistakes
+from bagua_jax.training._per_worker.donation import require_unused
 from bagua_jax.training._per_worker.mapping import Traced
 from bagua_jax.training._per_worker.specs import (
     BATCH,
@@ -181,9 +182,11 @@ def make(
     for function, like in ((advance, step), (start, init)):
         function.__name__ = getattr(like, "__name__", function.__name__)
         function.__doc__ = like.__doc__
+    compiled = _compile_step(workers, advance, donate)
+    may_crash = donate and isinstance(workers.mesh, Mesh)
     return Loop(
         init=meshes.jit(workers, start),
-        step=_compile_step(workers, advance, donate),
+        step=_checked(compiled, caller) if may_crash else compiled,
         specs=specs,
         types=types,
         promoted=promoted,
@@ -192,6 +195,17 @@ def make(
         workers=workers,
         on=on,
     )
+
+
+def _checked(step: Any, caller: str) -> Any:
+    """Let a step refuse a state that it has overwritten."""
+
+    @functools.wraps(step)
+    def checked(state, *inputs):
+        require_unused(caller, state)
+        return step(state, *inputs)
+
+    return checked
 
 
 def step_specs(

@@ -463,7 +463,8 @@ class Workers:
                 after the state, floating-point scalars are averaged over the workers
                 (one all-reduce each), and arrays are concatenated along their first
                 axis. ``None`` means true for workers on your own mesh (:meth:`on`).
-            donate: whether a step may overwrite the state that it gets.
+            donate: whether a step may overwrite the state that it gets. Ctrl-C
+                in such a step loses the state, so pass ``False`` in a notebook.
 
         Returns:
             The loop: ``init``, ``step``, ``specs``, ``promoted``, ``average``,

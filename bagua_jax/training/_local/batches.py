@@ -5,7 +5,6 @@ from typing import Any, NamedTuple
 import jax
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import warning
 from bagua_jax.training._local import placing
 from bagua_jax.training._local.trees import Form
 from bagua_jax.training.workers import Workers
@@ -67,10 +66,7 @@ def divide(types: list, form: Form, batch_axes: Any, workers: Workers) -> list[I
         own = whole.update(shape=shape)
         return Input(whole, own, (d, blocks), placing.named(workers.mesh, spec))
 
-    inputs = list(map(describe, form.names(), types, specs, dimensions))
-    if n > 1:
-        _warn_if_doubtful(batch_axes, types, form, dimensions)
-    return inputs
+    return list(map(describe, form.names(), types, specs, dimensions))
 
 
 def _given_dimensions(batch_axes: Any, types: list, form: Form, sharded: list) -> list:
@@ -100,30 +96,29 @@ def _given_dimensions(batch_axes: Any, types: list, form: Form, sharded: list) -
     return given + sharded[len(given) :]  # keyword inputs go by their shardings
 
 
-def _warn_if_doubtful(
-    batch_axes: Any, types: list, form: Form, dimensions: list
-) -> None:
-    """Warn if ``batch_axes`` seems to divide a table, or to miss the batch."""
+def doubt(batch_axes: Any, inputs: list[Input], form: Form) -> str | None:
+    """Return a warning if ``batch_axes`` seems to divide a table, or no batch."""
     lengths: dict[int, str] = {}
-    for name, t, d in zip(form.names(), types, dimensions, strict=True):
-        if d is not None:
-            lengths.setdefault(t.shape[d], readable(name))
+    for name, x in zip(form.names(), inputs, strict=True):
+        if x.cut:
+            lengths.setdefault(x.whole.shape[x.cut[0]], readable(name))
     if isinstance(batch_axes, int) and len(lengths) > 1:
         listed = ", ".join(f"{name} has {rows}" for rows, name in lengths.items())
-        warning.warn(
+        return (
             f"local_training: batch_axes={batch_axes} divides inputs of different "
             f"lengths: {listed}. A worker that gets a part of a table reads wrong "
             "entries. Pass one entry for each input, with None for a table, such as "
             f"batch_axes=({batch_axes}, None)."
         )
-    _, named = form.unflatten(types)
+    _, named = form.unflatten(x.whole for x in inputs)
     has_rows = any(_is_type(x) and x.ndim for x in jax.tree.leaves(named))
-    if has_rows and all(d is None for d in dimensions):
-        warning.warn(
+    if has_rows and not lengths:
+        return (
             f"local_training: batch_axes={batch_axes} divides no input, so all workers "
             "see the same rows. It does not apply to inputs that are passed by name "
             f"({', '.join(named)}). Pass the batch by position."
         )
+    return None
 
 
 def _is_type(x: Any) -> bool:

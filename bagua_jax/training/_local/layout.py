@@ -37,16 +37,6 @@ def is_local_state(state: Any) -> bool:
     return {"each"} <= keys <= {"each", "exchange", "remainder"} and len(keys) > 1
 
 
-def require_unused(caller: str, state: LocalState) -> None:
-    """Refuse a state that was donated; with it, JAX can crash the process."""
-    if any(isinstance(x, jax.Array) and x.is_deleted() for x in jax.tree.leaves(state)):
-        raise RuntimeError(
-            f"{caller}: the arrays of this state have been deleted, because a step "
-            "overwrites the state that it gets. Go on with the state that it returned. "
-            "To use a state twice, pass donate=False to local_training."
-        )
-
-
 class Arrays(NamedTuple):
     """The arrays of a :class:`LocalState`."""
 

@@ -33,11 +33,11 @@ from bagua_jax.training._local.layout import (
     Layout,
     LocalState,
     is_local_state,
-    require_unused,
 )
 from bagua_jax.training._local.not_finite import Watch
 from bagua_jax.training._local.program import Program
 from bagua_jax.training._local.variant import Settings, Signature, split_inputs
+from bagua_jax.training._per_worker.donation import require_unused
 from bagua_jax.training.workers import Workers
 
 _Method = TypeVar("_Method", bound=Callable[..., Any])

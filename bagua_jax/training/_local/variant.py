@@ -54,6 +54,7 @@ class Settings:
     host: Any  # the mesh of the background, or None
     exchanges: Exchanges
     draws: dict[str, set[str]]
+    doubts: list[str] = dataclasses.field(default_factory=list)  # about batch_axes
 
 
 class Signature(NamedTuple):
@@ -158,6 +159,10 @@ class Variant:
                 "between workers, or have other dtypes, than with the first inputs. "
                 "Start a new local_training with step.init(state, *these_inputs)."
             )
+        doubt = batches.doubt(settings.batch_axes, inputs, form)
+        if doubt and settings.workers.shape[0] > 1 and not settings.doubts:
+            settings.doubts.append(doubt)
+            warning.warn(doubt)
         self._report_draws(found.draws)
         whole = tracing.with_all_rows(step, ordinary, form, types)
         batch_size.warn_if_built_in(traced.jaxpr, inputs, whole)

@@ -8,6 +8,7 @@ import jax
 jax.distributed.initialize(sys.argv[1], 2, int(sys.argv[2]))
 from local_steps import *
 from bagua_jax import processes
+from bagua_jax.training._local import equal_arrays
 
 me, signal = jax.process_index(), pathlib.Path(sys.argv[3])
 mesh = make_mesh()
@@ -51,6 +52,19 @@ with warnings.catch_warnings(record=True) as said:
 assert sum("worker 0 computed" in str(w.message) for w in said) == 1 - me
 moved = distance(step.workers.rows(state["each"]["params"]), plain)
 assert (moved > 0) == me
+
+def told(weights, batch, algorithm):
+    step = wrap(descend, mesh, algorithm, batch_axes=0)
+    with warnings.catch_warnings(record=True, action="always") as said:
+        for _ in range(2):
+            step(step({"params": weights}, batch)[0], batch)
+    return [str(w.message).split()[1] for w in said]
+
+equal_arrays._PATIENCE_S = 300  # so that both warn, however busy the machine is
+same, other = np.float32([0, 1, 2, 3]), np.roll(np.float32([0, 1, 2, 3]), me)
+assert told(jnp.array(other), same, diloco(3)) == ["state['params']"]
+assert told(same, other, diloco(3)) == ["inputs[0]"]
+assert not told(other, own(other, ROWS), algorithms.decentralized(axis_name="data"))
 """
 
 

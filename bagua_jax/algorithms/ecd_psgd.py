@@ -34,8 +34,15 @@ class EcdPsgdState(NamedTuple):
         return self._replace(mixed_estimates=estimates)
 
     def resized(self, like, params, workers):
-        """Give every worker the mean estimate."""
-        estimates = _owned.mean(self.mixed_estimates, like.mixed_estimates, workers)
+        """Give every worker the mean estimate; after a loss, the new model.
+
+        The survivors' mean estimate is not their mean model. Every later step would add
+        that difference again.
+        """
+        if any(leaf.gone for leaf in jax.tree.leaves(self.mixed_estimates)):
+            estimates = _owned.for_workers(params, like.mixed_estimates)
+        else:
+            estimates = _owned.mean(self.mixed_estimates, like.mixed_estimates, workers)
         return EcdPsgdState(*resizing.mean((self.count, self.key), workers), estimates)
 
 

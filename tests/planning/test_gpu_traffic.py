@@ -3,6 +3,7 @@
 import importlib
 import json
 from pathlib import Path
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -203,6 +204,19 @@ def test_memory_traffic_on_h100s_stays_within_its_bounds(
     where = benchmark.profile(row, model, workers, "busiest", 12)
     assert least <= found["bytes"] <= most, where
     assert found["kernels"] <= count, where
+
+
+@pytest.mark.plan
+@pytest.mark.parametrize("row", ["diloco", "low_precision_decentralized"])
+def test_the_search_for_loaded_weights_costs_later_steps_no_traffic(
+    cuda, benchmark, monkeypatch, row
+):
+    """A user's own chain has that search, and the chain of a config has not."""
+    monkeypatch.setattr(benchmark, "program", benchmark.program.__wrapped__)
+    without = benchmark.measure(row)
+    in_own_loop = mock.Mock(**{"starts_from_init.value": False})
+    monkeypatch.setattr("bagua_jax.algorithms._first_update.extra_args", in_own_loop)
+    assert benchmark.measure(row) == without | {"kernels": without["kernels"] + 1}
 
 
 SIZES = [  # row, model, workers; most kernels, and temporary bytes per parameter

@@ -52,8 +52,8 @@ mathjax_path = "mathjax.js"
 SIDEBAR = {
     "Start": "install tutorials/first_transform tutorials/first_comparison "
     "tutorials/first_study tutorials/paper",
-    "Train": "choose adopt local_training trainers per_worker model_state own_task "
-    "sweeps federated errors own_algorithm theory",
+    "Train": "choose adopt local_training fine_tuning trainers per_worker model_state "
+    "own_task sweeps federated errors own_algorithm theory",
     "Scale": "processes elastic asynchrony islands stores activations overlap wire "
     "planning",
     "Reference": "algorithms compressors configs commands api glossary",

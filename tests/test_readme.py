@@ -214,6 +214,7 @@ def test_each_python_block_runs_as_a_standalone_script(block: Block, tmp_path: P
 def test_the_first_program_has_the_stated_results_with_the_exact_mean(tmp_path: Path):
     block = of("python")[0]
     exact = block.text.replace("bytegrad", "gradient_allreduce")
+    exact = exact.replace(", block=128", "")
     _, loss, sent, *_ = printed(exact, tmp_path, gpus=0).split()
     assert loss == output_of(block).split()[1]
     assert f"sends {sent} bytes" in README.read_text("utf-8")
@@ -227,16 +228,14 @@ def test_the_first_program_uses_the_gpus_without_its_two_settings(tmp_path: Path
 
 
 def test_the_table_is_what_the_command_prints(tmp_path: Path):
-    """Another processor may round differently, and so classify some more images."""
     said = run(["bagua-jax", "run", "digits", "--no-figures"], tmp_path, "run digits")
-    (table,) = (x.text for x in of("text") if "accuracy" in x.text)
-    row = r"^(\w+) +([\d.]+)% .*? ([\d.]+) +([\d.]+ kB) +([\d.]+)"
-    stated, found = (re.findall(row, text, re.M) for text in (table, said))
-    assert len(stated) == len(table.splitlines()) - 2
-    for (name, accuracy, loss, *sent), own in zip(stated, found, strict=True):
-        assert (name, *sent) == (own[0], *own[3:])
-        assert float(own[1]) == pytest.approx(float(accuracy), abs=0.6), name
-        assert float(own[2]) == pytest.approx(float(loss), rel=0.1), name
+    (table,) = (x.text for x in of("text") if "messages" in x.text)
+    row = r"^(\w+) +([\d.]+)% .*? [\d.]+ +([\d.]+ kB) +([\d.]+)"
+    stated = [re.split("  +", line) for line in table.splitlines()[2:]]
+    found = re.findall(row, said, re.M)
+    assert stated == [[name, *sent] for name, _, *sent in found]
+    (least,) = re.findall(r"accuracy above (\d+) %", README.read_text("utf-8"))
+    assert min(float(accuracy) for _, accuracy, *_ in found) > int(least)
 
 
 def test_shell_blocks_run_in_order(tmp_path: Path):

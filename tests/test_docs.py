@@ -68,6 +68,20 @@ def test_the_first_example_of_a_page_runs_in_a_fresh_python(name, tmp_path):
     assert ran.returncode == 0, ran.stderr[-2000:]
 
 
+@pytest.mark.parametrize("name", [k for k, v in PAGES.items() if ">>> " in v])
+def test_all_examples_of_a_page_run_without_the_devices_of_the_tests(name, tmp_path):
+    text = re.sub(r"^```.*$", "", PAGES[name], flags=re.MULTILINE)
+    (tmp_path / "page.txt").write_text(text, "utf-8")
+    ran = subprocess.run(
+        [sys.executable, "-m", "doctest", "page.txt"],
+        cwd=tmp_path,
+        env=environment(gpus=0),
+        capture_output=True,
+        text=True,
+    )
+    assert ran.returncode == 0, ran.stdout[-2000:]
+
+
 def test_a_page_that_makes_cpu_devices_also_chooses_the_cpu():
     """Otherwise its mesh takes the GPUs of a machine, and finds too few."""
     pages = {k: x.lower() for k, x in PAGES.items() if "num_cpu_devices" in x.lower()}

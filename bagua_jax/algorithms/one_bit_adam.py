@@ -108,6 +108,7 @@ def one_bit_adam(
         moved, because their momentum is only compression error and would be divided by
         eps. DeepSpeed has one scale for a whole buffer, while we have one for each
         owner's part of a bucket. DeepSpeed also never corrects the bias of the moments.
+        A frozen variance that is far too small is revised (``revise_variance``).
 
     References:
         Tang et al., `1-bit Adam: Communication Efficient Large-Scale Training with

@@ -100,6 +100,7 @@ def qadam(
         original divides compression error by eps). Weight decay is decoupled and
         continues after the warm-up. Error feedback is an addition. W = 1 is refused,
         because the variance would be that of one gradient.
+        A frozen variance that is far too small is revised (``revise_variance``).
 
     References:
         Gan et al., BAGUA, 2021 (arXiv 2107.01499), algorithm ``qadam``; Tang et al.,

@@ -54,7 +54,7 @@ CASES = {
     ),
     "qadam": Case(
         "qadam",
-        {"warmup_steps": 6},
+        {"warmup_steps": 6, "revise_variance": False},
         bucket_bytes=4 * MIB,
         steps_a_call=8,
         unshaped=ONE_BUCKET | {"flat": True, "split": False},
@@ -86,7 +86,9 @@ CASES = {
 # QAdam's losses come from a separate case with a longer full-precision warm-up. That
 # warm-up would take too long in a measurement of step times.
 LOSSES, LONG_WARM_UP = {"qadam": "qadam, long warm-up"}, 50
-CASES[LOSSES["qadam"]] = CASES["qadam"]._replace(options={"warmup_steps": LONG_WARM_UP})
+CASES[LOSSES["qadam"]] = CASES["qadam"]._replace(
+    options={"warmup_steps": LONG_WARM_UP, "revise_variance": False}
+)
 CASES |= {
     f"{name}, one program": CASES[name]._replace(split=False)
     for name in ("gradient_allreduce", "ring_allreduce", "f16", "bytegrad", "powersgd1")

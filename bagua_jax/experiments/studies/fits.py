@@ -170,7 +170,7 @@ def outcome(
 _HEADING = "## Which algorithm accepts which compressor"
 _SECTION = """{heading}
 
-*`python -m bagua_jax.experiments.studies.fits` writes this section.*
+<!-- `python -m bagua_jax.experiments.studies.fits` writes this section. -->
 
 Algorithms check a compressor only by its facts (`CompressorFacts`), in
 [`bagua_jax.compressors.compatibility`](../bagua_jax/compressors/compatibility.py). The

@@ -102,8 +102,10 @@ class Layout(NamedTuple):
         if not are_buckets_ordered():  # the step is split into programs at the mark
             return mark(jnp.concatenate(parts))
         # XLA's CPU compiler makes fewer kernels if it joins arrays that are already in
-        # memory.
-        return mark(materialize(jnp.concatenate(materialize(parts))))
+        # memory. A part that is joined only with empty ones remains the caller's array.
+        joined = jnp.concatenate(materialize(parts, is_private=True))
+        is_new = all(part.size < joined.size for part in parts)
+        return mark(materialize(joined, is_private=is_new))
 
     def unpack(self, vectors: Sequence[Any]) -> Any:
         """Split the vectors into leaves: the exact inverse of :meth:`pack`.

@@ -42,6 +42,7 @@ REQUIRED = (
     "tests/compatibility/test_own_runs.py",
     "tests/compatibility/test_sampled_runs.py",
     "tests/experiments/test_runner_oracle.py",
+    "tests/primitives/test_compositions.py",
     "tests/test_ci.py",
     "tests/test_docs.py::test_a_tutorial_prints",
     "tests/test_docs.py::test_doctest_examples",

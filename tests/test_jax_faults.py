@@ -20,6 +20,7 @@ import numpy as np
 import pytest
 from jax import lax
 from jax.experimental import serialize_executable
+from jax.experimental.xla_metadata import set_xla_metadata
 from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 from two_processes import run_two
@@ -80,6 +81,22 @@ def test_xla_keeps_the_order_of_collectives_when_it_loads(around, tmp_path):
     assert collectives_of_a_run(loaded, arguments, tmp_path / "loaded") == right
 
 
+# The mark is strict only for the version on which the fault was seen.
+@fault("_internal.fusion", when=VERSION < (0, 12, 2), is_race=VERSION != (0, 10, 2))
+def test_a_kernel_does_not_overwrite_what_it_reads_under_a_second_name():
+    def renamed(x):
+        with set_xla_metadata(inlineable="false"):
+            return jax.jit(lax.optimization_barrier)(x)
+
+    def step(x):
+        y = renamed(x + 1) / x
+        return renamed(y + renamed(y)[::-1])[1:]
+
+    x = np.arange(1, 401, dtype=np.float32).reshape(8, 50)
+    y = (x + 1) / x
+    np.testing.assert_allclose(jax.jit(step)(x), (y + y[::-1])[1:], 1e-6)
+
+
 @fault("compressors.numerics", when=IS_X86 and VERSION < (0, 12, 1))
 def test_a_maximum_on_cpus_keeps_nan():
     x = np.where(np.eye(8, 8192, 100), np.nan, 1).astype(np.float32)
@@ -135,6 +152,7 @@ FOUR_DEVICES = """
 import resource
 import jax, jax.numpy as jnp, numpy as np
 from jax import lax
+from jax.experimental.xla_metadata import set_xla_metadata
 from jax.sharding import Mesh, PartitionSpec as P
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 mesh = Mesh(np.array(jax.devices()).reshape(2, 2), ("i", "j"))

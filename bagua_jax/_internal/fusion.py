@@ -3,6 +3,11 @@
 XLA's GPU compiler respects ``lax.optimization_barrier``. Its CPU compiler removes
 barriers before it fuses, but does not fuse across a call that is marked as not
 inlineable.
+
+Such a call returns its operand's buffer under a second name. If a kernel reads both
+names, XLA may let it overwrite one while it reads other elements of the second; see
+``tests/test_jax_faults.py``. So a call gets an operand that nothing else can read.
+``python -m benchmarks.hints`` measures what each hint gains.
 """
 
 import contextlib
@@ -65,17 +70,13 @@ def no_fuse(x: Any) -> Any:
     Otherwise XLA compiles the decoding of a message again for each leaf that reads it.
 
     Args:
-        x: any arrays; they are not copied.
+        x: any arrays. On CPU, those that are in memory already are copied.
     """
-    return lax.platform_dependent(
-        x,
-        cpu=lambda x: _call_not_inlined(lax.optimization_barrier, x),
-        default=lax.optimization_barrier,
-    )
+    return lax.platform_dependent(x, cpu=_stored, default=lax.optimization_barrier)
 
 
 @traced_once
-def materialize(x: Any) -> Any:
+def materialize(x: Any, *, is_private: bool = False) -> Any:
     """Compute arrays into memory before their consumers run; on CPU only.
 
     If parts are concatenated and then split differently, XLA's CPU compiler computes
@@ -83,11 +84,24 @@ def materialize(x: Any) -> Any:
 
     Args:
         x: any arrays.
+        is_private: whether it is certain that no kernel reads both x and the result.
+            Arrays that are in memory already are then not copied.
     """
     types = set(map(replication.varying_axes, jax.tree.leaves(x)))
     if len(types) > 1:  # one barrier would make all of them vary over the same axes
-        return jax.tree.map(materialize, x)
-    return lax.platform_dependent(x, cpu=no_fuse, default=lambda x: x)
+        return jax.tree.map(lambda x: materialize(x, is_private=is_private), x)
+    on_cpu = _renamed if is_private else _stored
+    return lax.platform_dependent(x, cpu=on_cpu, default=lambda x: x)
+
+
+def _stored(x: Any) -> Any:
+    """Compute arrays into new buffers. The choice is fused with their computation."""
+    yes = _call_not_inlined(_true_after, ())
+    return _renamed(jax.tree.map(lambda x: lax.select(yes, x, jnp.zeros_like(x)), x))
+
+
+def _renamed(x: Any) -> Any:
+    return _call_not_inlined(lax.optimization_barrier, x)
 
 
 @traced_once
@@ -157,9 +171,10 @@ def in_place(x: jax.Array) -> jax.Array:
 
     Args:
         x: an argument or a result of a program, of any shape; it is returned unchanged.
+            An argument must have no other reader.
     """
     is_large = x.ndim > 1 and x.shape[0] == 1 and x.size >= _LARGE_SIZE
-    return no_fuse(x[0])[None] if is_large else x
+    return materialize(x[0], is_private=True)[None] if is_large else x
 
 
 @traced_once

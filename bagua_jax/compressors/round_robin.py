@@ -9,7 +9,6 @@ import numpy as np
 from jax import lax
 
 from bagua_jax._internal.arguments import require_choice, require_share
-from bagua_jax._internal.fusion import zeros_after
 from bagua_jax._internal.precision import wide, wide_dtype
 from bagua_jax.compressors.base import Compressor, CompressorFacts
 from bagua_jax.compressors.numerics import kept, poisoned, saturate
@@ -100,7 +99,7 @@ def round_robin(
 
     def decompress(payload, like):
         d = math.prod(like.shape)
-        matrix = zeros_after(shape(d), payload.values.dtype, payload.values)
+        matrix = jnp.zeros(shape(d), payload.values.dtype)
         turn = summed_word(payload.turn).astype(jnp.int32)
         matrix = lax.dynamic_update_index_in_dim(matrix, payload.values, turn, axis)
         return saturate(matrix.reshape(-1)[:d], like.dtype)

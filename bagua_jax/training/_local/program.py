@@ -150,9 +150,8 @@ class Program:
         the second array.
         """
         places = [k for k, yes in enumerate(self._layout.stacked, 1) if yes]
-        own = dict(
-            zip(places, fusion.materialize([arrays[k] for k in places]), strict=True)
-        )
+        stored = fusion.materialize([arrays[k] for k in places], is_private=True)
+        own = dict(zip(places, stored, strict=True))
         return [own.get(k, x) for k, x in enumerate(arrays)]
 
 

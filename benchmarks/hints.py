@@ -1,0 +1,132 @@
+"""What each hint of ``_internal/fusion.py`` gains on a CPU.
+
+``python -m benchmarks.hints [PATTERN]`` compiles a program with a module's hint, and
+without it. It prints the ratios of CPU time, compile time and temporary memory; above 1
+the hint gains. Hints that make copies round alike are held by tests instead.
+"""
+
+import argparse
+import functools
+import importlib
+import re
+import time
+from collections.abc import Callable
+from typing import Any
+from unittest import mock
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from bagua_jax import Workers, algorithms
+from bagua_jax import compressors as C
+from bagua_jax.primitives import vary_like
+
+Program = tuple[Callable[..., Any], tuple[Any, ...]]
+LARGE = [(512, 513)] * 4
+SMALL = [(64, 65)] * 48
+WITHOUT = {
+    "hide_constants": lambda numbers: [*map(jnp.int32, numbers)],
+    "zeros_after": lambda shape, dtype, x: vary_like(jnp.zeros(shape, dtype), x),
+}
+
+
+def update(name: str, shapes=LARGE, is_simulated=False, **options) -> Program:
+    """Return an algorithm's update, with its arguments."""
+    workers = Workers.simulate(8) if is_simulated else Workers.devices(2)
+    make = algorithms.REGISTRY[name].factory
+    tx = make(axis_name=workers.axis_name, bucket_bytes=2**20, **options)
+    draw = np.random.default_rng(0).standard_normal
+    tree = [draw((workers.num_workers, *shape), np.float32) for shape in shapes]
+    place = workers.spmd(lambda x: x, workers.spec)
+
+    def step(x, grads):
+        updates, state = tx.update(grads, tx.init(x), x)
+        return jax.tree.map(jnp.add, x, updates), state
+
+    return workers.spmd(step, workers.spec), (place(tree), place(tree))
+
+
+def of(name: str, *args, **options) -> Callable[[], Program]:
+    """Defer :func:`update`."""
+    return functools.partial(update, name, *args, **options)
+
+
+def mean(make: Callable[..., Any], *args, **options) -> Callable[[], Program]:
+    """Defer the update of ``compressed_mean`` with a new compressor."""
+    return lambda: update("compressed_mean", compressor=make(*args), **options)
+
+
+HINTS = {
+    "buckets:materialize": of("decentralized", SMALL, True),
+    "buckets:hide_constants": of("bytegrad", SMALL),
+    "buckets:delay_until": of("bytegrad", LARGE * 2),
+    "primitives.gossip:no_fuse": of("low_precision_decentralized", SMALL[:8], True),
+    "primitives.scatter_reduce:materialize": of("bytegrad", error_feedback="both"),
+    "primitives.scatter_reduce:zeros_after": mean(C.sign, plan="ring"),
+    "primitives.shards:zeros_after": of("bytegrad", error_feedback="both"),
+    "primitives.payloads:materialize": mean(C.sign, plan="all_gather"),
+    "primitives._gathered:zeros_after": mean(C.sign, plan="all_gather"),
+    "compressors.numerics:materialize": mean(C.blockwise, 4, 100),
+    "compressors.packing:hide_constants": mean(
+        C.sign, plan="all_gather", is_simulated=True
+    ),
+    "compressors.selection:no_fuse": mean(C.topk, 0.01),
+    "compressors._sparse:zeros_after": mean(C.topk, 0.01, plan="scatter_reduce"),
+    "compressors.topk:zeros_after": mean(C.dct_topk),
+    "algorithms._cosine_exchange:zeros_after": of("demo", learning_rate=0.1),
+    "algorithms.cocktail_sgd:zeros_after": of("cocktail_sgd"),
+    "_internal.products:materialize": mean(C.powersgd, 2),
+}
+
+
+def compiled(make: Callable[[], Program]) -> tuple[Callable[[], Any], np.ndarray]:
+    """Return a call of the program, and its compile seconds and temporary bytes."""
+    jax.clear_caches()
+    step, (x, grads) = make()
+    lowered = jax.jit(step, donate_argnums=0).lower(x, grads)
+    compiling = seconds(lowered.compile)
+    program = lowered.compile()
+    memory = program.memory_analysis().temp_size_in_bytes
+
+    def call():
+        nonlocal x
+        x, state = program(x, grads)
+        return x, state
+
+    return call, np.array([compiling, memory])
+
+
+def seconds(call: Callable[[], Any]) -> float:
+    """Return the CPU time of a call."""
+    start = time.process_time()
+    jax.block_until_ready(call())
+    return time.process_time() - start
+
+
+def ratios(hint: str) -> list[float]:
+    """Compare the program without a hint with the program that has it."""
+    path, _, name = hint.partition(":")
+    module = importlib.import_module(f"bagua_jax.{path}")
+    with mock.patch.object(module, name, WITHOUT.get(name, lambda x, *a, **k: x)):
+        plain, plain_costs = compiled(HINTS[hint])
+    hinted, costs = compiled(HINTS[hint])
+    times = [seconds(plain) / seconds(hinted) for _ in range(15)]
+    return [np.median(times), *plain_costs / costs]
+
+
+def main() -> None:
+    """Print a row for each hint."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument(
+        "pattern", nargs="?", default="", help="a part of a hint's name"
+    )
+    pattern = parser.parse_args().pattern
+    jax.config.update("jax_num_cpu_devices", 2)
+    print(f"{'without / with':42}   time compile  memory")
+    for hint in filter(re.compile(pattern).search, HINTS):
+        print(f"{hint:41}", *(f"{x:7.2f}" for x in ratios(hint)), flush=True)
+
+
+if __name__ == "__main__":
+    main()

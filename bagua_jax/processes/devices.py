@@ -12,6 +12,7 @@ __all__ = ["are_cpus", "evenly", "own_gpus", "visible_gpus"]
 
 # With one of these variables, each process of a host may see other GPUs.
 _LIMITED_BY = (*accelerators.GPU_LISTS, "NVIDIA_VISIBLE_DEVICES", "SLURM_LOCALID")
+_OF_MPI = ("OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", "PALS_LOCAL_RANKID")
 
 
 def are_cpus() -> bool:
@@ -43,7 +44,7 @@ def own_gpus(count: int, local: int) -> list[int] | None:
     visible = visible_gpus()
     first = local * count
     if visible is not None and first + count > visible:
-        if visible and local and not os.environ.keys() & _LIMITED_BY:
+        if visible and local and _all_see_the_same(visible, count, local):
             raise ValueError(
                 f"processes: {local + 1} processes on this host need {first + count} "
                 f"GPUs, and there are {visible}. Start fewer processes per host, set "
@@ -52,6 +53,21 @@ def own_gpus(count: int, local: int) -> list[int] | None:
         first = 0  # only its own GPUs are visible
         count = min(count, visible)
     return list(range(first, first + count)) or None
+
+
+def _all_see_the_same(visible: int, count: int, local: int) -> bool:
+    """Return whether the other processes of this host see this process's GPUs."""
+    names = os.environ.keys()
+    is_torchrun = "LOCAL_WORLD_SIZE" in names
+    is_task = os.environ.get("SLURM_LOCALID") == str(local)
+    if is_task or not (is_torchrun or names & _OF_MPI):
+        return not names & _LIMITED_BY
+    # These launchers give no process a list of its own, but a user's wrapper may.
+    return (
+        not names & accelerators.GPU_LISTS
+        or os.environ.get("SLURM_GPUS_ON_NODE") == str(visible)
+        or (is_torchrun and visible > count)
+    )
 
 
 def evenly(count: int) -> list[Any]:

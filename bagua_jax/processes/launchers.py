@@ -16,6 +16,9 @@ PROCESS = "BAGUA_JAX_PROCESS"
 ADDRESS = "JAX_COORDINATOR_ADDRESS"
 PORT = "JAX_COORDINATOR_PORT"
 _FIRST_PORT, _PORT_COUNT = 61440, 4096  # the same ports as in JAX
+# torchrun itself listens on MASTER_PORT, and other jobs often on the next ports.
+_TORCHRUN_OFFSET = 1009
+_THIS_HOST = ("localhost", "127.0.0.1", "[::1]")
 
 
 class Process(NamedTuple):
@@ -77,11 +80,13 @@ def local_number(*, known_to_jax: bool = False) -> int | None:
     """Return this process's number on its host, if its launcher sets it.
 
     Args:
-        known_to_jax: only read the variables that JAX itself reads.
+        known_to_jax: return ``None`` unless JAX itself would find a number.
     """
-    names = ["SLURM_LOCALID", "OMPI_COMM_WORLD_LOCAL_RANK"]
-    if not known_to_jax:
-        names = ["LOCAL_RANK", "PALS_LOCAL_RANKID", "MPI_LOCALRANKID", *names]
+    of_jax = ["OMPI_COMM_WORLD_LOCAL_RANK", "SLURM_LOCALID"]
+    if known_to_jax and os.environ.keys().isdisjoint(of_jax):
+        return None
+    # The innermost launcher comes first: its processes inherit the others' variables.
+    names = ["LOCAL_RANK", "PALS_LOCAL_RANKID", "MPI_LOCALRANKID", *of_jax]
     return next((_env_int(name) for name in names if name in os.environ), None)
 
 
@@ -112,15 +117,15 @@ def _detect_torchrun() -> Place | None:
         )
     host, port = os.environ["MASTER_ADDR"], _env_int("MASTER_PORT")
     if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True":
-        # torchrun itself listens on MASTER_PORT, so use an adjacent port.
-        port += 1 if port < 2**16 - 1 else -1
-    per_host = _env_int("LOCAL_WORLD_SIZE", 1)
-    hosts = (
-        1
-        if addresses.loopback(addresses.join(host, port))
-        else -(-count // max(per_host, 1))
-    )
+        is_room = port + _TORCHRUN_OFFSET < 2**16
+        port += _TORCHRUN_OFFSET if is_room else -_TORCHRUN_OFFSET
     address = _coordinator_address(host, port)
+    if address.rpartition(":")[0] in _THIS_HOST:
+        hosts = 1
+    elif addresses.loopback(addresses.join(host, port)):  # as Debian's own name does
+        hosts = _env_int("GROUP_WORLD_SIZE", 1)
+    else:
+        hosts = -(-count // max(_env_int("LOCAL_WORLD_SIZE", 1), 1))
     return Place(
         Process(index, count, "torchrun", hosts), _env_int("LOCAL_RANK", 0), address
     )

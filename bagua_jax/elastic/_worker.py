@@ -563,6 +563,7 @@ def _without_stdout() -> Iterator[None]:
 
 def _tear_down_backend() -> None:
     """Remove the backend, with its threads, connections and compiled programs."""
+    coordinator.forget_effects()
     gc.collect()
     with contextlib.suppress(Exception):  # other processes may have died
         jax.distributed.shutdown()

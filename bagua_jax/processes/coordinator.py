@@ -5,6 +5,7 @@ Each function imports what it needs, so that a rename in JAX breaks no other pro
 
 import contextlib
 import functools
+import os
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -102,7 +103,8 @@ def detect(seconds: int = 300) -> tuple[str, int, int] | None:
             "a cluster, use an older jax."
         )
         return None
-    address, count, index, _ = find(None, None, None, None, None, seconds)
+    given = os.environ.get("JAX_COORDINATOR_ADDRESS") or None
+    address, count, index, _ = find(given, None, None, None, None, seconds)
     if address is None or count is None or index is None:
         return None
     return address, count, index
@@ -120,6 +122,13 @@ def gloo_listens_on(address: str) -> None:
     while isinstance(make, functools.partial):
         make = make.func
     _jax.make_gloo_tcp_collectives = functools.partial(make, hostname=address)
+
+
+def forget_effects() -> None:
+    """Stop JAX from waiting for steps with callbacks, and from raising their errors."""
+    from jax._src import dispatch
+
+    dispatch.runtime_tokens.clear()
 
 
 def is_encrypted() -> bool:

@@ -81,10 +81,10 @@ LINES = {  # command line: (its variables, the expected Place, the process's GPU
         Place(Process(0, 1, "slurm", 1), 0, "gpu07:61586"),
         [0],
     ),
-    # torchrun itself listens on MASTER_PORT, so the coordinator uses the next port.
+    # torchrun itself listens on MASTER_PORT, so the coordinator uses a distant port.
     "torchrun --nnodes=2 --nproc-per-node=8": (
         TORCHRUN | {"TORCHELASTIC_USE_AGENT_STORE": "True"},
-        Place(Process(9, 16, "torchrun", 2), 1, "10.0.0.1:29501"),
+        Place(Process(9, 16, "torchrun", 2), 1, "10.0.0.1:30509"),
         [1],
     ),
     "RANK=1 WORLD_SIZE=2 MASTER_ADDR=10.0.0.1 MASTER_PORT=29500": (
@@ -224,13 +224,18 @@ def test_one_process_needs_no_private_name_of_jax():
 
 
 def test_kubernetes_and_tpu_pods_are_found_as_jax_finds_them(monkeypatch):
+    asked = []
+
     class Cluster:
         @staticmethod
         def auto_detect_unset_distributed_params(*options):
+            asked.append(options[0])
             return "job-0.pods:55527", 4, 2, None
 
     monkeypatch.setattr("jax._src.clusters.ClusterEnv", Cluster)
     assert launchers.find() == Place(Process(2, 4, "jax", 4), 0, "job-0.pods:55527")
+    monkeypatch.setenv("JAX_COORDINATOR_ADDRESS", "127.0.0.1:9000")
+    assert launchers.find().coordinator == asked[-1] == "127.0.0.1:9000"
 
     def refuse(*options):
         raise RuntimeError(
@@ -274,6 +279,45 @@ def test_own_gpus_selects_visible_gpus_by_local_rank(
     if visible is not None:
         monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
     assert devices.own_gpus(count, local) == own
+
+
+def set_variables(monkeypatch, text: str) -> None:
+    for word in text.split():
+        monkeypatch.setenv(*word.split("="))
+
+
+@pytest.mark.parametrize("rank", ["OMPI_COMM_WORLD_LOCAL_RANK", "LOCAL_RANK"])
+def test_a_launcher_inside_a_job_chooses_the_gpu(monkeypatch, rank):
+    set_variables(monkeypatch, f"CUDA_VISIBLE_DEVICES=0,1 SLURM_LOCALID=0 {rank}=1")
+    own = {"coordinator_address": "a:1", "num_processes": 2, "process_id": 1}
+    assert joining._with_detected_options(own)["local_device_ids"] == [1]
+
+
+@pytest.mark.parametrize(
+    ("variables", "is_refused"),
+    [
+        ("LOCAL_WORLD_SIZE=4 NVIDIA_VISIBLE_DEVICES=all", True),
+        ("LOCAL_WORLD_SIZE=4 CUDA_VISIBLE_DEVICES=0,1 SLURM_LOCALID=0", True),
+        ("MPI_LOCALRANKID=3 CUDA_VISIBLE_DEVICES=0,1 SLURM_GPUS_ON_NODE=2", True),
+        ("MPI_LOCALRANKID=3 CUDA_VISIBLE_DEVICES=6,7 SLURM_GPUS_ON_NODE=8", False),
+        ("LOCAL_WORLD_SIZE=4 CUDA_VISIBLE_DEVICES=0,1 SLURM_LOCALID=3", False),
+    ],
+)
+def test_no_process_takes_the_gpu_of_another(monkeypatch, variables, is_refused):
+    set_variables(monkeypatch, variables)
+    monkeypatch.setattr(devices, "visible_gpus", lambda: 2)
+    if is_refused:
+        with pytest.raises(ValueError, match="need 4 GPUs, and there are 2"):
+            devices.own_gpus(1, 3)
+    else:
+        assert devices.own_gpus(1, 3) == [0]
+
+
+@pytest.mark.parametrize(("first", "hosts"), [("127.0.1.1", 2), ("127.0.0.1", 1)])
+def test_a_name_on_the_loopback_does_not_hide_a_second_host(monkeypatch, first, hosts):
+    set_variables(monkeypatch, "RANK=0 WORLD_SIZE=4 GROUP_WORLD_SIZE=2 MASTER_PORT=9")
+    monkeypatch.setenv("MASTER_ADDR", first)
+    assert launchers.find(ask=False).process.hosts == hosts
 
 
 @pytest.mark.parametrize(("gpus", "threads"), [(0, "16"), (1, None)])

@@ -12,24 +12,46 @@ records, and name it in the config: ``track: my_package.my_module:my_tracker``::
         yield log
 
 The tracker receives all records of the run in order, from step 0. A resumed run sends
-its earlier records again.
+its earlier records again. If ``log`` raises an error, the run continues, and the same
+records come again with later ones. If the run fails, ``yield`` raises its error; after
+a signal it raises ``SystemExit`` or ``KeyboardInterrupt``.
 """
 
 import contextlib
+import functools
+import importlib
 import os
+import secrets
 import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from bagua_jax import processes
+from bagua_jax._internal import warning
 from bagua_jax.experiments.config import Run, names
 from bagua_jax.experiments.config.messages import ConfigError
+from bagua_jax.experiments.runs import _delivery
+from bagua_jax.experiments.runs._files import folders, integrity
 
 __all__ = ["TRACKERS", "Log", "mlflow", "tensorboard", "track", "wandb"]
 
 Log = Callable[[Sequence[Mapping[str, Any]]], None]
 """Receives records, each with ``step`` and metrics by name."""
+
+_ID_FILE = ".tracker_id"
+_UNSENT_FILE = ".unsent"  # exists while a tracker may lack records
+_ID_TAG = "bagua_jax_id"
+_WITH_SERVERS = ("wandb", "mlflow")
+
+
+def _id_of(run: Run) -> str:
+    """Return a name that a run keeps when it continues, but not with --overwrite."""
+    path = run.folder / _ID_FILE
+    if not path.exists():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        integrity.write_whole(path, secrets.token_hex(8))
+    return path.read_text()
 
 
 def _without_step(record: Mapping[str, Any]) -> dict[str, float]:
@@ -40,7 +62,7 @@ def _without_step(record: Mapping[str, Any]) -> dict[str, float]:
 def tensorboard(run: Run) -> Iterator[Log]:
     """Write events to ``tensorboard/`` in the run's folder.
 
-    ``tensorboard --logdir runs`` shows them.
+    ``tensorboard --logdir runs`` shows them. A failed run has the scalar ``failed``.
     """
     from tensorboard.summary import Writer  # pyright: ignore[reportMissingImports]
 
@@ -55,6 +77,9 @@ def tensorboard(run: Run) -> Iterator[Log]:
 
     try:
         yield log
+    except Exception:
+        writer.add_scalar("failed", 1, 0)
+        raise
     finally:
         writer.close()
 
@@ -67,23 +92,35 @@ def wandb(run: Run) -> Iterator[Log]:
     """
     import wandb  # pyright: ignore[reportMissingImports]
 
+    name = _id_of(run)
+    mode = os.environ.get("WANDB_MODE", "offline")
+    for earlier in run.folder.glob(f"wandb/offline-run-*-{name}"):
+        shutil.rmtree(earlier, ignore_errors=True)  # all records are sent again
     session = wandb.init(
+        id=name,
+        resume=None if mode == "offline" else "allow",
         project=run.experiment,
         name=run.folder.name,
         dir=run.folder,
         config=run.identity,
-        mode=os.environ.get("WANDB_MODE", "offline"),  # type: ignore[arg-type]
+        mode=mode,  # type: ignore[arg-type]
         settings=wandb.Settings(silent=True, console="off"),
     )
+    first = session.step if session.resumed else 0  # the server has the steps before
 
     def log(records: Sequence[Mapping[str, Any]]) -> None:
         for record in records:
-            session.log(_without_step(record), step=record["step"])
+            if record["step"] >= first:
+                session.log(_without_step(record), step=record["step"])
 
     try:
         yield log
-    finally:
-        session.finish()
+    except BaseException as ending:
+        if _delivery.is_interruption(ending):
+            session.mark_preempting()
+        session.finish(exit_code=1)
+        raise
+    session.finish()
 
 
 @contextlib.contextmanager
@@ -92,18 +129,30 @@ def mlflow(run: Run) -> Iterator[Log]:
     from mlflow import MlflowClient  # pyright: ignore[reportMissingImports]
     from mlflow.entities import Metric, Param  # pyright: ignore[reportMissingImports]
 
+    # By default a request is repeated for minutes. `track` repeats it instead.
+    os.environ.setdefault("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "1")
     client = MlflowClient()
     found = client.get_experiment_by_name(run.experiment)
     experiment_id = (
         found.experiment_id if found else client.create_experiment(run.experiment)
     )
-    run_id = client.create_run(experiment_id, run_name=run.folder.name).info.run_id
+    tags = {_ID_TAG: _id_of(run)}
+    stored, *_ = client.search_runs(
+        [experiment_id], f"tags.{_ID_TAG} = '{tags[_ID_TAG]}'"
+    ) or [client.create_run(experiment_id, tags=tags, run_name=run.folder.name)]
+    run_id = stored.info.run_id
+    client.update_run(run_id, status="RUNNING")
+    last_sent = {
+        key: max(x.step for x in client.get_metric_history(run_id, key))
+        for key in stored.data.metrics
+    }
     params = [
         Param(f"{key}.{name}" if name else key, str(setting)[:500])
         for key, value in run.identity.items()
         for name, setting in (value if isinstance(value, dict) else {"": value}).items()
     ]
-    client.log_batch(run_id, params=params)
+    if not stored.data.params:
+        client.log_batch(run_id, params=params)
 
     def log(records: Sequence[Mapping[str, Any]]) -> None:
         now = int(1000 * time.time())
@@ -111,16 +160,20 @@ def mlflow(run: Run) -> Iterator[Log]:
             Metric(key, value, now, record["step"])
             for record in records
             for key, value in _without_step(record).items()
+            if record["step"] > last_sent.get(key, -1)
         ]
         for start in range(0, len(numbers), 1000):  # at most 1,000 per request
-            client.log_batch(run_id, metrics=numbers[start : start + 1000])
+            batch = numbers[start : start + 1000]
+            client.log_batch(run_id, metrics=batch)
+            last_sent.update((x.key, x.step) for x in batch)
 
-    status = "FAILED"
     try:
         yield log
-        status = "FINISHED"
-    finally:
+    except BaseException as ending:
+        status = "KILLED" if _delivery.is_interruption(ending) else "FAILED"
         client.set_terminated(run_id, status)
+        raise
+    client.set_terminated(run_id, "FINISHED")
 
 
 TRACKERS = {"tensorboard": tensorboard, "wandb": wandb, "mlflow": mlflow}
@@ -136,27 +189,60 @@ def track(run: Run, earlier: Sequence[Mapping[str, Any]]) -> Iterator[Log]:
         earlier: the records that the run has written so far.
 
     Yields:
-        A function that sends further records to all trackers.
+        A function that sends further records to all trackers. A failed request causes
+        a warning, and is repeated later.
 
     Raises:
         ConfigError: if there is no such tracker, or its package is not installed.
     """
-    logs: list[Log] = []
+    wanted = run.track.split(",") if run.track and processes.is_first() else []
+    deliveries: list[_delivery.Delivery | _delivery.InThread] = []
+
+    def log(records: Sequence[Mapping[str, Any]]) -> None:
+        for delivery in deliveries:
+            delivery.send(records)
+
     with contextlib.ExitStack() as stack:
-        wanted = run.track.split(",") if run.track and processes.is_first() else []
-        for name in (word.strip() for word in wanted):
-            open_tracker = names.find(name, TRACKERS, "tracker", "track")
-            try:
-                logs.append(stack.enter_context(open_tracker(run)))
-            except ModuleNotFoundError as error:
-                raise ConfigError(
-                    f"track: {name} needs a package that is not installed: "
-                    f"pip install {error.name}."
-                ) from error
-
-        def log(records: Sequence[Mapping[str, Any]]) -> None:
-            for tracker_log in logs:
-                tracker_log(records)
-
-        log(earlier)
+        for name in wanted:
+            delivery = _begin(name.strip(), run, earlier)
+            deliveries.append(delivery)
+            stack.push(lambda _, ending, __, own=delivery: own.close(ending))
+            with contextlib.suppress(OSError):
+                (run.folder / _UNSENT_FILE).touch()
         yield log
+    if not all(delivery.is_complete for delivery in deliveries):
+        _warn(run, run.track, "records are missing there. The same command sends them.")
+    elif deliveries:
+        (run.folder / _UNSENT_FILE).unlink(missing_ok=True)
+
+
+def _begin(
+    name: str, run: Run, earlier: Sequence[Mapping[str, Any]]
+) -> _delivery.Delivery | _delivery.InThread:
+    opener = functools.partial(names.find(name, TRACKERS, "tracker", "track"), run)
+    delivery = _delivery.Delivery(opener, functools.partial(_warn, run, name))
+    try:
+        if name in _WITH_SERVERS:
+            importlib.import_module(name)
+            _id_of(run)  # before two threads can make one each
+            delivery = _delivery.InThread(delivery)
+        delivery.send(earlier)
+    except ModuleNotFoundError as error:
+        raise ConfigError(
+            f"track: {name} needs a package that is not installed: "
+            f"pip install {error.name}."
+        ) from error
+    return delivery
+
+
+def _warn(run: Run, name: str, problem: str) -> None:
+    with contextlib.suppress(OSError):
+        folders.log(run.folder, f"track: {name}: {problem}")
+    warning.warn(f"track: {name}: {problem}")
+
+
+def _catch_up(run: Run) -> None:
+    """Send the records of a finished run, if a tracker was away when it ended."""
+    if processes.is_first() and (run.folder / _UNSENT_FILE).exists():
+        with track(run, integrity.read(run.folder / folders.METRICS, run.key).records):
+            pass

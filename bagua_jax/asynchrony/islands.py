@@ -17,13 +17,12 @@ import numpy as np
 import optax
 
 from bagua_jax import buckets
-from bagua_jax._internal import arguments
+from bagua_jax._internal import arguments, stopping
 from bagua_jax._internal.warning import warn
 from bagua_jax.aggregators import Aggregator
 from bagua_jax.asynchrony import events
 from bagua_jax.asynchrony._islands import facts as run_facts
 from bagua_jax.asynchrony._islands import model
-from bagua_jax.asynchrony._islands import signals as delayed_signals
 from bagua_jax.asynchrony._islands.arithmetic import (
     Arithmetic,
     MeanSteps,
@@ -154,8 +153,8 @@ class Island:
         keep_states: number of older saved states that the store keeps for
             :func:`~bagua_jax.asynchrony.rewind`, in addition to the two newest. The
             number holds for the whole run; ``None`` leaves it as it is, at first 0.
-        signals: inside the ``with`` block of the main thread, let SIGTERM and Ctrl-C
-            end the next :meth:`step`, so that the learner sends its last move. A
+        signals: inside the ``with`` block of the main thread, let SIGTERM, SIGUSR1 and
+            Ctrl-C end the next :meth:`step`, so that the learner sends its last move. A
             handler that the program has installed is left alone.
 
     Raises:
@@ -294,7 +293,7 @@ class Island:
         self._wait_s, self._last_move, self._log = wait_s, last_move, log
         self._mixing = (0.5 if staleness else 0.0) if mixing is None else mixing
         self._started_at, self._left = time.monotonic(), threading.Event()
-        self._takes_signals, self._signals = signals, delayed_signals.Signals()
+        self._takes_signals, self._signals = signals, stopping.Signals()
         self._gives_up = threading.Event()  # ends the waits for other learners
         self._loss: Any = None  # as `step` got it last
         self._reported_loss: float | None = None
@@ -416,7 +415,7 @@ class Island:
                 sent, so the other learners are not affected. Also if three of its moves
                 in a row were refused.
             KeyboardInterrupt: after Ctrl-C, when the step has ended.
-            SystemExit: likewise after SIGTERM, with the status 143.
+            SystemExit: likewise after SIGTERM or SIGUSR1, with the status 128 + signal.
             RuntimeError: if another program has taken this learner's number, or the
                 ``with`` block has ended.
         """
@@ -512,7 +511,7 @@ class Island:
 
     def __enter__(self) -> "Island":
         if self._takes_signals:
-            self._signals = delayed_signals.of_this_thread()
+            self._signals = stopping.of_this_thread()
         self._signals.acquire()
         return self
 
@@ -539,7 +538,7 @@ class Island:
             lost = describe_unsent(self._report())
             _log.warning("learner %d has stopped. %s", self.learner, lost)
         if number and error is None:  # it came after the last step
-            raise delayed_signals.exception_of(number)
+            raise stopping.exception_of(number)
 
     # --- leaving ---
 

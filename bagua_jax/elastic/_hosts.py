@@ -90,13 +90,20 @@ class Host:
         self._reported_files: list[str] = []
         self._pending_events: list[Message] = []
 
+    @property
+    def workers(self) -> list[int]:
+        """The workers whose end has not been reported."""
+        return list(self._processes)
+
     def obey(self, order: Message) -> None:
-        """Carry out ``start``, ``kill`` or ``tell`` for the order's ``worker``."""
+        """Carry out ``start``, ``kill``, ``signal`` or ``tell`` for one ``worker``."""
         process = self._processes.get(order["worker"])
         if "start" in order:
             self._start_worker(order["worker"])
         elif process and "kill" in order:
             process.kill()
+        elif process and "signal" in order:
+            process.popen.send_signal(order["signal"])
         elif process:
             told = order["tell"]
             if "world" in told and self.seats:

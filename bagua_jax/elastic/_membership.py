@@ -48,6 +48,11 @@ class Limits(NamedTuple):
     leave: float = 12.0
     explain: float = 1.5
 
+    @property
+    def stop(self) -> float:
+        """After a signal, for a last step, an evaluation and a checkpoint."""
+        return 3 * self.step
+
 
 class Start(NamedTuple):
     """Start a process under this name."""
@@ -284,8 +289,13 @@ class Membership:
         self._failure_status = 1  # exit status if too many workers have died
         self._is_ending = self.is_done = False
         self._final_status = 0  # first nonzero exit status after training is done
+        self._stop_status = 0  # exit status, once a signal has ended the run
 
     # --- events ---
+
+    def stop(self, status: int) -> None:
+        """Start no more processes or worlds, and end when the members have left."""
+        self._stop_status = status
 
     def add_host(
         self, host: str, processes: int, restarts: int, seats: int | None = None
@@ -347,7 +357,7 @@ class Membership:
             if name in world.members:
                 self._final_status = self._final_status or code
             return [] if self.workers else [End(self._final_status)]
-        if self._is_ending:
+        if self._is_ending or self._stop_status:  # the others may still be saving
             return []
         if worker.phase == "starting" and self.host_of[name] != HERE:
             return []  # a host that cannot start the program must not end the run
@@ -380,6 +390,8 @@ class Membership:
         world = self.world
         members = {n: w for n, w in self.workers.items() if n in world.members}
         busy = {n: w for n, w in members.items() if w.phase in ("training", "done")}
+        if self._stop_status and not busy:
+            return self._abort(self._stop_status, "")
         all_done = all(w.phase == "done" for w in members.values())
         if busy and all_done and not world.broken:
             self._is_ending = self.is_done = True
@@ -420,7 +432,7 @@ class Membership:
             name
             for name, host in self._hosts.items()
             for _ in range(min(host.size - running[name], host.starts))
-            if not self._attempts.are_over
+            if not self._attempts.are_over and not self._stop_status
         ]
 
     def _start_workers(self, now: float) -> list[Order]:

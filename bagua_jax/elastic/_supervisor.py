@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "2")  # hide a log line per connection
 from jaxlib import _jax  # pyright: ignore[reportAttributeAccessIssue]
 
+from bagua_jax._internal import stopping
 from bagua_jax._internal.children import CRASHED, clock, describe_exit, free_addresses
 from bagua_jax.elastic import _copy_files
 from bagua_jax.elastic._hosts import ERRORS, Host, Message
@@ -78,6 +79,20 @@ class _Supervisor:
         self.has_errors = False
         # Whether the program begins from a checkpoint; None until it has said so.
         self.restores: bool | None = None
+        self.is_saved = False  # the last world has ended with a checkpoint
+        self.is_stopping = False
+
+    def stop(self, number: int) -> None:
+        """Pass a signal on to all workers, and serve their world until they end."""
+        self.is_stopping = True
+        for name in self.membership.workers:
+            self.send(name, signal=number)
+        self.membership.stop(128 + number)
+        until = clock() + self.membership.limits.stop
+        while self.status is None and clock() < until:
+            self.tick()
+            time.sleep(_POLL_INTERVAL_S)
+        self.status = 128 + number
 
     def tick(self) -> None:
         """Process all events, and carry out the resulting orders."""
@@ -112,6 +127,7 @@ class _Supervisor:
             if "facts" in event["said"]:
                 self.check_facts(host, name, event["said"]["facts"])
             self.restores = event["said"].get("restores", self.restores)
+            self.is_saved |= event["said"].get("saved", False)
             self.has_errors |= bool(event["said"].get("ready"))
             self.membership.heard(name, event["said"], now)
         elif "output" in event:
@@ -199,6 +215,7 @@ class _Supervisor:
 
     def start_world(self, world: World) -> None:
         """Start a coordination service, and tell the members to join it."""
+        self.is_saved = False
         if self.service:
             self.service.shutdown()
         (address,), count = free_addresses(1, self.address), len(world.members)
@@ -252,13 +269,15 @@ class _Supervisor:
         cause = self.causes.setdefault(name, describe_exit(status)[0])
         self.record("ended", **self.describe(name), why=cause)
         is_expected = not status or name not in membership.world.members
+        if self.is_stopping and -status in stopping.OF_SCHEDULERS:
+            return
         if self.status is None and not (membership.is_done and is_expected):
             print(event["tail"], end="", file=sys.stderr, flush=True)
             self.say(f"worker {name} {cause}. Its log is {event['log']}")
 
     def report_loss(self) -> None:
         """Say which steps are lost, because the copies end with their launcher."""
-        if self.membership.is_done or self.restores is None:
+        if self.membership.is_done or self.is_saved or self.restores is None:
             return
         if self.restores:
             self.say(
@@ -322,14 +341,20 @@ def supervise(
 
     Raises:
         KeyboardInterrupt: on Ctrl-C. As in every other case, all workers are stopped.
+        SystemExit: after SIGTERM or SIGUSR1, when the workers of all hosts have ended.
     """
     host = Host(words, logs, _worker_environment(logs, env), seats)
     supervisor = _Supervisor(host, membership, logs, say, listener, address)
-    with contextlib.closing(supervisor):
+    with (
+        stopping.delayed(stopping.OF_SCHEDULERS) as signals,
+        contextlib.closing(supervisor),
+    ):
         while supervisor.status is None:
             supervisor.tick()
             look()
             time.sleep(_POLL_INTERVAL_S)
+            if signals.pending:
+                supervisor.stop(signals.pending)
         return supervisor.status
 
 
@@ -360,12 +385,15 @@ def follow(
 
     Returns:
         The exit status that the supervisor sends, or 3 if it does not answer.
+
+    Raises:
+        SystemExit: after SIGTERM or SIGUSR1, when the workers of this host have ended.
     """
     size = {"processes": processes, "restarts": restarts, "seats": len(seats) or None}
     link.exchange([{"hello": socket.gethostname(), **size}])
     host = Host(words, logs, _worker_environment(logs, env), seats)
-    with contextlib.closing(host):
-        while True:
+    with stopping.delayed(stopping.OF_SCHEDULERS) as signals, contextlib.closing(host):
+        while not signals.pending:
             for order in link.exchange(host.events()):
                 if "end" in order:
                     say(f"ends: {order['why']}")
@@ -381,6 +409,22 @@ def follow(
                 )
                 return CRASHED
             time.sleep(_POLL_INTERVAL_S)
+        _let_save(host, link, signals.pending, limits)
+        raise signals.exception(signals.pending)
+
+
+def _let_save(host: Host, link: "Link", number: int, limits: Limits) -> None:
+    """Pass a signal on to this host's workers, and relay messages until they end."""
+    for name in host.workers:
+        host.obey({"worker": name, "signal": number})
+    until = clock() + limits.stop
+    while host.workers and clock() < until:
+        for order in link.exchange(host.events()):
+            if "end" in order:
+                return
+            if "start" not in order:
+                host.obey(order)
+        time.sleep(_POLL_INTERVAL_S)
 
 
 def _worker_environment(logs: Path, env: Mapping[str, str] | None) -> dict[str, str]:

@@ -6,7 +6,7 @@ from typing import Any
 
 import jax
 
-from bagua_jax._internal import loaded_programs, warning
+from bagua_jax._internal import loaded_programs, stopping, warning
 from bagua_jax.processes import (
     _leaving,
     addresses,
@@ -92,6 +92,9 @@ def start(
     one host device per worker. On GPUs it uses one GPU per worker: the ones that the
     launcher assigned to it, or its share of the host's GPUs. If these are fewer,
     ``Workers.devices(num_workers)`` puts several workers on each.
+
+    JAX notes SIGTERM for orbax's ``reached_preemption``, so that signal no longer ends
+    the process. A handler that you have set before this call runs too.
 
     Args:
         num_workers: number of workers of all processes together.
@@ -273,7 +276,8 @@ def initialize(*, facts: Mapping[str, Any] | None = None, **options: Any) -> Non
             coordinator.gloo_listens_on(addresses.listening(1, address))
     _has_started_joining = True
     try:
-        jax.distributed.initialize(**options)
+        with stopping.keeping_sigterm("processes.initialize"):
+            jax.distributed.initialize(**options)
         found = process_facts.compare(process_facts.environment() | dict(facts or {}))
     except jax.errors.JaxRuntimeError as error:
         raise ConnectionError(

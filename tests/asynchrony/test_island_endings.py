@@ -13,6 +13,7 @@ import pytest
 from asynchrony.plain import Plain
 
 from bagua_jax import aggregators, compressors
+from bagua_jax._internal import stopping
 from bagua_jax.asynchrony import (
     Folder,
     Island,
@@ -21,7 +22,6 @@ from bagua_jax.asynchrony import (
     read_model,
     read_records,
 )
-from bagua_jax.asynchrony._islands import signals
 
 ZEROS = {"a": np.zeros(5000, np.float32), "b": np.zeros(3, np.float32)}
 MEAN = {"outer_learning_rate": 1.0, "outer_momentum": 0.0, "lease_s": 300.0}
@@ -193,10 +193,10 @@ def test_a_learner_says_whose_move_it_waits_for(tmp_path, caplog):
 
 @pytest.fixture
 def default_handlers():
-    before = {x: signal.signal(x, act) for x, act in signals._DEFAULTS.items()}
+    before = {x: signal.signal(x, act) for x, act in stopping._DEFAULTS.items()}
     yield
     after = {x: signal.signal(x, act) for x, act in before.items()}
-    assert after == signals._DEFAULTS
+    assert after == stopping._DEFAULTS
 
 
 ENDINGS = [(signal.SIGTERM, SystemExit), (signal.SIGINT, KeyboardInterrupt)]
@@ -231,7 +231,7 @@ def test_a_signal_ends_a_wait_for_other_learners(
 
 
 def test_a_second_signal_stops_at_once(tmp_path, default_handlers, monkeypatch):
-    monkeypatch.setattr(signals, "_ECHO_S", -1.0)
+    monkeypatch.setattr(stopping, "_ECHO_S", -1.0)
     with pytest.raises(KeyboardInterrupt):
         with Island(tmp_path, ZEROS, local_steps=4, **MEAN) as island:
             walk(island, 5)

@@ -1,8 +1,13 @@
 """Test trackers, which receive the metrics in addition to metrics.jsonl."""
 
+import contextlib
+import functools
+import itertools
 import sys
 
 import pytest
+
+from bagua_jax.experiments.runs import _delivery, trackers
 
 TRACKER = """
 import contextlib
@@ -70,3 +75,62 @@ def test_tensorboard_events_match_the_metrics(lab):
     }
     lines = {r["step"]: r["train/loss"] for r in lab.lines() if "train/loss" in r}
     assert losses == pytest.approx(lines)
+
+
+class Server:
+    """A tracker whose requests fail as ``failures`` says; opening is the first one."""
+
+    def __init__(self):
+        self.failures = iter(())
+        self.records = []
+        self.endings = []
+
+    def log(self, records):
+        if next(self.failures, False):
+            raise ConnectionError("it is restarting")
+        self.records += records
+
+    @contextlib.contextmanager
+    def open(self, run):
+        self.log([])
+        try:
+            yield self.log
+        finally:
+            self.endings.append(sys.exception())
+
+
+@pytest.fixture(params=["tensorboard", "mlflow"], ids=["directly", "in a thread"])
+def tracked(request, lab, monkeypatch):
+    """Return a server, and a function that runs a config with it as its tracker."""
+    server = Server()
+    monkeypatch.setitem(trackers.TRACKERS, request.param, server.open)
+    monkeypatch.setitem(sys.modules, "mlflow", type(sys)("mlflow"))
+    monkeypatch.setattr(_delivery, "_FIRST_PAUSE_S", 0)
+    monkeypatch.setattr(_delivery, "_PAUSE_FACTOR", 0)
+    return server, functools.partial(lab.run, where="simulate", track=request.param)
+
+
+@pytest.mark.filterwarnings("always:track")
+@pytest.mark.parametrize("failures", [[1], [0, 1], [0, 0, 1]], ids=str)
+def test_records_follow_a_failed_request(lab, tracked, failures):
+    server, run = tracked
+    server.failures = iter(failures)
+    status, _, err = run()
+    assert status == 0 and "missing" not in err
+    assert server.records == lab.lines() and server.endings == [None]
+
+
+@pytest.mark.filterwarnings("always:track")
+def test_the_same_command_sends_the_records_of_a_finished_run_once(lab, tracked):
+    server, run = tracked
+    server.failures = itertools.repeat(True)
+    status, _, err = run()
+    assert status == 0 and "it is restarting" in err and "same command sends" in err
+    server.failures = iter(())
+    assert run()[0] == run()[0] == 0 and server.records == lab.lines()
+
+
+def test_a_tracker_learns_that_its_run_has_failed(tracked):
+    server, run = tracked
+    assert run(optimizer={"learning_rate": 1e30})[0] == 1
+    assert [type(ending).__name__ for ending in server.endings] == ["Diverged"]

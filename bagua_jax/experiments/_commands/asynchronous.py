@@ -32,7 +32,7 @@ from bagua_jax.experiments.runs._files.folders import (
     require_writable,
     write_config,
 )
-from bagua_jax.experiments.runs._processes import supervise
+from bagua_jax.experiments.runs._processes import slurm, supervise
 
 _SECRET_VARIABLE = "BAGUA_JAX_SECRET"
 _PROGRESS_SECONDS = 0.5  # seconds between two checks of a run's progress
@@ -98,7 +98,7 @@ class AsyncCommand(base.OnConfig):
     workers, in the environment variable BAGUA_JAX_SECRET."""
     resume: bool = False
     """With `--worker`, continue from this worker's saved state. Without `--worker`,
-    an interrupted run continues automatically."""
+    and in a requeued job of SLURM, an interrupted run continues automatically."""
     addresses: Annotated[tuple[str, ...], tyro.conf.arg(metavar="HOST:PORT")] = ()
     """Loopback or private address on which each worker listens. With rounds, the
     first address is the coordinator's."""
@@ -182,8 +182,11 @@ def _open_run(
     def say(message: str) -> None:
         console.print(f"{folder.name}: {message}", soft_wrap=True)
 
-    again = command.overwrite or sources.is_outdated(find(run, folder), task, say)
+    overwrite = command.overwrite and not slurm.has_overwritten(folder)
+    again = overwrite or sources.is_outdated(find(run, folder), task, say)
     run = opened(run, overwrite=again, folder=folder, say=say)
+    if overwrite:
+        slurm.note_overwrite(folder)
     fault = _report_fault(run, folder)
     if fault is None:
         return run, "reported"
@@ -328,6 +331,8 @@ def _run_worker(command: AsyncCommand) -> int:
     run = find(run, folder)
     format_1.seal_worker(run, folder, worker)
     task, data = tasks.with_data(run.task, run.seed, n)
+    is_requeued = slurm.requeues() > 0 and not supervise.is_launched()
+    have_saved = len([*folder.glob("saved-*.npz")]) == n
     interruptible()
     try:
         found = runs.work(
@@ -338,13 +343,19 @@ def _run_worker(command: AsyncCommand) -> int:
             worker,
             folder,
             _read_secret(),
-            resume=command.resume,
+            resume=command.resume or (is_requeued and have_saved),
             returns=supervise.is_launched(),
         )
     except OSError as error:
         if getattr(error.__cause__, "errno", None) == errno.EADDRINUSE:
             raise devices.NotJoined(str(error)) from error  # its port was taken
         raise
+    if not supervise.is_launched():
+        base.complain(
+            "when all workers have finished, the same command without --worker, "
+            "--addresses and --resume writes the summary.",
+            0,
+        )
     print(found, flush=True)
     return 0
 
@@ -375,6 +386,7 @@ def _check_and_join_peers(command: AsyncCommand, worker: int) -> None:
 
     jax.config.update("jax_num_cpu_devices", 1)
     jax.config.update("jax_cpu_collectives_implementation", "gloo")
+    jax.config.update("jax_enable_preemption_service", False)  # it swallows SIGTERM
     first = command.addresses[0]
     addresses.listening(1, first)  # rejects a public address for gloo
     processes.initialize(

@@ -4,6 +4,7 @@ import contextlib
 import math
 import os
 import shutil
+import signal
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -12,7 +13,7 @@ from typing import Annotated, Any, TypeVar
 
 import tyro
 
-from bagua_jax._internal import accelerators
+from bagua_jax._internal import accelerators, stopping
 from bagua_jax._internal.children import free_addresses
 from bagua_jax.elastic import _copy_files, _hosts
 from bagua_jax.elastic._membership import GIVE_UP_AFTER, Limits, Membership
@@ -232,7 +233,7 @@ def _supervise_elastic(
     # Fix the number of XLA's threads (NPROC), because it affects the rounding of sums.
     options: dict[str, Any] = {"env": {"NPROC": str(2 * workers)}, "say": _notify}
     options["seats"] = seats
-    with supervise.exit_on_sigterm(), contextlib.ExitStack() as stack:
+    with contextlib.ExitStack() as stack:
         if command.listen or command.join:
             options |= _open_socket(command, stack)
         interruptible()
@@ -320,6 +321,11 @@ def _run_elastic_process(command: run.RunCommand) -> int:
         try:
             with recovery.in_world(line):
                 return run.main(command)
+        except stopping.Stop as stop:
+            line.tell(saved=stop.is_agreed)
+            if stop.is_own:  # its launcher decides whether the others continue
+                signal.raise_signal(stop.number)
+            line.leave()
         except (ConfigError, RunError) as error:
             # Exit at once, because other processes may be waiting for this one.
             os._exit(base.complain(str(error), getattr(error, "status", base.USAGE)))

@@ -132,6 +132,15 @@ def has_finished(found: Left) -> bool:
     return "stops" in stop and "step" in last and not found.steps.fault
 
 
+def _shared_steps(found: Left) -> int:
+    """Return the step of an island's last exchange; its events count from its start."""
+    starts = [x for x in found.steps.records if "starts" in x]
+    if not starts:
+        return 0
+    events = found.events.records[starts[-1]["events"][0] :]
+    return starts[-1]["starts"] + max((x["snapshot"] for x in events), default=0)
+
+
 class Recorder:
     """Record the progress of a worker in files that survive the end of its process.
 
@@ -146,6 +155,7 @@ class Recorder:
     Attributes:
         events: the journal of its exchanges.
         mended: description of damaged records that were dropped or restored.
+        shared_steps: if the worker is an island, its steps that the shared model has.
 
     Raises:
         RunError: if the worker's existing files are damaged.
@@ -162,6 +172,7 @@ class Recorder:
     ):
         found = left(folder, worker, ravel_pytree(like)[0].size, run)
         self.mended = require_whole(found, worker, saved)
+        self.shared_steps = _shared_steps(found)
         self._steps, self.events = (
             Journal(folder / name, run, records.records, durable=False)
             for name, records in zip(journal_names(worker), found[:2], strict=True)

@@ -1,6 +1,7 @@
 """The process of one asynchronous worker."""
 
 import contextlib
+import signal
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -12,7 +13,7 @@ import optax
 from jax.flatten_util import ravel_pytree
 
 from bagua_jax import Workers, asynchrony, primitives
-from bagua_jax._internal import warning
+from bagua_jax._internal import stopping, warning
 from bagua_jax._internal.jaxprs import seeded
 from bagua_jax.experiments._data.feed import Feed, feed
 from bagua_jax.experiments.config import Run, catalog
@@ -33,11 +34,16 @@ from bagua_jax.experiments.runs._asynchronous.setting import (
 from bagua_jax.experiments.runs._files import checkpoint
 from bagua_jax.experiments.runs._files.folders import as_begun
 from bagua_jax.experiments.runs._files.integrity import Journal, Mark
+from bagua_jax.experiments.runs._processes import slurm
 from bagua_jax.experiments.runs._processes.supervise import beat
 from bagua_jax.experiments.runs._training import checks, evaluation, gradients
 from bagua_jax.experiments.runs._training.step import TrainState
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.experiments.tasks.data import Data, Shards
+from bagua_jax.processes import coordinator
+
+_STOP_KEYS = "bagua_jax/stop/"
+_ASK_EVERY_S = 0.5
 
 
 class Trainer:
@@ -142,6 +148,7 @@ def work(
     Raises:
         Diverged: if the loss is not finite.
         RunError: if this worker has no readable checkpoint, or cannot save one.
+        SystemExit: after SIGTERM or SIGUSR1, when the last step is saved.
     """
     n = run.workers
     beat("compiling", folder.name)
@@ -162,20 +169,30 @@ def work(
         (_, train.state), steps = saved.state((params, train.state)), saved.steps
     pace = setting.pace_s[worker] if setting.pace_s else 0.0
 
-    def save(marks: dict[str, Mark]) -> None:
+    def write(marks: dict[str, Mark]) -> None:
         state = replica.params, train.state
         checkpoint.save_worker(folder, worker, replica.steps, state, key, marks)
+
+    def save() -> None:
+        beat("saving", folder.name, replica.steps)
+        recorder.save(write, replica.steps)
+        if replica.steps > steps:
+            slurm.note_progress()
 
     def model(params: Any) -> Any:
         return recorded(train.judged(params)), train.model_state
 
     every, like = run._in_steps(run.eval_every), model(params)
-    with Recorder(folder, worker, every, like, key, saved) as recorder:
+    with (
+        Recorder(folder, worker, every, like, key, saved) as recorder,
+        contextlib.ExitStack() as noting,
+    ):
         if recorder.mended:
             print(f"{recorder.mended}; it is repaired.", flush=True)
         log = recorder.events
         if is_island:
             mixing = _make_island(run, setting, worker, folder, params, log, secret)
+            steps = max(steps, recorder.shared_steps)  # it may have been killed
             replica = _IslandReplica(mixing, steps)
         else:
             replica = asynchrony.Replica(params, steps, setting.staleness)
@@ -186,6 +203,8 @@ def work(
         except ValueError as error:  # running peers have other settings
             raise ConfigError(str(error)) from None
         with joined:
+            signals = noting.enter_context(stopping.delayed())
+            asked = _signal_of(replica, signals, is_joined=setting.exchange == "rounds")
             if returns and not replica.steps and saved is not None:
                 assert isinstance(replica, asynchrony.Replica)
                 params, train.state = saved.state((params, train.state))
@@ -194,19 +213,62 @@ def work(
             train.steps = replica.steps
             recorder.start(replica.steps)
             until = time.monotonic() + setting.most_s
-            while replica.steps < run.steps and time.monotonic() < until:
+            number = 0
+            is_saved = False
+            while replica.steps < run.steps and time.monotonic() < until and not number:
                 beat("step", folder.name, replica.steps + 1)
                 loss = replica.step(paced(train, pace))
                 recorder.step(replica.steps, float(loss), model(replica.params))
-                if replica.steps % run._in_steps(run.checkpoint_every) == 0:
-                    beat("saving", folder.name, replica.steps)
-                    recorder.save(save, replica.steps)
-            recorder.stop(replica.steps, replica.waited_s)
+                is_saved = replica.steps % run._in_steps(run.checkpoint_every) == 0
+                if is_saved:
+                    save()
+                number = asked()
+            if not is_saved:
+                save()
+            if not number:
+                recorder.stop(replica.steps, replica.waited_s)
+            elif setting.exchange != "rounds":  # nobody needs this worker
+                raise signals.exception(number)
+            if setting.exchange == "pairs":  # a signal may end its wait for the others
+                noting.close()
             beat("waiting", folder.name, replica.steps)
+        if number or (number := signals.pending):  # the last round has ended in all
+            raise signals.exception(number, is_agreed=True)
         recorder.now(replica.steps, model(replica.params))
     if isinstance(mixing, asynchrony.Island):
         return {"steps": replica.steps, "late": mixing.lost}
     return {"steps": replica.steps, "refused": dict(getattr(mixing, "refused", {}))}
+
+
+def _signal_of(
+    replica: "asynchrony.Replica | _IslandReplica",
+    signals: stopping.Signals,
+    *,
+    is_joined: bool,
+) -> Callable[[], int]:
+    """Return a function that gives the signal because of which a worker stops, or 0.
+
+    Joined workers stop together. They tell one another through the coordinator, because
+    the collectives belong to the thread of the rounds.
+    """
+    if isinstance(replica, _IslandReplica):
+        return lambda: replica.signal
+    if not is_joined:
+        return lambda: signals.pending
+    store, index = coordinator.store()
+    due = 0.0
+
+    def of_any() -> int:
+        nonlocal due
+        if signals.pending:
+            store.key_value_set(f"{_STOP_KEYS}{index}", f"{signals.pending:d}")
+            return signals.pending
+        if time.monotonic() < due:
+            return 0
+        due = time.monotonic() + _ASK_EVERY_S
+        return max((int(x) for _, x in store.key_value_dir_get(_STOP_KEYS)), default=0)
+
+    return of_any
 
 
 class _IslandReplica:
@@ -214,6 +276,7 @@ class _IslandReplica:
 
     def __init__(self, island: asynchrony.Island, steps: int):
         self._island, self.params, self.steps = island, island.params, steps
+        self.signal = 0  # that has ended the last step
 
     @property
     def waited_s(self) -> float:
@@ -223,6 +286,11 @@ class _IslandReplica:
         params, loss = local_step(self.params)
         try:
             self.params = self._island.step(params)
+        except (stopping.Stop, KeyboardInterrupt) as stop:
+            if stop is not stopping.of_this_thread().raised:  # the step is not whole
+                raise
+            self.params = self._island.params
+            self.signal = getattr(stop, "number", signal.SIGINT)
         except FloatingPointError as error:
             raise Diverged(f"worker {self._island.learner}: {error}") from None
         self.steps += 1

@@ -7,6 +7,7 @@ import jax
 import numpy as np
 
 from bagua_jax import processes
+from bagua_jax._internal import stopping
 from bagua_jax._internal.local_steps import ClientFacts
 from bagua_jax.experiments.runs._federated.dealing import Dealer, Device
 from bagua_jax.experiments.runs._federated.parts import (
@@ -45,20 +46,28 @@ class Epochs:
             functions.end, out_shardings=Outcome(whole, None, whole, whole)
         )
         self._beating = threading.Lock()
+        self._signals = stopping.of_this_thread()
         self._compile(state.cohort)
 
     def take(
         self, state: RoundState, step: int, most: int
     ) -> tuple[RoundState, list[np.ndarray]]:
-        """Take the round after ``step``; a client reports the means of its steps."""
+        """Take the round after ``step``; a client reports the means of its steps.
+
+        A round that goes on for long after a signal is abandoned, so that the earlier
+        ones can be saved in time. The state then stays, and there is no report.
+        """
         who, _ = self._source.cohort(step)
         facts = self._source.facts(step)
         steps = self._source.feed.local_steps(who)
         servers = self._dealer.copies(state.cohort)
         starts = {device: merge(x, self._begin(x)) for device, x in servers.items()}
         means = _Means(len(who), self._source.needs.records)
+        abandoned: dict[Device, Handover] = {}
 
         def train(device: Device, slot: int) -> Handover:
+            if device in abandoned:  # other processes still wait for some result
+                return abandoned[device]
             client = int(who[slot])
             batches = self._source.feed.local_batches(step, client)
             start = self._with_own_leaves(starts[device], slot, client)
@@ -68,9 +77,14 @@ class Epochs:
             means.add_client(slot, numbers)
             with self._beating:
                 beat("step", self._run.label, step + 1)
+            if self._signals.is_overdue:
+                abandoned[device] = handover
             return handover
 
-        outcome = self._finish(servers, self._dealer.collect(train, steps), step)
+        handovers = self._dealer.collect(train, steps)
+        if not means.gather(is_whole=not abandoned):
+            return state, []
+        outcome = self._finish(servers, handovers, step)
         server = jax.tree.map(lambda x: x.addressable_data(0), outcome.server)
         if store := self._population.store:
             server = merge(server, store.put(who, outcome.clients))
@@ -114,6 +128,8 @@ class Epochs:
             progress = self._local_step(start, changed, inputs, place)
             numbers.append(progress.report)
             jax.block_until_ready(numbers[-2:-1])  # each queued step holds a model
+            if self._signals.is_overdue:
+                break
         inputs = inputs if self._round.needs_samples else None
         handover = self._hand_over(start, changed, progress, inputs)
         return handover, np.array(jax.device_get(numbers), np.float64)
@@ -142,7 +158,7 @@ class Epochs:
         self._finish(
             servers, self._dealer.collect(lambda device, _: handovers[device], steps), 0
         )
-        _Means(len(steps), self._source.needs.records).with_last({})
+        _Means(len(steps), self._source.needs.records).gather(is_whole=True)
 
 
 class _Means:
@@ -160,11 +176,17 @@ class _Means:
         with np.errstate(invalid="ignore"):
             self._sums_and_counts[:, slot] = numbers.sum(0, where=counts), counts.sum(0)
 
-    def with_last(self, recorded: Mapping[str, jax.Array]) -> np.ndarray:
-        """Return the means of all processes, [m, numbers]; each must call this."""
+    def gather(self, *, is_whole: bool) -> bool:
+        """Get the clients of all processes; return whether all have a whole round."""
         # As integers, because JAX would round float64. One process has each entry.
-        bits = processes.fetch(self._sums_and_counts.view(np.uint32)[None])
-        sums, counts = bits.max(0).view(np.float64)
+        own = self._sums_and_counts.view(np.uint32)
+        bits = processes.fetch(np.append(own, np.uint32(not is_whole))[None]).max(0)
+        own[...] = bits[:-1].reshape(own.shape)
+        return not bits[-1]
+
+    def with_last(self, recorded: Mapping[str, jax.Array]) -> np.ndarray:
+        """Return the means after :meth:`gather`, [m, numbers]."""
+        sums, counts = self._sums_and_counts
         with np.errstate(invalid="ignore"):
             for name, last in jax.device_get(recorded).items():
                 column = self._names.index(reports.OF_METHOD + name)

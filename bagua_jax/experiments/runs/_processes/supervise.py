@@ -1,9 +1,9 @@
 """Supervise several processes of one host: start, watch, stop and restart them.
 
 Nothing here imports jax. The supervisor polls exit codes, and every process sends
-heartbeats through a pipe, so that a process that hangs is noticed as well. Processes
-are stopped with SIGKILL: jax.distributed traps SIGTERM, and an interrupted run
-continues bit-identically.
+heartbeats through a pipe, so that a process that hangs is noticed as well. After a
+failure, processes are killed. SIGTERM and SIGUSR1 are passed on to them, so that they
+save and end by themselves.
 
 Processes that must restart together are a team. All processes of a ``jax.distributed``
 program are one team; each worker of asynchronous pairs is a team of its own.
@@ -24,6 +24,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
+from bagua_jax._internal import stopping
 from bagua_jax._internal.children import (
     CRASHED,
     backoff_s,
@@ -35,6 +36,7 @@ from bagua_jax._internal.children import free_addresses as free_addresses
 from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.experiments.config import require_ranges
 from bagua_jax.experiments.config.messages import ConfigError
+from bagua_jax.experiments.runs._processes import slurm
 
 ATTEMPT = "BAGUA_JAX_ATTEMPT"
 """Environment variable: the number of the attempt, and the folder of state copies."""
@@ -66,7 +68,7 @@ def tie() -> None:
         ConfigError: if the environment variables that a supervisor sets are present,
             but the parent of this process is not that supervisor.
     """
-    faulthandler.register(signal.SIGUSR1)  # writes a stack trace to the log
+    faulthandler.register(signal.SIGUSR2)  # writes a stack trace to the log
     if sys.platform.startswith("linux"):
         pr_set_pdeathsig = 1
         ctypes.CDLL(None).prctl(pr_set_pdeathsig, signal.SIGKILL)
@@ -264,6 +266,7 @@ def supervise(
 
     Raises:
         KeyboardInterrupt: on Ctrl-C.
+        SystemExit: after SIGTERM or SIGUSR1, when all processes have ended.
     """
     size = count // len(teams)
     groups = [_Team(programs, k * size) for k, programs in enumerate(teams)]
@@ -292,11 +295,17 @@ def supervise(
         team.start_at = clock() + wait
         return True
 
-    with exit_on_sigterm(), contextlib.ExitStack() as stack:
+    with (
+        stopping.delayed(stopping.OF_SCHEDULERS) as signals,
+        contextlib.ExitStack() as stack,
+    ):
         for team in groups:
             stack.callback(team.stop)
         while any(team.status is None for team in groups):
             for team in groups:
+                if signals.pending:
+                    _let_save(groups, signals.pending, policy)
+                    raise signals.exception(signals.pending)
                 if team.status is not None:
                     continue
                 if not team.processes:
@@ -323,9 +332,24 @@ def supervise(
     return [team.status or 0 for team in groups]
 
 
+def _let_save(groups: Sequence[_Team], number: int, policy: Policy) -> None:
+    """Pass a signal on to all processes, and wait until they have ended or hang."""
+    children = [process for team in groups for process in team.processes]
+    for process in children:
+        process.popen.send_signal(number)
+    until = clock() + policy.start_within  # for a program that ignores the signal
+    while clock() < until and any(x.popen.poll() is None for x in children):
+        for team in groups:
+            for process in team.processes:
+                process.listen()
+            if _detect_hang(team, groups, policy):
+                team.stop()
+        time.sleep(_POLL_SECONDS)
+
+
 @contextlib.contextmanager
 def exit_on_sigterm() -> Iterator[None]:
-    """Make SIGTERM raise ``SystemExit``, so that a launcher can clean up."""
+    """Make SIGTERM raise ``SystemExit``, for launchers that users have written."""
     before = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     report = sys.unraisablehook
 
@@ -362,7 +386,9 @@ def _start_team(team: _Team, count: int, folder: Path, log: str, shown: bool) ->
             os.set_blocking(write, False)
             own = {_PROCESS_ENV: f"{index}/{count}", _HEARTBEAT_ENV: str(write)}
             own[_SUPERVISOR_ENV] = str(os.getpid())
-            with open(path, "ab" if team.attempts else "wb") as file:
+            with open(
+                path, "ab" if team.attempts or slurm.requeues() else "wb"
+            ) as file:
                 begins = file.tell()
                 popen = subprocess.Popen(
                     program.words,
@@ -419,7 +445,7 @@ def _detect_hang(
             culprit = min(living, key=lambda p: p.since)
             for p in living:  # write stack traces to the logs
                 with contextlib.suppress(ProcessLookupError):
-                    os.kill(p.popen.pid, signal.SIGUSR1)
+                    os.kill(p.popen.pid, signal.SIGUSR2)
             time.sleep(0.5)
             waited = clock() - culprit.since
             reason = f"has made no progress for {waited:.0f} s ({flag})"

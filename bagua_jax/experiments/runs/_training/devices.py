@@ -54,6 +54,7 @@ def prepare(config: ExperimentConfig) -> None:
         slots = slots_of(config, process.count, process.hosts) if process else 1
         join_processes(slots, facts_of(config), heartbeat_seconds=limit)
     else:
+        _warn_of_separate_tasks()
         prepare_host_devices(config)
     if config._needs_server and config.where != "simulate":
         used = len(for_cohorts(config))
@@ -73,6 +74,17 @@ def prepare(config: ExperimentConfig) -> None:
             _say(_about_idle_devices(config))
     elif each > 1 and processes.is_first():
         _say(f"{n} workers share {n // each} x {found[0].device_kind}, {each} on each.")
+
+
+def _warn_of_separate_tasks() -> None:
+    """Warn if a launcher has started several processes that will not join."""
+    for name in ("SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_SIZE", "WORLD_SIZE"):
+        if (count := os.environ.get(name) or "1") != "1":
+            _say(
+                f"warning: this is one of {count} processes ({name}), and each trains "
+                "alone. To train together, add --where processes."
+            )
+            return
 
 
 def slots_of(config: Conditions, count: int, hosts: int = 1) -> int:
@@ -116,6 +128,11 @@ def to_host(x: Any) -> np.ndarray:
     if isinstance(x, jax.Array) and not x.is_fully_addressable:
         return processes.fetch(x)
     return np.asarray(x)
+
+
+def largest(number: int) -> int:
+    """Return the largest number of any process; all of them must call this."""
+    return int(processes.fetch(np.array([number], np.int32)).max())
 
 
 def make_workers(run: Conditions) -> Workers:
@@ -193,6 +210,7 @@ def join_processes(
             workers, or the facts differ.
         NotJoined: if a process does not answer.
     """
+    jax.config.update("jax_enable_preemption_service", False)  # it swallows SIGTERM
     try:
         processes.start(
             workers,

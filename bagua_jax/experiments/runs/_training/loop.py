@@ -2,8 +2,6 @@
 
 import contextlib
 import math
-import signal
-import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -13,7 +11,7 @@ import numpy as np
 from rich.console import Console
 
 from bagua_jax import Workers, processes
-from bagua_jax._internal import warning
+from bagua_jax._internal import stopping, warning
 from bagua_jax.experiments.config import catalog
 from bagua_jax.experiments.config._fields import Default
 from bagua_jax.experiments.config.messages import (
@@ -60,8 +58,10 @@ def train(members: Sequence[Member], task: Task, console: Console) -> None:
         console: shows progress.
 
     Raises:
-        RunError: if the folder of a run is damaged or belongs to another run, if
-            replicas differ, or if several runs have checkpoints of different steps.
+        RunError: if the folder of a run is damaged or belongs to another run, or if
+            replicas differ.
+        SystemExit: in all processes, if one gets SIGTERM or SIGUSR1. The last step is
+            saved before. Ctrl-C likewise raises ``KeyboardInterrupt``.
     """
     run = members[0].run  # all members have the same program
     task = as_begun(task, run.folder)
@@ -69,14 +69,17 @@ def train(members: Sequence[Member], task: Task, console: Console) -> None:
     beat("compiling", run.label)
     with console.status(f"{label}: compiling"):
         loop = _Loop(members, task)
-    start = loop.restore()
-    with (
-        contextlib.ExitStack() as files,
-        progress(console, label, start, run.steps, run._unit) as show,
-        _defer_interrupt() as interrupted,
-    ):
-        loop.open(files, start)
-        loop.run_from(start, show, interrupted)
+    for start in loop.restore():
+        with (
+            stopping.delayed() as signals,
+            contextlib.ExitStack() as files,
+            progress(console, label, start, run.steps, run._unit) as show,
+        ):
+            loop.open(files, start)
+            loop.run_from(start, show, signals)
+            # This also waits until the first process has sealed the checkpoint.
+            if number := devices.largest(signals.pending):
+                raise signals.exception(number, is_agreed=True)
 
 
 class _Loop:
@@ -121,22 +124,36 @@ class _Loop:
         # Only the loop holds the state, so that a step can overwrite it.
         self.state: Any = self.program.state
         self.program = self.program._replace(state=None)
+        self._turn: list[int] = []  # the members whose steps are recorded
 
-    def restore(self) -> int:
-        """Restore the state, and return the step from which all runs continue."""
-        restored = [
-            member.restore(self.task, self.program.part(self.state, i))
-            for i, member in enumerate(self.members)
-        ]
-        (start, *others), states = zip(*restored, strict=True)
-        if any(other != start for other in others):
-            raise RunError("the runs have checkpoints of different steps.")
-        self.state = self.program.join(states)
-        return start
+    def restore(self) -> Iterator[int]:
+        """Restore the state for each step from which runs continue, and yield the step.
+
+        Checkpoints differ in their step if a run has diverged, or after a kill. Such
+        runs take turns in the same program, because another might round differently.
+        """
+        by_step: dict[int, dict[int, Any]] = {}
+        for i, member in enumerate(self.members):
+            start, state = member.restore(self.task, self.program.part(self.state, i))
+            by_step.setdefault(start, {})[i] = state
+            del state
+        for start in sorted(by_step, reverse=True):
+            self._give_turn(by_step.pop(start))
+            yield start
+
+    def _give_turn(self, states: dict[int, Any]) -> None:
+        self._turn = list(states)
+        filler = states[self._turn[0]]
+        rows = [states.get(i, filler) for i in range(len(self.members))]
+        self.state = self.program.join(rows)
+
+    def _training(self) -> list[tuple[int, Member]]:
+        """Return the members that are training, with their places in the program."""
+        return [(i, self.members[i]) for i in self._turn if not self.members[i].end]
 
     def open(self, files: contextlib.ExitStack, start: int) -> None:
         """Open the files of each run, and evaluate a new run's initial model."""
-        for i, member in enumerate(self.members):
+        for i, member in self._training():
             member.open(files)
             if start:
                 member.folder.say(f"continues after {self.run._unit} {start}")
@@ -149,11 +166,14 @@ class _Loop:
         self,
         start: int,
         show: Callable[..., None],
-        interrupted: Callable[[], bool],
+        signals: stopping.Signals,
     ) -> None:
-        """Take the remaining steps, and record them in groups."""
+        """Take steps until the last one or a signal, and record them in groups."""
         run = self.run
-        pending, note, stride = [], "", 1 if run._is_by_rounds else 8
+        is_alone = processes.count() == 1
+        pending, note = [], ""
+        # Processes agree on a signal only after a group, and steps may be slow.
+        stride = 8 if is_alone and not run._is_by_rounds else 1
         step, since, saving = start, time.perf_counter(), _Saving(self.members)
         eval_every = run._in_steps(run.eval_every)
         has_replicas = run.where != "simulate" and self.program.checksums is not None
@@ -162,34 +182,43 @@ class _Loop:
             most = min(run.steps - step, stride - len(pending), *ends)
             beat("step", run.label, step + 1)
             self.state, reports = self.take(self.state, step, most)
+            if not reports and not pending:  # a signal has cut a round short
+                return self._stop(step)
             step += len(reports)
             pending += reports
             if has_replicas and step % run.check_replicas_every == 0:
                 _require_equal_replicas(step, self.program, self.state)
             last = step == run.steps
             evaluated = last or step % eval_every == 0
-            stop = interrupted()
-            saved = last or stop or saving.is_due(step)
-            if not evaluated and not saved and len(pending) < stride:
+            saved = last or not reports or saving.is_due(step)
+            is_asked = is_alone and signals.pending
+            if not (evaluated or saved or is_asked) and len(pending) < stride:
                 continue
             votes = self.copies.votes() if self.copies else (0.0, 0.0)
-            table, agreed = _gather(self.workers, pending, since, votes)
+            table, agreed, stops = _gather(self.workers, pending, since, votes, signals)
+            saved = saved or stops
             newest = self._record(step, self.state, table, agreed, evaluated, saved)
             if not newest:
                 return
             note = _format_first_metric(newest) if evaluated else note
             steps_per_s = len(pending) / agreed[0]
             show(step, newest.get("train/loss", math.nan), steps_per_s, note)
-            if stop and not last:
-                raise KeyboardInterrupt
+            if stops:
+                return self._stop(step)
             wanted = _WRITE_EVERY_S * len(self.members) * steps_per_s
             stride = max(1, min(_MAX_PENDING, round(wanted)))
             pending, since = [], time.perf_counter()
             if saved:
                 saving.restart()
-        for member in self.members:
-            if not member.end:
-                member.finish(self.program, diverged=False)
+        for _, member in self._training():
+            member.finish(self.program, diverged=False)
+
+    def _stop(self, step: int) -> None:
+        """Save the step at which a signal ends the runs."""
+        for i, member in self._training():
+            if member.saved_step < step:
+                member.save(step, self.program.part(self.state, i))
+            member.folder.say(f"stopped after {self.run._unit} {step}, which is saved")
 
     def _record(
         self,
@@ -208,9 +237,7 @@ class _Loop:
         # Divide the measured time equally among the runs that share the program.
         stretch = {"steps": len(table), "seconds": agreed[0] / len(self.members)}
         newest: dict[str, Any] = {}
-        for i, member in enumerate(self.members):
-            if member.end:
-                continue
+        for i, member in self._training():
             own = self.program.part(state, i) if evaluated or saved else state
             params, model = (
                 member.model(self.program, own) if evaluated else (None, None)
@@ -270,41 +297,16 @@ class _Saving:
         )
 
 
-@contextlib.contextmanager
-def _defer_interrupt() -> Iterator[Callable[[], bool]]:
-    """Delay the first Ctrl-C until a checkpoint is saved; a second one acts at once.
-
-    With several processes Ctrl-C always acts at once, because they would not stop at
-    the same step.
-
-    Yields:
-        A function that returns whether Ctrl-C was pressed.
-    """
-    pressed = threading.Event()
-
-    def on_interrupt(number: int, frame: Any) -> None:
-        if pressed.is_set():
-            raise KeyboardInterrupt
-        pressed.set()
-
-    is_default = signal.getsignal(signal.SIGINT) is signal.default_int_handler
-    in_main = threading.current_thread() is threading.main_thread()
-    if processes.count() > 1 or not is_default or not in_main:
-        yield pressed.is_set
-        return
-    signal.signal(signal.SIGINT, on_interrupt)
-    try:
-        yield pressed.is_set
-    finally:
-        signal.signal(signal.SIGINT, signal.default_int_handler)
-
-
 # --- reports of steps ---
 
 
 def _gather(
-    workers: Workers, pending: list[jax.Array], since: float, votes: tuple[float, float]
-) -> tuple[np.ndarray, tuple[float, float, float]]:
+    workers: Workers,
+    pending: list[jax.Array],
+    since: float,
+    votes: tuple[float, float],
+    signals: stopping.Signals,
+) -> tuple[np.ndarray, tuple[float, float, float], bool]:
     """All-gather the per-step reports of all workers.
 
     The message has the same shape for any number of steps, so it compiles once.
@@ -312,19 +314,22 @@ def _gather(
     Returns:
         The reports, [steps, workers, runs, numbers], and three more: the seconds since
         ``since``, and the two ``votes``. Each number is the maximum over all processes,
-        so that all processes end the next group of steps together.
+        so that all processes end the next group of steps together. Last, whether any
+        process has received a signal.
     """
     rows = [x.reshape(len(x), -1, x.shape[-1]) for x in map(workers.rows, pending)]
     agreed = time.perf_counter() - since, *votes
     if processes.count() == 1:
-        return np.stack(rows), agreed
-    agreed = tuple(processes.fetch(np.array([agreed], np.float32)).max(0).tolist())
+        return np.stack(rows), agreed, bool(signals.pending)
+    own = np.array([[*agreed, signals.pending]], np.float32)
+    seconds, cost, joins, number = processes.fetch(own).max(0).tolist()
+    agreed = seconds, cost, joins
     if workers.mesh is None:  # each process has the reports of a whole round
-        return np.stack(rows), agreed
+        return np.stack(rows), agreed, bool(number)
     message = np.zeros((len(rows[0]), _MAX_PENDING, *rows[0].shape[1:]), rows[0].dtype)
     message[:, : len(rows)] = np.stack(rows, 1)
     message = processes.fetch(workers.stack(message))
-    return message[:, : len(pending)].swapaxes(0, 1), agreed
+    return message[:, : len(pending)].swapaxes(0, 1), agreed, bool(number)
 
 
 def _require_equal_replicas(step: int, program: Program, state: TrainState) -> None:

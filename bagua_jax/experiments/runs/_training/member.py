@@ -24,6 +24,7 @@ from bagua_jax.experiments.runs._files.folders import (
     RunFolder,
 )
 from bagua_jax.experiments.runs._files.integrity import Mark
+from bagua_jax.experiments.runs._processes import slurm
 from bagua_jax.experiments.runs._processes.supervise import beat
 from bagua_jax.experiments.runs._training import (
     ancestry,
@@ -35,7 +36,7 @@ from bagua_jax.experiments.runs._training import (
 from bagua_jax.experiments.runs._training.program import Program
 from bagua_jax.experiments.runs._training.step import model_state
 from bagua_jax.experiments.runs._training.summary import SKIP_METRIC, summarize
-from bagua_jax.experiments.runs.trackers import track
+from bagua_jax.experiments.runs.trackers import Log, track
 from bagua_jax.experiments.tasks import Data, Task
 
 _DIVERGED_RATIO = 1e6
@@ -57,12 +58,14 @@ class Member:
             :attr:`marks`, or the error that ended the run. Only the first process has
             the summary.
         population: the clients, if the run has a server.
+        saved_step: the step of the newest checkpoint.
         seconds: the time of steps, evaluation and saving in this process.
     """
 
     def __init__(self, run: Run, data: Data, folder: RunFolder):
         self.run, self.folder, self.data = run, folder, data
         self.population: Population | None = None
+        self.saved_step = 0
         self.seconds = {"steps": 0.0, "evaluation": 0.0, "saving": 0.0}
         self._ancestor, self.before = ancestry.begin(run)
         self.end: tuple[dict[str, Any], dict[str, Mark]] | RunError | None = None
@@ -94,6 +97,7 @@ class Member:
             convert=clients and self._with_clients,
             migration=self._migration,
         )
+        self.saved_step = start
         if copies := recovery.current():
             found = copies.restore(self.folder, start, state, self._marks)
             start, state, self._marks = found
@@ -127,9 +131,21 @@ class Member:
         """Open the metrics and timing files, to append from the checkpoint's step."""
         self._journals = files.enter_context(self.folder.journals(self._marks))
         before = self._journals[METRICS].reread() if processes.is_first() else []
-        self._log_to_trackers = files.enter_context(track(self.run, before))
+        self._log_to_trackers = files.enter_context(self._tracking(before))
         losses = (line["train/loss"] for line in before if "train/loss" in line)
         self._first_loss = processes.from_first(lambda: next(losses, None))
+
+    @contextlib.contextmanager
+    def _tracking(self, before: list[dict[str, Any]]) -> Iterator[Log]:
+        """Open the trackers, and show them the error in ``end`` as an exception."""
+        try:
+            with track(self.run, before) as log:
+                yield log
+                if isinstance(self.end, RunError):
+                    raise self.end
+        except RunError as error:
+            if error is not self.end:
+                raise
 
     def write(
         self, records: list[dict[str, Any]], stretch: Mapping[str, Any] | None = None
@@ -285,6 +301,9 @@ class Member:
                 keep=self.run.keep_checkpoints,
                 run=self.run.key,
             )
+        self.saved_step = step
+        if processes.is_first():
+            slurm.note_progress()
 
     def finish(self, program: Program, *, diverged: bool) -> None:
         """End the run, and store its summary in ``end``."""

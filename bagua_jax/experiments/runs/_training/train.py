@@ -15,11 +15,12 @@ from bagua_jax.experiments.config.messages import (
     RunError,
     describe_exception,
 )
+from bagua_jax.experiments.runs import trackers
 from bagua_jax.experiments.runs._files.folders import (
     RunFolder,
     find,
 )
-from bagua_jax.experiments.runs._processes import supervise
+from bagua_jax.experiments.runs._processes import slurm, supervise
 from bagua_jax.experiments.runs._training import (
     ancestry,
     float64,
@@ -64,7 +65,8 @@ def execute(
         task: the task to train.
         data: data of the task.
         console: shows progress and messages.
-        overwrite: start again, and move the earlier run to the ``replaced`` folder.
+        overwrite: start again, and move the earlier run to the ``replaced`` folder. A
+            job of SLURM does not repeat that after it was requeued.
         reuse: keep the earlier run although the user's code or data have changed.
             Otherwise such a run is overwritten.
 
@@ -88,6 +90,7 @@ def execute(
                     soft_wrap=True,
                 )
                 ancestry.began_with_two_counters(folder.run)
+                trackers._catch_up(folder.run)
                 return finished
             member = Member(folder.run, data, folder)
             train([member], task, console)
@@ -101,6 +104,7 @@ def execute(
                 if worlds := recovery.worlds(folder):
                     summary["worlds"] = worlds
                 folder.finish(summary, marks)
+                slurm.note_progress()
             return summary
     except (ConfigError, RunError) as error:
         folder.failed(str(error))
@@ -133,7 +137,10 @@ def _open(
         keep = reuse or bool(copies and copies.has_opened(folder))
         return sources.is_outdated(find(folder.run), task, folder.say, reuse=keep)
 
-    overwrite = overwrite or processes.from_first(is_outdated, RunError)
+    is_asked = overwrite and processes.from_first(
+        lambda: not slurm.has_overwritten(folder.path)
+    )
+    overwrite = is_asked or processes.from_first(is_outdated, RunError)
     if copies:
         summary = copies.open(folder, stack, overwrite=overwrite)
     else:
@@ -141,6 +148,8 @@ def _open(
             lambda: folder.enter(stack, overwrite=overwrite), RunError
         )
     if processes.is_first():
+        if is_asked:
+            slurm.note_overwrite(folder.path)
         sources.record(folder.run, task)
     return summary
 
@@ -181,5 +190,6 @@ def execute_together(
                 found.append(member.end)
             elif member.end:
                 member.folder.finish(*member.end)
+                slurm.note_progress()
                 found.append(member.end[0])
         return found

@@ -20,7 +20,7 @@ from typing import Annotated, Any
 
 import tyro
 
-from bagua_jax._internal import extras, renamed
+from bagua_jax._internal import extras, renamed, stopping
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments._commands import (
     asynchronous,
@@ -37,6 +37,7 @@ from bagua_jax.experiments._commands import (
     report,
     reproduce,
     run,
+    sbatch,
     sweep,
     task_flags,
     tune,
@@ -101,7 +102,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
     Returns:
         Exit status: 0 for success, 1 if a run failed or a claim does not hold, 2 for
-        invalid usage, 3 for a failure that a restart may fix.
+        invalid usage, 3 for a failure that a restart may fix, 128 + signal after
+        SIGTERM or SIGUSR1.
     """
     machine.keep_freed_memory()
     machine.expect_no_accelerator()
@@ -112,6 +114,12 @@ def main(argv: Sequence[str] | None = None) -> int:
     argv = renamed.translate_flags(argv)
     try:
         status = _run_command(argv)
+    except stopping.Stop as stop:
+        status = 128 + stop.number
+        if not supervise.is_launched():  # otherwise the supervisor says it
+            complain(f"stopped by {stop.number.name}; the same command continues.", 0)
+        if stop.is_agreed:  # at a normal exit, the coordinator outlives the others
+            return status
     except Exception:
         with contextlib.suppress(OSError):  # stderr may be a log on a full disk
             traceback.print_exc()
@@ -138,6 +146,8 @@ def _run_command(argv: list[str]) -> int:
             _participation.require_everyone(command.experiment, argv[0])
         with _in_its_precision(argv[0], command):
             return do(command)
+    except stopping.Stop:
+        raise
     except SystemExit as stop:  # tyro has shown help, or an error in the flags
         return stop.code if isinstance(stop.code, int) else USAGE
     except ConfigError as error:
@@ -359,7 +369,7 @@ def _parse_flags(subcommands: Any, argv: list[str]) -> Any:
             if isinstance(error, ConfigError):  # clearer than tyro's message
                 raise error from None
         for word in argv:
-            if hint := _similar_flag(word, output.getvalue()):
+            if hint := _similar_flag(word, output.getvalue(), argv[0]):
                 message = f"{word}: there is no such flag; did you mean {hint}?"
                 raise ConfigError(message) from None
         if output.getvalue():
@@ -367,7 +377,7 @@ def _parse_flags(subcommands: Any, argv: list[str]) -> Any:
         raise
 
 
-def _similar_flag(word: str, complaint: str) -> str:
+def _similar_flag(word: str, complaint: str, command: str = "") -> str:
     """Return the config flag that is most similar to an unknown flag, if any.
 
     >>> _similar_flag("--lr", "Unrecognized options: --lr"), _similar_flag("--seed", "")
@@ -376,6 +386,8 @@ def _similar_flag(word: str, complaint: str) -> str:
     flag = word.partition("=")[0]
     if not flag.startswith("--") or f"options: {flag}" not in complaint:
         return ""
+    if command == "sweep" and flag[2:] in sbatch.USUAL:
+        return f"--sbatch {flag[2:]}=..."
     flags = {}
     for cls, prefix in ((ExperimentConfig, ""), (OptimizerConfig, "optimizer.")):
         for each in dataclasses.fields(cls):

@@ -4,29 +4,23 @@ A submission is stored in ``submitted/`` under the hash of its content, which no
 submission replaces.
 """
 
+import dataclasses
 import json
 import os
 import shlex
-import shutil
-import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 from bagua_jax.experiments import config as configs
+from bagua_jax.experiments._commands import sbatch
 from bagua_jax.experiments.config import ExperimentConfig, Run
 from bagua_jax.experiments.config._files import dump_to_run
 from bagua_jax.experiments.config.messages import RunError
+from bagua_jax.experiments.runs._files.folders import SUMMARY
 
 _FOLDER = "submitted"
-_SBATCH_TEMPLATE = """\
-#!/bin/bash
-#SBATCH --job-name={name}
-#SBATCH --array=0-{last}
-#SBATCH --output={folder}/job-%A-%a.log
-cd {here}
-{program} --part "$SLURM_ARRAY_TASK_ID/{count}"
-"""
+PROGRAM = (sys.executable, "-m", "bagua_jax.experiments")
 
 
 def store(config: ExperimentConfig, runs: Sequence[Run], folder: Path) -> Path:
@@ -59,15 +53,21 @@ def _digests_of(runs: Sequence[Run]) -> dict[str, str]:
     return {os.path.relpath(path): digest for path, digest in (code | data).items()}
 
 
+def is_stored(source: str) -> bool:
+    """Return whether a config is that of a submission."""
+    record = Path(source).with_suffix(".json")
+    return record.parent.name == _FOLDER and record.exists()
+
+
 def require_unchanged(source: str, runs: Sequence[Run]) -> None:
     """Check that the user's code and data are those of the submission at ``source``.
 
     Raises:
         RunError: if a file has changed while the job was waiting.
     """
-    record = Path(source).with_suffix(".json")
-    if record.parent.name != _FOLDER or not record.exists():
+    if not is_stored(source):
         return
+    record = Path(source).with_suffix(".json")
     then, now = json.loads(record.read_text("utf-8")), _digests_of(runs)
     if changed := [name for name in then if now.get(name, then[name]) != then[name]]:
         raise RunError(
@@ -76,33 +76,58 @@ def require_unchanged(source: str, runs: Sequence[Run]) -> None:
         )
 
 
-def to_slurm(words: Sequence[str], count: int, folder: Path, console) -> int:
-    """Write a SLURM job array, and submit it if this host has SLURM."""
-    program = shlex.join([sys.executable, "-m", "bagua_jax.experiments", *words])
-    text = _SBATCH_TEMPLATE.format(
-        name=folder.name,
-        last=count - 1,
-        count=count,
-        folder=shlex.quote(str(folder.absolute())),
-        here=shlex.quote(os.getcwd()),
-        program=program,
-    )
-    job = folder / _FOLDER / f"{configs.key_of({'script': text})}.sbatch"
-    for place in (job, folder / "sweep.sbatch"):
-        _write(place, text)
-    then = (
-        f"Once the jobs are done, `bagua-jax {shlex.join(words)}` reports the results."
-    )
-    if shutil.which("sbatch") is None:
-        submit = shlex.join(["sbatch", str(job)])
-        console.print(
-            f"written: {job}. This host has no sbatch: run `{submit}` on the cluster. "
-            f"{then}",
-            soft_wrap=True,
-        )
-        return 0
-    done = subprocess.run(["sbatch", str(job)], capture_output=True, text=True)
-    if done.returncode:
-        raise RunError(f"sbatch rejected {job}: {done.stderr.strip()}")
-    console.print(f"{done.stdout.strip()}. {then}", soft_wrap=True)
-    return 0
+@dataclasses.dataclass(frozen=True)
+class Jobs:
+    """The jobs that train the unfinished runs of a sweep.
+
+    Attributes:
+        stored: the sweep's config, from :func:`store`.
+        runs: all runs of the sweep.
+        flags: of `bagua-jax sweep`, for each job.
+        options: of sbatch, without dashes.
+        most: the number of jobs that may run at once.
+    """
+
+    stored: Path
+    runs: Sequence[Run]
+    flags: Sequence[str]
+    options: Sequence[str]
+    most: int
+
+    def submit_parts(self) -> str:
+        """Submit a job of one process for each part; return what SLURM has said."""
+        count = min(self.most, len(self.runs))
+        parts = sorted({number % count for number in self._unfinished()})
+        line = shlex.join([*PROGRAM, "sweep", str(self.stored), *self.flags])
+        line += f' --part "$SLURM_ARRAY_TASK_ID/{count}"'
+        return self._submit(line, sbatch.array(parts), is_joined=False)
+
+    def submit_each(self, singles: Sequence[ExperimentConfig]) -> str:
+        """Submit a job of several processes for each run, which has its own config.
+
+        Processes must know their workers before they join, and can join only once.
+        """
+        digests = self.stored.with_suffix(".json").read_text("utf-8")
+        texts = [dump_to_run(config) for config in singles]
+        stem = self.stored.with_name(configs.key_of({"runs": texts, "of": digests}))
+        numbers = self._unfinished()
+        for number in numbers:
+            _write(Path(f"{stem}-{number}.json"), digests)
+            _write(Path(f"{stem}-{number}.yaml"), texts[number])
+        line = shlex.join([*PROGRAM, "sweep", str(stem)])
+        line += '"-$SLURM_ARRAY_TASK_ID.yaml" '
+        line += shlex.join([*self.flags, "--part", "0/1"])
+        array = f"{sbatch.array(numbers)}%{self.most}"
+        return self._submit(line, array, is_joined=True)
+
+    def _unfinished(self) -> list[int]:
+        return [k for k, x in enumerate(self.runs) if not (x.folder / SUMMARY).exists()]
+
+    def _submit(self, line: str, array: str, *, is_joined: bool) -> str:
+        folder = self.stored.parents[1]
+        options = [f"array={array}", *self.options]
+        text = sbatch.script(line, options, folder, is_joined=is_joined)
+        job = folder / _FOLDER / f"{configs.key_of({'script': text})}.sbatch"
+        for place in (job, folder / "sweep.sbatch"):
+            _write(place, text)
+        return sbatch.submit(job, self.options)

@@ -4,9 +4,8 @@ import collections
 import contextlib
 import dataclasses
 import functools
-import sys
-import time
-from collections.abc import Callable, Iterator, Sequence
+import shlex
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
@@ -14,22 +13,18 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import tyro
 
 from bagua_jax.experiments import config as configs
-from bagua_jax.experiments._commands import base, submission
+from bagua_jax.experiments._commands import base, sbatch, submission, sweep_runs
 from bagua_jax.experiments.config import ExperimentConfig, Run, require_ranges, sweep
 from bagua_jax.experiments.config.messages import (
     ConfigError,
-    RunError,
-    describe_exception,
     quote,
 )
 from bagua_jax.experiments.runs._files import folders
 from bagua_jax.experiments.runs._files.folders import SUMMARY, require_writable
-from bagua_jax.experiments.runs._processes import supervise
+from bagua_jax.experiments.runs._processes import slurm
 
 if TYPE_CHECKING:
-    from bagua_jax.experiments.tasks import Task
-
-    Load = Callable[[str], Task]
+    from bagua_jax.experiments._commands.sweep_runs import Load
 
 
 @dataclass(frozen=True)
@@ -48,8 +43,8 @@ class SweepCommand(base.OnConfig):
         draws: Number of random samples for uniform(...) and log(...).
         launcher: Run in this process (`here`), in several processes of this host, or as
             a SLURM job array.
-        processes: Number of processes for `--launcher processes`, or of jobs
-            for `slurm`.
+        processes: Number of processes for `--launcher processes`, or of jobs that run
+            at once for `slurm`.
         part: Run only one part of the runs, such as 0/4 for the first of four, without
             a report.
         check: Check the config and the grid, list the runs, and stop.
@@ -58,6 +53,11 @@ class SweepCommand(base.OnConfig):
         reuse: Keep existing runs although your own code or data have changed.
         better: Which values of the task's first metric are better. By default its name
             decides.
+        sbatch: Options of each job of `--launcher slurm`, such as partition=gpu
+            time=4:00:00 cpus-per-task=8 gpus=1. With `--where processes`, all tasks of
+            a job train one run together.
+        report_only: Train and submit nothing. List the finished, unfinished and failed
+            runs, and compare the finished ones.
     """
 
     grid: tuple[str, ...] = ()
@@ -69,24 +69,40 @@ class SweepCommand(base.OnConfig):
     overwrite: bool = False
     reuse: bool = False
     better: Literal["auto", "higher", "lower"] = "auto"
+    sbatch: tuple[str, ...] = ()
+    report_only: bool = False
 
     def __post_init__(self):
         require_ranges(self, {"draws": (1, 10_000), "processes": (1, 4_096)})
+        sbatch.require_options(self.sbatch)
+        if self.sbatch and (self.launcher != "slurm" or self.part):
+            raise ConfigError(
+                "--sbatch: needs --launcher slurm and no --part, or the runs would "
+                "train on this host."
+            )
+        if self.report_only and (self.overwrite or self.part):
+            raise ConfigError(
+                "--report-only: changes no run; leave out --overwrite and --part."
+            )
 
 
 def main(command: SweepCommand) -> int:
     """Train all runs, then compare them."""
     config, grid = _merge_grid(command)
     widest = _largest_config(config, grid, command.draws)
-    if widest.where == "processes":
-        raise ConfigError(
-            "where: each run of a sweep needs a single process; got processes. Use "
-            "simulate or devices."
-        )
+    is_joined = widest.where == "processes"
+    if is_joined:
+        _require_a_job_for_each_run(command, config, grid)
     part, parts = _parse_part(command.part)
     from bagua_jax.experiments.runs._training import devices
 
-    if command.launcher == "here" or command.part:
+    is_quiet = False
+    if is_joined and command.part and not command.check:
+        from bagua_jax import processes
+
+        devices.prepare(widest)
+        is_quiet = not processes.is_first()
+    elif (command.launcher == "here" or command.part) and not command.report_only:
         devices.prepare_host_devices(widest)
     else:
         devices.stay_on_cpus()
@@ -97,10 +113,11 @@ def main(command: SweepCommand) -> int:
     from bagua_jax.experiments.runs._training import checks
 
     found: dict[Path, Run] = {}
+    singles: dict[Path, ExperimentConfig] = {}
     tried: set[str] = set()
     firsts: dict[str, tuple[ExperimentConfig, Run]] = {}
     labels = [algorithm.label for algorithm in config.algorithms]
-    console = base.console()
+    console = base.console(quiet=is_quiet)
     for place, algorithm in enumerate(config.algorithms):
         own = sweep.for_algorithm(config, algorithm, grid)
         if not command.part and (
@@ -118,46 +135,53 @@ def main(command: SweepCommand) -> int:
                 firsts.setdefault(run.label, (chosen, run))
             # In a sweep, divergence is a result and not an error.
             own = dataclasses.replace(run.algorithm, may_diverge=True)
-            run = dataclasses.replace(run, algorithm=own)
+            run = folders.find(dataclasses.replace(run, algorithm=own))
+            if is_joined:
+                singles[run.folder] = _only(chosen, place)
             found.setdefault(run.folder, run)  # two settings may give the same run
     # Runs that differ only in their seed share a compiled program: keep them together.
     runs = sorted(
-        map(folders.find, found.values()),
+        found.values(),
         key=lambda run: (labels.index(run.label), run.folder.name),
     )
     folder = Path(config.output) / config.experiment
     if command.check:
         checks.without_training(runs, console.print)
-        for place, name in _display_names(runs).items():
+        for place, name in sweep_runs.display_names(runs).items():
             state = "finished" if (place / SUMMARY).exists() else "to run"
             console.print(f"{name}: {state}", soft_wrap=True)
         return 0
+    if command.report_only:
+        return _report(command, config, runs, console)
     require_writable(folder)
     load = functools.cache(tasks.load)  # reuse task objects to compile only once
     if command.part:
+        own = runs[part::parts]
         if not command.reuse:
-            submission.require_unchanged(command.config, runs)
-        own = _replace_old_runs(command, runs[part::parts], load, console)
-        return base.FAILED if _train_runs(own, load, console) else 0
+            with sweep_runs.failing(own):
+                submission.require_unchanged(command.config, runs)
+        if not is_joined:  # otherwise the submission has done it, for all processes
+            own = _replace_old_runs(command, own, load, console)
+        return _name_failures(sweep_runs.train_runs(own, load, console))
 
     settings = f"{len(runs)} runs, {', '.join(f'{k}={v}' for k, v in grid.items())}"
     console.print(f"{config.experiment}: {settings}", soft_wrap=True)
+    own_configs = [singles[run.folder] for run in runs if is_joined]
     runs = _replace_old_runs(command, runs, load, console)
+    if command.launcher == "slurm":
+        return _submit(command, config, runs, own_configs, console)
     if command.launcher == "here":
         for chosen, run in firsts.values():
             with contextlib.suppress(ConfigError):  # its run reports that
                 checks.warn_of_the_length(chosen, [run], load(run.task))
         console.print(f"Task: {load(config.task).title}", soft_wrap=True)
-        failures = _train_runs(runs, load, console)
+        failures = sweep_runs.train_runs(runs, load, console)
     else:
         written = submission.store(config, runs, folder)
-        words = ["sweep", str(written), "--draws", str(command.draws)]
-        words += ["--reuse"] * command.reuse
-        if command.launcher == "slurm":
-            return submission.to_slurm(words, command.processes, folder, console)
+        words = ["sweep", str(written), *_flags_of_parts(command)]
         each = widest.workers if widest.where == "devices" else 1
         seats = devices.divide("sweep", command.processes, each)
-        _train_in_processes(words, seats, runs, folder, console)
+        sweep_runs.train_in_processes(words, seats, runs, folder, console)
         failures = [
             f"{run.folder.name}: see its log.txt"
             for run in runs
@@ -165,9 +189,109 @@ def main(command: SweepCommand) -> int:
         ]
     if len(failures) < len(runs):
         tables.write(config, grid, runs, console, command.better)
+    return _name_failures(failures)
+
+
+def _name_failures(failures: Sequence[str]) -> int:
     for failure in failures:
         base.complain(f"failed: {failure}", base.FAILED)
     return base.FAILED if failures else 0
+
+
+def _require_a_job_for_each_run(
+    command: SweepCommand, config: ExperimentConfig, grid: dict[str, Any]
+) -> None:
+    """Check a sweep whose runs have several processes."""
+    points = [*sweep.points(grid, command.draws, config.seed)]
+    if len({point.get("where") for point in points}) > 1:
+        raise ConfigError(
+            "where: a sweep cannot mix processes with other values, because all its "
+            "jobs have the same nodes. Make two sweeps."
+        )
+    if command.part:
+        is_single = len(points) == len(config.algorithms) == 1
+        is_possible = is_single and submission.is_stored(command.config)
+    else:
+        is_possible = command.launcher == "slurm" or command.report_only
+    if not is_possible:
+        raise ConfigError(
+            "where: each run of a sweep needs a single process, or a job of its own; "
+            "got processes. Use simulate or devices, or --launcher slurm (no --part)."
+        )
+
+
+def _only(config: ExperimentConfig, place: int) -> ExperimentConfig:
+    """Return the sweep whose only run is that of one algorithm of a config."""
+    return dataclasses.replace(
+        config,
+        algorithms=(config.algorithms[place],),
+        sweep={"seed": [config.seed]},
+        claims=(),
+    )
+
+
+def _flags_of_parts(command: SweepCommand) -> list[str]:
+    is_default = command.draws == SweepCommand.draws
+    draws = [] if is_default else ["--draws", str(command.draws)]
+    return draws + ["--reuse"] * command.reuse
+
+
+def _submitting(command: SweepCommand, stored: str) -> str:
+    """Return the command line that submits the unfinished runs of a stored sweep."""
+    words = ["bagua-jax", "sweep", stored, *_flags_of_parts(command)]
+    words += ["--better", command.better] * (command.better != "auto")
+    words += ["--launcher", "slurm", "-n", str(command.processes)]
+    return shlex.join(words + ["--sbatch", *command.sbatch] * bool(command.sbatch))
+
+
+def _submit(
+    command: SweepCommand,
+    config: ExperimentConfig,
+    runs: Sequence[Run],
+    own_configs: Sequence[ExperimentConfig],
+    console,
+) -> int:
+    """Submit the unfinished runs; they have ``own_configs`` if each needs a job."""
+    if all((run.folder / SUMMARY).exists() for run in runs):
+        return _report(command, config, runs, console)
+    stored = submission.store(config, runs, Path(config.output) / config.experiment)
+    flags = _flags_of_parts(command)
+    jobs = submission.Jobs(stored, runs, flags, command.sbatch, command.processes)
+    if not own_configs and (idle := sbatch.of_several_tasks(command.sbatch)):
+        base.complain(
+            f"warning: each job uses one process, despite {' '.join(idle)}. To use "
+            "all, add --where processes.",
+            0,
+        )
+    said = jobs.submit_each(own_configs) if own_configs else jobs.submit_parts()
+    console.print(
+        f"{said} At any time, `{_submitting(command, str(stored))} --report-only` "
+        "reports the results.",
+        soft_wrap=True,
+    )
+    return 0
+
+
+def _report(
+    command: SweepCommand, config: ExperimentConfig, runs: Sequence[Run], console
+) -> int:
+    """Report on the runs as they are; the status is 0 if all have finished."""
+    from bagua_jax.experiments._reports import sweep as tables
+
+    finished = sweep_runs.print_states(runs, console)
+    if finished:
+        tables.write(config, config.sweep, runs, console, command.better)
+    if finished == len(runs):
+        return 0
+    if submission.is_stored(command.config) and command.launcher == "slurm":
+        rest = f"`{_submitting(command, command.config)}`"
+    else:
+        rest = "this command with --launcher slurm and without --report-only"
+    console.print(
+        f"If squeue shows no job of this sweep, {rest} submits the rest.",
+        soft_wrap=True,
+    )
+    return base.FAILED
 
 
 def _merge_grid(command: SweepCommand) -> tuple[ExperimentConfig, dict[str, Any]]:
@@ -239,21 +363,6 @@ def _parse_part(text: str) -> tuple[int, int]:
     return int(part), int(parts)
 
 
-def _display_names(runs: Sequence[Run]) -> dict[Path, str]:
-    """Name runs by their differences, such as ``bytegrad, rate 0.1, seed 2``."""
-    from bagua_jax.experiments._reports.seeds import differences, said
-    from bagua_jax.experiments.runs.finished import flat
-
-    found = {}
-    for label in dict.fromkeys(run.label for run in runs):
-        own = [run for run in runs if run.label == label]
-        settings = [flat(run.identity) | {"algorithm.seed": None} for run in own]
-        for run, values in zip(own, differences(settings), strict=True):
-            parts = (said(*pair) for pair in values.items())
-            found[run.folder] = ", ".join([label, *parts, f"seed {run.seed}"])
-    return found
-
-
 def _replace_old_runs(
     command: SweepCommand, runs: Sequence[Run], load: "Load", console
 ) -> list[Run]:
@@ -263,7 +372,8 @@ def _replace_old_runs(
     said, kept = collections.Counter(), []
     for run in runs:
         notes: list[str] = []
-        if command.overwrite and run.folder.exists():
+        overwrite = command.overwrite and not slurm.has_overwritten(run.folder)
+        if overwrite and run.folder.exists():
             notes.append("--overwrite starts the run again")
         # Load the task only if necessary: this may be the login node of a cluster.
         if notes or (
@@ -276,147 +386,10 @@ def _replace_old_runs(
                 folders.put_aside(run.folder)
             notes[0] += f"; the old one is in {run.folder.parent / folders.REPLACED}"
             run = folders.find(dataclasses.replace(run))  # forgets the old key
+        if overwrite:
+            slurm.note_overwrite(run.folder)
         said.update((run.label, note) for note in notes)
         kept.append(run)
     for (label, note), count in said.items():
         console.print(f"{label}, {count} of its runs: {note}", soft_wrap=True)
     return kept
-
-
-def _train_runs(runs: Sequence[Run], load: "Load", console) -> list[str]:
-    """Train runs, several at once if possible; return a line for each failure."""
-    from bagua_jax.experiments.runs._training import batched, checks
-    from bagua_jax.experiments.runs._training.progress import duration
-
-    kinds: dict[str, list[Run]] = {}
-    failures, finished = [], 0
-    for run in runs:
-        if (run.folder / SUMMARY).exists():
-            finished += 1
-            end = _train_single(run, load(run.task))  # repairs damaged files
-            failures += [end] if isinstance(end, str) else []
-        else:
-            kinds.setdefault(batched.kind(run), []).append(run)
-    if firsts := [own[0] for own in kinds.values()]:  # report mistakes once
-        checks.try_out_settings(firsts, load(firsts[0].task), console.print)
-    begun, done, names = time.monotonic(), 0, _display_names(runs)
-    for own in kinds.values():
-        for ended in _train_batched(own, load(own[0].task), console):
-            for run, end in ended:
-                done += 1
-                if isinstance(end, str):
-                    failures.append(end)
-                    result = "failed"
-                else:
-                    metric = next(k for k in end if k.startswith("eval/"))
-                    result = f"{metric.removeprefix('eval/')} {end[metric]:.4g}"
-                    result = "diverged" if end["diverged"] else result
-                line = (
-                    f"{finished + done} of {len(runs)}  {names[run.folder]}: {result}"
-                )
-                console.print(line, soft_wrap=True)
-            if left := len(runs) - finished - done:
-                seconds = (time.monotonic() - begun) / done * left
-                console.print(f"{duration(seconds)} left for all", soft_wrap=True)
-    return failures
-
-
-def _train_batched(
-    runs: Sequence[Run], task: "Task", console
-) -> Iterator[list[tuple[Run, dict[str, Any] | str]]]:
-    """Train runs that can be batched into one program (equal ``batched.kind``).
-
-    Yield a list for each program, which pairs each run with its summary or with the
-    reason why it failed. If a batch fails, it is split into groups of runs that differ
-    only in their seed. If such a group fails, its runs are trained one by one.
-    """
-    from rich.console import Console
-
-    from bagua_jax.experiments.runs._training import batched, train
-
-    def say(parts: int, reason: str) -> None:
-        line = f"{runs[0].label}: {len(runs)} runs in {parts} programs: {reason}"
-        console.print(line, soft_wrap=True)
-
-    reason = batched.cannot_batch_reason(runs[0], task) if len(runs) > 1 else ""
-    if reason:
-        say(len(runs), reason)
-    if reason or len(runs) == 1:
-        yield from ([(run, _train_single(run, task))] for run in runs)
-        return
-    bar = console if console.is_terminal else Console(quiet=True)
-    for batch in batched.batches(runs):
-        try:
-            ends = train.execute_together(batch, task, bar)
-        except Exception as error:  # a faulty run fails again when trained separately
-            parts = batched.splits(batch)
-            is_ours = isinstance(error, ConfigError | RunError)
-            say(len(parts), str(error) if is_ours else describe_exception(error))
-            for part in parts:
-                yield from _train_batched(part, task, console)
-            continue
-        yield [
-            (run, _failure_message(run, end) if isinstance(end, Exception) else end)
-            for run, end in zip(batch, ends, strict=True)
-        ]
-
-
-def _train_single(run: Run, task: "Task") -> dict[str, Any] | str:
-    """Train one run; return its summary, or why it failed."""
-    from rich.console import Console
-
-    from bagua_jax.experiments import tasks
-    from bagua_jax.experiments.runs._training import float64, train
-
-    try:
-        with float64.if_asked(run):
-            data = tasks.data_of(task, run.seed, run.workers)
-        return train.execute(run, task, data, Console(quiet=True), reuse=True)
-    except (ConfigError, RunError) as error:
-        return _failure_message(run, error)
-
-
-def _failure_message(run: Run, error: Exception) -> str:
-    return f"{run.folder.name}: {error}"
-
-
-def _train_in_processes(
-    words: Sequence[str],
-    seats: Sequence[dict[str, str]],
-    runs: Sequence[Run],
-    folder: Path,
-    console,
-) -> None:
-    """Divide the runs among processes of this host, and wait for them.
-
-    ``seats`` has the variables that select the devices of each process.
-    """
-    count = len(seats)
-    program = [sys.executable, "-m", "bagua_jax.experiments", *words]
-    logs, shown = folder / "processes", -1
-    require_writable(logs)
-
-    def programs_of_part(number: int):
-        own = supervise.Program(
-            [*program, "--part", f"{number}/{count}"], seats[number]
-        )
-        return lambda attempt: [own]
-
-    def print_progress() -> None:
-        nonlocal shown
-        done = sum((run.folder / SUMMARY).exists() for run in runs)
-        if done != shown:
-            console.print(f"{done}/{len(runs)} finished")
-            shown = done
-
-    supervise.supervise(
-        [programs_of_part(number) for number in range(count)],
-        count,
-        logs,
-        name="sweep",
-        labels=[run.label for run in runs],
-        workers=count,
-        policy=supervise.Policy(),
-        shown=False,
-        look=print_progress,
-    )

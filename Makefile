@@ -12,6 +12,7 @@
 #   make test-ci    run the required cases, then further ones until LIMIT_S seconds are over
 #   make test-gpu   compile for GPUs, without one: plans, overlap and memory traffic
 #   make test-data  run the manual's recipes for data, with Hugging Face's datasets
+#   make test-cluster  submit jobs to a real SLURM in namespaces; as root, after install-cluster
 #   make check      lint, and run the fast tests at the same time
 #   make users      install as the README says, on the newest Python; run the demo and both wrappers
 #   make newest     the same, and then try the newest jax, its next flags and a plan
@@ -31,6 +32,7 @@ DOCS := $(VENV)/.installed-docs
 PLAN := $(VENV)/.installed-plan
 GPU := $(VENV)/.installed-gpu
 DATA := $(VENV)/.installed-data
+MPI := $(abspath $(VENV))/mpi
 # Two processes, because tracing and compiling use one core each.
 IN_TWO := -q -n 2 --dist worksteal
 # Orders the further cases, of which CI runs as many as it has time for: see tests/selection.py.
@@ -56,7 +58,8 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 
 .PHONY: help demo published notebooks tables trainers docs test test-all test-ci test-gpu \
-    gpu-tests test-data data-tests check fast users newest lint format clean $(PARTS)
+    gpu-tests test-data data-tests test-cluster cluster-tests install-cluster \
+    check fast users newest lint format clean $(PARTS)
 
 help:
 	@sed -n 's/^#   //p' Makefile
@@ -99,6 +102,18 @@ test-data:
 
 data-tests: $(DATA)
 	JAX_PLATFORMS=cpu $(BIN)/pytest -q tests/experiments/test_data_recipes.py
+
+install-cluster:
+	tests/cluster/slurm.sh install
+
+test-cluster:
+	@tests/cluster/slurm.sh check
+	@$(MAKE) --no-print-directory cluster-tests
+
+# mpi4py has its own folder, so that all other tests run without it.
+cluster-tests: $(DEV)
+	test -d "$(MPI)/mpi4py" || $(BIN)/python -m pip install --quiet --target "$(MPI)" 'mpi4py>=4.1'
+	PYTHONPATH="$(MPI)" $(BIN)/pytest -q $(ARGS) tests/cluster/test_jobs.py
 
 # Pyright uses one core, so the fast tests run at the same time.
 check: $(DEV)

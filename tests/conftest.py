@@ -52,6 +52,7 @@ settings.load_profile("any machine")
 
 # A user's module, which can be imported only from its own folder.
 collect_ignore = ["experiments/own_federated.py", "experiments/own_methods.py"]
+collect_ignore += ["cluster"]  # needs root and SLURM: make test-cluster
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

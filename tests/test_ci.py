@@ -49,7 +49,17 @@ def run(*command: str, cwd: Path, **environment: object) -> tuple[int, list[str]
 
 
 @pytest.mark.parametrize(
-    "failing", ["none", "newest", "test-gpu", "test-data", "lint", "test", "test-ci"]
+    "failing",
+    [
+        "none",
+        "newest",
+        "test-gpu",
+        "test-data",
+        "test-cluster",
+        "lint",
+        "test",
+        "test-ci",
+    ],
 )
 def test_ci_prints_the_test_count_last_and_fails_if_any_part_fails(
     tmp_path: Path, failing: str
@@ -115,6 +125,7 @@ def test_every_test_and_example_is_in_one_part_that_the_workflow_runs():
     parts = workflow["jobs"]["part"]["strategy"]["matrix"]["part"]
     commands = [run("make", "-n", f"test-{x}", cwd=ROOT)[1][-1] for x in parts]
     assert all("--all" in line.split() for line in commands)
+    commands.append(run("make", "-n", "cluster-tests", cwd=ROOT)[1][-1])
     paths = [ROOT / x for line in commands for x in line.split()]
     files = [*ROOT.glob("tests/**/test_*.py"), *ROOT.glob("bagua_jax/**/*.py")]
     times = {file: sum(map(file.is_relative_to, paths)) for file in files}

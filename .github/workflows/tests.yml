@@ -45,3 +45,10 @@ jobs:
             3.13
             3.11
       - run: make ${{ matrix.target }} PYTHON=python3.11
+
+  cluster:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+      - run: sudo make install-cluster test-cluster

@@ -54,8 +54,8 @@ SIDEBAR = {
     "tutorials/first_study tutorials/paper",
     "Train": "choose adopt local_training fine_tuning trainers per_worker model_state "
     "own_task sweeps federated errors own_algorithm theory",
-    "Scale": "processes elastic asynchrony islands stores activations overlap wire "
-    "planning",
+    "Scale": "processes slurm elastic asynchrony islands stores activations overlap "
+    "wire planning",
     "Reference": "algorithms compressors configs commands api glossary",
     "Project": "../experiments/README upgrading ../CHANGELOG ../CONTRIBUTING",
 }

@@ -276,6 +276,7 @@ class _IslandReplica:
 
     def __init__(self, island: asynchrony.Island, steps: int):
         self._island, self.params, self.steps = island, island.params, steps
+        island._first_step = steps  # and not that of a worker which came back sooner
         self.signal = 0  # that has ended the last step
 
     @property

@@ -50,7 +50,7 @@ def test_each_run_in_several_processes_gets_a_job_with_its_own_config(lab, sweep
     flags = "--where processes --algorithms bytegrad,gradient_allreduce"
     flags += " --grid seed=3 workers=2,4"
     assert sweep(f"{flags} --launcher slurm -n 3 --sbatch nodes=2")[::2] == (0, "")
-    assert "--array=0-3%3\n" in script() and "--ntasks=1" not in script()
+    assert "--array=0-3%3\n" in script() and " srun " in script()
     configs = Path("runs/small/submitted").glob("*-?.yaml")
     listed = {lab.main("run", str(path), "--check")[1] for path in configs}
     assert [text.count("-s3: to run") for text in listed] == [1] * 4

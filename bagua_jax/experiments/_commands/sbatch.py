@@ -39,9 +39,7 @@ done
 exit $status
 """
 
-_TOGETHER = "srun --export=ALL --kill-on-bad-exit=0 --wait=60"
-# SLURM may send signals only to the processes that srun has started.
-_ALONE = "${SLURM_JOB_ID:+srun --export=ALL --nodes=1 --ntasks=1}"
+_SRUN = "srun --export=ALL --kill-on-bad-exit=0 --wait=60 "
 
 
 def require_options(options: Sequence[str]) -> None:
@@ -113,8 +111,7 @@ def script(
         f"cd {shlex.quote(os.getcwd())} || exit",
         f"folder={shlex.quote(place)}",
         "train() {",
-        f"    {_TOGETHER if is_joined else _ALONE} \\",
-        f"        {command} &",
+        f"    {_SRUN * is_joined}{command} &",
         "}",
         ATTEMPTS,
     ]

@@ -7,5 +7,6 @@ keep account of bytes (:mod:`.crossings`, :mod:`.moves`), from which :mod:`.choo
 decides what to exchange and what to warn about. The terms of the gradients are then
 added up by an algorithm (:mod:`.transforms`), or by a compressor that follows the
 shardings of the parameters (:mod:`.codecs`), and whose messages :mod:`.pipeline` moves
-behind the work of the layers.
+behind the work of the layers. :mod:`.discarded` finds the gradients that the step does
+not use.
 """

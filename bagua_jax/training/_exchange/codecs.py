@@ -5,6 +5,7 @@ the parameter's own sharding, so a sharded gradient is never whole on any device
 """
 
 import dataclasses
+import functools
 import math
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
@@ -19,7 +20,7 @@ from bagua_jax._internal import jaxprs, ties
 from bagua_jax.compressors import Compressor
 from bagua_jax.primitives import _sharded
 from bagua_jax.primitives.payloads import narrow
-from bagua_jax.training._exchange.grid import Grid, Layout, Rows, to_spec
+from bagua_jax.training._exchange.grid import Grid, Layout, Rows, to_layout, to_spec
 from bagua_jax.training._exchange.pipeline import messages
 from bagua_jax.training._exchange.values import Terms
 from bagua_jax.training._exchange.weights import Weight
@@ -145,12 +146,13 @@ class Codecs:
             return []
         assert self.gradients is not None
         grid, compressor = self.grid.with_nodes()[0], self.gradients
-        forms = [
+        dtypes = [like.dtype for like in likes]
+        all_forms = [
             _Blocks.of(self.grid, jnp.shape(like), layout)
             for like, layout in zip(likes, layouts, strict=True)
         ]
 
-        def on_worker(blocks, gates):
+        def on_worker(forms, blocks, gates):
             owners = [form.owners for form in forms]
             blocks = [
                 x.reshape(*x.shape[1 : 1 + len(own)], -1)
@@ -158,14 +160,16 @@ class Codecs:
             ]
             return _sharded.scatter_sum(blocks, owners, compressor, *_hops(grid), gates)
 
-        def send(parts, gates):
+        def send(places, parts, gates):
+            forms = [all_forms[i] for i in places]
             stacks = [f.cut(grid, x, True) for f, x in zip(forms, parts, strict=True)]
             ins = [(grid.axes, *form.layouts(True)[2]) for form in forms]
             outs = [form.layouts(False)[2] for form in forms]
-            sums, *tokens = _on_workers(grid, on_worker, stacks, gates, ins, outs)
-            triples = zip(sums, forms, likes, strict=True)
+            run = functools.partial(on_worker, forms)
+            sums, *tokens = _on_workers(grid, run, stacks, gates, ins, outs)
+            triples = zip(sums, forms, places, strict=True)
             return [
-                narrow(f.join(grid, x, False), y.dtype) for x, f, y in triples
+                narrow(f.join(grid, x, False), dtypes[i]) for x, f, i in triples
             ], *tokens
 
         parts = list(map(self._waiting, terms, layouts))
@@ -194,12 +198,12 @@ class Codecs:
         """Gather weights that have the same compressor, with one message."""
         grid, compressor = self.grid.with_nodes()[0], weights[0].codec
         assert compressor is not None
-        forms = [
+        all_forms = [
             _Blocks.of(self.grid, x.shape, weight.layout, weight.order)
             for x, weight in zip(xs, weights, strict=True)
         ]
 
-        def on_worker(shards, gates):
+        def on_worker(forms, shards, gates):
             vectors, dtypes = [x.reshape(-1) for x in shards], [x.dtype for x in shards]
             owners = [form.owners for form in forms]
             blocks = _sharded.gather(
@@ -210,11 +214,13 @@ class Codecs:
                 for x, form in zip(blocks, forms, strict=True)
             ]
 
-        def fetch(xs, gates):
+        def fetch(places, xs, gates):
+            forms = [all_forms[i] for i in places]
             shards = [f.cut(grid, x, False) for f, x in zip(forms, xs, strict=True)]
             ins = [form.layouts(False)[2] for form in forms]
             outs = [form.layouts(True)[2] for form in forms]
-            whole, *tokens = _on_workers(grid, on_worker, shards, gates, ins, outs)
+            run = functools.partial(on_worker, forms)
+            whole, *tokens = _on_workers(grid, run, shards, gates, ins, outs)
             pairs = zip(forms, whole, strict=True)
             return [form.join(grid, x, True) for form, x in pairs], *tokens
 
@@ -233,7 +239,7 @@ class Codecs:
             or (rows.blocks > 1 and not grid.is_explicit)
         ):
             return x
-        layout = grid.typed_layout(x)
+        layout = to_layout(jax.typeof(x).sharding, x.ndim)  # with axes of size 1
         if not grid.is_explicit:
             layout = tuple(
                 (*grid.axes * (dim == rows.axis), *axes)
@@ -255,32 +261,35 @@ class Codecs:
         assert compressor is not None
         far, near = _hops(self.grid)
         block = rows.reshape(*(self.grid.sizes[axis] for axis in (*far, *near)), -1)
+        like = jax.typeof(rows)
 
         @messages.with_tokens
         def send(blocks, gates):
             (x,) = _sharded.scatter_sum(
                 blocks, [far + near], compressor, far, near, gates
             )
-            return [narrow(x, rows.dtype).reshape(rows.shape[1:])]
+            return [narrow(x, like.dtype).reshape(like.shape[1:])]
 
         with jax.named_scope(SCOPE):
-            return messages.message(messages.SEND, send, [block])[0]
+            return messages.message(messages.SEND, lambda _, *xs: send(*xs), [block])[0]
 
     def gather_here(self, x: jax.Array, weight: Weight) -> jax.Array:
         """Inside a ``shard_map``, gather each worker's array: [...] -> [n, ...]."""
         compressor = weight.codec
         assert compressor is not None
         far, near = _hops(self.grid)
+        like = jax.typeof(x)
 
         @messages.with_tokens
         def fetch(flat, gates):
             (rows,) = _sharded.gather(
-                flat, [far + near], compressor, far, [x.dtype], *gates
+                flat, [far + near], compressor, far, [like.dtype], *gates
             )
-            return [rows.reshape(self.grid.n, *x.shape)]
+            return [rows.reshape(self.grid.n, *like.shape)]
 
         with jax.named_scope(SCOPE):
-            return messages.message(messages.FETCH, fetch, [x.reshape(-1)])[0]
+            flat = [x.reshape(-1)]
+            return messages.message(messages.FETCH, lambda _, *xs: fetch(*xs), flat)[0]
 
     def packing_gathers(self, body: Callable[..., Any]) -> Callable[..., Any]:
         """Let the deferred gathers of a layer share as few messages as possible."""

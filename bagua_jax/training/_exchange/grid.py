@@ -38,6 +38,16 @@ def to_spec(layout: Layout) -> P:
     return P(*(axes or None for axes in layout))
 
 
+def to_layout(sharding: Any, ndim: int = 0) -> Layout:
+    """Read a sharding or a spec with all of its axes; anything else is replicated."""
+    spec = getattr(sharding, "spec", sharding)
+    found = []
+    for entry in spec.partitions if isinstance(spec, P) else ():
+        axes = entry if isinstance(entry, tuple) else (entry,)
+        found.append(tuple(a for a in axes if a not in (None, P.UNCONSTRAINED)))
+    return (*found, *[()] * (ndim - len(found)))
+
+
 def in_mesh_of(x: Any) -> contextlib.AbstractContextManager:
     """Work on an array, or a type, that a part with other types of axes has made."""
     aval = x if isinstance(x, AbstractValue) else jax.typeof(x)
@@ -136,12 +146,10 @@ class Grid:
 
         Anything else, such as ``None``, is read as replicated.
         """
-        spec = getattr(sharding, "spec", sharding)
-        found = []
-        for entry in spec.partitions if isinstance(spec, P) else ():
-            axes = entry if isinstance(entry, tuple) else (entry,)
-            found.append(tuple(a for a in axes if self.sizes.get(a, 1) > 1))
-        return (*found, *[()] * (ndim - len(found)))
+        return tuple(
+            tuple(a for a in axes if self.sizes.get(a, 1) > 1)
+            for axes in to_layout(sharding, ndim)
+        )
 
     def has_workers(self, layout: Layout) -> bool:
         """Return whether a layout shards an array over an axis of the workers."""

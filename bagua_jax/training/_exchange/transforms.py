@@ -21,7 +21,7 @@ from bagua_jax.compressors import Compressor, numerics
 from bagua_jax.entries import REGISTRY
 from bagua_jax.primitives import _owned
 from bagua_jax.training import loops
-from bagua_jax.training._exchange import arguments, trees
+from bagua_jax.training._exchange import arguments, discarded, trees
 from bagua_jax.training._exchange.codecs import SCOPE
 from bagua_jax.training._exchange.grid import Grid
 from bagua_jax.training._exchange.values import Terms
@@ -385,14 +385,19 @@ def average(
     stacks = jax.tree.map(lambda _: workers.spec, plan.types)
     out_specs = stacks, jax.tree.map(lambda _: P(), params)
     program = workers.program(step, (plan.specs, workers.spec, P()), out_specs)
+    watch = discarded.Watch(trees.names(params), jax.tree.leaves(params), caller)
     with jax.named_scope(SCOPE):
-        new, means = program(old, structure.unflatten(map(as_gradient, terms)), params)
+        grads = list(map(as_gradient, terms))
+        if grid.mesh is not None and grid.n > 1:
+            grads = watch.inputs(grads)
+        new, means = program(old, structure.unflatten(grads), params)
+    means = watch.results(jax.tree.leaves(means))
     if scale is not None:
-        means = jax.tree.map(lambda x: x * scale.astype(x.dtype), means)
+        means = [x * scale.astype(x.dtype) for x in means]
     new = {name: grid.place(x) for name, x in plan.to_dict(new).items()}
     for name in filter(lambda name: _is_cell(cells[name]), new):
         cells[name][...] = new[name]
-    return jax.tree.leaves(means), held | new
+    return means, held | new
 
 
 def _own_row(grid: Grid, rows: jax.Array) -> jax.Array:

@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 
 from bagua_jax._internal import checks
+from bagua_jax.training._exchange import discarded
 from bagua_jax.training._local import calling, explicit_axes, marks, objects, trees
 from bagua_jax.training._local.batches import Input
 from bagua_jax.training._local.marks import CHANGES, DIFFERS
@@ -91,7 +92,7 @@ def trace(
             "changes to the state are kept. Put all objects that change into one "
             "tuple: state, loss = step((model, optimizer), batch)."
         )
-    return Traced(jaxpr, results[0])
+    return Traced(discarded.with_small_messages(jaxpr), results[0])
 
 
 def trace_own_rows(

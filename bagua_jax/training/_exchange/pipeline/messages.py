@@ -5,11 +5,11 @@ from typing import Any
 
 import jax
 import numpy as np
-from jax.extend.core import Literal, Primitive
-from jax.interpreters import ad, batching, mlir
+from jax.extend.core import Literal
 
 from bagua_jax._internal import ties
 from bagua_jax._internal.jaxprs import forms
+from bagua_jax.training._exchange import discarded
 from bagua_jax.training._exchange.dimensions import CONTRACTIONS
 
 SEND, FETCH = "send_gradients", "fetch_weights"
@@ -22,22 +22,8 @@ for. They are constants until a tie replaces them."""
 BEGIN, END = -2, -1
 """The places of a message's two tokens among the outputs of its equation."""
 
-
-def _marker(name: str, dropped: int) -> Primitive:
-    """Make a primitive that compiles to nothing, and returns its last inputs."""
-    marker = Primitive(name)
-    marker.multiple_results = True
-    marker.def_impl(lambda *xs, **_: xs[dropped:])
-    marker.def_abstract_eval(lambda *xs, **_: xs[dropped:])
-    mlir.register_lowering(marker, lambda _, *xs, **__: xs[dropped:])
-    pairs = lambda xs, others, **_: (xs[dropped:], others[dropped:])  # noqa: E731
-    batching.fancy_primitive_batchers[marker] = lambda _, *args, **__: pairs(*args)
-    ad.primitive_jvps[marker] = pairs
-    return marker
-
-
-arrived_p = _marker("arrived", 2)  # keeps two tokens from being removed as dead code
-probe_p = _marker("probe", 0)
+arrived_p = discarded.marker("arrived")  # keeps tokens from being removed as dead code
+probe_p = discarded.marker("probe")
 
 
 def probe(
@@ -61,19 +47,23 @@ def with_tokens(communicate: Callable[[list, list], list]) -> Callable[..., tupl
 
 
 def message(
-    kind: str, communicate: Callable[[list, list], tuple], arrays: Sequence[Any]
+    kind: str, communicate: discarded.Communicate, arrays: Sequence[Any]
 ) -> list[jax.Array]:
-    """Trace a message as one equation, which may be moved.
+    """Trace a message as one equation, which may be moved, and loses its unused arrays.
 
     Args:
         kind: ``SEND`` or ``FETCH``.
-        communicate: takes the arrays and the gates. It returns the arrays that arrive,
-            and the tokens of :func:`with_tokens`.
+        communicate: takes the places of some arrays, these arrays, and the gates. It
+            returns the arrays that arrive, and the tokens of :func:`with_tokens`.
         arrays: the arrays to send.
     """
-    communicate.__name__ = kind
-    results, *tokens = jax.jit(communicate)(list(arrays), [np.float32(0)] * GATES[kind])
-    return arrived_p.bind(*tokens, *results)
+
+    def call(arrays, gates):
+        return discarded.without_unused(communicate, range(len(arrays)), arrays, gates)
+
+    call.__name__ = kind
+    results, *tokens = jax.jit(call)(list(arrays), [np.float32(0)] * GATES[kind])
+    return arrived_p.bind(*tokens, *results, dropped=len(tokens))
 
 
 def kind_of(eqn: Any) -> str | None:

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import buckets
-from bagua_jax._internal import checks, replication
+from bagua_jax._internal import checks, replication, unit_axes
 from bagua_jax._internal.extra_args import wrapped
 from bagua_jax._internal.replication import AxisName
 from bagua_jax.training.loops import shape_of
@@ -91,8 +91,9 @@ def flattened(
         return None if tree is None else plan.pack(tree)[::-1]
 
     def init_fn(params):
-        return tx.init(pack(plan_of(params), params))
+        return tx.init(pack(plan_of(params), unit_axes.removed(params)))
 
+    @unit_axes.hidden
     def update_fn(updates, state, params=None, **extra_args):
         checks.require_floats(updates, "flattened")
         types = set(replication.leaf_types(updates, axis_name))

@@ -191,7 +191,7 @@ def make(
         types=types,
         promoted=promoted,
         average=meshes.jit(workers, average_state),
-        stack=meshes.jit(workers, stack),
+        stack=_keeping_unit_axes(workers, meshes.jit(workers, stack)),
         workers=workers,
         on=on,
     )
@@ -407,7 +407,7 @@ def _compile_step(workers: Any, advance: Callable[..., Any], donate: bool) -> An
 
     step.lower = lambda state, *inputs: compiled(state).lower(state, *inputs)  # type: ignore[attr-defined]
     step.__name__, step.__doc__ = advance.__name__, advance.__doc__
-    return step
+    return _keeping_unit_axes(workers, step)
 
 
 def _sharding_on_mesh(x: Any, mesh: Mesh) -> Any:
@@ -423,16 +423,45 @@ def _sharding_on_mesh(x: Any, mesh: Mesh) -> Any:
 def _pin_shardings(advance: Callable[..., Any], placed: Any) -> Callable[..., Any]:
     """Constrain the new state to these shardings, so that XLA cannot change them."""
 
+    def pin(x, sharding):
+        return x if sharding == () else lax.with_sharding_constraint(x, sharding)
+
     def run(state, *inputs):
-        out = advance(state, *inputs)
-        is_alone = jax.tree.structure(out) == jax.tree.structure(state)
-        new = jax.tree.map(
-            lambda x, p: x if p == () else lax.with_sharding_constraint(x, p),
-            out if is_alone else out[0],
-            placed,
-            is_leaf=lambda x: isinstance(x, jax.Array),
-        )
-        return new if is_alone else (new, *out[1:])
+        return _map_state(pin, advance(state, *inputs), state, placed)
 
     run.__name__, run.__doc__ = advance.__name__, advance.__doc__
     return run
+
+
+def _map_state(fn: Callable[[Any, Any], Any], out: Any, state: Any, other: Any) -> Any:
+    """Map over the new state in a step's result, and over another tree like it."""
+    if jax.tree.structure(out) == jax.tree.structure(state):
+        return jax.tree.map(fn, out, other)
+    return jax.tree.map(fn, out[0], other), *out[1:]
+
+
+def _keeping_unit_axes(workers: Any, program: Callable[..., Any]) -> Any:
+    """Keep explicit axes of size 1 in the state's types; XLA's shardings lack them."""
+    if not workers._is_explicit() or 1 not in workers.home.axis_sizes:
+        return program
+
+    @functools.wraps(program)
+    def run(state, *inputs):
+        return _map_state(_with_spec_of, program(state, *inputs), state, state)
+
+    return run
+
+
+def _with_spec_of(new: Any, old: Any) -> Any:
+    """Give an array the spec of an old one, if both describe the same placement."""
+    found, wanted = (getattr(x, "sharding", None) for x in (new, old))
+    if not isinstance(found, NamedSharding) or not isinstance(wanted, NamedSharding):
+        return new
+    is_renamed = found.mesh == wanted.mesh and found.spec != wanted.spec
+    if (
+        is_renamed
+        and new.shape == old.shape
+        and found.is_equivalent_to(wanted, new.ndim)
+    ):
+        return jax.device_put(new, wanted)
+    return new

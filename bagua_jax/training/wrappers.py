@@ -253,7 +253,7 @@ def accumulate(
             return tx.update(averaged, results[1], params, **extra_args)
 
         types = jax.eval_shape(step, (None, state.inner_state))[0]
-        nothing = jax.tree.map(lambda t: jnp.zeros(t.shape, t.dtype), types)
+        nothing = jax.tree.map(_zeros_of_type, types)
         results = replication.vary_like(nothing, types), state.inner_state
         if every_k == 1 and not may_flush:
             new_updates, inner_state = step(results)
@@ -274,6 +274,13 @@ def accumulate(
         )
 
     return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+
+
+def _zeros_of_type(like: jax.ShapeDtypeStruct) -> jax.Array:
+    """Make zeros that are sharded over the explicit axes of a type."""
+    is_explicit = bool(jax.sharding.get_abstract_mesh().explicit_axes)
+    sharding = like.sharding if is_explicit else None
+    return jnp.zeros(like.shape, like.dtype, out_sharding=sharding)
 
 
 def _weight_of(updates: optax.Updates, given: Any) -> jax.Array:

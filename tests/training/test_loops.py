@@ -90,6 +90,7 @@ FROZEN = {
 
 @pytest.mark.parametrize("exchange", [exact, with_error])
 @pytest.mark.parametrize("name", FROZEN)
+@pytest.mark.filterwarnings("ignore:bytegrad. its chain freezes")
 def test_frozen_leaves_are_unchanged_and_replicated_if_the_exchange_comes_first(
     name, exchange
 ):

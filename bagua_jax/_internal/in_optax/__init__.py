@@ -13,6 +13,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from bagua_jax._internal import plain_means, unit_axes
 from bagua_jax._internal.in_optax import injection, place, templates
 
 
@@ -27,8 +28,9 @@ def fitted(
         if not isinstance(tx, optax.GradientTransformation):
             return tx
         axis_name = kwargs.get("axis_name", ())
+        is_exact = plain_means.declared(tx) == plain_means.PlainMean(1.0)
         algorithm = place.Algorithm(
-            factory.__name__, placement, axis_name, takes_updates
+            factory.__name__, placement, axis_name, takes_updates, is_exact
         )
         new = tx._replace(
             init=functools.partial(_fitted_init, tx.init, algorithm),
@@ -57,7 +59,7 @@ def _fitted_update(update: Any, algorithm: place.Algorithm, /, *args, **kwargs) 
         if all(getattr(x, "size", 1) == 0 for x in jax.tree.leaves(updates)):
             return _nothing(updates, algorithm), state
         place.check(algorithm, updates)
-    return update(*args, **kwargs)
+    return unit_axes.hidden(update)(*args, **kwargs)
 
 
 def _nothing(updates: Any, algorithm: place.Algorithm) -> Any:

@@ -9,10 +9,12 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
+import optax
 from jax.core import Tracer
 from jax.extend.core import Literal
 
 from bagua_jax._internal import jaxprs
+from bagua_jax._internal.jaxprs.rewriting import only_outputs
 
 # Operations that make an update larger or smaller, and those that lose its sign.
 _EVEN = {"abs", "square", "sqrt", "rsqrt", "integer_pow", "pow", "exp"}
@@ -62,6 +64,21 @@ def distorts(stretch: Stretch) -> bool:
     results, state = _follow(stretch, inputs, _union, _move_rule)
     remembers = any(marks & {"move", "scaled"} for marks in state)
     return any("scaled" in x or (remembers and {"move", "state"} <= x) for x in results)
+
+
+def discarded(stretch: Stretch) -> set[Any]:
+    """Return the paths of the updates that a mask keeps from being read at all."""
+
+    def is_mask(node):
+        return isinstance(node, optax.MaskedState)
+
+    # Most chains have no mask, and are not traced again.
+    nodes = jax.tree.leaves([state for _, state in stretch.parts], is_leaf=is_mask)
+    if not any(map(is_mask, nodes)) or (traced := _trace(stretch)) is None:
+        return set()
+    _, reads = only_outputs(traced[0], [True] * len(traced[0].out_avals))
+    pairs = zip(jax.tree.leaves_with_path(stretch.updates), reads, strict=False)
+    return {path for (path, _), is_read in pairs if not is_read}
 
 
 def _trace(stretch: Stretch) -> tuple[Any, Any] | None:

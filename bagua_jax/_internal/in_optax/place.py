@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from bagua_jax._internal import replication, warning
+from bagua_jax._internal import replication, warning, wasted
 from bagua_jax._internal.in_optax import effects, purity
 from bagua_jax._internal.in_optax.effects import Stretch
 from bagua_jax._internal.in_optax.frames import callers
@@ -37,6 +37,7 @@ class Algorithm(NamedTuple):
     placement: str
     axis_name: Any
     takes_updates: bool  # of the gradient side, but also defined after an optimizer
+    is_exact: bool = False  # whether it is the exact mean
 
     @property
     def has_own_params(self) -> bool:
@@ -63,6 +64,8 @@ def _faults(algorithm: Algorithm, updates: Any) -> Iterator[str]:
     sides = [_sides(f.f_locals, leaves) for name, f in callers() if name in _CHAINS]
     before, after = [x[0] for x in sides if x], [x[1] for x in sides if x]
     yield from _in_chains(algorithm, before, after)
+    if algorithm.placement == "gradient" and not algorithm.is_exact:
+        yield from _frozen(algorithm, updates, [*before, *after])
 
 
 def _sides(scope: Mapping[str, Any], leaves: Any) -> tuple[Stretch, Stretch] | None:
@@ -117,6 +120,25 @@ def _in_chains(
             "it must come last in a chain. Its result includes the move to the other "
             "workers' models, and a later transform changes this move. Pass a schedule "
             "as its learning rate, and put clipping before it."
+        )
+
+
+def _frozen(algorithm: Algorithm, updates: Any, others: list[Stretch]) -> Iterator[str]:
+    """Name the gradients that the algorithm sends, although its chain discards them."""
+    discarded = set().union(*map(effects.discarded, others))
+    if not discarded or replication.axis_size(algorithm.axis_name) == 1:
+        return
+    used, unused = [], []
+    for path, x in jax.tree.leaves_with_path(updates):
+        name = jax.tree_util.keystr(path, simple=True, separator="/")
+        (unused if path in discarded else used).append(wasted.Leaf.of(name, x))
+    if used and (listed := wasted.describe(unused, used)):
+        yield (
+            f"its chain freezes some parameters, but it still sends them: {listed}. "
+            'Label these "off" and the others "on", and begin the chain with '
+            f'optax.partition({{"on": {algorithm.name}(...), "off": '
+            "gradient_allreduce(...)}, labels). An exact mean that nothing reads is "
+            "not sent."
         )
 
 

@@ -57,6 +57,10 @@ def audit(
     listed. A program from JAX's compilation cache has the line numbers of the day when
     it was compiled. Turn the cache off if you have moved lines since then.
 
+    The report names frozen parameters as a possible cause if the exchange sends clearly
+    more than it replaces, or if it saves less than 8 bits would while the step returns
+    arrays unchanged.
+
     If the program does not say how often a branch or a loop runs, the branch that sends
     most is counted, and the loop once. The report lists these assumptions.
 
@@ -139,7 +143,9 @@ def audit(
             f"the cards reach their rate, as with RoCE; NCCL's TCP sockets fill only "
             f"{limit / GBIT:.0f} Gbit/s of a card"
         )
-    return report._replace(assumptions=tuple(dict.fromkeys(assumed)), times=times)
+    timed = report._replace(assumptions=tuple(dict.fromkeys(assumed)), times=times)
+    vars(timed).update(vars(report))
+    return timed
 
 
 class _Times(NamedTuple):

@@ -12,12 +12,14 @@ import jax
 from bagua_jax.wire._axes import bytes_by_axis, mesh_of
 from bagua_jax.wire._stacks import Frame, stacks
 from bagua_jax.wire.base import Collective, WireCount, num_bytes
-from bagua_jax.wire.hlo import Origin, with_origins
+from bagua_jax.wire.hlo import Origin, _unchanged_bytes, with_origins
 from bagua_jax.wire.weights import Weights
 
 _SCOPE = "bagua_exchange"  # the name scope of `exchange=`
 _PAYLOADS = ("u8", "u16")  # compressors pack their messages into these dtypes
 _LARGE = 0.01  # smallest share of a step's bytes that is listed
+_PROMISED = 0.35  # of the plain bytes, with 8 bits
+_EXACT = 0.9  # from here to the plain bytes, an exchange is taken to be exact
 
 
 class Uncompressed(NamedTuple):
@@ -53,9 +55,7 @@ class Uncompressed(NamedTuple):
         return "\n  ".join(lines)
 
 
-class Audit(NamedTuple):
-    """The result of :func:`bagua_jax.audit`. Bytes are per worker and step."""
-
+class _Audit(NamedTuple):
     plain_bytes: float
     new_bytes: float
     plain_memory: int | None  # temporary bytes per device; None if it is unknown
@@ -65,6 +65,12 @@ class Audit(NamedTuple):
     assumptions: tuple[str, ...]  # about branches and loops whose weights are unknown
     axes: Mapping[str, tuple[float, float]] = {}  # plain and new bytes along each axis
     times: Any = None  # predicted for a cluster; see planning._audit.Times
+
+
+class Audit(_Audit):
+    """The result of :func:`bagua_jax.audit`. Bytes are per worker and step."""
+
+    _frozen: float = 0  # bytes that stay unchanged; no field, so the length stays
 
     def __str__(self) -> str:
         """Return the report."""
@@ -83,10 +89,32 @@ class Audit(NamedTuple):
                 f" bytes ({share:.0%})"
             )
         lines += [f"  {row}" for x in self.largest for row in str(x).splitlines()]
+        lines += self._about_frozen()
         lines += [f"assumed: {text}" for text in self.assumptions]
         return "\n".join(lines + [str(self.times)] * (self.times is not None))
 
     __repr__ = __str__
+
+    def _about_frozen(self) -> list[str]:
+        """Name frozen parameters as a likely cause, if the exchange sends too much."""
+        replaced = self.plain_bytes - self.uncompressed_bytes
+        if replaced <= 0:
+            return []
+        share = (self.new_bytes - self.uncompressed_bytes) / replaced
+        has_frozen = self._frozen > _LARGE * replaced
+        if share <= 1 / _EXACT and not (has_frozen and _PROMISED < share < _EXACT):
+            return []
+        found = f"the exchange sends {share:.2f}x the bytes that it replaces"
+        if has_frozen:
+            found += f", and {self._frozen:,.0f} bytes of the state never change"
+        return [
+            found,
+            "  If the optimizer discards the gradients of frozen parameters, an "
+            "algorithm still sends them.",
+            "  With exchange=, apply jax.lax.stop_gradient to them inside the loss.",
+            '  In a chain, give them the exact mean: optax.partition({"on": algorithm, '
+            '"off": gradient_allreduce(...)}, labels).',
+        ]
 
     def __hash__(self) -> int:
         """Hash the fields before ``axes``, which is a dict."""
@@ -114,7 +142,7 @@ def compare_bytes(
     lines = sorted(map(_added_up, by_line.values()), reverse=True)
     large = [x for x in lines if x.bytes_sent >= _LARGE * new_bytes]
     total = math.fsum(x.bytes_sent for x in lines)
-    return Audit(
+    report = Audit(
         plain_bytes,
         new_bytes,
         plain_memory,
@@ -124,6 +152,8 @@ def compare_bytes(
         tuple(dict.fromkeys(weights.assumptions)),
         {name: (x, after[name]) for name, x in before.items() if name in after},
     )
+    report._frozen = _unchanged_bytes(plain_text)
+    return report
 
 
 def assumed_count(compiled: Any) -> WireCount:

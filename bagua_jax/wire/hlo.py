@@ -107,6 +107,17 @@ def with_origins(
     return [(c, origins(c)) for c in _weighted_collectives(module, weights)]
 
 
+def _unchanged_bytes(text: str) -> float:
+    """Count the bytes of floats that a program returns as it got them, per device."""
+    module = _parse_module(text)
+    root = module.root(module.entry)
+    names = root.operands if root.opcode == "tuple" else []
+    sources = (module.source(module.entry, name) for name in names)
+    shapes = [op.shape for op in sources if op and op.opcode == "parameter"]
+    floats = [shape for shape in shapes if shape.startswith(("f", "bf"))]
+    return sum(num_bytes(*array) for shape in floats for array in _parse_shape(shape))
+
+
 def _weighted_collectives(module: _Module, weights: Weights) -> tuple[Collective, ...]:
     # TPU splits an asynchronous collective into several instructions. Map the name of
     # each instruction to a key that identifies its collective.

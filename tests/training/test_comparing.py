@@ -316,3 +316,27 @@ def test_complex_weights_are_compared_too():
     args = jnp.full(6, 0.3 + 0.2j), jax.random.normal(KEY, (16, 6))
     assert bagua_jax.compare(step(1j), step(1j), *args).startswith("equal")
     assert not bagua_jax.compare(step(1j), step(-1j), *args).startswith("equal")
+
+
+def test_the_arrays_that_suffer_most_are_listed_with_their_errors_and_zeros():
+    rng = np.random.default_rng(0)
+    scales = {"large": 1.0, "small": 0.01}
+    batch = {k: np.float32(s * rng.normal(size=(2, 3000))) for k, s in scales.items()}
+    batch["small"][:, ::2] = 0  # these did not become zero
+    params = {name: jnp.full(3000, 100.0) for name in scales}
+
+    def loss_fn(p, x):
+        return sum(jnp.mean(x[name] @ p[name]) for name in scales)
+
+    exchange = bagua_jax.algorithms.bytegrad(axis_name="workers")
+    plain = jax.jit(jax.value_and_grad(loss_fn))
+    new = jax.jit(
+        bagua_jax.value_and_grad(loss_fn, Workers.simulate(1), exchange=exchange)
+    )
+    rows = bagua_jax.compare(plain, new, params, batch).splitlines()[-3:-1]
+    for row, name in zip(rows, ["small", "large"], strict=True):
+        right = batch[name].mean(0)
+        found = np.asarray(new(params, batch)[1][name])
+        error = np.linalg.norm(found - right) / np.linalg.norm(right)
+        zeros = 1 - np.count_nonzero(found) / np.count_nonzero(right)
+        assert row.split() == [f"[1]['{name}']", f"{error:.2%}", f"{zeros:.1%}"]

@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.tree_util import keystr
 
+from bagua_jax.training._checking import worst_arrays
 from bagua_jax.training._checking.differences import (
     Floats,
     Path,
@@ -68,6 +69,9 @@ def compare(
         the same noise on all workers, a loss that is not a mean over rows, or wrong
         gradients. It is undecided if nothing moved, as in the first step of a warm-up.
         If the steps communicate, the report of :func:`bagua_jax.audit` follows.
+        If arrays differ, as with a compressor, a table lists those that suffer most:
+        the relative error of their change in this step, and the share of its entries
+        that became zero. Let both steps return their gradients to see these, too.
 
     Raises:
         ValueError: if a step returns no loss.
@@ -97,8 +101,8 @@ def compare(
     results = plain.run(), new.run()
     lowered = plain.lower(), new.lower()
     epsilon = _epsilon(lowered[0], (plain.state, batch))
-    verdict = _judge(plain, new, *results, rtol, epsilon)
-    return "\n".join(filter(None, [verdict, _describe_bytes(*lowered)]))
+    verdict, table = _judge(plain, new, *results, rtol, epsilon)
+    return "\n".join(filter(None, [verdict, _describe_bytes(*lowered), table]))
 
 
 class _Call(NamedTuple):
@@ -140,14 +144,14 @@ def _judge(
     new: Floats,
     rtol: float,
     epsilon: float,
-) -> str:
-    """Return the verdict on the results of both steps."""
+) -> tuple[str, str]:
+    """Return the verdict on the results of both steps, and a table of arrays or ""."""
     start, pairs = floats(plain_call.state), pair_up(plain, new)
     metrics = _metrics(plain, new, pairs, start)
     loss, arrays = metrics[0], [k for k in pairs if k not in metrics]
     new = {k: new[pairs[k]] for k in [*metrics, *arrays]}
     if reason := _describe_not_finite(plain, new, loss):
-        return reason
+        return reason, ""
 
     earlier = {k: earlier_value(plain[k], start) for k in arrays}
 
@@ -165,6 +169,9 @@ def _judge(
             found = changes(results, floats(state))
             limits = {k: limits[k].widened(found[k]) for k in new}
     wrong = [k for k in new if not limits[k].allows(moved[k])]
+    table = worst_arrays.table(
+        {keystr(k): (limits[k].plain, moved[k]) for k in wrong if k in arrays}
+    )
 
     def values(k: Path) -> str:
         return f"is {float(plain[k]):.6g} in the plain step, {float(new[k]):.6g} here"
@@ -176,7 +183,7 @@ def _judge(
     if loss in wrong:
         first = float(plain[loss]), float(new[loss])
         cause = _diagnose(losses, plain_call.batch, *first, rtol)
-        return f"different: the loss {values(loss)}: {cause}"
+        return f"different: the loss {values(loss)}: {cause}", table
     both = f"the loss is {float(new[loss]):.6g} in both"
     for k in (k for k in wrong if k in arrays):
         return (
@@ -184,10 +191,10 @@ def _judge(
             f"{_describe_change(limits[k].plain, moved[k])}: the gradients are wrong, "
             "or they are compressed. For the exact mean, use bagua_jax.value_and_grad("
             "loss_fn, workers, exchange=gradient_allreduce(axis_name=...))."
-        )
+        ), table
     if wrong:
-        return f"different: the result {keystr(wrong[0])} {values(wrong[0])}."
-    return _describe_agreement(both, {k: limits[k] for k in arrays}, moved)
+        return f"different: the result {keystr(wrong[0])} {values(wrong[0])}.", ""
+    return _describe_agreement(both, {k: limits[k] for k in arrays}, moved), ""
 
 
 def _describe_agreement(both: str, limits: dict[Path, Tolerance], moved: Floats) -> str:

@@ -79,8 +79,9 @@ def test_recipe_matches_the_plain_program(name, monkeypatch):
         pytest.importorskip("flax.nnx", exc_type=ImportError)
     monkeypatch.setattr(sys, "argv", ["recipe"])
     program = text_of(name)
-    assert len(program.splitlines()) < 60
-    assert 1 <= PAGE["count"](program) <= 5
+    ways = 3 if name == "lora" else 1
+    assert len(program.splitlines()) < 50 + 10 * ways
+    assert 1 <= PAGE["count"](program) <= 5 * ways
 
     plain = PAGE["plain"](program)
     assert "bagua" not in plain and "algorithms" not in plain

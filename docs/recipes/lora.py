@@ -1,45 +1,73 @@
-"""LoRA and frozen parts.
+"""LoRA, with a base that optax freezes.
 
-Only the adapters are differentiated and sent.
+It shows `exchange=`, a chain and `local_training`. Each sends
+[only the adapters](#frozen-parameters).
 """
+
+import functools
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
 
-from bagua_jax import Workers, value_and_grad  # new
-from bagua_jax.algorithms import gradient_allreduce  # new
+from bagua_jax import Workers, local_training, value_and_grad  # new
+from bagua_jax.algorithms import gradient_allreduce, local_sgd  # new
+from bagua_jax.compressors import identity  # new
 
-mesh = jax.make_mesh((4,), ("data",))
-tx = optax.sgd(0.1, momentum=0.9)
+mesh = jax.make_mesh((4,), ("data",), (jax.sharding.AxisType.Auto,))
 workers = Workers.on(mesh, "data")  # new
+labels = {"base": "off", "lora": "on"}
+tx = optax.partition({"on": optax.sgd(0.1, 0.9), "off": optax.set_to_zero()}, labels)
+
+
+def loss_fn(params, x):
+    base, lora = params["base"], params["lora"]
+    hidden = jnp.tanh(x @ base["in"] + x @ lora["a"] @ lora["b"])  # rank 2
+    return jnp.mean((hidden @ base["out"] - x.mean(1)) ** 2)
+
+
+def train_step(take, tx, state, x):
+    params, opt_state = state
+    loss, grads = take(params, x)
+    updates, opt_state = tx.update(grads, opt_state, params)
+    return (optax.apply_updates(params, updates), opt_state), loss[None]
+
+
+def train(step, tx):
+    rng = np.random.default_rng(0)
+    draw = lambda *shape: jnp.float32(rng.normal(size=shape) / 3)
+    base = {"in": draw(8, 32), "out": draw(32)}
+    params = {"base": base, "lora": {"a": draw(8, 2), "b": jnp.zeros((2, 32))}}
+    state, losses = (params, tx.init(params)), []
+    for _ in range(20):
+        x = jax.device_put(3 * draw(64, 8), jax.NamedSharding(mesh, jax.P("data")))
+        state, loss = jax.block_until_ready(step(state, x))
+        losses.append(float(np.asarray(loss).mean()))
+    print(f"loss {losses[0]:.3f}, then {losses[-1]:.3f}")
+    return losses
+
+
+plain = jax.jit(functools.partial(train_step, jax.value_and_grad(loss_fn), tx))
+
+# 1. exchange=: a compressor leaves out the gradients that the optimizer discards.
+# With an algorithm, the loss needs base = jax.lax.stop_gradient(params["base"]).
+# was: take = jax.value_and_grad(loss_fn)
+take = value_and_grad(loss_fn, workers, exchange=identity())
+losses = train(jax.jit(functools.partial(train_step, take, tx)), tx)
+
+# 2. A chain: put your algorithm under "on". The base keeps the exact mean, which is
+# never computed, because the optimizer discards it.
 exact = gradient_allreduce(axis_name="data")  # new
+chain = optax.chain(optax.partition({"on": exact, "off": exact}, labels), tx)  # new
+own = functools.partial(train_step, value_and_grad(loss_fn, "data"), chain)  # new
+specs = jax.P(), jax.P("data")  # new
+step = jax.jit(jax.shard_map(own, mesh=mesh, in_specs=specs, out_specs=specs))  # new
+# was: losses += train(plain, tx)
+losses += train(step, chain)
 
-
-def loss_fn(adapters, frozen, x, y):
-    weight = frozen["in"] + adapters["a"] @ adapters["b"]  # rank 2
-    return jnp.mean((jnp.tanh(x @ weight) @ frozen["out"] - y) ** 2)
-
-
-@jax.jit
-def train_step(state, x, y):
-    frozen, adapters, opt_state = state
-    # was: take = jax.value_and_grad(loss_fn)
-    take = value_and_grad(loss_fn, workers, exchange=exact)
-    loss, grads = take(adapters, frozen, x, y)
-    updates, opt_state = tx.update(grads, opt_state, adapters)
-    return (frozen, optax.apply_updates(adapters, updates), opt_state), loss
-
-
-rng = np.random.default_rng(0)
-draw = lambda *shape: jnp.float32(rng.normal(size=shape) / 3)
-frozen = {"in": draw(8, 32), "out": draw(32)}
-adapters = {"a": draw(8, 2), "b": jnp.zeros((2, 32))}
-state = frozen, adapters, tx.init(adapters)
-losses = []
-for _ in range(20):
-    x = np.float32(rng.normal(size=(64, 8)))
-    state, loss = train_step(state, x, x.mean(1))
-    losses.append(float(loss))
-print(f"loss {losses[0]:.3f}, then {losses[-1]:.3f}")
+# 3. local_training: params= selects the adapters.
+average = local_sgd(axis_name="data", local_steps=1)  # new
+# was: step = plain
+step = local_training(plain, average, workers, params=lambda state: state[0]["lora"])
+losses += train(step, tx)

@@ -242,3 +242,21 @@ def test_a_state_for_real_gradients_is_named_with_a_cure():
     cured = gradients(optax.contrib.split_real_and_imaginary(exchange), WAVES)
     assert distance(exact, parts_of(jax.grad(waves)(WAVES, X)["complex"])) < 1e-5
     assert 1e-4 < distance(cured, exact) < 0.05
+
+
+def test_clipping_before_the_algorithm_keeps_a_spike_out_of_its_memory():
+    workers = Workers.simulate(2, "data")
+    signs = bagua_jax.algorithms.compressed_mean(
+        bagua_jax.compressors.sign(), axis_name="data"
+    )
+    w = draw(0, 64, 8)
+
+    def stored(exchange):
+        kept = bagua_jax.exchange_state(exchange, workers, w)
+        loss_fn = lambda w, x: jnp.mean((x @ w) ** 2)  # noqa: E731
+        take = bagua_jax.value_and_grad(loss_fn, workers, exchange=exchange, state=kept)
+        kept = jax.jit(take)(w, 1e4 * X)[2]
+        return optax.tree.norm([x for name, x in kept.items() if "error" in name])
+
+    assert stored(signs) > 1e4
+    assert stored(optax.chain(optax.clip_by_global_norm(4.0), signs)) < 8

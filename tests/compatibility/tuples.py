@@ -77,6 +77,9 @@ def of_type(path: str, kind: Any, seen: frozenset[int]) -> Iterator[tuple[str, i
 def hints(thing: Any) -> dict[str, Any]:
     """Return the annotations, without those that only a type checker can resolve."""
     found, names = {}, vars(sys.modules[thing.__module__])
+    for base in getattr(thing, "__bases__", ()):
+        if hasattr(base, "_fields"):  # a subclass adds attributes to a named tuple
+            found |= hints(base)
     for name, kind in getattr(thing, "__annotations__", {}).items():
         try:
             kind = getattr(kind, "__forward_arg__", kind)

@@ -50,6 +50,8 @@ REQUIRED = (
     "tests/test_public.py",
     "tests/test_readme.py",
     "tests/test_site.py",
+    "tests/training/exchange/test_frozen.py::test_scanned_layers",
+    "test_a_step_is_the_plain_one[compressor-explicit]",
     "test_the_first_example_of_a_page_runs_in_a_fresh_python[tutorials/",
 )
 CUT = "NOT RUN: a further case that would begin after the limit of --seconds"

@@ -326,6 +326,12 @@ class Workers:
 
         def run(workers, *args):
             specs = flat_specs(self, args, in_specs, "Workers.program")
+            if workers is not self and 1 in self.shape:  # types may lack such an axis
+                leaves, structure = jax.tree.flatten(args)
+                args = structure.unflatten(
+                    self.place(x) if spec == self.spec else x
+                    for x, spec in zip(leaves, specs, strict=True)
+                )
             fitted = lambda *args: added_fields.match(fn(*args), out_specs)  # noqa: E731
             return mapping.run(workers, fitted, args, specs, out_specs)
 

@@ -29,7 +29,7 @@ SAMPLE_S = 0.3  # for each function in the sample
 SLOW_S = 10.0  # the sample has no slower case
 QUICK_S = 0.5  # one case of every function up to this is required
 
-LAST_RELEASE = "b9aecef4"
+LAST_RELEASE = "bf07944a"
 # A case is required if its name contains one of these.
 REQUIRED = (
     LAST_RELEASE,

@@ -1,10 +1,4 @@
-"""An elastic program that archives the copies of its state, and the state itself.
-
-To record a release, run this in a checkout of it::
-
-    python -m bagua_jax.experiments launch --elastic 2:2 -- \\
-        python THIS_FOLDER/elastic_copies.py THIS_FOLDER/COMMIT/copies.tar.xz
-"""
+"""An elastic program that archives the copies of its state, and the state itself."""
 
 import sys
 import tarfile

@@ -9,8 +9,9 @@ of its modules, ``tuples.txt`` the lengths of its tuples,
 the states of ``exchange_state`` and ``local_training``,
 ``runs.tar.xz`` its run folders, ``defaults.tar.xz`` runs whose defaults have changed
 since, ``sampled.tar.xz`` runs that sample clients, ``own.tar.xz`` users' own tasks and
-algorithms with their runs, and ``pages/`` the programs that it
-showed to users. The dependencies of that version must be installed, or on
+algorithms with their runs, ``places.tar.xz`` runs on devices and in several processes,
+``copies.tar.xz`` the copies of an elastic program's state, and ``pages/`` the programs
+that it showed to users. The dependencies of that version must be installed, or on
 ``PYTHONPATH``.
 """
 
@@ -39,6 +40,7 @@ from typing import Any, ParamSpec, TypeVar
 
 import numpy as np
 
+HERE = Path(__file__).resolve().parent
 PACKAGE = "bagua_jax"
 PAGES = (
     "README.md",
@@ -264,18 +266,27 @@ def objects() -> dict[str, Any]:
     }
 
 
+@contextlib.contextmanager
+def checked_out(commit: str) -> Iterator[Path]:
+    """Yield a temporary folder with the files of a commit of this repository."""
+    archive = subprocess.check_output(["git", "archive", commit], cwd=HERE.parents[1])
+    with tempfile.TemporaryDirectory() as checkout:
+        subprocess.run(["tar", "-x", "-C", checkout], input=archive, check=True)
+        yield Path(checkout)
+
+
+def importing(*folders: Path) -> dict[str, str]:
+    """Return an environment in which Python imports from these folders first."""
+    paths = [*map(str, folders), os.environ.get("PYTHONPATH", "")]
+    return os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, paths))}
+
+
 def main(commit: str) -> None:
     """Record a commit of this repository in a folder with its short name."""
-    here = Path(__file__).parent
-    folder = here / commit
+    folder = HERE / commit
     (folder / "pages").mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory() as checkout:
-        archive = subprocess.check_output(
-            ["git", "archive", commit], cwd=here.parents[1]
-        )
-        subprocess.run(["tar", "-x", "-C", checkout], input=archive, check=True)
-        paths = [checkout, f"{checkout}/tests", os.environ.get("PYTHONPATH", "")]
-        own = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, paths))}
+    with checked_out(commit) as checkout:
+        own = importing(checkout, checkout / "tests")
         command = [sys.executable, __file__, "--into", folder]
         subprocess.run(command, cwd=checkout, env=own, check=True)
         for page in filter(Path.exists, (Path(checkout, page) for page in PAGES)):
@@ -298,8 +309,12 @@ if __name__ == "__main__":
         importlib.import_module("stored_runs").record(folder)
         importlib.import_module("stored_runs").record_defaults(folder)
         # In a new process, because commands make their devices before JAX starts.
-        for name in ("sampled_runs.py", "own_runs.py"):
+        for name in ("sampled_runs.py", "own_runs.py", "places.py"):
             script = Path(__file__).with_name(name)
             subprocess.run([sys.executable, script, folder], check=True)
+        launch = [sys.executable, "-m", f"{PACKAGE}.experiments", "launch"]
+        script = Path(__file__).with_name("elastic_copies.py")
+        program = [sys.executable, script, folder / "copies.tar.xz"]
+        subprocess.run([*launch, "--elastic", "2:2", "--", *program], check=True)
     else:
         main(sys.argv[1])

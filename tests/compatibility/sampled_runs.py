@@ -105,7 +105,8 @@ def record(folder: Path) -> None:
             own = {"experiment": name, "algorithms": [algorithm]}
             given = {k: x for k, x in (_COMMON | fields | own).items() if x is not None}
             Path(f"{name}.yaml").write_text(yaml.safe_dump(given))
-            if cli.main(["run", f"{name}.yaml", "--no-figures"]):
+            sys.argv = ["bagua-jax", "run", f"{name}.yaml", "--no-figures"]  # is stored
+            if cli.main():
                 raise RuntimeError(f"{name}.yaml failed")
         for path in Path().glob("runs/*/*/checkpoints/[0-9]*"):
             if int(path.name) not in (*STOPS.values(), STEPS):

@@ -191,3 +191,13 @@ def unpack(version: Path, into: Path, name: str = ARCHIVE) -> Path:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # 3.11.4+
         archive.extractall(into)
     return into / "runs"
+
+
+def numbers(run) -> dict[tuple[int, str], float]:
+    """Return the results of a finished run, by step and name."""
+    return {
+        (record["step"], key): value
+        for record in run.metrics
+        for key, value in record.items()
+        if key.startswith(("train/", "eval/", "consensus/"))
+    }

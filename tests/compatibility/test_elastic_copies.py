@@ -11,14 +11,17 @@ from bagua_jax import Workers, saving
 from bagua_jax.elastic._copies import Copy
 from bagua_jax.elastic._copy_files import newest
 
+HERE = Path(__file__).parent
+RELEASES = sorted(path.parent.name for path in HERE.glob("*/copies.tar.xz"))
+
 
 def values(state):
     return {k: np.float64(x) for k, x in saving.to_arrays(state).items()}
 
 
-@pytest.mark.parametrize("version", ["b940e6ae", "9839bba4"])
+@pytest.mark.parametrize("version", RELEASES)
 def test_training_continues_from_a_copy_of_two_processes(devices, tmp_path, version):
-    with tarfile.open(Path(__file__).parent / version / "copies.tar.xz") as archive:
+    with tarfile.open(HERE / version / "copies.tar.xz") as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(tmp_path)
     with np.load(tmp_path / "state.npz") as a, np.load(tmp_path / "next.npz") as b:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from compatibility import stored_runs
 from compatibility.own_runs import ARCHIVE, STEPS
+from compatibility.stored_runs import numbers
 
 from bagua_jax import experiments
 from bagua_jax.algorithms import REGISTRY
@@ -35,15 +36,6 @@ def unpacked(release, tmp_path, monkeypatch, devices):
     sys.modules.pop("stored_code", None)
     for name in REGISTRY.keys() - before:
         del REGISTRY[name]
-
-
-def numbers(run) -> dict[tuple[int, str], float]:
-    return {
-        (record["step"], key): value
-        for record in run.metrics
-        for key, value in record.items()
-        if key.startswith(("train/", "eval/", "consensus/"))
-    }
 
 
 @pytest.mark.parametrize(("release", "name"), [*recorded()])

@@ -74,7 +74,7 @@ def texts(folder: Path) -> dict[Path, bytes]:
 
 def test_there_are_runs_of_every_released_version():
     released = "2ad59cb b324867 88d66c4 8655450 b940e6ae 9839bba4 59addf52 3b3712de"
-    released += " b9aecef4"
+    released += " b9aecef4 bf07944a"
     assert {*released.split()} <= {*VERSIONS}
     assert VERSIONS == sorted(path.parent.name for path in HERE.glob("*/names.json"))
 
@@ -328,6 +328,8 @@ def test_a_newer_format_is_refused(runs, name):
     """The error names the version that wrote the file, and the files stay unchanged."""
     if runs.version != VERSIONS[-1]:
         pytest.skip("the folder is of this version by then")
+    # Only today's name of its folder tells whose an unreadable config is.
+    shutil.rmtree(*runs.folder.glob("stored/bytegrad-*"))
     runs.run("--algorithms", "bytegrad", "--checkpoint-every", "100")
     (folder,) = runs.folder.glob("stored/bytegrad-*")
     if name == "seal.json":

@@ -154,6 +154,32 @@ def test_both_doors_go_on_from_a_stored_state_as_the_release_did(name, run):
         np.testing.assert_allclose(np.float32(x), then, rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.parametrize("name", STORED[LAST], ids=f"{LAST}-{{}}".format)
+def test_orbax_restores_the_last_release_straight_into_init(name, tmp_path):
+    """No algorithm is exempt: a new field or layout must be opt-in."""
+    stored = {}
+    like = {}
+    for runs, start in (STORED, states.start), (NARROW, states.narrow_start):
+        if run := runs[LAST].get(name):
+            case = states.case_of(name, run.options)
+            new = jax.eval_shape(checks.training(states.WORKERS, case, start).init)
+            like[start.__name__] = new
+            stored[start.__name__] = with_keys(pickle.loads(run.pickle), new)
+            # Unpickling runs today's classes, which must not have added a field.
+            assert states.by_path(stored[start.__name__]).keys() == run.state.keys()
+    # Orbax saves no array without elements.
+    stored, like = jax.tree.map(lambda x: x if x.size else None, (stored, like))
+    with ocp.StandardCheckpointer() as checkpointer:
+        checkpointer.save(tmp_path / "state", jax.device_put(stored))
+        checkpointer.wait_until_finished()
+        found = checkpointer.restore(tmp_path / "state", optax.tree.zeros_like(like))
+    assert jax.tree.structure(found) == jax.tree.structure(like)
+    for a, b in zip(
+        *(jax.tree.leaves(states.plain(x)) for x in (found, stored)), strict=True
+    ):
+        np.testing.assert_array_equal(a, b, strict=True)
+
+
 def ways(state, folder):
     """Yield the state as it is, and as restored by flax and by orbax."""
     yield state

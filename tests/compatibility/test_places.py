@@ -1,0 +1,35 @@
+"""Runs of a release continue in every place where they can be written."""
+
+from pathlib import Path
+
+import pytest
+from compatibility import places, stored_runs
+
+from bagua_jax import experiments
+from bagua_jax.experiments import cli
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*began runs with:UserWarning")
+
+HERE = Path(__file__).parent
+RELEASES = sorted(path.parent.name for path in HERE.glob(f"*/{places.ARCHIVE}"))
+
+
+@pytest.mark.parametrize("place", places.COMMANDS)
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_run_continues_to_its_numbers(release, place, tmp_path, monkeypatch, devices):
+    folder = stored_runs.unpack(HERE / release, tmp_path, places.ARCHIVE) / place
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(HERE.parents[1]))
+    then = {run.folder: stored_runs.numbers(run) for run in experiments.load(folder)}
+    assert len(then) == 2
+    for run in then:
+        (run / "summary.json").unlink()
+
+    assert cli.main([*places.COMMANDS[place], "--experiment", place]) == 0
+
+    now = {run.folder: stored_runs.numbers(run) for run in experiments.load(folder)}
+    assert now.keys() == then.keys()
+    for run, expected in then.items():
+        assert f"continues after step {places.STOP}" in (run / "log.txt").read_text()
+        found = {key: now[run].get(key) for key in expected}
+        assert found == pytest.approx(expected, rel=1e-4, abs=1e-6)

@@ -211,15 +211,17 @@ def restore(
     ):
         arrays = _read_arrays(shard_files.read, stored, placed)
     else:  # an earlier version had other fields: convert them in each process's memory
-        arrays = {
-            path: jax.make_array_from_callback(
-                x.shape, placed[path].sharding, np.asarray(x).__getitem__
-            )
-            for path, x in to_arrays(
-                _state_from_arrays(read_whole(), like, stored.parent)
-            ).items()
-        }
+        state = _state_from_arrays(read_whole(), like, stored.parent)
+        arrays = {path: _place(x, placed[path]) for path, x in to_arrays(state).items()}
     return step, from_arrays(arrays, like), marks
+
+
+def _place(x: jax.Array, like: jax.Array) -> jax.Array:
+    """Give a converted leaf the sharding of the state's."""
+    if not x.is_fully_addressable:  # a new field, made from the state of all processes
+        return jax.device_put(x, like.sharding)
+    rows = np.asarray(x)
+    return jax.make_array_from_callback(x.shape, like.sharding, rows.__getitem__)
 
 
 def _read_arrays(get: Callable[..., Any], *args: Any) -> Any:

@@ -268,7 +268,7 @@ def test_the_workers_own_models_are_tested_unless_turned_off(monkeypatch, on_dev
         ({"optimizer": "schedule_free_sgd(0.1)"}, "a second model"),
         ({"on_nan": "skip"}, "Use on_nan: stop"),
         ({"where": "devices", "background": True}, "combined with background"),
-        ({"steps": 200}, "and so is steps"),
+        ({"steps": 100}, "and so is steps"),
         ({"rounds": None}, "rounds: is required"),
         ({"local_epochs": None, "client_optimizer": "reset"}, "needs local_epochs"),
         ({"workers": 5000}, "Sample a cohort"),

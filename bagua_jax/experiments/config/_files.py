@@ -106,6 +106,8 @@ def parse_experiment(raw: Any) -> ExperimentConfig:
         if not isinstance(claims, list) or not all(isinstance(c, str) for c in claims):
             raise ConfigError(f"claims: must be a list of lines, got {quote(claims)}.")
         raw = raw | {"claims": tuple(claims)}
+    if isinstance(raw, dict):
+        raw = _without_dumped_steps(raw)
     config = parse_dataclass(ExperimentConfig, raw, "")
     if isinstance(entries, list):
         for entry, algorithm in zip(entries, config.algorithms, strict=True):
@@ -116,6 +118,15 @@ def parse_experiment(raw: Any) -> ExperimentConfig:
                     algorithm.label, algorithm.optimizer, config.optimizer
                 )
     return config
+
+
+def _without_dumped_steps(raw: dict[str, Any]) -> dict[str, Any]:
+    """Let the default ``steps``, which :func:`dump` writes, yield to another length."""
+    other = next((name for name in ("epochs", "rounds") if raw.get(name)), None)
+    if other is None or raw.get("steps") != ExperimentConfig.steps:
+        return raw
+    warn(f"steps: is the default, so {other} is the length of the run. Remove steps.")
+    return {name: value for name, value in raw.items() if name != "steps"}
 
 
 def _warn_if_replaced(

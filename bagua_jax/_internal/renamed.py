@@ -260,6 +260,7 @@ NAMES: Mapping[str, str] = {
     "experiments.folders:read_json": "experiments._former:read_json",
     "experiments.folders:read_lines": "experiments._former:read_lines",
     "experiments.folders:write_lines": "experiments._former:write_lines",
+    "experiments.runs.older:today": "experiments.runs._files.meanings:today",
     "experiments.plans:Row": "experiments._costs.plan:Planned",
     "experiments.plans:make": "experiments._former:make_plans",
     "experiments.predictions:Row": "experiments.studies.predictions.rows:Statement",

@@ -367,6 +367,7 @@ def _replace_old_runs(
     command: SweepCommand, runs: Sequence[Run], load: "Load", console
 ) -> list[Run]:
     """Move runs to ``replaced``: all with --overwrite, else those that are outdated."""
+    from bagua_jax.experiments.runs._files import meanings
     from bagua_jax.experiments.runs._training import sources
 
     said, kept = collections.Counter(), []
@@ -385,7 +386,7 @@ def _replace_old_runs(
             with folders.locked(run.folder):
                 folders.put_aside(run.folder)
             notes[0] += f"; the old one is in {run.folder.parent / folders.REPLACED}"
-            run = folders.find(dataclasses.replace(run))  # forgets the old key
+            run = folders.find(meanings.as_new(run))
         if overwrite:
             slurm.note_overwrite(run.folder)
         said.update((run.label, note) for note in notes)

@@ -1,5 +1,6 @@
 """The arguments of a run's algorithm, and which of them the config has set."""
 
+import copy
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -11,7 +12,13 @@ class Arguments(dict[str, Any]):
         given: names that the config sets. The others have defaults.
         earlier: names that have the default of the earlier version that began the run.
         computed: the values of the formulas that gave whole numbers, by their text.
+        version: of a stored run that a version before 0.8 trained, that version, such
+            as ``"0.7.0"``. The run's config keeps the meaning that it had there.
+        asked: of such a run, or one with earlier defaults, the arguments of a new run.
     """
+
+    version: str = ""
+    asked: "Arguments | None" = None
 
     def __init__(
         self,
@@ -23,6 +30,10 @@ class Arguments(dict[str, Any]):
         super().__init__(values)
         self.given, self.earlier = frozenset(given), tuple(sorted(earlier))
         self.computed = dict(computed or {})
+
+    def copy(self) -> "Arguments":
+        """Return a copy that keeps the attributes."""
+        return copy.copy(self)
 
 
 def of(values: Mapping[str, Any]) -> Arguments:

@@ -14,6 +14,7 @@ from tyro.conf import Suppress
 from tyro.constructors import PrimitiveConstructorSpec
 
 from bagua_jax._internal.renamed import takes_old_names
+from bagua_jax.experiments.config import _arguments
 from bagua_jax.experiments.config._conditions import Conditions
 from bagua_jax.experiments.config._fields import (
     Default,
@@ -151,6 +152,16 @@ class Run(Conditions):
     def algorithms(self) -> tuple[AlgorithmConfig, ...]:
         """The algorithm, in the same form as in :class:`ExperimentConfig`."""
         return (self.algorithm,)
+
+    @property
+    def _version(self) -> str:
+        """The version before 0.8 whose meaning a stored run keeps, or ``""``."""
+        return _arguments.of(self.algorithm.arguments).version
+
+    @property
+    def _tests_workers(self) -> bool:
+        """Whether ``participation: 1.0`` evaluates the workers, and not the server."""
+        return bool(self._version) and not self._needs_server
 
     def _in_steps(self, interval: int) -> int:
         """Convert ``eval_every`` or ``checkpoint_every``, which may count rounds."""

@@ -11,7 +11,7 @@ from typing import Any
 import jax
 
 from bagua_jax.entries import Entry
-from bagua_jax.experiments.config import Run
+from bagua_jax.experiments.config import Run, _arguments
 from bagua_jax.experiments.config._fields import Default
 
 
@@ -34,7 +34,8 @@ def with_steps(run: Run, entry: Entry, steps: Any) -> Run:
     """Return a run whose algorithm gets another value for the steps of a round."""
     if argument(entry) not in run.algorithm.arguments:
         return run
-    options = {**run.algorithm.arguments, argument(entry): steps}
+    options = _arguments.of(run.algorithm.arguments).copy()
+    options[argument(entry)] = steps
     algorithm = dataclasses.replace(run.algorithm, arguments=options)
     return dataclasses.replace(run, algorithm=algorithm)
 

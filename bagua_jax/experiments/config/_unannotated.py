@@ -2,7 +2,7 @@
 
 Such an argument gets the config's text. Version 0.7.0 built an object if the text or
 the argument's name suggested one. An algorithm that cannot run with the text still gets
-that object, with a warning.
+that object, with a warning, and so does a stored run of that version.
 """
 
 import inspect
@@ -14,7 +14,13 @@ from typing import Any
 
 from bagua_jax import compressors, topologies
 from bagua_jax._internal.warning import warn
-from bagua_jax.experiments.config import AlgorithmConfig, _formulas, _kinds, names
+from bagua_jax.experiments.config import (
+    AlgorithmConfig,
+    _arguments,
+    _formulas,
+    _kinds,
+    names,
+)
 from bagua_jax.experiments.config.messages import ConfigError, quote
 
 _REGISTRIES = {"compressor": compressors.REGISTRY, "topology": topologies.REGISTRY}
@@ -41,8 +47,8 @@ def kinds(
         for name, parameter in names.signature(factory).items()
         if name in given and (kind := former_kind(parameter, given[name]))
     }
-    if not candidates:
-        return {}
+    if not candidates or _arguments.of(given).version.startswith("0.7."):
+        return candidates
     key = factory, repr(dict(given))
     if key in _built:
         return _built[key]
@@ -105,7 +111,7 @@ def _ask_for_types(
 ) -> None:
     for name, kind in candidates.items():
         text = quote(algorithm.arguments[name])
-        treatment = f"gets the text {text}; version 0.7.0 read it as a {kind}"
+        treatment = f"gets the text {text}; only runs of version 0.7.0 get a {kind}"
         if name in built:
             treatment = f"fails with the text {text}, so that is read as a {kind}"
         warn(

@@ -268,7 +268,7 @@ def _evaluate(run: Run) -> tuple[Run, dict[str, float]]:
         return new
 
     rate = numbers(run.optimizer.learning_rate, "optimizer.learning_rate")
-    arguments = dict(run.algorithm.arguments)
+    arguments = _arguments.of(run.algorithm.arguments).copy()
     for name, kind in _argument_kinds(run).items():
         if kind in ("formula", "learning_rate", "optimizer", "memory"):
             arguments[name] = numbers(arguments[name], f"algorithms.{run.label}.{name}")

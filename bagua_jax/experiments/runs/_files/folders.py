@@ -22,7 +22,6 @@ All files but environment.json and log.txt have checksums:
 """
 
 import contextlib
-import dataclasses
 import functools
 import json
 import math
@@ -109,11 +108,9 @@ class Stored(NamedTuple):
 
 def write_config(folder: Path, run: Run) -> None:
     """Write the config of a run, with the key that identifies the run's records."""
-    text = configs.dump(run)
-    if earlier := _arguments.of(run.algorithm.arguments).earlier:
-        from bagua_jax.experiments.runs._files import format_1
+    from bagua_jax.experiments.runs._files import meanings
 
-        text += f"{format_1.EARLIER_DEFAULTS}{' '.join(earlier)}\n"
+    text = configs.dump(run) + meanings.comments(run)
     stamp = f"# bagua-jax {formats.stamp()['version']}, format {formats.FORMAT}"
     text += f"{stamp}, run {run.key}\n"
     for place in (folder / COPIES / CONFIG, folder / CONFIG):
@@ -134,7 +131,7 @@ def read_run(folder: Path) -> Stored | None:
         RunError: if both copies of the config are damaged.
         ConfigError: if this version does not support the config.
     """
-    from bagua_jax.experiments.runs._files import format_1
+    from bagua_jax.experiments.runs._files import format_1, meanings
 
     path, number, stamp, fault = folder / CONFIG, 2, None, ""
     if not path.exists() and not (folder / COPIES / CONFIG).exists():
@@ -144,7 +141,7 @@ def read_run(folder: Path) -> Stored | None:
         _warn_no_checksums(folder.parent)
     else:
         path, stamp, fault = _find_intact_config(folder)
-    run, asked, raw = format_1.today(path)
+    run, asked, raw = meanings.today(path)
     key = configs.key_of(raw.identity)  # formats 1 and 2 do not store it
     if stamp:
         number, key = int(stamp[2]), stamp[3]
@@ -203,6 +200,7 @@ def find(run: Run, folder: Path | None = None) -> Run:
         folder.
     """
     from bagua_jax.experiments.config import catalog
+    from bagua_jax.experiments.runs._files import meanings
 
     if folder is None:
         names = f"{run.label}-{'[0-9a-f]' * 8}-s{run.seed}"
@@ -219,33 +217,17 @@ def find(run: Run, folder: Path | None = None) -> Run:
             best, progress = found.run, _newest_saved_step(place)
         if progress == math.inf:
             break
-    run = _with_defaults(run, _earlier_defaults(best))
+    run = meanings.as_in(*meanings.of(best), run)
     return run.stored_in(best.folder, best.key)
 
 
 def _is_stored_as(run: Run, found: Stored) -> bool:
     """Return whether a stored run is the given one, perhaps with earlier defaults."""
     given = _arguments.of(run.algorithm.arguments).given
+    earlier = _arguments.of(found.run.algorithm.arguments).earlier
     return run.identity == found.run.identity or (
-        run.identity == found.asked.identity
-        and given.isdisjoint(_earlier_defaults(found.run))
+        run.identity == found.asked.identity and given.isdisjoint(earlier)
     )
-
-
-def _earlier_defaults(run: Run) -> dict[str, Any]:
-    """Return the arguments of a run that have the default of an earlier version."""
-    arguments = _arguments.of(run.algorithm.arguments)
-    return {name: arguments[name] for name in arguments.earlier}
-
-
-def _with_defaults(run: Run, earlier: Mapping[str, Any]) -> Run:
-    """Return a run with the defaults that an earlier version gave it."""
-    if not earlier:
-        return run
-    values = {**run.algorithm.arguments, **earlier}
-    arguments = _arguments.Arguments(values, earlier=earlier)
-    algorithm = dataclasses.replace(run.algorithm, arguments=arguments)
-    return dataclasses.replace(run, algorithm=algorithm)
 
 
 def is_named_after(run: Run, folder: Path) -> bool:
@@ -340,7 +322,7 @@ def opened(
             not support.
         OSError: if the folder cannot be written to.
     """
-    from bagua_jax.experiments.runs._files import format_1
+    from bagua_jax.experiments.runs._files import format_1, meanings
 
     folder = run.folder if folder is None else folder
     durable.make_folders(folder)
@@ -365,8 +347,8 @@ def opened(
     if not _is_stored_as(run, found):
         raise RunError(f"{folder / CONFIG} belongs to another run. {AGAIN}")
     corrections.warn_if_outdated(run, folder)
-    earlier = _earlier_defaults(found.run)
-    run = _with_defaults(run, earlier).stored_in(folder, found.run.key)
+    version, earlier = meanings.of(found.run)
+    run = meanings.as_in(version, earlier, run).stored_in(folder, found.run.key)
     if earlier:
         then, now = (
             ", ".join(f"{k}: {json.dumps(x.algorithm.arguments[k])}" for k in earlier)
@@ -380,7 +362,7 @@ def opened(
         format_1.seal(run, folder)
     if found.fault:
         log(folder, f"{found.fault}; written again")
-    if found.fault or found.number < formats.FORMAT:
+    if found.fault or version or found.number < formats.FORMAT:
         write_config(folder, run)
     return run
 
@@ -483,13 +465,15 @@ class RunFolder:
     """
 
     def __init__(self, run: Run, console: "Console", *, afresh: bool = False):
-        def look() -> tuple[str, dict[str, Any]]:
-            found = find(run)
-            return str(found.folder), {} if afresh else _earlier_defaults(found)
+        from bagua_jax.experiments.runs._files import meanings
 
-        path, earlier = bagua_jax.processes.from_first(look)
+        def look() -> tuple[str, tuple[str, dict[str, Any]]]:
+            found = find(run)
+            return str(found.folder), meanings.of(run if afresh else found)
+
+        path, meaning = bagua_jax.processes.from_first(look)
         self.path, self._console = Path(path), console
-        self.run = _with_defaults(run, earlier).stored_in(self.path, run.key)
+        self.run = meanings.as_in(*meaning, run).stored_in(self.path, run.key)
 
     def enter(
         self, stack: contextlib.ExitStack, *, overwrite: bool

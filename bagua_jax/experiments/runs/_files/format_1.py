@@ -6,10 +6,7 @@ memory, without changing its files.
 :func:`seal` rewrites a folder in the current format before a command continues the run.
 """
 
-import dataclasses
 import math
-import re
-import warnings
 import zipfile
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -20,13 +17,9 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from bagua_jax.averaging import choose_plan
-from bagua_jax.compressors.compatibility import has_no_scale
-from bagua_jax.experiments import config as configs
 from bagua_jax.experiments import tasks
-from bagua_jax.experiments.config import AlgorithmConfig, Run, catalog
-from bagua_jax.experiments.config._arguments import Arguments
-from bagua_jax.experiments.config.messages import AGAIN, ConfigError, RunError
+from bagua_jax.experiments.config import Run
+from bagua_jax.experiments.config.messages import AGAIN, RunError
 from bagua_jax.experiments.runs._files import checkpoint, integrity
 from bagua_jax.experiments.runs._files.integrity import (
     CONFIG,
@@ -40,9 +33,6 @@ from bagua_jax.experiments.runs._files.integrity import (
 _CONVERSION_MARKER = "# bagua-jax: checksums are being added\n"
 """Last line of a config while its folder is being converted."""
 
-EARLIER_DEFAULTS = "# defaults of an earlier version: "
-"""Begins the line of a config that lists such arguments, once they are written out."""
-
 
 def is_older(folder: Path) -> bool:
     """Return whether a folder has format 1: no checksums and no copies."""
@@ -53,69 +43,6 @@ def is_older(folder: Path) -> bool:
     if integrity.COMMENT.encode() in text:
         return False
     return not (folder / COPIES).exists() or text.endswith(_CONVERSION_MARKER.encode())
-
-
-def today(path: Path) -> tuple[Run, Run, Run]:
-    """Read the config of a run of any version.
-
-    New arguments get their defaults. If this version does not have the algorithm, or
-    the algorithm no longer accepts the arguments, the run is returned as written.
-
-    Returns:
-        Three runs: the run with all arguments, named as in this version; the run that
-        the same config describes in this version, which differs if a default has
-        changed; and the run as written.
-
-    Raises:
-        ConfigError: if the file is not the config of a single run.
-    """
-    config = configs.load(path)
-    raw = configs.only_run(config, path)
-
-    def read(arguments: Mapping[str, Any]) -> Run:
-        try:
-            algorithm = dataclasses.replace(raw.algorithm, arguments=arguments)
-            own = None if not catalog.uses_optimizer(algorithm) else raw.optimizer
-            algorithm = dataclasses.replace(algorithm, optimizer=own)
-            return catalog.written_out(algorithm, config)
-        except ConfigError:
-            return raw
-
-    written = raw.algorithm.arguments
-    line = re.search(f"^{EARLIER_DEFAULTS}(.*)$", path.read_text("utf-8"), re.MULTILINE)
-    with warnings.catch_warnings():  # old files may use old names
-        warnings.simplefilter("ignore", DeprecationWarning)
-        legacy = _legacy_defaults(raw.algorithm)
-        run = read({**legacy, **written})
-        earlier = {*legacy} - {*written} | {*(line[1].split() if line else ())}
-        if not earlier or run is raw:
-            return run, run, raw
-        asked = read({k: v for k, v in written.items() if k not in earlier})
-    arguments = Arguments(run.algorithm.arguments, earlier=earlier)
-    algorithm = dataclasses.replace(run.algorithm, arguments=arguments)
-    return dataclasses.replace(run, algorithm=algorithm), asked, raw
-
-
-def _legacy_defaults(algorithm: AlgorithmConfig) -> Mapping[str, Any]:
-    """Return values for new arguments whose defaults differ from the old behavior.
-
-    In earlier versions, DiLoCo with a compressor always used a ScatterReduce with error
-    feedback at both ends, SparseLoCo treated vectors like matrices, and tied votes
-    were always +1.
-    """
-    own = algorithm.arguments
-    if algorithm.name == "sparse_loco":
-        return {"sparse_vectors": True}
-    if algorithm.name in ("signum", "distributed_lion"):
-        return {"ties": "positive"}
-    is_diloco = algorithm.name in ("diloco", "streaming_diloco")
-    if not is_diloco or not own.get("compressor") or "error_feedback" in own:
-        return {}
-    codec = catalog.compressor(own["compressor"])
-    may_lack_feedback = codec.facts.unbiased or has_no_scale(codec)
-    if choose_plan(codec) == "scatter_reduce" and not may_lack_feedback:
-        return {}
-    return {"plan": "scatter_reduce", "error_feedback": "both"}
 
 
 # --- finished runs ---

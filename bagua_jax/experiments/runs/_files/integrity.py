@@ -455,20 +455,13 @@ def _encode_document(
     return text + "\n"
 
 
-def read_document(path: Path, run: str) -> Document | None:
-    """Read a JSON object, and check it.
+def read_stamp(path: Path) -> dict[str, Any] | None:
+    """Return a document's seal, with its version and format; see `read_document`."""
+    sealed = _read_sealed(path)
+    return sealed[1] if sealed else None
 
-    Args:
-        path: path of the file.
-        run: the run's key.
 
-    Returns:
-        The object and its marks, or ``None`` if there is no such file.
-
-    Raises:
-        RunError: if it was altered, has no checksum, or belongs to another run. The
-            message names the file and the fault, but suggests no fix.
-    """
+def _read_sealed(path: Path) -> tuple[dict[str, Any], dict[str, Any]] | None:
     try:
         text = path.read_bytes().decode()
         value = json.loads(text)
@@ -489,6 +482,26 @@ def read_document(path: Path, run: str) -> Document | None:
         intact = False
     if not intact:
         raise RunError(f"{path} was altered")
+    return value, seal
+
+
+def read_document(path: Path, run: str) -> Document | None:
+    """Read a JSON object, and check it.
+
+    Args:
+        path: path of the file.
+        run: the run's key.
+
+    Returns:
+        The object and its marks, or ``None`` if there is no such file.
+
+    Raises:
+        RunError: if it was altered, has no checksum, or belongs to another run. The
+            message names the file and the fault, but suggests no fix.
+    """
+    if (sealed := _read_sealed(path)) is None:
+        return None
+    value, seal = sealed
     found, marks = seal["run"], seal["marks"]
     if found != run:
         raise RunError(f"{path} belongs to another run, {found!r}; this one is {run!r}")

@@ -21,7 +21,7 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax import Workers
 from bagua_jax.experiments._data.feed import feed
-from bagua_jax.experiments.config import Run, catalog
+from bagua_jax.experiments.config import Run, _arguments, catalog
 from bagua_jax.experiments.runs._training.gradients import gradient, is_stateful
 from bagua_jax.experiments.runs._training.needs import needs_of
 from bagua_jax.experiments.runs._training.program import (
@@ -65,7 +65,7 @@ def kind(run: Run) -> str:
     facts: dict[str, Any] = run.identity | {"seed": None}
     for place, name in _traceable_arguments(run):
         facts[place] = facts[place] | {name: "a number"}
-    return json.dumps([run.label, facts], sort_keys=True)
+    return json.dumps([run.label, run._version, facts], sort_keys=True)
 
 
 def cannot_batch_reason(run: Run, task: Task) -> str:
@@ -235,7 +235,7 @@ def with_inputs(run: Run, numbers: dict[_ArgumentKey, Any]) -> Run:
     run = copy.copy(run)
     for part in ("algorithm", "optimizer"):
         object.__setattr__(run, part, copy.copy(getattr(run, part)))
-    arguments = dict(run.algorithm.arguments)
+    arguments = _arguments.of(run.algorithm.arguments).copy()
     object.__setattr__(run.algorithm, "arguments", arguments)
     for (part, name), value in numbers.items():
         if part == "algorithm":

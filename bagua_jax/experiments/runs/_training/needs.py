@@ -44,7 +44,7 @@ def needs_of(run: Run, task: Task) -> Needs:
     """
     if not (names.is_own(run.algorithm.name) or run._is_by_size):
         return Needs()  # a step has all that ours need, and a trace takes time
-    options = {**run.algorithm.arguments, "seed": None}
+    options = {**run.algorithm.arguments, "seed": None}, run._version
     factory = catalog.entry(run.algorithm.name).factory
     key = factory, task.init, repr(options), run.shape, run.taking, run._is_by_size
     if key not in _known:

@@ -16,6 +16,7 @@ from bagua_jax.experiments.config.messages import (
     describe_exception,
 )
 from bagua_jax.experiments.runs import trackers
+from bagua_jax.experiments.runs._files import meanings
 from bagua_jax.experiments.runs._files.folders import (
     RunFolder,
     find,
@@ -141,6 +142,8 @@ def _open(
         lambda: not slurm.has_overwritten(folder.path)
     )
     overwrite = is_asked or processes.from_first(is_outdated, RunError)
+    if overwrite:
+        folder.run = meanings.as_new(folder.run).stored_in(folder.path, folder.run.key)
     if copies:
         summary = copies.open(folder, stack, overwrite=overwrite)
     else:

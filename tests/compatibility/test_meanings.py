@@ -1,0 +1,109 @@
+"""A stored run keeps the meaning of the version that trained it, and says so."""
+
+import json
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+from compatibility import meanings, stored_runs
+from compatibility.stored_runs import numbers
+
+from bagua_jax import experiments
+from bagua_jax.algorithms import REGISTRY
+from bagua_jax.experiments import cli, config
+from bagua_jax.experiments.runs._files import integrity
+
+pytestmark = pytest.mark.filterwarnings("default::UserWarning")
+
+RULE = "algorithm.revise_variance"
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch, capsys, devices):
+    """Unpack the runs; give a function that runs a config and returns the output."""
+    stored_runs.unpack(Path(__file__).parent / "b9aecef4", tmp_path, meanings.ARCHIVE)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+
+    def run(name: str, output: str, *flags: str, command: str = "run") -> str:
+        flags += ("--no-figures",) if command == "run" else ()
+        status = cli.main([command, f"{name}.yaml", "--output", output, *flags])
+        said = " ".join(" ".join(capsys.readouterr()).split())
+        assert status == 0, said
+        return said
+
+    known = {*REGISTRY}
+    yield run
+    sys.modules.pop("untyped", None)
+    for name in REGISTRY.keys() - known:
+        del REGISTRY[name]
+
+
+@pytest.mark.parametrize(
+    ("output", "name"),
+    [
+        ("untouched", "everyone"),
+        ("untouched", "codec"),
+        ("opened", "codec"),
+        ("opened", "variance"),
+        ("continued", "everyone"),
+        ("continued", "variance"),
+    ],
+)
+def test_a_run_goes_on_as_its_last_version_did(run, output, name):
+    (then,) = experiments.load(Path(output, name))
+    for stop in 8, 12:  # this version writes the second checkpoint
+        meanings.interrupt(then.folder, stop)
+        assert f"continues after step {stop}" in run(name, output)
+        (now,) = experiments.load(Path(output, name))
+        assert numbers(now) == pytest.approx(numbers(then), rel=1e-4, abs=1e-6)
+        assert now.settings == then.settings
+
+
+def test_a_run_names_the_rule_that_trained_it(run):
+    rules = {"untouched": False, "opened": False, "continued": True}
+    for output, is_revised in rules.items():
+        (found,) = experiments.load(Path(output, "variance"))
+        assert found.settings[RULE] is is_revised
+
+
+def test_a_config_that_names_a_rule_gets_that_rule(run):
+    fields = config.read_yaml(Path("variance.yaml").read_text())
+    for is_revised in False, True:
+        fields["algorithms"][0]["revise_variance"] = is_revised
+        Path("variance.yaml").write_text(json.dumps(fields))
+        assert ("finished before" in run("variance", "opened")) != is_revised
+    ends = {x.settings[RULE]: numbers(x) for x in experiments.load("opened/variance")}
+    assert ends[True] != pytest.approx(ends[False], rel=0.1)
+
+
+def test_a_sweep_that_overwrites_has_the_default_of_today(run):
+    # The runs of a sweep have may_diverge.
+    (path,) = Path("untouched/variance").glob("*/config.yaml")
+    text = integrity.read_text(path).replace(
+        "  label:", "  may_diverge: true\n  label:"
+    )
+    integrity.write_text(path, text)
+    run("variance", "untouched", "--grid", "seed=0", "--overwrite", command="sweep")
+    (found,) = experiments.load("untouched/variance")
+    assert found.settings[RULE] is True
+
+
+def test_a_run_whose_code_has_changed_starts_with_the_meaning_of_today(run):
+    code = Path("untyped.py")
+    code.write_text(code.read_text().replace("gradient_allreduce", "bytegrad"))
+    run("codec", "untouched")
+    shutil.rmtree("opened")
+    run("codec", "opened")
+    (again,), (new,) = map(experiments.load, ("untouched/codec", "opened/codec"))
+    assert numbers(again) == numbers(new)
+
+
+@pytest.mark.parametrize("length", ["epochs", "rounds"])
+def test_a_dumped_config_takes_another_length(length, tmp_path):
+    fields = {"experiment": "e", "task": "quadratic", "algorithms": ["bytegrad"]}
+    path = tmp_path / "config.yaml"
+    path.write_text(f"{config.dump(config.parse_experiment(fields))}{length}: 3\n")
+    with pytest.warns(UserWarning, match=f"{length} is the length"):
+        assert config.load(path) == config.parse_experiment(fields | {length: 3})

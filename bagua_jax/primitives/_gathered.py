@@ -15,6 +15,7 @@ from bagua_jax._internal.replication import (
     varying_axes,
     worker_local,
 )
+from bagua_jax._internal.warning import warn
 from bagua_jax._internal.worker_weights import is_one, of_worker, times_weight
 from bagua_jax.compressors import Compressor, Payload
 from bagua_jax.compressors._sparse import Scatter
@@ -75,7 +76,16 @@ def gathered_mean(
             return total / n
     messages, unpack_one = gather(payload)
     on_cpu = functools.partial(one_by_one, unpack_one=unpack_one)
-    return lax.platform_dependent(messages, cpu=on_cpu, default=together) / n
+    try:  # both are traced on every platform
+        return lax.platform_dependent(messages, cpu=on_cpu, default=together) / n
+    except (NotImplementedError, ValueError) as error:  # a callback, or a custom kernel
+        reason = str(error).partition("\n")[0]
+    total = on_cpu(messages)
+    warn(
+        f"On accelerators the messages of {compressor.facts.name} are decoded one by "
+        f"one, because jax.vmap refuses its code: {reason}"
+    )
+    return total / n
 
 
 def may_gather_in_pieces(axis: str) -> bool:

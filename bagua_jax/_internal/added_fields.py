@@ -126,6 +126,11 @@ class _NamesTheWayBack(type):
         )
 
 
+def allow(plain: Any, name: str) -> None:
+    """Let a class take added fields before a state has any, as specs need it."""
+    _form(plain, (name,))
+
+
 def plain_class(state: Any) -> Any:
     """Return the released class of a state."""
     return state._without if added(state) else type(state)

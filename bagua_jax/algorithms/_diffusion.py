@@ -1,6 +1,6 @@
 """The recursion that ``exact_diffusion`` and ``d2`` share."""
 
-from collections.abc import Callable
+from typing import NamedTuple
 
 import optax
 
@@ -14,7 +14,7 @@ from bagua_jax.topologies import Topology
 
 def corrected_gossip(
     caller: str,
-    make_state: Callable[[optax.Params], tuple],
+    state_class: type[NamedTuple],
     share: float,
     axis_name: AxisName,
     topology: str | Topology,
@@ -27,7 +27,7 @@ def corrected_gossip(
 
     Args:
         caller: the algorithm, named in errors.
-        make_state: ``psi -> state``, with the field ``adapted``.
+        state_class: has one field, ``adapted``.
         share: s; 1/2 for exact diffusion, and 1 for D2.
         axis_name: the workers' axis, or ``("node", "local")``.
         topology: W, symmetric, doubly stochastic and the same on all steps.
@@ -36,7 +36,8 @@ def corrected_gossip(
     graph = weights.graph_of(topology, axis_name, caller)
 
     def init(params):
-        return residuals.start(make_state(weights.worker_copy(params, axis_name)))
+        adapted = weights.worker_copy(params, axis_name)
+        return residuals.start(state_class._make([adapted]))
 
     def gossip(adapted, x, previous, residual):
         correction = residuals.join(x, previous, residual)

@@ -17,6 +17,7 @@ from bagua_jax.topologies import Topology
 __all__ = ["ChocoSGDState", "choco_sgd"]
 
 
+@residuals.fitting_specs
 class ChocoSGDState(NamedTuple):
     """State of :func:`choco_sgd`; trees like params in float32, worker-local."""
 
@@ -29,7 +30,7 @@ class ChocoSGDState(NamedTuple):
         """Set all public copies, and therefore their mixture, to the mean copy."""
         public = _owned.mean(self.public, like.public, workers)
         count, key = resizing.mean((self.count, self.key), workers)
-        return ChocoSGDState(count, key, public, public)
+        return self._make((count, key, public, public))
 
 
 @algorithm("weight", "gossip")
@@ -111,7 +112,7 @@ def choco_sgd(
         return x + consensus_step_size * disagreement, public, aggregate, residual
 
     def make_state(count, key, public, aggregate, residual):
-        state = residuals.start(ChocoSGDState(count, key, public, aggregate))
+        state = residuals.start(ChocoSGDState._make((count, key, public, aggregate)))
         return residuals.write(state, residual)
 
     return weights.compressed_gossip(

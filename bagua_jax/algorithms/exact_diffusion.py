@@ -5,7 +5,7 @@ from typing import NamedTuple
 import optax
 
 from bagua_jax import buckets
-from bagua_jax._internal import precision
+from bagua_jax._internal import precision, residuals
 from bagua_jax.algorithms._diffusion import corrected_gossip
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName
@@ -14,6 +14,7 @@ from bagua_jax.topologies import Topology
 __all__ = ["ExactDiffusionState", "exact_diffusion"]
 
 
+@residuals.fitting_specs
 class ExactDiffusionState(NamedTuple):
     """State of :func:`exact_diffusion`; ``init`` adds the field ``residual``."""
 
@@ -27,7 +28,7 @@ class ExactDiffusionState(NamedTuple):
 
     def resized(self, like, params, workers):
         """Start the correction again: those that are left do not add up to zero."""
-        return ExactDiffusionState(precision.copy(params))
+        return self._replace(adapted=precision.copy(params))
 
 
 @algorithm("weight", "gossip")

@@ -17,6 +17,7 @@ from bagua_jax.topologies import Topology
 __all__ = ["GradientTrackingState", "gradient_tracking"]
 
 
+@residuals.fitting_specs
 class GradientTrackingState(NamedTuple):
     """State of :func:`gradient_tracking`."""
 
@@ -29,7 +30,7 @@ class GradientTrackingState(NamedTuple):
         """Reset the corrections to 0, which is their mean."""
         (count,) = resizing.mean((self.count,), workers)
         zeros = jax.tree.map(jnp.zeros_like, like.correction)
-        return GradientTrackingState(count, zeros)
+        return self._make((count, zeros))
 
 
 @algorithm("local optimizer", "gossip")
@@ -100,12 +101,9 @@ def gradient_tracking(
     graph = weights.graph_of(topology, axis_name, caller)
 
     def init(params):
-        zeros = precision.zeros(params)
-        state = GradientTrackingState(
-            count=jnp.zeros([], jnp.int32),
-            correction=primitives.worker_local(zeros, axis_name),
-        )
-        return residuals.start(state)
+        count = jnp.zeros([], jnp.int32)
+        correction = primitives.worker_local(precision.zeros(params), axis_name)
+        return residuals.start(GradientTrackingState._make((count, correction)))
 
     def step(updates, state, params, plan):
         primitives.require_local(updates, axis_name, caller)

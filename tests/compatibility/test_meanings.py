@@ -85,7 +85,8 @@ def test_a_sweep_that_overwrites_has_the_default_of_today(run):
         "  label:", "  may_diverge: true\n  label:"
     )
     integrity.write_text(path, text)
-    run("variance", "untouched", "--grid", "seed=0", "--overwrite", command="sweep")
+    flags = "--experiment", "variance", "--grid", "seed=0", "--overwrite"
+    run("variance", "untouched", *flags, command="sweep")
     (found,) = experiments.load("untouched/variance")
     assert found.settings[RULE] is True
 

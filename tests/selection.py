@@ -42,6 +42,7 @@ REQUIRED = (
     "tests/compatibility/test_own_runs.py",
     "tests/compatibility/test_sampled_runs.py",
     "tests/experiments/test_runner_oracle.py",
+    "test_a_wrapper_changes_no_result_of_a_run[own_methods:by_size-chained",
     "tests/primitives/test_compositions.py",
     "tests/test_ci.py",
     "tests/test_docs.py::test_a_tutorial_prints",

@@ -296,6 +296,7 @@ def test_a_collective_call_is_detected_under_any_import_alias(source: str, fault
 INTERNALS = {
     r"\.(mat|manual_axis_type)": {"_internal.replication"},
     r"\.(eqns|get_bind_params|ctx|source_info|primitive)|jax\.extend\.core.*": {
+        "_internal.briefings",
         "_internal.in_optax",
         "_internal.jaxprs",
         "_internal.untyped",

@@ -8,6 +8,7 @@ from typing import Any
 import jax
 import optax
 
+from bagua_jax._internal import briefings
 from bagua_jax._internal.warning import warn
 
 GradientFn = Callable[[Any], Any]
@@ -85,17 +86,24 @@ def accepting(
     inner = optax.with_extra_args_support(tx)
 
     def update(updates, state, params=None, **extra):
-        try:
-            with starts_from_init(True):
-                return inner.update(updates, state, params, **extra)
-        except TypeError as error:  # a chain hides the signatures of its members
-            refused = "unexpected keyword argument {!r}".format
-            fewer = {k: v for k, v in extra.items() if refused(k) not in str(error)}
-            if len(fewer) == len(extra):
-                raise
-        return update(updates, state, params, **fewer)
+        with starts_from_init(True), briefings.offered(extra.get("briefing")):
+            return with_known_keywords(inner.update, (updates, state, params), extra)
 
     return optax.GradientTransformationExtraArgs(tx.init, update)
+
+
+def with_known_keywords(
+    update: Callable[..., Any], args: tuple[Any, ...], extra: Mapping[str, Any]
+) -> Any:
+    """Call an ``update`` with those of the keywords that it accepts."""
+    try:
+        return update(*args, **extra)
+    except TypeError as error:  # a chain hides the signatures of its members
+        refused = "unexpected keyword argument {!r}".format
+        fewer = {k: v for k, v in extra.items() if refused(k) not in str(error)}
+        if len(fewer) == len(extra):
+            raise
+    return with_known_keywords(update, args, fewer)
 
 
 class _AskedError(Exception):

@@ -12,7 +12,6 @@ names, XLA may let it overwrite one while it reads other elements of the second;
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
-from contextvars import ContextVar
 from typing import Any
 
 import jax
@@ -41,7 +40,7 @@ __all__ = [
 # `in_place` skips arrays with fewer elements, because copying them is faster than an
 # extra call.
 _LARGE_SIZE = 2**16
-_BUCKETS_ORDERED: ContextVar[bool] = ContextVar("ordered", default=True)
+_BUCKETS_ORDERED = jax.make_user_context(True)
 
 
 @contextlib.contextmanager
@@ -51,16 +50,13 @@ def unordered_buckets() -> Iterator[None]:
     Normally each bucket of gradients or parameters waits for earlier ones, to save
     memory. A split step determines the order of its buckets itself.
     """
-    token = _BUCKETS_ORDERED.set(False)
-    try:
+    with _BUCKETS_ORDERED(False):
         yield
-    finally:
-        _BUCKETS_ORDERED.reset(token)
 
 
 def are_buckets_ordered() -> bool:
     """Return whether buckets should wait for earlier ones, to save memory."""
-    return _BUCKETS_ORDERED.get()
+    return _BUCKETS_ORDERED.value
 
 
 @traced_once

@@ -40,6 +40,23 @@ class Place(NamedTuple):
     is_last: bool
 
 
+@dataclasses.dataclass(frozen=True)
+class Reader:
+    """A step that has asked for ``client``.
+
+    Attributes:
+        state: the state of its transform.
+        sees_updates: false if it gets only the sum of updates and parameters.
+        arguments: the updates and the parameters that it got.
+        result: the updates that it returned.
+    """
+
+    state: Any
+    sees_updates: bool
+    arguments: tuple[Any, Any]
+    result: Any
+
+
 @dataclasses.dataclass(kw_only=True)
 class Briefing:
     """The keyword ``briefing`` of one ``update``, from which ``client`` is made.
@@ -47,18 +64,22 @@ class Briefing:
     Attributes:
         facts: ``None`` if the clients are the workers, and equal.
         population: the number of all clients, if some are absent.
+        cohort: the clients of a round, if they are not all on the axis.
         seed: the run's seed.
         place: ``None`` if it follows from the count of steps.
         numbers: filled with what the step records.
         reads: filled with the names of the facts that the step reads.
+        readers: filled with the steps that got a client.
     """
 
     facts: ClientFacts | None = None
     population: int | None = None
+    cohort: int | None = None
     seed: ArrayLike = 0
     place: Place | None = None
     numbers: dict[str, Any] = dataclasses.field(default_factory=dict)
     reads: set[str] = dataclasses.field(default_factory=set)
+    readers: list[Reader] = dataclasses.field(default_factory=list)
 
     def __post_init__(self):
         if self.facts:

@@ -12,9 +12,9 @@ import optax
 from jax.typing import ArrayLike
 
 from bagua_jax import branches, buckets, primitives
-from bagua_jax._internal import checks, replication
+from bagua_jax._internal import briefings, checks, replication
 from bagua_jax._internal.jaxprs.weighting import with_weights
-from bagua_jax._internal.local_steps import Briefing, Place, UnequalSteps
+from bagua_jax._internal.local_steps import Briefing, Place, Reader, UnequalSteps
 from bagua_jax._internal.worker_weights import is_one
 from bagua_jax.primitives import AxisName, collectives
 
@@ -119,7 +119,7 @@ class Client:
     @property
     def cohort(self) -> int:
         """The number of clients in this round; static."""
-        return primitives.axis_size(self._rounds.axis_name)
+        return self._briefing.cohort or primitives.axis_size(self._rounds.axis_name)
 
     @property
     def population(self) -> int:
@@ -261,28 +261,24 @@ def supplying(
         return state if counter else CountedState(jnp.zeros([], jnp.int32), state)
 
     def update(updates, state, params=None, *, briefing=None, **extra_args):
-        client = Client(
-            getattr(state, counter or "count"), rounds, briefing or Briefing()
-        )
         inner = state if counter else state.inner
-        extra_args["client"] = client
-        updates, inner = tx.update(updates, inner, params, **extra_args)
+        with briefings.taken(briefing, caller) as briefing:
+            client = Client(getattr(state, counter or "count"), rounds, briefing)
+            extra_args["client"] = client
+            moves, inner = tx.update(updates, inner, params, **extra_args)
+        briefing.readers.append(
+            Reader(state, rounds.sees_updates, (updates, params), moves)
+        )
         if counter:
-            return updates, cast(Any, inner)._replace(**{counter: client._next_count()})
-        return updates, CountedState(client._next_count(), inner)
+            return moves, cast(Any, inner)._replace(**{counter: client._next_count()})
+        return moves, CountedState(client._next_count(), inner)
 
-    vars(update)["_rounds"] = rounds
     return optax.GradientTransformationExtraArgs(init, update)
 
 
 def is_asked_by(step: Callable[..., Any], positional: int) -> bool:
     """Return whether a step has a parameter ``client`` after its positional ones."""
     return "client" in [*inspect.signature(step).parameters][positional:]
-
-
-def rounds_of(tx: optax.GradientTransformation) -> Rounds | None:
-    """Return the rounds of a transform whose step asks for ``client``, else None."""
-    return getattr(tx.update, "_rounds", None)
 
 
 def at_weight(

@@ -7,8 +7,7 @@ nothing changes.
 """
 
 import contextlib
-from collections.abc import Iterator, Mapping
-from contextvars import ContextVar
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -19,6 +18,7 @@ from jax import lax
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import warning
+from bagua_jax._internal.contexts import TraceContext
 from bagua_jax._internal.jaxprs.elementwise import is_elementwise
 from bagua_jax._internal.replication import (
     AxisName,
@@ -29,8 +29,8 @@ from bagua_jax._internal.replication import (
     varying_axes,
 )
 
-_SPECS: ContextVar[Mapping[tuple, P] | None] = ContextVar("specs", default=None)
-_USED: ContextVar[set[str]] = ContextVar("used")
+_SPECS = TraceContext[Mapping[tuple, P]]()
+_USED = TraceContext[set[str]]()
 
 
 @contextlib.contextmanager
@@ -41,31 +41,29 @@ def sharded_as(specs: Mapping[tuple, P]) -> Iterator[set[str]]:
         A set that collects the axes over which this module communicates.
     """
     used: set[str] = set()
-    tokens = (
-        _SPECS.set(specs if any(map(any, specs.values())) else None),
-        _USED.set(used),
-    )
-    try:
+    with _SPECS(specs if any(map(any, specs.values())) else None), _USED(used):
         yield used
-    finally:
-        _SPECS.reset(tokens[0])
-        _USED.reset(tokens[1])
+
+
+def _note_use(axes: Iterable[str]) -> None:
+    if (used := _USED.value) is not None:
+        used.update(axes)
 
 
 def num_workers(axis_name: AxisName, caller: str) -> int:
     """Count the workers; within :func:`sharded_as`, the devices of a node are one."""
-    is_inside = _USED.get(None) is not None
+    is_inside = _USED.value is not None
     return axis_size(peer_axis(axis_name) if is_inside else axis_name, caller)
 
 
 def norms(of_shards: Any) -> Any:
     """Turn the Euclidean norms of the parameters' shards into those of the leaves."""
-    if (specs := _SPECS.get()) is None:
+    if (specs := _SPECS.value) is None:
         return of_shards
 
     def whole(path, norm):
         axes = tuple(axis for _, names in _cuts(specs.get(path, P())) for axis in names)
-        _USED.get().update(axes)
+        _note_use(axes)
         return vary_like(jnp.sqrt(lax.psum(norm**2, axes)), norm) if axes else norm
 
     return jax.tree.map_with_path(whole, of_shards)
@@ -81,7 +79,7 @@ def optimizer(
     Warns:
         UserWarning: if the state has statistics of shards, which cannot be gathered.
     """
-    # Not a closure: cloudpickle would copy its globals, and cannot copy a ContextVar.
+    # Not a closure: cloudpickle would copy its globals, and cannot copy a context.
     return optax.GradientTransformationExtraArgs(tx.init, partial(_update, tx, caller))
 
 
@@ -97,7 +95,7 @@ def _update(
     def update(args):
         return tx.update(*args, **extra_args)
 
-    args, specs = (updates, state, params), _SPECS.get()
+    args, specs = (updates, state, params), _SPECS.value
     if specs is None:
         return update(args)
     traced, (_, after) = jax.make_jaxpr(lambda: update(args), return_shape=True)()
@@ -117,7 +115,7 @@ def _update(
         if cuts(path, x) is None and varying_axes(x) & inside:
             _warn_of_shards(caller, jax.tree_util.keystr(path[1:]))
             return update(args)
-    _USED.get().update(inside)
+    _note_use(inside)
     whole = jax.tree.map_with_path(lambda p, x: _gather(x, cuts(p, x)), args)
     return jax.tree.map_with_path(
         lambda p, like, x: _own_part(x, cuts(p, like)), args[:2], update(whole)

@@ -7,7 +7,7 @@ from typing import Any
 import optax
 
 from bagua_jax import algorithms
-from bagua_jax._internal.extra_args import starts_from_init
+from bagua_jax._internal.extra_args import starts_from_init, with_known_keywords
 
 AXIS = "workers"
 """The axis on which studies and predictions run a transform."""
@@ -36,12 +36,5 @@ def with_sgd(
 
 def update(tx: Any, grads: Any, state: Any, params: Any, extra: dict[str, Any]) -> Any:
     """Call ``tx.update`` with those of the extra arguments that it accepts."""
-    try:
-        with starts_from_init(True):
-            return tx.update(grads, state, params, **extra)
-    except TypeError as error:  # a chain hides the signatures of its members
-        refused = "unexpected keyword argument {!r}".format
-        fewer = {k: v for k, v in extra.items() if refused(k) not in str(error)}
-        if len(fewer) == len(extra):
-            raise
-    return update(tx, grads, state, params, fewer)
+    with starts_from_init(True):
+        return with_known_keywords(tx.update, (grads, state, params), extra)

@@ -1,5 +1,7 @@
 """Published federated methods as a user would write them, with ``client``."""
 
+import functools
+
 import jax
 import jax.numpy as jnp
 import optax
@@ -8,7 +10,7 @@ from optax.tree import add, add_scale, scale, sub, zeros_like
 from bagua_jax import primitives
 from bagua_jax.algorithms import weights
 from bagua_jax.compressors import Compressor
-from bagua_jax.entries import Sampling, algorithm
+from bagua_jax.entries import REGISTRY, Sampling, algorithm
 
 
 def fields(axis_name, *zeros):
@@ -165,3 +167,45 @@ def probe(fault: str = "", *, axis_name, local_steps: int):
     return weights.transform(
         "probe", lambda x: jax.random.key(0), step, axis_name, local_steps=local_steps
     )
+
+
+@algorithm("weight", "local steps", sampling=Sampling())
+def by_size(*, axis_name, local_steps: int):
+    """FedAvg that weights by itself, with steps that read the cohort and a key."""
+
+    def step(y, state, plan, client):
+        def exchange(y):
+            n = jnp.float32(client.size)
+            return jax.lax.psum(n * y, axis_name) / jax.lax.psum(n, axis_name)
+
+        y += 0.01 * client.cohort * jax.random.normal(client.shared_key)
+        return client.at_end(exchange, y), state
+
+    return weights.transform(
+        "by_size", lambda x: (), step, axis_name, local_steps=local_steps
+    )
+
+
+WRAPPERS = {
+    "chained": lambda tx: optax.chain(optax.clip(1e6), tx),
+    "counted": lambda tx: optax.chain(optax.scale_by_schedule(lambda _: 1.0), tx),
+    "plain": lambda tx: optax.GradientTransformation(
+        tx.init, lambda updates, state, params: tx.update(updates, state, params)
+    ),
+    "jitted": lambda tx: optax.GradientTransformation(tx.init, jax.jit(tx.update)),
+}
+
+
+def wrapped(name, wrapper):
+    """Register an algorithm inside a wrapper, and return its name for a config."""
+    entry = REGISTRY[name]
+
+    @functools.wraps(entry.factory)
+    def make(**options):
+        return WRAPPERS[wrapper](entry.factory(**options))
+
+    make.__module__ = __name__
+    make.__name__ += f"_{wrapper}"
+    register = algorithm(entry.placement, entry.family, **vars(entry._declared))
+    globals()[make.__name__] = register(make)
+    return f"{__name__}:{make.__name__}"

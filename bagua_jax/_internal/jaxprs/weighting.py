@@ -1,21 +1,23 @@
 """Weight the means of code that takes no weight, as version 0.7 promised it."""
 
+import contextlib
 import functools
-from collections.abc import Callable
-from contextvars import ContextVar
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 from jax.typing import ArrayLike
 
+from bagua_jax._internal.contexts import TraceContext
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax._internal.jaxprs.collectives import exchanges, is_collective
 from bagua_jax._internal.jaxprs.flow import propagate
 from bagua_jax._internal.jaxprs.running import apply, evaluate, rebuild
 from bagua_jax._internal.worker_weights import times_weight
 
-_WEIGHTS: ContextVar[ArrayLike] = ContextVar("weights", default=1.0)
+_WEIGHTS = TraceContext[jax.Array]()
+_OWN_WEIGHTS = "weights_itself"  # a name scope
 
 
 def with_weights(
@@ -46,6 +48,8 @@ def with_weights(
         )
 
     def equation(jaxpr, eqn, inputs):
+        if _weights_itself(eqn):
+            return apply(eqn, *inputs)
         form = forms.nested(eqn)
         if isinstance(form, forms.Call | forms.Scan | forms.While | forms.Cond):
             if any(exchanges(body.jaxpr, [axis]) for body in form.bodies):
@@ -68,12 +72,9 @@ def with_weights(
     def follow(eqn, marks):
         return [any(marks) or v in counts for v in eqn.outvars]
 
-    token = _WEIGHTS.set(weights)
-    try:
+    with _WEIGHTS(weights):
         traced, like = jax.make_jaxpr(fn, return_shape=True)()
         results = run(forms.Body.of(traced), [])
-    finally:
-        _WEIGHTS.reset(token)
     structure = jax.tree.structure(like)
     if counts:
         has_count = structure.unflatten(propagate(traced, [], any, follow))
@@ -112,4 +113,25 @@ def _is_returned(jaxpr: Any, total: Any) -> bool:
 
 def imposed_weights() -> ArrayLike:
     """Return the weights [n] of :func:`with_weights` around the caller, or 1."""
-    return _WEIGHTS.get()
+    return 1.0 if _WEIGHTS.value is None else _WEIGHTS.value
+
+
+@contextlib.contextmanager
+def weighting_itself() -> Iterator[None]:
+    """Mark code that knows its weight, so that :func:`with_weights` leaves it alone."""
+    with _WEIGHTS(None), jax.named_scope(_OWN_WEIGHTS):
+        yield
+
+
+def needs_weights(jaxpr: Any, axis: str) -> bool:
+    """Return whether a jaxpr communicates outside of :func:`weighting_itself`."""
+    return any(
+        is_collective(eqn, [axis])
+        or any(needs_weights(inner, axis) for inner in forms.called(eqn))
+        for eqn in jaxpr.eqns
+        if not _weights_itself(eqn)
+    )
+
+
+def _weights_itself(eqn: Any) -> bool:
+    return _OWN_WEIGHTS in str(eqn.source_info.name_stack)

@@ -173,8 +173,6 @@ class Adapter(Method):
 
     def _apply(self, call: Call, fns: GradientFns, *, is_last: bool) -> Result:
         weight = call.facts.weight
-        # One of our algorithms inside of this one must not apply the weight again.
-        call = call._replace(facts=call.facts._replace(weight=None))
         step = functools.partial(super()._apply, call, fns, is_last=is_last)
         if weight is None or not is_last:
             return step()
@@ -218,7 +216,9 @@ class Adapter(Method):
                 state = jax.tree.map(
                     lambda x: x + _ROUND if is_integer(x) else x, state
                 )
-                facts = ClientFacts(0, 1, weight if run._is_by_size else None, {})
+                facts = ClientFacts(0, 1, None, {})
+                if run._is_by_size:
+                    facts = facts._replace(size=jnp.int32(weight), weight=weight)
                 position = (steps - 1) * is_last
                 call = Call(move, state, x, facts, jnp.int32(_ROUND), position, steps)
                 new = self._apply(call, STAND_INS, is_last=is_last)

@@ -19,7 +19,6 @@ from bagua_jax._internal import differences, jaxprs
 from bagua_jax._internal.extra_args import accepting, extra_args
 from bagua_jax._internal.jaxprs.collectives import is_collective
 from bagua_jax._internal.local_steps import Briefing, ClientFacts, Place, UnequalSteps
-from bagua_jax.algorithms._client import rounds_of
 from bagua_jax.experiments.config import _rounds, catalog, names
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs._federated.parts import (
@@ -63,7 +62,6 @@ class Method:
 
     Attributes:
         changes: the leaves of its state that a step before the last one changes.
-        sees_updates: whether it needs more than the sum of updates and parameters.
 
     Raises:
         ConfigError: if it cannot take unequal steps.
@@ -72,8 +70,6 @@ class Method:
     def __init__(self, roles: Roles, task: Task):
         self._run = run = roles.run
         self._layers = task.stacks()
-        rounds = rounds_of(catalog.relaxation(run, AXIS, None, self._layers))
-        self.sees_updates = rounds is None or rounds.sees_updates
         params = roles.shapes.params
         _, state = split(run, task, roles.shapes)
         one: Tree = np.ones((), int)
@@ -107,7 +103,11 @@ class Method:
         with warnings.catch_warnings(action="ignore"):  # the config has shown them
             tx = accepting(entry.factory(**options))
         briefing = Briefing(
-            facts=call.facts, population=run.workers, seed=run.seed, place=place
+            facts=call.facts,
+            population=run.workers,
+            cohort=None if is_last else run.taking,
+            seed=run.seed,
+            place=place,
         )
         with differences.simplified():  # so that all clients get the very same mean
             updates, state = tx.update(

@@ -20,10 +20,10 @@ from bagua_jax import branches
 from bagua_jax._internal import remainders
 from bagua_jax._internal.extra_args import extra_args
 from bagua_jax._internal.local_steps import ClientFacts
-from bagua_jax.algorithms._client import rounds_of
 from bagua_jax.experiments.config import catalog
-from bagua_jax.experiments.runs._federated.adapter import Adapter, with_client
+from bagua_jax.experiments.runs._federated.adapter import Adapter
 from bagua_jax.experiments.runs._federated.agreement import average, find_unequal
+from bagua_jax.experiments.runs._federated.choosing import method_of, shape_of
 from bagua_jax.experiments.runs._federated.method import (
     STAND_INS,
     Call,
@@ -119,12 +119,11 @@ class Round:
         self._chain = chain = catalog._chain_of(run, task.stacks())
         needs = needs_of(run, task)
         self.needs_samples = needs.gradient or needs.full_gradient
-        self.is_adapted = not rounds_of(
-            catalog.relaxation(run, AXIS, None, task.stacks())
-        )
-        self._method = (Adapter if self.is_adapted else with_client)(roles, task)
+        shape = shape_of(roles, task)
+        self._method = method_of(roles, task, shape)
+        self.is_adapted = isinstance(self._method, Adapter)
         is_narrow = any(map(remainders.is_narrow, jax.tree.leaves(roles.shapes.params)))
-        self._hands_updates = self._method.sees_updates or is_narrow
+        self._hands_updates = shape.sees_updates or is_narrow
         # The counter of the optimizer's schedule advances once in a round.
         changing = roles.map(lambda leaf: not leaf.is_counter)
         of_optimizer, _ = chain.split(changing.opt_state)

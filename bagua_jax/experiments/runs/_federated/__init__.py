@@ -13,6 +13,7 @@ from bagua_jax.experiments.runs._federated.checks import (
     require_same_rounds,
 )
 from bagua_jax.experiments.runs._federated.population import Population
+from bagua_jax.experiments.runs._federated.roles import paths_of
 from bagua_jax.experiments.runs._federated.server import server_of
 
 __all__ = [
@@ -21,6 +22,7 @@ __all__ = [
     "costs",
     "describe",
     "doubts",
+    "paths_of",
     "require_same_rounds",
     "server_of",
 ]

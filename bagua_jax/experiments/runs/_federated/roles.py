@@ -2,7 +2,7 @@
 
 import dataclasses
 import enum
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
 import jax
@@ -234,6 +234,17 @@ def split(run: Run, task: Task, state: Tree) -> tuple[Tree, Tree]:
     return catalog._chain_of(run, task.stacks()).split(chain)
 
 
+def paths_of(run: Run, task: Task, names: Iterable[str]) -> dict[str, list[str]]:
+    """Return the paths of the leaves in those fields that an algorithm's state has."""
+    workers = Workers.simulate(catalog._of_cohort(run).shape)
+    init, _ = functions(run, task, workers.axis_name)
+    params = jax.eval_shape(task.init, jax.random.key(0))
+    stacked = jax.eval_shape(workers.spmd(init), params)
+    paths = jax.tree.map_with_path(lambda path, _: keystr(path), stacked)
+    found = {name: _fields(split(run, task, paths)[1], name) for name in names}
+    return {name: jax.tree.leaves(fields) for name, fields in found.items() if fields}
+
+
 def _declared(run: Run, algorithm: Tree) -> tuple[list[list[str]], dict[str, str]]:
     """Return the paths of ``Sampling.server``, and those of ``Sampling.means``."""
     sampling = catalog.entry(run.algorithm.name).sampling
@@ -260,8 +271,9 @@ def _fields(state: Any, name: str) -> list[Any]:
 
     Deeper ones may be parameters of the same name.
     """
-    level = [state.inner if isinstance(state, CountedState) else state]
+    level = [state]
     while level:
+        level = [x.inner if isinstance(x, CountedState) else x for x in level]
         children = [
             (path[0], child)
             for node in level

@@ -61,15 +61,15 @@ def to_current_units(arrays: Arrays, run: Run, writer: Writer, count: int) -> Ar
     end = count - (count - run.algorithm.arguments.get("warmup_steps", 0)) % steps
     rates = [schedule(np.int32(max(t, 0))) for t in range(end - steps, end)]
     rate = float(np.mean(np.array(rates)))
-    return scaled(arrays, ("control", "mean_control"), 1 / rate if rate else 0.0)
+    controls = [x for x in arrays if re.search(r"\[1\]\.(mean_)?control\b", x)]
+    return scaled(arrays, controls, 1 / rate if rate else 0.0)
 
 
-def scaled(arrays: Arrays, fields: tuple[str, ...], factor: float) -> Arrays:
-    """Multiply fields of an algorithm's state, also where clients have stored them."""
-    starts = "|".join(map(re.escape, fields))
-    pattern = re.compile(rf"\.opt_state(\.inner_state)?\[\d\]\.(inner\.)?({starts})\b")
+def scaled(arrays: Arrays, paths: list[str], factor: float) -> Arrays:
+    """Multiply leaves of a train state, also where clients have stored them."""
+    endings = *paths, *(f"[{path!r}]" for path in paths)
     return arrays | {
         path: np.asarray(x * factor)
         for path, x in arrays.items()
-        if fields and pattern.search(path)
+        if path.endswith(endings)
     }

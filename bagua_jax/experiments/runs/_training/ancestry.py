@@ -26,7 +26,11 @@ from bagua_jax import Workers, resize
 from bagua_jax._internal import warning
 from bagua_jax.experiments.config import Run, _paths, catalog, optimizers
 from bagua_jax.experiments.config.messages import AGAIN, ConfigError, RunError
-from bagua_jax.experiments.runs._federated import Population, require_same_rounds
+from bagua_jax.experiments.runs._federated import (
+    Population,
+    paths_of,
+    require_same_rounds,
+)
 from bagua_jax.experiments.runs._files import checkpoint, folders, integrity, migrations
 from bagua_jax.experiments.runs._training import float64
 from bagua_jax.experiments.runs._training.program import (
@@ -216,7 +220,7 @@ def convert(
     """
     try:
         if run.resume_from:
-            ancestor = _in_units_of(run, ancestor)
+            ancestor = _in_units_of(run, ancestor, task)
         if clients and run.resume_from and _has_same_clients(ancestor.run, run):
             return clients.from_checkpoint(ancestor.arrays, 0, like, ancestor._writer)
         if clients and run.resume_from:  # all take part, so they are plain workers
@@ -247,7 +251,7 @@ def _has_same_clients(source: Run, run: Run) -> bool:
     return catalog._has_server(source) and len(sizes) == 1
 
 
-def _in_units_of(run: Run, ancestor: Ancestor) -> Ancestor:
+def _in_units_of(run: Run, ancestor: Ancestor, task: Task) -> Ancestor:
     """Rescale fields that hold updates: at the constant rate, or else at rate 1."""
     counter = _counter(ancestor.run)
     arrays = migrations.to_current_units(
@@ -259,7 +263,16 @@ def _in_units_of(run: Run, ancestor: Ancestor) -> Ancestor:
     if fields := catalog.entry(run.algorithm.name)._declared.scaled_by_rate:
         rates = map(catalog.learning_rate, (run, ancestor.run))
         new, old = (1.0 if isinstance(x, str | dict) else x for x in rates)
-        arrays = migrations.scaled(arrays, fields, new / old)
+        fields = [fields] if isinstance(fields, str) else fields
+        paths = paths_of(catalog._endless(ancestor.run), task, fields)
+        for name in fields:
+            arrays = migrations.scaled(arrays, paths.get(name, []), new / old)
+            if name not in paths and new != old:
+                warning.warn(
+                    f"resume_from: scaled_by_rate names {name!r}, and the state of "
+                    f"{run.algorithm.name} has no such field, so it keeps the old "
+                    "rate. Make the state a NamedTuple or a dict."
+                )
     return ancestor._replace(arrays=arrays)
 
 

@@ -1,7 +1,8 @@
 """Trace an algorithm's step, and follow its means and gradients over many steps.
 
 The counts of papers depend on who needs a value. A mean that only the server uses is
-not sent back, and a gradient that never reaches the model is not evaluated.
+not sent back, and a gradient that never reaches the model is not evaluated. A mean
+that is only recorded is not sent at all.
 """
 
 import collections
@@ -61,12 +62,14 @@ class Flow(NamedTuple):
         served: for each ``from_server``, the collectives that its vector is made of.
         needed: collectives whose results enter a later message of a worker.
         used: gradients that reach the model.
+        idle: messages that reach neither the model nor the state of a noted step.
         serves_own: whether the vector of a ``from_server`` differs between workers.
     """
 
     served: dict[int, set[int]]
     needed: set[int]
     used: set[int]
+    idle: set[int]
     serves_own: bool
 
 
@@ -76,26 +79,32 @@ def follow(jaxpr: Any, axis: str, *, one_step: bool = False) -> Flow:
     seen: dict[Any, frozenset] = collections.defaultdict(frozenset)
     served: dict[int, frozenset] = collections.defaultdict(frozenset)
 
+    sent: dict[int, frozenset] = collections.defaultdict(frozenset)
+
     def join(marks):
         return frozenset().union(*marks)
 
     def only(kind, marks):
         return frozenset(mark for mark in marks if mark[0] == kind)
 
+    def through(eqn, marks):
+        """Return the marks that pass a message, and its own."""
+        return only("gradient", marks) | only("message", marks) | {("message", id(eqn))}
+
     def rule(eqn, inputs):
         marks, notes = join(inputs), notes_of(eqn)
         if eqn.primitive.name == "optimization_barrier":
             return inputs
         if is_collective(eqn, [axis]):
-            seen["sent"] |= marks
+            sent[id(eqn)] |= marks
             is_gossip = eqn.primitive.name == "ppermute" and not link_notes.read(
                 str(eqn.source_info.name_stack)
             )
             new = _OWN if is_gossip else {("mean", id(eqn))}
-            marks = only("gradient", marks) | new
+            marks = through(eqn, marks) | new
         elif "server" in notes:
             served[id(eqn)] |= marks
-            marks = only("gradient", marks)
+            marks = through(eqn, marks)
         elif "gradient" in notes:
             marks |= _OWN | {("gradient", id(eqn))}
         elif "carry" in notes:
@@ -112,9 +121,15 @@ def follow(jaxpr: Any, axis: str, *, one_step: bool = False) -> Flow:
         jaxprs.propagate(jaxpr, inputs, join, rule)
         if one_step or seen == before:
             break
+    idle = set()
+    if "model" in seen:
+        idle = {*sent, *served} - ids("message", seen["model"] | seen["state"])
+    sent = {k: marks for k, marks in sent.items() if k not in idle}
+    served = {k: marks for k, marks in served.items() if k not in idle}
     return Flow(
         served={server: ids("mean", marks) for server, marks in served.items()},
-        needed=ids("mean", seen["sent"]),
+        needed=ids("mean", join(sent.values())),
         used=ids("gradient", seen["model"]),
+        idle=idle,
         serves_own=join(served.values()) >= _OWN,
     )

@@ -19,11 +19,17 @@ permute (gossip has no server)       what it sends     what it receives
 In a hierarchy only the collectives between nodes count.
 """
 
+import collections
+import contextlib
 import math
+import os
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any, NamedTuple
 
+import jax
 import numpy as np
+import optax
 
 from bagua_jax._internal import jaxprs, link_notes
 from bagua_jax._internal.jaxprs import forms
@@ -37,6 +43,16 @@ _KINDS = {
     **dict.fromkeys(("all_gather", "all_gather_invariant"), "gather"),
     "ppermute": "permute",
 }
+
+
+_PACKAGE = Path(__file__).parents[1]
+_LIBRARIES = (
+    contextlib.__file__,
+    *(os.path.join(x, "") for x in (_PACKAGE, *jax.__path__, *optax.__path__)),
+)
+
+Parts = dict[str, float]
+"""The bytes of a link, by what they are."""
 
 
 class Links(NamedTuple):
@@ -57,6 +73,7 @@ class _Message(NamedTuple):
     weight: float = 1.0  # executions per step
     is_bound: bool = False  # whether a server might send less than ``down``
     place: int = 0  # the id of its equation
+    line: str = ""  # where the algorithm sends it
 
 
 def count_links(
@@ -73,10 +90,8 @@ def count_links(
         warmup: whether to count a step of the warm-up.
     """
     flow = _flow.follow(jaxpr, axis)
-    replaced = set().union(*flow.served.values()) - flow.needed
-    count = _Count(axis, n, warmup, _owners_gathers(jaxpr, axis), replaced)
     try:
-        messages = [m for m in count.body(forms.Body.of(jaxpr), "") if m.weight]
+        messages = _messages(jaxpr, axis, n, warmup)
     except UnknownError as error:
         return Links(None, None, str(error))
     up, down = _totals(messages)
@@ -105,6 +120,42 @@ def count_links(
     return Links(up, down)
 
 
+def parts_of_links(jaxpr: Any, axis: str, n: int) -> tuple[Parts, Parts]:
+    """Return the bytes of :func:`count_links` by the lines that send them.
+
+    Raises:
+        UnknownError: if the uplink is unknown.
+    """
+    lines = collections.defaultdict(list)
+    for message in _messages(jaxpr, axis, n, warmup=False):
+        lines[message.line or "messages"].append(message)
+    totals = {line: _totals(messages) for line, messages in lines.items()}
+    return (
+        {line: up for line, (up, _) in totals.items() if up},
+        {line: down for line, (_, down) in totals.items() if down},
+    )
+
+
+def _messages(jaxpr: Any, axis: str, n: int, warmup: bool) -> list[_Message]:
+    flow = _flow.follow(jaxpr, axis)
+    replaced = set().union(*flow.served.values()) - flow.needed
+    count = _Count(axis, n, warmup, _owners_gathers(jaxpr, axis), replaced, flow.idle)
+    return [m for m in count.body(forms.Body.of(jaxpr), "") if m.weight]
+
+
+def _line_of(eqn: Any) -> str:
+    """Return the innermost line of an algorithm that made an equation, if known."""
+    traceback = eqn.source_info.traceback
+    for frame in traceback.frames if traceback else ():
+        if frame.file_name == _flow.__file__:  # the caller of the step
+            break
+        file = Path(frame.file_name)
+        is_ours = file.parent == _PACKAGE / "algorithms" and file.name[0] != "_"
+        if is_ours or not frame.file_name.startswith(_LIBRARIES):
+            return f"{file.name}:{frame.line_num}"
+    return ""
+
+
 def _is_sometimes_served(jaxpr: Any, axis: str, messages: list[_Message]) -> bool:
     """Return whether a mean counts in full, although some steps may replace it."""
     weights = {m.place: m.weight for m in messages if m.down}
@@ -121,23 +172,30 @@ class _Count(NamedTuple):
     warmup: bool
     of_owners: set[int]
     replaced: set[int]  # collectives whose results stay on the server
+    idle: set[int]  # messages that are only recorded
 
     def body(self, body: forms.Body, outer: str) -> Iterator[_Message]:
         for eqn in body.jaxpr.eqns:
+            if id(eqn) in self.idle:
+                continue
             form, path = forms.nested(eqn), f"{outer}/{eqn.source_info.name_stack}"
             if is_collective(eqn, [self.axis]):
-                message = self.message(eqn, path)._replace(place=id(eqn))
+                message = self.message(eqn, path)._replace(
+                    place=id(eqn), line=_line_of(eqn)
+                )
                 yield message._replace(down=0) if id(eqn) in self.replaced else message
             elif "server" in (notes := _flow.notes_of(eqn)):
                 vectors = eqn.outvars[0].aval.size // int(notes["elements"])  # of vmap
                 size = vectors * int(notes["server"]) / int(notes["devices"])
-                yield _Message(0, size, place=id(eqn))
+                yield _Message(0, size, place=id(eqn), line=_line_of(eqn))
             elif isinstance(form, forms.Known):
                 parts = [list(self.body(inner, path)) for inner in form.bodies]
                 if any(parts):
                     weights = executions(eqn, [*map(_totals, parts)], self.warmup)
                     for part, weight in zip(parts, weights, strict=True):
-                        yield from (m._replace(weight=m.weight * weight) for m in part)
+                        for m in part:
+                            line = m.line or _line_of(eqn)
+                            yield m._replace(weight=m.weight * weight, line=line)
             else:
                 require_silent(eqn, self.axis)
 

@@ -41,6 +41,7 @@ def count_rounds(jaxpr: Any, axis: str, *, warmup: bool = False) -> float:
     Raises:
         UnknownError: if it is unknown how often an exchange runs.
     """
+    idle = _flow.follow(jaxpr, axis).idle
 
     def longest(body: forms.Body, outer: str) -> float:
         depths = [0.0]
@@ -51,6 +52,8 @@ def count_rounds(jaxpr: Any, axis: str, *, warmup: bool = False) -> float:
                 path = f"{outer}/{eqn.source_info.name_stack}"
                 if eqn.primitive.name == "optimization_barrier":
                     return inputs
+                if id(eqn) in idle:
+                    return [depth] * len(eqn.outvars)
                 if is_collective(eqn, [axis]):  # a gather completes these two kinds
                     depth += _links.kind_of(eqn, path) not in ("scatter", "ring")
                 elif isinstance(form, forms.Call | forms.ShardMap):

@@ -186,6 +186,31 @@ def by_size(*, axis_name, local_steps: int):
     )
 
 
+@algorithm(
+    "weight",
+    "local steps",
+    sampling=Sampling(server=("x", "before", "average"), means={"c": "c_i"}),
+    scaled_by_rate=("c_i",),
+)
+def reading(field: str, *, axis_name, local_steps: int):
+    """Pull towards one field of the server, and record the means of others."""
+
+    def init(params):
+        state = fields(axis_name, "c", "c_i")(params)
+        return state | {"before": state["x"], "average": state["x"]}
+
+    def step(y, s, plan, client):
+        def exchange(y, s):
+            x, noted = client.mean((y, sub(y, s["before"])))
+            client.record(drift=optax.tree.norm(client.mean(sub(y, noted))))
+            average = scale(0.5, add(x, s["average"]))
+            return x, s | {"x": x, "before": s["x"], "average": average, "c_i": y}
+
+        return client.at_end(exchange, add_scale(y, 0.1, sub(s[field], y)), s)
+
+    return weights.transform("reading", init, step, axis_name, local_steps=local_steps)
+
+
 WRAPPERS = {
     "chained": lambda tx: optax.chain(optax.clip(1e6), tx),
     "counted": lambda tx: optax.chain(optax.scale_by_schedule(lambda _: 1.0), tx),

@@ -67,7 +67,12 @@ def compare(lab, monkeypatch, name, fields):
     assert lab.lines("copy") == lab.lines("original")
     assert lab.state("copy") == lab.state("original")
     copy, original = load(lab.root / "runs")
-    for key in copy.summary.keys() - {"label", "algorithm", "time/steps_per_s"}:
+    for key in copy.summary.keys() - {
+        "label",
+        "algorithm",
+        "time/steps_per_s",
+        "link_parts",
+    }:
         assert copy.summary[key] == original.summary[key], key
     assert rounds.per_step(copy, 0) == rounds.per_step(original, 0)
     late = options | {"staleness": 1}

@@ -355,3 +355,63 @@ def test_the_page_shows_the_table_of_its_method(lab, plain, monkeypatch):
     del sys.modules["fednova"]
     row = re.search(r"^fednova  .*", page, re.M)[0]
     assert status == 0 and " ".join(row.split()) in " ".join(out.split())
+
+
+@pytest.mark.parametrize("field", ["x", "before", "average", "c"])
+def test_check_lists_the_fields_that_travel(lab, plain, field):
+    algorithms = [f"own_methods:reading(field={field})"]
+    status, out, complaint = lab.run("--check", **EPOCHS, algorithms=algorithms)
+    assert status == 0, complaint
+    line = re.search(
+        r"uplink: 32 B = 16 \(own_methods.py:(\d+)\) . 16 \(field c_i", out
+    )
+    source = Path(__file__).with_name("own_methods.py").read_text("utf-8").splitlines()
+    assert "x, noted = client.mean" in source[int(line[1]) - 1]
+    more = f"32 B = 16 (the model) + 16 (field {field})"
+    assert f"downlink: {'16 B (the model)' if field == 'x' else more}\n" in out
+
+
+def test_the_summary_and_the_report_have_the_fields_that_travel(lab, plain):
+    run(
+        lab,
+        {"name": "own_methods:reading", "field": "before", "local_steps": 3},
+        **COMMON,
+    )
+    summary = lab.summary("it")
+    for link in "uplink", "downlink":
+        assert summary[f"{link}_bytes_per_worker"] == pytest.approx(32 * 2 / 5 / 3)
+    assert summary["rounds"] == pytest.approx(5)
+    page = (lab.folder("it").parent / "report.html").read_text("utf-8")
+    assert "32 B = 16 (the model) + 16 (field before)" in page
+
+
+def test_a_new_rate_converts_the_fields_of_a_dict_in_a_chain(lab, plain):
+    name = importlib.import_module("own_methods").wrapped(
+        "own_methods:reading", "chained"
+    )
+    algorithm = {"name": name, "field": "x", "local_steps": 1}
+    fields = COMMON | {"participation": "cyclic(2)", "rounds": 1}
+    run(lab, algorithm, "first", **fields)
+    fields |= {"optimizer": "sgd(0.005)", "resume_from": str(lab.folder("it", "first"))}
+    run(lab, algorithm, "second", **fields)
+    path = ".opt_state[1][1].inner['c_i']"
+    old, new = (
+        np.frombuffer(lab.state("it", x)[path][2], "f") for x in ("first", "second")
+    )
+    assert old[:8].all()  # the first two clients, which then are absent
+    np.testing.assert_allclose(new[:8], old[:8] / 10, 1e-6)
+
+
+def test_second_gradients_are_clipped_in_local_epochs(lab, plain):
+    lines = run(lab, "own_methods:fedsam", **EPOCHS | {"rounds": 1}, clip_before=1e-4)
+    np.testing.assert_allclose(models(lines), 1, atol=1e-3)
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")  # its lax.cond has no shares
+def test_a_method_without_client_resumes_its_local_epochs(lab, plain):
+    fields = EPOCHS | {"rounds": 1}
+    run(lab, "own_federated:fednova", "first", **fields)
+    first = str(lab.folder("it", "first"))
+    lines = run(lab, "own_federated:fednova", **fields, resume_from=first)
+    due = in_numpy(plain, "fednova", 2)[0][1]
+    np.testing.assert_allclose(models(lines)[-1], due, atol=1e-5)

@@ -43,6 +43,7 @@ from bagua_jax.experiments._reports.seeds import (
     written,
 )
 from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments.runs._training.links import in_words
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 
 
@@ -68,7 +69,7 @@ def write(
         traffic.with_links_of_other_seeds(runs), network=between
     )
     tasks, shown = by_task(runs), []
-    parts = dict.fromkeys(["summary", "table", "settings", "environment"], "")
+    parts = dict.fromkeys(["summary", "table", "links", "settings", "environment"], "")
     for task, members in tasks.items():
         groups = grouped(members)
         replicas = {
@@ -97,6 +98,8 @@ def write(
             parts["summary"] += _html_paragraph([rule, *ranking.edges(groups, lead)])
         heading *= len(tasks) > 1
         parts["table"] += heading + _results_table(replicas, groups, lead)
+        if links := _links_table(groups):
+            parts["links"] += heading + links
         parts["settings"] += heading + _settings_tables(groups)
         parts["environment"] += heading + "".join(
             map(_environment_section, groups, groups.values())
@@ -104,6 +107,7 @@ def write(
     parts |= {
         "title": html.escape(experiments_of(runs)),
         **{x: rounds.worded(x, runs) for x in ("step", "steps", "optimizer steps")},
+        "links": parts["links"] and f"<h2>Uplink and downlink</h2>{parts['links']}",
         "claims": _claims_table(runs),
         "data": json.dumps(shown, allow_nan=False).replace("<", "\\u003c"),
         "vega": gzip.decompress(_read_resource("vega.js.gz")).decode(),
@@ -176,7 +180,7 @@ def _chart_data(run: Finished, name: str, most: int, between: str) -> dict[str, 
     }
 
 
-_LARGE_KEYS = ("wire", "staleness")
+_LARGE_KEYS = ("wire", "staleness", "link_parts")
 
 
 def _staleness_counts(run: Finished) -> Counter[int]:
@@ -497,6 +501,17 @@ def _mean_cell(values: Sequence[float | str | None]) -> str:
     if re.fullmatch(r"-?\d+\.\d+", text):
         text = f"{mean:#.4g}"  # with trailing zeros, so that decimal points line up
     return f'<td data-value="{mean!r}">{text}</td>'
+
+
+def _links_table(groups: Mapping[str, Sequence[Finished]]) -> str:
+    """Tabulate what each link is made of, for the runs that have recorded it."""
+    rows = ""
+    for name, runs in groups.items():
+        if parts := runs[0].summary.get("link_parts"):
+            links = (in_words(parts.get(link)) for link in ("uplink", "downlink"))
+            rows += f"<tr>{_html_cells('td', [name, parts['per'], *links])}</tr>"
+    head = _html_cells("th", ["run", "per", "uplink", "downlink"])
+    return rows and f"<div class=scroll><table><tr>{head}</tr>{rows}</table></div>"
 
 
 def _settings_tables(groups: Mapping[str, Sequence[Finished]]) -> str:

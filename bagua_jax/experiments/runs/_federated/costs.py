@@ -1,5 +1,8 @@
 """The bytes and the epochs of a server's clients."""
 
+import dataclasses
+import math
+import re
 from typing import Any
 
 import jax
@@ -17,14 +20,17 @@ from bagua_jax.experiments.runs._federated.parts import (
     size_of,
 )
 from bagua_jax.experiments.runs._federated.roles import (
+    Leaf,
     Role,
     Roles,
+    find,
     split,
 )
-from bagua_jax.experiments.runs._training.links import work_facts
+from bagua_jax.experiments.runs._training.links import link_facts, work_facts
 from bagua_jax.experiments.runs._training.needs import AXIS, model_shapes
 from bagua_jax.experiments.runs._training.step import model_state
 from bagua_jax.experiments.tasks import Task
+from bagua_jax.wire._links import Parts
 
 
 def of_population(run: Run, facts: dict[str, Any]) -> dict[str, Any]:
@@ -37,59 +43,117 @@ def of_population(run: Run, facts: dict[str, Any]) -> dict[str, Any]:
 
 
 def links(roles: Roles, task: Task, messages: dict[str, Any]) -> dict[str, Any]:
-    """Add the model's state to both links, and what a client lacks to the downlink.
+    """Add to an algorithm's messages what the runner moves for it.
 
     Args:
         roles: the leaves of the run's state.
         task: its task.
         messages: ``link_facts`` of the algorithm, for a client that takes part.
     """
-    run = roles.run
-    facts = dict(messages)
-    model = size_of(roles.shapes.params) / roles.period
-    read_bytes, is_served = _read_by_clients(roles, task)
-    read = read_bytes / roles.period
-    for phase in "", "warmup_":
-        up, down = (f"{phase}{x}link_bytes_per_worker" for x in ("up", "down"))
-        message = facts[down]
-        if message is not None and is_served:  # clients compute the fields from it
-            facts[down] = cohorts.catching_up(run, message, model + read)
-        elif message is not None:
-            for_model = min(cohorts.catching_up(run, message, model), model)
-            facts[down] = max(message, for_model + read)
-        for name in up, down:
+    moved = _moved_fields(roles, task)
+    state = size_of(model_state(roles.shapes))
+
+    def of_round(link: str, of_step: Parts) -> Parts:
+        parts = {name: size * roles.period for name, size in of_step.items()}
+        parts = parts | moved.up if link == "uplink" else _downlink(roles, parts, moved)
+        return {k: x for k, x in (parts | {"the model's state": state}).items() if x}
+
+    listed: dict[str, Any] = {"per": "round of a client that takes part"}
+    facts = messages | {"link_parts": listed}
+    for link in "uplink", "downlink":
+        for name in f"{link}_bytes_per_worker", f"warmup_{link}_bytes_per_worker":
             if facts[name] is not None:
-                facts[name] += size_of(model_state(roles.shapes)) / roles.period
-    return of_population(run, facts)
+                parts = of_round(link, {"messages": facts[name]})
+                facts[name] = sum(parts.values()) / roles.period
+        if link in messages["link_parts"]:
+            listed[link] = of_round(link, messages["link_parts"][link])
+    return of_population(roles.run, facts)
 
 
-def _read_by_clients(roles: Roles, task: Task) -> tuple[int, bool]:
-    """Count the server's floats that clients read besides the model, in bytes."""
+def before_training(run: Run, task: Task) -> dict[str, Any]:
+    """Return the ``link_parts`` that a run's summary will have."""
+    run = catalog._endless(run)
+    facts = link_facts(catalog._of_cohort(run), task, model_shapes(run, task))
+    if catalog._has_server(run):
+        facts = links(find(run, task), task, facts)
+    return facts["link_parts"]
+
+
+@dataclasses.dataclass(frozen=True)
+class _Moved:
+    """The fields that the runner moves in a round.
+
+    Attributes:
+        up: those of a client that the server averages.
+        down: those of the server that a client reads, besides the model.
+        follow_messages: whether a client with all messages can compute the latter.
+    """
+
+    up: Parts
+    down: Parts
+    follow_messages: bool = False
+
+
+def _downlink(roles: Roles, messages: Parts, moved: _Moved) -> Parts:
+    """Return what a returning client gets, given the messages of one round."""
+    model = size_of(roles.shapes.params)
+    whole = {"the model": model} | (moved.down if moved.follow_messages else {})
+    sent = sum(messages.values())
+    missed = cohorts.catching_up(roles.run, sent, sum(whole.values()))
+    if _is_at_least(missed, sum(whole.values())):
+        parts = whole
+    else:
+        parts = messages | {"catching up on missed rounds": missed - sent}
+    parts = parts if moved.follow_messages else parts | moved.down
+    return parts if _is_at_least(sum(parts.values()), sent) else messages
+
+
+def _is_at_least(a: float, b: float) -> bool:
+    return a > b or math.isclose(a, b)
+
+
+def _moved_fields(roles: Roles, task: Task) -> _Moved:
     run = roles.run
-    leaves = jax.tree.leaves(split(run, task, roles.tree)[1])
-    candidates = [
+    _, state = split(run, task, roles.tree)
+    leaves = {leaf.path: leaf for leaf in jax.tree.leaves(state)}
+    of_server = [
         leaf
-        for leaf in leaves
-        if leaf.role is Role.SERVER
-        and jnp.issubdtype(leaf.like.dtype, jnp.inexact)
-        and not leaf.is_remainder
+        for leaf in leaves.values()
+        if leaf.role is Role.SERVER and not (leaf.is_remainder or is_key(leaf.like))
     ]
-    if not candidates or not catalog.entry(run.algorithm.name).own_params:
-        return 0, False
+    if all(leaf.is_counter for leaf in of_server):
+        return _Moved({}, {})
     try:
         flow = fields.follow(roles, task)
     except Exception as error:  # it may refuse a round of one step
-        warn(f"{run.label}: the downlink leaves out the server's fields: {error}")
-        return 0, False
-    read = [
-        x
-        for x in candidates
-        if x.path in flow.sent and (x.mean_of or x.path in flow.averaged)
+        warn(f"{run.label}: the links leave out the fields of its state: {error}")
+        return _Moved({}, {})
+    # A mean that the step computes is in its messages already.
+    up = [
+        leaves[x.mean_of]
+        for x in of_server
+        if x.mean_of and x.path not in flow.averaged
     ]
+    read = [x for x in of_server if x.path in flow.sent and x.path in flow.learned]
     # One field that starts as a copy of the model, such as an anchor, is the model.
-    copies = _copies_of_params(roles, task) if read else {}
-    anchor = {copies[x.path]: x.like for x in read if x.path in copies}
-    return size_of([x.like for x in read]) - size_of(anchor), flow.is_served
+    candidates = [x.path for x in read if x.path in flow.like_model]
+    copies = _copies_of_params(roles, task) if candidates else {}
+    anchor = {copies[path]: path for path in candidates if path in copies}.values()
+    down = [x for x in read if x.path not in anchor]
+    is_derived = flow.is_served or not catalog.entry(run.algorithm.name).own_params
+    is_derived &= not any(x.mean_of and x.path not in flow.averaged for x in down)
+    return _Moved(_by_field(roles, up), _by_field(roles, down), is_derived)
+
+
+def _by_field(roles: Roles, leaves: list[Leaf]) -> Parts:
+    """Add up leaves under the last name in their paths that is no parameter's."""
+    params = [x.path.removeprefix(".params") for x in roles.leaves if x.is_param]
+    parts: Parts = {}
+    for leaf in leaves:
+        path = min(map(leaf.path.removesuffix, params), key=len)
+        name = "field " + re.findall(r"\w+", path)[-1]
+        parts[name] = parts.get(name, 0) + size_of(leaf.like)
+    return parts
 
 
 def _copies_of_params(roles: Roles, task: Task) -> dict[str, float]:

@@ -19,6 +19,7 @@ from bagua_jax.experiments.runs._federated.parts import (
     Tree,
 )
 from bagua_jax.experiments.runs._federated.roles import (
+    Role,
     Roles,
     split,
 )
@@ -26,7 +27,9 @@ from bagua_jax.experiments.runs._training.needs import AXIS
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.wire._flow import notes_of
 
-_MEAN = frozenset({"a mean"})  # other marks are the paths of leaves
+# Other marks are the paths of leaves, and a name for each message.
+_MEAN = frozenset({"a mean"})
+_MODEL = frozenset({"the model"})
 
 
 class Flow(NamedTuple):
@@ -35,11 +38,15 @@ class Flow(NamedTuple):
     Attributes:
         sent: the leaves that a client needs to compute its messages.
         averaged: the leaves whose new values depend on other clients.
+        learned: those that depend on other clients or the model, in any later round.
+        like_model: those that may hold the model itself when a round begins.
         is_served: whether the algorithm states its downlink, by ``from_server``.
     """
 
     sent: set[str]
     averaged: set[str]
+    learned: set[str]
+    like_model: set[str]
     is_served: bool
 
 
@@ -60,28 +67,49 @@ def follow(roles: Roles, task: Task) -> Flow:
     _, state = split(run, task, roles.shapes)
 
     def step(state: Tree, params: Tree) -> Tree:
-        return tx.update(params, state, params, **extra_args(lambda x: x))[1]
+        updates, state = tx.update(params, state, params, **extra_args(lambda x: x))
+        return state, updates
 
     trace = jax.make_jaxpr(step, axis_env=[(AXIS, min(run.peers, run.taking))])
     with fusion.unordered_buckets(), warnings.catch_warnings(action="ignore"):
         jaxpr = trace(state, roles.shapes.params)
-    sent: set[str] = set()
+    messages: dict[str, frozenset[str]] = {}  # what each is computed from
     notes: set[str] = set()
+
+    def through(eqn: JaxprEqn, marks: list[frozenset[str]]) -> frozenset[str]:
+        return _MEAN | {str(id(eqn))} | _join(marks).intersection(messages)
 
     def rule(eqn: JaxprEqn, marks: list[frozenset[str]]) -> list[frozenset[str]]:
         notes.update(notes_of(eqn))
         if is_collective(eqn, [AXIS]):
-            sent.update(*marks)
-            return [_MEAN] * len(eqn.outvars)
+            messages[str(id(eqn))] = _join(marks)
+            return [through(eqn, marks)] * len(eqn.outvars)
         if "server" in notes_of(eqn) and not _is_barrier(eqn):
-            return [_MEAN] * len(eqn.outvars)
+            return [through(eqn, marks)] * len(eqn.outvars)
         return _sources(eqn, marks)
 
     marks = [frozenset({leaf.path}) for leaf in leaves]
-    marks += [frozenset()] * len(jax.tree.leaves(roles.shapes.params))
-    new = zip(leaves, jaxprs.propagate(jaxpr, marks, _join, rule), strict=True)
-    averaged = {leaf.path for leaf, mark in new if mark >= _MEAN}
-    return Flow(sent, averaged, "server" in notes)
+    marks += [_MODEL] * len(jax.tree.leaves(roles.shapes.params))
+    outputs = jaxprs.propagate(jaxpr, marks, _join, rule)
+    sources = {leaf.path: mark for leaf, mark in zip(leaves, outputs, strict=False)}
+    averaged = {path for path, mark in sources.items() if mark >= _MEAN}
+    # A message that reaches no output is only recorded.
+    sent = {*_join([messages[x] for x in _join(outputs).intersection(messages)])}
+    sent |= {leaf.mean_of for leaf in leaves if leaf.mean_of}
+    own = {leaf.path for leaf in leaves if leaf.role is Role.CLIENT} - averaged
+    while further := _join([sources[path] for path in own & sent]) - sent:
+        sent |= further
+    learned = {*_MEAN, *_MODEL, *(leaf.path for leaf in leaves if leaf.mean_of)}
+    while further := {path for path in sources if sources[path] & learned} - learned:
+        learned |= further
+    # An anchor is computed with the new model, or taken from it in the first step.
+    of_model = _join(outputs[len(leaves) :])
+    like_model = {
+        path
+        for path, mark in sources.items()
+        if (mark <= of_model if path in averaged else mark >= _MODEL | {path})
+    }
+    return Flow(sent, averaged, learned, like_model, "server" in notes)
 
 
 def with_unread(roles: Roles, task: Task) -> Roles:

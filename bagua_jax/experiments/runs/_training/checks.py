@@ -17,7 +17,7 @@ from bagua_jax.experiments.config.messages import (
 )
 from bagua_jax.experiments.runs import _federated
 from bagua_jax.experiments.runs._training import background, batched, float64, gradients
-from bagua_jax.experiments.runs._training.links import work_facts
+from bagua_jax.experiments.runs._training.links import in_words, work_facts
 from bagua_jax.experiments.runs._training.needs import model_shapes, require_no_facts
 from bagua_jax.experiments.runs._training.step import takes_local_steps
 from bagua_jax.experiments.tasks import Data, Shards, Task
@@ -111,6 +111,29 @@ def without_training(runs: Sequence[Run], say: Callable[[str], None]) -> None:
         warning.warn(f"the clients are not checked: {error}")
     else:
         try_out_settings(chosen, task, say, strict=True)
+        if any(catalog._has_server(x) or names.is_own(x.algorithm.name) for x in runs):
+            _list_links(runs, task, say)
+
+
+def _list_links(runs: Sequence[Run], task: Task, say: Callable[[str], None]) -> None:
+    """Say what the uplink and the downlink of each setting are made of."""
+    said = set()
+    for run in {(run.label, batched.kind(run)): run for run in runs}.values():
+        with float64.if_asked(run), warnings.catch_warnings(action="ignore"):
+            parts = _federated.costs.before_training(run, task)  # the run will warn
+        lines = [f"  {x}: {in_words(parts.get(x))}" for x in ("uplink", "downlink")]
+        if (run.label, *lines) in said:
+            continue
+        said.add((run.label, *lines))
+        others = [x.algorithm.arguments for x in runs if x.label == run.label]
+        varied = [
+            f"{name} {value}"
+            for name, value in run.algorithm.arguments.items()
+            if name not in ("seed", "learning_rate")
+            and any(x.get(name) != value for x in others)
+        ]
+        for line in [", ".join([run.label, *varied, f"per {parts['per']}:"]), *lines]:
+            say(line)
 
 
 def _has_clients(run: Run) -> bool:

@@ -11,7 +11,13 @@ from bagua_jax._internal import warning
 from bagua_jax.experiments.config import Run, catalog
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.wire import _flow, _work
-from bagua_jax.wire._links import Links, UnknownError, count_links
+from bagua_jax.wire._links import (
+    Links,
+    Parts,
+    UnknownError,
+    count_links,
+    parts_of_links,
+)
 
 _REASON = "unknown_uplink_or_downlink"
 _FREE = ("seed", "learning_rate")  # arguments that cost no bytes
@@ -21,6 +27,7 @@ class _Step(NamedTuple):
     links: Links
     work: tuple[float | None, ...]  # batch gradients, full gradients, rounds
     unknown: tuple[str, ...]  # a sentence for each part of the work that is None
+    parts: dict[str, Parts]  # of each known link, after the warm-up
 
 
 _known: dict[Any, list[_Step]] = {}  # runs of a sweep share most of their settings
@@ -39,22 +46,43 @@ def link_facts(run: Run, task: Task, params: Any) -> dict[str, Any]:
     Returns:
         ``uplink_bytes_per_worker`` and ``downlink_bytes_per_worker``, and the same with
         the prefix ``warmup_`` for a step of the warm-up. If a value is unknown it is
-        ``None``, and ``unknown_uplink_or_downlink`` has the reason.
+        ``None``, and ``unknown_uplink_or_downlink`` has the reason. ``link_parts``
+        has the bytes of each known link by line, and their unit under ``per``.
 
     Warns:
         UserWarning: if a value is unknown.
     """
     facts = {}
-    for prefix, step in zip(("", "warmup_"), _steps(run, task, params), strict=True):
+    steps = _steps(run, task, params)
+    for prefix, step in zip(("", "warmup_"), steps, strict=True):
         facts[f"{prefix}uplink_bytes_per_worker"] = step.links.uplink
         facts[f"{prefix}downlink_bytes_per_worker"] = step.links.downlink
         if step.links.reason:
             facts.setdefault(_REASON, step.links.reason)
+    facts["link_parts"] = {"per": "step of a worker"} | steps[0].parts
     if reason := facts.get(_REASON):
         known = facts["uplink_bytes_per_worker"] is not None
         what = "downlink is" if known else "uplink and the downlink are"
         warning.warn(f"{run.label}: the {what} unknown: {reason}")
     return facts
+
+
+def in_words(parts: Parts | None) -> str:
+    """Write the sum that makes a link.
+
+    >>> in_words({"the model": 2560, "field m": 8})
+    '2,568 B = 2,560 (the model) + 8 (field m)'
+    """
+    if not parts:
+        return "unknown" if parts is None else "0 B"
+
+    def number(size: float) -> str:
+        return f"{size:,.0f}" if size >= 1000 else f"{size:.4g}"
+
+    if len(parts) == 1:
+        return f"{number(*parts.values())} B ({''.join(parts)})"
+    terms = (f"{number(size)} ({name})" for name, size in parts.items())
+    return f"{number(sum(parts.values()))} B = {' + '.join(terms)}"
 
 
 def work_facts(
@@ -118,6 +146,10 @@ def _count(run: Run, own_params: bool, layers: Any, shapes: Any) -> list[_Step]:
             rounds = _work.count_rounds(jaxpr, peers, warmup=warmup)
         except UnknownError as error:
             unknown.append(f"the communication rounds are unknown: {error}")
-        return _Step(links, (*gradients, rounds), tuple(unknown))
+        parts = {}
+        if not warmup and links.uplink is not None:
+            parts["uplink"], down = parts_of_links(jaxpr, peers, workers.shape[0])
+            parts |= {} if links.downlink is None else {"downlink": down}
+        return _Step(links, (*gradients, rounds), tuple(unknown), parts)
 
     return [count(False), count(True)]

@@ -392,3 +392,21 @@ def test_float64_stays_on_and_keywords_reach_the_function():
 def test_a_wrong_call_names_the_cure(algorithm, given, message):
     with pytest.raises(ValueError, match=message):
         theory.predict(algorithm, SMALL, learning_rate=0.1, **given)
+
+
+def test_a_slow_prediction_says_so_before_it_samples(monkeypatch, capsys):
+    def stop(*args):
+        raise KeyboardInterrupt
+
+    def make(rate):
+        def update(g, count, x):
+            key = jax.random.fold_in(jax.random.key(0), count)
+            return -rate * g * jax.random.bernoulli(key), count + 1
+
+        return optax.GradientTransformation(lambda x: jnp.int32(0), update)
+
+    monkeypatch.setattr("bagua_jax.theory._derived.model.Model._sampled", stop)
+    problem = theory.Quadratic(np.ones((64, 2)), np.ones((64, 2)))
+    with pytest.raises(KeyboardInterrupt):
+        theory.trajectory(make, problem, learning_rate=0.1, start=0.0, steps=5)
+    assert "fewer workers (now 64) or dimensions (now 2)" in capsys.readouterr().err

@@ -2,6 +2,7 @@
 
 import functools
 import math
+import sys
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
@@ -23,6 +24,8 @@ SAMPLES = 4096
 
 FEWEST_SAMPLES = 256
 _SAMPLED_NUMBERS = 2**24  # in all sampled matrices
+_SLOW_SAMPLED = 2**12  # parts x m^2 x steps of a random round
+_SLOW_EXACT = 2**28  # parts x m^3
 _LARGE = 36_000  # parameters of all workers in the second test of linearity
 
 
@@ -39,6 +42,7 @@ class Code:
         self._probers: dict[float | None, Prober] = {}
         self._readers: dict[Prober, Reader] = {}
         self._timing: Timing | None = None
+        self._is_announced = False
         matrices.require_small(problem.d, problem.n)
 
     def _prober(self, rate: float) -> Prober:
@@ -95,11 +99,33 @@ class Code:
                     self._readers[prober] = Reader(
                         prober, self.problem, self._by_element
                     )
+                self._announce_if_slow(self._readers[prober], found)
                 return use(Model(prober, self._readers[prober], found, rate))
             except MoreDataError:
                 self._readers.pop(prober, None)
             except CoupledError:
                 self._readers, self._by_element = {}, False
+
+    def _announce_if_slow(self, reader: Reader, found: Timing) -> None:
+        """Say once, before the long work, what to shrink."""
+        parts, m = reader.entries.shape
+        sampled = parts * m * m * found.random_round
+        if self._is_announced or (
+            sampled < _SLOW_SAMPLED and parts * m**3 < _SLOW_EXACT
+        ):
+            return
+        self._is_announced = True
+        n, d = self.x.shape
+        smaller = [f"workers (now {n})", *[f"dimensions (now {d})"] * (d > 1)]
+        if found.random_round > 1:
+            smaller.append(f"steps in a round (now {found.random_round})")
+        print(
+            f"theory: this prediction may take minutes. It "
+            f"{'samples' if sampled else 'uses'} matrices of {m} x {m} numbers. To be "
+            f"faster, use fewer {' or '.join(smaller)}.",
+            file=sys.stderr,
+            flush=True,
+        )
 
     def _require_linear_in_float32(
         self, wide: Step, problem: Quadratic, rate: float, times: list[int]

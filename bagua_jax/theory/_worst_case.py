@@ -163,6 +163,16 @@ def worst_case(
             _prove(_make(algorithm, options, beta), rate, problems, model)
             for rate, beta in counted(pairs, "worst_case: learning rate {} of {}")
         ]
+        others = [
+            options | {x.argument: x.with_other_bytes(is_longer=yes) for x in classes}
+            for yes in (True, False)
+        ]
+        for (rate, beta), result in zip(pairs, results, strict=True):
+            if classes and result.lyapunov:
+                makes = (
+                    functools.partial(_make(algorithm, x, beta), rate) for x in others
+                )
+                reading.require_same_steps(result.code, makes, rate, model)
     rates, proofs, *_ = zip(*results, strict=True)
     rates, proofs = (np.reshape(x, shape) if shape else x[0] for x in (rates, proofs))
     if any(rate for rate, _ in pairs):
@@ -193,6 +203,7 @@ def _prove(make: _derived.Make, rate: float, problems: Problems, model: Any) -> 
     proof = certificate.search(cycle, 4 * method.tolerance)
     if proof is None:
         return _Result(math.inf, None, code)
+    rounding.require_stable(code, problems)
     return _Result(
         proof.factor ** (1 / len(method.cycle)),
         Lyapunov(method, cycle, proof, problems),
@@ -356,6 +367,7 @@ def _of_problems(problems: Problems, classes: list[Compressors]) -> list[str]:
     n, smoothness, mu, shared = problems
     lines = [
         f"{n} worker{'s' * (n > 1)}, one start, exact gradients and arithmetic",
+        "all workers take part in every round; sampled clients are not covered",
         f"each loss is {smoothness:g}-smooth and {mu:g}-strongly convex",
     ]
     if shared:

@@ -11,6 +11,7 @@ import pytest
 
 import bagua_jax
 from bagua_jax import algorithms, compressors, primitives, theory
+from bagua_jax.algorithms import weights
 from bagua_jax.theory import rates
 from bagua_jax.theory._by_name import AXIS, with_sgd
 from bagua_jax.theory._proofs import certificate, symmetry
@@ -620,6 +621,49 @@ def test_a_faint_unstable_state_is_not_taken_for_rounding():
         return optax.GradientTransformation(jnp.zeros_like, update)
 
     assert prove(make, workers=1).rate == np.inf
+
+
+@pytest.mark.parametrize("start", ["own", "own, by a coin", "the server's"])
+def test_a_large_server_rate_needs_a_model_with_equal_bits(start):
+    def make(rate):
+        def step(g, x, y, plan, client):
+            def server(y, x):
+                return (x + 3 * (client.mean(y) - x),) * 2
+
+            if start == "own, by a coin":
+                factor = jnp.where(jax.random.bernoulli(key_of(client.count)), 3, 0)
+                y = y - rate * g
+                before = y + rate * g
+                return before + factor * (client.mean(y) - before), x
+            if start == "own":
+                x = jnp.where(client.position == 0, y, x)
+            return client.at_end(server, y - rate * g, x)
+
+        return weights.transform_updates("f", jnp.copy, step, AXIS, local_steps=2)
+
+    proved = functools.partial(prove, make, 0.2, 4, shared_optimum=True, params=VECTOR)
+    if start == "the server's":
+        found = proved()
+        assert_tight(found.rate, 1 - 3 * (1 - 0.98**2))
+        assert "all workers take part" in found.assumptions
+    else:
+        with pytest.raises(ValueError, match="only in exact arithmetic"):
+            proved()
+
+
+@pytest.mark.parametrize("source", ["facts", "payload"])
+def test_steps_must_not_depend_on_the_bytes_of_a_compressor(source):
+    def scaled(g, count, compressor):
+        size = compressor.facts.payload_bytes(g)
+        if source == "payload":
+            size = (
+                jax.eval_shape(compressor.compress, key_of(), g, ())[0].size
+                * g.itemsize
+            )
+        return g * g.nbytes / size
+
+    with pytest.raises(ValueError, match="depend on the bytes"):
+        prove(descent(scaled), omega=3, params=VECTOR)
 
 
 def test_the_answer_of_the_solver_is_checked(monkeypatch):

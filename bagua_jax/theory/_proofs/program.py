@@ -96,6 +96,22 @@ class Compressors(NamedTuple):
         )
         return exact._replace(compress=compress, facts=facts)
 
+    def with_other_bytes(self, *, is_longer: bool) -> compressors.Compressor:
+        """Return a stand-in that states fewer bytes, and may have a longer payload."""
+        usual = self.stand_in()
+        usual = usual._replace(facts=usual.facts._replace(payload_bytes=lambda _: 1))
+        if not is_longer:
+            return usual
+
+        def compress(key, x, state):
+            payload, state = usual.compress(key, x, state)
+            return jnp.stack([payload, payload]), state
+
+        return usual._replace(
+            compress=compress,
+            decompress=lambda payload, like: usual.decompress(payload[0], like),
+        )
+
 
 def _ask(kind: Compressors | None, key: Any, arrays: list[Any]) -> list[jax.Array]:
     worker = primitives.axis_index(AXIS, "worst_case")

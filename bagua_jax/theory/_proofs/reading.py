@@ -3,7 +3,7 @@
 import contextlib
 import functools
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 import jax
@@ -77,12 +77,14 @@ class Reading(NamedTuple):
         method: with the constants that the code has in float64.
         rounded: the same with those that it has in the type that it trains in.
         models: the shapes of the leaves of each model that has these steps.
+        are_equal: for each stored vector, whether all workers have the same bits.
         asymmetry: why the workers are not reduced, if there are more than two.
     """
 
     method: Method
     rounded: Method
     models: set[tuple[tuple[int, ...], ...]]
+    are_equal: list[bool]
     asymmetry: str = ""
 
 
@@ -161,6 +163,7 @@ def _read_all(
         rounded = run(trace(model))
         if not rounded.equals(method, 1e-6):
             raise NoPredictionError("it has other steps than in float64")
+    are_equal = _equal_vectors(make, rounded, model)
     models = {_shapes(model)}
     waiting = [*map(_in_float32, _TYPICAL_MODELS)] if given is None else []
     for model in waiting:
@@ -183,7 +186,42 @@ def _read_all(
             ):
                 raise NoPredictionError("its coordinates get other steps")
         models.add(_shapes(model))
-    return Reading(method, rounded, models)
+    return Reading(method, rounded, models, are_equal)
+
+
+def require_same_steps(
+    reading: Reading,
+    makes: Iterable[Callable[[], Any]],
+    learning_rate: float,
+    model: Any,
+) -> None:
+    """Refuse code whose steps change with compressors of other bytes.
+
+    The first of ``makes`` that can be read decides: code may use a payload as a vector.
+    """
+    workers = reading.method.workers
+    model = _in_float32(_VECTOR) if model is None else model
+    other = None
+    for make in makes:
+        with contextlib.suppress(TypeError, ValueError):  # also a coin that is too rare
+            other = other or _method(
+                workers, learning_rate, _trace(make, workers, model)
+            )
+    if other is None or not other.equals(reading.rounded):
+        raise NoPredictionError(
+            "its steps depend on the bytes of its compressor, and delta and omega say "
+            "nothing about those. Pass such a number as an argument, or compute it "
+            "from the constant, as in 1 / (1 + compressor.facts.omega(x.size))"
+        )
+
+
+def _equal_vectors(make: Callable[[], Any], method: Method, model: Any) -> list[bool]:
+    with _tracing(model):
+        is_equal = symmetry.equal_leaves(make, model, method.workers.n)
+    places = (
+        (i, leaf) for i, x in method.layout.items() for _, leaf in steps.places(x)
+    )
+    return [is_equal[i] for i, leaf in places if leaf == 0]
 
 
 @contextlib.contextmanager
@@ -208,11 +246,17 @@ def _shapes(model: Any) -> tuple[tuple[int, ...], ...]:
     return tuple(x.shape for x in jax.tree.leaves(model))
 
 
-def _trace(make: Callable[[], Any], workers: Workers, model: Any) -> Program:
+@contextlib.contextmanager
+def _tracing(model: Any) -> Iterator[None]:
     is_wide = any(x.dtype == np.float64 for x in jax.tree.leaves(model))
     with jax.enable_x64() if is_wide else without_float64(), warnings.catch_warnings():
         # The bytes of a stand-in say nothing about those of a real compressor.
         warnings.filterwarnings("ignore", ".* sends more than the exact mean")
+        yield
+
+
+def _trace(make: Callable[[], Any], workers: Workers, model: Any) -> Program:
+    with _tracing(model):
         if workers.is_reduced:
             symmetry.require_alike(make, model, workers.n)
         return Program(make, model, workers.n)

@@ -19,11 +19,12 @@ LARGEST_SHIFT = 1e-5
 
 _NOISE = 1e-13  # of our own arithmetic
 _LONG_RUN = 10**6  # steps
+_COIN_PERIODS = 5000
+_EXPLODED = 1e32  # a factor on squared errors that leaves no digit of float64
 
 
 def shift(method: Method, problems: Problems, ignored: float, factor: float) -> float:
     """Return how far the ignored terms move the resting point, or refuse them."""
-    _require_stable(method, problems)
     if ignored <= _NOISE:
         return 0.0
     share = max(_last_distance(method, problems, factor), 2 * ignored / (1 - factor))
@@ -43,17 +44,51 @@ def needs_float64(reading: Reading, problems: Problems, factor: float) -> bool:
     return exact < 1e-3 and not _last_distance(reading.rounded, problems, factor) < 1e-2
 
 
-def _require_stable(method: Method, problems: Problems) -> None:
-    """Refuse a direction that no exact run reaches, but that grows in a real one."""
+def require_stable(reading: Reading, problems: Problems) -> None:
+    """Refuse a direction that no exact run reaches, but that grows in a real one.
+
+    Rounding reaches all directions, but cannot part copies that have the same bits.
+    """
+    method = reading.method
+    n = method.workers.count
+    equal = np.diag(np.float64(reading.are_equal))
+    parting = np.kron(equal, np.eye(n) - 1 / n)
+    reached = np.pad(np.eye(len(parting)) - parting, (0, 1))
+    growth = _growth_with_coins(method, problems, reached)
     for _, cycle in _on_quadratics(method, problems):
-        growths, directions = np.linalg.eig(cycle)
-        moves_mean = abs(directions[: method.workers.count].mean(0)) > 1e-9
-        if (growth := abs(growths[moves_mean]).max(initial=0)) > 1 + 1e-4:
-            raise NoPredictionError(
-                "it converges only in exact arithmetic. A combination of its stored "
-                "vectors should stay zero, but each period multiplies its rounding "
-                f"errors by {growth:.5g}"
-            )
+        growths, directions = np.linalg.eig(reached @ cycle @ reached)
+        moves_a_model = abs(directions[:n]).max(0) > 1e-9
+        growth = abs(growths[moves_a_model]).max(initial=growth)
+    if growth > 1 + 1e-4:
+        raise NoPredictionError(
+            "it converges only in exact arithmetic. A combination of its stored "
+            "vectors should stay zero, but each period multiplies its rounding "
+            f"errors by {growth:.5g}. If it has a server's model, keep that in the "
+            "state, and change it only by means"
+        )
+
+
+def _growth_with_coins(
+    method: Method, problems: Problems, reached: np.ndarray
+) -> float:
+    """Return a period's factor on the models' errors in mean square, if they explode.
+
+    The mean over the coins can hide that: it is small for the factors 1 and -2.
+    """
+    if all(len(step.probabilities) == 1 for step in method.cycle):
+        return 0.0
+    n = method.workers.count
+    for curvature in problems.strong_convexity, problems.smoothness:
+        sides = [reached @ _sides(x, curvature, np.zeros(n)) for x in method.cycle]
+        second = reached
+        sizes = []
+        for _ in range(_COIN_PERIODS):
+            for step, a in zip(method.cycle, sides, strict=True):
+                second = np.tensordot(step.probabilities, a @ second @ a.mT, 1)
+            sizes.append(np.trace(second[:n, :n]))
+            if sizes[-1] > _EXPLODED and len(sizes) > 1:
+                return float(np.sqrt(sizes[-1] / sizes[0]) ** (1 / (len(sizes) - 1)))
+    return 0.0
 
 
 def _last_distance(method: Method, problems: Problems, factor: float) -> float:
@@ -78,16 +113,19 @@ def _on_quadratics(method: Method, problems: Problems) -> Iterator[list[np.ndarr
     targets = 1 + spread - spread.mean()
 
     def after(curvature: float, z: np.ndarray, step: Step) -> np.ndarray:
-        rows, one = z[:m], z[m]
-        for query, source in zip(step.queries, step.sources, strict=True):
-            away = query[: len(rows)] @ rows - targets[source.worker] * one
-            rows = np.vstack([rows, (0 if source.compressors else curvature) * away])
-        return np.vstack(
-            [np.tensordot(step.probabilities, step.matrices, 1) @ rows, one]
-        )
+        return np.tensordot(step.probabilities, _sides(step, curvature, targets), 1) @ z
 
     for curvature in problems.strong_convexity, problems.smoothness:
         yield [
             functools.reduce(functools.partial(after, curvature), steps, np.eye(m + 1))
             for steps in (method.prefix, method.cycle)
         ]
+
+
+def _sides(step: Step, curvature: float, targets: np.ndarray) -> np.ndarray:
+    """Return a step on quadratics as matrices [sides, m + 1, m + 1] for (z, 1)."""
+    rows, (one,) = np.split(np.eye(step.matrices.shape[1] + 1), [-1])
+    for query, source in zip(step.queries, step.sources, strict=True):
+        away = query[: len(rows)] @ rows - targets[source.worker] * one
+        rows = np.vstack([rows, (0 if source.compressors else curvature) * away])
+    return np.stack([np.vstack([matrix @ rows, one]) for matrix in step.matrices])

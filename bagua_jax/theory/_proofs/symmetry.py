@@ -9,7 +9,7 @@ E|mean e|^2 = mean E|e_i|^2 / n, so the two virtual errors have the correlation 
 
 import dataclasses
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import jax
@@ -34,35 +34,69 @@ def require_alike(make: Callable[[], Any], model: Any, n: int) -> None:
     rows of an ``all_gather`` one weight is left to :meth:`Workers.rows`.
     """
 
-    def first(reasons):
-        return max(reasons, default="")
-
     def reasons(eqn, given):
         """Return the operation, if any, by which a result tells the workers apart."""
         if eqn.primitive is program.ORACLE:
             return given[2:]
         if eqn.primitive.name == "optimization_barrier":
             return given
-        is_shared = eqn.primitive.name in _SAME_FOR_ALL
-        if forms.axes_of(eqn) and (
-            not is_shared or eqn.params.get("axis_index_groups")
-        ):
+        if forms.axes_of(eqn) and not _is_shared(eqn):
             given = [running.describe(eqn)()]
-        return [first(given)] * len(eqn.outvars)
+        return [_first(given)] * len(eqn.outvars)
+
+    marks = _lasting_marks(make, model, n, reasons, of_gradients="")
+    if reason := _first(marks[: len(jax.tree.leaves(model))]):
+        raise UnlikeWorkersError(f"it uses {reason}")
+
+
+def equal_leaves(make: Callable[[], Any], model: Any, n: int) -> list[bool]:
+    """Return which leaves of ``(params, state)`` have the same bits on all workers.
+
+    All workers compute those from the start and from the results of common sums.
+    """
+
+    def differs(eqn, given):
+        if eqn.primitive.name == "optimization_barrier":
+            return given
+        if eqn.primitive is program.ORACLE:
+            given = given[1:] if eqn.params["compressors"] else ["a gradient"]
+        elif forms.axes_of(eqn):
+            given = [] if _is_shared(eqn) else [eqn.primitive.name]
+        return [_first(given)] * len(eqn.outvars)
+
+    return [not x for x in _lasting_marks(make, model, n, differs, "a gradient")]
+
+
+def _lasting_marks(
+    make: Callable[[], Any],
+    model: Any,
+    n: int,
+    rule: Callable[[Any, list[str]], list[str]],
+    of_gradients: str,
+) -> list[str]:
+    """Return the marks that the leaves of ``(params, state)`` get in any step."""
 
     def trace(function):
         return jax.make_jaxpr(function, axis_env=[(AXIS, n)], return_shape=True)
 
     init, step, _ = program.traced(make, model, trace)
-    clean = [""] * len(init.in_avals)
+    count = len(init.in_avals)
     marks = []
-    grown = flow.propagate(init, clean, first, reasons)
+    grown = flow.propagate(init, [""] * count, _first, rule)
     while grown != marks:
         marks = grown
-        later = flow.propagate(step, marks + clean, first, reasons)
+        later = flow.propagate(step, marks + [of_gradients] * count, _first, rule)
         grown = list(map(max, marks, later))
-    if reason := first(marks[: len(clean)]):
-        raise UnlikeWorkersError(f"it uses {reason}")
+    return marks
+
+
+def _first(marks: Sequence[str]) -> str:
+    return max(marks, default="")
+
+
+def _is_shared(eqn: Any) -> bool:
+    is_whole = not eqn.params.get("axis_index_groups")
+    return eqn.primitive.name in _SAME_FOR_ALL and is_whole
 
 
 @dataclasses.dataclass(frozen=True)

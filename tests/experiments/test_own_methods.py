@@ -415,3 +415,14 @@ def test_a_method_without_client_resumes_its_local_epochs(lab, plain):
     lines = run(lab, "own_federated:fednova", **fields, resume_from=first)
     due = in_numpy(plain, "fednova", 2)[0][1]
     np.testing.assert_allclose(models(lines)[-1], due, atol=1e-5)
+
+
+def test_a_figure_counts_rounds_if_the_config_does(lab, plain, monkeypatch):
+    drawn = []
+    target = "bagua_jax.experiments._reports.report.draw_all"
+    monkeypatch.setattr(target, lambda first, others: drawn.append(first))
+    lab.draws = True
+    run(lab, {"name": "local_sgd", "local_steps": 3}, **COMMON)
+    ((_, _, axis, _, (curve,)),) = drawn
+    assert axis == "rounds"
+    np.testing.assert_allclose(curve[3][0], range(6))

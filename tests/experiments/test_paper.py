@@ -130,7 +130,8 @@ def test_a_cost_that_rests_on_the_first_evaluation_is_named(made):
 def test_names_are_escaped_in_each_format():
     rows = [[ODD, "-1.5 ± 1e-05"]]
     assert export.as_latex(["run", "x"], rows, "a\nb").splitlines()[-3] == (
-        r"=a\_b \& {[}c{]}\%\#\$x\$\textbar{}$\beta$ & $-$1.5 $\pm$ 1e-05 \\"
+        r"=a\_b \& {[}c{]}\%\#\$x\$\textbar{}$\beta$ & "
+        r"$-$1.5 $\pm$ 1${}\times 10^{-5}$ \\"
     )
     assert export.as_markdown(["run", "x"], rows, "").splitlines()[2] == (
         r"| =a\_b \& \[c\]%#\$x\$\|β | -1.5 ± 1e-05 |"

@@ -240,12 +240,13 @@ def _choose_axes(
     command: CompareCommand, runs: "Sequence[Finished]", known: Sequence[str]
 ) -> _Axes:
     """Read --against and --panel, and refuse axes that the runs do not have."""
-    from bagua_jax.experiments._reports import traffic
+    from bagua_jax.experiments._reports import rounds, traffic
 
     of_training, _, axis = command.panel.rpartition(":")
     usual, against = traffic.usual_costs(runs), command.against
     if against is CompareCommand.against:  # the flag is not given
-        against = ("steps", *usual, "seconds", "predicted")
+        in_rounds = "rounds" in known and rounds.are_counted(runs)
+        against = ("rounds" if in_rounds else "steps", *usual, "seconds", "predicted")
     axes = [axis] if command.panel else [*against]
     links = [cost for cost in traffic.COUNTS if cost in (*against, *usual, axis)]
     unknown_links = dict.fromkeys(

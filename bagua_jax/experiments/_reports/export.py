@@ -30,6 +30,8 @@ _MATH = {  # pdflatex refuses most of these characters
     **{c: unicodedata.name(c).split()[-1].title() for c in "ΓΔΘΞΠΣΥΦΨΩ"},
     **{"λ": "lambda", "Λ": "Lambda"},
 }
+_FACTORS = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12}
+_AMOUNT = re.compile(r"(\d[\d.e+-]*) ([kMGT]?)(B|bit)\b")
 
 
 def write(
@@ -60,10 +62,14 @@ def as_latex(headers: Sequence[str], rows: Sequence[Sequence[str]], note: str) -
 
     def line(cells: Sequence[str], is_header: bool = False) -> str:
         name, *others = map(_escape_latex, cells)
-        if not is_header:  # a minus sign instead of a hyphen
-            others = [re.sub(r"(?<![\de])-(?=\d)", "$-$", cell) for cell in others]
+        if name.endswith(best := _escape_latex("*")) and cells[0].endswith(" *"):
+            name = name.removesuffix(f" {best}") + "$^*$"
+        if not is_header:
+            others = [*map(_typeset_numbers, others)]
         return " & ".join([name, *others]) + r" \\"
 
+    names, *columns = zip(headers, *rows, strict=True)
+    headers, *rows = zip(names, *map(_unit_in_header, columns), strict=True)
     comment = textwrap.wrap(rf"Needs \usepackage{{booktabs}}. {note}", 86)
     lines = [
         *(f"% {part}" for part in comment),
@@ -76,6 +82,39 @@ def as_latex(headers: Sequence[str], rows: Sequence[Sequence[str]], note: str) -
         r"\end{tabular}",
     ]
     return "\n".join(lines) + "\n"
+
+
+def _unit_in_header(column: Sequence[str]) -> Sequence[str]:
+    """Move the unit of a column's cells into its first cell, the header.
+
+    >>> _unit_in_header(["uplink bits", "46 kbit ± 900 bit", "2.54 Mbit", "-"])
+    ['uplink (kbit)', '46 ± 0.9', '2,540', '-']
+    """
+    header, *cells = column
+    if any(cell.endswith("%") for cell in cells):
+        return [f"{header} (%)", *(cell.removesuffix("%") for cell in cells)]
+    means = [found for cell in cells if (found := _AMOUNT.match(cell))]
+    if not means:
+        return column
+    prefix = min(
+        (x[2] for x in means if float(x[1])), key=_FACTORS.__getitem__, default=""
+    )
+
+    def number(found: re.Match[str]) -> str:
+        return f"{float(found[1]) * _FACTORS[found[2]] / _FACTORS[prefix]:,.12g}"
+
+    name = header.removesuffix(" bits").replace("bytes", "traffic")
+    return [f"{name} ({prefix}{means[0][3]})", *(_AMOUNT.sub(number, x) for x in cells)]
+
+
+def _typeset_numbers(cell: str) -> str:
+    r"""Write powers of ten, minus signs, and a dash for a missing number.
+
+    >>> print(_typeset_numbers("-2.42e-11"))
+    $-$2.42${}\times 10^{-11}$
+    """
+    cell = re.sub(r"(?<![\de])-(?=\d)", "$-$", "--" if cell == "-" else cell)
+    return re.sub(r"(?<=\d)e\+?(-?)0*(\d+)", r"${}\\times 10^{\1\2}$", cell)
 
 
 def _escape_latex(text: str) -> str:

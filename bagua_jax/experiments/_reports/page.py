@@ -156,6 +156,7 @@ def _chart_data(run: Finished, name: str, most: int, between: str) -> dict[str, 
             k: v for k, v in run.summary.items() if k not in (*_LARGE_KEYS, *repeats)
         },
         "server": has_server,
+        "in rounds": rounds.are_counted([run]),
         "costs": traffic.usual_costs([run]),
         "rose": ended_above(run),
         "workers": run.settings.get("workers", 1),

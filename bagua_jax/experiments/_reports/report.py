@@ -377,11 +377,15 @@ def _draw_figures(
         axes["bytes"] = f"bytes that a node {sent} to other nodes"
     if traffic.has_server([result.found for result in results]):
         axes["bytes"] = "uplink + downlink bytes per client"
+    in_rounds = rounds.are_counted([r.found for r in results], bool(config.rounds))
+    if in_rounds:
+        axes["steps"] = "rounds"
     color = colors.of_labels([result.found for result in results])
     title, found = f"{config.experiment}: {title}", []
     for axis, name in axes.items():
+        unit = "rounds" if in_rounds and axis == "steps" else axis
         curves = [
-            _make_curve(result, i, axis, metric, seconds.get(result.label))._replace(
+            _make_curve(result, i, unit, metric, seconds.get(result.label))._replace(
                 color=color[result.found.label]
             )
             for i, result in enumerate(results)
@@ -413,6 +417,8 @@ def _make_curve(
         # Runs without counted traffic are not plotted against bytes.
         assert sent
         steps, at = (cumulative(x, sent) for x in (steps, at))
+    elif axis == "rounds":
+        steps, at = (rounds.of_a_step(result.found) * x for x in (steps, at))
     elif axis == "seconds" and seconds is not None:
         steps, at = seconds[steps], seconds[at]
     # Skip the evaluation at step 0 on the bytes axis, which is logarithmic and has no

@@ -2,7 +2,7 @@
 
 import math
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from bagua_jax.experiments.config import names
@@ -19,6 +19,19 @@ def worded(text: str, runs: Iterable[Finished]) -> str:
     kinds = {are_steps(run) for run in runs}
     new = r"round\1" if all(kinds) else r"step\1 or round\1"
     return re.sub(r"\b(?:optimizer )?step(s?)\b", new, text) if any(kinds) else text
+
+
+def are_counted(runs: Sequence[Finished], by_config: bool = False) -> bool:
+    """Return whether figures count rounds, because the config gave its length so."""
+    is_asked = by_config or any(run.run and run.run.rounds for run in runs)
+    return is_asked and not all(map(are_steps, runs)) and all(map(of_a_step, runs))
+
+
+def of_a_step(run: Finished) -> float:
+    """Return the share of a config's round that a step is; 0 if unknown."""
+    if run.run and run.run.rounds:
+        return run.run.rounds / run.run.steps
+    return per_step(run, 0) or 0.0
 
 
 def per_step(run: Finished, warmup_steps: int) -> float | None:

@@ -250,7 +250,7 @@ def write(
     written = ["sweep.json", "report.html"]
     if chosen:
         console.print("Drawing the figure ...", style="dim")
-        _draw_figure(found, chosen, folder / "sweep.png", config.experiment, color)
+        _draw_figure(found, chosen, folder / "sweep.png", config, color)
         written.append("sweep.png")
     names = ", ".join(written)
     console.print(f"In {folder}: {names}", soft_wrap=True)
@@ -356,12 +356,14 @@ def _draw_figure(
     found: Sequence[Setting],
     chosen: Mapping[str, Setting],
     path: Path,
-    title: str,
+    config: ExperimentConfig,
     color: Mapping[str, str],
 ) -> None:
     """Plot the best settings, and the final metric against the field that varies."""
     metric = found[0].metric
     varies = _varying_numeric_field([own for own in found if not own.diverged])
+    runs = [own.runs[0] for own in chosen.values()]
+    in_rounds = rounds.are_counted(runs, bool(config.rounds))
     with drawing() as plt:
         figure, panels = plt.subplots(1, 2 + bool(varies), squeeze=False)
         panels = panels[0]
@@ -369,16 +371,20 @@ def _draw_figure(
         looks = _looks(_by_contender(found), color)
         for who, own in chosen.items():
             for panel, key in zip(panels, ("train/loss", metric), strict=False):
-                _plot_mean(panel, own, key, looks[who])
+                _plot_mean(panel, own, key, looks[who], in_rounds)
         for panel, name in zip(
             panels, ("training loss", _metric_name(metric)), strict=False
         ):
-            panel.set_xlabel(rounds.worded("optimizer steps", found[0].runs))
+            panel.set_xlabel(
+                "rounds" if in_rounds else rounds.worded("optimizer steps", runs)
+            )
             panel.set_title(f"{name}, best settings")
             scale_losses(panel, name)
         if varies:
             _plot_metric_vs_field(panels[2], found, varies, metric, color)
-        figure.suptitle(f"{title}: mean over seeds, ± one standard error", fontsize=10)
+        figure.suptitle(
+            f"{config.experiment}: mean over seeds, ± one standard error", fontsize=10
+        )
         handles, labels = panels[0].get_legend_handles_labels()
         columns = legend_columns(labels, figure)
         rows = math.ceil(len(labels) / columns)
@@ -398,7 +404,9 @@ def _looks(
     return looks
 
 
-def _plot_mean(panel: Any, own: Setting, key: str, look: Mapping[str, Any]) -> None:
+def _plot_mean(
+    panel: Any, own: Setting, key: str, look: Mapping[str, Any], in_rounds: bool
+) -> None:
     """Plot the mean of a curve over seeds with its standard error."""
     curves = [{r["step"]: r[key] for r in run.metrics if key in r} for run in own.runs]
     steps = sorted(set.intersection(*map(set, curves)))
@@ -407,7 +415,8 @@ def _plot_mean(panel: Any, own: Setting, key: str, look: Mapping[str, Any]) -> N
     table = np.array([[curve[step] for step in steps] for curve in curves])
     if key == "train/loss":
         table = np.apply_along_axis(trailing_median, 1, table)
-    band(panel, np.array(steps), table, look, own.name)
+    unit = rounds.of_a_step(own.runs[0]) if in_rounds else 1
+    band(panel, unit * np.array(steps), table, look, own.name)
 
 
 def _short(field: str) -> str:
@@ -456,7 +465,13 @@ def _plot_metric_vs_field(
     along = np.log(at) if panel.get_xscale() == "log" else at
     if len(at) == 1 or np.diff(along).min() > (along[-1] - along[0]) / 8:
         # The values are far enough apart to label each one.
-        panel.set_xticks(at, [f"{x:.4g}" for x in at])
+        formulas = {
+            _numbers(own)[path]: value
+            for own in found
+            for path, value in own.values.items()
+            if _key_of(path, own.label) == field and isinstance(value, str)
+        }
+        panel.set_xticks(at, [formulas.get(x, f"{x:.4g}") for x in at])
     scale_losses(panel, metric)
     panel.set_xlabel(_short(field))
     panel.set_title(f"final {_metric_name(metric)}")

@@ -11,7 +11,9 @@ import pytest
 from scipy.special import expit
 
 from bagua_jax import compressors, primitives
+from bagua_jax.entries import REGISTRY
 from bagua_jax.experiments import config, load, tasks
+from bagua_jax.experiments.configs import _locodl
 from bagua_jax.experiments.tasks.data import shard
 from bagua_jax.experiments.tasks.images import read_images
 
@@ -97,9 +99,32 @@ def blocks(language):
     return re.findall(rf"^```{language}\n(.*?)^```", PAGE, re.M | re.S)
 
 
-def test_the_tutorial_shows_the_shipped_files():
-    code = SHIPPED.with_name("_locodl.py").read_text("utf-8").replace("REGISTRY, ", "")
-    assert blocks("python") == [code.partition("\n\n# Stored runs")[0]]
+def test_the_tutorial_has_the_equations_of_the_shipped_method():
+    page = {"__name__": "page"}
+    exec(*blocks("python"), page)
+    del REGISTRY["page:locodl"]
+    codec = compressors.randk(0.5)
+    fixed = codec._replace(compress=lambda _, *x: codec.compress(jax.random.key(0), *x))
+
+    def train(make, target):
+        tx = make(fixed, axis_name="w", local_steps=2)
+
+        def step(carry, _):
+            x, state = carry
+            move, state = tx.update(0.1 * (target - x), state, x)
+            return (x + move, state), x
+
+        return jax.lax.scan(step, (0 * target, tx.init(0 * target)), length=7)[1]
+
+    targets = np.random.default_rng(0).standard_normal((3, 8), "f")
+    found, due = (
+        jax.vmap(train, (None, 0), axis_name="w")(make, targets)
+        for make in (page["locodl"], _locodl.locodl)
+    )
+    np.testing.assert_allclose(found, due, atol=1e-6)
+
+
+def test_the_tutorial_shows_the_shipped_config():
     shipped = SHIPPED.read_text("utf-8").split("\n", 4)[4]
     assert blocks("yaml")[0] == shipped.replace(
         "bagua_jax.experiments.configs._locodl:entry", "locodl:locodl"

@@ -16,11 +16,11 @@ import numpy as np
 from jax import lax
 
 from bagua_jax import branches
-from bagua_jax._internal import ties
-from bagua_jax._internal.fusion import are_buckets_ordered
 from bagua_jax._internal.replication import manual_axes, varying_axes
-from bagua_jax._internal.tracing import traced_once
 from bagua_jax._internal.warning import warn
+from bagua_jax._internal.workarounds import ties
+from bagua_jax._internal.workarounds.fusion import are_buckets_ordered
+from bagua_jax._internal.workarounds.tracing import traced_once
 from bagua_jax.topologies import Topology
 
 # A batch waits for the last of its gradients, and is in memory as a whole. So it has at

@@ -11,15 +11,15 @@ from jax import lax
 
 from bagua_jax import _batches
 from bagua_jax._internal import replication
-from bagua_jax._internal.cut_marks import mark
-from bagua_jax._internal.fusion import (
+from bagua_jax._internal.replication import AxisName
+from bagua_jax._internal.workarounds.cut_marks import mark
+from bagua_jax._internal.workarounds.fusion import (
     are_buckets_ordered,
     delay_until,
     hide_constants,
     materialize,
 )
-from bagua_jax._internal.replication import AxisName
-from bagua_jax._internal.tracing import traced_once
+from bagua_jax._internal.workarounds.tracing import traced_once
 
 __all__ = ["DEFAULT_BUCKET_BYTES", "Layout", "plan"]
 __dir__ = __all__.copy  # tab completion shows public names only

@@ -7,8 +7,8 @@ from typing import Any, Literal, NamedTuple, TypeVar, cast, get_args
 
 import optax
 
-from bagua_jax import traffic
-from bagua_jax._internal import arguments, docstrings, in_optax
+from bagua_jax import _docstrings, traffic
+from bagua_jax._internal import arguments, in_optax
 from bagua_jax.traffic import Sends
 
 __all__ = [
@@ -265,7 +265,7 @@ def algorithm(
         decorated function warn if they are in the wrong place of a chain, and pass a
         tree without elements through.
         Docstrings of this library get the lines that most algorithms share, from
-        ``bagua_jax/_internal/docstrings.py``.
+        ``bagua_jax/_docstrings.py``.
 
     Raises:
         ValueError: if there is no such placement, family or supplied argument.
@@ -303,7 +303,7 @@ def algorithm(
         )
         module, name = factory.__module__, factory.__name__
         if module.startswith("bagua_jax.algorithms."):
-            docstrings.complete(factory, placement)
+            _docstrings.complete(factory, placement)
             REGISTRY[name] = _LibraryEntry(*entry)
         else:
             REGISTRY[f"{module}:{name}"] = entry

@@ -21,8 +21,9 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from bagua_jax._internal import checks, replication, ties
+from bagua_jax._internal import checks, replication
 from bagua_jax._internal.replication import AxisName
+from bagua_jax._internal.workarounds import ties
 from bagua_jax.stacking import own_keys
 
 __all__ = ["Chain", "init", "init_stacked", "scan"]

@@ -10,7 +10,7 @@ import numpy as np
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import processes
-from bagua_jax._internal import added_fields
+from bagua_jax._internal.old_versions import added_fields
 
 __all__ = [
     "Leaf",

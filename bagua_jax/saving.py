@@ -16,8 +16,10 @@ from jax import lax
 from jax.sharding import NamedSharding
 
 from bagua_jax import processes
-from bagua_jax._internal import added_fields, durable, formats, layouts, remainders
-from bagua_jax._internal.layouts import older_fields
+from bagua_jax._internal import remainders
+from bagua_jax._internal.old_versions import added_fields, formats, layouts
+from bagua_jax._internal.old_versions.layouts import older_fields
+from bagua_jax._internal.system import durable
 from bagua_jax.processes import shard_files
 from bagua_jax.resizing import resize, spread
 from bagua_jax.training._local.layout import is_local_state

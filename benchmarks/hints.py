@@ -1,4 +1,4 @@
-"""What each hint of ``_internal/fusion.py`` gains on a CPU.
+"""What each hint of ``_internal/workarounds/fusion.py`` gains on a CPU.
 
 ``python -m benchmarks.hints [PATTERN]`` compiles a program with a module's hint, and
 without it. It prints the ratios of CPU time, compile time and temporary memory; above 1
@@ -76,7 +76,7 @@ HINTS = {
     "compressors.topk:zeros_after": mean(C.dct_topk),
     "algorithms._cosine_exchange:zeros_after": of("demo", learning_rate=0.1),
     "algorithms.cocktail_sgd:zeros_after": of("cocktail_sgd"),
-    "_internal.products:materialize": mean(C.powersgd, 2),
+    "_internal.workarounds.products:materialize": mean(C.powersgd, 2),
 }
 
 

@@ -22,7 +22,7 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import Workers, algorithms, local_training, planning, wire
-from bagua_jax._internal.columns import columns
+from bagua_jax._internal.text.columns import columns
 from bagua_jax.planning._kernels import kernels, traffic
 from bagua_jax.planning.compiling import _optimized_hlo, compile_lowered
 from bagua_jax.training._local.background.counting import Counters

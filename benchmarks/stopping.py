@@ -16,7 +16,7 @@ from unittest import mock
 import numpy as np
 
 from bagua_jax import processes
-from bagua_jax._internal.children import free_addresses
+from bagua_jax._internal.system.children import free_addresses
 from bagua_jax.experiments import cli
 from bagua_jax.experiments.runs._federated import epochs
 from bagua_jax.experiments.runs._training import devices, loop

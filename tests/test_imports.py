@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from bagua_jax._internal.extras import EXTRAS
+from bagua_jax._internal.system.extras import EXTRAS
 from bagua_jax.algorithms import REGISTRY
 
 pytestmark = pytest.mark.fast
@@ -299,7 +299,7 @@ INTERNALS = {
         "_internal.briefings",
         "_internal.in_optax",
         "_internal.jaxprs",
-        "_internal.untyped",
+        "experiments.runs._training.untyped",
         "experimental._grouping",
         "experimental._operations",
         "experimental.programs",
@@ -335,7 +335,7 @@ INTERNALS = {
     },
     r"jax\.(extend\.mlir|interpreters).*": {
         "_internal.jaxprs",
-        "_internal.untyped",
+        "experiments.runs._training.untyped",
         "wire.stablehlo",
         "planning.child",
         "primitives._two_workers",
@@ -349,8 +349,8 @@ INTERNALS = {
     },
     r"(jax\._src|jaxlib).*": {
         "_internal.jaxprs.forms",
-        "_internal.loaded_programs",
-        "_internal.untyped",
+        "_internal.workarounds.loaded_programs",
+        "experiments.runs._training.untyped",
         "processes.coordinator",
         "elastic._compile_cache",
         "elastic._supervisor",

@@ -58,7 +58,7 @@ def collectives_of_a_run(program, arguments, folder):
     ]
 
 
-@fault("_internal.loaded_programs", when=VERSION < (0, 12, 1))
+@fault("_internal.workarounds.loaded_programs", when=VERSION < (0, 12, 1))
 @pytest.mark.filterwarnings("ignore:builtin type:DeprecationWarning")
 @pytest.mark.parametrize("around", ["loop", "branch"])
 def test_xla_keeps_the_order_of_collectives_when_it_loads(around, tmp_path):
@@ -82,7 +82,11 @@ def test_xla_keeps_the_order_of_collectives_when_it_loads(around, tmp_path):
 
 
 # The mark is strict only for the version on which the fault was seen.
-@fault("_internal.fusion", when=VERSION < (0, 12, 2), is_race=VERSION != (0, 10, 2))
+@fault(
+    "_internal.workarounds.fusion",
+    when=VERSION < (0, 12, 2),
+    is_race=VERSION != (0, 10, 2),
+)
 def test_a_kernel_does_not_overwrite_what_it_reads_under_a_second_name():
     def renamed(x):
         with set_xla_metadata(inlineable="false"):
@@ -232,7 +236,10 @@ x.sum().block_until_ready() if me else thread.join()
 MATCHES_BY_PROGRAM = VERSION == (0, 12, 1)
 
 
-@fault("_internal.loaded_programs and elastic._compile_cache", when=MATCHES_BY_PROGRAM)
+@fault(
+    "_internal.workarounds.loaded_programs and elastic._compile_cache",
+    when=MATCHES_BY_PROGRAM,
+)
 def test_gloo_matches_collectives_of_programs_that_differ_in_a_line_number():
     program = """
 first = lambda x: x.sum()
@@ -246,7 +253,7 @@ if start(lambda: total(x).block_until_ready(), int(sys.argv[3])).is_alive():
     run_two(["-c", TWO_PROCESSES + program], seconds, devices=1)
 
 
-@fault("_internal.decompositions", when=VERSION < (0, 12, 2), is_race=True)
+@fault("_internal.workarounds.decompositions", when=VERSION < (0, 12, 2), is_race=True)
 def test_batched_qrs_that_run_at_once_end():
     program = """
 import faulthandler, os

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 from jax.extend.core import get_opaque_trace_state
 
-from bagua_jax._internal.contexts import TraceContext
 from bagua_jax._internal.jaxprs.weighting import weighting_itself
 from bagua_jax._internal.local_steps import Briefing
 from bagua_jax._internal.warning import warn
+from bagua_jax._internal.workarounds.contexts import TraceContext
 
 _OFFER = TraceContext[tuple[Briefing, object]]()
 

@@ -18,7 +18,8 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from bagua_jax._internal import added_fields, dither, precision, replication
+from bagua_jax._internal import dither, precision, replication
+from bagua_jax._internal.old_versions import added_fields
 from bagua_jax._internal.replication import AxisName
 
 is_used = True

@@ -11,8 +11,8 @@ from jax import lax
 
 from bagua_jax import buckets, primitives
 from bagua_jax._internal import link_notes
-from bagua_jax._internal.fusion import zeros_after
-from bagua_jax._internal.products import matmul
+from bagua_jax._internal.workarounds.fusion import zeros_after
+from bagua_jax._internal.workarounds.products import matmul
 from bagua_jax.averaging import Averaging
 from bagua_jax.compressors import Compressor, SparsePayload
 from bagua_jax.compressors._sparse import add_entries, require_indexable

@@ -4,8 +4,9 @@ from typing import NamedTuple
 
 import optax
 
-from bagua_jax._internal import precision, residuals
-from bagua_jax._internal.fusion import no_fuse
+from bagua_jax._internal import precision
+from bagua_jax._internal.old_versions import residuals
+from bagua_jax._internal.workarounds.fusion import no_fuse
 from bagua_jax.algorithms import weights
 from bagua_jax.primitives import AxisName
 from bagua_jax.primitives._pull import pull

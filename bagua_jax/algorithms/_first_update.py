@@ -12,7 +12,8 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches
-from bagua_jax._internal import extra_args, layouts, replication
+from bagua_jax._internal import extra_args, replication
+from bagua_jax._internal.old_versions import layouts
 from bagua_jax.primitives import AxisName, _agreement, _owned
 
 State = TypeVar("State", bound=tuple)

@@ -6,7 +6,8 @@ import jax
 import optax
 
 from bagua_jax import buckets, resizing
-from bagua_jax._internal import checks, residuals
+from bagua_jax._internal import checks
+from bagua_jax._internal.old_versions import residuals
 from bagua_jax.algorithms import weights
 from bagua_jax.compressors import Compressor
 from bagua_jax.entries import algorithm

@@ -8,8 +8,8 @@ import optax
 
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import checks
-from bagua_jax._internal.fusion import zeros_after
 from bagua_jax._internal.renamed import takes_old_names
+from bagua_jax._internal.workarounds.fusion import zeros_after
 from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import weights
 from bagua_jax.compressors import Compressor, blockwise, chain, compatibility, topk

@@ -5,7 +5,8 @@ from typing import NamedTuple
 import optax
 
 from bagua_jax import buckets
-from bagua_jax._internal import precision, residuals
+from bagua_jax._internal import precision
+from bagua_jax._internal.old_versions import residuals
 from bagua_jax.algorithms._diffusion import corrected_gossip
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName

@@ -8,7 +8,7 @@ import optax
 
 from bagua_jax import branches, buckets
 from bagua_jax._internal import checks
-from bagua_jax._internal.layouts import older_fields
+from bagua_jax._internal.old_versions.layouts import older_fields
 from bagua_jax._storage import warn_of_zeros
 from bagua_jax.aggregators import Aggregator
 from bagua_jax.algorithms import weights

@@ -10,8 +10,8 @@ import optax
 
 from bagua_jax import branches, primitives, resizing, stacking
 from bagua_jax._internal import checks, precision
-from bagua_jax._internal.decompositions import qr
-from bagua_jax._internal.products import matmul, transposed_matmul
+from bagua_jax._internal.workarounds.decompositions import qr
+from bagua_jax._internal.workarounds.products import matmul, transposed_matmul
 from bagua_jax.algorithms import gradients, rates
 from bagua_jax.algorithms._lost_rows import mean_or_zeros
 from bagua_jax.averaging import average_batched

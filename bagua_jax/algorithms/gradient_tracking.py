@@ -7,8 +7,9 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, primitives, resizing
-from bagua_jax._internal import precision, residuals
-from bagua_jax._internal.fusion import no_fuse
+from bagua_jax._internal import precision
+from bagua_jax._internal.old_versions import residuals
+from bagua_jax._internal.workarounds.fusion import no_fuse
 from bagua_jax.algorithms import rates, weights
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName

@@ -8,7 +8,7 @@ import optax
 
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import checks, precision
-from bagua_jax._internal.layouts import older_fields
+from bagua_jax._internal.old_versions.layouts import older_fields
 from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms import _stale_variance, gradients, moments
 from bagua_jax.compressors import Compressor, compatibility, sign

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax._internal import checks
-from bagua_jax._internal.decompositions import qr
+from bagua_jax._internal.workarounds.decompositions import qr
 from bagua_jax.algorithms.dion import orthonormal_steps
 from bagua_jax.entries import algorithm
 from bagua_jax.primitives import AxisName

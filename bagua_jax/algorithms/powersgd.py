@@ -10,9 +10,13 @@ import optax
 
 from bagua_jax import branches, primitives, resizing
 from bagua_jax._internal import checks, precision, warning
-from bagua_jax._internal.decompositions import qr
-from bagua_jax._internal.products import low_rank_product, matmul, transposed_matmul
 from bagua_jax._internal.renamed import takes_old_names
+from bagua_jax._internal.workarounds.decompositions import qr
+from bagua_jax._internal.workarounds.products import (
+    low_rank_product,
+    matmul,
+    transposed_matmul,
+)
 from bagua_jax.algorithms import gradients
 from bagua_jax.algorithms._lost_rows import mean_or_zeros
 from bagua_jax.averaging import mean_together

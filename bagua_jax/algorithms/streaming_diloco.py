@@ -10,7 +10,7 @@ import optax
 
 from bagua_jax import branches, buckets
 from bagua_jax._internal import checks
-from bagua_jax._internal.layouts import hidden_fields, older_fields
+from bagua_jax._internal.old_versions.layouts import hidden_fields, older_fields
 from bagua_jax._storage import warn_of_zeros
 from bagua_jax.algorithms import weights
 from bagua_jax.averaging import Plan, averaging, merge

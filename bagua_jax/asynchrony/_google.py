@@ -10,7 +10,7 @@ from http import HTTPStatus
 from http.client import HTTPException
 from typing import Any
 
-from bagua_jax._internal import extras
+from bagua_jax._internal.system import extras
 from bagua_jax.asynchrony import _buckets
 from bagua_jax.asynchrony._buckets import AT_ONCE, TEMPORARY, Bucket
 

@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from bagua_jax._internal import durable
+from bagua_jax._internal.system import durable
 from bagua_jax.asynchrony._google import GoogleBucket
 from bagua_jax.asynchrony.s3 import S3
 from bagua_jax.asynchrony.stores import (
@@ -140,7 +140,7 @@ class Hub:
 
     Example:
         >>> import tempfile
-        >>> from bagua_jax._internal.children import free_addresses
+        >>> from bagua_jax._internal.system.children import free_addresses
         >>> [address], secret = free_addresses(1), bytes(range(32))
         >>> with Hub(tempfile.mkdtemp(), address, secret):
         ...     store = Remote(address, secret)

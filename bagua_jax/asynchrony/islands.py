@@ -17,7 +17,8 @@ import numpy as np
 import optax
 
 from bagua_jax import buckets
-from bagua_jax._internal import arguments, stopping
+from bagua_jax._internal import arguments
+from bagua_jax._internal.system import stopping
 from bagua_jax._internal.warning import warn
 from bagua_jax.aggregators import Aggregator
 from bagua_jax.asynchrony import events

@@ -16,7 +16,8 @@ import numpy as np
 import optax
 from jax.sharding import AxisType, Mesh, NamedSharding, PartitionSpec
 
-from bagua_jax._internal import heap, precision
+from bagua_jax._internal import precision
+from bagua_jax._internal.system import heap
 from bagua_jax.averaging import Averaging, merge
 from bagua_jax.compressors import numerics
 from bagua_jax.error_feedback import ByteErrors

@@ -16,7 +16,7 @@ from http.client import HTTPException
 from ssl import SSLError
 from typing import Any
 
-from bagua_jax._internal import extras
+from bagua_jax._internal.system import extras
 from bagua_jax.asynchrony import _buckets
 from bagua_jax.asynchrony._buckets import AT_ONCE, TEMPORARY, Bucket, at_once
 

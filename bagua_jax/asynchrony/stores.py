@@ -30,7 +30,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple, Protocol, TypeVar
 
-from bagua_jax._internal import durable
+from bagua_jax._internal.system import durable
 
 __all__ = [
     "Folder",

@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from bagua_jax._internal.tracing import traced_once
+from bagua_jax._internal.workarounds.tracing import traced_once
 
 MAX_LENGTH = 256
 _ROTATIONS = (13, 15, 26, 6), (17, 29, 16, 24)

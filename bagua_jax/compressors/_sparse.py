@@ -8,7 +8,7 @@ from typing import Any
 import jax
 
 from bagua_jax._internal.arguments import require
-from bagua_jax._internal.fusion import materialize, zeros_after
+from bagua_jax._internal.workarounds.fusion import materialize, zeros_after
 from bagua_jax.compressors.base import Compressor, Payload
 
 

@@ -10,8 +10,8 @@ import numpy as np
 from jax import lax
 
 from bagua_jax._internal.arguments import require, require_choice, require_integer
-from bagua_jax._internal.fusion import materialize
-from bagua_jax._internal.tracing import traced_once
+from bagua_jax._internal.workarounds.fusion import materialize
+from bagua_jax._internal.workarounds.tracing import traced_once
 from bagua_jax.compressors.base import (
     Compressor,
     CompressorFacts,

@@ -6,7 +6,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
-from bagua_jax._internal.tracing import traced_once
+from bagua_jax._internal.workarounds.tracing import traced_once
 from bagua_jax.compressors.base import Compressor, CompressorFacts, stateless
 from bagua_jax.compressors.numerics import divide, extrema, is_finite, whole_bytes
 

@@ -7,8 +7,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from bagua_jax._internal.fusion import hide_constants
-from bagua_jax._internal.tracing import traced_once
+from bagua_jax._internal.workarounds.fusion import hide_constants
+from bagua_jax._internal.workarounds.tracing import traced_once
 
 __all__ = [
     "index_dtype",

@@ -8,8 +8,8 @@ import jax.numpy as jnp
 import numpy as np
 
 from bagua_jax._internal.arguments import require_integer
-from bagua_jax._internal.decompositions import qr
-from bagua_jax._internal.products import matmul, transposed_matmul
+from bagua_jax._internal.workarounds.decompositions import qr
+from bagua_jax._internal.workarounds.products import matmul, transposed_matmul
 from bagua_jax.compressors import numerics
 from bagua_jax.compressors.base import Compressor, CompressorFacts
 from bagua_jax.compressors.numerics import saturate, unit_scale

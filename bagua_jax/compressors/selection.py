@@ -7,9 +7,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from bagua_jax._internal.fusion import no_fuse
 from bagua_jax._internal.replication import vary_like
-from bagua_jax._internal.tracing import traced_once
+from bagua_jax._internal.workarounds.fusion import no_fuse
+from bagua_jax._internal.workarounds.tracing import traced_once
 from bagua_jax.compressors import _short_draws
 from bagua_jax.compressors.numerics import hashed, magnitude_bits
 

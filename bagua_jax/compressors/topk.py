@@ -12,8 +12,8 @@ from bagua_jax._internal.arguments import (
     require_positive,
     require_share,
 )
-from bagua_jax._internal.fusion import zeros_after
 from bagua_jax._internal.precision import wide, wide_dtype
+from bagua_jax._internal.workarounds.fusion import zeros_after
 from bagua_jax.compressors._sparse import Scatter, require_indexable
 from bagua_jax.compressors.base import Compressor, CompressorFacts, stateless
 from bagua_jax.compressors.numerics import (

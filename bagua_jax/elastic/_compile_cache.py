@@ -26,8 +26,9 @@ from typing import Any
 
 import numpy as np
 
-from bagua_jax._internal import loaded_programs, locks
-from bagua_jax._internal.loaded_programs import keeps_order as keeps_order
+from bagua_jax._internal.system import locks
+from bagua_jax._internal.workarounds import loaded_programs
+from bagua_jax._internal.workarounds.loaded_programs import keeps_order as keeps_order
 
 IS_SUPPORTED = True
 """Whether compiled programs are shared; true for every supported jaxlib."""

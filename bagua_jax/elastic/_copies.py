@@ -22,7 +22,7 @@ import numpy as np
 from jax.experimental import multihost_utils
 
 from bagua_jax import saving
-from bagua_jax._internal import durable
+from bagua_jax._internal.system import durable
 from bagua_jax.elastic._copy_files import FOLDER, File, Mark, files, name_of, newest
 from bagua_jax.processes.shard_files import Shard, join, place_like
 from bagua_jax.training.loops import Loop

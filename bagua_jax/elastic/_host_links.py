@@ -12,7 +12,7 @@ import secrets
 import time
 from dataclasses import dataclass, field
 
-from bagua_jax._internal.children import clock
+from bagua_jax._internal.system.children import clock
 from bagua_jax.elastic._hosts import Message
 from bagua_jax.processes import _sockets
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from bagua_jax._internal.children import kill_group
+from bagua_jax._internal.system.children import kill_group
 from bagua_jax.elastic import _copy_files
 
 LINE = "BAGUA_JAX_ELASTIC"

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
-from bagua_jax._internal.children import CRASHED, backoff_s, describe_exit
+from bagua_jax._internal.system.children import CRASHED, backoff_s, describe_exit
 
 ROOM = 3
 """Number of state copies that a worker may hold before it waits for the others.

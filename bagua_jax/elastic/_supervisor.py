@@ -20,8 +20,13 @@ from typing import TYPE_CHECKING, Any
 os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "2")  # hide a log line per connection
 from jaxlib import _jax  # pyright: ignore[reportAttributeAccessIssue]
 
-from bagua_jax._internal import stopping
-from bagua_jax._internal.children import CRASHED, clock, describe_exit, free_addresses
+from bagua_jax._internal.system import stopping
+from bagua_jax._internal.system.children import (
+    CRASHED,
+    clock,
+    describe_exit,
+    free_addresses,
+)
 from bagua_jax.elastic import _copy_files
 from bagua_jax.elastic._hosts import ERRORS, Host, Message
 from bagua_jax.elastic._membership import (

@@ -33,8 +33,8 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import processes, saving
-from bagua_jax._internal import heap
-from bagua_jax._internal.children import CRASHED, free_addresses
+from bagua_jax._internal.system import heap
+from bagua_jax._internal.system.children import CRASHED, free_addresses
 from bagua_jax.elastic import _compile_cache, _errors
 from bagua_jax.elastic._copies import Copies, Copy, distribute
 from bagua_jax.elastic._copy_files import Mark

@@ -1,7 +1,7 @@
 """A traced training step as one list of operations, and the places to cut it.
 
 A *cut* is a value at which one compiled program ends. The library requests cuts with
-:func:`bagua_jax._internal.cut_marks.mark`. An *exchange* is a collective operation.
+``cut_marks.mark``. An *exchange* is a collective operation.
 """
 
 import re
@@ -12,9 +12,9 @@ import jax
 import numpy as np
 from jax.extend.core import Literal as Constant
 
-from bagua_jax._internal.cut_marks import group_of
-from bagua_jax._internal.fusion import unordered_buckets
 from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.workarounds.cut_marks import group_of
+from bagua_jax._internal.workarounds.fusion import unordered_buckets
 from bagua_jax.training.workers import Workers
 from bagua_jax.wire import scoped_trips
 

@@ -21,9 +21,9 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax._former import Part
 from bagua_jax._internal.checks import require_at_least
-from bagua_jax._internal.fusion import in_place
 from bagua_jax._internal.jaxprs import as_traced, called
 from bagua_jax._internal.replication import varying_axes
+from bagua_jax._internal.workarounds.fusion import in_place
 from bagua_jax.experimental._grouping import Group, group_operations
 from bagua_jax.experimental._operations import FlatStep, TracedStep, condition_of
 from bagua_jax.training._per_worker import meshes

@@ -7,7 +7,7 @@ import gc
 import sys
 
 import bagua_jax
-from bagua_jax._internal import extras
+from bagua_jax._internal.system import extras
 from bagua_jax.experiments._commands import terminal
 
 __all__ = ["main"]

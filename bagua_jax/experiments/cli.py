@@ -20,7 +20,8 @@ from typing import Annotated, Any
 
 import tyro
 
-from bagua_jax._internal import extras, renamed, stopping
+from bagua_jax._internal import renamed
+from bagua_jax._internal.system import extras, stopping
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments._commands import (
     asynchronous,

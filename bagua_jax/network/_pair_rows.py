@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from bagua_jax._internal import tabular
+from bagua_jax._internal.text import tabular
 
 _ENDS = (
     re.compile(r"\b(src|source|from|client|sender|sending|origin)\b"),

@@ -10,11 +10,12 @@ from typing import Any
 
 import numpy as np
 
-from bagua_jax._internal import extras, tabular
 from bagua_jax._internal.arguments import require
-from bagua_jax._internal.tabular import RATE, TIME
+from bagua_jax._internal.system import extras
+from bagua_jax._internal.text import tabular
+from bagua_jax._internal.text.tabular import RATE, TIME
+from bagua_jax._internal.text.yaml_numbers import decimal, read_plainly
 from bagua_jax._internal.warning import warn
-from bagua_jax._internal.yaml_numbers import decimal, read_plainly
 from bagua_jax.network import matrices
 from bagua_jax.network._nccl import Nccl
 from bagua_jax.network.base import GBIT, STATED, Link, Network

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from bagua_jax._internal import tabular
 from bagua_jax._internal.arguments import require
+from bagua_jax._internal.text import tabular
 from bagua_jax._internal.warning import warn
 from bagua_jax.network import _pair_rows
 from bagua_jax.network.base import GBIT, Link, Network

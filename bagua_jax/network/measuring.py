@@ -8,7 +8,7 @@ import jax
 import numpy as np
 
 from bagua_jax import processes
-from bagua_jax._internal.fusion import no_fuse
+from bagua_jax._internal.workarounds.fusion import no_fuse
 from bagua_jax.compressors import Compressor
 from bagua_jax.network.calibration import Timing, swaps
 from bagua_jax.network.collectives import BOTH_WAYS

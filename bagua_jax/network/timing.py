@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 import numpy as np
 
 from bagua_jax._internal.arguments import require
-from bagua_jax._internal.columns import columns
+from bagua_jax._internal.text.columns import columns
 from bagua_jax.network.base import Network
 from bagua_jax.network.collectives import FORMULAE, Cost, checked_placement
 

@@ -10,7 +10,7 @@ import jax
 import numpy as np
 
 from bagua_jax._internal.arguments import require
-from bagua_jax._internal.columns import columns
+from bagua_jax._internal.text.columns import columns
 from bagua_jax.network import GBIT, Network, load
 from bagua_jax.planning._steps import (
     CUBLAS,

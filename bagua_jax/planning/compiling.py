@@ -23,8 +23,8 @@ from typing import Any, NamedTuple
 import jax
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import extras
 from bagua_jax._internal.arguments import require, require_within
+from bagua_jax._internal.system import extras
 from bagua_jax.network import Network
 from bagua_jax.planning.clusters import Cluster
 from bagua_jax.planning.schedule import Schedule, read_schedule

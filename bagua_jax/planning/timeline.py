@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from bagua_jax._internal.columns import columns
+from bagua_jax._internal.text.columns import columns
 from bagua_jax.planning._kernels import COLLECTIVES, kernels
 from bagua_jax.planning._pricing import priced
 from bagua_jax.planning.clusters import GPUS

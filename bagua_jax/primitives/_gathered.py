@@ -8,7 +8,6 @@ from jax import lax
 from jax.typing import ArrayLike
 
 from bagua_jax._internal import link_notes
-from bagua_jax._internal.fusion import are_buckets_ordered, zeros_after
 from bagua_jax._internal.replication import (
     axis_size,
     inside_shard_map,
@@ -16,6 +15,7 @@ from bagua_jax._internal.replication import (
     worker_local,
 )
 from bagua_jax._internal.warning import warn
+from bagua_jax._internal.workarounds.fusion import are_buckets_ordered, zeros_after
 from bagua_jax._internal.worker_weights import is_one, of_worker, times_weight
 from bagua_jax.compressors import Compressor, Payload
 from bagua_jax.compressors._sparse import Scatter

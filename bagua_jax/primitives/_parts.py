@@ -10,7 +10,7 @@ import jax.numpy as jnp
 from jax import lax
 from jax.typing import ArrayLike
 
-from bagua_jax._internal.fusion import keep_apart, zeros_after
+from bagua_jax._internal.workarounds.fusion import keep_apart, zeros_after
 from bagua_jax._internal.worker_weights import times_weight
 from bagua_jax.compressors import Compressor, Payload
 from bagua_jax.compressors._sparse import Scatter, add_entries, residual

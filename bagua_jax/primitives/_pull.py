@@ -2,7 +2,6 @@
 
 import jax
 
-from bagua_jax._internal.fusion import no_fuse
 from bagua_jax._internal.replication import (
     AxisName,
     axis_names,
@@ -10,6 +9,7 @@ from bagua_jax._internal.replication import (
     peer_axis,
     worker_local,
 )
+from bagua_jax._internal.workarounds.fusion import no_fuse
 from bagua_jax.primitives import _mixing, collectives, gossip
 from bagua_jax.primitives.shards import pad
 from bagua_jax.topologies import Topology

@@ -16,8 +16,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from bagua_jax._internal import complex_pairs, ties
+from bagua_jax._internal import complex_pairs
 from bagua_jax._internal.replication import axis_size
+from bagua_jax._internal.workarounds import ties
 from bagua_jax.compressors import Compressor, identity
 from bagua_jax.primitives import _two_workers, collectives
 from bagua_jax.primitives.payloads import narrow, pack, row_of, unpack, wide_dtype

@@ -8,7 +8,7 @@ Integers need neither: their sums are the same in every order.
 import jax
 import jax.numpy as jnp
 
-from bagua_jax._internal.tracing import traced_once
+from bagua_jax._internal.workarounds.tracing import traced_once
 from bagua_jax.compressors.numerics import magnitude_bits, power_of_two
 
 # Integers take three more passes over the vector. A loop is kept for few senders, if

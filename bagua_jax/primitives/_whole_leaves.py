@@ -18,7 +18,6 @@ from jax import lax
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax._internal import warning
-from bagua_jax._internal.contexts import TraceContext
 from bagua_jax._internal.jaxprs.elementwise import is_elementwise
 from bagua_jax._internal.replication import (
     AxisName,
@@ -28,6 +27,7 @@ from bagua_jax._internal.replication import (
     vary_like,
     varying_axes,
 )
+from bagua_jax._internal.workarounds.contexts import TraceContext
 
 _SPECS = TraceContext[Mapping[tuple, P]]()
 _USED = TraceContext[set[str]]()

@@ -9,7 +9,6 @@ import numpy as np
 from jax import lax
 
 from bagua_jax import branches
-from bagua_jax._internal.fusion import compile_separately, no_fuse
 from bagua_jax._internal.replication import (
     AxisName,
     is_simulated,
@@ -18,6 +17,7 @@ from bagua_jax._internal.replication import (
     worker_key,
     worker_local,
 )
+from bagua_jax._internal.workarounds.fusion import compile_separately, no_fuse
 from bagua_jax.compressors import Compressor
 from bagua_jax.primitives import _mixing, collectives
 from bagua_jax.primitives.payloads import (

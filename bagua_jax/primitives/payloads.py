@@ -9,8 +9,8 @@ import numpy as np
 from jax import lax
 
 from bagua_jax._internal import precision
-from bagua_jax._internal.fusion import materialize
 from bagua_jax._internal.replication import AxisName, axis_names, axis_size, peer_axis
+from bagua_jax._internal.workarounds.fusion import materialize
 from bagua_jax.compressors import Compressor, Payload
 from bagua_jax.primitives.collectives import all_gather
 from bagua_jax.primitives.shards import take_part

@@ -12,8 +12,6 @@ from jax import lax
 from jax.typing import ArrayLike
 
 from bagua_jax._internal import link_notes, warning
-from bagua_jax._internal.cut_marks import mark
-from bagua_jax._internal.fusion import keep_apart, materialize, zeros_after
 from bagua_jax._internal.replication import (
     AxisName,
     axis_names,
@@ -21,6 +19,8 @@ from bagua_jax._internal.replication import (
     peer_axis,
     worker_key,
 )
+from bagua_jax._internal.workarounds.cut_marks import mark
+from bagua_jax._internal.workarounds.fusion import keep_apart, materialize, zeros_after
 from bagua_jax._internal.worker_weights import is_one, of_worker, times_weight
 from bagua_jax.compressors import Compressor, Payload
 from bagua_jax.primitives import _owned, _parts

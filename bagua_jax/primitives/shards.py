@@ -8,7 +8,6 @@ import jax.numpy as jnp
 from jax import lax
 
 from bagua_jax._internal import warning
-from bagua_jax._internal.fusion import zeros_after
 from bagua_jax._internal.replication import (
     AxisName,
     axis_names,
@@ -16,6 +15,7 @@ from bagua_jax._internal.replication import (
     inside_shard_map,
     peer_axis,
 )
+from bagua_jax._internal.workarounds.fusion import zeros_after
 from bagua_jax.compressors._sparse import require_indexable
 from bagua_jax.primitives.collectives import all_gather
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import IO, Any
 from urllib.parse import urlsplit
 
-from bagua_jax._internal import extras, locks
+from bagua_jax._internal.system import extras, locks
 from bagua_jax.processes import addresses
 from bagua_jax.processes._connection_limit import PROOF_S, Door
 

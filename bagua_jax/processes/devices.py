@@ -5,8 +5,8 @@ from typing import Any
 
 import jax
 
-from bagua_jax._internal import accelerators
-from bagua_jax._internal.accelerators import visible_gpus
+from bagua_jax._internal.system import accelerators
+from bagua_jax._internal.system.accelerators import visible_gpus
 
 __all__ = ["are_cpus", "evenly", "own_gpus", "visible_gpus"]
 

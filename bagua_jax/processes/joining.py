@@ -6,7 +6,9 @@ from typing import Any
 
 import jax
 
-from bagua_jax._internal import loaded_programs, stopping, warning
+from bagua_jax._internal import warning
+from bagua_jax._internal.system import stopping
+from bagua_jax._internal.workarounds import loaded_programs
 from bagua_jax.processes import (
     _leaving,
     addresses,

@@ -6,7 +6,7 @@ import socket
 from collections.abc import Callable
 from typing import NamedTuple
 
-from bagua_jax._internal import extras
+from bagua_jax._internal.system import extras
 from bagua_jax.processes import addresses, coordinator
 
 __all__ = ["PROCESS", "Place", "Process", "find", "local_number"]

@@ -22,7 +22,7 @@ import numpy as np
 from jax.experimental import multihost_utils
 
 from bagua_jax import processes
-from bagua_jax._internal import durable, extras
+from bagua_jax._internal.system import durable, extras
 
 __all__ = ["Shard", "Stored", "find", "join", "place_like", "read", "write"]
 

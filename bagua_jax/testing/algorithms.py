@@ -17,8 +17,8 @@ from jax.sharding import PartitionSpec as P
 from bagua_jax import buckets, compressors, wire
 from bagua_jax._internal import warning
 from bagua_jax._internal.extra_args import extra_args
-from bagua_jax._internal.own_code import is_own_file
 from bagua_jax._internal.replication import AxisName, worker_local
+from bagua_jax._internal.system.own_code import is_own_file
 from bagua_jax.entries import Placement
 from bagua_jax.testing import _outcomes
 from bagua_jax.testing.base import chex, run_all

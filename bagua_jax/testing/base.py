@@ -4,8 +4,8 @@ import importlib
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
-from bagua_jax._internal import extras
-from bagua_jax._internal.own_code import last_own_frame
+from bagua_jax._internal.system import extras
+from bagua_jax._internal.system.own_code import last_own_frame
 
 __all__ = ["chex", "run_all"]
 

@@ -15,8 +15,9 @@ import jax
 import numpy as np
 from numpy.typing import ArrayLike
 
-from bagua_jax._internal import arguments, extras
-from bagua_jax._internal.slow_loops import counted
+from bagua_jax._internal import arguments
+from bagua_jax._internal.system import extras
+from bagua_jax._internal.text.slow_loops import counted
 from bagua_jax._internal.warning import warn
 from bagua_jax.theory import _derived
 from bagua_jax.theory._by_name import AXIS

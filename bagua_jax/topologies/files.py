@@ -4,7 +4,7 @@ from pathlib import Path
 
 import numpy as np
 
-from bagua_jax._internal import tabular
+from bagua_jax._internal.text import tabular
 from bagua_jax._internal.warning import warn
 from bagua_jax.topologies.base import TOLERANCE, Topology
 from bagua_jax.topologies.matrix import from_matrix

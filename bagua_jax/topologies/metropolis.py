@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from bagua_jax._internal.arguments import require_share
-from bagua_jax._internal.tabular import natural
+from bagua_jax._internal.text.tabular import natural
 from bagua_jax.topologies import _drawn
 from bagua_jax.topologies.base import (
     Topology,

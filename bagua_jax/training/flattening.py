@@ -7,9 +7,10 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import buckets
-from bagua_jax._internal import checks, replication, unit_axes
+from bagua_jax._internal import checks, replication
 from bagua_jax._internal.extra_args import wrapped
 from bagua_jax._internal.replication import AxisName
+from bagua_jax._internal.workarounds import unit_axes
 from bagua_jax.training.loops import shape_of
 
 __all__ = ["flattened"]

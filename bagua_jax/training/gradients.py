@@ -10,7 +10,7 @@ import numpy as np
 import optax
 
 from bagua_jax import primitives
-from bagua_jax._internal import extras
+from bagua_jax._internal.system import extras
 from bagua_jax.compressors import Compressor, numerics
 from bagua_jax.primitives import AxisName
 from bagua_jax.training._exchange import door, signatures

@@ -12,7 +12,8 @@ from jax.sharding import Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import primitives
-from bagua_jax._internal import added_fields, remainders
+from bagua_jax._internal import remainders
+from bagua_jax._internal.old_versions import added_fields
 from bagua_jax.training._per_worker import mapping, meshes, mistakes
 from bagua_jax.training._per_worker.donation import require_unused
 from bagua_jax.training._per_worker.mapping import Traced

@@ -13,7 +13,8 @@ from jax.core import Tracer
 from jax.sharding import AbstractMesh, AxisType, Mesh, NamedSharding
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import added_fields, warning
+from bagua_jax._internal import warning
+from bagua_jax._internal.old_versions import added_fields
 from bagua_jax.primitives import AxisName
 from bagua_jax.training import loops
 from bagua_jax.training._per_worker import mapping, meshes, spmd_checks

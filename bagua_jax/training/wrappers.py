@@ -8,7 +8,7 @@ import optax
 
 from bagua_jax import branches
 from bagua_jax._internal import checks, jaxprs, precision, replication
-from bagua_jax._internal.layouts import older_fields
+from bagua_jax._internal.old_versions.layouts import older_fields
 from bagua_jax._internal.replication import AxisName
 from bagua_jax.training._per_worker import sample_weights
 

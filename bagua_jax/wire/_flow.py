@@ -14,11 +14,12 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax._internal import fusion, jaxprs, link_notes
+from bagua_jax._internal import jaxprs, link_notes
 from bagua_jax._internal.extra_args import extra_args, starts_from_init
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax._internal.jaxprs.collectives import is_collective
 from bagua_jax._internal.replication import AxisName, worker_local
+from bagua_jax._internal.workarounds import fusion
 
 _OWN = frozenset({("own", 0)})  # the mark of values that differ between workers
 

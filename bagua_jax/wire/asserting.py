@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
 from bagua_jax._internal.arguments import require
-from bagua_jax._internal.columns import show
+from bagua_jax._internal.text.columns import show
 from bagua_jax.wire.base import Nodes, WireCount
 from bagua_jax.wire.hlo import count
 from bagua_jax.wire.weights import Shares

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from bagua_jax._internal.columns import columns, show
+from bagua_jax._internal.text.columns import columns, show
 
 __all__ = [
     "PAIRWISE",

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from bagua_jax._internal.columns import columns, show
+from bagua_jax._internal.text.columns import columns, show
 from bagua_jax.wire.base import PAIRWISE, Collective, Nodes, WireCount, num_bytes
 from bagua_jax.wire.hlo import count
 from bagua_jax.wire.stablehlo import intended

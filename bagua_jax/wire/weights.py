@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from bagua_jax._internal.columns import show
+from bagua_jax._internal.text.columns import show
 from bagua_jax.wire.base import Collective, WireCount
 
 __all__ = [

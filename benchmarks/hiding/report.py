@@ -10,7 +10,7 @@ import jax
 import numpy as np
 
 from bagua_jax import network, planning
-from bagua_jax._internal.columns import columns
+from bagua_jax._internal.text.columns import columns
 from bagua_jax.experiments import studies
 from bagua_jax.experiments._costs import advice
 from bagua_jax.experiments._reports.figures import drawing

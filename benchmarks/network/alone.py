@@ -258,7 +258,7 @@ def _copy(primitive: Any) -> Callable:
     """Return a function that copies a collective's operands into its result shape."""
     import jax.numpy as jnp
 
-    from bagua_jax._internal.fusion import no_fuse
+    from bagua_jax._internal.workarounds.fusion import no_fuse
 
     def copies(*operands, **params):
         size = params.get("axis_size", 1)

@@ -22,7 +22,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 import pytest
 
-from bagua_jax._internal.children import free_addresses
+from bagua_jax._internal.system.children import free_addresses
 
 # moto checks If-None-Match and writes in two steps, so it gets only one thread.
 MOTO = """

@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from bagua_jax._internal.children import free_addresses
+from bagua_jax._internal.system.children import free_addresses
 from bagua_jax.asynchrony import Unreachable, hub
 from bagua_jax.asynchrony.hub import Hub, Remote
 from bagua_jax.asynchrony.stores import Write, news

@@ -13,7 +13,7 @@ import pytest
 from asynchrony.plain import Plain
 
 from bagua_jax import aggregators, compressors
-from bagua_jax._internal import stopping
+from bagua_jax._internal.system import stopping
 from bagua_jax.asynchrony import (
     Folder,
     Island,

@@ -18,7 +18,7 @@ from asynchrony.processes import Workers as Processes
 from asynchrony.processes import free_ports
 
 from bagua_jax import Workers, compressors, processes, virtual
-from bagua_jax._internal import heap
+from bagua_jax._internal.system import heap
 from bagua_jax.algorithms import diloco, sparse_loco, streaming_diloco
 from bagua_jax.algorithms.sparse_loco import sparse_exchange
 from bagua_jax.asynchrony import Folder, Island, read_records, read_status

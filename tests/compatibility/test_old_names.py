@@ -38,7 +38,7 @@ from bagua_jax import parts
 from bagua_jax.schedules import every
 from bagua_jax.experiments.studies.reproduce import model as same
 assert model is same
-assert bagua_jax.marks is bagua_jax._internal.cut_marks
+assert bagua_jax.marks is bagua_jax._internal.workarounds.cut_marks
 assert bagua_jax.parts is parts
 """
 
@@ -153,7 +153,10 @@ def test_every_moved_module_has_its_stub_for_editors():
 @ignored
 def test_a_module_imported_by_its_old_path_can_be_reloaded():
     old = importlib.import_module("bagua_jax.marks")
-    assert importlib.reload(old) is sys.modules["bagua_jax._internal.cut_marks"]
+    assert (
+        importlib.reload(old)
+        is sys.modules["bagua_jax._internal.workarounds.cut_marks"]
+    )
 
 
 @ignored
@@ -215,3 +218,12 @@ def test_warnings_name_replacements_that_exist():
     assert len(names) > 30
     for name in names:
         assert pkgutil.resolve_name(name), name
+
+
+def test_moved_internal_modules_serve_copies_and_pickles_without_a_warning():
+    for old, new in renamed.MODULES.items():
+        if old.startswith("_internal."):
+            name = old.partition(".")[2]
+            exec(f"from bagua_jax._internal import {name}", scope := {})
+            assert scope[name] is importlib.import_module(f"bagua_jax.{new}")
+            assert importlib.import_module(f"bagua_jax.{old}") is scope[name]

@@ -15,7 +15,7 @@ from jax.sharding import AxisType
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import saving
-from bagua_jax._internal import added_fields, residuals
+from bagua_jax._internal.old_versions import added_fields, residuals
 from bagua_jax.algorithms import ef21
 from bagua_jax.algorithms.gradient_tracking import (
     GradientTrackingState,

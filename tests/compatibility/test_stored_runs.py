@@ -18,7 +18,7 @@ import yaml
 from compatibility import stored_runs
 
 from bagua_jax import experiments
-from bagua_jax._internal import formats
+from bagua_jax._internal.old_versions import formats
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.experiments import cli
 from bagua_jax.experiments import config as configs

@@ -14,7 +14,7 @@ from flax import serialization
 from selection import LAST_RELEASE as LAST
 
 from bagua_jax import saving
-from bagua_jax._internal import added_fields
+from bagua_jax._internal.old_versions import added_fields
 from bagua_jax.testing import algorithms as checks
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*the state has no field residual")

@@ -15,7 +15,7 @@ import pytest
 from compatibility import states, structures
 
 from bagua_jax import saving
-from bagua_jax._internal import added_fields
+from bagua_jax._internal.old_versions import added_fields
 from bagua_jax.algorithms import REGISTRY
 
 pytestmark = pytest.mark.filterwarnings("ignore::bagua_jax._internal.renamed.OldName")

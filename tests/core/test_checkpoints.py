@@ -17,7 +17,7 @@ from jax.sharding import AxisType, NamedSharding, PartitionSpec
 
 import bagua_jax
 from bagua_jax import Workers, saving
-from bagua_jax._internal import formats
+from bagua_jax._internal.old_versions import formats
 from bagua_jax.algorithms import compressed_mean, one_bit_adam
 from bagua_jax.algorithms.one_bit_adam import OneBitAdamState
 from bagua_jax.compressors import topk

@@ -11,7 +11,7 @@ from jax import lax
 from jax._src import compiler
 
 from bagua_jax import Workers
-from bagua_jax._internal import loaded_programs
+from bagua_jax._internal.workarounds import loaded_programs
 from bagua_jax.elastic import _compile_cache, _worker
 from bagua_jax.elastic._copies import Copies, Copy
 from bagua_jax.elastic._copy_files import Mark

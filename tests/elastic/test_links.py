@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from bagua_jax._internal.children import free_addresses
+from bagua_jax._internal.system.children import free_addresses
 from bagua_jax.elastic import _host_links
 
 pytest.importorskip("zmq")

@@ -8,7 +8,7 @@ import random
 import pandas as pd
 import pytest
 
-from bagua_jax._internal import formats
+from bagua_jax._internal.old_versions import formats
 from bagua_jax.experiments.config.messages import RunError
 from bagua_jax.experiments.runs._files import integrity
 from bagua_jax.experiments.runs._files.integrity import Journal, Unchecked

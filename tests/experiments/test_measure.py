@@ -11,8 +11,8 @@ from jax.experimental import io_callback
 from table import ROWS, ids
 
 from bagua_jax import algorithms, compressors, primitives, topologies
-from bagua_jax._internal import slow_loops
 from bagua_jax._internal.jaxprs import forms, rewriting
+from bagua_jax._internal.text import slow_loops
 from bagua_jax.experiments.studies import _replicas
 from bagua_jax.experiments.studies.measure import (
     AXIS,

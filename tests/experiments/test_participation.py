@@ -8,7 +8,7 @@ import pytest
 from oracles import scaffold, trajectory
 
 from bagua_jax import virtual
-from bagua_jax._internal import formats
+from bagua_jax._internal.old_versions import formats
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.experiments import config, load, tasks
 from bagua_jax.experiments._data import cohorts

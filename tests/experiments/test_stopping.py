@@ -10,7 +10,7 @@ import sys
 import pytest
 from two_processes import run_two
 
-from bagua_jax._internal import stopping
+from bagua_jax._internal.system import stopping
 from bagua_jax.experiments.runs._federated import epochs
 from bagua_jax.experiments.runs._files import checkpoint, integrity
 from bagua_jax.experiments.runs._training import loop, stepping
@@ -118,7 +118,7 @@ def test_a_signal_of_faulthandler_is_left_alone(tmp_path):
 TASK = """
 import os, pathlib, sys, time
 import jax
-from bagua_jax._internal import stopping
+from bagua_jax._internal.system import stopping
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments.runs._processes import supervise
 

@@ -10,8 +10,8 @@ import pytest
 from table import ONE_EACH, ids
 
 from bagua_jax import primitives
-from bagua_jax._internal import fusion
 from bagua_jax._internal.jaxprs.weighting import with_weights
+from bagua_jax._internal.workarounds import fusion
 
 EPOCHS = {
     "task": "own_federated:task",

@@ -9,7 +9,7 @@ import pytest
 from jax._src import hardware_utils
 from jaxlib import xla_client
 
-from bagua_jax._internal import accelerators
+from bagua_jax._internal.system import accelerators
 from bagua_jax.elastic._hosts import Host
 from bagua_jax.experiments import cli
 from bagua_jax.experiments.runs._processes import supervise

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from bagua_jax._internal import children
+from bagua_jax._internal.system import children
 
 pytestmark = pytest.mark.fast
 

@@ -10,7 +10,7 @@ from jax.sharding import AxisType, NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import algorithms, compressors
-from bagua_jax._internal.decompositions import qr
+from bagua_jax._internal.workarounds.decompositions import qr
 
 X = np.random.default_rng(0).standard_normal((4, 3, 600, 8)).astype("f4")
 

@@ -7,7 +7,7 @@ import shutil
 import pytest
 from power_cuts import PowerCuts
 
-from bagua_jax._internal import durable
+from bagua_jax._internal.system import durable
 
 
 def losses(tmp_path, write):

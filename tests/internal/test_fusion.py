@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 import pytest
 
-from bagua_jax._internal.fusion import delay_until, in_place, zeros_after
+from bagua_jax._internal.workarounds.fusion import delay_until, in_place, zeros_after
 from bagua_jax.compressors import blockwise, qsgd, sign, topk
 
 

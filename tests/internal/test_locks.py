@@ -9,7 +9,7 @@ import tempfile
 
 import pytest
 
-from bagua_jax._internal import locks
+from bagua_jax._internal.system import locks
 from bagua_jax.experiments.runs._files import folders
 from bagua_jax.processes import _sockets
 

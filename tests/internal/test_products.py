@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from bagua_jax._internal.products import matmul, transposed_matmul
+from bagua_jax._internal.workarounds.products import matmul, transposed_matmul
 
 
 @pytest.mark.parametrize("columns", [1, 2, 16, 200])

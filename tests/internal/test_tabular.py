@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from bagua_jax import network, topologies
-from bagua_jax._internal import tabular
+from bagua_jax._internal.text import tabular
 from bagua_jax.network import Network
 
 pytestmark = pytest.mark.fast

@@ -13,8 +13,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax._internal import plain_means, unit_axes
+from bagua_jax._internal import plain_means
 from bagua_jax._internal.in_optax import injection, place, templates
+from bagua_jax._internal.workarounds import unit_axes
 
 
 def fitted(

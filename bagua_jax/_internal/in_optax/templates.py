@@ -9,8 +9,9 @@ from typing import Any
 
 import jax
 
-from bagua_jax._internal import added_fields, layouts, warning
+from bagua_jax._internal import warning
 from bagua_jax._internal.in_optax.frames import callers
+from bagua_jax._internal.old_versions import added_fields, layouts
 
 
 def is_placeholder(x: Any) -> bool:

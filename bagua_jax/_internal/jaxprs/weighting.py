@@ -9,11 +9,11 @@ import jax
 import jax.numpy as jnp
 from jax.typing import ArrayLike
 
-from bagua_jax._internal.contexts import TraceContext
 from bagua_jax._internal.jaxprs import forms
 from bagua_jax._internal.jaxprs.collectives import exchanges, is_collective
 from bagua_jax._internal.jaxprs.flow import propagate
 from bagua_jax._internal.jaxprs.running import apply, evaluate, rebuild
+from bagua_jax._internal.workarounds.contexts import TraceContext
 from bagua_jax._internal.worker_weights import times_weight
 
 _WEIGHTS = TraceContext[jax.Array]()

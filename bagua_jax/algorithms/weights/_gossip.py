@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, primitives, topologies
-from bagua_jax._internal import added_fields
+from bagua_jax._internal.old_versions import added_fields
 from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms.weights._transforms import transform
 from bagua_jax.compressors import Compressor, compatibility

@@ -7,8 +7,9 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, primitives
-from bagua_jax._internal import checks, differences, precision, remainders
+from bagua_jax._internal import checks, precision, remainders
 from bagua_jax._internal.extra_args import given_to
+from bagua_jax._internal.workarounds import differences
 from bagua_jax.algorithms import _client, _first_update
 from bagua_jax.algorithms.weights._averages import average
 from bagua_jax.primitives import AxisName

@@ -17,8 +17,8 @@ from typing import Annotated, Any, Literal
 
 import tyro
 
-from bagua_jax._internal import durable
-from bagua_jax._internal.children import free_addresses
+from bagua_jax._internal.system import durable
+from bagua_jax._internal.system.children import free_addresses
 from bagua_jax.experiments._commands import base
 from bagua_jax.experiments._commands.terminal import interruptible
 from bagua_jax.experiments.config import Run, require_ranges

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import tyro
 
-from bagua_jax._internal import durable
+from bagua_jax._internal.system import durable
 from bagua_jax.experiments._commands import base
 from bagua_jax.experiments.config.messages import ConfigError
 

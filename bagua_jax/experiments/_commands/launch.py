@@ -13,8 +13,8 @@ from typing import Annotated, Any, TypeVar
 
 import tyro
 
-from bagua_jax._internal import accelerators, stopping
-from bagua_jax._internal.children import free_addresses
+from bagua_jax._internal.system import accelerators, stopping
+from bagua_jax._internal.system.children import free_addresses
 from bagua_jax.elastic import _copy_files, _hosts
 from bagua_jax.elastic._membership import GIVE_UP_AFTER, Limits, Membership
 from bagua_jax.experiments._commands import base, run

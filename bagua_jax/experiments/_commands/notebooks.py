@@ -8,7 +8,7 @@ from pathlib import Path
 
 import tyro
 
-from bagua_jax._internal import extras
+from bagua_jax._internal.system import extras
 from bagua_jax.experiments._commands import base
 
 

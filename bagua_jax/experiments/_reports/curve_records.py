@@ -5,7 +5,7 @@ import re
 from pathlib import Path
 from typing import Any
 
-from bagua_jax._internal import tabular
+from bagua_jax._internal.text import tabular
 
 TRAINER_STATE = "trainer_state.json"
 _CHECKPOINT = re.compile(r"checkpoint-\d+")

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from bagua_jax._internal import tabular
+from bagua_jax._internal.text import tabular
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments._reports import curve_names as names
 from bagua_jax.experiments._reports import curve_records as json_logs

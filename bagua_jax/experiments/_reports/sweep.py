@@ -9,7 +9,7 @@ import numpy as np
 from rich.console import Console
 from rich.text import Text
 
-from bagua_jax._internal import formats
+from bagua_jax._internal.old_versions import formats
 from bagua_jax.experiments._reports import (
     colors,
     direction,

@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Iterator
 from typing import Any
 
-from bagua_jax._internal.own_code import is_own_file
+from bagua_jax._internal.system.own_code import is_own_file
 
 Digests = dict[str, str]
 """Digests by the path of a file."""

@@ -8,7 +8,7 @@ import typing
 from collections.abc import Sequence
 from typing import Any, Literal
 
-from bagua_jax._internal.yaml_numbers import decimal
+from bagua_jax._internal.text.yaml_numbers import decimal
 from bagua_jax.experiments.config.messages import (
     ConfigError,
     quote,

@@ -7,7 +7,7 @@ import traceback
 from collections.abc import Iterable
 from typing import Any
 
-from bagua_jax._internal.own_code import last_own_frame
+from bagua_jax._internal.system.own_code import last_own_frame
 
 __all__ = [
     "AGAIN",

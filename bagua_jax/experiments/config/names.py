@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from bagua_jax._internal.own_code import last_own_frame
+from bagua_jax._internal.system.own_code import last_own_frame
 from bagua_jax.experiments.config import _digests, _paths, check_value
 from bagua_jax.experiments.config.messages import (
     ConfigError,

@@ -12,7 +12,7 @@ from typing import Any
 
 import yaml
 
-from bagua_jax._internal.yaml_numbers import read_plainly
+from bagua_jax._internal.text.yaml_numbers import read_plainly
 from bagua_jax.experiments.config.messages import UNWRITABLE, ConfigError, quote
 
 __all__ = [

@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
-from bagua_jax._internal import stopping
-from bagua_jax._internal.children import backoff_s
+from bagua_jax._internal.system import stopping
+from bagua_jax._internal.system.children import backoff_s
 from bagua_jax.experiments.config.messages import ConfigError, describe_exception
 
 Records = Sequence[Mapping[str, Any]]

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from bagua_jax._internal import extras
+from bagua_jax._internal.system import extras
 from bagua_jax.experiments.config import Run
 from bagua_jax.experiments.config.messages import RunError
 from bagua_jax.experiments.runs._files import corrections, format_1, integrity

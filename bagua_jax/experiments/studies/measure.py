@@ -20,7 +20,7 @@ import optax
 
 from bagua_jax._internal.extra_args import extra_args
 from bagua_jax._internal.jaxprs import draws
-from bagua_jax._internal.slow_loops import counted
+from bagua_jax._internal.text.slow_loops import counted
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.studies._replicas import (
     draws_depend_on_key,

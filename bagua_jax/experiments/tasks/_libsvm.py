@@ -8,7 +8,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from bagua_jax._internal import extras, precision
+from bagua_jax._internal import precision
+from bagua_jax._internal.system import extras
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.tasks import (
     _curvature,

@@ -9,7 +9,7 @@ from typing import Literal, NamedTuple
 import jax
 import numpy as np
 
-from bagua_jax._internal import tabular
+from bagua_jax._internal.text import tabular
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config.messages import ConfigError, quote, unknown
 from bagua_jax.experiments.tasks import _libsvm_file, _supervised, networks

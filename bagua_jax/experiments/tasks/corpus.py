@@ -8,7 +8,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from bagua_jax._internal import extras, tabular
+from bagua_jax._internal.system import extras
+from bagua_jax._internal.text import tabular
 from bagua_jax.experiments.config.messages import ConfigError, quote
 
 __all__ = ["MAX_BYTES", "Corpus", "read_corpus"]

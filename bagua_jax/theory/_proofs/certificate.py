@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from bagua_jax._internal.slow_loops import counted
+from bagua_jax._internal.text.slow_loops import counted
 from bagua_jax.theory._proofs.period import Input, Period, Point
 
 _PRECISION = 1e-4  # of log(rate), relative

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from bagua_jax._internal.columns import columns
+from bagua_jax._internal.text.columns import columns
 
 _BY_ERROR = 5  # rows with the largest errors
 _BY_ZEROS = 3  # rows with the most zeros; a small error can hide many of them

@@ -16,7 +16,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from bagua_jax._internal import jaxprs, ties
+from bagua_jax._internal import jaxprs
+from bagua_jax._internal.workarounds import ties
 from bagua_jax.compressors import Compressor
 from bagua_jax.primitives import _sharded
 from bagua_jax.primitives.payloads import narrow

@@ -14,8 +14,8 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import primitives, processes, resizing
-from bagua_jax._internal import layouts
 from bagua_jax._internal.complex_pairs import is_complex
+from bagua_jax._internal.old_versions import layouts
 from bagua_jax._internal.precision import wide_dtype
 from bagua_jax.compressors import Compressor, numerics
 from bagua_jax.entries import REGISTRY

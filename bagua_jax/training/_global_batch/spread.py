@@ -9,7 +9,8 @@ import numpy as np
 import optax
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import added_fields, remainders
+from bagua_jax._internal import remainders
+from bagua_jax._internal.old_versions import added_fields
 from bagua_jax.training import loops
 from bagua_jax.training._exchange.codecs import SCOPE
 from bagua_jax.training._exchange.grid import Grid

@@ -13,9 +13,10 @@ from jax.sharding import Mesh
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import primitives
-from bagua_jax._internal import differences, precision
+from bagua_jax._internal import precision
 from bagua_jax._internal.extra_args import accepting
 from bagua_jax._internal.jaxprs import rewriting
+from bagua_jax._internal.workarounds import differences
 from bagua_jax.primitives import _whole_leaves
 from bagua_jax.training._local import algorithm_checks, by_node, placing, trees
 from bagua_jax.training._per_worker import mapping, meshes

@@ -12,7 +12,8 @@ import numpy as np
 import optax
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import added_fields, complex_pairs, precision, warning
+from bagua_jax._internal import complex_pairs, precision, warning
+from bagua_jax._internal.old_versions import added_fields
 from bagua_jax._internal.remainders import is_narrow, rounded
 from bagua_jax._internal.selecting import Selection
 from bagua_jax.training._local import algorithm_checks, by_node, placing, trees

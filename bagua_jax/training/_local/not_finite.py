@@ -10,8 +10,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from bagua_jax._internal import fusion, warning
-from bagua_jax._internal.tracing import traced_once
+from bagua_jax._internal import warning
+from bagua_jax._internal.workarounds import fusion
+from bagua_jax._internal.workarounds.tracing import traced_once
 from bagua_jax.compressors import numerics
 from bagua_jax.training._local import trees
 from bagua_jax.training._local.ties import Ties

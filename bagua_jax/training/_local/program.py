@@ -7,7 +7,8 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import fusion, precision, warning
+from bagua_jax._internal import precision, warning
+from bagua_jax._internal.workarounds import fusion
 from bagua_jax.training._local import marks, not_finite, placing, trees
 from bagua_jax.training._local.batches import Input
 from bagua_jax.training._local.layout import Arrays, Layout

@@ -14,9 +14,10 @@ import jax.numpy as jnp
 from jax.sharding import AbstractMesh, Mesh
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import added_fields, remainders, replication
-from bagua_jax._internal.fusion import are_buckets_ordered
+from bagua_jax._internal import remainders, replication
 from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.old_versions import added_fields
+from bagua_jax._internal.workarounds.fusion import are_buckets_ordered
 from bagua_jax.primitives import _packed, on_nodes, varying_axes, worker_local
 from bagua_jax.training._per_worker import convolutions, meshes
 from bagua_jax.training._per_worker.specs import (

@@ -15,7 +15,8 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import added_fields, warning
+from bagua_jax._internal import warning
+from bagua_jax._internal.old_versions import added_fields
 
 BATCH = "batch"
 

@@ -13,8 +13,9 @@ import optax
 from jax.flatten_util import ravel_pytree
 
 from bagua_jax import Workers, asynchrony, primitives
-from bagua_jax._internal import stopping, warning
+from bagua_jax._internal import warning
 from bagua_jax._internal.jaxprs import seeded
+from bagua_jax._internal.system import stopping
 from bagua_jax.experiments._data.feed import Feed, feed
 from bagua_jax.experiments.config import Run, catalog
 from bagua_jax.experiments.config._chain import Chain

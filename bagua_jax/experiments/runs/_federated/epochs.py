@@ -7,8 +7,8 @@ import jax
 import numpy as np
 
 from bagua_jax import processes
-from bagua_jax._internal import stopping
 from bagua_jax._internal.local_steps import ClientFacts
+from bagua_jax._internal.system import stopping
 from bagua_jax.experiments.runs._federated.dealing import Dealer, Device
 from bagua_jax.experiments.runs._federated.parts import (
     Tree,

@@ -10,10 +10,11 @@ import jax.numpy as jnp
 import optax
 from jax.extend.core import JaxprEqn
 
-from bagua_jax._internal import fusion, jaxprs
+from bagua_jax._internal import jaxprs
 from bagua_jax._internal.extra_args import accepting, extra_args
 from bagua_jax._internal.jaxprs.collectives import is_collective
 from bagua_jax._internal.local_steps import Briefing, ClientFacts
+from bagua_jax._internal.workarounds import fusion
 from bagua_jax.experiments.config import Run, _rounds, catalog, names
 from bagua_jax.experiments.runs._federated.parts import (
     Tree,

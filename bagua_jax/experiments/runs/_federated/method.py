@@ -15,10 +15,11 @@ import numpy as np
 import optax
 from jax.extend.core import ClosedJaxpr, JaxprEqn
 
-from bagua_jax._internal import differences, jaxprs
+from bagua_jax._internal import jaxprs
 from bagua_jax._internal.extra_args import accepting, extra_args
 from bagua_jax._internal.jaxprs.collectives import is_collective
 from bagua_jax._internal.local_steps import Briefing, ClientFacts, Place, UnequalSteps
+from bagua_jax._internal.workarounds import differences
 from bagua_jax.experiments.config import _rounds, catalog, names
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs._federated.parts import (

@@ -27,7 +27,8 @@ import jax
 import numpy as np
 
 from bagua_jax import processes
-from bagua_jax._internal import durable, formats
+from bagua_jax._internal.old_versions import formats
+from bagua_jax._internal.system import durable
 from bagua_jax.experiments.config import key_of
 from bagua_jax.experiments.config.messages import AGAIN, RunError
 from bagua_jax.experiments.runs._files.integrity import (

@@ -34,7 +34,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import bagua_jax  # loads `processes` on first use, so --help needs no jax
-from bagua_jax._internal import durable, formats, locks, warning
+from bagua_jax._internal import warning
+from bagua_jax._internal.old_versions import formats
+from bagua_jax._internal.system import durable, locks
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments.config import Run, _arguments
 from bagua_jax.experiments.config.messages import AGAIN, ConfigError, RunError

@@ -3,7 +3,7 @@
 Journals
     A :class:`Journal` is a JSON Lines file. Each line has three extra keys after the
     record's own: ``run``, the key of the run; ``format``, the format number from
-    :mod:`bagua_jax._internal.formats`; and ``check``, the beginning of the SHA-256 of
+    ``formats.FORMAT``; and ``check``, the beginning of the SHA-256 of
     the previous line's check and this line. This identifies the first line that was
     altered, lost, repeated, or copied from another file or run. Every record is written
     twice, to the file and to its copy in ``copies/``, and damage in one of them is
@@ -36,7 +36,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
-from bagua_jax._internal import durable, formats
+from bagua_jax._internal.old_versions import formats
+from bagua_jax._internal.system import durable
 from bagua_jax.experiments.config.messages import RunError
 
 __all__ = [

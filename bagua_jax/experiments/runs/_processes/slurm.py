@@ -4,7 +4,8 @@ import contextlib
 import os
 from pathlib import Path
 
-from bagua_jax._internal import durable, warning
+from bagua_jax._internal import warning
+from bagua_jax._internal.system import durable
 
 PROGRESS = "BAGUA_JAX_PROGRESS"
 """Variable that names a file, which every checkpoint and finished run creates."""

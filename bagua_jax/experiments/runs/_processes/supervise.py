@@ -24,16 +24,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from bagua_jax._internal import stopping
-from bagua_jax._internal.children import (
+from bagua_jax._internal.renamed import takes_old_names
+from bagua_jax._internal.system import stopping
+from bagua_jax._internal.system.children import (
     CRASHED,
     backoff_s,
     clock,
     describe_exit,
     kill_group,
 )
-from bagua_jax._internal.children import free_addresses as free_addresses
-from bagua_jax._internal.renamed import takes_old_names
+from bagua_jax._internal.system.children import free_addresses as free_addresses
 from bagua_jax.experiments.config import require_ranges
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs._processes import slurm

@@ -13,7 +13,7 @@ import numpy as np
 import platformdirs
 
 from bagua_jax import Workers, processes
-from bagua_jax._internal import accelerators
+from bagua_jax._internal.system import accelerators
 from bagua_jax.elastic import _compile_cache
 from bagua_jax.experiments.config import Conditions, ExperimentConfig
 from bagua_jax.experiments.config.messages import ConfigError, RunError

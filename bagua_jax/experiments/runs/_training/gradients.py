@@ -8,11 +8,11 @@ import jax.numpy as jnp
 
 from bagua_jax import primitives
 from bagua_jax._internal import precision, replication
-from bagua_jax._internal.untyped import untyped
 from bagua_jax.experiments._data.feed import Padded
 from bagua_jax.experiments.config import Run
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs._training import float64
+from bagua_jax.experiments.runs._training.untyped import untyped
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.primitives import AxisName
 

@@ -11,7 +11,8 @@ import numpy as np
 from rich.console import Console
 
 from bagua_jax import Workers, processes
-from bagua_jax._internal import stopping, warning
+from bagua_jax._internal import warning
+from bagua_jax._internal.system import stopping
 from bagua_jax.experiments.config import catalog
 from bagua_jax.experiments.config._fields import Default
 from bagua_jax.experiments.config.messages import (

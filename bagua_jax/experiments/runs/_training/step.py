@@ -13,9 +13,10 @@ from bagua_jax import (
     value_and_grad,
     worker_local,
 )
-from bagua_jax._internal import differences, fusion, replication
+from bagua_jax._internal import replication
 from bagua_jax._internal.extra_args import extra_args
 from bagua_jax._internal.local_steps import Briefing, ClientFacts
+from bagua_jax._internal.workarounds import differences, fusion
 from bagua_jax.compressors import numerics
 from bagua_jax.experiments.config import Run, catalog
 from bagua_jax.experiments.config.messages import ConfigError

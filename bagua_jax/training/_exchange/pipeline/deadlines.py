@@ -24,8 +24,9 @@ from typing import Any
 
 import jax
 
-from bagua_jax._internal import jaxprs, replication, ties
+from bagua_jax._internal import jaxprs, replication
 from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.workarounds import ties
 from bagua_jax.training._exchange.dimensions import CONTRACTIONS
 from bagua_jax.training._exchange.grid import for_this_mesh, in_mesh_of
 from bagua_jax.training._exchange.pipeline.messages import (

@@ -7,8 +7,8 @@ import jax
 import numpy as np
 from jax.extend.core import Literal
 
-from bagua_jax._internal import ties
 from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.workarounds import ties
 from bagua_jax.training._exchange import discarded
 from bagua_jax.training._exchange.dimensions import CONTRACTIONS
 

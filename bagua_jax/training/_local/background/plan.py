@@ -21,8 +21,9 @@ import jax
 import numpy as np
 from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal import fusion, replication
+from bagua_jax._internal import replication
 from bagua_jax._internal.jaxprs.elementwise import ELEMENTWISE
+from bagua_jax._internal.workarounds import fusion
 from bagua_jax.training._local import by_node, placing, transfers
 from bagua_jax.training._local.background import graph
 from bagua_jax.training._local.background.counting import Counters, is_countable

@@ -22,7 +22,7 @@ from jax.experimental.xla_metadata import set_xla_metadata
 
 from bagua_jax._internal import replication
 from bagua_jax._internal.replication import vary_like, varying_axes
-from bagua_jax._internal.tracing import traced_once
+from bagua_jax._internal.workarounds.tracing import traced_once
 
 __all__ = [
     "are_buckets_ordered",

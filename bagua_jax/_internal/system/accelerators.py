@@ -15,7 +15,7 @@ from importlib import metadata
 from importlib.util import find_spec
 from pathlib import Path
 
-from bagua_jax._internal.children import free_addresses
+from bagua_jax._internal.system.children import free_addresses
 
 Environment = dict[str, str]
 

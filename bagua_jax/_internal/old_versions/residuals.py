@@ -16,8 +16,9 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
-from bagua_jax._internal import added_fields, remainders, warning
-from bagua_jax._internal.fusion import no_fuse
+from bagua_jax._internal import remainders, warning
+from bagua_jax._internal.old_versions import added_fields
+from bagua_jax._internal.workarounds.fusion import no_fuse
 
 State = TypeVar("State", bound=tuple)
 Class = TypeVar("Class", bound=type)

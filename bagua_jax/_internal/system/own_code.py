@@ -11,7 +11,7 @@ import traceback
 def _installed_folders() -> tuple[str, ...]:
     paths = sysconfig.get_paths()
     folders = [paths["stdlib"], paths["scripts"]]
-    folders += [os.path.dirname(os.path.dirname(__file__))]
+    folders += [os.path.dirname(os.path.dirname(os.path.dirname(__file__)))]
     folders += [p for p in sys.path if p.endswith(("site-packages", "dist-packages"))]
     return tuple(os.path.join(os.path.realpath(folder), "") for folder in folders)
 

@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from bagua_jax._internal.fusion import materialize
+from bagua_jax._internal.workarounds.fusion import materialize
 
 __all__ = ["low_rank_product", "matmul", "transposed_matmul"]
 

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import jax
 import optax
 
-from bagua_jax._internal import layouts
+from bagua_jax._internal.old_versions import layouts
 
 WAY_BACK = "bagua_jax.saving.use_remainders(False)"
 NAMES = ("residual", "remainder")

@@ -1,0 +1,1 @@
+"""Read and extend the states and files that released versions stored."""

@@ -1,0 +1,1 @@
+"""Read and print numbers and tables."""

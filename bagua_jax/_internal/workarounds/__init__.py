@@ -1,0 +1,1 @@
+"""Workarounds for faults and slow paths of JAX and XLA."""

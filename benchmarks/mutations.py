@@ -328,7 +328,7 @@ MUTATIONS = {
     ),
     "unknown arguments are dropped": Mutation(
         "a misspelled argument of a config is ignored",
-        "bagua_jax/experiments/config/catalog.py",
+        "bagua_jax/experiments/config/_resolving.py",
         "    for name, value in given.items():\n        if name not in known:\n",
         "    for name, value in given.items():\n        if False:\n",
         "tests/experiments/test_config.py",
@@ -416,8 +416,8 @@ MUTATIONS = {
     "no client misses a round": Mutation(
         "the downlink leaves out the messages that a client missed",
         "bagua_jax/experiments/runs/_federated/costs.py",
-        "min(cohorts.catching_up(run, message, model), model)",
-        "min(message, model)",
+        "cohorts.catching_up(roles.run, sent, sum(whole.values()))",
+        "sent",
         "tests/experiments/test_runner_oracle.py -k 'default and FedAvgM'",
     ),
     "one dropout mask for all": Mutation(
@@ -457,7 +457,7 @@ MUTATIONS = {
     ),
     "a copy gets no schedule": Mutation(
         "only the built-in scaffold gets the optimizer's schedule",
-        "bagua_jax/experiments/config/catalog.py",
+        "bagua_jax/experiments/config/_building.py",
         'if "schedule" in supplied:',
         'if algorithm.name == "scaffold":',
         "tests/experiments/test_copies.py -k 'sampled_like and scaffold' --all",

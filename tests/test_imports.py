@@ -214,7 +214,7 @@ def test_imports_between_the_rooms_of_experiments_point_down():
     lazy = {
         x.partition(":")[0].rpartition(".")[2] for x in arrows.pop(("config", "_data"))
     }
-    assert lazy == {"_formulas", "catalog"}
+    assert lazy == {"_building", "_formulas", "catalog"}
     assert {a: w for a, w in arrows.items() if floor[a[0]] >= floor[a[1]]} == {}
 
 

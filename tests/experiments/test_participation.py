@@ -12,7 +12,7 @@ from bagua_jax._internal.old_versions import formats
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.experiments import config, load, tasks
 from bagua_jax.experiments._data import cohorts
-from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments.config import _building, _server, catalog
 from bagua_jax.experiments.runs._files import checkpoint
 from bagua_jax.experiments.runs._training import stepping
 
@@ -35,7 +35,7 @@ def trained(lab, algorithm, output="runs", **changes):
     )
     assert status == 0, complaint
     (found,) = load(lab.folder(algorithm["name"], output))
-    rounds = range(STEPS // catalog._period(found.run))
+    rounds = range(STEPS // _building.period(found.run))
     mask = [np.isin(range(N), cohorts.of_round(found.run, k)) for k in rounds]
     return checkpoint.newest(found.folder / "checkpoints")[1], np.transpose(mask)
 
@@ -187,7 +187,7 @@ def test_full_participation_continues_from_the_layout_of_format_4(lab, monkeypat
     common = {"participation": 1.0, "optimizer": "adam(0.1)"}
     due, _ = trained(lab, FEDAVG, "whole", **common)
     with monkeypatch.context() as earlier:
-        earlier.setattr(catalog, "_has_server", lambda run: False)
+        earlier.setattr(_server, "has_server", lambda run: False)
         earlier.setattr(formats, "stamp", lambda: {"format": 4, "version": "0.7.0"})
         old, _ = trained(lab, FEDAVG, "first", **common, steps=5)
     assert len(old[".params"]) == N

@@ -42,7 +42,7 @@ from bagua_jax.experiments._reports.seeds import (
     used_settings,
     written,
 )
-from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments.config import _server
 from bagua_jax.experiments.runs._training.links import in_words
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 
@@ -142,7 +142,7 @@ def _chart_data(run: Finished, name: str, most: int, between: str) -> dict[str, 
     kept = thinned(len(losses))
     steps = np.array([r["step"] for r in trained], int)[kept]
     evals = [r for r in run.metrics if any(k.startswith("eval/") for k in r)]
-    has_server = bool(run.run and catalog._has_server(run.run))
+    has_server = bool(run.run and _server.has_server(run.run))
     # A server has the only model, so these would repeat its metrics.
     repeats = [
         k for k in run.summary if has_server and re.search("_worker_|^consensus/", k)

@@ -33,7 +33,11 @@ from bagua_jax.experiments._reports.seeds import (
     written,
 )
 from bagua_jax.experiments._reports.terminal import Table
-from bagua_jax.experiments.config import ExperimentConfig, catalog, claims
+from bagua_jax.experiments.config import (
+    ExperimentConfig,
+    _server,
+    claims,
+)
 from bagua_jax.experiments.runs._files import folders, integrity
 from bagua_jax.experiments.runs.finished import Finished
 
@@ -222,7 +226,7 @@ def _table(results: Sequence[Result], width: int) -> Table:
         short["workers' training loss"] = "train loss"
         columns = {short.get(name, name): show for name, show in columns.items()}
     run = results[0].found.run
-    if run and catalog._has_server(run):  # it has one model, and no peers
+    if run and _server.has_server(run):  # it has one model, and no peers
         columns = {
             words(metric): columns[words(metric)],
             "clients' training loss": lambda s: f"{s['train/loss_last_10']:.3g}",
@@ -311,7 +315,7 @@ def _format_consensus(summary: dict[str, Any]) -> str:
 def _caption(config: ExperimentConfig, results: Sequence[Result]) -> str:
     metric = _first_metric(results)
     last = min(10, max(result.found.summary["steps"] for result in results))
-    if (run := results[0].found.run) and catalog._has_server(run):
+    if (run := results[0].found.run) and _server.has_server(run):
         return (
             f"{words(metric)}: of the server's model. training loss: mean over the "
             f"cohorts of the last {last} steps. uplink, downlink: bytes per step, as a "

@@ -13,7 +13,7 @@ import numpy as np
 from bagua_jax import wire
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments._reports import rounds, seeds
-from bagua_jax.experiments.config import Conditions, catalog
+from bagua_jax.experiments.config import Conditions, _server
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.config.networks import network_of
 from bagua_jax.experiments.runs.finished import Finished
@@ -125,7 +125,7 @@ def has_nodes(runs: Sequence[Finished]) -> bool:
 
 def has_server(runs: Sequence[Finished]) -> bool:
     """Return whether a run has a server. Its links then count, and not :func:`sent`."""
-    return any(run.run and catalog._has_server(run.run) for run in runs)
+    return any(run.run and _server.has_server(run.run) for run in runs)
 
 
 def usual_costs(runs: Sequence[Finished]) -> tuple[str, ...]:

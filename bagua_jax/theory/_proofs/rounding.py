@@ -51,7 +51,7 @@ def require_stable(reading: Reading, problems: Problems) -> None:
     """
     method = reading.method
     n = method.workers.count
-    equal = np.diag(np.float64(reading.are_equal))
+    equal = np.diag(reading.are_equal)
     parting = np.kron(equal, np.eye(n) - 1 / n)
     reached = np.pad(np.eye(len(parting)) - parting, (0, 1))
     growth = _growth_with_coins(method, problems, reached)

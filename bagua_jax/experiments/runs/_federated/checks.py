@@ -9,7 +9,14 @@ import numpy as np
 from optax.contrib import ScheduleFreeState
 
 from bagua_jax.experiments._data.feed import Feed
-from bagua_jax.experiments.config import Conditions, Run, catalog, names
+from bagua_jax.experiments.config import (
+    Conditions,
+    Run,
+    _building,
+    _server,
+    catalog,
+    names,
+)
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs._federated import fields, memory
 from bagua_jax.experiments.runs._federated.roles import (
@@ -29,8 +36,8 @@ _NOTED_BYTES = 10**8  # a cohort's memory is printed from this size on
 def check(run: Run, task: Task, data: Feed, say: Callable[[str], None]) -> None:
     """Check a run without training it; raise ``ConfigError`` with the cure."""
     # A resumed run's schedule also spans its ancestor's steps.
-    whole = catalog._endless(run) if run.resume_from else run
-    if not catalog._has_server(run):
+    whole = _building.endless(run) if run.resume_from else run
+    if not _server.has_server(run):
         require_no_server_needed(whole, task)
         return
     roles = fields.with_unread(find(whole, task), task)
@@ -93,7 +100,7 @@ def require_no_server_needed(run: Run, task: Task) -> None:
 
 def doubts(run: Run, task: Task) -> list[str]:
     """Return warnings for settings that released versions accepted."""
-    if run._is_by_rounds or not catalog._has_server(run):
+    if run._is_by_rounds or not _server.has_server(run):
         return []
     found = [_unfit_optimizer(run, task)]
     if not run._tests_workers:
@@ -102,7 +109,7 @@ def doubts(run: Run, task: Task) -> list[str]:
 
 
 def _unfinished_round(run: Run) -> str:
-    period = catalog._period(run)
+    period = _building.period(run)
     if not (rest := run.steps % period):
         return ""
     return (
@@ -114,7 +121,7 @@ def _unfinished_round(run: Run) -> str:
 
 def _stale_evaluation(run: Run) -> str:
     """Warn of ``participation: 1.0``, which had no server before version 0.8."""
-    period = catalog._period(run)
+    period = _building.period(run)
     interval = run._in_steps(run.eval_every)
     if run._needs_server or interval >= run.steps or not interval % period:
         return ""
@@ -133,7 +140,7 @@ def require_same_rounds(ancestor: Run, run: Run, folder: Path) -> None:
             "workers": run.workers,
             "participation": run.participation,
             "local_epochs": run.local_epochs,
-            "local_steps": catalog._period(run),
+            "local_steps": _building.period(run),
             **_treatment(run),
             "sharding": (run._is_by_rounds or run._is_by_size) and run.sharding,
         }
@@ -181,7 +188,7 @@ def _unfit_optimizer(run: Run, task: Task) -> str:
     """Say why an optimizer is not defined on a server's clients, if so."""
     if catalog.entry(run.algorithm.name).placement != "weight":
         return ""
-    optimizer = catalog.optimizer(catalog._endless(run), task.stacks())
+    optimizer = catalog.optimizer(_building.endless(run), task.stacks())
     state = jax.eval_shape(
         lambda key: optimizer.init(task.init(key)), jax.random.key(0)
     )
@@ -195,7 +202,7 @@ def _unfit_optimizer(run: Run, task: Task) -> str:
             f"{where} keeps a second model on each client, which the server neither "
             "averages nor tests. Use sgd or adam."
         )
-    rate = catalog._evaluate(run)[0].optimizer.learning_rate
+    rate = _building.evaluate(run)[0].optimizer.learning_rate
     if isinstance(rate, str | dict) and not has(is_schedule):
         return (
             f"{where} has no separate counter for its schedule, which would follow a "

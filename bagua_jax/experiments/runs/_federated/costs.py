@@ -13,7 +13,7 @@ from jax.typing import ArrayLike
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments._data import cohorts
 from bagua_jax.experiments._data.feed import Feed
-from bagua_jax.experiments.config import Run, _rounds, catalog
+from bagua_jax.experiments.config import Run, _building, _rounds, _server, catalog
 from bagua_jax.experiments.runs._federated import fields
 from bagua_jax.experiments.runs._federated.parts import (
     is_key,
@@ -59,7 +59,7 @@ def links(roles: Roles, task: Task, messages: dict[str, Any]) -> dict[str, Any]:
         return {k: x for k, x in (parts | {"the model's state": state}).items() if x}
 
     listed: dict[str, Any] = {"per": "round of a client that takes part"}
-    facts = messages | {"link_parts": listed}
+    facts: dict[str, Any] = messages | {"link_parts": listed}
     for link in "uplink", "downlink":
         for name in f"{link}_bytes_per_worker", f"warmup_{link}_bytes_per_worker":
             if facts[name] is not None:
@@ -72,9 +72,9 @@ def links(roles: Roles, task: Task, messages: dict[str, Any]) -> dict[str, Any]:
 
 def before_training(run: Run, task: Task) -> dict[str, Any]:
     """Return the ``link_parts`` that a run's summary will have."""
-    run = catalog._endless(run)
-    facts = link_facts(catalog._of_cohort(run), task, model_shapes(run, task))
-    if catalog._has_server(run):
+    run = _building.endless(run)
+    facts = link_facts(_server.of_cohort(run), task, model_shapes(run, task))
+    if _server.has_server(run):
         facts = links(find(run, task), task, facts)
     return facts["link_parts"]
 

@@ -15,7 +15,7 @@ from jax.typing import ArrayLike
 from bagua_jax import Workers
 from bagua_jax._internal import remainders
 from bagua_jax.algorithms._client import CountedState
-from bagua_jax.experiments.config import Run, catalog
+from bagua_jax.experiments.config import Run, _building, _server, catalog
 from bagua_jax.experiments.config._participation import field_of
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs._federated.parts import Part, Tree, is_key, size_of
@@ -160,7 +160,7 @@ def find(run: Run, task: Task) -> Roles:
     Raises:
         ConfigError: if the ``Sampling`` names a field that the state lacks.
     """
-    workers = Workers.simulate(catalog._of_cohort(run).shape)
+    workers = Workers.simulate(_server.of_cohort(run).shape)
     init, _ = functions(run, task, workers.axis_name)
     params = jax.eval_shape(task.init, jax.random.key(0))
     stacked = jax.eval_shape(workers.spmd(init), params)
@@ -208,7 +208,7 @@ def find(run: Run, task: Task) -> Roles:
             mean_of=means.get(path),
         )
 
-    return Roles(run, jax.tree.map(describe, paths), catalog._period(run), is_hosted)
+    return Roles(run, jax.tree.map(describe, paths), _building.period(run), is_hosted)
 
 
 def _needs_host(run: Run, client_bytes: int) -> bool:
@@ -231,12 +231,12 @@ def is_schedule(state: Any) -> bool:
 def split(run: Run, task: Task, state: Tree) -> tuple[Tree, Tree]:
     """Return the states of the clients' optimizer and of the algorithm."""
     chain = state.opt_state.inner_state if run.on_nan == "skip" else state.opt_state
-    return catalog._chain_of(run, task.stacks()).split(chain)
+    return _building.chain_of(run, task.stacks()).split(chain)
 
 
 def paths_of(run: Run, task: Task, names: Iterable[str]) -> dict[str, list[str]]:
     """Return the paths of the leaves in those fields that an algorithm's state has."""
-    workers = Workers.simulate(catalog._of_cohort(run).shape)
+    workers = Workers.simulate(_server.of_cohort(run).shape)
     init, _ = functions(run, task, workers.axis_name)
     params = jax.eval_shape(task.init, jax.random.key(0))
     stacked = jax.eval_shape(workers.spmd(init), params)

@@ -20,7 +20,7 @@ from bagua_jax import branches
 from bagua_jax._internal import remainders
 from bagua_jax._internal.extra_args import extra_args
 from bagua_jax._internal.local_steps import ClientFacts
-from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments.config import _building
 from bagua_jax.experiments.runs._federated.adapter import Adapter
 from bagua_jax.experiments.runs._federated.agreement import average, find_unequal
 from bagua_jax.experiments.runs._federated.choosing import method_of, shape_of
@@ -116,7 +116,7 @@ class Round:
         self._roles = roles
         self._run = run = roles.run
         self._task = task
-        self._chain = chain = catalog._chain_of(run, task.stacks())
+        self._chain = chain = _building.chain_of(run, task.stacks())
         needs = needs_of(run, task)
         self.needs_samples = needs.gradient or needs.full_gradient
         shape = shape_of(roles, task)

@@ -6,7 +6,7 @@ from typing import Any
 
 import jax
 
-from bagua_jax.experiments.config import Run, catalog
+from bagua_jax.experiments.config import Run, _server
 from bagua_jax.experiments.config.messages import RunError
 from bagua_jax.experiments.runs._federated import agreement, checks, fields
 from bagua_jax.experiments.runs._federated.epochs import Epochs
@@ -39,7 +39,7 @@ def server_of(
         ConfigError: if the algorithm does not fit its clients, or they the memory.
         RunError: if the runs cannot share a program.
     """
-    if not catalog._has_server(run):
+    if not _server.has_server(run):
         checks.require_no_server_needed(run, task)
         return None
     return Server(fields.with_unread(find(run, task), task), task, sources)

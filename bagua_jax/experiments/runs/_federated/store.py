@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.typing import ArrayLike
 
-from bagua_jax.experiments.config import Run, catalog
+from bagua_jax.experiments.config import Run, _building
 from bagua_jax.experiments.runs._federated.parts import (
     Part,
     Tree,
@@ -112,4 +112,4 @@ def _to_host(x: jax.Array) -> np.ndarray:
 
 def most_clients(run: Run) -> int:
     """Return how many clients can have had a turn when a run ends."""
-    return min(run.workers, run.taking * -(-run.steps // catalog._period(run)))
+    return min(run.workers, run.taking * -(-run.steps // _building.period(run)))

@@ -24,7 +24,14 @@ from jax.tree_util import keystr
 
 from bagua_jax import Workers, resize
 from bagua_jax._internal import warning
-from bagua_jax.experiments.config import Run, _paths, catalog, optimizers
+from bagua_jax.experiments.config import (
+    Run,
+    _building,
+    _paths,
+    _server,
+    catalog,
+    optimizers,
+)
 from bagua_jax.experiments.config.messages import AGAIN, ConfigError, RunError
 from bagua_jax.experiments.runs._federated import (
     Population,
@@ -247,8 +254,8 @@ def convert(
 
 
 def _has_same_clients(source: Run, run: Run) -> bool:
-    sizes = {(x.workers, catalog._period(x)) for x in (source, run)}
-    return catalog._has_server(source) and len(sizes) == 1
+    sizes = {(x.workers, _building.period(x)) for x in (source, run)}
+    return _server.has_server(source) and len(sizes) == 1
 
 
 def _in_units_of(run: Run, ancestor: Ancestor, task: Task) -> Ancestor:
@@ -264,7 +271,7 @@ def _in_units_of(run: Run, ancestor: Ancestor, task: Task) -> Ancestor:
         rates = map(catalog.learning_rate, (run, ancestor.run))
         new, old = (1.0 if isinstance(x, str | dict) else x for x in rates)
         fields = [fields] if isinstance(fields, str) else fields
-        paths = paths_of(catalog._endless(ancestor.run), task, fields)
+        paths = paths_of(_building.endless(ancestor.run), task, fields)
         for name in fields:
             arrays = migrations.scaled(arrays, paths.get(name, []), new / old)
             if name not in paths and new != old:
@@ -286,7 +293,7 @@ def _resumed(
     initial = initial_params(run, task)
     state = workers.spmd(init)(initial)
     arrays = ancestor.arrays
-    if catalog._has_server(source):
+    if _server.has_server(source):
         # It has stored the model once, and Adam's counter for each client.
         arrays = {
             path: arrays[path][0]
@@ -382,7 +389,7 @@ def started(ancestor: Ancestor, run: Run, task: Task) -> TrainState:
         old = moments.get(keystr(path))
         return new if old is None else jax.device_put(np.broadcast_to(old, new.shape))
 
-    workers = Workers.simulate(catalog._of_cohort(run).shape)
+    workers = Workers.simulate(_server.of_cohort(run).shape)
     init, _ = functions(run, task, workers.axis_name)
     return jax.tree.map_with_path(keep_moment, workers.spmd(init)(params))
 

@@ -21,7 +21,7 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax import Workers
 from bagua_jax.experiments._data.feed import feed
-from bagua_jax.experiments.config import Run, _arguments, catalog
+from bagua_jax.experiments.config import Run, _arguments, _building, catalog
 from bagua_jax.experiments.runs._training.gradients import gradient, is_stateful
 from bagua_jax.experiments.runs._training.needs import needs_of
 from bagua_jax.experiments.runs._training.program import (
@@ -50,7 +50,7 @@ _ArgumentKey = tuple[str, str]  # ("run", "algorithm" or "optimizer", argument n
 
 def _traceable_arguments(run: Run) -> dict[_ArgumentKey, int | float]:
     """Return the seed and the float arguments of a run, which can be program inputs."""
-    run, _ = catalog._evaluate(run)
+    run, _ = _building.evaluate(run)
     own = {("algorithm", k): v for k, v in run.algorithm.arguments.items()}
     own |= {("optimizer", k): v for k, v in vars(run.optimizer).items()}
     return {
@@ -163,7 +163,7 @@ def build(
 
     def init_and_step(numbers):
         own = with_inputs(
-            catalog._evaluate(run)[0], dict(zip(differ, numbers, strict=True))
+            _building.evaluate(run)[0], dict(zip(differ, numbers, strict=True))
         )
         return functions(own, task, workers.axis_name)
 

@@ -11,7 +11,14 @@ import numpy as np
 from bagua_jax._internal import warning
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments._data.feed import Feed, feed
-from bagua_jax.experiments.config import Conditions, Run, _sharding, catalog, names
+from bagua_jax.experiments.config import (
+    Conditions,
+    Run,
+    _building,
+    _server,
+    _sharding,
+    names,
+)
 from bagua_jax.experiments.config.messages import (
     ConfigError,
 )
@@ -111,7 +118,7 @@ def without_training(runs: Sequence[Run], say: Callable[[str], None]) -> None:
         warning.warn(f"the clients are not checked: {error}")
     else:
         try_out_settings(chosen, task, say, strict=True)
-        if any(catalog._has_server(x) or names.is_own(x.algorithm.name) for x in runs):
+        if any(_server.has_server(x) or names.is_own(x.algorithm.name) for x in runs):
             _list_links(runs, task, say)
 
 
@@ -138,7 +145,7 @@ def _list_links(runs: Sequence[Run], task: Task, say: Callable[[str], None]) -> 
 
 def _has_clients(run: Run) -> bool:
     return (
-        catalog._has_server(run)
+        _server.has_server(run)
         or _sharding.read(run.sharding)[0] not in _sharding.EQUAL
     )
 
@@ -162,7 +169,7 @@ def warn_of_the_length(config: Conditions, runs: Sequence[Run], task: Task) -> N
     if config._is_by_rounds or not (config.epochs or config.rounds):
         return
     for run in runs:
-        traced = catalog._of_cohort(catalog._endless(run))
+        traced = _server.of_cohort(_building.endless(run))
         with warnings.catch_warnings(action="ignore"):  # the summary names unknowns
             batches, wholes, rounds = work_facts(traced, task, model_shapes(run, task))
         if config.epochs and batches is not None and wholes is not None:

@@ -17,7 +17,7 @@ from bagua_jax import (
     worker_local,
 )
 from bagua_jax._internal import warning
-from bagua_jax.experiments.config import Run, catalog
+from bagua_jax.experiments.config import Run, _building, _server
 from bagua_jax.experiments.config.messages import describe_exception
 from bagua_jax.experiments.runs._training.compiling import compile_once
 from bagua_jax.experiments.runs._training.step import functions, model_state
@@ -51,15 +51,15 @@ def host_text(run: Run, task: Task, initial: Any, batch: Any = None) -> str | No
     """
     del batch
     host = _host_devices()
-    if len(host) < run.taking and not catalog._has_server(run):
+    if len(host) < run.taking and not _server.has_server(run):
         return None
     try:
         if len(host) < run.taking or (
-            catalog._has_server(run) and jax.process_count() > 1
+            _server.has_server(run) and jax.process_count() > 1
         ):
             lowered = _lower(run, task, initial, Workers.abstract(run.taking))
             return lowered.as_text(debug_info=True)
-        workers = Workers.devices(catalog._of_cohort(run).shape, devices=host)
+        workers = Workers.devices(_server.of_cohort(run).shape, devices=host)
         lowered = _lower(run, task, initial, workers)
         # It never runs, and the level of optimization does not affect its collectives.
         return compile_once(lowered, host, xla_backend_optimization_level=0).as_text()
@@ -74,7 +74,7 @@ def host_text(run: Run, task: Task, initial: Any, batch: Any = None) -> str | No
 
 def _lower(run: Run, task: Task, initial: Any, workers: Workers) -> jax.stages.Lowered:
     axis = workers.axis_name
-    init, step = functions(catalog._of_cohort(run), _stand_in(task), axis)
+    init, step = functions(_server.of_cohort(run), _stand_in(task), axis)
 
     def mean(tree):
         return worker_local(
@@ -83,12 +83,12 @@ def _lower(run: Run, task: Task, initial: Any, workers: Workers) -> jax.stages.L
 
     def with_model_state(state, batch, is_last):
         state, report = step(state, batch)
-        sent = jax.tree.leaves(model_state(state)) if catalog._has_server(run) else []
+        sent = jax.tree.leaves(model_state(state)) if _server.has_server(run) else []
         sent = [x for x in sent if jnp.issubdtype(x.dtype, jnp.floating)]
         return (
             state,
             report,
-            sent and branches.update_every(is_last, catalog._period(run), mean, sent),
+            sent and branches.update_every(is_last, _building.period(run), mean, sent),
         )
 
     in_specs = workers.specs(init, initial), workers.spec, P()

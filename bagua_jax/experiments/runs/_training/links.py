@@ -8,7 +8,7 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax import Workers, worker_local
 from bagua_jax._internal import warning
-from bagua_jax.experiments.config import Run, catalog
+from bagua_jax.experiments.config import Run, _building, catalog
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.wire import _flow, _work
 from bagua_jax.wire._links import (
@@ -113,7 +113,7 @@ def _steps(run: Run, task: Task, params: Any) -> list[_Step]:
     """Count a step after the warm-up, and one within it."""
     shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), params)
     entry, layers = catalog.entry(run.algorithm.name), task.stacks()
-    arguments = catalog._evaluate(run)[0].algorithm.arguments
+    arguments = _building.evaluate(run)[0].algorithm.arguments
     options = {k: v for k, v in arguments.items() if k not in _FREE}
     key = entry.factory, repr((options, run.shape, jax.tree.flatten(shapes), layers))
     if key not in _known:

@@ -13,7 +13,7 @@ from rich.console import Console
 from bagua_jax import Workers, processes
 from bagua_jax._internal import warning
 from bagua_jax._internal.system import stopping
-from bagua_jax.experiments.config import catalog
+from bagua_jax.experiments.config import _server
 from bagua_jax.experiments.config._fields import Default
 from bagua_jax.experiments.config.messages import (
     RunError,
@@ -117,7 +117,7 @@ class _Loop:
         rows = first.feed.take(first.feed.indices(0, [0]))
         doubts = checks.doubts(run, task, first.feed)
         for sentence in doubts + float64.narrow_parts(
-            catalog._of_cohort(run), task, rows
+            _server.of_cohort(run), task, rows
         ):
             warning.warn(sentence)
             for member in members if processes.is_first() else ():

@@ -9,7 +9,13 @@ import optax
 
 from bagua_jax._internal.extra_args import accepting, extra_args
 from bagua_jax._internal.local_steps import Briefing, ClientFacts
-from bagua_jax.experiments.config import ConfigError, Run, catalog, names
+from bagua_jax.experiments.config import (
+    ConfigError,
+    Run,
+    _building,
+    catalog,
+    names,
+)
 from bagua_jax.experiments.runs._training import float64
 from bagua_jax.experiments.tasks import Task
 
@@ -49,7 +55,7 @@ def needs_of(run: Run, task: Task) -> Needs:
     key = factory, task.init, repr(options), run.shape, run.taking, run._is_by_size
     if key not in _known:
         with warnings.catch_warnings(action="ignore"):  # the run shows them
-            _known[key] = _trace(catalog._endless(run), task)
+            _known[key] = _trace(_building.endless(run), task)
     return _known[key]
 
 
@@ -72,7 +78,7 @@ def model_shapes(run: Run, task: Task) -> optax.Params:
 
 
 def _trace(run: Run, task: Task) -> Needs:
-    turns = catalog._MAX_TRACED_STEPS
+    turns = _building.MAX_TRACED_STEPS
     tx = accepting(catalog.relaxation(run, AXIS, turns, task.stacks()))
     briefing = Briefing(population=run.workers)
     calls = set()
@@ -91,7 +97,7 @@ def _trace(run: Run, task: Task) -> Needs:
     try:
         jax.make_jaxpr(step, axis_env=[(AXIS, min(run.peers, run.taking))])(shapes)
     except Exception as error:
-        raise catalog._refusal(run, error) from None
+        raise _building.refusal(run, error) from None
     constant = set() if run._is_by_size else {"weight"}
     return Needs(
         gradient="batch" in calls,

@@ -18,7 +18,7 @@ from bagua_jax._internal.extra_args import extra_args
 from bagua_jax._internal.local_steps import Briefing, ClientFacts
 from bagua_jax._internal.workarounds import differences, fusion
 from bagua_jax.compressors import numerics
-from bagua_jax.experiments.config import Run, catalog
+from bagua_jax.experiments.config import Run, _building, catalog
 from bagua_jax.experiments.config.messages import ConfigError
 from bagua_jax.experiments.runs._training import float64, gradients, reports
 from bagua_jax.experiments.tasks import Task
@@ -102,7 +102,7 @@ def functions(
         )
     tx = catalog.transform(run, axis_name, layers=task.stacks())
     if not exchanges:
-        tx = catalog._chain_of(run, task.stacks()).around(optax.identity())
+        tx = _building.chain_of(run, task.stacks()).around(optax.identity())
     skips = run.on_nan == "skip"
     if skips:
         tx = skip_not_finite(tx, axis_name)  # train() counts skipped steps
@@ -196,7 +196,7 @@ def _update_in_place(
 def takes_local_steps(run: Run) -> bool:
     """Return whether a run's workers take steps in which they exchange no models."""
     entry = catalog.entry(run.algorithm.name)
-    steps = catalog._round_steps(run)
+    steps = _building.round_steps(run)
     if steps is None:
         steps = 2 if entry.family == "local steps" else 1
     is_rare = isinstance(steps, jax.Array) or steps > 1  # a sweep may trace them

@@ -13,7 +13,7 @@ import numpy as np
 from bagua_jax._internal.local_steps import ClientFacts
 from bagua_jax.experiments._data import cohorts
 from bagua_jax.experiments._data.feed import Feed, feed
-from bagua_jax.experiments.config import Run, catalog
+from bagua_jax.experiments.config import Run, _building, _server
 from bagua_jax.experiments.runs._training import float64
 from bagua_jax.experiments.runs._training.compiling import compile_once
 from bagua_jax.experiments.runs._training.gradients import is_stateful
@@ -108,7 +108,7 @@ def source_of(
     """Return the batches of a run; ``skipped`` are those that earlier runs took."""
     # The order inside a full batch matters to micro-batches, and to random keys.
     own = feed(run, data, order_matters=run.accumulate > 1 or is_stateful(task))
-    period = catalog._period(run) if catalog._has_server(run) else 0
+    period = _building.period(run) if _server.has_server(run) else 0
     return Source(
         run, own._replace(first=skipped), counter, needs_of(run, task), period
     )

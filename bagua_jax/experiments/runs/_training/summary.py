@@ -7,7 +7,7 @@ import jax
 
 from bagua_jax import processes
 from bagua_jax.experiments._data.feed import Feed
-from bagua_jax.experiments.config import Run, catalog
+from bagua_jax.experiments.config import Run, _building, _server
 from bagua_jax.experiments.runs._federated import Population, costs
 from bagua_jax.experiments.runs._files.folders import (
     METRICS,
@@ -61,7 +61,7 @@ def summarize(
     sent = wire_facts(text, run.algorithm.arguments, params)
     if sent:  # a resumed run has only the rest of the warm-up
         sent["warmup_steps"] = max(0, sent["warmup_steps"] - before.steps)
-    cohort, steps = catalog._of_cohort(before.whole(run)), lines[-1]["step"]
+    cohort, steps = _server.of_cohort(before.whole(run)), lines[-1]["step"]
     links = link_facts(cohort, task, params)
     if population:
         links = costs.links(population.roles, task, links)
@@ -75,7 +75,7 @@ def summarize(
         epochs = (
             batches * data.epochs(steps) + wholes * steps * run.taking / run.workers
         )
-    _, formulas = catalog._evaluate(run)
+    _, formulas = _building.evaluate(run)
     summary = {
         "label": run.label,
         "algorithm": run.algorithm.name,

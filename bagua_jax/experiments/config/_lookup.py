@@ -1,0 +1,69 @@
+"""Find an algorithm by its name, and the arguments that a config can set."""
+
+import inspect
+from typing import Any
+
+from bagua_jax.algorithms import REGISTRY as ALGORITHMS
+from bagua_jax.entries import Entry
+from bagua_jax.experiments.config import (
+    AlgorithmConfig,
+    ConfigError,
+    _baselines,
+    names,
+    quote,
+)
+
+_AXIS_ARG = "axis_name"  # supplied by the runner, not by the config
+
+
+def entry(name: str) -> Entry:
+    """Return the entry of an algorithm.
+
+    Args:
+        name: a key of ``bagua_jax.algorithms.REGISTRY``, or the ``package.module:name``
+            of a custom :class:`~bagua_jax.algorithms.Entry` or of a function decorated
+            with ``@algorithm(...)``.
+
+    Raises:
+        ConfigError: if there is none.
+
+    Example:
+        >>> entry("bytegrad").placement
+        'gradient'
+    """
+    if name not in ALGORITHMS and (known := _baselines.find(name)):
+        raise ConfigError(
+            f"algorithms: {known.name} is written {known.line}. "
+            f"`bagua-jax list {known.name}` explains it. With local_epochs, leave out "
+            "local_steps."
+        )
+    found = registered(names.find(name, ALGORITHMS, "algorithm", "algorithms"))
+    if isinstance(found, Entry):
+        return found
+    what = "a function" if callable(found) else f"a {type(found).__name__}"
+    raise ConfigError(
+        f"algorithms: {quote(name)} must be a function below @algorithm(...), which "
+        f"states its place in a chain; got {what}. Write for example "
+        '@algorithm("gradient") above the function; import it from bagua_jax.entries.'
+    )
+
+
+def registered(thing: Any) -> Any:
+    """Return the entry of an ``@algorithm(...)`` function; else return ``thing``."""
+    return next((e for e in ALGORITHMS.values() if e.factory is thing), thing)
+
+
+def uses_optimizer(algorithm: AlgorithmConfig) -> bool:
+    """Return whether an algorithm needs a separate optimizer in its chain."""
+    return not entry(algorithm.name).is_optimizer
+
+
+def parameters(name: str) -> dict[str, inspect.Parameter]:
+    """Return the parameters of an algorithm that a config can set, by name.
+
+    Args:
+        name: an algorithm's name in the registry, or ``module:name``.
+    """
+    supplied = {_AXIS_ARG} | ({"schedule"} & {*entry(name)._declared.takes})
+    known = names.signature(entry(name).factory)
+    return {k: p for k, p in known.items() if k not in supplied}

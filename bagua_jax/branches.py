@@ -15,6 +15,7 @@ from jax import lax
 from jax.typing import ArrayLike
 
 from bagua_jax._internal import replication
+from bagua_jax._internal.jaxprs import once
 from bagua_jax._internal.local_steps import UnequalSteps
 
 __all__ = ["increment", "switch", "update_every", "update_if", "update_one_of"]
@@ -83,7 +84,8 @@ def update_if(
     """Update a tree if ``due``; otherwise return it without a copy.
 
     It uses a loop that runs once or not at all, because XLA updates the state of a loop
-    in place. A conditional would copy the tree to return it unchanged.
+    in place. A conditional would copy the tree to return it unchanged. ``jax.grad``
+    works unless ``act`` has side effects; ``jax.jacfwd`` works then, too.
 
     Args:
         due: [] bool, equal on all workers.
@@ -114,16 +116,19 @@ def update_if(
     def act_typed(carry):
         return replication.vary_like(act(carry), carry)
 
-    with scope:
-        try:
-            return loop(act, carry)
-        except TypeError as error:
-            if "manual axis types" not in str(error):
-                raise
-        # If `act` returns values that vary between workers, the loop needs a carry that
-        # is typed as varying, too.
-        carry = replication.vary_like(carry, jax.eval_shape(act, carry))
-        return loop(act_typed, carry)
+    def run():
+        with scope:
+            try:
+                return loop(act, carry)
+            except TypeError as error:
+                if "manual axis types" not in str(error):
+                    raise
+            # If `act` returns values that vary between workers, the loop needs a carry
+            # that is typed as varying, too.
+            typed = replication.vary_like(carry, jax.eval_shape(act, carry))
+            return loop(act_typed, typed)
+
+    return once.differentiable(run)
 
 
 def update_every(

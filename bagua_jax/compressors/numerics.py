@@ -8,6 +8,7 @@ the data, which is exact on every compiler.
 """
 
 import math
+from collections.abc import Callable
 from typing import Any, Literal
 
 import jax
@@ -81,6 +82,17 @@ def is_finite(x: jax.Array) -> jax.Array:
     return bits < infinity
 
 
+def _with_derivative_of(plain: Callable[[jax.Array], Any]) -> Callable[..., Any]:
+    """Decorate a reduction of floats and their bits, which JAX cannot differentiate."""
+
+    def decorate(fn):
+        fn = jax.custom_jvp(fn)
+        fn.defjvp(lambda xs, dots: (fn(*xs), jax.jvp(plain, [xs[0]], [dots[0]])[1]))
+        return fn
+
+    return decorate
+
+
 @traced_once
 def largest_magnitude(x: jax.Array, axis: int | None = -1) -> jax.Array:
     """Return the largest magnitude along an axis, or NaN if an element is not finite.
@@ -99,12 +111,16 @@ def largest_magnitude(x: jax.Array, axis: int | None = -1) -> jax.Array:
     """
     x, bits, infinity = magnitude_bits(x)
     axes = tuple(range(x.ndim)) if axis is None else (axis % x.ndim,)
-    # Reduce the floats and their bits together, which takes one pass over the data.
-    # With a single operand, or the same one twice, XLA makes several passes.
-    largest, top = lax.reduce(
-        (jnp.abs(x), bits), (x.dtype.type(0), infinity * 0), _max_max_reducer, axes
-    )
-    largest = jnp.where(top < infinity, largest, jnp.nan)
+
+    @_with_derivative_of(lambda x: jnp.abs(x).max(axes, initial=0))
+    def in_one_pass(x, bits):
+        # With a single operand, or the same one twice, XLA makes several passes.
+        largest, top = lax.reduce(
+            (jnp.abs(x), bits), (x.dtype.type(0), infinity * 0), _max_max_reducer, axes
+        )
+        return jnp.where(top < infinity, largest, jnp.nan)
+
+    largest = in_one_pass(x, bits)
     return largest if axis is None else jnp.expand_dims(largest, axis)
 
 
@@ -140,8 +156,15 @@ def extrema(x: jax.Array) -> tuple[jax.Array, jax.Array]:
         floats = (lax.bitcast_convert_type(ordered(k), x.dtype) for k in (low, high))
         return *floats, jnp.maximum(~low, high)
 
-    low, high, top = lax.platform_dependent(x, bits, cpu=together, default=separately)
-    low, high = (jnp.where(top < infinity, v, jnp.nan) for v in (low, high))
+    @_with_derivative_of(lambda x: (x.min(-1), x.max(-1)))
+    def in_one_pass(x, bits):
+        low, high, top = lax.platform_dependent(
+            x, bits, cpu=together, default=separately
+        )
+        low, high = (jnp.where(top < infinity, v, jnp.nan) for v in (low, high))
+        return low, high
+
+    low, high = in_one_pass(x, bits)
     return low[..., None], high[..., None]
 
 

@@ -16,7 +16,7 @@ import numpy as np
 from jax import lax
 
 from bagua_jax._internal import jaxprs
-from bagua_jax._internal.jaxprs import forms
+from bagua_jax._internal.jaxprs import forms, once
 from bagua_jax.primitives import collectives
 
 
@@ -44,6 +44,8 @@ def run(axes: tuple[str, ...], body: forms.Body, inputs: Sequence[Any]) -> list[
         with jax.named_scope(str(eqn.source_info.name_stack)):  # wire.count reads it
             if not isinstance(form, forms.Call | forms.Scan | forms.While | forms.Cond):
                 return [_collective(eqn, xs)]
+            if isinstance(form, forms.Call) and forms.is_update(form.body):
+                return once.differentiable(functools.partial(run, axes, form.body, xs))
             if isinstance(form, forms.Call) and form.has_rules:
                 xs = [*map(_without_derivative, xs)]
             return jaxprs.rebuild(form, functools.partial(run, axes), xs)

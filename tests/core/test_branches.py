@@ -186,3 +186,27 @@ def test_a_period_of_one_compiles_to_no_conditional():
 
     assert float(program(jnp.int32(-1), jnp.float32(3))) == 6
     assert scopes_of_conditionals(program, jnp.int32(0), jnp.float32(1)) == []
+
+
+def test_update_if_has_the_derivatives_of_a_branch():
+    def f(a, due):
+        act = lambda c: (c[0] * a**2, c[1] + 1, jax.random.split(c[2])[0])  # noqa: E731
+        carry = a, 0, jax.random.key(0)
+        return branches.update_if(due, act, carry, shares=(0.5, 0.5))[0]
+
+    dues = jnp.array([True, False])
+    first = jax.vmap(jax.grad(jax.jit(f)), (None, 0))(2.0, dues)
+    assert first.tolist() == [12, 1]
+    assert jax.grad(jax.grad(f))(3.0, True) == jax.hessian(f)(3.0, True) == 18
+
+
+def test_the_derivative_of_update_if_adds_nothing_to_a_step(monkeypatch):
+    def lowered():
+        def step(due, x, y):
+            return branches.update_if(due, lambda x: x * y, x, shares=(0.5, 0.5))
+
+        return jax.jit(step).lower(True, jnp.ones(5000), jnp.ones(5000)).as_text()
+
+    with_rule = lowered()
+    monkeypatch.setattr(branches.once, "differentiable", lambda loop: loop())
+    assert with_rule == lowered()

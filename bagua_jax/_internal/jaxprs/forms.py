@@ -342,6 +342,23 @@ def _jit(eqn: Any) -> Call:
     return _call(eqn, **{k: eqn.params[k] for k in ("in_shardings", "out_shardings")})
 
 
+def _custom_jvp(eqn: Any) -> Call:
+    call = _call(eqn)
+    return Call(call.body, has_rules=not is_update(call.body))
+
+
+def is_update(body: Body) -> bool:
+    """Return whether a body is the loop of ``branches.update_if``; see :mod:`.once`.
+
+    Its rule changes no derivative, so the body may replace the call.
+    """
+    return any(
+        eqn.primitive is primitives.while_p
+        and "branch_shares(" in str(eqn.source_info.name_stack)
+        for eqn in body.jaxpr.eqns
+    )
+
+
 def _remat(eqn: Any) -> Remat:
     keep, barrier = eqn.params["prevent_cse"], ()
     if eqn.params["differentiated"] and keep:
@@ -378,7 +395,7 @@ _READERS: dict[str, Callable[[Any], Known | Kernel]] = {
     "closed_call": _call,
     "call": _call,
     "eval_jaxpr": _call,
-    "custom_jvp_call": lambda eqn: _call(eqn, has_rules=True),
+    "custom_jvp_call": _custom_jvp,
     "custom_vjp_call": lambda eqn: _call(eqn, has_rules=True, has_backward=True),
     "remat": _remat,
     "scan": _scan,
@@ -433,4 +450,6 @@ def _expanded(eqn: Any) -> Call | Unknown:
         _EXPANSIONS[id(high)] = Body.of(closed)
         weakref.finalize(high, _EXPANSIONS.pop, id(high))
     has_backward = kind not in ("CustomJVPTraced", "CheckpointName")
-    return Call(_EXPANSIONS[id(high)], has_rules=True, has_backward=has_backward)
+    body = _EXPANSIONS[id(high)]
+    has_rules = has_backward or not is_update(body)
+    return Call(body, has_rules=has_rules, has_backward=has_backward)

@@ -56,7 +56,10 @@ def with_outer_constants(function: Callable[..., Any]) -> Callable[..., Any]:
         return running.evaluate(body.jaxpr, body.consts, args, equation)
 
     def equation(eqn, inputs):
-        if isinstance(form := forms.nested(eqn), forms.Scan | forms.While | forms.Cond):
+        form = forms.nested(eqn)
+        if isinstance(form, forms.Scan | forms.While | forms.Cond) or (
+            isinstance(form, forms.Call) and forms.is_update(form.body)
+        ):
             return running.rebuild(form, enter, inputs)
         return running.apply(eqn, *inputs)
 

@@ -473,9 +473,9 @@ class RunFolder:
             found = find(run)
             return str(found.folder), meanings.of(run if afresh else found)
 
-        path, meaning = bagua_jax.processes.from_first(look)
+        path, (version, earlier) = bagua_jax.processes.from_first(look)
         self.path, self._console = Path(path), console
-        self.run = meanings.as_in(*meaning, run).stored_in(self.path, run.key)
+        self.run = meanings.as_in(version, earlier, run).stored_in(self.path, run.key)
 
     def enter(
         self, stack: contextlib.ExitStack, *, overwrite: bool

@@ -1,3 +1,3 @@
 """Do not collect the programs of released versions: other tests run them."""
 
-collect_ignore_glob = ["*/pages/*", "*/programs/*", "users_code.py"]
+collect_ignore_glob = ["*/pages/*", "*/programs/*", "users_code.py", "examples.py"]

@@ -1,18 +1,19 @@
 """Decentralized training: models are mixed with neighbours in full precision."""
 
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import optax
 
-from bagua_jax import branches, buckets, primitives
-from bagua_jax._internal import checks, precision, remainders
+from bagua_jax import branches, buckets
+from bagua_jax._internal import checks
 from bagua_jax._internal.renamed import takes_old_names
 from bagua_jax.algorithms import weights
+from bagua_jax.algorithms.weights._gossip import mix_as_stored
+from bagua_jax.algorithms.weights._transforms import transform_before_updates
 from bagua_jax.entries import Late, algorithm
 from bagua_jax.primitives import AxisName
-from bagua_jax.primitives._narrow_gossip import mix_narrow
 from bagua_jax.topologies import Topology
 
 __all__ = ["DecentralizedState", "decentralized"]
@@ -93,53 +94,17 @@ def decentralized(
     checks.require_options(caller, local_steps=local_steps, bucket_bytes=bucket_bytes)
     checks.require_choice(caller, "combine", combine, ("before", "after"))
 
-    def init_fn(params):
-        checks.require_floats(params, caller)
-        state = DecentralizedState(count=jnp.zeros([], jnp.int32))
-        return remainders.start(state, params, axis_name)
+    def init(params):
+        return DecentralizedState(count=jnp.zeros([], jnp.int32))
 
-    def update_fn(updates, state, params: Any = None, **extra_args):
-        checks.require_weights(updates, params, axis_name, caller)
-        plan = buckets.plan(params, bucket_bytes, axis_name)
+    def step(x, state, plan):
         exchanges, steps_since_exchange = jnp.divmod(state.count, local_steps)
 
-        where = {"axis_name": axis_name, "step": exchanges}
-
-        def mix_bucket(x, dtype, topology):
-            if remainders.is_narrow(dtype):
-                return mix_narrow(x, dtype, topology, **where)
-            return primitives.d_fp_s(x, topology, **where)
-
         def mix(x):
-            dtypes = [(plan.leaves[bucket[0]].dtype,) for bucket in plan.buckets]
-            rotation = graph(), exchanges
-            mixed = plan.collect(
-                mix_bucket,
-                x,
-                extras=dtypes,
-                rotation=rotation,
-                batched=graph().period > 1,
-            )
-            return plan.unpack(mixed)
+            return mix_as_stored(x, plan, graph(), axis_name, exchanges)
 
-        def mix_if_due(x):
-            x = primitives.worker_local(x, axis_name)
-            return branches.update_every(steps_since_exchange == 0, local_steps, mix, x)
+        x = branches.update_every(steps_since_exchange == 0, local_steps, mix, x)
+        return x, DecentralizedState(branches.increment(state.count))
 
-        def step(state, x):
-            if combine == "before":
-                x = weights.adapt(mix_if_due(precision.wide(x)), updates, axis_name)
-            else:
-                x = mix_if_due(weights.adapt(x, updates, axis_name))
-            return x, counted
-
-        counted = DecentralizedState(branches.increment(state.count))
-        is_narrow = any(map(remainders.is_narrow, jax.tree.leaves(params)))
-        if combine == "before" and not is_narrow and not hasattr(state, "remainder"):
-            # Steps without an exchange return the optimizer's updates unchanged.
-            moves = optax.tree.add(optax.tree.sub(mix_if_due(params), params), updates)
-            return optax.tree.cast_like(moves, updates), counted
-        x, state = remainders.update(step, updates, state, params, axis_name)
-        return weights.updates_to(x, params, updates), state
-
-    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+    transform = weights.transform if combine == "after" else transform_before_updates
+    return transform(caller, init, step, axis_name, bucket_bytes)

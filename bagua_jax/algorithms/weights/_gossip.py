@@ -10,12 +10,14 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, primitives, topologies
+from bagua_jax._internal import remainders
 from bagua_jax._internal.old_versions import added_fields
 from bagua_jax._storage import Storage, warn_of_zeros
 from bagua_jax.algorithms.weights._transforms import transform
 from bagua_jax.compressors import Compressor, compatibility
 from bagua_jax.error_feedback import Memory
 from bagua_jax.primitives import AxisName, _mixing, _owned
+from bagua_jax.primitives._narrow_gossip import mix_narrow
 from bagua_jax.topologies import MixingStep, Topology, needs
 from bagua_jax.topologies.needs import (
     static,
@@ -72,6 +74,24 @@ def mix(
     return plan.unpack(
         plan.collect(mix_bucket, x, rotation=rotation, batched=topology.period > 1)
     )
+
+
+def mix_as_stored(
+    x: Any, plan: buckets.Layout, topology: Topology, axis_name: AxisName, step: Any
+) -> Any:
+    """Do :func:`mix` with messages in the plan's dtypes, which may be narrower."""
+
+    def mix_bucket(x, dtype, topology):
+        if remainders.is_narrow(dtype):
+            return mix_narrow(x, dtype, topology, axis_name=axis_name, step=step)
+        return primitives.d_fp_s(x, topology, axis_name=axis_name, step=step)
+
+    dtypes = [(plan.leaves[bucket[0]].dtype,) for bucket in plan.buckets]
+    rotates = topology.period > 1
+    mixed = plan.collect(
+        mix_bucket, x, extras=dtypes, rotation=(topology, step), batched=rotates
+    )
+    return plan.unpack(mixed)
 
 
 def exchange(

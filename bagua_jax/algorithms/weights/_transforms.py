@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
+import jax
 import jax.numpy as jnp
 import optax
 
@@ -134,6 +135,38 @@ def transform_updates(
         seed=seed,
     )
     return _client.supplying(tx, caller, rounds)
+
+
+def transform_before_updates(
+    caller: str,
+    init: Callable[[Any], Any],
+    step: Callable[..., tuple[Any, Any]],
+    axis_name: AxisName,
+    bucket_bytes: int,
+) -> optax.GradientTransformationExtraArgs:
+    """Do :func:`transform`, but add the optimizer's updates after the step.
+
+    If the step leaves wide parameters as they are, the updates pass bit for bit.
+    """
+
+    def step_and_adapt(updates, state, params, plan):
+        x = primitives.worker_local(precision.wide(params), axis_name)
+        x, state = step(x, state, plan)
+        return adapt(x, updates, axis_name), state
+
+    rounding = transform_updates(caller, init, step_and_adapt, axis_name, bucket_bytes)
+
+    def update_fn(updates, state, params: Any = None, **extra_args):
+        checks.require_weights(updates, params, axis_name, caller)
+        is_narrow = any(map(remainders.is_narrow, jax.tree.leaves(params)))
+        if is_narrow or hasattr(state, "remainder"):
+            return rounding.update(updates, state, params)
+        plan = buckets.plan(params, bucket_bytes, axis_name)
+        x, state = step(primitives.worker_local(params, axis_name), state, plan)
+        moves = optax.tree.add(optax.tree.sub(x, params), updates)
+        return optax.tree.cast_like(moves, updates), state
+
+    return optax.GradientTransformationExtraArgs(rounding.init, update_fn)
 
 
 def _with_warmup(step: Callable[..., Any], warmup_steps: int, axis_name: AxisName):

@@ -150,7 +150,7 @@ def _like(arrays: Sequence[jax.Array], likes: Sequence[jax.Array]) -> list[jax.A
 
 def _collect(axes: _Axes) -> Callable[[jax.Array], jax.Array]:
     usual = functools.partial(lax.all_gather, axis_name=axes, tiled=True)
-    return functools.partial(_two_workers.all_gather, usual, axis=axes)
+    return lambda x: _two_workers.all_gather(usual, x, axes)(x)
 
 
 def _gather_near(

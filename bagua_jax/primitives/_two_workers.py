@@ -29,13 +29,13 @@ _LEAST_BYTES = 2**18  # not tuned; an all-reduce adds a trip, so small arrays st
 _DTYPES = ("int8", "uint8", "uint16", "uint32", "bfloat16", "float16", "float32")
 
 
-def permute(usual: _Collective, x: jax.Array, axis: AxisName) -> jax.Array:
-    """Compute ``usual(x)``, in which each of two workers gets the other's array."""
+def permute(usual: _Collective, x: jax.Array, axis: AxisName) -> _Collective:
+    """Choose how to do ``usual(x)``, in which two workers swap their arrays."""
     return _instead(usual, lambda x: _swap(x, axis), x, axis)
 
 
-def all_gather(usual: _Collective, x: jax.Array, axis: AxisName) -> jax.Array:
-    """Compute ``usual(x)``, an all-gather along the first dimension."""
+def all_gather(usual: _Collective, x: jax.Array, axis: AxisName) -> _Collective:
+    """Choose how to do ``usual(x)``, an all-gather along the first dimension."""
 
     def by_swap(x):
         with link_notes.stands_for("gather"):
@@ -44,8 +44,8 @@ def all_gather(usual: _Collective, x: jax.Array, axis: AxisName) -> jax.Array:
     return _instead(usual, by_swap, x, axis)
 
 
-def all_to_all(usual: _Collective, rows: jax.Array, axis: AxisName) -> jax.Array:
-    """Compute ``usual(rows)``, an all-to-all along the first dimension."""
+def all_to_all(usual: _Collective, rows: jax.Array, axis: AxisName) -> _Collective:
+    """Choose how to do ``usual(rows)``, an all-to-all along the first dimension."""
 
     def by_swap(rows):
         rows, index = rows.reshape(2, -1), lax.axis_index(axis)
@@ -57,8 +57,8 @@ def all_to_all(usual: _Collective, rows: jax.Array, axis: AxisName) -> jax.Array
 
 def _instead(
     usual: _Collective, by_swap: _Collective, x: jax.Array, axis: AxisName
-) -> jax.Array:
-    """Apply ``by_swap`` to x's bits where that is faster, and else ``usual`` to x."""
+) -> _Collective:
+    """Return ``by_swap`` on the bits if that is faster for x, and else ``usual``."""
     if not (
         uses_gloo()
         and all(map(inside_shard_map, axis_names(axis)))
@@ -67,7 +67,7 @@ def _instead(
         and x.dtype.name in _DTYPES
         and x.size * x.dtype.itemsize >= _LEAST_BYTES
     ):
-        return usual(x)
+        return usual
 
     @jax.custom_jvp
     def run(x):
@@ -78,7 +78,7 @@ def _instead(
         return _typed_as_p.bind(result, zeros)
 
     run.defjvps(lambda tangent, *_: usual(tangent))
-    return run(worker_local(x, axis))
+    return lambda x: run(worker_local(x, axis))
 
 
 def _swap(bits: jax.Array, axis: AxisName) -> jax.Array:

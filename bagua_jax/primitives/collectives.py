@@ -87,7 +87,8 @@ def all_gather(x: jax.Array, axis: str, *, tiled: bool = False) -> jax.Array:
             lax.all_gather, axis_name=axis, tiled=tiled, to="invarying"
         )
         # jax 0.12 refuses an operand that is already replicated.
-        return _two_workers.all_gather(usual, worker_local(x, axis), axis)
+        x = worker_local(x, axis)
+        return _two_workers.all_gather(usual, x, axis)(x)
     return lax.all_gather(x, axis, tiled=tiled)
 
 
@@ -97,15 +98,17 @@ def all_to_all(rows: jax.Array, axis: str) -> jax.Array:
         # The vmap rule of all_to_all fails for rows that are equal on all workers, so
         # make them depend on the worker's index.
         rows = rows + (0 * lax.axis_index(axis)).astype(rows.dtype)
-    usual = lambda rows: lax.all_to_all(rows, axis, 0, 0, tiled=True)  # noqa: E731
-    return _two_workers.all_to_all(usual, rows, axis)
+    usual = functools.partial(
+        lax.all_to_all, axis_name=axis, split_axis=0, concat_axis=0, tiled=True
+    )
+    return _two_workers.all_to_all(usual, rows, axis)(rows)
 
 
 def permute(x: jax.Array, axis: str, pairs: tuple[tuple[int, int], ...]) -> jax.Array:
     """Send along pairs (source, target); workers that receive nothing get zeros."""
     n = axis_size(axis)
     if sorted(map(tuple, pairs)) == [(0, 1), (1, 0)] and n == 2:
-        return _two_workers.permute(lambda x: lax.ppermute(x, axis, pairs), x, axis)
+        return _two_workers.permute(lambda x: lax.ppermute(x, axis, pairs), x, axis)(x)
     if len(pairs) == n or not is_simulated(axis):
         return lax.ppermute(x, axis, list(pairs))
     # vmap supports only full permutations. So add pairs to complete the permutation,

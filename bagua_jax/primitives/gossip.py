@@ -1,5 +1,6 @@
 """Gossip: exchanges with the neighbours in a topology."""
 
+import functools
 from collections.abc import Sequence
 from typing import Any
 
@@ -184,7 +185,7 @@ def d_lp_s(
 
 def _mix_at_step(topology: Topology, step, mix_with, x):
     """Mix over this step's graph, using ``switch`` if the graph changes with time."""
-    choices = [lambda v, m=m: mix_with(v, m) for m in topology.steps]
+    choices = [functools.partial(mix_with, mixing=m) for m in topology.steps]
     period = topology.period
     index = 0 if period == 1 else jnp.asarray(step, jnp.int32) % period
     return branches.switch(index, choices, x, shares=(1 / period,) * period)

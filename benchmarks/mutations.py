@@ -201,8 +201,8 @@ MUTATIONS = {
     "momentum is not masked": Mutation(
         "dgc keeps the velocity of sent elements",
         "bagua_jax/algorithms/dgc.py",
-        "velocity = shard.put(jnp.where(sent == 0, u, 0))",
-        "velocity = shard.put(u)",
+        "velocity = shard.put(jnp.where(sent == 0, u, 0), velocity)",
+        "velocity = shard.put(u, velocity)",
         f"{_ALGORITHMS}/test_equations.py -k dgc",
     ),
     "bases are not orthogonal": Mutation(
@@ -461,6 +461,34 @@ MUTATIONS = {
         'if "schedule" in supplied:',
         'if algorithm.name == "scaffold":',
         "tests/experiments/test_copies.py -k 'sampled_like and scaffold' --all",
+    ),
+    "gathers without weights": Mutation(
+        "accelerators ignore the weights of a gathered mean",
+        "bagua_jax/primitives/_gathered.py",
+        "not is_one(weights) or prefers_loop",
+        "prefers_loop",
+        "tests/primitives/test_gpu_programs.py -k accelerators_weight",
+    ),
+    "unclipped second gradients": Mutation(
+        "local epochs clip only the first gradient",
+        "bagua_jax/experiments/runs/_federated/round.py",
+        "lambda x: self._chain.prepare(",
+        "lambda x: (",
+        "tests/experiments/test_own_methods.py -k are_clipped",
+    ),
+    "a resumed round is the first": Mutation(
+        "resume_from restarts the number of the round",
+        "bagua_jax/experiments/runs/_federated/epochs.py",
+        "np.int32(self._source.counter + step)",
+        "np.int32(step)",
+        "tests/experiments/test_own_methods.py -k resumes_its",
+    ),
+    "a buffer under two names": Mutation(
+        "a hint lets XLA overwrite a vector that it still reads",
+        "bagua_jax/_internal/workarounds/fusion.py",
+        "lax.select(yes, x, jnp.zeros_like(x))",
+        "x",
+        "tests/primitives/test_compositions.py -k equal_numpy --all",
     ),
 }
 

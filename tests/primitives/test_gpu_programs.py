@@ -18,6 +18,7 @@ from bagua_jax import (
     _batches,
     aggregators,
     algorithms,
+    primitives,
     topologies,
     wire,
     worker_local,
@@ -139,6 +140,20 @@ def test_a_rotating_topology_mixes_by_its_matrices(name):
             assert_close(
                 result[:, t], np.where(weights, weights * leaf[:, t], 0).sum(1)
             )
+
+
+def test_accelerators_weight_a_gathered_mean():
+    workers = Workers.devices(3)
+    rows = np.random.default_rng(0).standard_normal((3, 5000), "f")
+    weights = np.float32([0.5, 0.5, 2])
+
+    def mean(x, weight):
+        return primitives.gather_mean(x, C.topk(1.0), axis_name=AXIS, weight=weight)[0]
+
+    split = jax.NamedSharding(workers.mesh, workers.spec)
+    args = jax.device_put((rows, weights), split)
+    found = compile_for("cuda", workers.spmd(mean, workers.spec), *args)(*args)
+    assert_close(found, np.average(rows, 0, weights))
 
 
 MEAN, ROTATING = "compressed_mean", {"topology": "one_peer_exponential"}

@@ -17,8 +17,8 @@ import numpy as np
 from jax import lax
 from jax.typing import DTypeLike
 
-from bagua_jax._internal.fusion import materialize
-from bagua_jax._internal.tracing import traced_once
+from bagua_jax._internal.workarounds.fusion import materialize
+from bagua_jax._internal.workarounds.tracing import traced_once
 
 __all__ = [
     "all_finite",

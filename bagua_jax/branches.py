@@ -60,14 +60,20 @@ def switch(
     with scope:
         try:
             return lax.switch(index, branches, *operands)
-        except TypeError as error:
-            if "manual axis types" not in str(error):
+        except TypeError:
+            types = [jax.eval_shape(branch, *operands) for branch in branches]
+            if not _only_vary_differently(*types):
                 raise
         # A state that was created outside of shard_map is invariant, but some branches
         # return varying values. Cast the results of all branches to varying.
-        types = [jax.eval_shape(branch, *operands) for branch in branches]
         typed = [functools.partial(_run_typed, branch, types) for branch in branches]
         return lax.switch(index, typed, *operands)
+
+
+def _only_vary_differently(*types: Any) -> bool:
+    """Return whether trees have one structure, but vary over different axes."""
+    axes = {tuple(map(replication.varying_axes, jax.tree.leaves(x))) for x in types}
+    return len({*map(jax.tree.structure, types)}) == 1 and len(axes) > 1
 
 
 def _run_typed(branch: Callable[..., Any], types: Sequence[Any], *operands: Any) -> Any:
@@ -120,12 +126,13 @@ def update_if(
         with scope:
             try:
                 return loop(act, carry)
-            except TypeError as error:
-                if "manual axis types" not in str(error):
+            except TypeError:
+                new = jax.eval_shape(act, carry)
+                if not _only_vary_differently(carry, new):
                     raise
             # If `act` returns values that vary between workers, the loop needs a carry
             # that is typed as varying, too.
-            typed = replication.vary_like(carry, jax.eval_shape(act, carry))
+            typed = replication.vary_like(carry, new)
             return loop(act_typed, typed)
 
     return once.differentiable(run)

@@ -235,6 +235,8 @@ def _distinct_names(runs: Sequence[Finished]) -> list[str]:
     for run in runs:
         place = str(run.folder.parent), run.folder.name
         settings.append(used_settings(run) | dict(zip(_PATH_KEYS, place, strict=True)))
+    if all(own.get("rounds") for own in settings):  # steps follow from local_steps
+        settings = [{k: x for k, x in own.items() if k != "steps"} for own in settings]
     names = [run.label for run in runs]
     # Algorithms are often compared as if they had the same optimizer.
     if len({own.get("optimizer.name") for own in settings} - {None}) > 1:

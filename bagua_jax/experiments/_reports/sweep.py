@@ -378,6 +378,7 @@ def _draw_figure(
             panel.set_xlabel(
                 "rounds" if in_rounds else rounds.worded("optimizer steps", runs)
             )
+            panel.locator_params("x", integer=True)
             panel.set_title(f"{name}, best settings")
             scale_losses(panel, name)
         if varies:

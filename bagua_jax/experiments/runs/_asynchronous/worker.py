@@ -121,7 +121,7 @@ def work(
     r"""Train as one worker of a run, then wait until the others have finished.
 
     With rounds, ``jax.distributed`` must be initialized. Every ``checkpoint_every``
-    steps the worker saves its parameters, its optimizer's state and its number of
+    steps, and when it stops, the worker saves its parameters, optimizer state and
     steps. With pairs, each worker resumes from its own parameters. Rounds need equal
     initial models, so all workers resume from the mean of their saved models. The state
     that an algorithm keeps between rounds, such as an outer momentum, is reset, and so

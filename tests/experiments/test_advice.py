@@ -14,7 +14,13 @@ from jax.sharding import NamedSharding
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import Workers, network, wire
-from bagua_jax.experiments._costs import advice, advice_lines, advice_report, baseline
+from bagua_jax.experiments._costs import (
+    advice,
+    advice_lines,
+    advice_report,
+    baseline,
+    gpu_memory,
+)
 from bagua_jax.experiments.runs import finished
 
 ROOT = Path(__file__).parents[2]
@@ -246,6 +252,67 @@ def test_the_pasted_lines_run_and_send_the_predicted_bytes(name, shape):
     assert counted == pytest.approx(predicted.sent, rel=0.01)
 
 
+@pytest.mark.parametrize("name", [STREAMING, "8-bit gradients"])
+def test_the_lines_shard_a_model_that_needs_it(name):
+    params = {"matrix": np.full((256, 384), 1e-3, np.float32)}
+    asked = question(advice.Model(params, 256 * 384), shape=(2, 4))
+    whole = answer(asked, name)[1]
+    room = 20 if whole.option.is_local else 15
+    asked = asked._replace(budget=gpu_memory.Budget(room * asked.parameters, 0))
+    row = answer(asked, name)[1]
+    assert row.fits and row.option.in_nodes and row.step > whole.step
+    mesh = Workers.devices((2, 4)).mesh
+    rows = np.random.default_rng(0).normal(1, 1, (16, 256)).astype(np.float32)
+    batch = jax.device_put(rows, NamedSharding(mesh, P(mesh.axis_names)))
+    scope = {"loss_fn": loss_fn, "train_step": train_step, "batch": batch}
+    scope |= {"params": params, "state": State(params)}
+    exec(advice_lines.lines(row.option, asked), scope)
+    if row.option.is_local:
+        held = scope["state"]
+        lowered = scope["step"].lower(held, batch)
+    else:
+        held = scope["grads"]
+        exact = jax.grad(loss_fn)(params, rows)["matrix"]
+        assert np.abs(held["matrix"] - exact).max() < 0.05 * np.abs(exact).max()
+        lowered = jax.jit(scope["grad_fn"]).lower(scope["params"], batch)
+    on_a_gpu = sum(x.addressable_data(0).nbytes for x in jax.tree.leaves(held))
+    assert on_a_gpu == pytest.approx(row.memory.parameters + row.memory.algorithm, 1e-3)
+    counted = 4 * wire.count(lowered.compile()).bytes_between(asked.there.nodes)
+    assert counted == pytest.approx(row.sent, rel=0.01)
+
+
+def on_h100s(size, shape):
+    asked = question(advice.stand_in(int(size)), "25gbit", shape, compute=1.0)
+    asked = asked._replace(budget=gpu_memory.Budget.of("h100"))
+    return answer(asked, "8-bit gradients", "diloco", "FSDP, 8 bits"), asked
+
+
+@pytest.mark.parametrize(
+    ("size", "shape", "advised", "shards"),
+    [
+        (1e9, (4, 8), "diloco", 1),
+        (8e9, (4, 8), "diloco", 8),
+        (24e9, (4, 8), "8-bit gradients", 8),
+        (70e9, (4, 8), "FSDP, 8 bits", 32),
+        (8e9, (4, 1), "FSDP, 8 bits", 4),
+    ],
+)
+def test_only_a_row_that_fits_is_advised(size, shape, advised, shards):
+    rows, asked = on_h100s(size, shape)
+    chosen = advice.best(rows)
+    assert (chosen.option.label, asked.shards(chosen.option)) == (advised, shards)
+    assert 15.99 * size / shards < chosen.memory.total < 0.75 * 85e9
+
+
+def test_if_nothing_fits_the_smallest_cluster_that_does_is_named():
+    rows, asked = on_h100s(405e9, (4, 8))
+    assert advice.best(rows) is None is advice_report.facts(rows, asked)["advice"]
+    nodes = int(re.search(r"--cluster (\d+)x8", advice_report.verdict(rows, asked))[1])
+    for count in nodes - 1, nodes:
+        larger = asked._replace(there=network.preset("25gbit", count, 8))
+        assert advice.usual(larger).fits == (count == nodes)
+
+
 def test_own_runs_replace_the_published_costs(lab, monkeypatch):
     monkeypatch.setattr(
         advice, "OPTIONS", (OPTIONS["diloco"], OPTIONS["8-bit gradients"])
@@ -307,6 +374,7 @@ def test_a_config_gives_the_model_and_more_algorithms(lab, monkeypatch):
         ("--parameters 1B --cluster 1x1", "--cluster: must have from 2 to"),
         ("--parameters 1B --cluster 1x8:h900", "--cluster: network: gpu must be one"),
         ("--parameters 1B --cluster 2x8 --network 10gb", "did you mean '10gbit'"),
+        ("--parameters 1B --cluster 1x8 --activations 90", "less than the 85 GB"),
         ("--parameters 1B --cluster 1x8 --compute nan", "--compute: must be"),
     ],
 )

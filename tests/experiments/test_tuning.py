@@ -252,6 +252,30 @@ def test_tune_chooses_local_sgd_on_a_wan_and_writes_the_tuned_config(lab):
     assert "local_sgd" in (lab.root / "runs" / "colors.json").read_text()
 
 
+@pytest.mark.parametrize("gigabytes", [15, 6])
+def test_tune_chooses_only_what_fits(lab, gigabytes):
+    """With plain SGD, DiLoCo needs 16 bytes per parameter, and ByteGrad 16 or 11."""
+    algorithms = [
+        {"name": "diloco", "local_steps": 30},
+        {"name": "bytegrad", "error_feedback": "both"},
+    ]
+    path = lab.config(algorithms=algorithms, output=str(lab.root / "runs"), per_node=2)
+    flags = "--cluster 2x2 --parameters 1B --compute 0.1 --activations 0 --gpu-memory"
+    status, out, err = lab.main("tune", path, *flags.split(), str(gigabytes))
+    assert status == 0 and "GB per GPU" in out, err
+    folder = lab.root / "runs" / "small"
+    rows = json.loads((folder / "tune.json").read_text())["settings"]
+    if gigabytes == 6:
+        assert not any(row["fits"] for row in rows)
+        assert "2 GPUs would do" in " ".join(out.split()) and "is chosen" not in out
+        return
+    assert [row["algorithm"] for row in rows] == ["bytegrad"]
+    assert rows[0]["bytes_per_gpu"]["algorithm"] == pytest.approx(3e9, rel=0.1)
+    (algorithm,) = config.load(str(folder / "tuned.yaml")).algorithms
+    assert algorithm.arguments["memory"] == {"owners": [2, 2]}
+    assert lab.main("run", str(folder / "tuned.yaml"))[0] == 0
+
+
 def test_the_measure_flag_uses_measured_step_times(lab):
     path = lab.config(output=str(lab.root / "runs"))
     status, out, _ = lab.main("tune", path, "--measure")

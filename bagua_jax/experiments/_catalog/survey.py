@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     import jax
 
     from bagua_jax import Workers
+    from bagua_jax.experiments.config import Run
     from bagua_jax.wire import WireCount
 
 
@@ -182,6 +183,18 @@ def compiled(
     return place.spmd(step, in_specs=specs).lower(*args).compile()
 
 
+def run_of(algorithm: str, options: Mapping[str, Any], workers: int) -> Run:
+    """Return a run of an algorithm, with arguments as in a config."""
+    from bagua_jax.experiments.config import AlgorithmConfig, ExperimentConfig, catalog
+
+    chosen = AlgorithmConfig(algorithm, arguments=dict(options), may_diverge=True)
+    config = ExperimentConfig(
+        "survey", "quadratic", algorithms=(chosen,), workers=workers
+    )
+    (run,) = catalog.resolve(config)
+    return run
+
+
 def program(
     algorithm: str,
     options: Mapping[str, Any],
@@ -209,13 +222,9 @@ def program(
 
     from bagua_jax import worker_local
     from bagua_jax._internal.extra_args import accepting, extra_args
-    from bagua_jax.experiments.config import AlgorithmConfig, ExperimentConfig, catalog
+    from bagua_jax.experiments.config import catalog
 
-    chosen = AlgorithmConfig(algorithm, arguments=dict(options), may_diverge=True)
-    config = ExperimentConfig(
-        "survey", "quadratic", algorithms=(chosen,), workers=place.shape[0]
-    )
-    (run,) = catalog.resolve(config)
+    run = run_of(algorithm, options, place.shape[0])
     axis = place.axis_name
     tx = catalog.transform(run, axis)
     tx = tx if wrap is None else wrap(tx, axis)

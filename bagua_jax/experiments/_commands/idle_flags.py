@@ -145,7 +145,7 @@ def _what_if(command: Any) -> _Rules:
     if command.config or command.parameters:
         yield "overlap output docs", "with a model; --json names a file to write"
     else:
-        yield "synchronous", "without CONFIG or --parameters"
+        yield "synchronous gpu_memory activations", "without CONFIG or --parameters"
 
 
 def _compare(command: Any) -> _Rules:

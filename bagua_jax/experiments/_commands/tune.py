@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from rich.console import Console
 
     from bagua_jax.experiments._costs.search import Candidate, Price
+    from bagua_jax.experiments._costs.tuned_memory import Scale
     from bagua_jax.network import Network, ShiftedExponential
 
 
@@ -63,6 +64,8 @@ class TuneCommand(base.OnConfig):
             them.
         better: Which values of the task's first metric are better. By default its name
             decides.
+        gpu_memory: GB of one GPU. The default is that of the cluster's chip.
+        activations: GB per GPU that are kept for activations; by default a quarter.
     """
 
     network: str = "10gbit"
@@ -76,9 +79,13 @@ class TuneCommand(base.OnConfig):
     ports: int | None = None
     parameters: str = ""
     better: Literal["auto", "higher", "lower"] = "auto"
+    gpu_memory: float | None = None
+    activations: float | None = None
 
     def __post_init__(self):
-        require_ranges(self, {"seeds": (1, 1_000), "ports": (1, 1024)}, "--")
+        ranges = {"seeds": (1, 1_000), "ports": (1, 1024)}
+        ranges |= {"gpu_memory": (1, 10**6), "activations": (0, 10**6)}
+        require_ranges(self, ranges, "--")
         if self.parameters and (self.measure or not self.gradient_seconds):
             raise ConfigError(
                 "--parameters: needs --compute with the seconds of the large model's "
@@ -98,7 +105,7 @@ def main(command: TuneCommand) -> int:
     import jax
 
     from bagua_jax.experiments import tasks
-    from bagua_jax.experiments._costs import search
+    from bagua_jax.experiments._costs import gpu_memory, search, tuned_memory
     from bagua_jax.experiments._costs import tuning as tables
     from bagua_jax.experiments._reports import clock, direction, hosts, traffic
     from bagua_jax.experiments.config.networks import network_of
@@ -114,10 +121,14 @@ def main(command: TuneCommand) -> int:
     require_writable(folder)
     console = base.console()
 
-    shapes = jax.tree.leaves(jax.eval_shape(task.init, jax.random.key(0)))
-    size = own_size = sum(leaf.size for leaf in shapes)
+    shapes = jax.eval_shape(task.init, jax.random.key(0))
+    size = own_size = sum(leaf.size for leaf in jax.tree.leaves(shapes))
     if command.parameters:
         size = _flags.parse_parameters(command.parameters)
+    budget = gpu_memory.Budget.of(
+        layout["gpu"], command.gpu_memory, command.activations
+    )
+    scale = tuned_memory.Scale(shapes, size, budget)
     count, usual = search.counted(task, traffic.growth(own_size, size)), None
     if command.measure:
         price = search.measured(task, data, count)
@@ -151,7 +162,7 @@ def main(command: TuneCommand) -> int:
             own, task, per_node or 1, network, parameters=size, **flags
         )
         with console.status(f"{algorithm.label}: {form} steps"):
-            candidates += _search_grid(own, grid, tunable, price, tried)
+            candidates += _search_grid(own, grid, tunable, price, tried, scale)
         times = [c.priced.step for c in tried if c.run.label == algorithm.label]
         left = (time.perf_counter() - begin) / done * (len(config.algorithms) - done)
         console.print(
@@ -161,6 +172,9 @@ def main(command: TuneCommand) -> int:
             * bool(left)
         )
     compiling = (time.perf_counter() - begin) / len(candidates)
+    fitting = [own for own in candidates if scale.fits(own)]
+    left_out = [own for own in candidates if fitting and not scale.fits(own)]
+    candidates = fitting or candidates
     listed = [own for own in candidates if own.run.algorithm.name == tables.EXACT]
     alone = dataclasses.replace(plain, algorithms=(AlgorithmConfig(tables.EXACT),))
     exact = tables.Row(listed[0] if listed else search.Candidate.of(alone, {}, price))
@@ -218,25 +232,36 @@ def main(command: TuneCommand) -> int:
 
     console.print(tables.table(rows, command.target))
     console.print(
-        f"Times are {form}; the first row is chosen. {_FOOTNOTE[bool(rows[0].scored)]}",
+        f"Times are {form}{'; the first row is chosen' * bool(fitting)}. "
+        f"{_FOOTNOTE[bool(rows[0].scored)]}",
         style="dim",
     )
     if any(own.run.background for own in tried) and not command.measure:
         console.print(hosts.ASSUMPTIONS, style="dim")
-    console.print(tables.verdict(rows[0], gains), style="bold")
+    console.print(scale.table([*(row.candidate for row in rows), *left_out]))
+    console.print(f"With the config's optimizer. {budget}", style="dim")
+    if fitting:
+        console.print(tables.verdict(rows[0], gains), style="bold")
+    else:
+        console.print(scale.way_out(exact.candidate.run, per_node or 1), style="bold")
     path = folder / "tuned.yaml"
     head = f"# Chosen by `bagua-jax tune` for {title}.\n"
     head += (
         "# `overlap` is for CPUs. On GPUs, remove it.\n" * rows[0].candidate.run.overlap
     )
+    head += "# It does not fit into the memory of these GPUs.\n" * (not fitting)
     path.write_text(head + dump_to_run(rows[0].candidate.config), "utf-8")
     facts = {"title": title, "seconds": form, "gain_over": gains}
-    write_json(folder / "tune.json", facts | {"settings": [*map(tables.facts, rows)]})
+    settings = [
+        tables.facts(row) | gpu_memory.facts(scale.footprint(row.candidate.run), budget)
+        for row in rows
+    ]
+    write_json(folder / "tune.json", facts | {"settings": settings})
     tables.draw(tried, rows, command.target, title, folder / "tune.png")
     again = shlex.join(["bagua-jax", "run", str(path)])
     console.print(
-        f"In {folder}: tune.json, tune.png, tuned.yaml. `{again}` trains with this "
-        "choice.",
+        f"In {folder}: tune.json, tune.png, tuned.yaml."
+        + f" `{again}` trains with this choice." * bool(fitting),
         soft_wrap=True,
     )
     if rows[0].scored and rows[0].scored.mean == float("inf"):
@@ -278,6 +303,7 @@ def _search_grid(
     tunable: dict[str, Any],
     price: "Price",
     tried: "list[Candidate]",
+    scale: "Scale",
 ) -> "list[Candidate]":
     """Find the fastest plan for every choice of compressor and interval.
 
@@ -298,7 +324,8 @@ def _search_grid(
             refused = error
             continue
         tried.append(start)
-        found.append(search.descend(start, config, tunable, price, tried.append))
+        best = search.descend(start, config, tunable, price, tried.append, scale.fits)
+        found.append(scale.lean(best))
     if not found:
         raise ConfigError(str(refused))
     return found

@@ -25,8 +25,8 @@ class WhatIfCommand:
 
     Example: `bagua-jax what-if --parameters 350e6 --cluster 4x8 --network 10gbit
     --compute 0.2`. It prints each algorithm's predicted gain over the usual bfloat16
-    all-reduce, its cost in loss in published runs, and the lines to paste. See
-    docs/choose.md.
+    all-reduce, its cost in loss in published runs, its GB per GPU, and the lines to
+    paste. See docs/choose.md.
 
     Without a model, it predicts all algorithms for BERT-Large on 16 nodes of 8 GPUs
     and seven networks, and writes a JSON file and a heat map.
@@ -56,6 +56,8 @@ class WhatIfCommand:
         loss_from: Folders of your own runs, or files of learning curves, whose final
             losses replace the published ones. One must be of gradient_allreduce, or a
             curve named plain.
+        gpu_memory: GB of one GPU. The default is that of the cluster's chip.
+        activations: GB per GPU that are kept for activations; by default a quarter.
     """
 
     config: Annotated[tyro.conf.Positional[str], tyro.conf.arg(metavar="CONFIG")] = ""
@@ -71,9 +73,12 @@ class WhatIfCommand:
     docs: Path | None = None
     fsdp: bool = False
     loss_from: tuple[Path, ...] = ()
+    gpu_memory: float | None = None
+    activations: float | None = None
 
     def __post_init__(self):
         ranges = {"ports": (1, 1024), "compute": (0, 10**6), "synchronous": (0, 1)}
+        ranges |= {"gpu_memory": (1, 10**6), "activations": (0, 10**6)}
         require_ranges(self, ranges, "--")
 
 
@@ -107,10 +112,11 @@ def _advise(command: WhatIfCommand) -> int:
         for note in notes:
             base.complain(f"left out: {note}.", base.FAILED)
     plain = advice.FSDP if command.fsdp else advice.ALL_REDUCE
-    options = [x for x in options if x != plain and (x.sharded or not command.fsdp)]
+    rows = [advice.usual(question, plain)]
+    options = [x for x in options if x != rows[0].option]
+    options = [x for x in options if x.sharded or not command.fsdp]
     console = base.console()
     console.print(f"PREDICTION: {advice_report.title(question)}", style="bold")
-    rows = [advice.usual(question, plain)]
     with console.status("counting") as status:
         for option in options:
             status.update(f"{option.label}: counting its messages")
@@ -122,6 +128,9 @@ def _advise(command: WhatIfCommand) -> int:
                 base.complain(f"left out: {option.label}: {error}", base.FAILED)
     console.print(advice_report.table(rows, question))
     console.print(advice_report.caption(rows, question), style="dim")
+    console.print()
+    console.print(advice_report.memory_table(rows, question))
+    console.print(advice_report.memory_caption(question), style="dim")
     console.print(f"\n{advice_report.evidence(rows)}", style="dim", markup=False)
     if command.json:
         write_json(command.json, advice_report.facts(rows, question))
@@ -160,7 +169,7 @@ def _question(
     import numpy as np
 
     from bagua_jax.experiments import tasks
-    from bagua_jax.experiments._costs import advice
+    from bagua_jax.experiments._costs import advice, gpu_memory
     from bagua_jax.experiments.config.networks import network_of
 
     gpu, name = gpu or "h100", command.network or "ib400"  # one node uses no network
@@ -177,7 +186,10 @@ def _question(
         assert config is not None
         shapes = jax.eval_shape(tasks.load(config.task).init, jax.random.key(0))
         model = advice.Model(shapes, sum(x.size for x in jax.tree.leaves(shapes)))
-    return advice.Question(model, there, gpu, command.compute, command.synchronous)
+    budget = gpu_memory.Budget.of(gpu, command.gpu_memory, command.activations)
+    return advice.Question(
+        model, there, gpu, command.compute, command.synchronous, budget
+    )
 
 
 def _options_of(config: configs.ExperimentConfig | None) -> "list[Option]":

@@ -5,6 +5,8 @@ in loss come from :mod:`.losses`.
 """
 
 import collections
+import dataclasses
+import functools
 import math
 import operator
 import warnings
@@ -15,8 +17,10 @@ import jax
 import numpy as np
 
 from bagua_jax import Workers, compressors, network, wire
+from bagua_jax._storage import accepting_zeros
 from bagua_jax.experiments._catalog import survey
-from bagua_jax.experiments._costs import baseline, losses
+from bagua_jax.experiments._costs import baseline, gpu_memory, losses
+from bagua_jax.experiments._costs.gpu_memory import Budget, Footprint
 from bagua_jax.experiments._reports import hosts
 from bagua_jax.experiments._reports.clock import delay, overlapped
 from bagua_jax.experiments.config import catalog
@@ -46,6 +50,7 @@ class Option(NamedTuple):
         bits: of the gradients of a compressor; 16 is plain JAX.
         sharded: whether parameters are sharded over all GPUs (FSDP). A compressor then
             gathers them with 8 bits.
+        in_nodes: whether each node shards its copy of the parameters over its GPUs.
     """
 
     label: str
@@ -57,6 +62,7 @@ class Option(NamedTuple):
     background: bool = False
     bits: int = 0
     sharded: bool = False
+    in_nodes: bool = False
 
     @property
     def is_local(self) -> bool:
@@ -144,6 +150,13 @@ class Model(NamedTuple):
     parameters: int
     copies: int = 1
 
+    @property
+    def largest(self) -> float:
+        """Elements of the largest array; an estimate for a :func:`stand_in`."""
+        if self.copies > 1:
+            return gpu_memory.largest_array(self.parameters)
+        return max(x.size for x in jax.tree.leaves(self.shapes))
+
 
 class Question(NamedTuple):
     """A model on a cluster.
@@ -155,6 +168,7 @@ class Question(NamedTuple):
         compute: seconds of a step without communication; 0 if unknown.
         synchronous: share of a run with local steps that uses the usual all-reduce;
             ``None`` for the share in the runs that give the cost in loss.
+        budget: the memory of a GPU; by default it has no limit.
     """
 
     model: Model
@@ -162,6 +176,7 @@ class Question(NamedTuple):
     gpu: str
     compute: float
     synchronous: float | None = None
+    budget: Budget = Budget(math.inf, 0)
 
     @property
     def parameters(self) -> int:
@@ -195,6 +210,16 @@ class Question(NamedTuple):
         models = 1 if self.has_levels else self.per_node
         return hosts.Host(models * self.parameters, self.per_node)
 
+    def shards(self, option: Option) -> int:
+        """Count the GPUs that share one copy of the model."""
+        if option.sharded:
+            return self.there.num_devices
+        return self.per_node if option.in_nodes else 1
+
+    def shape_for(self, option: Option) -> int | tuple[int, int]:
+        """Return the shape of the workers that an algorithm sees."""
+        return self.peers if option.in_nodes else self.shape
+
     def first_share(self, option: Option) -> float:
         """Return the share of a run before an option's local steps begin."""
         if not option.is_local:
@@ -211,6 +236,8 @@ class Row(NamedTuple):
         option: the option, with its cost in loss for this question.
         sent: bytes per step that leave a node; on a single node, that leave a GPU.
         step: seconds of a step.
+        memory: bytes on each GPU.
+        fits: whether they leave room for activations.
         gain: how many times faster a step is than the plain one.
         run_gain: the same for a whole run, with its synchronous start.
     """
@@ -218,6 +245,8 @@ class Row(NamedTuple):
     option: Option
     sent: float
     step: float
+    memory: Footprint
+    fits: bool
     gain: float = 1.0
     run_gain: float = 1.0
 
@@ -242,8 +271,12 @@ def stand_in(parameters: int) -> Model:
 
 
 def usual(question: Question, plain: Option = ALL_REDUCE) -> Row:
-    """Predict a step of plain JAX, whose collectives overlap with compute."""
-    return Row(plain, *_during_passes(plain, question))
+    """Predict a step of plain JAX, whose collectives overlap with compute.
+
+    If the model needs it, it is sharded inside the nodes, or else over all GPUs.
+    """
+    row = _least_sharded(plain, question)
+    return row if row.fits else _least_sharded(FSDP, question)
 
 
 def predict(option: Option, question: Question, reference: Row) -> Row:
@@ -253,27 +286,81 @@ def predict(option: Option, question: Question, reference: Row) -> Row:
     during the forward pass. An algorithm's exchange begins after the backward pass,
     and overlaps with later steps only in the background. That is taken if it is clearly
     faster despite the host's costs. With local steps a node is a worker, and runs the
-    usual all-reduce inside.
+    usual all-reduce inside. The model is sharded inside the nodes if it fits only so.
 
     Raises:
         ConfigError, ValueError: if the algorithm does not support this cluster.
     """
+    row = _least_sharded(option, question)
+    option = row.option._replace(loss=_cost(row.option, question))
+    share = question.first_share(option)
+    run = share * reference.step + (1 - share) * row.step
+    gain = reference.step / row.step
+    return row._replace(option=option, gain=gain, run_gain=reference.step / run)
+
+
+def best(rows: Sequence[Row]) -> Row | None:
+    """Return the fitting row with the largest net gain; ``None`` to keep the first."""
+    plain = rows[0].option
+    must_shard = plain.sharded or plain.in_nodes
+    alike = [row for row in rows if must_shard or not row.option.sharded]
+    alike = [row for row in alike if row.fits and row.option.can_be_advised]
+    found = max(alike, key=lambda row: row.net_gain or 0.0, default=None)
+    return found if found and (found.net_gain or 0.0) >= baseline.MIN_GAIN else None
+
+
+def plain_footprint(model: Model, shards: int) -> Footprint:
+    """Predict the bytes on a GPU of a step with AdamW, and without an algorithm."""
+    weights = model.copies * gpu_memory.nbytes(model.shapes)
+    return gpu_memory.plain(weights, 2 * weights, model.largest, shards)
+
+
+def footprint(option: Option, question: Question) -> Footprint:
+    """Predict the bytes on a GPU of a step with an option's printed lines."""
+    model = question.model
+    shards = question.shards(option)
+    used = plain_footprint(model, shards)
+    if option.bits == 16:
+        return used
+    if option.bits:  # arrays are coded whole, and several are in flight
+        copies = 5 if option.sharded else 2.5 if option.in_nodes else 1.5
+        return dataclasses.replace(used, temporary=copies * 4 * model.largest)
+    entry = catalog.entry(option.algorithm)
+    run = survey.run_of(option.algorithm, option.arguments, question.peers)
+    make = functools.partial(catalog.relaxation, run)
+    state = gpu_memory.state_bytes(make, model.shapes, question.shape_for(option))
+    # After a whole local step, an exchange reuses the memory of the gradients.
+    copies = 1 if option.is_local else gpu_memory.temporary_copies(entry)
+    temporary = copies * 4 * model.largest / shards
+    return dataclasses.replace(
+        used,
+        optimizer=0 if entry.is_optimizer else used.optimizer,
+        algorithm=0 if option.background else model.copies * state / shards,
+        temporary=used.temporary + temporary,
+    )
+
+
+def _least_sharded(option: Option, question: Question) -> Row:
+    """Predict an option; shard it inside the nodes if it needs that, and allows it."""
+    row = _row(option, question)
+    # An algorithm in `exchange=` needs whole gradients.
+    can_shard = (option.bits or option.is_local) and not option.sharded
+    if not (can_shard and question.has_levels):
+        return row
+    if row.fits and not row.option.background:
+        return row
+    sharded = _row(option._replace(in_nodes=True), question)
+    is_faster = sharded.fits and row.step >= baseline.MIN_GAIN * sharded.step
+    return sharded if is_faster or not row.fits else row
+
+
+def _row(option: Option, question: Question) -> Row:
     if option.bits:
         sent, step = _during_passes(option, question)
     else:
         option, sent, step = _after_backward_pass(option, question)
-    option = option._replace(loss=_cost(option, question))
-    share = question.first_share(option)
-    run = share * reference.step + (1 - share) * step
-    return Row(option, sent, step, reference.step / step, reference.step / run)
-
-
-def best(rows: Sequence[Row]) -> Row | None:
-    """Return the row with the largest net gain; ``None`` to keep the first one."""
-    alike = [row for row in rows if row.option.sharded == rows[0].option.sharded]
-    alike = [row for row in alike if row.option.can_be_advised]
-    found = max(alike, key=lambda row: row.net_gain or 0.0, default=None)
-    return found if found and (found.net_gain or 0.0) >= baseline.MIN_GAIN else None
+    used = footprint(option, question)
+    return Row(option, sent, step, used, question.budget.holds(used))
 
 
 def _cost(option: Option, question: Question) -> losses.Cost | None:
@@ -297,7 +384,9 @@ def _cost(option: Option, question: Question) -> losses.Cost | None:
 def _during_passes(option: Option, question: Question) -> tuple[float, float]:
     """Return the bytes and the seconds of a step of plain JAX, or with a compressor."""
     size, there = question.parameters, question.there
-    if option.bits == 16 and not option.sharded:
+    if option.bits == 16 and option.in_nodes:
+        gather, scatter = [], baseline.hierarchical(size, there)
+    elif option.bits == 16 and not option.sharded:
         gather, scatter = [], baseline.count(size, there).records()
     elif option.bits == 16:
         gather, scatter = (
@@ -312,6 +401,8 @@ def _during_passes(option: Option, question: Question) -> tuple[float, float]:
         scatter = baseline.sharded("reduce-scatter", size, there, codec)
     # FSDP gathers the weights in both passes. Replicas gather the mean gradient.
     forward = wire.WireCount.from_records(gather if option.sharded else [])
+    if option.in_nodes:
+        forward = wire.WireCount.from_records(baseline.hierarchical(size, there)[-1:])
     backward = wire.WireCount.from_records([*gather, *scatter])
     step = question.compute + _waiting(backward, question.compute, question)
     step += _waiting(forward, question.compute / 2, question)  # half as long a pass
@@ -330,10 +421,16 @@ def _after_backward_pass(
         fragments = round(8 * (question.parameters / 1e9) ** (1 / 3))
         option = _with(option, fragments=min(max(fragments, 2), 30), staleness=1)
     sent, step = _count(option, question), question.compute
-    if option.is_local and question.has_levels:
+    if option.in_nodes:  # each GPU exchanges the shard that it has
+        sent = _between_nodes(sent, question.there)
+        scatter, _, gather = baseline.hierarchical(question.parameters, question.there)
+        for records, share in ([gather], 1 / 2), ([gather, scatter], 1):
+            of_pass = wire.WireCount.from_records(records)
+            step += _waiting(of_pass, share * question.compute, question)
+    elif option.is_local and question.has_levels:
         inside = baseline.inside_nodes(question.parameters, question.there)
         step += _waiting(inside, question.compute, question)
-    step += _kernel_seconds(option, question)
+    step += _kernel_seconds(option, question) / question.shards(option)
     seconds = network.communication_time(sent, question.there).seconds
 
     host, inside = question.host, step + seconds
@@ -346,9 +443,28 @@ def _after_backward_pass(
 
         delays = [_with(option, staleness=k + 1) for k in range(_MAX_DELAY * is_open)]
         fastest = min([option, *delays], key=beside)  # the shortest delay among equals
-        if inside >= baseline.MIN_GAIN * beside(fastest):
+        on_gpus = _with_owners(option._replace(background=False), question)
+        has_room = question.budget.holds(footprint(on_gpus, question))
+        is_needed = not has_room and question.budget.holds(footprint(fastest, question))
+        if is_needed or inside >= baseline.MIN_GAIN * beside(fastest):
             return fastest, _crossing(sent, question), beside(fastest)
-    return option._replace(background=False), _crossing(sent, question), inside
+    option = _with_owners(option._replace(background=False), question)
+    return option, _crossing(sent, question), inside
+
+
+def _with_owners(option: Option, question: Question) -> Option:
+    """Let each GPU store only its own part of the state, if that is less."""
+    shape = question.shape_for(option)
+    memory = gpu_memory.with_owners(option.algorithm, option.arguments, shape)
+    if memory is None:
+        return option
+    both = option, _with(option, memory=memory)
+    return min(both, key=lambda one: footprint(one, question).algorithm)
+
+
+def _between_nodes(sent: wire.WireCount, there: Network) -> wire.WireCount:
+    count = wire.WireCount.from_records
+    return count([x for x in sent.records() if count([x]).bytes_between(there.nodes)])
 
 
 def _with(option: Option, **arguments: Any) -> Option:
@@ -385,7 +501,7 @@ def _count(option: Option, question: Question) -> wire.WireCount:
     place, model = Workers.abstract(question.shape), question.model
     given = option.algorithm, option.arguments, model.shapes
     if (key := repr((*given, question.shape))) not in _counted:
-        with warnings.catch_warnings():  # the table shows the bytes of every option
+        with warnings.catch_warnings(), accepting_zeros():  # the tables show both
             warnings.filterwarnings("ignore", ".* sends more than the exact mean")
             step, args, specs = survey.program(*given, place)
             traced = place.spmd(step, in_specs=specs).trace(*args)

@@ -1,9 +1,10 @@
 """The table and the sentences with which ``bagua-jax what-if`` gives its advice."""
 
+import functools
 from collections.abc import Sequence
 from typing import Any
 
-from bagua_jax.experiments._costs import advice, baseline, losses
+from bagua_jax.experiments._costs import advice, baseline, gpu_memory, losses
 from bagua_jax.experiments._costs.advice import Question, Row
 from bagua_jax.experiments._reports import hosts
 from bagua_jax.experiments._reports.report import human_bytes
@@ -34,7 +35,8 @@ def table(rows: Sequence[Row], question: Question) -> Table:
             f"{1e3 * row.step:,.{0 if row.step > 0.1 else 1}f}",
             _loss(row.option.loss),
             row.option.loss.basis if row.option.loss else "",
-            *map(_times, (row.gain, row.net_gain)),
+            _times(row.gain),
+            _times(row.net_gain) if row.fits else "no room",
         ]
         for row in rows
     ]
@@ -42,6 +44,21 @@ def table(rows: Sequence[Row], question: Question) -> Table:
     headers = ["algorithm", f"{sent} /step", took, "% more loss", "from"]
     headers += ["gain /step", "at equal loss"] * bool(question.compute)
     return Table(headers, [row[: len(headers)] for row in cells], left=["from"])
+
+
+def memory_table(rows: Sequence[Row], question: Question) -> Table:
+    """Tabulate the GB on a GPU."""
+    cells = [(x.option.label, question.shards(x.option), x.memory) for x in rows]
+    return gpu_memory.table(cells, question.budget)
+
+
+def memory_caption(question: Question) -> str:
+    """State the assumptions of :func:`memory_table`."""
+    dtype = "float32 parameters" if question.model.copies > 1 else "the task's dtypes"
+    return (
+        f"With {dtype}, AdamW and a donated state. {question.budget} shards: the GPUs "
+        "that share one model; the times above are of that layout."
+    )
 
 
 def evidence(rows: Sequence[Row]) -> str:
@@ -90,6 +107,13 @@ def caption(rows: Sequence[Row], question: Question) -> str:
 def verdict(rows: Sequence[Row], question: Question) -> str:
     """Advise an option, or the plain step, which is the first row."""
     plain = "FSDP" if rows[0].option.sharded else "all-reduce"
+    if not any(row.fits for row in rows):
+        sharded = functools.partial(advice.plain_footprint, question.model)
+        return (
+            "The model does not fit on these GPUs: even FSDP needs "
+            f"{rows[0].memory.total / gpu_memory.GB:,.0f} GB on each. "
+            + gpu_memory.gpus_needed(sharded, question.budget, question.per_node)
+        )
     if not question.compute:
         return (
             "No advice without a compute time: these times are communication alone, "
@@ -101,7 +125,8 @@ def verdict(rows: Sequence[Row], question: Question) -> str:
         return (
             f"Keep the {plain}. It is predicted to add "
             f"{rows[0].step / question.compute - 1:.0%} to a step, and no algorithm "
-            f"with a known loss gains {baseline.MIN_GAIN - 1:.0%} at equal loss."
+            f"with a known loss gains {baseline.MIN_GAIN - 1:.0%} at equal loss. "
+            + _layout(rows[0])
         )
     text = (
         f"Use {chosen.option.label}. A step is predicted to be {chosen.gain:.2f} times "
@@ -117,6 +142,7 @@ def verdict(rows: Sequence[Row], question: Question) -> str:
         f". It costs {_loss(loss)}% more loss ({loss.basis or 'exact'}), which leaves "
         f"an estimated gain of {chosen.net_gain:.2f}."
     )
+    text += f" {_layout(chosen)}"
     if chosen.option.background:
         memory = human_bytes(question.host.memory)
         text += f" Each host needs up to {memory} of memory for the background."
@@ -127,16 +153,27 @@ def verdict(rows: Sequence[Row], question: Question) -> str:
     return text
 
 
+def _layout(row: Row) -> str:
+    needs = f"needs {row.memory.total / gpu_memory.GB:,.1f} GB, plus activations."
+    if row.option.sharded or row.option.in_nodes:
+        where = "over all GPUs" if row.option.sharded else "inside each node"
+        return f"Shard the model {where}; a GPU then {needs}"
+    return f"A GPU {needs}"
+
+
 def facts(rows: Sequence[Row], question: Question) -> dict[str, Any]:
     """Return the prediction for JSON."""
     chosen = advice.best(rows) if question.compute else None
+    advised = chosen or rows[0]
     return {
         "prediction": True,
         "title": title(question),
         "network": str(question.there),
-        "advice": (chosen or rows[0]).option.label if question.compute else None,
+        "advice": advised.option.label if question.compute and advised.fits else None,
         "rows": [
-            row._asdict()
+            {key: x for key, x in row._asdict().items() if key != "memory"}
+            | gpu_memory.facts(row.memory, question.budget)
+            | {"shards": question.shards(row.option)}
             | {"option": row.option.label, "net_gain": row.net_gain}
             | {"loss_percent": row.option.loss and row.option.loss.likely}
             | {"loss": row.option.loss and row.option.loss._asdict()}

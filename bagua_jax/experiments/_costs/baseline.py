@@ -24,19 +24,22 @@ def count(parameters: int, there: Network) -> wire.WireCount:
     forms = [[_record("all-reduce", parameters, [range(there.num_devices)])]]
     sizes = np.bincount(there.nodes)
     if len(sizes) > 1 and sizes.min() == sizes.max() > 1:
-        inside = np.argsort(there.nodes, kind="stable").reshape(len(sizes), -1)
-        shard = -(-parameters // inside.shape[1])
-        forms.append(
-            [
-                _record("reduce-scatter", parameters, inside.tolist()),
-                _record("all-reduce", shard, inside.T.tolist()),
-                _record("all-gather", shard, inside.tolist()),
-            ]
-        )
+        forms.append(hierarchical(parameters, there))
     return min(
         map(wire.WireCount.from_records, forms),
         key=lambda sent: network.communication_time(sent, there).seconds,
     )
+
+
+def hierarchical(parameters: int, there: Network) -> list[dict]:
+    """Return a reduce-scatter in nodes, an all-reduce between them, and a gather."""
+    inside = np.argsort(there.nodes, kind="stable").reshape(there.num_nodes, -1)
+    shard = -(-parameters // inside.shape[1])
+    return [
+        _record("reduce-scatter", parameters, inside.tolist()),
+        _record("all-reduce", shard, inside.T.tolist()),
+        _record("all-gather", shard, inside.tolist()),
+    ]
 
 
 def inside_nodes(parameters: int, there: Network) -> wire.WireCount:

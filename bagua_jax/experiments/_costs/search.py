@@ -20,6 +20,7 @@ import numpy as np
 
 from bagua_jax import Workers, network, topologies, wire
 from bagua_jax._internal.jaxprs import seeded
+from bagua_jax._storage import accepting_zeros
 from bagua_jax.averaging import Plan
 from bagua_jax.compressors import Compressor
 from bagua_jax.experiments._catalog import survey
@@ -125,7 +126,8 @@ def counted(task: Task, scale: float = 1.0) -> Count:
         key = repr((name, options, run.shape))
         if key not in known:
             place = Workers.devices(run.shape, devices=jax.devices("cpu"))
-            program = survey.compiled(name, options, params, place)
+            with accepting_zeros():  # the candidates get `owners` in the end
+                program = survey.compiled(name, options, params, place)
             known[key] = wire_facts(program.as_text(), options, params) or {}
         return (known[key] if scale == 1 else traffic.scaled(known[key], scale)) | size
 
@@ -317,6 +319,7 @@ def descend(
     opened: Mapping[str, Sequence[Any]],
     price: Price,
     seen: Callable[[Candidate], None] = lambda candidate: None,
+    fits: Callable[[Candidate], bool] = lambda candidate: True,
 ) -> Candidate:
     """Change one setting at a time as long as steps get faster by at least 1 %.
 
@@ -326,8 +329,10 @@ def descend(
         opened: values to try, by path, from :func:`how`.
         price: returns time and traffic of a run.
         seen: called with each candidate that was tried.
+        fits: whether a candidate fits into memory, which matters more than its speed.
     """
     best, improves = start, True
+    has_room = fits(start)
     moves = [{path: value} for path, values in opened.items() for value in values]
     if "overlap" in opened:  # smaller buckets may only be faster with overlap
         moves += [move | {"overlap": True} for move in moves]
@@ -342,8 +347,12 @@ def descend(
             except ConfigError:
                 continue  # the algorithm rejects this combination
             seen(own)
-            if own.priced.step < (1 - _MIN_SPEEDUP) * best.priced.step:
+            is_faster = own.priced.step < (1 - _MIN_SPEEDUP) * best.priced.step
+            if has_room and not is_faster:
+                continue
+            if (own_fits := fits(own)) or (is_faster and not has_room):
                 best, improves = own, True
+                has_room = own_fits
     return best
 
 

@@ -3,6 +3,7 @@
 import itertools
 import json
 import re
+import statistics
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -20,6 +21,7 @@ ROWS = (
     "async_model_average",
     "compressed_mean(compressor=blockwise(8))",
     "compressed_mean(compressor=topk(0.01))",
+    "compressed_mean(compressor=topk(0.01), plan=scatter_reduce)",
     "powersgd",
     "one_bit_adam",
     "diloco",
@@ -59,6 +61,8 @@ def cells(
 
     def cell(row, key):
         sizes = [results.get((row, model, n)) for n in workers]
+        if key == "compile_s" and any(sizes):  # too noisy to compare between workers
+            return f"{statistics.median(x[key] for x in sizes if x):.0f}"
         digits = int(key == "temporary")
         return " / ".join(f"{x[key]:,.{digits}f}" if x else "-" for x in sizes)
 

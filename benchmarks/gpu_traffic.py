@@ -11,7 +11,8 @@ and the table in docs/gpu_traffic.md. Rows that are named as in a config, such a
 ``--real`` compiles the main algorithms for GPT-2 and Llama-8B with 8, 64 and 512
 workers, and also measures compile time and temporary memory, in about 45 minutes. It
 stores each row when it is ready, and skips stored rows unless you name them. Names,
-``--model`` and ``--workers`` choose a part.
+``--model`` and ``--workers`` choose a part. A row with ``memory={owners: [8, 8]}`` runs
+in a hierarchy.
 """
 
 import argparse
@@ -26,6 +27,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 from rich.console import Console
 from rich.progress import track
@@ -119,6 +121,20 @@ def parameters(model: str) -> int:
     return sum(math.prod(x.shape) for x in shapes)
 
 
+def arguments(row: str) -> tuple[str, dict[str, Any]]:
+    """Return the name and the options of a row's algorithm."""
+    options = (read_call_text(row) if "(" in row else None) or {"name": row}
+    name = options.pop("name")
+    return name, options or dict(survey.FIRST[name].options)
+
+
+def workers_of(row: str, workers: int) -> Workers:
+    """Return flat workers, or nodes of eight if the row's ``owners`` are a pair."""
+    memory = arguments(row)[1].get("memory", {}) if "(" in row else {}
+    is_pair = np.size(memory.get("owners")) == 2
+    return Workers.abstract((-(-workers // 8), min(workers, 8)) if is_pair else workers)
+
+
 def transform(
     row: str, workers: int, layers: str | None
 ) -> tuple[optax.GradientTransformation, bool]:
@@ -126,20 +142,18 @@ def transform(
     if row == gpu_sizes.PLAIN:
         mean = optax.stateless(lambda grads, _: jax.lax.pmean(grads, "workers"))
         return optax.chain(mean, optax.adamw(3e-4)), False
-    options = (read_call_text(row) if "(" in row else None) or {"name": row}
-    name = options.pop("name")
-    options = options or dict(survey.FIRST[name].options)
+    name, options = arguments(row)
+    place = workers_of(row, workers)
     config = ExperimentConfig(
         "traffic",
         "quadratic",
         algorithms=(AlgorithmConfig(name, arguments=options, may_diverge=True),),
         optimizer=OptimizerConfig("adamw", 3e-4),
-        workers=workers,
+        workers=place.shape[0],
     )
     (run,) = catalog.resolve(config)
-    return catalog.transform(run, "workers", layers=layers), catalog.entry(
-        name
-    ).own_params
+    tx = catalog.transform(run, place.axis_name, layers=layers)
+    return tx, catalog.entry(name).own_params
 
 
 def lower(
@@ -148,11 +162,12 @@ def lower(
     """Lower a step with AdamW for H100s, eight in a node."""
     layers = "layers" if "layers" in MODELS[model] else None
     tx, has_own_params = transform(row, workers, layers)
+    place = workers_of(row, workers)
 
     def init():
         params = zeros(model)
         if has_own_params:
-            params = worker_local(params, "workers")
+            params = worker_local(params, place.axis_name)
         return params, tx.init(params)
 
     def step(state, inputs):
@@ -163,12 +178,13 @@ def lower(
         updates, opt_state = tx.update(grads, state[1], state[0])
         return optax.apply_updates(state[0], updates), opt_state
 
-    place = Workers.abstract(workers)
     cluster = planning.Cluster.parse(f"{-(-workers // 8)}x{min(workers, 8)}:h100")
-    inputs = place.spmd(lambda: worker_local(zeros(model), "workers"))
+    inputs = place.spmd(lambda: worker_local(zeros(model), place.axis_name))
     args = jax.eval_shape(place.spmd(init)), jax.eval_shape(inputs)
     specs = place.specs(init), place.spec
-    lowered = planning.lower(step, args, cluster, in_specs=specs, donate_argnums=0)
+    lowered = planning.lower(
+        step, args, cluster, in_specs=specs, axis_name=place.axis_name, donate_argnums=0
+    )
     return lowered, cluster
 
 
@@ -180,6 +196,14 @@ def program(row: str, model: str = "leaf", workers: int = 8) -> str:
 
 def counted(hlo: str, step: Any = "busiest") -> list[Kernel]:
     return [kernel for kernel in kernels(hlo, step) if BACKWARD not in kernel.path]
+
+
+def argument_bytes(hlo: str) -> int:
+    """Count the bytes of a compiled program's arguments on one device."""
+    entry = hlo.partition("\nENTRY ")[2]
+    shapes = re.findall(r"= [a-z]+(\d+)\[([\d,]*)\]\S* parameter\(", entry)
+    sizes = (int(bits) * math.prod(json.loads(f"[{shape}]")) for bits, shape in shapes)
+    return sum(sizes) // 8
 
 
 def measure(row: str, model: str = "leaf", workers: int = 8) -> dict[str, float]:
@@ -209,6 +233,7 @@ def measure_size(
         "compile_s": round(sum(os.times()[2:4]) - start, 1),
         "kernels": sum(kernel.runs for kernel in busiest),
         "bytes": round(traffic(busiest) / count, 1),
+        "state": round(argument_bytes(optimized.hlo) / count - 4, 1),  # less the input
         "temporary": round(optimized.temporary_bytes / count, 1),
     }
 

@@ -238,6 +238,32 @@ def test_programs_stay_small_with_many_buckets_and_workers(
     assert size["kernels"] <= count and 1 <= size["temporary"] <= memory, size
 
 
+NODES = "memory={owners: [8, 8]}"
+SPARSE = "topk(0.01), plan=scatter_reduce, memory={owners: [512]}"
+OWN_PARTS = [  # row, model, workers; most state, temporary memory and traffic
+    (MEAN(f"blockwise(8), {NODES}"), "gpt2", 64, 12.6, 5.9, 48),
+    (MEAN(SPARSE), "gpt2", 512, 16, 6, 72),
+    (f"one_bit_adam(learning_rate=0.001, {NODES})", "deep", 64, 4 + 9, 0, 0),
+    (f"low_precision_decentralized({NODES})", "deep", 64, 12 + 2, 0, 0),
+]
+
+
+@pytest.mark.plan
+@pytest.mark.filterwarnings("ignore:.*the axis spans")
+@pytest.mark.parametrize("case", OWN_PARTS, ids=lambda case: case[0])
+def test_own_parts_save_memory_and_traffic(cuda, benchmark, case):
+    size = benchmark.measure_size(*case[:3])
+    for key, most in zip(("state", "temporary", "bytes"), case[3:], strict=True):
+        assert 1 <= size[key] <= most, size
+
+
+def test_the_first_table_follows_the_stored_counts(benchmark):
+    choice = importlib.import_module("benchmarks.gpu_choice")
+    assert choice.line(MEAN("blockwise(8)")) in benchmark.PAGE.read_text("utf-8")
+    # One byte less on the link, for ten more in a memory of 26,819 Gbit/s.
+    assert choice.break_even(4 * 63 / 64 - 1, 38) == "2,700"
+
+
 def test_the_page_shows_the_stored_sizes_of_real_models(benchmark):
     sizes, page = benchmark.gpu_sizes, benchmark.PAGE.read_text("utf-8")
     assert (
@@ -258,7 +284,7 @@ def test_a_stopped_benchmark_continues(benchmark, monkeypatch, tmp_path):
 
     with pytest.raises(KeyboardInterrupt):
         sizes.run(measure, [], "gpt2", 64, page)
-    assert "| `bytegrad` | - / 7 / - |" in page.read_text()
+    assert "| `bytegrad` | 7 | - / 7 / - |" in page.read_text()
     sizes.run(measure, [], "gpt2", 64, page)
     assert asked[4:] == [sizes.ROWS[1], *sizes.ROWS[3:]]
 

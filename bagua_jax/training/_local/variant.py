@@ -1,5 +1,6 @@
 """The step as it is traced for states of one structure, with the same static fields."""
 
+import contextlib
 import dataclasses
 import itertools
 import re
@@ -10,6 +11,7 @@ import optax
 
 from bagua_jax._internal import selecting, warning
 from bagua_jax._internal.complex_pairs import is_complex
+from bagua_jax._storage import accepting_zeros
 from bagua_jax.training._local import (
     batch_size,
     batches,
@@ -152,7 +154,9 @@ class Variant:
         stacked = [bool(mark & marks.DIFFERS) for mark in found.inputs[: len(differs)]]
         if layout is None:
             shared = settings.algorithm, settings.workers, settings.host
-            self._adopt(Layout(ordinary, stacked, params, tied, *shared))
+            # In the background the algorithm's state is not on the devices.
+            with accepting_zeros() if settings.host else contextlib.nullcontext():
+                self._adopt(Layout(ordinary, stacked, params, tied, *shared))
         elif (stacked, ordinary.types) != (layout.stacked, given.types):
             raise ValueError(
                 "local_training: with these inputs more leaves of the state differ "

@@ -243,8 +243,8 @@ SPARSE = "topk(0.01), plan=scatter_reduce, memory={owners: [512]}"
 OWN_PARTS = [  # row, model, workers; most state, temporary memory and traffic
     (MEAN(f"blockwise(8), {NODES}"), "gpt2", 64, 12.6, 5.9, 48),
     (MEAN(SPARSE), "gpt2", 512, 16, 6, 72),
-    (f"one_bit_adam(learning_rate=0.001, {NODES})", "deep", 64, 4 + 9, 0, 0),
-    (f"low_precision_decentralized({NODES})", "deep", 64, 12 + 2, 0, 0),
+    (f"one_bit_adam(learning_rate=0.001, {NODES})", "deep", 64, 4 + 9, 9.5, 48),
+    (f"low_precision_decentralized({NODES})", "deep", 64, 12 + 2, 9.5, 67),
 ]
 
 

@@ -36,6 +36,8 @@ REQUIRED = (
     "tests/algorithms/test_equations.py::test_oracle",
     "tests/algorithms/test_outcomes.py",
     "tests/algorithms/test_conserved_sums.py",
+    "test_own_parts_in_a_hierarchy_equal_numpy",
+    "test_the_lines_shard_a_model_that_needs_it",
     "tests/compatibility/test_injection.py",
     "tests/compatibility/test_meanings.py",
     "tests/compatibility/test_names.py",

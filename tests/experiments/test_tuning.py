@@ -252,11 +252,12 @@ def test_tune_chooses_local_sgd_on_a_wan_and_writes_the_tuned_config(lab):
     assert "local_sgd" in (lab.root / "runs" / "colors.json").read_text()
 
 
-@pytest.mark.parametrize("gigabytes", [15, 6])
+@pytest.mark.parametrize("gigabytes", [18, 6])
+@pytest.mark.filterwarnings("ignore:.*`bagua-jax what-if`")  # about scaled messages
 def test_tune_chooses_only_what_fits(lab, gigabytes):
-    """With plain SGD, DiLoCo needs 16 bytes per parameter, and ByteGrad 16 or 11."""
+    """With momentum, DiLoCo needs 20 bytes per parameter, and ByteGrad 20 or 15."""
     algorithms = [
-        {"name": "diloco", "local_steps": 30},
+        {"name": "diloco", "local_steps": 4},
         {"name": "bytegrad", "error_feedback": "both"},
     ]
     path = lab.config(algorithms=algorithms, output=str(lab.root / "runs"), per_node=2)
@@ -267,7 +268,7 @@ def test_tune_chooses_only_what_fits(lab, gigabytes):
     rows = json.loads((folder / "tune.json").read_text())["settings"]
     if gigabytes == 6:
         assert not any(row["fits"] for row in rows)
-        assert "2 GPUs would do" in " ".join(out.split()) and "is chosen" not in out
+        assert "4 GPUs would do" in " ".join(out.split()) and "is chosen" not in out
         return
     assert [row["algorithm"] for row in rows] == ["bytegrad"]
     assert rows[0]["bytes_per_gpu"]["algorithm"] == pytest.approx(3e9, rel=0.1)

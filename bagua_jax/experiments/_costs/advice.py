@@ -350,8 +350,10 @@ def _least_sharded(option: Option, question: Question) -> Row:
     if row.fits and not row.option.background:
         return row
     sharded = _row(option._replace(in_nodes=True), question)
-    is_faster = sharded.fits and row.step >= baseline.MIN_GAIN * sharded.step
-    return sharded if is_faster or not row.fits else row
+    # A background that only makes room is worse than shards.
+    needs_no_host = sharded.fits and not sharded.option.background
+    is_as_fast = sharded.step < baseline.MIN_GAIN * row.step
+    return sharded if not row.fits or (needs_no_host and is_as_fast) else row
 
 
 def _row(option: Option, question: Question) -> Row:

@@ -10,6 +10,8 @@ _OBJECTS = ("aggregator", "compressor", "matrices")  # configs have their names
 
 _SHARDINGS = """
 def sharding_of(x):  # FSDP along the last dimension that {shards} divides
+    if isinstance(x, jax.Array) and not x.is_fully_replicated:
+        return x.sharding  # your own
     even = [d for d, size in enumerate(jax.numpy.shape(x)) if size % {shards} == 0]
     spec = [None] * even[-1] + [{axis}] if even else []
     return jax.NamedSharding(workers.mesh, jax.P(*spec))

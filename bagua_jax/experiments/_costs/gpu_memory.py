@@ -105,26 +105,28 @@ def state_bytes(
     workers = Workers.abstract(shape)
     axes = list(zip(workers.axes, workers.shape, strict=True))
     init = jax.make_jaxpr(make(workers.axis_name).init, axis_env=axes)
-    return nbytes(init(params).out_avals)
+    return nbytes([x for x in init(params).out_avals if x.ndim])  # no counters
 
 
 def largest_array(parameters: float) -> float:
     """Estimate the elements of a transformer's embedding, its largest array.
 
-    The power law passes through GPT-2 and Llama 3 with 8 billion parameters, and ends
-    at the embedding of the largest Llama 3.
+    A power law passes through GPT-2 and Llama 3 with 8 billion parameters. Beyond that
+    the vocabulary stays, and only the width grows.
 
-    >>> [round(largest_array(x) / 1e6) for x in (124.4e6, 8.03e9, 405e9)]
-    [39, 525, 2101]
+    >>> [round(largest_array(x) / 1e6) for x in (124.4e6, 8.03e9, 70e9)]
+    [39, 525, 1080]
     """
-    law = 38.6e6 * (parameters / 124.4e6) ** 0.6264
-    return min(law, parameters / 3, 128256 * 16384)
+    ratio = parameters / 8.03e9
+    return min(525e6 * ratio ** (0.6264 if ratio < 1 else 1 / 3), parameters / 3)
 
 
 def temporary_copies(entry: Entry) -> float:
     """Return an algorithm's temporaries, in float32 copies of the largest array."""
-    if entry.is_optimizer or entry.family == "gossip":
-        return 6
+    if entry.family == "gossip":
+        return 5.6
+    if entry.is_optimizer:
+        return 5
     return 3 if entry.own_params else 1.5
 
 

@@ -188,3 +188,17 @@ def test_a_background_case_is_timed_in_whole_rounds_from_a_merge(gpt2):
         (4, "unshaped"),
         (15, "100mbit"),
     ]
+
+
+def test_lora_learns_through_loading_and_a_restore_with_every_way_in(data, monkeypatch):
+    pytest.importorskip("orbax.checkpoint")
+    lora = importlib.import_module("benchmarks.lora")
+    monkeypatch.setattr(lora, "interrupt", lora.Trainer.advance)  # pytest owns SIGINT
+    plain, *others = (lora.run(way, data, steps=20) for way in lora.WAYS)
+    gain = plain.first_loss - plain.last_loss
+    assert gain > 0
+    for found in others:
+        assert found.is_base_unchanged and found.resumed_at == 11
+        assert found.first_loss == plain.first_loss
+        assert found.first_loss - found.last_loss > gain / 2
+        assert found.bytes_sent < 0.3 * plain.bytes_sent

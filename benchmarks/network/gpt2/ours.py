@@ -71,7 +71,9 @@ CASES = {
 
 
 def _linear(w: dict[str, jax.Array], name: str, x: jax.Array) -> jax.Array:
-    return x @ w[f"{name}.weight"] + w[f"{name}.bias"][None, None]
+    y = x @ w[f"{name}.weight"] + w[f"{name}.bias"][None, None]
+    has_adapter = f"{name}.a" in w
+    return y + x @ w[f"{name}.a"] @ w[f"{name}.b"] if has_adapter else y
 
 
 def _norm(config: dict[str, Any], w: dict[str, jax.Array], name: str, x: jax.Array):

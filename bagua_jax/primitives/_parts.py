@@ -41,11 +41,14 @@ def decode(
 
 
 def unsent(compressor: Compressor, parts: jax.Array, payloads: Payload) -> jax.Array:
-    """Return the parts [n, length] minus their decoded payloads."""
-    if isinstance(compressor.decompress, Scatter):
-        # A scatter that reads its values from the parts would work on a copy of them.
-        payloads = keep_apart(payloads)
-    return jax.vmap(functools.partial(residual, compressor))(parts, payloads)
+    """Return parts [n, length], or one part, minus the decoded payloads [n, ...]."""
+    part = jax.ShapeDtypeStruct(parts.shape[-1:], parts.dtype)
+    if not isinstance(compressor.decompress, Scatter):
+        return parts - decode(compressor, payloads, part).reshape(parts.shape)
+    # A scatter that reads its values from the parts would work on a copy of them.
+    payloads = keep_apart(payloads)
+    subtract = jax.vmap(functools.partial(residual, compressor))
+    return subtract(parts.reshape(-1, part.size), payloads).reshape(parts.shape)
 
 
 def mean(

@@ -201,7 +201,7 @@ def _scatter_reduce(x, compressor, errors, axis_name, key, weight: ArrayLike = 1
     mean = mark(zero_padding(mean, index, n, total, padding))
     payload = encode(mean[None], to_all)
     if errors.owner is not None:
-        unsent = _parts.unsent(compressor, mean[None], payload)[0]
+        unsent = _parts.unsent(compressor, mean, payload)
         if is_part:
             unsent = restore_padding(unsent, index, n, total, padding)
         else:

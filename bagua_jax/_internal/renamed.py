@@ -204,6 +204,7 @@ MODULES: Mapping[str, str] = {
 
 NAMES: Mapping[str, str] = {
     "algorithms.averaging:in_rounds": "averaging:average_batched",
+    "algorithms.bytegrad:init_errors": "error_feedback:init_errors",
     "algorithms.compressed_mean:choose_plan": "averaging:choose_plan",
     "algorithms.rates:recent": "algorithms._former:recent",
     "algorithms.weights:at_times": "algorithms.weights:every_h_steps",

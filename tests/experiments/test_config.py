@@ -264,7 +264,7 @@ def test_bad_algorithms_are_named(entry, words):
         assert word in str(caught.value)
 
 
-@pytest.mark.parametrize("name", catalog.compressors.REGISTRY)
+@pytest.mark.parametrize("name", compressors.REGISTRY)
 def test_the_printed_name_of_a_compressor_can_be_parsed(name):
     text = "cast(bfloat16)" if name == "cast" else name
     facts = catalog.compressor(text).facts

@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from bagua_jax._internal.replication import vary_like
+from bagua_jax._internal.workarounds.fusion import zeros_after
 from bagua_jax.compressors import numerics
 from bagua_jax.compressors._sparse import add_entries
 from bagua_jax.compressors.packing import index_dtype
@@ -96,9 +96,9 @@ class Rows(NamedTuple):
                     lambda t, x: add_entries(t, places, x), total, terms
                 )
 
-            source = jax.tree.leaves(self.source)[0]
+            after = jax.tree.leaves(self.source)[0]
             start = jax.tree.map(
-                lambda x: vary_like(jnp.zeros(x.shape, x.dtype), source),
+                lambda x: zeros_after(x.shape, x.dtype, after),
                 jax.eval_shape(fn, 0, self.like),
             )
             return lax.fori_loop(0, self.number, add, start)
@@ -145,8 +145,8 @@ class Rows(NamedTuple):
             start = jnp.minimum(k * width, length - width)
             return lax.dynamic_update_slice(out, block(start), (start,))
 
-        source = jax.tree.leaves(self.source)[0]
-        start = vary_like(jnp.zeros(length, self.like.dtype), source)
+        after = jax.tree.leaves(self.source)[0]
+        start = zeros_after((length,), self.like.dtype, after)
         return lax.fori_loop(0, -(-length // width), write, start)
 
 

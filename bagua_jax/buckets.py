@@ -120,6 +120,10 @@ class Layout(NamedTuple):
         Raises:
             ValueError: if the vectors have other lengths.
         """
+        return self._unpack(vectors, is_private=False)
+
+    def _unpack(self, vectors: Sequence[Any], *, is_private: bool) -> Any:
+        """Do :meth:`unpack`; CPUs need not copy vectors that nothing else can read."""
         if len(vectors) > 0 and all(vector is None for vector in vectors):
             return None
         shapes = [jnp.shape(vector) for vector in vectors]
@@ -131,7 +135,7 @@ class Layout(NamedTuple):
         values: list[Any] = [None] * len(self.leaves)
         for bucket, vector in zip(self.buckets, vectors, strict=True):
             sizes = [self.leaves[index].size for index in bucket]
-            parts = [vector] if len(bucket) == 1 else _split_vector(vector, sizes)
+            parts = _split_vector(vector, sizes, is_private)
             for index, part in zip(bucket, parts, strict=True):
                 values[index] = part.reshape(self.leaves[index].shape)
         return jax.tree.unflatten(self.structure, values)
@@ -267,7 +271,9 @@ class Layout(NamedTuple):
         return self.collect(lambda *xs: fn(xs[-1], *xs[:-1]), *trees, extras=indices)
 
 
-def _split_vector(vector: jax.Array, sizes: Sequence[int]) -> Sequence[jax.Array]:
+def _split_vector(
+    vector: jax.Array, sizes: Sequence[int], is_private: bool
+) -> Sequence[jax.Array]:
     """Split a vector into parts of these sizes.
 
     Large parts are computed inside their consumers, without an intermediate vector,
@@ -276,9 +282,11 @@ def _split_vector(vector: jax.Array, sizes: Sequence[int]) -> Sequence[jax.Array
     for every slice, but only one for all parts of equal size if it does not know their
     offsets.
     """
+    if len(sizes) == 1:
+        return [vector]
     if sum(sizes) >= _LARGE_PART_SIZE * len(sizes):
         return [*lax.split(vector, sizes)]
-    vector = materialize(vector)
+    vector = materialize(vector, is_private=is_private)
     if sum(sizes) > np.iinfo(np.int32).max:
         return [*lax.split(vector, sizes)]
     starts = hide_constants(np.cumsum([0, *sizes[:-1]]))

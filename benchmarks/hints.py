@@ -2,7 +2,8 @@
 
 ``python -m benchmarks.hints [PATTERN]`` compiles a program with a module's hint, and
 without it. It prints the ratios of CPU time, compile time and temporary memory; above 1
-the hint gains. Hints that make copies round alike are held by tests instead.
+the hint gains. Tests hold the hints that make copies round alike, and those of
+``aggregators``, whose sorts are slow.
 """
 
 import argparse

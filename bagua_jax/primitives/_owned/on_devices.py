@@ -60,10 +60,13 @@ def collect(
 
 
 def unpack(plan: Layout, vectors: Sequence[Any], like: Any) -> Any:
-    """Make a tree in the form of another from a vector for each bucket."""
+    """Make a tree in the form of another from a vector for each bucket.
+
+    The caller must not read the vectors again; see ``fusion.materialize``.
+    """
     if isinstance(like, Owned):
         return like.cut.holding(vectors)
-    return plan.unpack(vectors)
+    return plan._unpack(vectors, is_private=True)
 
 
 def in_form_of(like: Any, tree: Any) -> Any:

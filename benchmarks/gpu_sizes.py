@@ -7,7 +7,7 @@ import statistics
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from bagua_jax._internal.columns import columns
+from bagua_jax._internal.text.columns import columns
 
 RESULT = Path(__file__).parent / "results" / "gpu_sizes.json"
 PLAIN = "pmean"

@@ -29,11 +29,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
-from bagua_jax._internal.columns import columns
 from rich.console import Console
 from rich.progress import track
 
 from bagua_jax import Workers, planning, worker_local
+from bagua_jax._internal.text.columns import columns
 from bagua_jax.experiments._catalog import survey
 from bagua_jax.experiments.config import (
     AlgorithmConfig,

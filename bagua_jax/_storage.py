@@ -5,7 +5,7 @@ import dataclasses
 import functools
 import math
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import jax
@@ -50,7 +50,7 @@ class Storage:
                 "streaming_diloco take its other fields."
             )
         owners = memory.owners or ()
-        shape = owners if isinstance(owners, tuple) else (owners,)
+        shape = tuple(owners) if isinstance(owners, Sequence) else (owners,)
         return cls(caller, axis_name, bucket_bytes, shape)
 
     def zeros(

@@ -29,7 +29,8 @@ class DeepSqueezeState(NamedTuple):
     def resized(self, like, params, workers):
         """Give every worker the mean error."""
         error = _owned.mean(self.error, like.error, workers)
-        return DeepSqueezeState(*resizing.mean((self.count, self.key), workers), error)
+        count, key = resizing.mean((self.count, self.key), workers)
+        return DeepSqueezeState(count, key, error)
 
 
 @algorithm("weight", "gossip")

@@ -43,7 +43,8 @@ class EcdPsgdState(NamedTuple):
             estimates = _owned.for_workers(params, like.mixed_estimates)
         else:
             estimates = _owned.mean(self.mixed_estimates, like.mixed_estimates, workers)
-        return EcdPsgdState(*resizing.mean((self.count, self.key), workers), estimates)
+        count, key = resizing.mean((self.count, self.key), workers)
+        return EcdPsgdState(count, key, estimates)
 
 
 @algorithm("weight", "gossip")

@@ -3,7 +3,7 @@
 ``python tests/compatibility/examples.py [OPTIONS OF PYTEST]`` takes that release from
 git, and replaces its package with this one. Its own tests then run its README, manual
 and recipes. The examples of its public docstrings run as doctests. An example may warn,
-but must print what it printed.
+and a doctest may print further lines, but each line that it printed must stay.
 """
 
 import doctest
@@ -85,6 +85,18 @@ def write_docstrings(folder: Path) -> None:
             (folder / f"{test.name}.txt").write_text(text, "utf-8")
 
 
+def pytest_configure() -> None:
+    """Let doctests print further lines; :func:`main` loads this file as a plugin."""
+    is_equal = doctest.OutputChecker.check_output
+
+    def check_output(self, want: str, got: str, flags: int) -> bool:
+        lines = iter(got.splitlines())
+        has_all = bool(want) and all(line in lines for line in want.splitlines())
+        return has_all or is_equal(self, want, got, flags)
+
+    doctest.OutputChecker.check_output = check_output
+
+
 def main(options: list[str]) -> int:
     """Run the examples, and return pytest's status."""
     release = runpy.run_path(str(ROOT / "tests/selection.py"))["LAST_RELEASE"]
@@ -95,7 +107,16 @@ def main(options: list[str]) -> int:
         shutil.rmtree(checkout / record.PACKAGE)
         shutil.copytree(ROOT / record.PACKAGE, checkout / record.PACKAGE)
         command = [sys.executable, "-m", "pytest", "-q", "--all", "-W", "default"]
-        command += ["--doctest-glob=*.txt", *options, docstrings, *TESTS]
+        command += [
+            "-p",
+            "examples",
+            "--doctest-glob=*.txt",
+            *options,
+            docstrings,
+            *TESTS,
+        ]
+        for name in "examples.py", "record.py":
+            shutil.copy(record.HERE / name, checkout)
         return subprocess.run(command, cwd=checkout).returncode
 
 

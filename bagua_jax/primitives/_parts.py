@@ -18,6 +18,7 @@ from bagua_jax.primitives._sparse_sums import late_zeros, prefers_loop, sum_entr
 
 MAX_UNROLLED = 32
 """Loops over workers are unrolled up to this many; longer programs compile slowly."""
+_MIN_SPARSE = 256  # shorter parts are decoded: that needs fewer kernels
 
 
 def decode(
@@ -26,7 +27,7 @@ def decode(
     """Return the parts [n, length]."""
     decompress = compressor.decompress
     dense = jax.vmap(lambda payload: decompress(payload, part))
-    if not isinstance(decompress, Scatter):
+    if not isinstance(decompress, Scatter) or part.size < _MIN_SPARSE:
         return dense(payloads)
 
     def into_late_zeros(payload):
@@ -43,7 +44,7 @@ def decode(
 def unsent(compressor: Compressor, parts: jax.Array, payloads: Payload) -> jax.Array:
     """Return parts [n, length], or one part, minus the decoded payloads [n, ...]."""
     part = jax.ShapeDtypeStruct(parts.shape[-1:], parts.dtype)
-    if not isinstance(compressor.decompress, Scatter):
+    if not isinstance(compressor.decompress, Scatter) or part.size < _MIN_SPARSE:
         return parts - decode(compressor, payloads, part).reshape(parts.shape)
     # A scatter that reads its values from the parts would work on a copy of them.
     payloads = keep_apart(payloads)
@@ -59,7 +60,7 @@ def mean(
 ) -> jax.Array:
     """Average the payloads that n workers have sent for one part; [length]."""
     scatter = compressor.decompress
-    if not isinstance(scatter, Scatter):
+    if not isinstance(scatter, Scatter) or part.size < _MIN_SPARSE:
         return _mean_of_rows(times_weight(decode(compressor, payloads, part), weights))
     places, values = jax.vmap(lambda sent: scatter.entries(sent, part))(payloads)
     values = times_weight(values.astype(part.dtype), weights)

@@ -161,6 +161,7 @@ RANDOM = {"compressor": C.blockwise(4, rounding="stochastic")}
 CASES = {  # workers, algorithm, options
     "keys": (3, MEAN, RANDOM),
     "owners": (3, MEAN, {"compressor": C.sign(), "memory": Memory(owners=3)}),
+    "sparse parts": (3, MEAN, {"compressor": C.topk(0.1), "plan": "scatter_reduce"}),
     "ring": (3, MEAN, RANDOM | {"plan": "ring"}),
     "dense gather": (3, MEAN, RANDOM | {"plan": "all_gather"}),
     "shared mask": (2, MEAN, {"compressor": C.randk(0.1)}),

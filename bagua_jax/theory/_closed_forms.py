@@ -128,6 +128,8 @@ def case(
 
 def _make_model(setting: _Setting, options: dict[str, Any]) -> _Model:
     options.pop("seed", None)
+    if options.get("memory") is None:  # the default, as a resolved config has it
+        options.pop("memory", None)
     _require(not options.pop("warmup_steps", 0))
     _require(options.pop("bucket_bytes", math.inf) >= 4 * setting.d)
     make = COVERED[setting.name]

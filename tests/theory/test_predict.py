@@ -26,7 +26,7 @@ def test_prediction_options_match_the_algorithms_signature(name):
     assert set(options) <= set(theirs)
     left_out = set(theirs) - set(options)
     shared = {"axis_name", "seed", "bucket_bytes", "learning_rate", "warmup_steps"}
-    assert left_out <= shared
+    assert left_out <= shared | {"memory"}
     for key, option in options.items():
         default = theirs[key].default
         if isinstance(default, Compressor) or default is inspect.Parameter.empty:

@@ -29,8 +29,8 @@ def sparse_loco(
     bucket_bytes: int = buckets.DEFAULT_BUCKET_BYTES,
     seed: int = 0,
     sparse_vectors: bool = False,
-    warmup_steps: int = 0,
     memory: Memory | None = None,
+    warmup_steps: int = 0,
 ) -> optax.GradientTransformationExtraArgs:
     r"""Average sparsified model changes after H local steps (SparseLoCo).
 

@@ -15,7 +15,7 @@ from jax import lax
 from jax.typing import ArrayLike
 
 from bagua_jax._internal import replication
-from bagua_jax._internal.jaxprs import once
+from bagua_jax._internal.jaxprs.once import differentiable
 from bagua_jax._internal.local_steps import UnequalSteps
 
 __all__ = ["increment", "switch", "update_every", "update_if", "update_one_of"]
@@ -135,7 +135,7 @@ def update_if(
             typed = replication.vary_like(carry, new)
             return loop(act_typed, typed)
 
-    return once.differentiable(run)
+    return differentiable(run)
 
 
 def update_every(

@@ -34,6 +34,7 @@ LAST_RELEASE = "bf07944a"
 REQUIRED = (
     LAST_RELEASE,
     "tests/algorithms/test_equations.py::test_oracle",
+    "tests/algorithms/test_late_events.py::test_every_algorithm_bears",
     "tests/algorithms/test_outcomes.py",
     "tests/algorithms/test_conserved_sums.py",
     "test_own_parts_in_a_hierarchy_equal_numpy",
@@ -59,6 +60,7 @@ REQUIRED = (
     "tests/test_public.py",
     "tests/test_readme.py",
     "tests/test_site.py",
+    "tests/training/test_whole_life.py",
     "tests/training/exchange/test_frozen.py::test_scanned_layers",
     "test_a_step_is_the_plain_one[compressor-explicit]",
     "test_the_first_example_of_a_page_runs_in_a_fresh_python[tutorials/",

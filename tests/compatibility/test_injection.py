@@ -47,7 +47,8 @@ def test_a_later_argument_can_be_passed_and_named():
     step = jax.vmap(
         lambda x: tx.update(0 * x, tx.init(0 * x), x)[0], axis_name="workers"
     )
-    assert jax.jit(step)(jnp.ones(2)).tolist() == pytest.approx([-0.05] * 2)
+    apart = jnp.array([1.0, 2.0])  # equal weights would count as loaded
+    assert jax.jit(step)(apart).tolist() == pytest.approx([-0.05, -0.1])
 
 
 @pytest.mark.parametrize("options", [{}, {"probability": 0.5}])

@@ -211,6 +211,7 @@ def test_orbax_saves_a_state_in_mid_flight(tmp_path):
 
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("donate", [True, False])
+@pytest.mark.filterwarnings("ignore:replace. weights were edited")  # on purpose
 def test_average_and_replace_are_safe_at_any_step(donate):
     def history(step):
         state, means = FIRST, []

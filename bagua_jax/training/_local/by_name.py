@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 import jax
-from jax.tree_util import KeyPath, PyTreeDef
+from jax.tree_util import KeyPath
 
 from bagua_jax.training._local import trees
 
@@ -59,7 +59,7 @@ def owner(path: KeyPath, params: Iterable[KeyPath]) -> int | None:
     return max(ends)[1] if ends else None
 
 
-def _children(tree: Any) -> tuple[dict[str, Any], PyTreeDef]:
+def _children(tree: Any) -> tuple[dict[str, Any], Any]:
     """Return the direct parts of a tree by name, and the node that holds them."""
     pairs, node = jax.tree.flatten_with_path(tree, is_leaf=lambda x: x is not tree)
     return {jax.tree_util.keystr(path, simple=True): x for path, x in pairs}, node

@@ -251,6 +251,16 @@ def test_matchings_share_a_compilation_and_show_progress(monkeypatch, capsys):
     assert capsys.readouterr().err.endswith("3 of 3\n")
 
 
+def test_a_jitted_update_gets_the_graph_of_each_replica():
+    make = with_sgd("decentralized", 0.0, topology="random_matching")
+    update = jax.jit(make().update)
+    jitted = optax.GradientTransformation(make().init, lambda *args: update(*args))
+    given = {"steps": 1, "start": np.eye(8), "replicas": 3}
+    right = simulate(make, **given)
+    for _ in range(2):
+        np.testing.assert_array_equal(simulate(lambda: jitted, **given), right)
+
+
 def test_simulate_runs_without_jit():
     with jax.disable_jit():
         x = simulate(lambda: optax.sgd(0.5), steps=2, start=np.ones((1, 1)))

@@ -39,6 +39,9 @@ AXIS = _by_name.AXIS
 """Axis name of the simulated workers."""
 _MIN_BURN = 8
 
+# New for each draw of graphs, so that a jitted helper does not keep an earlier graph.
+_DRAW = jax.make_user_context(None)
+
 
 class _UnknownNameError(ValueError, KeyError):
     """Also a ``KeyError``, which earlier versions raised."""
@@ -187,13 +190,13 @@ def simulate(
     train = functools.partial(_train, make, observe or _get_params, gradient)
     inputs = keys, tuple(each), *whole, noise
 
-    with _drawn.watching(seed, 0) as graphs:
+    with _drawn.watching(seed, 0) as graphs, _DRAW(object()):
         seen = [run_now(jax.vmap(independent("simulate", train)), *inputs)]
     if graphs.drawn and replicas > 1:
         seen = [jax.tree.map(lambda a: a[:1], seen[0])]
         for replica in counted(range(1, replicas), "simulate: further graph {} of {}"):
             own = jax.tree.map(operator.itemgetter(replica), inputs)
-            with _drawn.watching(seed, replica):
+            with _drawn.watching(seed, replica), _DRAW(object()):
                 one = run_now(
                     with_outer_constants(independent("simulate", train)), *own
                 )

@@ -84,7 +84,9 @@ def late_loading(name):
     if EVERY[name].algorithm in WITHOUT_COUNTER:
         docstring = " ".join(EVERY[name].case.factory.__doc__.split())
         assert "Load weights before ``init``" in docstring
-        assert np.abs(late["kernel"] - early["kernel"]).max() > 1e-3
+        is_harmed = np.abs(late["kernel"] - early["kernel"]).max() > 1e-3
+        # An all-reduce removes the mean of the corrections.
+        assert is_harmed == (EVERY[name].options.get("topology") != "complete")
     else:
         chex.assert_trees_all_equal(late, early)
 

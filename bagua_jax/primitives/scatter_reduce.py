@@ -277,6 +277,7 @@ def ring_mean(
         Partial sums are compressed.
 
     Example:
+        >>> import jax.numpy as jnp
         >>> from bagua_jax.compressors import cast
         >>> mean = lambda x: ring_mean(x, cast("float16"), axis_name="workers")[0]
         >>> x = jnp.array([[1.0, 2.0], [3.0, 8.0]])

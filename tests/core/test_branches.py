@@ -208,5 +208,5 @@ def test_the_derivative_of_update_if_adds_nothing_to_a_step(monkeypatch):
         return jax.jit(step).lower(True, jnp.ones(5000), jnp.ones(5000)).as_text()
 
     with_rule = lowered()
-    monkeypatch.setattr(branches.once, "differentiable", lambda loop: loop())
+    monkeypatch.setattr(branches, "differentiable", lambda loop: loop())
     assert with_rule == lowered()

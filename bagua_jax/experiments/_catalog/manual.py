@@ -73,7 +73,7 @@ def look_up(name: str) -> list[Entry]:
     Example:
         >>> (found,) = look_up("bytegrad")
         >>> found.example, [name for name, *_ in found.arguments]
-        ('{name: bytegrad}', ['error_feedback', 'bucket_bytes', 'block'])
+        ('{name: bytegrad}', ['error_feedback', 'bucket_bytes', 'block', 'memory'])
     """
     if names.is_own(name):
         return [_describe_custom(name)]

@@ -77,7 +77,11 @@ def long_run_errors(
 
     with jax.enable_x64(dtype == np.float64):
         tx = make()
-        train = jax.jit(lambda x: _train(tx, x, gradient, n, LONG_RUN_STEPS))
+        train = jax.jit(
+            lambda x: _train(tx, x, gradient, n, LONG_RUN_STEPS),
+            # Test suites often turn this off, which doubles the time of so many steps.
+            compiler_options={"xla_backend_optimization_level": 2},
+        )
         models = np.asarray(train({"w": start.astype(dtype)})["w"])
     errors = (models.mean(0, np.float64) - optimum).reshape(5, -1, 8, 8)
     curved = np.square(errors[..., curvature > 0]).mean((1, 2))
@@ -90,6 +94,8 @@ def require_a_steady_long_run(
 ) -> None:
     """Assert that a float32 run ends near the float64 run, and does not climb."""
     single = long_run_errors(make, n, np.float32)
+    if all(errors[-1] < DRIFT for errors in single):
+        return  # this meets both bounds below, whatever float64 gives
     double = long_run_errors(make, n, np.float64)
     for where, errors, exact in zip(("curved", "flat"), single, double, strict=True):
         assert errors[-1] < _CHANCE * exact[-1] + DRIFT, (

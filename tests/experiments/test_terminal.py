@@ -158,6 +158,7 @@ def test_ctrl_c_during_training_leaves_a_resumable_run(tmp_path):
     process.send_signal(2)
     _, said = process.communicate(timeout=1200)
     assert process.returncode == 1
+    said = said.removeprefix("Stopping after this step. Ctrl-C stops at once.\n")
     assert said == "bagua-jax: interrupted; the same command continues.\n"
 
 

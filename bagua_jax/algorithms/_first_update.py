@@ -58,7 +58,8 @@ def renewed(
             return _renewed_shards(copies, shards, params, are_common)
         return list(map(renew_leaf, copies, weights * models, are_common * models))
 
-    copies = branches.update_if(fields.count == 0, renew, copies, shares=(1, 0))
+    with jax.named_scope("only_first_update"):  # no warm-up for `wire.in_warmup`
+        copies = branches.update_if(fields.count == 0, renew, copies, shares=(1, 0))
     return fields._replace(**{field: structure.unflatten(copies)})
 
 

@@ -156,7 +156,7 @@ def in_warmup(text: str) -> str:
     """Change a program's text so that a step of its warm-up is counted.
 
     Warm-up branches run only in the first steps, so their share is 0. In the returned
-    text they are always taken.
+    text they are always taken. What only an algorithm's first update sends is left out.
 
     Args:
         text: the program, as for :func:`bagua_jax.wire.count` or ``intended``.
@@ -167,13 +167,16 @@ def in_warmup(text: str) -> str:
     """
 
     def select_warmup(scope: re.Match) -> str:
-        shares = [float(share) for share in scope[1].split(",")]
+        if scope["once"]:
+            return scope[0]
+        shares = [float(share) for share in scope["shares"].split(",")]
         if 0.0 in shares:
             warmup = shares.index(0.0)
             shares = [float(i == warmup) for i in range(len(shares))]
         return f"branch_shares({','.join(map(repr, shares))})"
 
-    return re.sub(r"branch_shares\(([^()]*)\)", select_warmup, text)
+    once = r"(?P<once>only_first_update\)*/(\w+\()*)?"
+    return re.sub(once + r"branch_shares\((?P<shares>[^()]*)\)", select_warmup, text)
 
 
 def counted_trips(start: Any, step: Any, limit: Any, direction: str) -> int | None:

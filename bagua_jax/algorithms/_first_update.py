@@ -4,8 +4,9 @@ People call ``init`` with random weights, and load pretrained ones afterwards. A
 copy would make the difference look like progress.
 """
 
+import dataclasses
 import itertools
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -16,32 +17,55 @@ from bagua_jax._internal import extra_args, replication
 from bagua_jax._internal.old_versions import layouts
 from bagua_jax.primitives import AxisName, _agreement, _owned
 
-State = TypeVar("State", bound=tuple)
+State = TypeVar("State")
 
 
 def renewed(
-    state: State, field: str, params: optax.Params, axis_name: AxisName
+    state: State,
+    field: str,
+    params: optax.Params,
+    axis_name: AxisName,
+    *,
+    caller: str,
+    count: jax.Array | None = None,
 ) -> State:
     """In the first update, set a copy of the model to the parameters.
 
     Where workers differ in a leaf, the copy from ``init`` stays, so that they meet.
 
     Args:
-        state: a named tuple whose field ``count`` is 0 before the first update.
+        state: a named tuple, a dict or a dataclass.
         field: its copy; a tree like ``params``, or a tuple of such trees.
         params: this worker's parameters before the update.
         axis_name: the workers' axis, or ``("node", "local")``.
+        caller: the algorithm, named in errors.
+        count: [] int, 0 in the first update; by default the state's field of this name.
+
+    Raises:
+        ValueError: if the state lacks one of these fields.
 
     Communication:
         In the first update, an all-reduce of eight bytes for each leaf. A copy that is
         typed as replicated also needs one of the model. Later updates read no weight.
     """
+    fields = _fields(state)
+    count = fields.get("count") if count is None else count
+    if field not in fields:
+        raise ValueError(
+            f"{caller}: model_copy must name a field of the state, which has "
+            f"{[*fields]}; got {field!r}. Let init return a dict with that key."
+        )
+    if count is None:
+        raise ValueError(
+            f"{caller}: model_copy needs a field count that is 0 only in the first "
+            f"update, got the fields {[*fields]}. Add it, or let the step ask for "
+            "client."
+        )
     weights = list(map(jnp.asarray, jax.tree.leaves(params)))
     if extra_args.starts_from_init.value or not weights:
         return state
-    fields = cast(Any, state)
-    copies, structure = jax.tree.flatten(getattr(state, field))
-    first = jax.tree.leaves(getattr(state, field), is_leaf=layouts.is_own_part)[:1]
+    copies, structure = jax.tree.flatten(fields[field])
+    first = jax.tree.leaves(fields[field], is_leaf=layouts.is_own_part)[:1]
     models = len(copies) // len(weights)
 
     def renew_leaf(copy, x, is_common):
@@ -59,8 +83,24 @@ def renewed(
         return list(map(renew_leaf, copies, weights * models, are_common * models))
 
     with jax.named_scope("only_first_update"):  # no warm-up for `wire.in_warmup`
-        copies = branches.update_if(fields.count == 0, renew, copies, shares=(1, 0))
-    return fields._replace(**{field: structure.unflatten(copies)})
+        copies = branches.update_if(count == 0, renew, copies, shares=(1, 0))
+    return _replaced(state, {field: structure.unflatten(copies)})
+
+
+def _fields(state: Any) -> dict[str, Any]:
+    if isinstance(state, dict):
+        return state
+    if dataclasses.is_dataclass(state):
+        return {x.name: getattr(state, x.name) for x in dataclasses.fields(state)}
+    return {name: getattr(state, name) for name in getattr(state, "_fields", ())}
+
+
+def _replaced(state: Any, changes: dict[str, Any]) -> Any:
+    if isinstance(state, dict):
+        return state | changes
+    if hasattr(state, "_replace"):
+        return state._replace(**changes)
+    return dataclasses.replace(state, **changes)
 
 
 def _renewed_shards(

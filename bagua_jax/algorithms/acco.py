@@ -124,7 +124,9 @@ def acco(
                 f"{caller}: it moves the parameters to an estimate and back, and "
                 "params is None. Call tx.update(updates, state, params)."
             )
-        state = _first_update.renewed(state, "committed", params, axis_name)
+        state = _first_update.renewed(
+            state, "committed", params, axis_name, caller="acco"
+        )
         # first and second are mean gradients of earlier steps.
         count, committed, inner_state, first, second = state
         mean = primitives.exact_mean(precision.wide(grads), plan, axis_name=axis_name)

@@ -1,5 +1,7 @@
 """Every algorithm bears late loading of weights, and the late loss of a worker."""
 
+import collections
+import dataclasses
 import functools
 
 import chex
@@ -15,6 +17,7 @@ from table import ONE_EACH, ROWS, Row
 import bagua_jax
 from bagua_jax import Workers, algorithms, compressors, wire
 from bagua_jax._internal.extra_args import accepting, extra_args
+from bagua_jax.algorithms import weights
 
 AXIS = "workers"
 WITHOUT_COUNTER = ("d2", "exact_diffusion", "relay_sgd")
@@ -186,3 +189,42 @@ def test_sharded_leaves_are_loaded_and_later_steps_send_no_more():
     found, right = wire.count(searching), wire.count(trusting)
     assert found.bytes_per_worker == right.bytes_per_worker > 0
     assert found.messages_per_worker == right.messages_per_worker
+
+
+# --- a user's own algorithm ---
+
+Anchored = collections.namedtuple("Anchored", "anchor")
+Record = jax.tree_util.register_dataclass(
+    dataclasses.make_dataclass("Record", ["anchor"])
+)
+
+
+def first_two_updates(kind, step, field="anchor"):
+    """Call init at 0, and update at 1 and at 3."""
+
+    def init(x):
+        return kind(anchor=weights.worker_copy(x, AXIS))
+
+    tx = weights.transform("own", init, step, AXIS, local_steps=2, model_copy=field)
+
+    def worker(x):
+        first, state = tx.update(0 * x, tx.init(0 * x), x)
+        return jnp.stack([first, tx.update(0 * x, state, 3 * x)[0]])
+
+    return jax.jit(jax.vmap(worker, axis_name=AXIS))(jnp.ones(2)).tolist()
+
+
+@pytest.mark.parametrize("kind", [dict, Anchored, Record])
+def test_a_method_with_client_needs_no_counter_for_late_loading(kind):
+    def back_to_anchor(x, state, plan, client):
+        return jax.tree.leaves(state)[0], state
+
+    assert first_two_updates(kind, back_to_anchor) == [[0, -2], [0, -2]]
+
+
+@pytest.mark.parametrize(
+    "field, rule", [("anchor", "needs a field count"), ("x", "must name a field")]
+)
+def test_a_model_copy_that_cannot_be_renewed_is_refused(field, rule):
+    with pytest.raises(ValueError, match=f"own: model_copy {rule}"):
+        first_two_updates(Anchored, lambda x, state, plan: (x, state), field)

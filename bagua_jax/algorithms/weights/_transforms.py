@@ -50,7 +50,8 @@ def transform(
         seed: of the keys of ``client``; by default the run's, or 0.
         model_copy: a field of the state that ``init`` fills with the parameters, or
             with a tuple of copies. The first update takes them again, in case weights
-            were loaded in between. The state needs a field ``count``.
+            were loaded in between. Unless ``step`` asks for ``client``, the state needs
+            a field ``count``.
     """
 
     def step_from_updates(updates, state, params, plan, **extra_args):
@@ -107,7 +108,11 @@ def transform_updates(
     def update_fn(updates, state, params: Any = None, **extra_args):
         checks.require_weights(updates, params, axis_name, caller)
         if model_copy:
-            state = _first_update.renewed(state, model_copy, params, axis_name)
+            client = extra_args.get("client")
+            count = client.count if isinstance(client, _client.Client) else None
+            state = _first_update.renewed(
+                state, model_copy, params, axis_name, caller=caller, count=count
+            )
         plan = buckets.plan(params, bucket_bytes, axis_name)
         bound = given_to(step, extra_args, caller)
         if warmup_steps:

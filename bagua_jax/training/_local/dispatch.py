@@ -83,6 +83,7 @@ class Variants:
                 break
         else:
             new = Variant(self._settings, ordinary, differing, signature)
+            _warn_if_unfrozen(old.layout, new.layout, differing)
         if new is not old and _exchanged(new.layout) != _exchanged(old.layout):
             raise ValueError(
                 "local_training: a changed state must keep the names, shapes and "
@@ -150,6 +151,24 @@ class Variants:
 def _exchanged(layout: Layout) -> list[tuple]:
     pairs = zip(layout.ordinary.form.names(), layout.ordinary.types, strict=True)
     return layout.pick([(name, t.shape, t.dtype) for name, t in pairs])
+
+
+def _warn_if_unfrozen(old: Layout, new: Layout, edited: Collection[int]) -> None:
+    """Warn if the step begins to train arrays that are not exchanged."""
+    was_stacked = dict(zip(old.ordinary.form.names(), old.stacked, strict=True))
+    explained = {*edited, *new.params.indices}
+    names = [
+        name
+        for k, name in enumerate(new.ordinary.form.names())
+        if new.stacked[k] and not was_stacked.get(name, True) and k not in explained
+    ]
+    if names:
+        warning.warn(
+            f"local_training: from now on state{names[0]} differs between the workers, "
+            "and params= does not select it, so it is never exchanged. If you have "
+            "unfrozen it, make a new local_training that selects it, and start that "
+            "from step.average(state)."
+        )
 
 
 def _best_fit(variants: list[Variant], arrays: list) -> Variant:

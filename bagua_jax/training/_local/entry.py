@@ -47,8 +47,8 @@ def local_training(
             stay inside each worker, with their shardings. In a hierarchy, a node is one
             worker.
         params: state -> the leaves to exchange, such as ``lambda s: s.params``; or a
-            type of NNX variables, such as ``nnx.Param``. Only a Keras model has a
-            default: its trainable variables.
+            filter of NNX, such as ``nnx.Param`` or ``nnx.All(...)``. Only a Keras model
+            has a default: its trainable variables.
         metrics: with ``"each"``, other outputs that differ between workers are [n,
             ...], and nothing is sent. ``"mean"`` averages them in every step, and
             joins those that have the rows of the batch, such as predictions.

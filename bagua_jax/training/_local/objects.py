@@ -34,10 +34,24 @@ def has_objects(tree: Any) -> bool:
 
 
 def selector(params: Any) -> Callable[[Any], Any]:
-    """Turn a type of variables, such as ``nnx.Param``, into a selecting function."""
-    if isinstance(params, type) and issubclass(params, getattr(_nnx(), "Variable", ())):
+    """Turn ``params=`` into a function that selects arrays, and no objects."""
+    if _is_filter(params):
         return lambda state: _nnx().state(state, params)
-    return params
+
+    def select(state):
+        selected = params(state)
+        return view_of(selected).tree(selected)
+
+    return select
+
+
+def _is_filter(x: Any) -> bool:
+    """Return whether x is like ``nnx.Param`` or ``nnx.All(...)``."""
+    if _nnx() is None:
+        return False
+    if isinstance(x, type):
+        return issubclass(x, _nnx().Variable)
+    return type(x).__module__ == _nnx().filterlib.__name__
 
 
 def _nnx() -> Any:

@@ -12,7 +12,7 @@ import pytest
 from jax.sharding import PartitionSpec as P
 from local_steps import descend, diloco, distance, make_mesh, put, wrap
 
-from bagua_jax import Workers, algorithms, compressors
+from bagua_jax import Workers, algorithms, compressors, local_training
 
 ROWS = np.float32([1, 2, 4, 9])
 PAIR = ("data", "fsdp")
@@ -337,3 +337,42 @@ def test_names_in_a_batch_warn_that_each_is_compiled():
     with pytest.warns(UserWarning, match="compiled 8 times"):
         for name in "bcdefgh":
             step.trace(state, ROWS, name)
+
+
+# --- frozen layers ---
+
+
+def test_a_layer_that_is_unfrozen_and_not_exchanged_is_named():
+    def train(state, x):
+        return state | {k: state[k] + x.mean() for k in state["trained"].split()}, ()
+
+    step = local_training(
+        train,
+        AVERAGE,
+        Workers.simulate(2, "data"),
+        params=lambda s: s["head"],
+        batch_axes=0,
+    )
+    first = {"base": jnp.zeros(3), "head": jnp.zeros(3), "trained": "head"}
+    state = run(step, first, 2)
+    with pytest.warns(UserWarning, match=r"state\['base'\] differs.*never exchanged"):
+        run(step, step.replace(state, lambda s: s | {"trained": "base head"}), 1)
+
+
+@pytest.mark.parametrize("by", ["filter", "module"])
+def test_a_part_of_an_nnx_model_can_be_selected(by):
+    nnx = needs("flax.nnx")
+
+    def train(model, x):
+        for layer in model.layers:
+            layer.bias[...] += x.mean()
+
+    head = nnx.All(nnx.Param, nnx.PathContains(1))
+    params = head if by == "filter" else lambda model: model.layers[1]
+    step = local_training(
+        train, AVERAGE, Workers.simulate(2, "data"), params=params, batch_axes=0
+    )
+    model = nnx.Sequential(*(nnx.Linear(1, 1, rngs=nnx.Rngs(k)) for k in range(2)))
+    layers = step(step(model, ROWS), ROWS)["each"]["layers"]
+    assert layers[0]["bias"][...].tolist() == [[3], [13]]
+    assert layers[1]["bias"][...].tolist() == [[8], [8]]

@@ -280,7 +280,9 @@ def _parse_with_config(where: str, argv: list[str]) -> Any:
     if not given or argv[2:]:  # with only a CONFIG, there is nothing to parse
         command = _parse_flags(functools.reduce(operator.or_, subcommands), argv)
     if given:
-        chosen = configs.select(loaded, command.experiment.algorithms)
+        chosen = command.experiment.algorithms
+        if chosen != loaded.algorithms:  # a flag names them
+            chosen = configs.select(loaded, chosen)
         own = [x.removeprefix("optimizer.") for x in _paths_of_flags(argv)]
         optimizer = configs.without_former(
             command.experiment.optimizer, loaded.optimizer, own

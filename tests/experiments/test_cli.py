@@ -688,3 +688,11 @@ def test_the_check_flag_gives_the_same_errors_as_a_run(lab, flags, changes, word
 def test_launch_without_the_two_dashes_shows_its_form(words, lab):
     status, _, err = lab.main("launch", *words.split())
     assert status == 2 and "launch -n 2 -- run demo" in err and len(err) < 200
+
+
+def test_a_config_may_list_a_custom_algorithm_bare_and_with_arguments(lab):
+    name = "bagua_jax.algorithms:bytegrad"
+    listed = [name, {"name": name, "error_feedback": "both", "label": "two"}]
+    status, out, complaint = lab.run("--check", algorithms=listed)
+    assert status == 0, complaint
+    assert "two" in out

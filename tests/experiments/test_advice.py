@@ -381,3 +381,17 @@ def test_a_config_gives_the_model_and_more_algorithms(lab, monkeypatch):
 def test_invalid_flags_are_refused(lab, flags, message):
     status, _, err = lab.main("what-if", *flags.split())
     assert status == 2 and message in err
+
+
+def test_a_row_that_only_lacks_room_is_named_with_the_gpus_that_it_needs():
+    def verdict(nodes):
+        there = network.preset("ib400", nodes, 8)
+        model = advice.stand_in(405 * 10**9)
+        budget = gpu_memory.Budget.of("h100")
+        asked = advice.Question(model, there, "h100", 10.0, budget=budget)
+        rows = answer(asked, "FSDP, 8 bits", plain=advice.FSDP)
+        return advice_report.verdict(rows, asked)
+
+    (nodes,) = re.findall(r"8 bits would gain .* --cluster (\d+)x8", verdict(15))
+    assert verdict(int(nodes)).startswith("Use FSDP, 8 bits")
+    assert verdict(int(nodes) - 1).startswith("Keep")

@@ -375,7 +375,7 @@ def _cost(option: Option, question: Question) -> losses.Cost | None:
             return losses.Cost._make(
                 [*both, cost.basis, f"{cost.evidence}, plus 8 bits"]
             )
-        twice = f"twice {cost.evidence}, because the mean is rounded again"
+        twice = f"{cost.evidence}, and doubled because the mean is rounded again"
         return losses.Cost._make([*(2 * x for x in cost[:3]), "extrapolated", twice])
     given = _arguments(option)
     asked = question.parameters, question.peers, given["local_steps"]

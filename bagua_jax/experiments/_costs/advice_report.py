@@ -1,5 +1,6 @@
 """The table and the sentences with which ``bagua-jax what-if`` gives its advice."""
 
+import dataclasses
 import functools
 from collections.abc import Sequence
 from typing import Any
@@ -122,11 +123,14 @@ def verdict(rows: Sequence[Row], question: Question) -> str:
         )
     chosen = advice.best(rows)
     if chosen is None or chosen.option.loss is None:
+        too_large = _gain_with_more_room(rows, question)
         return (
             f"Keep the {plain}. It is predicted to add "
             f"{rows[0].step / question.compute - 1:.0%} to a step, and no algorithm "
-            f"with a known loss gains {baseline.MIN_GAIN - 1:.0%} at equal loss. "
+            f"with a known loss {'fits and ' if too_large else ''}gains "
+            f"{baseline.MIN_GAIN - 1:.0%} at equal loss. "
             + _layout(rows[0])
+            + too_large
         )
     text = (
         f"Use {chosen.option.label}. A step is predicted to be {chosen.gain:.2f} times "
@@ -151,6 +155,27 @@ def verdict(rows: Sequence[Row], question: Question) -> str:
     if plain != "FSDP" and any(row.option.sharded for row in rows):
         text += " If the model must be sharded over all GPUs, add --fsdp."
     return text
+
+
+def _gain_with_more_room(rows: Sequence[Row], question: Question) -> str:
+    """Name the smallest row that is not advised only because it does not fit."""
+    good = [x for x in rows if advice.best([rows[0], x._replace(fits=True)])]
+    if not good:
+        return ""
+    row = min(good, key=lambda x: x.memory.total)
+    text = (
+        f" {row.option.label} would gain {row.net_gain:.2f}, but needs "
+        f"{row.memory.total / gpu_memory.GB:,.1f} GB."
+    )
+    if not row.option.sharded:
+        return text
+
+    def footprint_on(gpus: int) -> gpu_memory.Footprint:
+        plain = advice.plain_footprint(question.model, gpus)
+        return dataclasses.replace(plain, temporary=row.memory.temporary)
+
+    needed = gpu_memory.gpus_needed(footprint_on, question.budget, question.per_node)
+    return f"{text} {needed}"
 
 
 def _layout(row: Row) -> str:

@@ -191,5 +191,6 @@ def headline(config: ExperimentConfig, title: str) -> str:
         used = n // devices.make_workers(config).per_device
         place = f"{workers} on {used} x {device.device_kind}"
     if config.where == "processes":
-        place += f" in {jax.process_count()} processes"
+        count = jax.process_count()
+        place += f" in {count} process{'es' * (count > 1)}"
     return f"{config.experiment}: {title}, {place} ({machine})"

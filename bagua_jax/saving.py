@@ -357,7 +357,8 @@ def _require_same_types(caller: str, found: Mapping[str, Any], like: Mapping[str
         raise ValueError(
             f"{caller}: leaf {path} is {want} in like, but {have} in the stored state. "
             "Make `like` in the same way as the state: with the same transform, "
-            "parameters and number of workers."
+            "parameters and number of workers. A state with Memory(owners=...) needs "
+            "that argument again."
         )
 
 

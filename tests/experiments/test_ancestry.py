@@ -245,3 +245,20 @@ def test_a_run_that_an_earlier_version_resumed_asks_to_be_repeated(lab, parent):
     integrity.write_document(path, {"ancestors": ancestors}, key)
     assert "It repeated batches" in lab.run(*flags, output="child", **TASK)[2]
     assert lab.run(*flags, "--overwrite", output="child", **TASK)[::2] == (0, "")
+
+
+def test_a_resumed_run_can_begin_to_store_only_its_own_parts(lab):
+    def run(output, parent=None, workers=4, **more):
+        flags = ["--resume-from", str(of(lab, parent))] if parent else []
+        entry = {"name": "bytegrad", "error_feedback": "both", **more}
+        fields = {"algorithms": [entry], "workers": workers, "steps": 10, **TASK}
+        status, _, complaint = lab.run(*flags, output=output, **fields)
+        if status:
+            return complaint
+        return metrics(of(lab, output))[-1]["eval/distance_to_optimum"]
+
+    run("first")
+    small = run("small", "first", memory={"owners": [4]})
+    assert small == pytest.approx(float(run("default", "first")), rel=1e-6)
+    assert "this run needs that too" in run("back", "small")
+    assert "Resume twice" in run("both", "first", 2, memory={"owners": [2]})

@@ -171,6 +171,11 @@ def is_own_part(x: Any) -> bool:
     return isinstance(x, tuple) and hasattr(x, "from_whole")
 
 
+def has_own_parts(state: Any) -> bool:
+    """Return whether a state was made with ``Memory(owners=shape)``."""
+    return any(map(is_own_part, jax.tree.leaves(state, is_leaf=is_own_part)))
+
+
 def to_own_parts(found: dict[str, Any], like: Any) -> dict[str, Any]:
     """Cut whole trees where ``like`` was made with ``Memory(owners=shape)``."""
     for path, small in jax.tree.leaves_with_path(like, is_leaf=is_own_part):

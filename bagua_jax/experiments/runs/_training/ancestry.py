@@ -24,6 +24,7 @@ from jax.tree_util import keystr
 
 from bagua_jax import Workers, resize
 from bagua_jax._internal import warning
+from bagua_jax._internal.old_versions import layouts
 from bagua_jax.experiments.config import (
     Run,
     _building,
@@ -307,13 +308,22 @@ def _resumed(
     if path := catalog.optimizer_state_path(run):
         state = _with_schedule_of(like, state, path, lambda: np.int32(counter))
         specs = _with_schedule_of(like, specs, path, P)
+    if layouts.has_own_parts(state) and not layouts.has_own_parts(like):
+        raise ValueError("it has memory: {owners: ...}, so this run needs that too")
+    if layouts.has_own_parts(like) and not layouts.has_own_parts(state):
+        if source.shape != run.shape:
+            raise ValueError(
+                "a run can add memory: {owners: ...} or change the workers, but not "
+                "both. Resume twice"
+            )
+        return from_arrays(to_arrays(state), like)
     if source.shape != run.shape:
         nodes = source.peers if source.per_node > 1 else None
         return resize(
             tuple(state), specs, tuple(like), workers=run.workers, nodes=nodes
         )
     if found := difference(to_arrays(state), to_arrays(like)):
-        raise ValueError("{} is {} there, and {} here".format(*found))
+        raise ValueError("{} is {} in that run, and {} in this one".format(*found))
     return state
 
 

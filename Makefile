@@ -93,7 +93,7 @@ test-gpu:
 	@$(MAKE) --no-print-directory gpu-tests VENV=.venv-gpu
 
 gpu-tests: $(GPU)
-	JAX_PLATFORMS=cpu $(BIN)/pytest $(IN_TWO) -m plan \
+	JAX_PLATFORMS=cpu $(BIN)/pytest $(IN_TWO) -m plan $(ARGS) \
 	    $$(grep -rl --include='test_*.py' 'mark\.plan' tests)
 
 # In that environment too: datasets brings pyarrow, with which pandas behaves differently.

@@ -95,6 +95,7 @@ def traced_lines(option, question, params):
 
 
 @pytest.mark.plan
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("model", "layers", "label"),
     [

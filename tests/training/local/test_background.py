@@ -82,7 +82,9 @@ def waits(plan):
 @pytest.mark.parametrize("row", WEIGHT_SIDE, ids=ids(WEIGHT_SIDE))
 def test_a_weight_side_algorithm_has_the_same_numbers_in_the_background(row):
     first = {"params": {"w": draw(16, 8), "b": draw(8)}}
-    assert both(row.make("data"), first=first)[1] < 1e-5
+    # The two programs round differently, and a quantizer amplifies a last bit.
+    limit = 1e-4 if "compressor" in row.options else 1e-5
+    assert both(row.make("data"), first=first)[1] < limit
 
 
 @pytest.mark.sampled(3)

@@ -83,7 +83,7 @@ def waits(plan):
 def test_a_weight_side_algorithm_has_the_same_numbers_in_the_background(row):
     first = {"params": {"w": draw(16, 8), "b": draw(8)}}
     # The two programs round differently, and a quantizer amplifies a last bit.
-    limit = 1e-4 if "compressor" in row.options else 1e-5
+    limit = 1e-4 if row.algorithm == "delayed_choco" else 1e-5
     assert both(row.make("data"), first=first)[1] < limit
 
 

@@ -15,6 +15,7 @@ from exchanging import compile_for, distance, draw, mesh_of, put, shardings_of
 from jax import lax
 from jax.sharding import AxisType
 from jax.sharding import PartitionSpec as P
+from seeds import SEEDS
 
 import bagua_jax
 from bagua_jax import Workers, wire
@@ -225,7 +226,7 @@ def check(seed, is_counted, platform="cpu"):
     assert far[2] <= 0.35 * far[0] or warned, described
 
 
-@pytest.mark.parametrize("seed", range(96))
+@pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.sampled(24)
 def test_the_exact_mean_is_right_and_8_bits_save_or_warn(seed):
     check(seed, is_counted=True)
@@ -235,7 +236,7 @@ def test_terms_that_are_added_get_one_sharding_inside_a_worker():
     check(27, is_counted=False)
 
 
-@pytest.mark.parametrize("seed", range(100, 196))
+@pytest.mark.parametrize("seed", [100 + seed for seed in SEEDS])
 @pytest.mark.sampled(24)
 def test_the_program_for_accelerators_has_the_same_numbers(seed):
     check(seed, is_counted=False, platform="cuda")

@@ -25,6 +25,7 @@ from local_steps import (
     train,
     wrap,
 )
+from seeds import SEEDS
 
 WIDTH = 24
 PARAMS = {
@@ -238,7 +239,7 @@ def random_layout(rng):
 
 @pytest.mark.sampled(24)
 @pytest.mark.filterwarnings("ignore:local_training.*each device holds")
-@pytest.mark.parametrize("seed", range(96))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_a_random_step_in_a_random_layout_equals_the_loop(seed):
     rng = random.Random(seed)
     at, specs = random_layout(rng)

@@ -7,7 +7,8 @@ import sys
 import pytest
 
 from bagua_jax.algorithms import REGISTRY
-from bagua_jax.experiments import load
+from bagua_jax.entries import Entry
+from bagua_jax.experiments import config, load
 from bagua_jax.experiments._catalog import survey
 from bagua_jax.experiments._reports import clock, rounds
 from bagua_jax.experiments.config import catalog
@@ -40,7 +41,8 @@ def forget_the_copies():
         sys.modules.pop(name.partition(":")[0], None)
 
 
-def compare(lab, monkeypatch, name, fields):
+def with_a_copy(lab, monkeypatch, name, fields):
+    """Return the fields of a config that has an algorithm and its copy."""
     module = f"copy_of_{name}"
     source = inspect.getfile(inspect.unwrap(REGISTRY[name].factory))
     shutil.copy(source, lab.root / f"{module}.py")
@@ -56,13 +58,18 @@ def compare(lab, monkeypatch, name, fields):
         options | {"name": name, "label": "original"},
         options | {"name": f"{module}:{name}", "label": "copy"},
     ]
-    status, _, complaint = lab.run(
-        task="digits",
-        where="simulate",
-        optimizer={"learning_rate": RATE},
-        algorithms=algorithms,
-        **fields,
-    )
+    late = options | {"staleness": 1}
+    assert clock.delay(f"{module}:{name}", late) == clock.delay(name, late)
+    return fields | {
+        "task": "digits",
+        "where": "simulate",
+        "optimizer": {"learning_rate": RATE},
+        "algorithms": algorithms,
+    }
+
+
+def compare(lab, monkeypatch, name, fields):
+    status, _, complaint = lab.run(**with_a_copy(lab, monkeypatch, name, fields))
     assert status == 0, complaint
     assert lab.lines("copy") == lab.lines("original")
     assert lab.state("copy") == lab.state("original")
@@ -75,12 +82,35 @@ def compare(lab, monkeypatch, name, fields):
     }:
         assert copy.summary[key] == original.summary[key], key
     assert rounds.per_step(copy, 0) == rounds.per_step(original, 0)
-    late = options | {"staleness": 1}
-    assert clock.delay(f"{module}:{name}", late) == clock.delay(name, late)
+
+
+def declared(name):
+    """Return what the ``@algorithm`` of an algorithm says, without its functions."""
+    entry = REGISTRY[name]
+    fields = vars(entry._declared) | {"late": entry.late, "by_leaf": entry.by_leaf}
+    plain = Entry(print, "gradient")
+    defaults = vars(plain._declared) | plain._asdict()
+    keywords = {key for key, value in fields.items() if value != defaults[key]}
+    return keywords | {entry.placement, entry.family, *entry._declared.takes}
+
+
+def one_for_each_keyword():
+    first_with = {word: name for name in reversed(OURS) for word in declared(name)}
+    return sorted(set(first_with.values()))
+
+
+@pytest.mark.parametrize("name", OURS)
+def test_a_copy_gets_the_arguments_of_its_original(lab, monkeypatch, name):
+    experiment = config.load(lab.config(**with_a_copy(lab, monkeypatch, name, {})))
+    original, copy = (catalog.written_out(x, experiment) for x in experiment.algorithms)
+    assert copy.algorithm.arguments == original.algorithm.arguments
+    assert copy.optimizer == original.optimizer
+    assert catalog.round_steps(copy) == catalog.round_steps(original)
+    assert declared(copy.algorithm.name) == declared(name)
 
 
 @pytest.mark.sampled(10)
-@pytest.mark.parametrize("name", OURS)
+@pytest.mark.parametrize("name", one_for_each_keyword())
 def test_a_copy_has_the_curves_and_bytes_of_its_original(lab, monkeypatch, name):
     compare(lab, monkeypatch, name, {})
 

@@ -7,6 +7,7 @@ import resource
 import sys
 from collections.abc import Iterator
 from importlib import metadata
+from types import SimpleNamespace
 
 # A GPU would be the default backend, which has not the eight devices that tests need.
 os.environ["JAX_PLATFORMS"] = "cpu"
@@ -122,6 +123,19 @@ def without_remainders() -> Iterator[None]:
     saving.use_remainders(False)
     yield
     saving.use_remainders(True)
+
+
+@pytest.fixture
+def without_figures(monkeypatch) -> SimpleNamespace:
+    """Leave out a report's figures, ``unless()``: they take longer than a small run."""
+    from bagua_jax.experiments._reports import report
+
+    switch = SimpleNamespace(unless=lambda: False)
+    draw = report._draw_figures
+    monkeypatch.setattr(
+        report, "_draw_figures", lambda *args: draw(*args) if switch.unless() else []
+    )
+    return switch
 
 
 @pytest.fixture(scope="session")

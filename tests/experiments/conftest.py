@@ -10,7 +10,6 @@ import pytest
 import yaml
 
 from bagua_jax.algorithms import REGISTRY
-from bagua_jax.experiments._reports import report
 from bagua_jax.experiments.cli import main
 from bagua_jax.experiments.runs._files import checkpoint
 from bagua_jax.experiments.runs._training import loop
@@ -101,12 +100,10 @@ def plain(monkeypatch):
 
 
 @pytest.fixture
-def lab(tmp_path, capsys, monkeypatch, devices) -> Lab:
+def lab(tmp_path, capsys, monkeypatch, devices, without_figures) -> Lab:
     del devices  # JAX has already started, so commands cannot change the device count
-    own, figures = Lab(tmp_path, capsys), report._draw_figures
+    lab = Lab(tmp_path, capsys)
+    without_figures.unless = lambda: lab.draws
     # Make records independent of the machine's speed.
     monkeypatch.setattr(loop, "_WRITE_EVERY_S", 1e9)
-    monkeypatch.setattr(
-        report, "_draw_figures", lambda *a: figures(*a) if own.draws else []
-    )
-    return own
+    return lab

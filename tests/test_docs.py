@@ -3,7 +3,6 @@
 import ast
 import contextlib
 import dataclasses
-import doctest
 import functools
 import importlib.util
 import io
@@ -34,25 +33,25 @@ PAGES = {
 }
 
 
-@pytest.mark.parametrize("name", [k for k, v in PAGES.items() if ">>> " in v])
-def test_doctest_examples_in_the_docs_pass(name):
-    # Remove the fences, or doctest would read a closing fence as expected output.
-    text = re.sub(r"^```.*$", "", PAGES[name], flags=re.MULTILINE)
-    example = doctest.DocTestParser().get_doctest(text, {}, name, None, 0)
-    runner = doctest.DocTestRunner()
-    runner.run(example)
-    assert runner.tries > 0 and runner.failures == 0
-
-
 def blocks(name: str, language: str) -> list[str]:
     """Return the fenced blocks of a page that are in the given language."""
     return re.findall(rf"^```{language}\n(.*?)^```", PAGES[name], re.M | re.S)
 
 
-@pytest.mark.parametrize("name", [k for k in PAGES if blocks(k, "python")])
+SESSIONS = [name for name, text in PAGES.items() if ">>> " in text]
+TUTORIALS = ["first_transform", "first_study"]
+# The pages whose first example no other test runs in a fresh Python.
+PROGRAMS = [
+    name
+    for name in PAGES
+    for first in blocks(name, "python")[:1]
+    if ">>> " not in first and Path(name).stem not in TUTORIALS
+]
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
 def test_the_first_example_of_a_page_runs_in_a_fresh_python(name, tmp_path):
     code = blocks(name, "python")[0]
-    code = doctest.script_from_examples(code) if ">>> " in code else code
     # These two train for long.
     code = code.replace("steps(20_000)", "steps(2)").replace(
         "version < 100", "version < 1"
@@ -68,18 +67,28 @@ def test_the_first_example_of_a_page_runs_in_a_fresh_python(name, tmp_path):
     assert ran.returncode == 0, ran.stderr[-2000:]
 
 
-@pytest.mark.parametrize("name", [k for k, v in PAGES.items() if ">>> " in v])
-def test_all_examples_of_a_page_run_without_the_devices_of_the_tests(name, tmp_path):
+DOCTEST = """
+import doctest, sys, warnings
+warnings.simplefilter("error")
+warnings.filterwarnings("ignore", category=DeprecationWarning, module="flax|orbax")
+failed, tried = doctest.testfile("page.txt", module_relative=False, encoding="utf-8")
+sys.exit(failed > 0 or tried == 0)
+"""
+
+
+@pytest.mark.parametrize("name", SESSIONS)
+def test_the_examples_of_a_page_print_their_output_in_a_fresh_python(name, tmp_path):
+    # Remove the fences, or doctest would read a closing fence as expected output.
     text = re.sub(r"^```.*$", "", PAGES[name], flags=re.MULTILINE)
     (tmp_path / "page.txt").write_text(text, "utf-8")
     ran = subprocess.run(
-        [sys.executable, "-m", "doctest", "page.txt"],
+        [sys.executable, "-c", DOCTEST],
         cwd=tmp_path,
-        env=environment(gpus=0),
+        env=environment(gpus=1) | {"JAX_NUMPY_RANK_PROMOTION": "raise"},
         capture_output=True,
         text=True,
     )
-    assert ran.returncode == 0, ran.stdout[-2000:]
+    assert ran.returncode == 0, ran.stdout[-2000:] + ran.stderr[-2000:]
 
 
 def test_a_page_that_makes_cpu_devices_also_chooses_the_cpu():
@@ -116,7 +125,7 @@ def test_the_learner_in_the_islands_tutorial_runs_and_resumes(
         assert f"learner 0 begins with version {begun}\n" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("name", ["first_transform", "first_study"])
+@pytest.mark.parametrize("name", TUTORIALS)
 def test_a_tutorial_prints_its_documented_output(name, tmp_path):
     """Run the blocks in order; a block that starts with a file name runs separately."""
     found = blocks(f"tutorials/{name}.md", "python")

@@ -1,17 +1,16 @@
-"""Write the first table of docs/gpu_traffic.md: GPU memory, and break-even bandwidth.
+"""Write the table of docs/gpu_traffic.md: GPU memory, and the bytes that are sent.
 
 ``python -m benchmarks.gpu_choice`` traces each algorithm for its state and its bytes,
 and reads the compiled counts that ``benchmarks.gpu_traffic`` has stored.
 """
 
 import functools
-import json
 import re
 import warnings
 
 import jax
 
-from bagua_jax import Workers, planning, wire
+from bagua_jax import Workers, wire
 from bagua_jax.experiments._catalog import survey
 from bagua_jax.experiments._costs import gpu_memory
 from bagua_jax.experiments.config import catalog
@@ -19,10 +18,10 @@ from benchmarks import gpu_sizes, gpu_traffic
 
 WORKERS = 64
 LEAF = jax.ShapeDtypeStruct((4096, 4096), "float32")
-ADAMW_TRAFFIC = 28
+PAGE = gpu_traffic.HOME / "docs" / "gpu_traffic.md"
 HEAD = (
-    "| with AdamW | GB per billion parameters | on 8 x 8 with `owners` | bytes sent "
-    "| loses above, Gbit/s per GPU |\n| --- | ---: | ---: | ---: | ---: |\n"
+    "| with AdamW | GB per billion parameters | on 8 x 8 with `owners` | bytes sent |\n"
+    "| --- | ---: | ---: | ---: |\n"
 )
 
 
@@ -42,39 +41,26 @@ def sent(name: str, options: dict) -> float:
     return wire.intended(lowered).bytes_per_worker / LEAF.size
 
 
-def break_even(sent: float, traffic: float) -> str:
-    """Return the Gbit/s at which the saved bytes take as long as the added traffic."""
-    saved = 4 * (WORKERS - 1) / WORKERS - sent
-    if saved <= 0:
-        return "always"
-    memory = 8 * planning.GPUS["h100"]["memory_bandwidth"] / 1e9
-    return f"{float(f'{memory * saved / (traffic - ADAMW_TRAFFIC):.2g}'):,.0f}"
-
-
 def line(row: str) -> str:
     """Return a row of the table."""
     name, options = gpu_traffic.arguments(row)
     compiled = gpu_sizes.stored()[row, "llama8b", WORKERS]
-    traffic = compiled["bytes"]
-    if (period := options.get("local_steps", 1)) > 1:
+    if options.get("local_steps", 1) > 1:
         row = survey.label(survey.FIRST[name])
-        between = json.loads(gpu_traffic.RESULT.read_text("utf-8"))[row]["between"]
-        traffic = between + (traffic - between) / period
     memory = gpu_memory.with_owners(name, options, (8, 8))
     small = options | {"memory": memory} if memory else options
     states = state(name, options, (WORKERS,)), state(name, small, (8, 8))
     gigabytes = [f"{x + compiled['temporary']:.0f}" for x in states]
-    wired = sent(name, options)
-    cells = f"`{row}`", *gigabytes, f"{wired:.2f}", break_even(wired, traffic)
+    cells = f"`{row}`", *gigabytes, f"{sent(name, options):.2f}"
     return f"| {' | '.join(cells)} |\n"
 
 
 def main() -> None:
     warnings.simplefilter("ignore", UserWarning)  # about convergence
     table = HEAD + "".join(map(line, gpu_sizes.ROWS[1:]))
-    page = gpu_traffic.PAGE.read_text("utf-8")
+    page = PAGE.read_text("utf-8")
     page = re.sub(r"\| with AdamW \|.*\n(\|.*\n)*", table, page)
-    gpu_traffic.PAGE.write_text(page, "utf-8")
+    PAGE.write_text(page, "utf-8")
     print(table, end="")
 
 

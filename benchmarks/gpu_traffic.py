@@ -5,7 +5,7 @@ parameters, and counts kernels and the bytes that they read and write. Nothing r
 a GPU. Needs ``bagua-jax[experiments,plan-gpu]``, and about 2 s for each row.
 
 Without arguments it compiles all rows, and writes benchmarks/results/gpu_traffic.json
-and the table in docs/gpu_traffic.md. Rows that are named as in a config, such as
+and the table in benchmarks/gpu_kernels.md. Rows named as in a config, such as
 ``"diloco(local_steps=30)"``, or just ``diloco``, are only printed.
 
 ``--real`` compiles the main algorithms for GPT-2 and Llama-8B with 8, 64 and 512
@@ -48,7 +48,7 @@ from benchmarks import gpu_sizes
 
 HOME = Path(__file__).parents[1]
 RESULT = HOME / "benchmarks" / "results" / "gpu_traffic.json"
-PAGE = HOME / "docs" / "gpu_traffic.md"
+PAGE = HOME / "benchmarks" / "gpu_kernels.md"
 ROWS = (
     *map(survey.label, survey.SURVEY),
     "compressed_mean(compressor=blockwise(8))",

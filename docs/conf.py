@@ -32,7 +32,7 @@ include_patterns = [
     "CHANGELOG.md",
     "CONTRIBUTING.md",
     "SECURITY.md",
-    "benchmarks/README.md",
+    "benchmarks/**.md",
     "docs/**",
     "experiments/*.md",
     "experiments/findings/*.md",
@@ -52,10 +52,10 @@ mathjax_path = "mathjax.js"
 SIDEBAR = {
     "Start": "install tutorials/first_transform tutorials/first_comparison "
     "tutorials/first_study tutorials/paper",
-    "Train": "choose adopt local_training fine_tuning trainers per_worker model_state "
+    "Train": "choose per_worker adopt local_training fine_tuning checkpoints trainers "
     "own_task sweeps federated errors own_algorithm theory",
     "Scale": "processes slurm elastic asynchrony islands stores activations overlap "
-    "wire planning",
+    "wire planning networks gpu_traffic",
     "Reference": "algorithms compressors configs commands api glossary",
     "Project": "../experiments/README upgrading ../CHANGELOG ../CONTRIBUTING",
 }
@@ -63,7 +63,7 @@ BELOW = {
     "docs/adopt": "other_systems",
     "docs/islands": "tutorials/islands",
     "CONTRIBUTING": "benchmarks/README",
-    "benchmarks/README": "../docs/gpt2 ../docs/network_lab ../docs/gpu_traffic "
+    "benchmarks/README": "../docs/gpt2 ../docs/network_lab gpu_kernels trainers/README "
     "../experiments/reproduce ../experiments/predictions ../experiments/studies",
     "docs/processes": "../SECURITY",
     "experiments/README": "what_if virtual_time findings/*",

@@ -292,7 +292,7 @@ def test_a_collective_call_is_detected_under_any_import_alias(source: str, fault
 # --- modules that use private APIs ---
 
 # The internals that may change with any release of JAX or optax, and the modules that
-# may use them. CONTRIBUTING.md has the same list.
+# may use them. CONTRIBUTING.md names the tests that notice such a change.
 INTERNALS = {
     r"\.(mat|manual_axis_type)": {"_internal.replication"},
     r"\.(eqns|get_bind_params|ctx|source_info|primitive)|jax\.extend\.core.*": {
@@ -384,7 +384,6 @@ def _touches(module: str) -> set[str]:
 
 def test_private_apis_are_used_only_by_the_listed_modules():
     touched = {m: _touches(m) for m in MODULES}
-    page = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
     for internal, modules in INTERNALS.items():
         pattern = re.compile(internal, re.DOTALL)
         found = {
@@ -395,7 +394,6 @@ def test_private_apis_are_used_only_by_the_listed_modules():
             next((x for x in listed if f"{m}.".startswith(f"{x}.")), m) for m in found
         }
         assert found == listed, internal
-        assert [m for m in modules if f"`{m}`" not in page] == []
 
 
 # --- modules that check for non-finite values ---

@@ -79,7 +79,7 @@ def test_a_row_that_misses_a_limit_is_a_fault(load, table, key, value):
 @pytest.mark.parametrize("table", ["exchange", "local"])
 def test_the_page_shows_the_results_of_all_trainers(load, table):
     assert RESULTS[table].keys() == load("__main__").ENVIRONMENTS.keys()
-    page = (ROOT / "docs/trainers.md").read_text("utf-8")
+    page = (ROOT / "benchmarks/trainers/README.md").read_text("utf-8")
     assert load("tables").markdown(table, RESULTS[table]) in page
 
 

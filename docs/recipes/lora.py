@@ -1,7 +1,7 @@
 """LoRA, with a base that optax freezes.
 
 It shows `exchange=`, a chain and `local_training`. Each sends
-[only the adapters](#frozen-parameters).
+[only the adapters](fine_tuning.md#freeze-layers).
 """
 
 import functools

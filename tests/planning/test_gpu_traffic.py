@@ -259,9 +259,7 @@ def test_own_parts_save_memory_and_traffic(cuda, benchmark, case):
 
 def test_the_first_table_follows_the_stored_counts(benchmark):
     choice = importlib.import_module("benchmarks.gpu_choice")
-    assert choice.line(MEAN("blockwise(8)")) in benchmark.PAGE.read_text("utf-8")
-    # One byte less on the link, for ten more in a memory of 26,819 Gbit/s.
-    assert choice.break_even(4 * 63 / 64 - 1, 38) == "2,700"
+    assert choice.line(MEAN("blockwise(8)")) in choice.PAGE.read_text("utf-8")
 
 
 def test_the_page_shows_the_stored_sizes_of_real_models(benchmark):

@@ -46,7 +46,7 @@ class CompareCommand:
             `rounds` are the steps in which workers communicate. If a run has a server,
             the default has `uplink` and `downlink` in place of `bytes`.
         network: Also predict the training time on a network: a preset such as 10gbit,
-            whose rate is per node, or a file; see docs/planning.md.
+            whose rate is per node, or a file; see docs/networks.md.
         compute: Compute time of a step on the predicted machine, in seconds.
         cluster: NODESxGPUS such as 4x8: the nodes of the runs' workers. By default as
             in the runs (per_node) or the network's file; otherwise each worker is a

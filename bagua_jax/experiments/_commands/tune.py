@@ -44,7 +44,7 @@ class TuneCommand(base.OnConfig):
 
     Attributes:
         network: Network between the nodes: a preset such as 10gbit, ib400 or wan, or a
-            file; see docs/planning.md.
+            file; see docs/networks.md.
         cluster: NODESxGPUS such as 2x8, or NODESxGPUS:CHIP such as 16x8:h100. By
             default each worker is a node.
         ports: Network cards per node, each with the rate of the network. The default

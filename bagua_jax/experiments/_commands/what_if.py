@@ -39,7 +39,7 @@ class WhatIfCommand:
         cluster: NODESxGPUS such as 4x8, or NODESxGPUS:CHIP such as 4x8:a100 or
             2x4:pcie4. The default chip is h100.
         network: Network between the nodes: a preset such as 10gbit, ib400 or efa100,
-            or a file; see docs/planning.md.
+            or a file; see docs/networks.md.
         ports: Network cards per node, each with the rate of the network. The default
             is 1, or the number in the file.
         compute: Seconds of a step on one GPU, without communication.

@@ -264,7 +264,7 @@ def caption(network: str, compute: float, parameters: int = 0) -> str:
     if compute:
         text += f", plus {compute:g} s per step (--compute)."
         text += " Only runs with background: true hide a delayed exchange. They pay"
-        text += " for copies and for the host's CPU, as docs/choose.md states."
+        text += " for copies and for the host's CPU, as docs/overlap.md states."
     else:
         text += (
             " alone. Without --compute SECONDS, this ranks by messages, and "

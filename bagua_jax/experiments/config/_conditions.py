@@ -61,7 +61,7 @@ class Conditions:
             programs. This is for CPUs with one worker per process; see docs/overlap.md.
         background: Run the exchanges of weight-side algorithms on the host, while the
             workers train. Algorithms with a `staleness` then hide a slow link; see
-            docs/local_training.md. Simulated workers have no link, and ignore it.
+            docs/overlap.md. Simulated workers have no link, and ignore it.
         heartbeat_seconds: With `where: processes`, a process that is silent for this
             long ends the run. A link may be down for about a third of it. By default
             10, and 300 with `background`.

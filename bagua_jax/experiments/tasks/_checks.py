@@ -43,7 +43,7 @@ def describe(error: Exception) -> str:
         "In a config only the algorithm communicates, because clients and asynchronous "
         "workers do not take their steps together. Remove axis_name from the model, "
         "and each worker normalizes by its own batch; or use GroupNorm, or your own "
-        "loop (docs/model_state.md)"
+        "loop (docs/per_worker.md)"
     )
 
 

@@ -532,7 +532,7 @@ it has RDMA on every network from 100 Gbit/s on, and compression takes no time.
   NVLink has {nvlink}, and 3 us.
 - **Time** is compute + latency + transfer. The bfloat16 all-reduce overlaps with the backward pass,
   and algorithms exchange after it. These overlap with later steps in the background, if that is worth
-  [the host's costs](../docs/choose.md#the-host): {overlapping}.
+  [the host's costs](../docs/overlap.md#the-host): {overlapping}.
 - **Left out** are compression, stragglers, congestion and the optimizer.
 """  # noqa: E501
 

@@ -43,6 +43,7 @@ _ID_FILE = ".tracker_id"
 _UNSENT_FILE = ".unsent"  # exists while a tracker may lack records
 _ID_TAG = "bagua_jax_id"
 _WITH_SERVERS = ("wandb", "mlflow")
+_open_in_wandb: set[str] = set()
 
 
 def _id_of(run: Run) -> str:
@@ -90,9 +91,20 @@ def wandb(run: Run) -> Iterator[Log]:
 
     ``wandb sync`` uploads ``wandb/`` in the run's folder.
     """
+    name = _id_of(run)
+    # While an earlier run is still sending, `init` would return that run. The option is
+    # not always given, because it leaves `wandb.run` unset and old clients lack it.
+    options = {"reinit": "create_new"} if _open_in_wandb else {}
+    _open_in_wandb.add(name)
+    try:
+        yield from _wandb_session(run, name, options)
+    finally:
+        _open_in_wandb.discard(name)
+
+
+def _wandb_session(run: Run, name: str, options: Mapping[str, str]) -> Iterator[Log]:
     import wandb  # pyright: ignore[reportMissingImports]
 
-    name = _id_of(run)
     mode = os.environ.get("WANDB_MODE", "offline")
     for earlier in run.folder.glob(f"wandb/offline-run-*-{name}"):
         shutil.rmtree(earlier, ignore_errors=True)  # all records are sent again
@@ -105,6 +117,7 @@ def wandb(run: Run) -> Iterator[Log]:
         config=run.identity,
         mode=mode,  # type: ignore[arg-type]
         settings=wandb.Settings(silent=True, console="off"),
+        **options,
     )
     first = session.step if session.resumed else 0  # the server has the steps before
 
@@ -131,6 +144,7 @@ def mlflow(run: Run) -> Iterator[Log]:
 
     # By default a request is repeated for minutes. `track` repeats it instead.
     os.environ.setdefault("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "1")
+    os.environ.setdefault("MLFLOW_ALLOW_FILE_STORE", "true")  # or folders are refused
     client = MlflowClient()
     found = client.get_experiment_by_name(run.experiment)
     experiment_id = (

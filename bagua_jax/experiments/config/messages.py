@@ -7,6 +7,7 @@ import traceback
 from collections.abc import Iterable
 from typing import Any
 
+from bagua_jax._internal.system import redaction
 from bagua_jax._internal.system.own_code import last_own_frame
 
 __all__ = [
@@ -87,11 +88,12 @@ def quote(value: Any) -> str:
 
 
 def shorten(message: str) -> str:
-    """Cut out the middle of a long message; keep the field and the suggested fix.
+    """Cut out credentials, and the middle of a long message; keep field and fix.
 
     >>> len(shorten("field: got " + "x" * 10**6 + ". Use y.").encode()) < 2000
     True
     """
+    message = redaction.hide(message)
     text = message.encode(errors="backslashreplace")
     if len(text) <= _MAX_MESSAGE_BYTES:
         return message
@@ -126,5 +128,5 @@ def describe_exception(error: BaseException) -> str:
     frames = traceback.extract_tb(error.__traceback__)
     frame = last_own_frame(error) or (frames[-1] if frames else None)
     at = f" ({frame.filename}, line {frame.lineno})" if frame else ""
-    message = str(error).strip().partition("\n")[0]
+    message = redaction.hide(str(error)).strip().partition("\n")[0]
     return f"{type(error).__name__}: {message}{at}"

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import socket
 import sys
 import time
@@ -25,6 +26,21 @@ _VARIABLE_PREFIXES = (
     *("CUDA_VISIBLE", "NCCL_", "GLOO_", "BAGUA_JAX_", "XLA_FLAGS", "NPROC"),
     *("http_proxy", "https_proxy", "grpc_proxy", "no_proxy"),
 )
+_HARMLESS = re.compile(
+    r"""SLURM_(JOB_ID|PROCID|LOCALID|NODEID|NTASKS(_PER_NODE)?|CPUS_PER_TASK)
+    | SLURM_(JOB|STEP)_(NODELIST|NUM_NODES|NUM_TASKS|TASKS_PER_NODE|GPUS|PARTITION)
+    | SLURM_GPUS(_ON_NODE|_PER_NODE|_PER_TASK)? | SLURM_RESTART_COUNT
+    | MPI_LOCAL(NRANKS|RANKID) | OMPI_COMM_WORLD_(LOCAL_)?(RANK|SIZE)
+    | PALS_(LOCAL_)?RANKID | (LOCAL_)?(RANK|WORLD_SIZE) | MASTER_(ADDR|PORT)
+    | TORCHELASTIC_USE_AGENT_STORE | KUBERNETES_SERVICE_(HOST|PORT)
+    | JAX_(PLATFORMS|LOCAL_DEVICE_IDS|NUM_CPU_DEVICES|ENABLE_X64)
+    | JAX_COORDINATOR_(ADDRESS|BIND_ADDRESS|PORT) | (GLOO|NCCL)_SOCKET_IFNAME
+    | NCCL_(DEBUG|ALGO|PROTO|NET|IB_HCA|(IB|P2P|SHM)_DISABLE)
+    | BAGUA_JAX_(CACHE|COPIES|NETWORK|PROCESS)
+    | CUDA_VISIBLE_DEVICES | XLA_FLAGS | NPROC | no_proxy""",
+    re.VERBOSE,
+)
+"""The only variables whose values are shown: people paste the output into reports."""
 
 
 class Finding(NamedTuple):
@@ -58,7 +74,8 @@ def check_host() -> Iterator[Finding]:
     yield Finding("", f"devices: {seen}; JAX will compute on {where}")
     found = [k for k in sorted(os.environ) if k.startswith(_VARIABLE_PREFIXES)]
     for name in found:
-        yield Finding("", f"variable {name}={os.environ[name]:.200}")
+        value = f"={os.environ[name]:.200}" if _HARMLESS.fullmatch(name) else " is set"
+        yield Finding("", f"variable {name}{value}")
     try:
         place = launchers.find(ask=False)
     except ValueError as error:

@@ -14,6 +14,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from bagua_jax._internal.system import redaction
 from bagua_jax._version import __version__
 
 
@@ -35,7 +36,7 @@ def environment() -> dict[str, Any]:
 
     return {
         "started": time.strftime("%Y-%m-%dT%H:%M:%S%z"),
-        "command": sys.argv,
+        "command": [redaction.hide(word) for word in sys.argv],
         "versions": _package_versions(),
         "system": platform.platform(),
         "processor": processor(),
@@ -46,6 +47,7 @@ def environment() -> dict[str, Any]:
 
 _ACCELERATOR_GLOBS = ("nvidia[0-9]*", "nvhost*", "dxg", "kfd", "accel*", "vfio/[0-9]*")
 """Glob patterns for the device files of GPUs and TPUs in /dev on Linux."""
+_set_for_this_host: dict[str, str] = {}
 
 
 def expect_no_accelerator() -> None:
@@ -56,8 +58,19 @@ def expect_no_accelerator() -> None:
     """
     none = not any(any(Path("/dev").glob(name)) for name in _ACCELERATOR_GLOBS)
     if none and sys.platform.startswith("linux") and find_spec("libtpu"):
-        os.environ.setdefault("JAX_PLATFORMS", "cpu")
+        _set_unless_given("JAX_PLATFORMS", "cpu")
     logging.getLogger("jax._src.xla_bridge").addFilter(_should_log)
+
+
+def _set_unless_given(name: str, value: str) -> None:
+    if name not in os.environ:
+        os.environ[name] = value
+        _set_for_this_host[name] = value
+
+
+def variables_for_other_hosts() -> dict[str, str]:
+    """Return the environment without the choices that were made for this host."""
+    return dict(os.environ.items() - _set_for_this_host.items())
 
 
 def _should_log(record: logging.LogRecord) -> bool:

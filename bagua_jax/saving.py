@@ -19,7 +19,7 @@ from bagua_jax import processes
 from bagua_jax._internal import remainders
 from bagua_jax._internal.old_versions import added_fields, formats, layouts
 from bagua_jax._internal.old_versions.layouts import older_fields
-from bagua_jax._internal.system import durable
+from bagua_jax._internal.system import durable, nfs
 from bagua_jax.processes import shard_files
 from bagua_jax.resizing import resize, spread
 from bagua_jax.training._local.layout import is_local_state
@@ -398,6 +398,7 @@ def save(folder: str | os.PathLike[str], state: Any, loop: Loop) -> None:
     folder = Path(folder).absolute()
 
     def require_new():
+        nfs.refresh(folder)
         if (folder / _WORKERS_FILE).exists():
             raise ValueError(f"saving.save: {folder} holds a checkpoint already.")
 
@@ -440,6 +441,7 @@ def restore(folder: str | os.PathLike[str], loop: Loop, *init_args: Any) -> Any:
     folder, caller = Path(folder).absolute(), "saving.restore"
 
     def read():
+        nfs.refresh(folder)
         if not (folder / _WORKERS_FILE).exists():
             raise ValueError(
                 f"{caller}: there is no complete checkpoint of saving.save in {folder}."

@@ -30,7 +30,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple, Protocol, TypeVar
 
-from bagua_jax._internal.system import durable
+from bagua_jax._internal.system import durable, nfs, redaction
 
 __all__ = [
     "Folder",
@@ -89,7 +89,8 @@ def patiently(act: Callable[[], _Found], stopped: threading.Event) -> _Found:
         except Unreachable as error:
             if fails_since is None:
                 fails_since = time.monotonic()
-                _log.warning("the store does not answer; retrying: %s", error)
+                reason = redaction.hide(str(error))
+                _log.warning("the store does not answer; retrying: %s", reason)
             if stopped.wait(_RETRY_S):
                 raise
         else:
@@ -238,8 +239,7 @@ class Folder:
     """A store in a directory that all programs see.
 
     The programs run on one host, or on several that mount the same file system. The
-    file system needs hard links, which a mounted bucket does not have. Network file
-    systems may show new files late; a hub does not.
+    file system needs hard links, which a mounted bucket does not have.
 
     A blob's data are on the disk before it has its name, and the name is on the disk
     when :meth:`put` returns. That takes two calls of ``fsync`` per blob.
@@ -304,6 +304,7 @@ class Folder:
         try:
             durable.link(part, target)
         except FileExistsError:
+            nfs.refresh(target)
             return _have_same_bytes(part, target)
         except OSError as error:
             if error.errno not in (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS):
@@ -319,8 +320,7 @@ class Folder:
         """Read a blob; see :class:`Store`."""
         with explained():
             try:
-                with open(self._file(name), "rb", buffering=0) as file:
-                    return file.readall()
+                return nfs.look_twice(_read, self._file(name))
             except FileNotFoundError:
                 return None
 
@@ -331,9 +331,10 @@ class Folder:
         return until_changed(lambda: self._list(place), known, wait_s, _PAUSES_S)
 
     def _list(self, place: str) -> list[str]:
+        folder = self._file(place) if place else str(self.path)
         with explained():
             try:
-                with os.scandir(self._file(place) if place else self.path) as entries:
+                with nfs.look_twice(os.scandir, folder) as entries:
                     names = [entry.name for entry in entries if not entry.is_dir()]
                 return sorted([name for name in names if name[0] != "."])
             except FileNotFoundError:
@@ -341,8 +342,8 @@ class Folder:
 
     def drop(self, name: str) -> None:
         """Delete a blob; see :class:`Store`."""
-        with explained():
-            _remove(self._file(name))
+        with explained(), contextlib.suppress(FileNotFoundError):
+            nfs.look_twice(os.unlink, self._file(name))
 
     def path_of(self, name: str) -> Path:
         """Return the file of a blob, if the name is a valid one."""
@@ -405,6 +406,11 @@ def _with_parent_folder(file: str, make: Callable[[], _Found]) -> _Found:
     except FileNotFoundError:
         durable.make_folders(os.path.dirname(file))
         return make()
+
+
+def _read(path: str) -> bytes:
+    with open(path, "rb", buffering=0) as file:
+        return file.readall()
 
 
 def _remove(file: str) -> None:

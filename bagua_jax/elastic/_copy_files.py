@@ -3,6 +3,7 @@
 import os
 import re
 import shutil
+import socket
 import tempfile
 from collections.abc import Iterable
 from pathlib import Path
@@ -83,6 +84,8 @@ def make_folder() -> Path:
     # without seeing each other's processes.
     namespace = Path("/proc/self/ns/pid")
     suffix = f"-{namespace.stat().st_ino if namespace.exists() else 0}"
+    if root != memory:  # other hosts may see it too, and number their namespaces alike
+        suffix += f"-{socket.gethostname()}"
     for folder in root.glob(f"bagua_jax-*-*{suffix}"):
         pid = folder.name.split("-")[1]
         if pid.isdecimal() and not _is_process_alive(int(pid)):

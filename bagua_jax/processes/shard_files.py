@@ -10,6 +10,7 @@ import errno
 import functools
 import json
 import math
+import re
 import shutil
 import zipfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -22,11 +23,12 @@ import numpy as np
 from jax.experimental import multihost_utils
 
 from bagua_jax import processes
-from bagua_jax._internal.system import durable, extras
+from bagua_jax._internal.system import durable, extras, nfs
 
 __all__ = ["Shard", "Stored", "find", "join", "place_like", "read", "write"]
 
 Index = tuple[slice, ...]
+_FILE_NAME = re.compile(r"\d+-of-\d+\.npz")
 _ALIGNMENT = 64  # bytes, as XLA aligns buffers on a CPU
 
 
@@ -61,15 +63,17 @@ def write(folder: Path, arrays: Mapping[str, Any]) -> None:
     """
 
     def prepare() -> None:
+        nfs.refresh(folder)
         shutil.rmtree(folder, ignore_errors=True)
         if folder.exists():
             raise FileExistsError(errno.EEXIST, "it cannot be emptied", str(folder))
         durable.make_folders(folder)
 
     processes.from_first(prepare, OSError)
+    nfs.refresh(folder)
     failure = None
     try:
-        path = folder / f"{jax.process_index()}-of-{jax.process_count()}.npz"
+        path = _file_of(jax.process_index(), folder)
         with open(path, "wb") as file:
             _write_shards(file, arrays)
             durable.flush(file)
@@ -83,6 +87,10 @@ def write(folder: Path, arrays: Mapping[str, Any]) -> None:
             failure = OSError(errno.EIO, reason)
     if failure is not None:
         raise failure
+
+
+def _file_of(process: int, folder: Path) -> Path:
+    return folder / f"{process}-of-{jax.process_count()}.npz"
 
 
 def _write_shards(file: Any, arrays: Mapping[str, Any]) -> None:
@@ -142,9 +150,10 @@ def find(folder: Path) -> dict[str, Stored]:
     Raises:
         ValueError, ImportError: as :func:`read`.
     """
+    nfs.refresh(folder)
     if (folder / "manifest.ocdbt").exists():
         return _list_orbax_arrays(folder)
-    files = sorted(folder.glob("*-of-*.npz"))
+    files = sorted(x for x in folder.glob("*") if _FILE_NAME.fullmatch(x.name))
     found: dict[str, dict[str, Any]] = {}
     count = int(files[0].stem.rpartition("-")[2]) if files else 1
     if len(files) != count:

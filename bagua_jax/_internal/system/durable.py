@@ -14,6 +14,8 @@ import sys
 from collections.abc import Iterator
 from typing import IO
 
+from bagua_jax._internal.system import nfs
+
 Location = str | os.PathLike[str]
 
 # How file systems refuse a kind of sync that they do not have.
@@ -76,6 +78,7 @@ def make_folders(path: Location) -> None:
     try:
         os.mkdir(path)
     except FileExistsError:
+        nfs.refresh(parent)  # another host may have created it
         if not os.path.isdir(path):
             raise
     sync(parent)

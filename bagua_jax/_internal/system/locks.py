@@ -1,5 +1,7 @@
 """Locks on files, which end with their process, on systems that may have none."""
 
+import errno
+import struct
 from typing import IO, Any
 
 from bagua_jax._internal import warning
@@ -37,4 +39,27 @@ def lock(file: IO[Any], *, wait: bool, risk: str | None = None) -> bool:
                 f"cannot lock {file.name} ({error}); going on without a lock. {risk}"
             )
         return False
+    if not _lock_bytes(file, wait=False):
+        # If a file system has one table for both kinds, our own flock is in the way.
+        fcntl.flock(file, fcntl.LOCK_UN)
+        if not _lock_bytes(file, wait=wait):
+            raise BlockingIOError(errno.EAGAIN, "another host has the lock", file.name)
+    return True
+
+
+def _lock_bytes(file: IO[Any], *, wait: bool) -> bool:
+    """Take Linux's lock of a byte range too: on GPFS, flock holds only within a host.
+
+    Returns:
+        ``False`` if it is taken; ``True`` also if the system has no such locks.
+    """
+    import fcntl
+
+    if not hasattr(fcntl, "F_OFD_SETLK"):
+        return True
+    whole_file = struct.pack("hhqqi4x", fcntl.F_WRLCK, 0, 0, 0, 0)  # struct flock
+    try:
+        fcntl.fcntl(file, fcntl.F_OFD_SETLKW if wait else fcntl.F_OFD_SETLK, whole_file)
+    except OSError as error:
+        return error.errno not in (errno.EAGAIN, errno.EACCES)
     return True

@@ -28,7 +28,7 @@ import numpy as np
 
 from bagua_jax import processes
 from bagua_jax._internal.old_versions import formats
-from bagua_jax._internal.system import durable
+from bagua_jax._internal.system import durable, nfs
 from bagua_jax.experiments.config import key_of
 from bagua_jax.experiments.config.messages import AGAIN, RunError
 from bagua_jax.experiments.runs._files.integrity import (
@@ -118,9 +118,14 @@ def save(
     before = f"The checkpoint of step {complete[0]}" if complete else ""
     with _explain_write_errors(step, folder, before):
         shard_files.write(place / _ARRAYS_FOLDER, to_arrays(state))
+        hashes = _hash_in_each_process(place)
         if not processes.is_first():
             return
-        seal = {"key": run, "identity": identity, "files": _hash_files(place)}
+        files = {
+            path.relative_to(place).as_posix(): (digest or _hash(path)).hex()
+            for path, digest in sorted(hashes.items())
+        }
+        seal = {"key": run, "identity": identity, "files": files}
         write_document(place / _SEAL, seal, str(step), marks)
     for old in _list_steps(folder)[keep:]:
         _delete_checkpoint(folder / str(old))
@@ -128,26 +133,36 @@ def save(
 
 def _list_steps(folder: Path) -> list[int]:
     """List the steps of all checkpoints, complete or not, the newest first."""
+    nfs.refresh(folder)
     names = [path.name for path in folder.glob("*")]
     return sorted((int(name) for name in names if name.isdecimal()), reverse=True)
 
 
 def complete_steps(folder: Path) -> list[int]:
     """List the steps of checkpoints that were written to the end, the newest first."""
-    return [x for x in _list_steps(folder) if (folder / str(x) / _SEAL).exists()]
+    steps = _list_steps(folder)
+    for step in steps:
+        nfs.refresh(folder / str(step))
+    return [step for step in steps if (folder / str(step) / _SEAL).exists()]
 
 
-def _hash_files(place: Path) -> dict[str, str]:
-    """Hash every file of a checkpoint."""
+def _hash(path: Path) -> bytes:
+    with open(path, "rb") as file:
+        return hashlib.file_digest(file, "sha256").digest()
 
-    def digest(path: Path) -> str:
-        with open(path, "rb") as file:
-            return hashlib.file_digest(file, "sha256").hexdigest()
 
+def _hash_in_each_process(place: Path) -> dict[Path, bytes]:
+    """Let each process hash its file of a checkpoint; an unreadable one gets b""."""
+    folder = place / _ARRAYS_FOLDER
+    nfs.refresh(folder)
+    paths = [shard_files._file_of(k, folder) for k in range(processes.count())]
+    row = np.zeros(hashlib.sha256().digest_size, np.uint8)
+    with contextlib.suppress(OSError):
+        row = np.frombuffer(_hash(paths[jax.process_index()]), np.uint8)
+    rows = processes.fetch(row[None])
     return {
-        path.relative_to(place).as_posix(): digest(path)
-        for path in sorted(place.rglob("*"))
-        if path.is_file() and path.name not in (_SEAL, _OLD_COMMIT_MARKER)
+        path: row.tobytes() if row.any() else b""
+        for path, row in zip(paths, rows, strict=True)
     }
 
 
@@ -186,12 +201,16 @@ def restore(
         RunError: if a checkpoint belongs to another run, or if there are complete
             checkpoints and none is usable. Nothing is deleted then.
     """
+    steps = processes.from_first(lambda: complete_steps(folder), RunError)
+    hashes = _hash_in_each_process(folder / str(steps[0])) if steps else {}
     step, marks = processes.from_first(
-        lambda: _select_checkpoint(folder, identity, trouble, say, run), RunError
+        lambda: _select_checkpoint(folder, identity, trouble, say, run, hashes),
+        RunError,
     )
     if not step:
         return 0, like, {}
     stored, placed = folder / str(step) / _ARRAYS_FOLDER, to_arrays(like)
+    nfs.refresh(stored)
     migrate = migration(step) if migration else None
 
     def read_whole() -> dict[str, np.ndarray]:
@@ -239,12 +258,13 @@ def _select_checkpoint(
     trouble: Callable[[dict[str, Mark]], str],
     say: Callable[[str], None],
     run: str,
+    hashes: Mapping[Path, bytes] | None = None,
 ) -> tuple[int, dict[str, Mark]]:
     """Find the newest usable checkpoint (0 if there is none), and delete newer ones."""
     skipped, reasons = [], []
     for step in _list_steps(folder):
         place = folder / str(step)
-        seal, fault = _verify_seal(place)
+        seal, fault = _verify_seal(place, hashes)
         if seal is not None:
             _require_same_run(seal.value, identity, run, place)
             fault = trouble(seal.marks)
@@ -294,6 +314,7 @@ def newest(folder: Path) -> tuple[int, dict[str, np.ndarray]]:
     Raises:
         RunError: if there is no checkpoint, or it is damaged.
     """
+    nfs.refresh(folder)
     if not folder.exists():
         raise RunError(f"there is no folder {folder}.")
     steps = complete_steps(folder) or _list_steps(folder)  # a kill may leave a part
@@ -306,8 +327,12 @@ def newest(folder: Path) -> tuple[int, dict[str, np.ndarray]]:
     return steps[0], _read_arrays(shard_files.read, place / _ARRAYS_FOLDER)
 
 
-def _verify_seal(place: Path) -> tuple[Document | None, str]:
-    """Read a checkpoint's ``seal.json``, and check all files against its hashes.
+def _verify_seal(
+    place: Path, hashes: Mapping[Path, bytes] | None = None
+) -> tuple[Document | None, str]:
+    """Read a checkpoint's ``seal.json``, and check the files that it names.
+
+    Files that are in ``hashes`` are not read again.
 
     Returns:
         ``(seal, "")`` for an intact checkpoint, ``(None, first damaged file)`` for a
@@ -326,13 +351,14 @@ def _verify_seal(place: Path) -> tuple[Document | None, str]:
         return None, str(error)
     if seal is None:
         return None, ""
-    files, found = seal.value["files"], _hash_files(place)
-    names = {name for name in files if Path(name).name != _OLD_COMMIT_MARKER}
-    for name in sorted(names | {*found}):
-        if name not in found:
-            return None, f"{place / name} is missing"
-        if found[name] != files.get(name):
-            return None, f"{place / name} was altered"
+    for name, sealed in sorted(seal.value["files"].items()):
+        path = place / name
+        if path.name == _OLD_COMMIT_MARKER:
+            continue
+        if not path.is_file():
+            return None, f"{path} is missing"
+        if ((hashes or {}).get(path) or _hash(path)).hex() != sealed:
+            return None, f"{path} was altered"
     return seal, ""
 
 

@@ -36,7 +36,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import bagua_jax  # loads `processes` on first use, so --help needs no jax
 from bagua_jax._internal import warning
 from bagua_jax._internal.old_versions import formats
-from bagua_jax._internal.system import durable, locks
+from bagua_jax._internal.system import durable, locks, nfs, redaction
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments.config import Run, _arguments
 from bagua_jax.experiments.config.messages import AGAIN, ConfigError, RunError
@@ -204,6 +204,7 @@ def find(run: Run, folder: Path | None = None) -> Run:
     from bagua_jax.experiments.config import catalog
     from bagua_jax.experiments.runs._files import meanings
 
+    nfs.refresh(folder or run.folder)
     if folder is None:
         names = f"{run.label}-{'[0-9a-f]' * 8}-s{run.seed}"
         places = dict.fromkeys([run.folder, *sorted(run.folder.parent.glob(names))])
@@ -385,6 +386,7 @@ def as_begun(task: "Task", folder: Path) -> "Task":
         task: task of the run.
         folder: folder of the run.
     """
+    nfs.refresh(folder)
     facts = integrity.glance(folder / "environment.json")
     if facts and facts.get("format", 2) < 3:
         return task._replace(weight=None, layers=())
@@ -423,6 +425,7 @@ def locked(folder: Path) -> Iterator[None]:
     Raises:
         RunError: if another process holds the lock.
     """
+    nfs.refresh(folder)
     durable.make_folders(folder)
     with open(folder / _LOCK_FILE, "w") as file:
         try:
@@ -433,6 +436,7 @@ def locked(folder: Path) -> Iterator[None]:
                 f"another process is working in {folder}. Wait until it has ended, or "
                 "choose another folder with --output."
             ) from None
+        nfs.refresh(folder)  # the last holder may have written until now
         yield
 
 
@@ -444,7 +448,7 @@ def write_json(path: Path, value: Any) -> None:
 def log(folder: Path, message: str) -> None:
     """Append a line with the time to the run's log.txt."""
     with open(folder / "log.txt", "a", encoding="utf-8") as file:
-        file.write(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {message}\n")
+        file.write(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {redaction.hide(message)}\n")
 
 
 # --- the folder of a run in progress ---
@@ -503,6 +507,7 @@ class RunFolder:
 
     def failed(self, text: str) -> None:
         """Log why the run failed, in every process, unless the disk is full."""
+        nfs.refresh(self.path)
         with contextlib.suppress(OSError):
             log(self.path, f"failed: {text}")
 

@@ -12,7 +12,7 @@ from bagua_jax import planning
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments._costs import baseline
 from bagua_jax.experiments._costs.lowering import Place, lower_each
-from bagua_jax.experiments._reports.figures import drawing
+from bagua_jax.experiments._reports.figures import styled, subplots
 from bagua_jax.experiments._reports.report import human_bytes
 from bagua_jax.experiments._reports.terminal import Table
 from bagua_jax.experiments.config import ExperimentConfig, Run
@@ -189,10 +189,10 @@ def draw(rows: Sequence[Planned], cluster: Cluster, title: str, path: Path) -> N
     }
     if not are_timed(rows, cluster):
         models = {"communication": "ms of communication, network model"}
-    with drawing() as plt:
+    with styled():
         width = 3.6 + len(models) * max(2.4, 0.95 * len(networks))
         size = (width, 1.6 + 0.42 * len(labels))
-        figure, panels = plt.subplots(
+        figure, panels = subplots(
             1, len(models), figsize=size, sharey=True, squeeze=False
         )
         for panel, (model, name) in zip(panels[0], models.items(), strict=True):

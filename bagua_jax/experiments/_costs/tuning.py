@@ -181,9 +181,9 @@ def draw(
         path: path of the PNG file.
     """
     finalists = [row.scored for row in rows if row.scored]
-    with figures.drawing() as plt:
+    with figures.styled():
         count = 2 if finalists else 1
-        figure, panels = plt.subplots(
+        figure, panels = figures.subplots(
             1, count, figsize=(4.4 * count + 0.6, 3.8), squeeze=False
         )
         left = panels[0][0]

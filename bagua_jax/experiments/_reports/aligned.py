@@ -23,11 +23,12 @@ from bagua_jax.experiments._reports.curves import cumulative, seconds, trailing_
 from bagua_jax.experiments._reports.curves import words as metric_words
 from bagua_jax.experiments._reports.figures import (
     band,
-    drawing,
     legend_columns,
     line_style,
     scale_costs,
     scale_losses,
+    styled,
+    subplots,
 )
 from bagua_jax.experiments._reports.layout import Layout
 from bagua_jax.experiments._reports.report import human_bytes
@@ -441,9 +442,9 @@ def draw(
         layout: for the metric's row, and for all horizontal axes.
     """
     shown = [axis for axis in against if axis in known_axes(aligned)]
-    with drawing() as plt:
+    with styled():
         size = (3.6 * len(shown) + 0.6, 5.6 + 0.22 * math.ceil(len(aligned) / 2))
-        figure, panels = plt.subplots(
+        figure, panels = subplots(
             2, len(shown), squeeze=False, sharex="col", sharey="row", figsize=size
         )
         for row, key in zip(panels, ("train/loss", metric), strict=True):
@@ -482,8 +483,8 @@ def draw_panel(
     """
     small = {"font.size": 8, "legend.fontsize": 7, "savefig.dpi": 300}
     small |= {"xtick.labelsize": 7, "ytick.labelsize": 7}
-    with drawing() as plt, plt.rc_context(small):
-        figure, panel = plt.subplots()
+    with styled(small):
+        figure, panel = subplots()
         _plot(panel, aligned, metric, axis, layout, _look_on_paper, metric)
         _label_metric(panel, metric, layout)
         _label_axis(panel, aligned, axis, between, layout)

@@ -19,11 +19,32 @@ _MAX_MARKERS = 10
 _ROUNDING = 1e-3  # a loss that is negative by a larger share of its maximum has a sign
 
 
+def styled(*settings: Any) -> contextlib.AbstractContextManager[None]:
+    """Use our style, and further dicts of settings.
+
+    matplotlib is imported here, so that commands without figures start faster.
+    """
+    import matplotlib.style
+
+    return matplotlib.style.context([STYLE, *settings])
+
+
+def subplots(
+    *shape: int, figsize: tuple[float, float] | None = None, **options: Any
+) -> tuple[Any, Any]:
+    """Return a figure and its axes, without touching pyplot's figures and backend."""
+    from matplotlib.backends.backend_agg import FigureCanvasAgg
+    from matplotlib.figure import Figure
+
+    figure = FigureCanvasAgg(Figure(figsize)).figure
+    return figure, figure.subplots(*shape, **options)
+
+
 @contextlib.contextmanager
 def drawing() -> Iterator[Any]:
     """Yield pyplot with our style, and close the new figures at the end.
 
-    matplotlib is imported here, so that commands without figures start faster.
+    This selects a backend without windows, so it is only for programs that write pages.
     """
     import matplotlib
 
@@ -31,7 +52,7 @@ def drawing() -> Iterator[Any]:
     import matplotlib.pyplot as plt
 
     others = plt.get_fignums()
-    with plt.style.context(STYLE):
+    with styled():
         yield plt
         for number in set(plt.get_fignums()) - set(others):
             plt.close(number)

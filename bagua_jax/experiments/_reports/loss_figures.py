@@ -52,8 +52,8 @@ class Figure(NamedTuple):
 
     def draw(self) -> None:
         """Write the files."""
-        with figures.drawing() as plt:
-            figure, panels = plt.subplots(1, 2)
+        with figures.styled():
+            figure, panels = figures.subplots(1, 2)
             columns = figures.legend_columns([c.label for c in self.curves], figure)
             rows = math.ceil(len(self.curves) / columns)
             figure.set_figheight(figure.get_figheight() + 0.22 * rows)

@@ -22,10 +22,11 @@ from bagua_jax.experiments._reports import (
 from bagua_jax.experiments._reports.curves import trailing_median
 from bagua_jax.experiments._reports.figures import (
     band,
-    drawing,
     legend_columns,
     line_style,
     scale_losses,
+    styled,
+    subplots,
 )
 from bagua_jax.experiments._reports.report import human_bytes, link_cell
 from bagua_jax.experiments._reports.seeds import (
@@ -364,8 +365,8 @@ def _draw_figure(
     varies = _varying_numeric_field([own for own in found if not own.diverged])
     runs = [own.runs[0] for own in chosen.values()]
     in_rounds = rounds.are_counted(runs, bool(config.rounds))
-    with drawing() as plt:
-        figure, panels = plt.subplots(1, 2 + bool(varies), squeeze=False)
+    with styled():
+        figure, panels = subplots(1, 2 + bool(varies), squeeze=False)
         panels = panels[0]
         figure.set_figwidth(figure.get_figwidth() * len(panels) / 2)
         looks = _looks(_by_contender(found), color)

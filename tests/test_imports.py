@@ -349,6 +349,7 @@ INTERNALS = {
     },
     r"(jax\._src|jaxlib).*": {
         "_internal.jaxprs.forms",
+        "_internal.workarounds.late_devices",
         "_internal.workarounds.loaded_programs",
         "experiments.runs._training.untyped",
         "processes.coordinator",

@@ -17,9 +17,11 @@ from bagua_jax import (
     worker_local,
 )
 from bagua_jax._internal import warning
+from bagua_jax._internal.workarounds import late_devices
 from bagua_jax.experiments.config import Run, _building, _server
 from bagua_jax.experiments.config.messages import describe_exception
 from bagua_jax.experiments.runs._training.compiling import compile_once
+from bagua_jax.experiments.runs._training.devices import MAX_HOST_DEVICES
 from bagua_jax.experiments.runs._training.step import functions, model_state
 from bagua_jax.experiments.tasks import Task
 
@@ -43,7 +45,7 @@ def host_text(run: Run, task: Task, initial: Any, batch: Any = None) -> str | No
         batch: is not needed.
 
     Returns:
-        Optimized HLO. If there are too few host devices: StableHLO for a server's
+        Optimized HLO. For more than 256 workers at once: StableHLO for a server's
         cohort, and otherwise ``None``.
 
     Warns:
@@ -51,9 +53,11 @@ def host_text(run: Run, task: Task, initial: Any, batch: Any = None) -> str | No
     """
     del batch
     host = _host_devices()
-    if len(host) < run.taking and not _server.has_server(run):
+    if max(len(host), MAX_HOST_DEVICES) < run.taking and not _server.has_server(run):
         return None
     try:
+        if len(host) < run.taking <= MAX_HOST_DEVICES:
+            host = late_devices.cpus(run.taking)
         if len(host) < run.taking or (
             _server.has_server(run) and jax.process_count() > 1
         ):

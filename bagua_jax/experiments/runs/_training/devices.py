@@ -22,7 +22,7 @@ from bagua_jax.experiments.runs._training import recovery
 from bagua_jax.processes.devices import are_cpus, evenly
 from bagua_jax.processes.joining import HEARTBEAT_SECONDS, SLOW_LINK_SECONDS
 
-_MAX_SIMULATED = 256
+MAX_HOST_DEVICES = 256
 """Maximum number of simulated workers for which host devices are created, one per
 worker. More would take minutes."""
 
@@ -284,7 +284,7 @@ def prepare_host_devices(config: ExperimentConfig) -> None:
     devices to count its traffic: one for each worker that takes part in a step. So
     do workers that share GPUs.
     """
-    is_few = config.taking <= _MAX_SIMULATED
+    is_few = config.taking <= MAX_HOST_DEVICES
     if config.where != "simulate" and config._is_by_rounds:
         os.environ.setdefault("NPROC", str(2 * _cores()))
         _set_host_devices(config.taking if is_few else _cores())

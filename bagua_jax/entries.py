@@ -301,6 +301,7 @@ def algorithm(
             check=check,
             overlaps=overlaps,
         )
+        vars(factory)["_entry"] = entry  # a later function may take its name
         module, name = factory.__module__, factory.__name__
         if module.startswith("bagua_jax.algorithms."):
             _docstrings.complete(factory, placement)

@@ -4,15 +4,20 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from bagua_jax.experiments._commands.from_python import run as run
     from bagua_jax.experiments.runs.finished import frame as frame
     from bagua_jax.experiments.runs.finished import load as load
 
-__all__ = ["frame", "load"]
+__all__ = ["frame", "load", "run"]
 
 
 def __getattr__(name: str) -> Any:
-    """Import ``load`` and ``frame`` on first use, so that the CLI starts faster."""
+    """Import the functions on first use, so that the command line starts faster."""
     if name in __all__:
-        finished = importlib.import_module("bagua_jax.experiments.runs.finished")
-        return getattr(finished, name)
+        module = "_commands.from_python" if name == "run" else "runs.finished"
+        return getattr(importlib.import_module(f"{__name__}.{module}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__} - {"Any", "TYPE_CHECKING", "importlib"})

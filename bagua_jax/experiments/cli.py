@@ -14,7 +14,6 @@ import operator
 import os
 import sys
 import traceback
-import warnings
 from collections.abc import Callable, Sequence
 from typing import Annotated, Any
 
@@ -29,12 +28,14 @@ from bagua_jax.experiments._commands import (
     compare,
     doctor,
     export,
+    fields,
     hub,
     idle_flags,
     launch,
     list_flags,
     notebooks,
     plan,
+    process,
     report,
     reproduce,
     run,
@@ -53,11 +54,7 @@ from bagua_jax.experiments.config import (
     OptimizerConfig,
     _flags,
     _participation,
-    _paths,
-    claims,
 )
-from bagua_jax.experiments.config._experiment import LENGTHS, lengths
-from bagua_jax.experiments.config._overrides import is_schedule
 from bagua_jax.experiments.config.messages import (
     ConfigError,
     RunError,
@@ -65,7 +62,6 @@ from bagua_jax.experiments.config.messages import (
     shorten,
     unknown,
 )
-from bagua_jax.experiments.config.sweep import grid_of
 from bagua_jax.experiments.runs._processes import machine, supervise
 
 __all__ = ["COMMANDS", "main", "parse"]
@@ -109,12 +105,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     machine.keep_freed_memory()
     machine.expect_no_accelerator()
     argv = list(sys.argv[1:] if argv is None else argv)
-    show = functools.cache(_print_warning)  # a sweep repeats them for every setting
-    warnings.showwarning = lambda message, *_, **__: show(str(message))
-    warnings.simplefilter("default", renamed.OldName)
-    argv = renamed.translate_flags(argv)
     try:
-        status = _run_command(argv)
+        with process.borrowed(_print_warning):
+            status = _run_command(renamed.translate_flags(argv))
     except stopping.Stop as stop:
         status = 128 + stop.number
         if not supervise.is_launched():  # otherwise the supervisor says it
@@ -178,7 +171,7 @@ def _in_its_precision(name: str, command: Any) -> contextlib.AbstractContextMana
     return float64.if_asked(command.experiment)
 
 
-def _print_warning(message: str) -> None:
+def _print_warning(message: Warning | str, *_: object, **__: object) -> None:
     print(shorten(f"bagua-jax: warning: {message}"), file=sys.stderr)
 
 
@@ -256,15 +249,8 @@ def _parse_with_config(where: str, argv: list[str]) -> Any:
                 "`bagua-jax list configs` shows all configs."
             )
         loaded, positional = configs.load(argv[1]), argv[1]
-        claims.check(map(claims.parse, loaded.claims), loaded)
-        loaded = _with_length_of_flags(loaded, argv)
+        loaded = fields.defaults(argv[0], loaded, _paths_of_flags(argv))
         argv, task_arguments = task_flags.split(argv)
-        if argv[0] in ("sweep", "tune"):
-            loaded = dataclasses.replace(loaded, sweep=grid_of(loaded))
-        # Keep the runs of a sweep separate from those of `bagua-jax run`.
-        if argv[0] == "sweep" and not loaded.sweep:
-            name = f"{loaded.experiment}-sweep"
-            loaded = dataclasses.replace(loaded, experiment=name)
     else:
         loaded, positional = configs.load("demo"), tyro.MISSING
         task_arguments = {}
@@ -280,57 +266,13 @@ def _parse_with_config(where: str, argv: list[str]) -> Any:
     if not given or argv[2:]:  # with only a CONFIG, there is nothing to parse
         command = _parse_flags(functools.reduce(operator.or_, subcommands), argv)
     if given:
-        chosen = command.experiment.algorithms
-        if chosen != loaded.algorithms:  # a flag names them
-            chosen = configs.select(loaded, chosen)
-        own = [x.removeprefix("optimizer.") for x in _paths_of_flags(argv)]
-        optimizer = configs.without_former(
-            command.experiment.optimizer, loaded.optimizer, own
+        experiment = fields.completed(
+            argv[0], loaded, command.experiment, _paths_of_flags(argv), task_arguments
         )
-        _warn_of_lost_schedule(loaded.optimizer, optimizer)
-        task = task_flags.applied(command.experiment.task, task_arguments)
-        experiment = dataclasses.replace(
-            command.experiment, task=task, algorithms=chosen, optimizer=optimizer
-        )
-        _paths.require_set(experiment.output)
-        if experiment.sweep and argv[0] in ("sweep", "tune"):
-            experiment = _with_flags_in_sweep(experiment, argv)
         command = dataclasses.replace(
             command, experiment=experiment, listed=loaded.algorithms
         )
     return command
-
-
-def _warn_of_lost_schedule(written: OptimizerConfig, used: OptimizerConfig) -> None:
-    if is_schedule(written.learning_rate) and not is_schedule(used.learning_rate):
-        complain(
-            "warning: --optimizer.learning-rate: a constant rate replaces the schedule "
-            f"{written.learning_rate}. To keep a schedule, write it in the flag.",
-            0,
-        )
-
-
-def _with_length_of_flags(
-    config: ExperimentConfig, argv: list[str]
-) -> ExperimentConfig:
-    """Let --steps, --epochs or --rounds replace a length in another unit."""
-    flags = [name for name in LENGTHS if name in idle_flags.given(argv)]
-    if not flags or (lengths(config) or ["steps"]) == flags:
-        return config
-    unset = {name: getattr(ExperimentConfig, name) for name in LENGTHS}
-    return dataclasses.replace(config, **unset | {flags[0]: 1})  # the flag follows
-
-
-def _with_flags_in_sweep(config: ExperimentConfig, argv: list[str]) -> ExperimentConfig:
-    """Let the flag of a field replace its values in the config's sweep."""
-    grid, flags = dict(config.sweep), _paths_of_flags(argv)
-    if flags & {*LENGTHS}:  # a length in any unit replaces the others
-        grid = {k: v for k, v in grid.items() if k in flags or k not in LENGTHS}
-    for path in sorted(x for x in flags if grid.keys() & {x, x.partition(".")[0]}):
-        grid[path] = [operator.attrgetter(path)(config)]
-        if path == "algorithms":
-            del grid[path]
-    return dataclasses.replace(config, sweep=grid)
 
 
 def _paths_of_flags(argv: list[str]) -> set[str]:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import tyro
 
 from bagua_jax.experiments._commands.terminal import interruptible
-from bagua_jax.experiments.config import AlgorithmConfig, ExperimentConfig
+from bagua_jax.experiments.config import AlgorithmConfig, ExperimentConfig, Run
 from bagua_jax.experiments.config.messages import ConfigError, RunError, shorten
 from bagua_jax.experiments.runs._files.folders import SUMMARY, holding
 
@@ -42,6 +42,23 @@ class OnConfig:
     listed: tyro.conf.Suppress[tuple[AlgorithmConfig, ...]] = ()
 
 
+@dataclass(frozen=True)
+class Outcome:
+    """The end of a command that trains.
+
+    Attributes:
+        status: the exit status.
+        runs: the runs, in the order of the config.
+        failures: a line for each run that has failed.
+        cause: the error of one of these, if it is known.
+    """
+
+    status: int
+    runs: Sequence[Run] = ()
+    failures: Sequence[str] = ()
+    cause: Exception | None = None
+
+
 def complain(message: str, status: int) -> int:
     """Print an error to stderr, and return the exit status."""
     with contextlib.suppress(OSError):  # stderr may be a log on a full disk
@@ -56,11 +73,15 @@ def console(*, quiet: bool = False) -> "Console":
     """
     from rich.console import Console
 
+    from bagua_jax.experiments.runs._training.progress import is_in_notebook
+
     interruptible()
     # Print text without markup: a folder may be called "runs [old]".
     make = functools.partial(
         Console, quiet=quiet, markup=False, emoji=False, highlight=False
     )
+    if is_in_notebook():  # a cell has no cursor that could move up to redraw a bar
+        make = functools.partial(make, force_terminal=False, force_jupyter=False)
     found = make()
     if not found.is_terminal and "COLUMNS" not in os.environ:
         # The output goes to a file or pipe, which has room for wide tables.

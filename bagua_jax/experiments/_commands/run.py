@@ -44,6 +44,11 @@ class RunCommand(base.OnConfig):
 
 
 def main(command: RunCommand) -> int:
+    """Return the exit status of :func:`execute`."""
+    return execute(command).status
+
+
+def execute(command: RunCommand) -> base.Outcome:
     """Train the algorithms, write the report, and check the config's claims."""
     config = command.experiment
     timed = None
@@ -54,7 +59,7 @@ def main(command: RunCommand) -> int:
         is_file = Path(command.network or command.clock.rpartition(":")[0]).is_file()
         timed = clock.from_flags(*flags, config.workers if is_file else config.taking)
     if command.check:
-        return _check_and_list_runs(config)
+        return base.Outcome(_check_and_list_runs(config))
 
     from bagua_jax import processes
     from bagua_jax.experiments.config import catalog
@@ -93,6 +98,7 @@ def main(command: RunCommand) -> int:
             soft_wrap=True,
         )
     finished, failures = [], []
+    cause = None
     series = progress.Series(
         [command.overwrite or not (run.folder / SUMMARY).exists() for run in runs]
     )
@@ -111,6 +117,7 @@ def main(command: RunCommand) -> int:
         except train.Stopped:
             raise
         except RunError as error:
+            cause = cause or error
             failures.append(f"{run.label}: {error}")
             base.complain(failures[-1], base.FAILED)
 
@@ -144,7 +151,8 @@ def main(command: RunCommand) -> int:
     # processes do not count as hung.
     supervise.beat("reporting", runs[-1].label, runs[-1].steps)
     holds = processes.from_first(write_report, RunError)
-    return 0 if holds and not failures else base.FAILED
+    status = 0 if holds and not failures else base.FAILED
+    return base.Outcome(status, runs, failures, cause)
 
 
 def _check_and_list_runs(config: ExperimentConfig) -> int:

@@ -5,7 +5,7 @@ import contextlib
 import dataclasses
 import functools
 import shlex
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
@@ -87,9 +87,14 @@ class SweepCommand(base.OnConfig):
 
 
 def main(command: SweepCommand) -> int:
+    """Return the exit status of :func:`execute`."""
+    return execute(command).status
+
+
+def execute(command: SweepCommand) -> base.Outcome:
     """Train all runs, then compare them."""
     config, grid = _merge_grid(command)
-    widest = _largest_config(config, grid, command.draws)
+    widest = largest_config(config, grid, command.draws)
     is_joined = widest.where == "processes"
     if is_joined:
         _require_a_job_for_each_run(command, config, grid)
@@ -150,9 +155,9 @@ def main(command: SweepCommand) -> int:
         for place, name in sweep_runs.display_names(runs).items():
             state = "finished" if (place / SUMMARY).exists() else "to run"
             console.print(f"{name}: {state}", soft_wrap=True)
-        return 0
+        return base.Outcome(0)
     if command.report_only:
-        return _report(command, config, runs, console)
+        return base.Outcome(_report(command, config, runs, console))
     require_writable(folder)
     load = functools.cache(tasks.load)  # reuse task objects to compile only once
     if command.part:
@@ -162,14 +167,16 @@ def main(command: SweepCommand) -> int:
                 submission.require_unchanged(command.config, runs)
         if not is_joined:  # otherwise the submission has done it, for all processes
             own = _replace_old_runs(command, own, load, console)
-        return _name_failures(sweep_runs.train_runs(own, load, console))
+        return _outcome(own, sweep_runs.train_runs(own, load, console))
 
     settings = f"{len(runs)} runs, {', '.join(f'{k}={v}' for k, v in grid.items())}"
     console.print(f"{config.experiment}: {settings}", soft_wrap=True)
     own_configs = [singles[run.folder] for run in runs if is_joined]
+    places = [run.folder for run in runs]
     runs = _replace_old_runs(command, runs, load, console)
+    found.update(zip(places, runs, strict=True))
     if command.launcher == "slurm":
-        return _submit(command, config, runs, own_configs, console)
+        return base.Outcome(_submit(command, config, runs, own_configs, console))
     if command.launcher == "here":
         for chosen, run in firsts.values():
             with contextlib.suppress(ConfigError):  # its run reports that
@@ -189,13 +196,13 @@ def main(command: SweepCommand) -> int:
         ]
     if len(failures) < len(runs):
         tables.write(config, grid, runs, console, command.better)
-    return _name_failures(failures)
+    return _outcome([*found.values()], failures)
 
 
-def _name_failures(failures: Sequence[str]) -> int:
+def _outcome(runs: Sequence[Run], failures: Sequence[str]) -> base.Outcome:
     for failure in failures:
         base.complain(f"failed: {failure}", base.FAILED)
-    return base.FAILED if failures else 0
+    return base.Outcome(base.FAILED if failures else 0, runs, failures)
 
 
 def _require_a_job_for_each_run(
@@ -337,8 +344,8 @@ def _note_on_optimizer(label: str, grid: dict[str, Any], own: dict[str, Any]) ->
     ) * bool(skipped)
 
 
-def _largest_config(
-    config: ExperimentConfig, grid: dict[str, Any], draws: int
+def largest_config(
+    config: ExperimentConfig, grid: Mapping[str, Any], draws: int
 ) -> ExperimentConfig:
     """Return a config with enough workers and devices for every run of a sweep."""
     sizes = ("workers", "participation", "per_node", "where")

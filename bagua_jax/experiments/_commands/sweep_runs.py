@@ -120,9 +120,7 @@ def _train_batched(
     reason why it failed. If a batch fails, it is split into groups of runs that differ
     only in their seed. If such a group fails, its runs are trained one by one.
     """
-    from rich.console import Console
-
-    from bagua_jax.experiments.runs._training import batched, train
+    from bagua_jax.experiments.runs._training import batched, progress, train
 
     def say(parts: int, reason: str) -> None:
         line = f"{runs[0].label}: {len(runs)} runs in {parts} programs: {reason}"
@@ -131,7 +129,8 @@ def _train_batched(
     reason = batched.cannot_batch_reason(runs[0], task) if len(runs) > 1 else ""
     if reason:
         say(len(runs), reason)
-    log = console if slurm.job() else Console(quiet=True)  # a job's log shows progress
+    has_lines = slurm.job() or progress.is_in_notebook()
+    log = console if has_lines else progress.silent()
     if reason or len(runs) == 1:
         yield from ([(run, _train_single(run, task, log))] for run in runs)
         return
@@ -154,17 +153,13 @@ def _train_batched(
 
 def _train_single(run: Run, task: "Task", console=None) -> dict[str, Any] | str:
     """Train one run; return its summary, or why it failed."""
-    from rich.console import Console
-
     from bagua_jax.experiments import tasks
-    from bagua_jax.experiments.runs._training import float64, train
+    from bagua_jax.experiments.runs._training import float64, progress, train
 
     try:
         with failing([run]), float64.if_asked(run):
             data = tasks.data_of(task, run.seed, run.workers)
-        return train.execute(
-            run, task, data, console or Console(quiet=True), reuse=True
-        )
+        return train.execute(run, task, data, console or progress.silent(), reuse=True)
     except train.Stopped:  # only this process has failed, and the others wait for it
         raise
     except (ConfigError, RunError) as error:

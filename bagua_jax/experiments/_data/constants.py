@@ -1,6 +1,5 @@
 """L, mu and L_max of a run's problem, for the formulas of a config."""
 
-import functools
 import os
 from typing import Any
 
@@ -8,11 +7,12 @@ import jax
 
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments._data import partitions
-from bagua_jax.experiments.config import Conditions, ConfigError, _paths, quote
+from bagua_jax.experiments.config import Conditions, ConfigError, _caches, _paths, quote
 from bagua_jax.experiments.config.strict_yaml import read_call_text
 from bagua_jax.experiments.tasks import _curvature
 
-_known: dict[Any, float] = {}
+_known: dict[Any, float] = _caches.new()
+_last_task: dict[tuple, tasks.Task] = _caches.new()
 
 
 def of(config: Conditions, name: str, where: str) -> float:
@@ -27,11 +27,10 @@ def of(config: Conditions, name: str, where: str) -> float:
     Raises:
         ConfigError: if the task does not have it.
     """
-    source = source_of(config)
-    key = source, name, config.seed, config.workers, config.sharding
+    key = source_of(config), name, config.seed, config.workers, config.sharding
     if key not in _known:
         with jax.enable_x64(True):
-            _known[key] = _compute(_load(*source), config, name, where)
+            _known[key] = _compute(_load(config), config, name, where)
     return _known[key]
 
 
@@ -59,10 +58,12 @@ def _compute(task: tasks.Task, config: Conditions, name: str, where: str) -> flo
     return curvature.smallest(data.train)
 
 
-@functools.lru_cache(1)
-def _load(name: str, *version: Any) -> tasks.Task:
-    del version  # part of the cache's key
-    return tasks.load(name)
+def _load(config: Conditions) -> tasks.Task:
+    source = source_of(config)
+    if source not in _last_task:
+        _last_task.clear()
+        _last_task[source] = tasks.load(config.task)
+    return _last_task[source]
 
 
 def source_of(config: Conditions) -> tuple[Any, ...]:

@@ -6,9 +6,9 @@ import optax
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments._data.constants import source_of
 from bagua_jax.experiments._data.feed import feed
-from bagua_jax.experiments.config import Conditions
+from bagua_jax.experiments.config import Conditions, _caches
 
-_known: dict[tuple, float] = {}  # a sweep asks for each of its runs
+_known: dict[tuple, float] = _caches.new()  # a sweep asks for each of its runs
 
 
 def steps_of(config: Conditions) -> int:

@@ -50,7 +50,8 @@ def entry(name: str) -> Entry:
 
 def registered(thing: Any) -> Any:
     """Return the entry of an ``@algorithm(...)`` function; else return ``thing``."""
-    return next((e for e in ALGORITHMS.values() if e.factory is thing), thing)
+    entries = *ALGORITHMS.values(), getattr(thing, "_entry", None)
+    return next((e for e in entries if e and e.factory is thing), thing)
 
 
 def uses_optimizer(algorithm: AlgorithmConfig) -> bool:

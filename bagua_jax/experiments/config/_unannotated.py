@@ -17,6 +17,7 @@ from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config import (
     AlgorithmConfig,
     _arguments,
+    _caches,
     _formulas,
     _kinds,
     names,
@@ -27,7 +28,7 @@ _REGISTRIES = {"compressor": compressors.REGISTRY, "topology": topologies.REGIST
 _NAME_ENDINGS = {"compressor": "compressor|codec", "topology": "topology|graph"}
 _ANNOTATIONS = {"compressor": "Compressor", "topology": "Topology", "formula": "float"}
 
-_built: dict[tuple[Callable[..., Any], str], dict[str, str]] = {}
+_built: dict[tuple[Callable[..., Any], str], dict[str, str]] = _caches.new()
 
 
 def kinds(

@@ -34,6 +34,7 @@ and a config names it: ``task: my_package.my_module:my_task``.
 needs no code: ``task: flowers.csv``.
 """
 
+import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -167,8 +168,15 @@ def load(name: str) -> Task:
             f"{type(task).__name__}."
         )
     if names.is_own(bare):
+        task = _untraced(task)
         _checks.warn_of_statistics(task)
     return task
+
+
+def _untraced(task: Task) -> Task:
+    """Keep JAX from reusing its traces of a task, whose globals may have changed."""
+    fields = [x for x in ("init", "init_state") if callable(getattr(task, x))]
+    return task._replace(**{x: functools.partial(getattr(task, x)) for x in fields})
 
 
 def with_data(name: str, seed: int, workers: int) -> tuple[Task, Data]:

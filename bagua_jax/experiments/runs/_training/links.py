@@ -8,7 +8,7 @@ from jax.sharding import PartitionSpec as P
 
 from bagua_jax import Workers, worker_local
 from bagua_jax._internal import warning
-from bagua_jax.experiments.config import Run, _building, catalog
+from bagua_jax.experiments.config import Run, _building, _caches, catalog
 from bagua_jax.experiments.tasks import Task
 from bagua_jax.wire import _flow, _work
 from bagua_jax.wire._links import (
@@ -30,7 +30,7 @@ class _Step(NamedTuple):
     parts: dict[str, Parts]  # of each known link, after the warm-up
 
 
-_known: dict[Any, list[_Step]] = {}  # runs of a sweep share most of their settings
+_known: dict[Any, list[_Step]] = _caches.new()  # the runs of a sweep share them
 
 
 def link_facts(run: Run, task: Task, params: Any) -> dict[str, Any]:

@@ -13,6 +13,7 @@ from bagua_jax.experiments.config import (
     ConfigError,
     Run,
     _building,
+    _caches,
     catalog,
     names,
 )
@@ -39,7 +40,7 @@ class Needs:
     records: tuple[str, ...] = ()
 
 
-_known: dict[tuple, Needs] = {}  # the runs of a sweep share them
+_known: dict[tuple, Needs] = _caches.new()  # the runs of a sweep share them
 
 
 def needs_of(run: Run, task: Task) -> Needs:

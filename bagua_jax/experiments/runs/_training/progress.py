@@ -1,6 +1,7 @@
 """Progress of a run: a live bar on a terminal, plain lines elsewhere."""
 
 import contextlib
+import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
@@ -13,6 +14,17 @@ Show = Callable[[int, float, float, str], None]
 """Called with the step, the loss, steps per second, and a note."""
 
 _LINE_EVERY_S = 120.0
+_PAUSE_IN_NOTEBOOK_S = 5.0
+
+
+def is_in_notebook() -> bool:
+    """Return whether this process is a Jupyter kernel, or was started by one."""
+    return "JPY_PARENT_PID" in os.environ or Console().is_jupyter
+
+
+def silent() -> Console:
+    """Return a console that shows nothing, and makes no widgets in a notebook."""
+    return Console(quiet=True, force_terminal=False, force_jupyter=False)
 
 
 class Series:
@@ -63,7 +75,7 @@ def progress(
 
     Args:
         console: shows a live bar if it is a terminal; otherwise a line every 10 %, or
-            every two minutes if that is sooner.
+            every two minutes if that is sooner. A notebook gets at most one in 5 s.
         label: label of the run.
         done: steps already taken, if the run is resumed.
         steps: number of steps of the whole run.
@@ -112,12 +124,15 @@ def _make_line_printer(
     console: Console, label: str, done: int, steps: int, unit: str
 ) -> Show:
     tenth, series = done * 10 // steps, _CURRENT_SERIES.get()
-    due = time.monotonic() + _LINE_EVERY_S
+    pause = _PAUSE_IN_NOTEBOOK_S if is_in_notebook() else 0
+    shown = time.monotonic()
 
     def show(step: int, loss: float, rate: float, note: str) -> None:
-        nonlocal tenth, due
-        if step * 10 // steps > tenth or time.monotonic() >= due:
-            tenth, due = step * 10 // steps, time.monotonic() + _LINE_EVERY_S
+        nonlocal tenth, shown
+        wait = pause if step * 10 // steps > tenth else _LINE_EVERY_S
+        if (now := time.monotonic()) >= shown + wait:
+            tenth = step * 10 // steps
+            shown = now
             seconds = (steps - step) / rate
             if series:
                 note = f"{note}  ({series.place}, {series.left(seconds)})".lstrip()

@@ -1,0 +1,150 @@
+"""Write Python objects as a config file would name them.
+
+An object of the library gets its short name, and any other its ``module:name``. One
+that no module holds, such as a lambda, is put into the module ``__objects__``.
+"""
+
+import dataclasses
+import functools
+import inspect
+import os
+import re
+import sys
+import types
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import jax
+import numpy as np
+import optax
+
+from bagua_jax import aggregators, compressors, topologies
+from bagua_jax._internal.system.own_code import is_own_file
+from bagua_jax.algorithms import REGISTRY as ALGORITHMS
+from bagua_jax.algorithms import Memory
+from bagua_jax.entries import Entry
+from bagua_jax.experiments import tasks
+from bagua_jax.experiments.config import AlgorithmConfig, OptimizerConfig, optimizers
+from bagua_jax.experiments.config._methods import algorithm_to_dict, optimizer_to_dict
+from bagua_jax.experiments.config.messages import ConfigError
+from bagua_jax.experiments.config.strict_yaml import with_arguments
+
+_NAMELESS = "__objects__"
+
+
+class Writer:
+    """Writes the values of one call, whose nameless objects get different names."""
+
+    def __init__(self):
+        self._nameless: dict[str, object] = {}
+
+    def write(self, value: object) -> Any:
+        """Return a value as YAML would give it.
+
+        >>> Writer().write({"name": optax.adam, "seeds": range(2)})
+        {'name': 'adam', 'seeds': [0, 1]}
+        """
+        match value:
+            case np.ndarray() | np.generic() | jax.Array():
+                return self.write(value.tolist())
+            case None | int() | float() | str():
+                return value
+            case os.PathLike():
+                return os.fspath(value)
+            case Mapping():
+                return {key: self.write(part) for key, part in value.items()}
+            case list() | tuple() | range() if not hasattr(value, "_fields"):
+                return [self.write(part) for part in value]
+            case AlgorithmConfig():
+                return self.write(algorithm_to_dict(value))
+            case OptimizerConfig():
+                return self.write(optimizer_to_dict(value))
+            case Memory():
+                return self.write(dataclasses.asdict(value))
+            case np.dtype() | type(dtype=_):
+                return np.dtype(value).name
+            case optax.GradientTransformation():
+                raise ConfigError(
+                    "experiments.run: builds each transform itself, and got a finished "
+                    "one. Pass its function and arguments, as in optimizer={'name': "
+                    "optax.adam, 'learning_rate': 0.01} or algorithms=[{'name': "
+                    "bytegrad, 'block': 128}]."
+                )
+            case functools.partial(args=()) if _is_a_call(value):
+                arguments = self.write(value.keywords)
+                return with_arguments(self.write(value.func), arguments)
+        return next(_names_of(value), None) or self._name(value)
+
+    def _name(self, thing: object) -> str:
+        stem = name = re.sub(r"\W+", "_", _title(thing))[:60].strip("_") or "object"
+        number = 1
+        while self._nameless.setdefault(name, thing) is not thing:
+            number += 1
+            name = f"{stem}_{number}"
+        module = sys.modules.setdefault(_NAMELESS, types.ModuleType(_NAMELESS))
+        setattr(module, name, thing)
+        return f"{_NAMELESS}:{name}"
+
+
+def _is_a_call(partial: functools.partial) -> bool:
+    """Return whether a config can write the arguments, as ``name(key=value)``."""
+    if hasattr(partial.func, "_entry"):  # an algorithm's arguments may name objects
+        return True
+    values = partial.keywords.values()
+    return all(isinstance(x, int | float | str | None) for x in values)
+
+
+def _names_of(thing: object) -> Iterator[str]:
+    """Yield the names under which a config finds an object, the best first."""
+    for registry in (
+        ALGORITHMS,
+        {name: entry.factory for name, entry in ALGORITHMS.items()},
+        tasks.TASKS,
+        compressors.REGISTRY,
+        topologies.REGISTRY,
+        aggregators.REGISTRY,
+        optimizers.OPTIMIZERS | {"sgd": optax.sgd},
+        optimizers.SCHEDULES,
+        optimizers.MASKS,
+    ):
+        yield from (k for k, x in registry.items() if x is thing and ":" not in k)
+    for module, name, held in _variables_with(thing):
+        # The registry comes first, and has the last algorithm that was given this name.
+        entry = ALGORITHMS.get(f"{module}:{name}")
+        if entry is None or entry.factory is held:
+            yield f"{module}:{name}"
+
+
+def _variables_with(thing: object) -> Iterator[tuple[str, str, object]]:
+    """Yield module, name and value of the global variables that hold an object."""
+    home = getattr(thing, "__module__", None) or ""
+    name = getattr(thing, "__name__", "")
+    for module in ("optax", home):
+        held = getattr(sys.modules.get(module), name, None)
+        # %autoreload gives an outdated function the attributes of its successor.
+        are_functions = inspect.isfunction(held) and inspect.isfunction(thing)
+        if held is thing or (are_functions and vars(held) is vars(thing)):
+            yield module, name, held
+    for module in sorted(sys.modules.keys() - {"__main__", "__mp_main__"}) + [
+        "__main__"
+    ]:
+        variables = getattr(sys.modules.get(module), "__dict__", {})
+        names = [k for k, x in variables.items() if x is thing and k[0] != "_"]
+        file = variables.get("__file__") or ""
+        if names and (module == "__main__" or is_own_file(file)):
+            yield module, names[0], thing
+
+
+def _title(thing: object) -> str:
+    match thing:
+        case tasks.Task():
+            return thing.title
+        case compressors.Compressor():
+            return thing.facts.name
+        case topologies.Topology():
+            return thing.name
+        case Entry():
+            return _title(thing.factory)
+        case functools.partial():
+            return _title(thing.func)
+    return getattr(thing, "__name__", type(thing).__name__)

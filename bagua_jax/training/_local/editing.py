@@ -7,10 +7,8 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 from jax.core import Tracer
-from jax.sharding import PartitionSpec as P
 
-from bagua_jax._internal.complex_pairs import is_complex
-from bagua_jax.training._local import by_name, objects, placing, trees
+from bagua_jax.training._local import by_name, model_copy, objects, placing, trees
 from bagua_jax.training._local.layout import Arrays, Layout
 from bagua_jax.training._local.tracing import Ordinary
 
@@ -135,15 +133,25 @@ def apply(edit: Edit, arrays: Arrays, old: Layout, layout: Layout) -> Arrays:
     new = arrays._replace(each=[placed(*pair) for pair in enumerate(layout.types.each)])
     before = dict(zip(layout.params.indices, old.pick(arrays.each), strict=True))
     with placing.context(layout.workers.mesh):
-        edited = {k: new.each[k] != x for k, x in before.items() if k in own}
+        shares = {
+            k: model_copy.shares_of_edit(x, new.each[k])
+            for k, x in before.items()
+            if k in own
+            and (k in layout.narrow or layout.exchange.keeps_model)
+            and jnp.any(new.each[k] != x)
+        }
+        lost = {k: share.of_weights for k, share in shares.items()}
+        lost |= dict.fromkeys(shared, 1.0)
         remainder = [
-            0 * r if k in shared else _where(edited[k], 0, r) if k in edited else r
+            _reduced(r, lost[k]) if k in lost else r
             for k, r in zip(layout.narrow, new.remainder, strict=True)
         ]
     new = new._replace(remainder=remainder)
     if shared.keys() & before.keys():
         return _restarted(layout, new, shared, {k for group in groups for k in group})
-    return _forgetting(layout, new, edited)
+    if not shares or not layout.exchange.keeps_model:
+        return new
+    return model_copy.follow(layout, new, shares, old.start_exchange_at_mean(arrays))
 
 
 def after_loading(layout: Layout, arrays: Arrays, loaded: Sequence[int]) -> Arrays:
@@ -152,8 +160,11 @@ def after_loading(layout: Layout, arrays: Arrays, loaded: Sequence[int]) -> Arra
     As in a chain, a parameter counts only if all workers have the same value.
     """
     with placing.context(layout.workers.mesh):
-        are_equal = {k: _are_rows_equal(arrays.each[k]) for k in loaded}
-    return _forgetting(layout, arrays, are_equal)
+        shares = {k: model_copy.shares_of_loading(arrays.each[k]) for k in loaded}
+    shares = {k: share for k, share in shares.items() if share.of_array}
+    if not shares or not layout.exchange.keeps_model:
+        return arrays
+    return model_copy.follow(layout, arrays, shares)
 
 
 def _restarted(
@@ -168,58 +179,7 @@ def _restarted(
     return fresh._replace(each=each)
 
 
-def _forgetting(
-    layout: Layout, arrays: Arrays, edited: Mapping[int, jax.Array]
-) -> Arrays:
-    """Start the algorithm again for some weights, if it keeps a copy of the model.
-
-    It would otherwise take the edit for progress, and add it to its momentum.
-
-    Args:
-        layout: of the state.
-        arrays: the state after the edit.
-        edited: for some parameters, [n, ...] bool: which weights have changed.
-    """
-    if not edited or not layout.exchange.keeps_model:
-        return arrays
-    masks = {}
-    for p, k in enumerate(layout.params.indices):
-        if k not in edited:
-            continue
-        with placing.context(layout.workers.mesh):
-            mask = edited[k].any(0)
-            if not mask.any():
-                continue
-            if is_complex(layout.ordinary.types[k]):
-                mask = jnp.stack([mask, mask], -1)
-        if layout.is_apart:
-            mask = layout.to_host(mask, P(*layout.exchange.param_slots[p].spec[1:]))
-        masks[p] = mask
-    if not masks:
-        return arrays
-    params = trees.paths(layout.params.structure)
-
-    def merged(path, slot, x, fresh):
-        p = by_name.owner(path, params)
-        shape = x.shape[slot.leading :]
-        if not trees.is_float(x) or (p is not None and p not in masks):
-            return x
-        if p is not None and shape == masks[p].shape:
-            return _where(masks[p], fresh, x)
-        return fresh if shape else x  # such as a bucket, or some of a leaf's layers
-
-    paths = trees.paths(layout.exchange.structure)
-    fresh = layout.start_exchange_at_mean(arrays)
-    with placing.context(layout.host):
-        state = list(map(merged, paths, layout.exchange.slots, arrays.exchange, fresh))
-    return layout.put(arrays._replace(exchange=state))
-
-
 @jax.jit
-def _where(mask: jax.Array, new: Any, old: jax.Array) -> jax.Array:
-    return jnp.where(jnp.broadcast_to(mask, old.shape), new, old)
-
-
-@jax.jit
-def _are_rows_equal(x: jax.Array) -> jax.Array:
-    return jnp.full_like(x, jnp.all(x == x[:1]), bool)
+def _reduced(remainder: jax.Array, share: jax.Array | float) -> jax.Array:
+    share = jnp.broadcast_to(share, remainder.shape)
+    return jnp.where(share == 1, 0, (1 - share) * remainder)

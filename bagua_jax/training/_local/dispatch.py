@@ -108,8 +108,12 @@ class Variants:
             known[key] = alive, variant
         return state
 
-    def find(self, state: LocalState) -> Found:
+    def find(self, state: LocalState, signature: Signature | None = None) -> Found:
         """Match a state with a variant, by the names of its arrays.
+
+        Args:
+            state: the state of all workers.
+            signature: the inputs with which the step is called, if it is.
 
         Raises:
             ValueError: if no variant has these names.
@@ -127,7 +131,7 @@ class Variants:
             if form != ordinary.form:
                 if form.names() != ordinary.form.names():
                     continue
-                ordinary = ordinary._replace(form=form)
+                ordinary = _with_fields(variant, form, signature or variant.signature)
             return Found(_arranged({**state, "each": each}, variant), variant, ordinary)
         raise _other_arrays(state["each"], variants[0].layout.ordinary)
 
@@ -146,6 +150,25 @@ class Variants:
                 "each model."
             )
         return self._variants
+
+
+def _with_fields(variant: Variant, form: trees.Form, signature: Signature) -> Ordinary:
+    """Describe a state with other static fields than a variant's.
+
+    People set a field such as ``tx`` to None to pickle a state. None may also be a
+    setting, so the field is filled in only if the step fails without it.
+    """
+    whole = variant.layout.ordinary
+    changed = whole._replace(form=form)
+    failure = form.is_stripped(whole.form) and variant.failure(changed, signature)
+    if not failure:
+        return changed
+    warning.warn(
+        "local_training: static fields of the state are None, and get their values "
+        f"from the last call, because the step needs them ({failure}). To choose them, "
+        'write state["each"] = state["each"].replace(tx=tx).'
+    )
+    return whole
 
 
 def _exchanged(layout: Layout) -> list[tuple]:
@@ -184,7 +207,7 @@ def _best_fit(variants: list[Variant], arrays: list) -> Variant:
 
 def _in_form(each: Any, ordinary: Ordinary) -> Any:
     """Give the trainer's part of a state the trainer's containers."""
-    is_flat = type(each) is list and all(map(trees.is_array, each))
+    is_flat = type(each) in (list, tuple) and all(map(trees.is_array, each))
     if is_flat and len(each) == len(ordinary.types):  # leaves by position
         return ordinary.form.unflatten(each)
     return by_name.arranged(each, ordinary.form.unflatten(ordinary.types))

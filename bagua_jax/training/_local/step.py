@@ -290,17 +290,18 @@ class LocalStep:
         Returns:
             The new state. If a parameter gets a value that is not computed from the
             worker's own state, the other parameters are averaged and the algorithm
-            starts again, so that it does not pull the model back. After another edit,
-            such as pruning, an algorithm with a copy of the model starts again for
-            the weights that have changed; the others keep their outer momentum.
+            starts again, so that it does not pull the model back. Another edit also
+            moves the algorithm's copy of the model, if it has one. A weight that is
+            pruned, halved or doubled loses its outer momentum; after a smaller edit it
+            loses the square of its relative change.
 
         Raises:
             ValueError: if a shape or the set of parameters changes, or if a leaf that
                 is stored once would differ between workers.
 
         Communication:
-            In these two cases, an all-reduce of the parameters. Every process must
-            call it.
+            In these two cases, one or two all-reduces of the parameters. Every process
+            must call it.
         """
         _require_local_state("replace", state)
         if not callable(change) or objects.has_objects(change):
@@ -393,7 +394,7 @@ class LocalStep:
         """Return a call's program and layout, and its arguments on their devices."""
         _require_outside_jit((inputs, named))
         given, signature = split_inputs(inputs, named)
-        found = self._variants.find(state)
+        found = self._variants.find(state, signature)
         layout = found.layout
         arrays = layout.unwrap(found.state)
         if found.ordinary is layout.ordinary:
@@ -459,8 +460,9 @@ class LocalStep:
         if len(self._edited) == _FREQUENT:
             warning.warn(
                 f"replace: weights were edited after {_FREQUENT} steps in a row. Each "
-                "time the model is sent, and these weights lose their outer momentum. "
-                "Put a mask or a decay that belongs to every step into the step."
+                "time the model is sent, and the outer optimizer does not count the "
+                "edit as an update. Put a mask or a decay that belongs to every step "
+                "into the step."
             )
 
     def _require_no_other_result(self, state: Any) -> None:

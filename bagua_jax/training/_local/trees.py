@@ -1,7 +1,9 @@
 """Separate the arrays of a tree from its other leaves."""
 
+import contextlib
+import dataclasses
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -18,6 +20,19 @@ class Form(NamedTuple):
     structure: Any
     constants: tuple  # for each leaf: None for an array, else (value, type)
 
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Form) and _are_equal(tuple(self), tuple(other))
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        return hash(tuple(self))
+
+    def is_stripped(self, whole: "Form") -> bool:
+        """Return whether this is ``whole``, perhaps with None for static fields."""
+        return _are_equal(tuple(self), tuple(whole), allows_none=True)
+
     def unflatten(self, arrays: Iterable[Any]) -> Any:
         """Return the tree with these arrays."""
         arrays = iter(arrays)
@@ -31,6 +46,33 @@ class Form(NamedTuple):
     def names(self) -> list[str]:
         """Return the path of each array, such as ``.params['kernel']``."""
         return self.pick(map(jax.tree_util.keystr, paths(self.structure)))
+
+
+def _are_equal(a: object, b: object, allows_none: bool = False) -> bool:
+    """Compare static data. It may hold arrays, for which JAX's comparison fails."""
+    if a is b or (allows_none and a is None):
+        return True
+    with contextlib.suppress(ValueError):
+        if (is_equal := bool(a == b)) or not allows_none:
+            return is_equal
+    if is_array(a) and is_array(b):
+        return np.array_equal(np.asarray(a), np.asarray(b))
+    ours = _parts(a)
+    theirs = _parts(b)
+    if type(a) is not type(b) or not ours or len(ours) != len(theirs):
+        return False
+    pairs = zip(ours, theirs, strict=True)
+    return all(_are_equal(x, y, allows_none) for x, y in pairs)
+
+
+def _parts(static: object) -> Sequence[object]:
+    if isinstance(static, jax.tree_util.PyTreeDef):
+        return static.node_data() or (), static.children()
+    if dataclasses.is_dataclass(static) and not isinstance(static, type):
+        return [getattr(static, field.name) for field in dataclasses.fields(static)]
+    if isinstance(static, Mapping):
+        return list(static.items())
+    return static if isinstance(static, list | tuple) else ()
 
 
 def paths(structure: Any) -> list[jax.tree_util.KeyPath]:
@@ -60,7 +102,7 @@ def flatten(tree: Any, constant: type | tuple[type, ...] = ()) -> tuple[list, Fo
 def flatten_like(tree: Any, like: Form) -> tuple[list, Form]:
     """Flatten a tree; any number counts as an array where ``like`` has an array."""
     arrays, form = flatten(tree)
-    if form.structure != like.structure:
+    if not _are_equal(form.structure, like.structure):
         return arrays, form
     pairs = zip(form.constants, like.constants, strict=True)
     form = form._replace(constants=tuple(old and new for new, old in pairs))

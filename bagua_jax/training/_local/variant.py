@@ -113,6 +113,17 @@ class Variant:
                 )
         return self._programs[signature]
 
+    def failure(self, ordinary: tracing.Ordinary, signature: Signature) -> str:
+        """Return why the step cannot be traced with another state, or ``""``."""
+        settings = self._settings
+        form, types = signature
+        inputs = batches.divide([*types], form, settings.batch_axes, settings.workers)
+        try:
+            tracing.trace_own_rows(settings.train_step, ordinary, form, inputs)
+        except (AttributeError, TypeError, ValueError) as error:
+            return str(error).partition("\n")[0]
+        return ""
+
     def layout_of(self, state: LocalState) -> Layout:
         """Return the layout of a state, which may be that of the other ``background``.
 

@@ -1,6 +1,7 @@
 """Test what people do between and during steps: edits, new settings, and Ctrl-C."""
 
 import collections
+import pickle
 import signal
 from typing import Any, NamedTuple
 
@@ -85,6 +86,56 @@ def test_an_edit_that_would_hold_anyway_leaves_the_algorithm_alone(algorithm, fa
     assert distance(new["each"], optax.tree.scale(factor, state["each"])) == 0
 
 
+def released(*case):
+    return pytest.param(*case, marks=pytest.mark.release)
+
+
+ROUNDS = {"axis_name": "data", "local_steps": 2}
+
+
+@pytest.mark.parametrize(
+    "algorithm",
+    [
+        diloco(),
+        STREAMING,
+        algorithms.exact_diffusion(axis_name="data"),
+        released(diloco(outer_optimizer=optax.adam(0.1))),
+        released(diloco(compressor=compressors.topk(0.5))),
+        released(algorithms.streaming_diloco(**ROUNDS, fragments=1, staleness=1)),
+        released(algorithms.eager_diloco(**ROUNDS)),
+        released(algorithms.noloco(**ROUNDS)),
+        released(algorithms.scaffold(**ROUNDS)),
+        released(algorithms.slowmo(0.1, **ROUNDS)),
+        released(algorithms.relay_sgd(axis_name="data")),
+    ],
+)
+def test_a_small_edit_counts_once_and_keeps_the_momentum(algorithm):
+    """The moves do not depend on the weights, so an edit only shifts the run."""
+    slopes = np.float32(np.sqrt(np.arange(2, 10)).reshape(2, 4) / 300)
+
+    def climb(state, x):
+        return {"params": {"w": state["params"]["w"] + slopes * x.mean()}}, ()
+
+    step = wrap(climb, 4, algorithm, donate=False)
+    for steps in 4, 5:  # between rounds, and inside one
+        state = run(step, {"params": {"w": jnp.ones((2, 4))}}, steps)
+        edited = step.replace(state, lambda s: jax.tree.map(lambda w: w + 1e-3, s))
+        ends = [run(step, x, 9)["each"]["params"]["w"] for x in (edited, state)]
+        np.testing.assert_allclose(ends[0] - ends[1], 1e-3, rtol=0.02)
+
+
+def test_a_scaled_weight_holds_and_loses_momentum_by_the_size_of_the_edit():
+    factors = np.float32([1, 1 - 1e-5, 0.99, 0.8, 0.5, 0, -1, 1.5, 2])
+    kept = np.float32([1, 1, 1 - 1 / 99**2, 15 / 16, 0, 0, 0, 3 / 4, 0])
+    step = wrap(descend, 2)
+    state = run(step, {"params": jnp.ones(9)}, 4)
+    old = jax.device_get(state["exchange"])
+    new = step.replace(state, lambda s: {"params": factors * s["params"]})["exchange"]
+    velocity = kept * np.asarray(old.outer_velocity)
+    np.testing.assert_allclose(new.anchor, factors * old.anchor, rtol=1e-6)
+    np.testing.assert_allclose(new.outer_velocity, velocity, rtol=1e-6)
+
+
 def test_an_edit_after_every_step_warns_once():
     step = wrap(descend, 2)
     state = {"params": jnp.ones(3)}
@@ -127,6 +178,48 @@ def test_each_state_trains_with_its_own_optimizer():
         assert step.average(state).tx is state["each"].tx
         found = step.average(run(step, state, 1)).params
         assert distance(found, 4 - 4 * 0.9**4 * (1 - rate)) < 1e-6
+
+
+def test_a_state_that_was_pickled_without_its_optimizer_trains_on():
+    step = wrap(apply_gradients, 2, params=lambda s: s.params, donate=False)
+    state = run(step, train_state(optax.sgd(0.1)), 3)
+    copy = pickle.loads(pickle.dumps(state | {"each": state["each"].replace(tx=None)}))
+    with pytest.warns(UserWarning, match="static fields of the state are None"):
+        assert step.average(copy).tx is state["each"].tx
+        for each in copy, step.replace(copy, lambda s: s), step.resize(copy, state):
+            assert distance(run(step, each, 2), run(step, state, 2)) == 0
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_static_field_may_be_an_array_or_none(is_nested):
+    struct = needs("flax.struct")
+
+    class Masked(struct.PyTreeNode):
+        params: jax.Array
+        mask: Any = struct.field(pytree_node=False)
+
+    def field(*mask):
+        return {"w": np.float32(mask)} if is_nested else np.float32(mask)
+
+    def train_step(state, x):
+        (mask,) = jax.tree.leaves(state.mask) or [1]
+        return state.replace(params=state.params + mask * x.mean()), ()
+
+    step = wrap(train_step, 2, AVERAGE, params=lambda s: s.params, donate=False)
+    state = run(step, Masked(jnp.zeros(2), field(1, 0)), 1)
+    for mask, right in (field(1, 0), [8, 0]), (field(0, 1), [4, 4]), (None, [8, 4]):
+        copied = state | {"each": state["each"].replace(mask=mask)}
+        edited = step.replace(state, lambda s, mask=mask: s.replace(mask=mask))
+        for each in copied, edited:
+            assert step.average(run(step, each, 1)).params.tolist() == right
+
+
+@pytest.mark.parametrize("container", [list, tuple])
+def test_the_parts_of_a_state_may_be_their_leaves(container):
+    step = wrap(descend, 2, donate=False)
+    state = run(step, {"params": {"a": jnp.ones(2), "b": jnp.zeros(2)}}, 3)
+    flat = {key: container(jax.tree.leaves(part)) for key, part in state.items()}
+    assert distance(run(step, flat, 2), run(step, state, 2)) == 0
 
 
 def test_replace_changes_to_an_optimizer_with_another_state():

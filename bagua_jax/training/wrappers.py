@@ -7,7 +7,8 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches
-from bagua_jax._internal import checks, jaxprs, precision, replication
+from bagua_jax._internal import checks, precision, replication
+from bagua_jax._internal.in_optax import per_worker
 from bagua_jax._internal.old_versions.layouts import older_fields
 from bagua_jax._internal.replication import AxisName
 from bagua_jax.training._per_worker import sample_weights
@@ -94,11 +95,7 @@ def local(
         >>> two_steps(jnp.array([1.0, 3.0])).tolist()  # mean 2, plus 0.5 * 2
         [3.0, 3.0]
     """
-    tx = optax.with_extra_args_support(tx)
-
-    def init_fn(params):
-        own = replication.worker_local(params, axis_name)
-        return replication.worker_local(tx.init(own), axis_name)
+    tx = per_worker.transform(tx, axis_name)
 
     def update_fn(updates, state, params=None, **extra_args):
         replication.axis_size(axis_name, "local")
@@ -112,20 +109,9 @@ def local(
                     f"from bagua_jax.value_and_grad(loss_fn, {axis_name!r})(params, "
                     "...)."
                 )
-        own = replication.worker_local((updates, state, params), axis_name)
-        try:
-            results = tx.update(*own, **extra_args)
-        except TypeError as error:
-            if "manual axis types" not in str(error):
-                raise
-            # A branch or a loop inside tx has constants, which are not typed as
-            # varying. Run tx again with all values typed as varying.
-            own = (*own, replication.worker_local(extra_args, axis_name))
-            update = lambda u, s, p, extra: tx.update(u, s, p, **extra)  # noqa: E731
-            results = jaxprs.run_varying(update, own, replication.manual_axes())
-        return replication.worker_local(results, axis_name)
+        return tx.update(updates, state, params, **extra_args)
 
-    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
+    return optax.GradientTransformationExtraArgs(tx.init, update_fn)
 
 
 def _fill_unknown_weight(old, like):

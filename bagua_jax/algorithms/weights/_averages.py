@@ -8,8 +8,8 @@ import optax
 
 from bagua_jax import branches, buckets, primitives
 from bagua_jax._internal import checks
+from bagua_jax._internal.in_optax import per_worker
 from bagua_jax.primitives import AxisName, _whole_leaves
-from bagua_jax.training.wrappers import local
 
 
 def average(x: Any, plan: buckets.Layout, axis_name: AxisName) -> Any:
@@ -68,7 +68,7 @@ def outer_optimizer(
             f"{caller}: outer_optimizer must be an optax transform, got {given!r}. "
             "Call its factory, as in optax.adam(0.1)."
         )
-    optimizer = _whole_leaves.optimizer(local(given, axis_name), caller)
+    optimizer = _whole_leaves.optimizer(per_worker.transform(given, axis_name), caller)
 
     def update_fn(updates, state, params=None, **extra_args):
         mean = primitives.worker_local(updates, axis_name)

@@ -6,8 +6,8 @@ Only the state for narrow parameters has the field ``remainder``; the classes an
 stored states for float32 have no such field.
 
 Version 0.3 had no remainders. A state in that *plain* form keeps it, and its model is
-rounded with a dither instead. So is the model of a state whose spec makes the remainder
-equal on all workers, because rounding errors differ between workers.
+rounded with a dither instead. So is the model of a state that is no named tuple, or
+whose spec makes the remainder equal on all workers, whose rounding errors differ.
 """
 
 from collections.abc import Callable
@@ -18,7 +18,7 @@ import jax.numpy as jnp
 import optax
 from jax import lax
 
-from bagua_jax._internal import dither, precision, replication
+from bagua_jax._internal import dither, precision, replication, state_fields
 from bagua_jax._internal.old_versions import added_fields
 from bagua_jax._internal.replication import AxisName
 
@@ -42,14 +42,16 @@ def rounded(x: jax.Array, dtype: Any) -> jax.Array:
 
 def start(state: Any, params: Any, axis_name: AxisName) -> Any:
     """Add remainders of zero to a named tuple, if a parameter is narrow."""
-    if not is_used or not _needs_care(state, params) or hasattr(state, "remainder"):
+    has_room = state_fields.is_named_tuple(state) and not hasattr(state, "remainder")
+    if not (is_used and has_room and has_narrow(params)):
         return state
     zeros = jax.tree.map(lambda p: precision.zeros(p) if is_narrow(p) else None, params)
     return _with(state, replication.worker_local(zeros, axis_name))
 
 
-def _needs_care(state: Any, params: Any) -> bool:
-    return hasattr(state, "_fields") and any(map(is_narrow, jax.tree.leaves(params)))
+def has_narrow(params: optax.Params) -> bool:
+    """Return whether some parameter has fewer bits than float32."""
+    return any(map(is_narrow, jax.tree.leaves(params)))
 
 
 def update(
@@ -58,6 +60,8 @@ def update(
     state: Any,
     params: Any,
     axis_name: AxisName,
+    roles: state_fields.Roles = state_fields.DEFAULT_ROLES,
+    count: jax.Array | None = None,
 ) -> tuple[Any, Any]:
     """Run a step on parameters with their remainders, and round the new model.
 
@@ -68,18 +72,21 @@ def update(
         state: a result of :func:`start`, or its plain form.
         params: the parameters.
         axis_name: the workers' axis.
+        roles: those of the state's fields.
+        count: [] int, the step, if it is counted outside of the state.
 
     Returns:
         The model that the caller has after it applies the moves, and the state in the
         form that it had.
     """
     if "remainder" not in added_fields.added(state):
-        if _needs_care(state, params):
-            return _update_with_dither(step, state, params)
+        if has_narrow(params):
+            return _update_with_dither(step, state, params, roles, count)
         return step(state, params)
     kept = jax.tree.leaves(state.remainder)
     if all(replication.is_invariant(r, axis_name) for r in kept):
-        x, new = update(step, updates, _with(state, None), params, axis_name)
+        plain = _with(state, None)
+        x, new = update(step, updates, plain, params, axis_name, roles, count)
         return x, type(state)(*new, optax.tree.zeros_like(state.remainder))
     x, new = step(_with(state, None), _add(params, state.remainder))
 
@@ -98,16 +105,22 @@ def update(
     return near, type(state)(*new, jax.tree.map(remainder, params, x, near))
 
 
-def _update_with_dither(step: Callable, state: Any, params: Any) -> tuple[Any, Any]:
+def _update_with_dither(
+    step: Callable,
+    state: Any,
+    params: Any,
+    roles: state_fields.Roles,
+    count: jax.Array | None,
+) -> tuple[Any, Any]:
     """Run a step without remainders, and round the new model.
 
-    If the state has an outer model ``anchor``, the rounding errors of that model stand
+    If the state has an outer model, the rounding errors of that model stand
     in for remainders. An outer optimizer then does not take them for moves. Another
     state that would do so has a method ``_shifted(errors)``, which corrects it.
     """
 
     def offsets(state):
-        anchor = state._asdict().get("anchor")
+        anchor = state_fields.read(state).get(roles.outer_model)
         if _shapes(anchor) != _shapes(params):
             return jax.tree.map(lambda p: None, params)
         return jax.tree.map(
@@ -117,9 +130,7 @@ def _update_with_dither(step: Callable, state: Any, params: Any) -> tuple[Any, A
         )
 
     x, new = step(state, _add(params, offsets(state)))
-    count = new._asdict().get("count")
-    if not isinstance(count, jax.Array) or count.ndim:
-        count = None
+    count = _phase(new, roles.counter, count)
 
     def near(p, x, offset):
         if not is_narrow(p) or is_narrow(x):
@@ -130,6 +141,23 @@ def _update_with_dither(step: Callable, state: Any, params: Any) -> tuple[Any, A
     if hasattr(new, "_shifted"):
         new = new._shifted(optax.tree.sub(model, x))
     return model, new
+
+
+def _phase(state: Any, counter: str, count: jax.Array | None) -> jax.Array | None:
+    """Return a number that varies the dither from step to step, if there is one.
+
+    The rounding is unbiased for any number, so without a counter any integers serve.
+    """
+    for x in count, state_fields.read(state).get(counter):
+        if _is_scalar(x):
+            return x
+    scalars = filter(_is_scalar, jax.tree.leaves(state))
+    integers = [x for x in scalars if jnp.issubdtype(x.dtype, jnp.integer)]
+    return jnp.array(integers, jnp.int32).sum() if integers else None
+
+
+def _is_scalar(x: object) -> bool:
+    return isinstance(x, jax.Array) and not x.ndim
 
 
 def follow_narrow_moves(
@@ -143,6 +171,8 @@ def follow_narrow_moves(
     def reached(p, u, x):
         return p + rounded(x - p, jnp.result_type(u)) if is_rounded(p, u) else x
 
+    if not hasattr(state, "_shifted"):
+        return x, state
     if not any(jax.tree.leaves(jax.tree.map(is_rounded, params, updates))):
         return x, state
     model = jax.tree.map(reached, params, updates, x)

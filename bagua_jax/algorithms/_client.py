@@ -4,7 +4,7 @@ import dataclasses
 import functools
 import inspect
 from collections.abc import Callable
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -12,7 +12,7 @@ import optax
 from jax.typing import ArrayLike
 
 from bagua_jax import branches, buckets, primitives
-from bagua_jax._internal import briefings, checks, replication
+from bagua_jax._internal import briefings, checks, replication, state_fields
 from bagua_jax._internal.jaxprs.weighting import with_weights
 from bagua_jax._internal.local_steps import Briefing, Place, Reader, UnequalSteps
 from bagua_jax._internal.worker_weights import is_one
@@ -221,6 +221,12 @@ class Client:
         key = jax.random.key(self._read("seed").seed if seed is None else seed)
         return jax.random.fold_in(jax.random.fold_in(key, stream), self.round)
 
+    def _steps_taken(self) -> jax.Array:
+        """Count the steps with this one, also under ``local_epochs``."""
+        if self._place:
+            return self.count * self.steps + self.position + 1
+        return self.count + 1
+
     def _next_count(self) -> jax.Array:
         is_inside = self._place and not self._place.is_last
         return self.count if is_inside else branches.increment(self.count)
@@ -261,17 +267,22 @@ def supplying(
         return state if counter else CountedState(jnp.zeros([], jnp.int32), state)
 
     def update(updates, state, params=None, *, briefing=None, **extra_args):
-        inner = state if counter else state.inner
+        if counter:
+            count = state_fields.required(state, counter, "counter", caller)
+            inner = state
+        else:
+            count, inner = state
         with briefings.taken(briefing, caller) as briefing:
-            client = Client(getattr(state, counter or "count"), rounds, briefing)
+            client = Client(count, rounds, briefing)
             extra_args["client"] = client
             moves, inner = tx.update(updates, inner, params, **extra_args)
         briefing.readers.append(
             Reader(state, rounds.sees_updates, (updates, params), moves)
         )
+        count = client._next_count()
         if counter:
-            return moves, cast(Any, inner)._replace(**{counter: client._next_count()})
-        return moves, CountedState(client._next_count(), inner)
+            return moves, state_fields.changed(inner, counter, lambda _: count)
+        return moves, CountedState(count, inner)
 
     return optax.GradientTransformationExtraArgs(init, update)
 

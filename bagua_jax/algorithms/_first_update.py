@@ -4,20 +4,19 @@ People call ``init`` with random weights, and load pretrained ones afterwards. A
 copy would make the difference look like progress.
 """
 
-import dataclasses
 import itertools
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import jax
 import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches
-from bagua_jax._internal import extra_args, replication
+from bagua_jax._internal import extra_args, replication, state_fields
 from bagua_jax._internal.old_versions import layouts
 from bagua_jax.primitives import AxisName, _agreement, _owned
 
-State = TypeVar("State")
+State = TypeVar("State", bound=optax.OptState)
 
 
 def renewed(
@@ -28,6 +27,7 @@ def renewed(
     *,
     caller: str,
     count: jax.Array | None = None,
+    roles: state_fields.Roles = state_fields.DEFAULT_ROLES,
 ) -> State:
     """In the first update, set a copy of the model to the parameters.
 
@@ -39,7 +39,8 @@ def renewed(
         params: this worker's parameters before the update.
         axis_name: the workers' axis, or ``("node", "local")``.
         caller: the algorithm, named in errors.
-        count: [] int, 0 in the first update; by default the state's field of this name.
+        count: [] int, 0 in the first update; by default the state's counter.
+        roles: those of the state's fields.
 
     Raises:
         ValueError: if the state lacks one of these fields.
@@ -48,24 +49,14 @@ def renewed(
         In the first update, an all-reduce of eight bytes for each leaf. A copy that is
         typed as replicated also needs one of the model. Later updates read no weight.
     """
-    fields = _fields(state)
-    count = fields.get("count") if count is None else count
-    if field not in fields:
-        raise ValueError(
-            f"{caller}: model_copy must name a field of the state, which has "
-            f"{[*fields]}; got {field!r}. Let init return a dict with that key."
-        )
+    old = state_fields.required(state, field, "model_copy", caller)
     if count is None:
-        raise ValueError(
-            f"{caller}: model_copy needs a field count that is 0 only in the first "
-            f"update, got the fields {[*fields]}. Add it, or let the step ask for "
-            "client."
-        )
+        count = roles.count(state, "model_copy", caller)
     weights = list(map(jnp.asarray, jax.tree.leaves(params)))
     if extra_args.starts_from_init.value or not weights:
         return state
-    copies, structure = jax.tree.flatten(fields[field])
-    first = jax.tree.leaves(fields[field], is_leaf=layouts.is_own_part)[:1]
+    copies, structure = jax.tree.flatten(old)
+    first = jax.tree.leaves(old, is_leaf=layouts.is_own_part)[:1]
     models = len(copies) // len(weights)
 
     def renew_leaf(copy, x, is_common):
@@ -84,23 +75,7 @@ def renewed(
 
     with jax.named_scope("only_first_update"):  # no warm-up for `wire.in_warmup`
         copies = branches.update_if(count == 0, renew, copies, shares=(1, 0))
-    return _replaced(state, {field: structure.unflatten(copies)})
-
-
-def _fields(state: Any) -> dict[str, Any]:
-    if isinstance(state, dict):
-        return state
-    if dataclasses.is_dataclass(state):
-        return {x.name: getattr(state, x.name) for x in dataclasses.fields(state)}
-    return {name: getattr(state, name) for name in getattr(state, "_fields", ())}
-
-
-def _replaced(state: Any, changes: dict[str, Any]) -> Any:
-    if isinstance(state, dict):
-        return state | changes
-    if hasattr(state, "_replace"):
-        return state._replace(**changes)
-    return dataclasses.replace(state, **changes)
+    return state_fields.changed(state, field, lambda _: structure.unflatten(copies))
 
 
 def _renewed_shards(

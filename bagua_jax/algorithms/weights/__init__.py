@@ -3,8 +3,8 @@
 Such an algorithm is called *weight-side*. It consists of an ``init`` and a ``step`` for
 :func:`transform`, or for :func:`transform_updates` if it needs the model before the
 optimizer's step. If parameters are narrower than float32, these functions add a field
-``remainder`` to the state, which keeps their rounding errors; ``step`` sees the sum.
-A state that has its own field of that name gets none, and is rounded with a dither.
+``remainder`` to a named tuple, which keeps their rounding errors; ``step`` sees the
+sum. With any other state, or if that name is taken, the model is rounded with a dither.
 """
 
 from bagua_jax.algorithms._client import Client

@@ -1,6 +1,8 @@
 """Make an optax transform of a step on each worker's model."""
 
 from collections.abc import Callable
+from functools import partial
+from itertools import cycle, islice
 from typing import Any
 
 import jax
@@ -8,12 +10,12 @@ import jax.numpy as jnp
 import optax
 
 from bagua_jax import branches, buckets, primitives
-from bagua_jax._internal import checks, precision, remainders
+from bagua_jax._internal import checks, precision, remainders, state_fields
 from bagua_jax._internal.extra_args import given_to
+from bagua_jax._internal.old_versions import layouts
 from bagua_jax._internal.workarounds import differences
 from bagua_jax.algorithms import _client, _first_update
-from bagua_jax.algorithms.weights._averages import average
-from bagua_jax.primitives import AxisName
+from bagua_jax.primitives import AxisName, _owned
 
 
 def transform(
@@ -41,34 +43,22 @@ def transform(
         axis_name: the workers' axis.
         bucket_bytes: target bucket size in bytes.
         warmup_steps: number of initial steps in which the models are averaged instead
-            of calling ``step``. The state needs a field ``count``; the value that
-            ``step`` sees excludes the warm-up. If the state has a field ``anchor``, the
-            warm-up sets it to the mean model.
+            of calling ``step``. They set the model's copy to the mean model. The
+            counter that ``step`` sees in its state excludes them.
         local_steps: the steps of a round; required if ``step`` asks for ``client``.
-        counter: a field of the state in which the transform keeps ``client.count``. By
-            default it keeps that beside the state.
+        counter: the field that counts the steps; by default ``count``. If ``step`` asks
+            for ``client``, the state needs none, and the transform keeps
+            ``client.count`` in a field that is named here.
         seed: of the keys of ``client``; by default the run's, or 0.
         model_copy: a field of the state that ``init`` fills with the parameters, or
             with a tuple of copies. The first update takes them again, in case weights
-            were loaded in between. Unless ``step`` asks for ``client``, the state needs
-            a field ``count``.
+            were loaded in between. A warm-up takes a field ``anchor`` by default.
     """
 
     def step_from_updates(updates, state, params, plan, **extra_args):
         bound = given_to(step, extra_args, caller)
         return bound(adapt(params, updates, axis_name), state, plan)
 
-    tx = transform_updates(
-        caller,
-        init,
-        step_from_updates,
-        axis_name,
-        bucket_bytes,
-        warmup_steps,
-        model_copy=model_copy,
-    )
-    if not _client.is_asked_by(step, positional=3):
-        return tx
     rounds = _client.Rounds(
         axis_name=axis_name,
         bucket_bytes=bucket_bytes,
@@ -78,7 +68,9 @@ def transform(
         seed=seed,
         sees_updates=False,
     )
-    return _client.supplying(tx, caller, rounds)
+    tx = _build(caller, init, step_from_updates, rounds, model_copy)
+    has_client = _client.is_asked_by(step, positional=3)
+    return _client.supplying(tx, caller, rounds) if has_client else tx
 
 
 def transform_updates(
@@ -99,38 +91,6 @@ def transform_updates(
     ``step`` is (updates, state, params, plan) -> (new x, new state), with the
     optimizer's updates and the parameters before them.
     """
-    checks.require_options(caller, bucket_bytes=bucket_bytes, warmup_steps=warmup_steps)
-
-    def init_fn(params):
-        checks.require_floats(params, caller)
-        return remainders.start(init(params), params, axis_name)
-
-    def update_fn(updates, state, params: Any = None, **extra_args):
-        checks.require_weights(updates, params, axis_name, caller)
-        if model_copy:
-            client = extra_args.get("client")
-            count = client.count if isinstance(client, _client.Client) else None
-            state = _first_update.renewed(
-                state, model_copy, params, axis_name, caller=caller, count=count
-            )
-        plan = buckets.plan(params, bucket_bytes, axis_name)
-        bound = given_to(step, extra_args, caller)
-        if warmup_steps:
-            bound = _with_warmup(bound, warmup_steps, axis_name)
-        x, state = remainders.update(
-            lambda state, params: bound(updates, state, params, plan),
-            updates,
-            state,
-            params,
-            axis_name,
-        )
-        if hasattr(state, "_shifted"):
-            x, state = remainders.follow_narrow_moves(x, state, params, updates)
-        return updates_to(x, params, updates), state
-
-    tx = optax.GradientTransformationExtraArgs(init_fn, update_fn)
-    if not _client.is_asked_by(step, positional=4):
-        return tx
     rounds = _client.Rounds(
         axis_name=axis_name,
         bucket_bytes=bucket_bytes,
@@ -139,7 +99,63 @@ def transform_updates(
         counter=counter,
         seed=seed,
     )
-    return _client.supplying(tx, caller, rounds)
+    tx = _build(caller, init, step, rounds, model_copy)
+    has_client = _client.is_asked_by(step, positional=4)
+    return _client.supplying(tx, caller, rounds) if has_client else tx
+
+
+def _build(
+    caller: str,
+    init: Callable[[Any], Any],
+    step: Callable[..., tuple[Any, Any]],
+    rounds: _client.Rounds,
+    model_copy: str | None,
+) -> optax.GradientTransformationExtraArgs:
+    """Add late loading, the warm-up and rounding to a four-argument step."""
+    axis_name = rounds.axis_name
+    checks.require_options(
+        caller, bucket_bytes=rounds.bucket_bytes, warmup_steps=rounds.warmup_steps
+    )
+
+    def init_fn(params):
+        checks.require_floats(params, caller)
+        return remainders.start(init(params), params, axis_name)
+
+    def update_fn(updates, state, params: Any = None, **extra_args):
+        checks.require_weights(updates, params, axis_name, caller)
+        roles = state_fields.roles_of(
+            state, rounds.counter, model_copy, sees_params=rounds.sees_updates
+        )
+        client = extra_args.get("client")
+        client = client if isinstance(client, _client.Client) else None
+        if model_copy:
+            state = _first_update.renewed(
+                state,
+                model_copy,
+                params,
+                axis_name,
+                caller=caller,
+                count=client.count if client else None,
+                roles=roles,
+            )
+        plan = buckets.plan(params, rounds.bucket_bytes, axis_name)
+        bound = given_to(step, extra_args, caller)
+        if steps := rounds.warmup_steps:
+            bound = _with_warmup(bound, steps, axis_name, roles, client, caller)
+        needs_count = not rounds.counter and remainders.has_narrow(params)
+        x, state = remainders.update(
+            lambda state, params: bound(updates, state, params, plan),
+            updates,
+            state,
+            params,
+            axis_name,
+            roles,
+            client._steps_taken() if client and needs_count else None,
+        )
+        x, state = remainders.follow_narrow_moves(x, state, params, updates)
+        return updates_to(x, params, updates), state
+
+    return optax.GradientTransformationExtraArgs(init_fn, update_fn)
 
 
 def transform_before_updates(
@@ -163,8 +179,7 @@ def transform_before_updates(
 
     def update_fn(updates, state, params: Any = None, **extra_args):
         checks.require_weights(updates, params, axis_name, caller)
-        is_narrow = any(map(remainders.is_narrow, jax.tree.leaves(params)))
-        if is_narrow or hasattr(state, "remainder"):
+        if remainders.has_narrow(params) or hasattr(state, "remainder"):
             return rounding.update(updates, state, params)
         plan = buckets.plan(params, bucket_bytes, axis_name)
         x, state = step(primitives.worker_local(params, axis_name), state, plan)
@@ -174,27 +189,59 @@ def transform_before_updates(
     return optax.GradientTransformationExtraArgs(rounding.init, update_fn)
 
 
-def _with_warmup(step: Callable[..., Any], warmup_steps: int, axis_name: AxisName):
-    """Average the models after each step of a warm-up; then call ``step``."""
+def _with_warmup(
+    step: Callable[..., Any],
+    warmup_steps: int,
+    axis_name: AxisName,
+    roles: state_fields.Roles = state_fields.DEFAULT_ROLES,
+    client: _client.Client | None = None,
+    caller: str = "weights.transform",
+) -> Callable[..., tuple[Any, Any]]:
+    """Average the models after each step of a warm-up; then call ``step``.
+
+    Pickled transforms of earlier versions pass only the first three arguments.
+    """
+    numbers = client._briefing.numbers if client else {}  # of `client.record`
+
+    def with_count(state, count):
+        return state_fields.changed(state, roles.counter, lambda _: count)
 
     def step_or_warm_up(updates, state, params, plan):
         def regular_step(carry):
-            return step(updates, carry[1], params, plan)
+            x, new = step(updates, carry[1], params, plan)
+            return x, new, {name: numbers[name] for name in carry[2]}
 
         def warm_up(carry):
-            mean, old = average(carry[0], plan, axis_name), carry[1]
-            return mean, old._replace(anchor=mean) if "anchor" in old._fields else old
+            x, old, recorded = carry
+            mean = primitives.exact_mean(x, plan, axis_name=axis_name)
+            new = state_fields.changed(old, roles.model_copy, partial(_copies, mean))
+            return primitives.worker_local(mean, axis_name), new, recorded
 
-        shifted_state = state._replace(count=state.count - warmup_steps)
-        x, new = branches.update_one_of(
-            (shifted_state.count < 0).astype(jnp.int32),
+        if client and roles.counter not in state_fields.read(state):
+            count = client.count
+        else:
+            count = roles.count(state, "warmup_steps", caller)
+        after_warmup = jnp.asarray(count) - warmup_steps
+        shifted = with_count(state, after_warmup)
+        x, new, recorded = branches.update_one_of(
+            (after_warmup < 0).astype(jnp.int32),
             [regular_step, warm_up],
-            (adapt(params, updates, axis_name), shifted_state),
+            (adapt(params, updates, axis_name), shifted, dict(numbers)),
             shares=(1, 0),
         )
-        return x, new._replace(count=branches.increment(state.count))
+        numbers.update(recorded)
+        return x, with_count(new, branches.increment(count))
 
     return step_or_warm_up
+
+
+def _copies(model: optax.Params, like: Any) -> Any:
+    """Return a model in the form and the types of one copy, or of a tuple of copies."""
+    leaves, structure = jax.tree.flatten(like)
+    parts = jax.tree.leaves(like, is_leaf=layouts.is_own_part)
+    weights = jax.tree.leaves(_owned.in_form_of(parts[0], model)) if parts else []
+    copies = structure.unflatten(islice(cycle(weights), len(leaves)))
+    return primitives.vary_like(optax.tree.cast_like(copies, like), like)
 
 
 def worker_copy(params: Any, axis_name: AxisName) -> Any:

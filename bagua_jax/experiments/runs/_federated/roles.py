@@ -9,11 +9,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.sharding import PartitionSpec as P
-from jax.tree_util import DictKey, GetAttrKey, keystr
+from jax.tree_util import keystr
 from jax.typing import ArrayLike
 
 from bagua_jax import Workers
-from bagua_jax._internal import remainders
+from bagua_jax._internal import remainders, state_fields
 from bagua_jax.algorithms._client import CountedState
 from bagua_jax.experiments.config import Run, _building, _server, catalog
 from bagua_jax.experiments.config._participation import field_of
@@ -266,24 +266,7 @@ def _declared(run: Run, algorithm: Tree) -> tuple[list[list[str]], dict[str, str
     return [*map(leaves, servers)], means
 
 
-def _fields(state: Any, name: str) -> list[Any]:
-    """Return the fields of a name that are nearest to the top of a state.
-
-    Deeper ones may be parameters of the same name.
-    """
-    level = [state]
-    while level:
-        level = [x.inner if isinstance(x, CountedState) else x for x in level]
-        children = [
-            (path[0], child)
-            for node in level
-            for path, child in jax.tree.leaves_with_path(
-                node, is_leaf=lambda x, node=node: x is not node
-            )
-            if path
-        ]
-        keys = GetAttrKey(name), DictKey(name)
-        if found := [child for key, child in children if key in keys]:
-            return found
-        level = [child for _, child in children]
-    return []
+def _fields(state: Tree, name: str) -> list[Tree]:
+    return state_fields.nearest(
+        state, name, lambda x: x.inner if isinstance(x, CountedState) else x
+    )

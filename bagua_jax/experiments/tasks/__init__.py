@@ -132,10 +132,7 @@ def load(name: str) -> Task:
     Raises:
         ConfigError: if the task does not exist or does not take the arguments.
     """
-    call = read_call_text(name) if name.endswith(")") else None
-    bare, given = (name, {}) if call is None else (call.pop("name"), call)
-    if name.lower().endswith(_TABLE_SUFFIXES):
-        bare, given = "table", {"path": name}
+    bare, given = _read_name(name)
     try:
         with _files_read.loading(f"import {bare.partition(':')[0]}"):
             found = names.find(bare, TASKS, "task", "task")
@@ -171,6 +168,14 @@ def load(name: str) -> Task:
         task = _untraced(task)
         _checks.warn_of_statistics(task)
     return task
+
+
+def _read_name(name: str) -> tuple[str, dict[Any, Any]]:
+    """Return the name of a task's function, and its arguments."""
+    if name.lower().endswith(_TABLE_SUFFIXES):
+        return "table", {"path": name}
+    call = read_call_text(name) if name.endswith(")") else None
+    return (name, {}) if call is None else (call.pop("name"), call)
 
 
 def _untraced(task: Task) -> Task:

@@ -7,7 +7,6 @@ from bagua_jax.experiments.config._conditions import Conditions
 from bagua_jax.experiments.config._experiment import (
     ExperimentConfig,
     Run,
-    key_of,
     select,
 )
 from bagua_jax.experiments.config._fields import ranges, require_ranges
@@ -19,6 +18,7 @@ from bagua_jax.experiments.config._files import (
     parse_experiment,
     shipped,
 )
+from bagua_jax.experiments.config._hashing import key_of
 from bagua_jax.experiments.config._methods import (
     AlgorithmConfig,
     OptimizerConfig,

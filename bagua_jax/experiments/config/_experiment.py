@@ -3,8 +3,6 @@
 import copy
 import dataclasses
 import functools
-import hashlib
-import json
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,6 +17,7 @@ from bagua_jax.experiments.config._conditions import Conditions
 from bagua_jax.experiments.config._fields import (
     Default,
 )
+from bagua_jax.experiments.config._hashing import folder_name, key_of
 from bagua_jax.experiments.config._methods import (
     AlgorithmConfig,
     OptimizerConfig,
@@ -205,8 +204,7 @@ class Run(Conditions):
         The hash does not include the seed, so runs that differ only in their seed sort
         together.
         """
-        facts = {k: v for k, v in self.identity.items() if k != "seed"}
-        name = f"{self.label}-{key_of(facts)}-s{self.seed}"
+        name = folder_name(self.label, self.identity)
         return Path(self.output) / self.experiment / name
 
     def stored_in(self, folder: Path, key: str) -> "Run":
@@ -214,12 +212,6 @@ class Run(Conditions):
         run = copy.copy(self)
         vars(run).update(folder=folder, key=key)  # replaces the computed properties
         return run
-
-
-def key_of(facts: Mapping[str, Any]) -> str:
-    """Return the first 8 hex digits of the SHA-256 of a run's identity."""
-    text = json.dumps(facts, sort_keys=True)
-    return hashlib.sha256(text.encode()).hexdigest()[:8]
 
 
 def select(

@@ -1,0 +1,33 @@
+"""Find the folder of a run by the name that another version gives to it."""
+
+import contextlib
+import glob
+import re
+from pathlib import Path
+
+from bagua_jax.experiments.config._hashing import folder_name
+from bagua_jax.experiments.config.messages import ConfigError, RunError
+from bagua_jax.experiments.runs._files import folders
+
+
+def resolve(path: Path) -> Path:
+    """Return the path, or if it is missing, that of the same run or of its file."""
+    for folder in path, path.parent:
+        parts = re.fullmatch(r"(.+)-[0-9a-f]{8}-(s\d+)", folder.name)
+        if parts is None or folder.exists():
+            continue
+        pattern = f"{glob.escape(parts[1])}-????????-{parts[2]}"
+        for other in sorted(folder.parent.glob(pattern)):
+            if folder.name in _names_of(other):
+                return other / path.relative_to(folder)
+    return path
+
+
+def _names_of(folder: Path) -> list[str]:
+    with contextlib.suppress(ConfigError, RunError):  # it may be any other run
+        if stored := folders.read_run(folder):
+            run = stored.run
+            return [
+                folder_name(run.label, run.identity, of_0_8=x) for x in (False, True)
+            ]
+    return []

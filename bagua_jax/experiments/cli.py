@@ -15,6 +15,7 @@ import os
 import sys
 import traceback
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Annotated, Any
 
 import tyro
@@ -62,6 +63,7 @@ from bagua_jax.experiments.config.messages import (
     shorten,
     unknown,
 )
+from bagua_jax.experiments.runs._files import old_names
 from bagua_jax.experiments.runs._processes import machine, supervise
 
 __all__ = ["COMMANDS", "main", "parse"]
@@ -101,6 +103,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         Exit status: 0 for success, 1 if a run failed or a claim does not hold, 2 for
         invalid usage, 3 for a failure that a restart may fix, 128 + signal after
         SIGTERM or SIGUSR1.
+
+    Raises:
+        SystemExit: with that last status, if a further call would train. So the signal
+            also ends a script that calls this function in a loop.
     """
     machine.keep_freed_memory()
     machine.expect_no_accelerator()
@@ -109,6 +115,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         with process.borrowed(_print_warning):
             status = _run_command(renamed.translate_flags(argv))
     except stopping.Stop as stop:
+        if stopping.in_force:
+            raise
+        # A new exception, because this one's traceback holds the state of the run.
+        stopping.in_force = stopping.Stop(stop.number)
         status = 128 + stop.number
         if not supervise.is_launched():  # otherwise the supervisor says it
             complain(f"stopped by {stop.number.name}; the same command continues.", 0)
@@ -248,7 +258,9 @@ def _parse_with_config(where: str, argv: list[str]) -> Any:
                 f"`bagua-jax {argv[0]} demo --steps 50`. "
                 "`bagua-jax list configs` shows all configs."
             )
-        loaded, positional = configs.load(argv[1]), argv[1]
+        positional = argv[1]
+        moved = old_names.resolve(Path(positional))
+        loaded = configs.load(positional if moved == Path(positional) else moved)
         loaded = fields.defaults(argv[0], loaded, _paths_of_flags(argv))
         argv, task_arguments = task_flags.split(argv)
     else:

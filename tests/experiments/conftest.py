@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from bagua_jax._internal.system import stopping
 from bagua_jax.algorithms import REGISTRY
 from bagua_jax.experiments.cli import main
 from bagua_jax.experiments.runs._files import checkpoint
@@ -58,6 +59,7 @@ class Lab:
     def main(self, *argv: str) -> tuple[int, str, str]:
         self._capsys.readouterr()
         status = main(list(argv))
+        stopping.in_force = None  # each command stands for a process of its own
         captured = self._capsys.readouterr()
         assert "Traceback" not in captured.out + captured.err
         return status, captured.out, " ".join(captured.err.split())

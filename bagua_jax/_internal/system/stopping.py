@@ -78,9 +78,14 @@ class Signals:
         self._users -= 1
         if self._users or not _is_main_thread():
             return 0
+        return self.reset()
+
+    def reset(self) -> int:
+        """Restore the handlers, whoever uses them; return a signal that is pending."""
         for number, default in _DEFAULTS.items():
             if signal.getsignal(number) == self._note:
                 signal.signal(number, default)
+        self._users = 0
         number = self.pending
         self.pending = 0
         self.raised = None
@@ -107,6 +112,34 @@ class Signals:
 
 
 _MAIN = Signals()
+_masks_before_fork: dict[int, Iterable[int]] = {}  # by thread
+
+
+def _block() -> None:
+    """Hold signals back during a fork, because a new child drops what it has noted."""
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, _DEFAULTS)
+    _masks_before_fork[threading.get_ident()] = mask
+
+
+def _unblock() -> None:
+    mask = _masks_before_fork.pop(threading.get_ident())
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+if hasattr(os, "register_at_fork"):  # no loop of a child would read a noted signal
+    os.register_at_fork(after_in_child=_MAIN.reset)
+    os.register_at_fork(
+        before=_block, after_in_parent=_unblock, after_in_child=_unblock
+    )
+
+in_force: Stop | None = None
+"""A request to stop that a command has answered by returning its status."""
+
+
+def require_no_request() -> None:
+    """Before further training, raise the request to stop that is in force."""
+    if in_force:
+        raise in_force
 
 
 def exception_of(number: int, **facts: bool) -> BaseException:
@@ -126,6 +159,7 @@ def delayed(numbers: Iterable[int] = _DEFAULTS) -> Iterator[Signals]:
     It also replaces an error, such as that of a collective whose peer the same signal
     has ended. Only an ``OSError`` stays, because it says that saving has failed.
     """
+    require_no_request()
     signals = of_this_thread()
     signals.acquire(numbers)
     try:

@@ -3,6 +3,7 @@
 import functools
 import inspect
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from typing import Any
 
 import jax
@@ -86,10 +87,15 @@ def accepting(
     inner = optax.with_extra_args_support(tx)
 
     def update(updates, state, params=None, **extra):
-        with starts_from_init(True), briefings.offered(extra.get("briefing")):
+        with _from_init(), briefings.offered(extra.get("briefing")):
             return with_known_keywords(inner.update, (updates, state, params), extra)
 
     return optax.GradientTransformationExtraArgs(tx.init, update)
+
+
+def _from_init() -> AbstractContextManager:
+    # cloudpickle copies the globals that a closure names, and cannot copy a context.
+    return starts_from_init(True)
 
 
 def with_known_keywords(

@@ -207,6 +207,7 @@ NAMES: Mapping[str, str] = {
     "algorithms.bytegrad:init_errors": "error_feedback:init_errors",
     "algorithms.compressed_mean:choose_plan": "averaging:choose_plan",
     "algorithms.rates:recent": "algorithms._former:recent",
+    "algorithms.weights:_with_warmup": "algorithms.weights._transforms:_with_warmup",
     "algorithms.weights:at_times": "algorithms.weights:every_h_steps",
     "algorithms.weights:average_at_times": "algorithms.weights:average_every_h_steps",
     "algorithms.weights:compressed_average": "algorithms._former:compressed_average",
@@ -707,7 +708,9 @@ def _make_getattr(
         if not attribute:
             return importlib.import_module(f"{module}.{name}")
         thing = getattr(importlib.import_module(home), attribute)
-        _warn(f"{module}.{name}", getattr(thing, "replaced_by", f"{home}.{attribute}"))
+        if not name.startswith("_"):  # only pickles of closures hold private names
+            new = getattr(thing, "replaced_by", f"{home}.{attribute}")
+            _warn(f"{module}.{name}", new)
         return thing
 
     return look_up

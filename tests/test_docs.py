@@ -106,7 +106,7 @@ def test_quoted_error_messages_exist():
             texts = [x.value if isinstance(x, ast.Constant) else "" for x in parts]
             messages.append("".join(x for x in texts if isinstance(x, str)))
     _, table = PAGES["errors.md"].split("\n| message |")
-    quotes = re.findall(r"^\| `([^|]+?)` \|", table, re.M)
+    quotes = re.findall(r"^\| `([^|]+?)` \|", table.partition("\n\n")[0], re.M)
     assert len(quotes) > 5
     for quote in quotes:
         parts = quote.split(" ... ")

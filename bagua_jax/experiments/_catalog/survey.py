@@ -374,8 +374,8 @@ the optimizer included:
   parameters in 161 leaves). The **share** is relative to the exact mean, which sends
   8d(n-1)/n bytes, {dense:.1f} MB.
 - **Growth**: bytes with 1,024 workers, relative to those with 8.
-- **Memory** besides the arguments, in copies of the parameters, if the state is donated as in
-  training loops (60 MiB in six buckets, {workers} workers, XLA for CPUs).
+- **Memory** is the temporary memory on CPUs, in copies of the parameters, if the state is donated
+  (60 MiB in six buckets, {workers} workers). To see what fits on a GPU, use [`what-if`](choose.md#memory).
 - **Compile time** for 300 leaves, relative to `optax.adam` after `lax.pmean`; **flat** is the
   same with `bagua_jax.flattened` (XLA for CPUs, AMD EPYC, 2 cores, December 2026).
 
@@ -404,7 +404,7 @@ of an all-reduce hardly does.
 |---|---:|
 {growing}
 
-An algorithm warns if it sends more than the exact mean. `plan="scatter_reduce"` and codecs whose
+From 65,536 parameters on, an algorithm warns if it sends more than the exact mean. `plan="scatter_reduce"` and codecs whose
 payloads can be summed do not grow. `compressed_mean` chooses its plan by the compressor alone, and
 gathers payloads below half a bit per element. In a hierarchy only the number of nodes counts.
 

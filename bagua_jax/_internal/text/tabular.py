@@ -18,6 +18,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from bagua_jax._internal.text import decoding
+
 __all__ = [
     "MAX_BYTES",
     "MAX_SIDE",
@@ -131,17 +133,7 @@ def read_text(path: str | Path) -> str:
         raise ValueError(
             f"{path}: has more than {MAX_BYTES:,} bytes, the most allowed."
         )
-    if raw.startswith((b"\xff\xfe", b"\xfe\xff")):
-        text = raw.decode("utf-16", errors="replace")
-    else:
-        try:
-            text = raw.decode("utf-8-sig")
-        except UnicodeDecodeError:
-            text = raw.decode("cp1252", errors="replace")
-    if "\0" in text:
-        cure = "Save it as CSV." if raw.startswith(b"PK") else "Save it as UTF-8."
-        raise ValueError(f"{path}: is not a text file. {cure}")
-    return text.replace("\r\n", "\n").replace("\r", "\n")
+    return decoding.text_of(raw, path)
 
 
 def read_rows(text: str, path: str | Path) -> Rows:

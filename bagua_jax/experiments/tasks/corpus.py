@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from bagua_jax._internal.system import extras
-from bagua_jax._internal.text import tabular
+from bagua_jax._internal.text import decoding, tabular
 from bagua_jax.experiments.config.messages import ConfigError, quote
 
 __all__ = ["MAX_BYTES", "Corpus", "read_corpus"]
@@ -55,17 +55,20 @@ def read_corpus(text: str, tokenizer: str, window: int) -> Corpus:
     """
     files = _find_text_files(text)
     texts, size = [], 0
+    too_long = ConfigError(
+        f"text: {quote(text)} has more than {MAX_BYTES:,} bytes. Use a part of it, or "
+        "a custom task that reads its data on demand."
+    )
     for path in files:
+        if path.stat().st_size > MAX_BYTES:
+            raise too_long
         try:
-            texts.append(tabular.read_text(path) + "\n")
+            texts.append(decoding.text_of(path.read_bytes(), path) + "\n")
         except (OSError, ValueError) as error:
             raise ConfigError(f"text: {error}") from None
         size += len(texts[-1].encode())
-        if size > MAX_BYTES:
-            raise ConfigError(
-                f"text: {quote(text)} has more than {MAX_BYTES:,} bytes. Use a part of "
-                "it, or a custom task that reads its data on demand."
-            )
+        if size - len(texts) > MAX_BYTES:  # without the added ends of lines
+            raise too_long
     if tokenizer:
         encode, vocabulary = _load_tokenizer(tokenizer)
         parts = [encode(content) for content in texts]

@@ -1,10 +1,14 @@
 """A CSV or TSV file as a task."""
 
+import re
+import tracemalloc
+
 import numpy as np
 import pytest
 
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments.config.messages import ConfigError
+from bagua_jax.experiments.tasks import _supervised, _table
 from bagua_jax.experiments.tasks._table import read_samples
 
 X = np.random.default_rng(0).normal(size=(60, 2)).round(2)
@@ -148,3 +152,37 @@ def test_a_table_is_learned(label, lab, file):
         assert lab.summary()["eval/accuracy"] > 0.9
     else:  # the class explains 90 % of the variance
         assert lab.summary()["eval/loss"] < 0.4
+
+
+def test_following_each_advice_in_turn_loads_a_table(file):
+    rows = [f"r{k},n{k},{k / 7 if k else ''},{row}" for k, row in enumerate(ROWS)]
+    path = file("\n".join(['id,"name, full",charge,a,b,kind', *rows]))
+    name = f"table(path={path}, label=kind, hidden=3)"
+    for _ in range(3):
+        with pytest.raises(ConfigError) as refusal:
+            tasks.load(name)
+        (name,) = re.findall(r"table\(.*\)", str(refusal.value))
+    assert "3 features of 59 rows" in tasks.load(name).title
+    assert "label=kind" in name and "hidden=3" in name
+
+
+def test_wide_categories_take_one_float32_each_or_are_refused(file, monkeypatch):
+    rows = (f"town {k % 500},{k / 7},{k % 3}" for k in range(4_000))
+    path = file("\n".join(["town,a,kind", *rows]))
+    tracemalloc.start()
+    task = tasks.load(path)
+    tracemalloc.reset_peak()  # reading reserves room for the largest file
+    data = task.data(0, 1)
+    _, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert peak < 6 * 4_000 * 501
+
+    samples = read_samples(path)
+    plain = _supervised.split(samples.x, samples.y, 0.2, 0)
+    x = plain.train["x"]
+    scaled = (plain.test["x"] - x.mean(0)) / x.std(0)
+    np.testing.assert_array_equal(data.test["x"], scaled.astype(np.float32))
+
+    monkeypatch.setattr(_table, "memory_bytes", lambda: 10**7)
+    with pytest.raises(ConfigError, match=r"'town' gives 500 .*ignore=\[town\]"):
+        tasks.load(path)

@@ -1,10 +1,15 @@
 """A table as a task: predict one column of a CSV or TSV file from the others."""
 
 import collections
+import dataclasses
+import inspect
+import itertools
+import json
 import re
 import unicodedata
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import jax
 import numpy as np
@@ -12,12 +17,16 @@ import numpy as np
 from bagua_jax._internal.text import tabular
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config.messages import ConfigError, quote, unknown
+from bagua_jax.experiments.config.strict_yaml import read_yaml
 from bagua_jax.experiments.tasks import _libsvm_file, _supervised, networks
+from bagua_jax.experiments.tasks._memory import memory_bytes
+from bagua_jax.experiments.tasks._table_features import Feature, Samples, standardized
 from bagua_jax.experiments.tasks.base import Task, normal_init
 
 _MIN_ROWS = 5
 _FEW_ROWS = 0.25  # if a column lacks a larger share, leave the column out instead
 _MAX_CATEGORIES = 1_000
+_BYTES_PER_VALUE = 10  # a float32, and the copies of checks and evaluations
 _MAX_CERTAIN_CLASSES = 30  # more distinct integers may be classes or a quantity
 _MIN_NUMBERED_ROWS = 10  # fewer integers may be consecutive by chance
 _MISSING = re.compile(
@@ -26,20 +35,38 @@ _MISSING = re.compile(
 _NUMBER = re.compile(r"[-+]?[.,]?\d[\d.,'\u2019\s]*([eE][-+]?\d+)?")
 
 
-class Samples(NamedTuple):
-    """The numbers of a table.
+@dataclasses.dataclass(frozen=True)
+class _Call:
+    """The arguments of :func:`table`. Advice that dropped one would go in a circle."""
 
-    Attributes:
-        x: [N, features] float64; a column of text has one feature per category.
-        y: [N] classes from 0, or floats for a regression.
-        label: name of the predicted column.
-        classes: names of the classes; empty for a regression.
-    """
+    arguments: Mapping[str, Any]
 
-    x: np.ndarray
-    y: np.ndarray
-    label: str
-    classes: list[str]
+    @property
+    def path(self) -> str:
+        return self.arguments["path"]
+
+    @property
+    def ignored(self) -> list[str | int]:
+        names = self.arguments["ignore"]
+        return [*names] if isinstance(names, tuple | list) else [names]
+
+    def written(self, **changes: object) -> str:
+        """Write the call for a config, with some other arguments."""
+        known = inspect.signature(table).parameters
+        parts = [
+            f"{name}={_written(value)}"
+            for name, value in {**self.arguments, **changes}.items()
+            if value != known[name].default
+        ]
+        return f"table({', '.join(parts)})"
+
+
+def _written(value: object) -> str:
+    if isinstance(value, tuple | list):
+        return f"[{', '.join(map(_written, value))}]"
+    text = str(value)
+    is_plain = re.fullmatch(r"[\w./][\w./ -]*", text) and read_yaml(text) == value
+    return text if is_plain else json.dumps(text, ensure_ascii=False)
 
 
 def table(
@@ -82,12 +109,14 @@ def table(
             f"hidden={hidden}, layers={layers}."
         )
     try:
-        samples = read_samples(path, label, ignore, predict, missing)
+        samples = read_samples(
+            path, label, ignore, predict, missing, hidden=hidden, layers=layers
+        )
     except OSError as error:
         raise ConfigError(f"task: {path} cannot be read: {error.strerror}.") from None
     except ValueError as error:
         raise ConfigError(f"task: {error}") from None
-    sizes = [samples.x.shape[1], *[hidden] * layers, len(samples.classes) or 1]
+    sizes = [len(samples.features), *[hidden] * layers, len(samples.classes) or 1]
     shapes = networks.shapes_of(
         **{
             f"Dense_{i}": {"kernel": (sizes[i], size), "bias": (size,)}
@@ -107,13 +136,7 @@ def table(
 
     def data(seed, workers):
         del workers
-        found = _supervised.split(samples.x, samples.y, 0.2, seed)
-        for name in "x" if samples.classes else "xy":
-            mean, scale = found.train[name].mean(0), found.train[name].std(0)
-            scale = np.where(scale > 1e-12 * np.abs(mean), scale, 1)
-            for part in (found.train, found.test):
-                part[name] = ((part[name] - mean) / scale).astype(np.float32)
-        return found
+        return standardized(samples, 0.2, seed)
 
     kind = f"{len(samples.classes)} classes" if samples.classes else "regression"
     title = (
@@ -137,6 +160,7 @@ def read_samples(
     ignore: str | tuple[str, ...] = (),
     predict: str = "auto",
     missing: str = "refuse",
+    **sizes: int,
 ) -> Samples:
     """Read a table with one sample per row; the arguments are those of :func:`table`.
 
@@ -144,16 +168,17 @@ def read_samples(
         ValueError: if a cell or a column cannot be used; the message names it.
         OSError: if the file cannot be read.
     """
+    given = {"path": path, "label": label, "ignore": ignore, "predict": predict}
+    call = _Call({**given, **sizes, "missing": missing})
     columns, lines = _read_columns(path)
     names = [column.name for column in columns]
     target = _find_column(label, names, "label") if label != "" else len(names) - 1
-    left_out = ignore if isinstance(ignore, tuple | list) else [ignore]
-    left_out = {_find_column(name, names, "ignore") for name in left_out} | {target}
+    left_out = {_find_column(name, names, "ignore") for name in call.ignored} | {target}
     used = [column for i, column in enumerate(columns) if i not in left_out]
     if not used:
         raise ValueError(f"{path}: needs a column of features next to the labels.")
     used.append(columns[target])
-    used, lines = _complete_rows(used, lines, missing, path)
+    used, lines = _complete_rows(used, lines, missing, call)
 
     def place(row: int, column: _Column) -> str:
         return f"{path}, line {lines[row]}, column {quote(column.name)}"
@@ -167,19 +192,37 @@ def read_samples(
         raise ValueError(f"{place(i, numeric[j])}: {values[i, j]} is not finite.")
     arrays = iter(values.T)
     features = [
-        _one_hot(column, path)
+        _one_hot(column, call)
         if column.is_text
-        else _feature(column, next(arrays), path)
+        else [_feature(column, next(arrays), call)]
         for column in used[:-1]
     ]
-    y, classes = _read_labels(used[-1], next(arrays, None), predict, path)
-    return Samples(np.concatenate(features, 1), y, used[-1].name, classes)
+    _require_memory(used, features, call)
+    y, classes = _read_labels(used[-1], next(arrays, None), predict, call)
+    return Samples([*itertools.chain(*features)], y, used[-1].name, classes)
+
+
+def _require_memory(
+    columns: list[_Column], features: list[list[Feature]], call: _Call
+) -> None:
+    counts = [*map(len, features)]
+    rows = len(columns[0].cells)
+    needed = _BYTES_PER_VALUE * rows * sum(counts)
+    if max(counts) > 1 and needed > (memory := memory_bytes()):
+        widest = columns[np.argmax(counts)]
+        raise ValueError(
+            f"{call.path}: {rows:,} rows of {sum(counts):,} features need "
+            f"{needed / 1e9:.3g} GB, and the memory has {memory / 1e9:.3g} GB. "
+            f"{quote(widest.name)} gives {max(counts):,} of them, one for each "
+            f"category. {_leave_out(widest, call)}"
+        )
 
 
 def _complete_rows(
-    columns: list[_Column], lines: list[int], missing: str, path: str
+    columns: list[_Column], lines: list[int], missing: str, call: _Call
 ) -> tuple[list[_Column], list[int]]:
     """Drop or refuse the rows that lack a value; the last column holds the labels."""
+    path = call.path
     if missing not in ("refuse", "drop"):
         raise ValueError(f"missing must be refuse or drop; got {quote(missing)}.")
     gaps = [
@@ -195,7 +238,7 @@ def _complete_rows(
     worst, most = max(gaps, key=lambda gap: len(gap[1]))
     hint = ""
     if worst is not columns[-1] and len(most) > _FEW_ROWS * len(lines):
-        hint = f" {quote(worst.name)} lacks {len(most):,}. {_leave_out(worst, path)}"
+        hint = f" {quote(worst.name)} lacks {len(most):,}. {_leave_out(worst, call)}"
     if len(kept) < _MIN_ROWS and missing == "drop":
         raise ValueError(f"{path}: {count}, and too few remain.{hint}")
     if missing == "refuse":
@@ -203,7 +246,7 @@ def _complete_rows(
         raise ValueError(
             f"{path}, line {lines[row]}, column {quote(column.name)}: has no value "
             f"({quote(column.cells[row])}). {count}: fill them, or drop them with "
-            f"table(path={path}, missing=drop).{hint}"
+            f"{call.written(missing='drop')}.{hint}"
         )
     if hint:
         warn(f"{path}: {count}, and are dropped.{hint}")
@@ -299,40 +342,41 @@ def _categories(column: _Column, path: str, cure: str) -> tuple[np.ndarray, list
                 f"{quote(cell)} count as one category. If they are two, rename one."
             )
             break
-    names, indices = np.unique(folded, return_inverse=True)
-    return indices.astype(np.int32), names.tolist()
+    _, rows, indices = np.unique(folded, return_index=True, return_inverse=True)
+    return indices.astype(np.int32), [column.cells[row] for row in rows]
 
 
-def _one_hot(column: _Column, path: str) -> np.ndarray:
-    indices, names = _categories(column, path, _leave_out(column, path))
-    return np.eye(len(names))[indices]
+def _one_hot(column: _Column, call: _Call) -> list[Feature]:
+    indices, names = _categories(column, call.path, _leave_out(column, call))
+    return [Feature(f"{column.name}={x}", indices, i) for i, x in enumerate(names)]
 
 
-def _feature(column: _Column, values: np.ndarray, path: str) -> np.ndarray:
-    """Return a column of numbers as [N, 1], and warn if it only numbers the rows."""
+def _feature(column: _Column, values: np.ndarray, call: _Call) -> Feature:
+    """Return a column of numbers, and warn if it only numbers the rows."""
+    path = call.path
     if len(values) >= _MIN_NUMBERED_ROWS and (np.diff(np.sort(values)) == 1).all():
         warn(
             f"{path}, column {quote(column.name)}: numbers the rows, and is used as a "
             "feature. If the rows were sorted by label, it gives the label away. "
-            + _leave_out(column, path)
+            + _leave_out(column, call)
         )
-    return values[:, None]
+    return Feature(column.name, values)
 
 
-def _leave_out(column: _Column, path: str) -> str:
-    return f"Leave the column out: table(path={path}, ignore=[{column.name}])."
+def _leave_out(column: _Column, call: _Call) -> str:
+    return f"Leave the column out: {call.written(ignore=[*call.ignored, column.name])}."
 
 
 def _read_labels(
-    column: _Column, values: np.ndarray | None, predict: str, path: str
+    column: _Column, values: np.ndarray | None, predict: str, call: _Call
 ) -> tuple[np.ndarray, list[str]]:
     """Return classes from 0 and their names; or numbers, and no names."""
-    where = f"{path}, column {quote(column.name)}"
-    choose = f"Name the column to predict: table(path={path}, label=NAME)."
+    where = f"{call.path}, column {quote(column.name)}"
+    choose = f"Name the column to predict: {call.written(label='NAME')}."
     if values is None:
         if predict == "numbers":
             raise ValueError(f"{where}: {quote(column.cells[0])} is not a number.")
-        y, classes = _categories(column, path, choose)
+        y, classes = _categories(column, call.path, choose)
     else:
         distinct, y = np.unique(values, return_inverse=True)
         is_whole = bool((distinct == distinct.round()).all())
@@ -340,13 +384,13 @@ def _read_labels(
         if predict == "auto" and is_whole and len(distinct) > most:
             raise ValueError(
                 f"{where}: its {len(distinct):,} different integers may be classes or "
-                f"a quantity. Write table(path={path}, predict=classes), or "
+                f"a quantity. Write {call.written(predict='classes')}, or "
                 "predict=numbers."
             )
         is_quantity = predict == "numbers" or (predict == "auto" and not is_whole)
         if is_quantity and len(distinct) > 1:
             return values, []
-        classes = [f"{value:g}" for value in distinct]
+        classes = [f"{value:.15g}" for value in distinct]
     if len(classes) < 2:
         raise ValueError(f"{where}: all rows have the label {classes[0]}. {choose}")
     return y.astype(np.int32), classes

@@ -1,0 +1,108 @@
+"""Turn the columns of a table into standardized features, a few at a time."""
+
+import dataclasses
+from typing import Any
+
+import numpy as np
+
+from bagua_jax.experiments.tasks import _supervised
+from bagua_jax.experiments.tasks.data import Data
+
+_BLOCK = 16  # features that exist in float64 at the same time
+
+Encoding = dict[str, Any]
+"""How a table became numbers, as JSON; ``Finished.model`` describes the keys."""
+
+
+@dataclasses.dataclass(frozen=True)
+class Feature:
+    """A column of numbers, or one category of a column of text.
+
+    Attributes:
+        name: ``column``, or ``column=category``.
+        values: [N] numbers, or the indices of the column's categories.
+        category: the index at which the feature is 1, and otherwise 0.
+    """
+
+    name: str
+    values: np.ndarray
+    category: int | None = None
+
+
+@dataclasses.dataclass(frozen=True)
+class Samples:
+    """The numbers of a table.
+
+    Attributes:
+        features: the inputs.
+        y: [N] classes from 0, or floats for a regression.
+        label: name of the predicted column.
+        classes: names of the classes; empty for a regression.
+    """
+
+    features: list[Feature]
+    y: np.ndarray
+    label: str
+    classes: list[str]
+
+    @property
+    def x(self) -> np.ndarray:
+        """All features as [N, features] float64."""
+        return _dense(self.features)
+
+
+class _Encoded(Data):
+    """Data of a table. The encoding is an attribute, as ``Data`` keeps its length."""
+
+    encoding: Encoding | None = None
+
+
+def encoding_of(data: Data) -> Encoding | None:
+    """Return the names and scales of a table's data; ``None`` for other data."""
+    return data.encoding if isinstance(data, _Encoded) else None
+
+
+def standardized(samples: Samples, test_share: float, seed: int) -> Data:
+    """Split the samples, and scale both parts by the moments of the training rows."""
+    numbers = np.arange(len(samples.y))
+    data = _Encoded(*_supervised.split(numbers, samples.y, test_share, seed))
+    parts = data.train, data.test
+    rows = [part["x"] for part in parts]
+    count = len(samples.features)
+    for part in parts:
+        part["x"] = np.empty((len(part["y"]), count), np.float32)
+    mean, scale = np.empty((2, count))
+    for indices in np.array_split(np.arange(count), -(-count // _BLOCK)):
+        block = slice(indices[0], indices[-1] + 1)
+        x = _dense(samples.features[block])
+        mean[block], scale[block] = _moments(x[rows[0]])
+        for part, chosen in zip(parts, rows, strict=True):
+            part["x"][:, block] = (x[chosen] - mean[block]) / scale[block]
+    data.encoding = {
+        "features": [feature.name for feature in samples.features],
+        "mean": mean.tolist(),
+        "scale": scale.tolist(),
+        "label": samples.label,
+    }
+    if samples.classes:
+        data.encoding["classes"] = samples.classes
+        return data
+    mean, scale = _moments(data.train["y"])
+    for part in parts:
+        part["y"] = ((part["y"] - mean) / scale).astype(np.float32)
+    data.encoding |= {"label_mean": float(mean), "label_scale": float(scale)}
+    return data
+
+
+def _dense(features: list[Feature]) -> np.ndarray:
+    columns = [
+        x.values if x.category is None else x.values == x.category for x in features
+    ]
+    return np.stack(columns, 1).astype(np.float64, copy=False)
+
+
+def _moments(x: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return the mean and the standard deviation; for a constant, 1 instead."""
+    mean = x.mean(0)
+    spread = x.std(0)
+    return mean, np.where(spread > 1e-12 * np.abs(mean), spread, 1)

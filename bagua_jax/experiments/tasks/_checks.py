@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any, get_args
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 from jax.tree_util import keystr
 
@@ -23,6 +24,7 @@ _ADVICE = {  # by the name of flax's exception
     f"`state` to the loss; or {_FROM_MODEL}.",
 }
 _MAX_CLASSES_TRIED = 100
+_MAX_VALUES_READ = 2**20
 
 
 def advice(error: Exception, function: str) -> str:
@@ -118,6 +120,37 @@ def find_not_finite(arrays: dict[str, Any]) -> str:
                     f"{[*map(int, first)]} ({bad.sum():,} of {x.size:,} values)"
                 )
     return ""
+
+
+def lost_in_bfloat16(train: Any) -> list[str]:
+    """Return a warning for each array with a column that bfloat16 cannot hold.
+
+    Such a column has whole numbers that change. Or its values merge, with an error
+    above a tenth of their spread. Only some rows of a large array are read.
+    """
+    sentences = []
+    for path, leaf in jax.tree.leaves_with_path(train):
+        if leaf.dtype not in (np.float32, np.float64) or not leaf.size:
+            continue
+        rows = np.asarray(leaf[:: 1 + leaf.size // _MAX_VALUES_READ], np.float32)
+        x = rows.reshape(-1, rows.shape[-1] if rows.ndim > 1 else 1)
+        rounded = x.astype(jnp.bfloat16).astype(np.float64)
+        with np.errstate(invalid="ignore", over="ignore"):
+            error = np.nan_to_num(rounded - x)
+            is_coarse = error.std(0) > 0.1 * x.std(0, dtype=np.float64)
+        is_whole = ((x == x.round()) | np.isnan(x)).all(0)
+        for j in np.flatnonzero(error.any(0) & (is_whole | is_coarse)):
+            if is_whole[j] or len(np.unique(rounded[:, j])) < len(np.unique(x[:, j])):
+                i = abs(error[:, j]).argmax()
+                column = f"[..., {j}]" * (rows.ndim > 1)
+                sentences.append(
+                    f"compute: bfloat16 rounds train{keystr(path)}{column}, such as "
+                    f"{x[i, j]:g} to {rounded[i, j]:g}, but not the test data. Give "
+                    "indices an integer array, standardize other values, or use "
+                    "compute: float32."
+                )
+                break
+    return sentences
 
 
 def _check_negative_labels(task: Task, train: Any, labels: np.ndarray) -> None:

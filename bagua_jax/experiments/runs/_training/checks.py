@@ -27,7 +27,7 @@ from bagua_jax.experiments.runs._training import background, batched, float64, g
 from bagua_jax.experiments.runs._training.links import in_words, work_facts
 from bagua_jax.experiments.runs._training.needs import model_shapes, require_no_facts
 from bagua_jax.experiments.runs._training.step import takes_local_steps
-from bagua_jax.experiments.tasks import Data, Shards, Task
+from bagua_jax.experiments.tasks import Data, Shards, Task, _checks
 from bagua_jax.experiments.tasks._owners import owners_of
 
 
@@ -161,6 +161,8 @@ def doubts(run: Run, task: Task, data: Feed) -> list[str]:
             "Use a number of workers that divides them, or a split that has every row "
             "of data.train."
         )
+    if run.compute == "bfloat16":
+        found += _checks.lost_in_bfloat16(data.train)
     return found + _federated.doubts(run, task)
 
 

@@ -10,7 +10,7 @@ import numpy as np
 
 from bagua_jax.experiments.config import names
 from bagua_jax.experiments.config.messages import ConfigError
-from bagua_jax.experiments.tasks import _image_files, _models
+from bagua_jax.experiments.tasks import _image_files, _models, _modules
 from bagua_jax.experiments.tasks.base import Task
 from bagua_jax.experiments.tasks.data import Data
 
@@ -119,7 +119,7 @@ def _build(factory: Any, name: str, classes: int, options: dict[str, Any]) -> An
     """Call a model's class or function, and return what ``from_model`` takes."""
     libraries = ("flax.linen", "flax.nnx", "equinox")
     is_built = not callable(factory) or any(
-        _models.is_module(factory, x) for x in libraries
+        _modules.is_module(factory, x) for x in libraries
     )
     # The metaclass of NNX hides the signature of a class.
     called = factory.__init__ if isinstance(factory, type) else factory

@@ -14,6 +14,8 @@ from bagua_jax.experiments.tasks.data import Data, generator, stratified_split
 
 Loss = Callable[[Any, Any], jax.Array]
 
+PADDING = -100
+"""The label that the default loss leaves out, as in PyTorch and Hugging Face."""
 _QUANTILES = 10  # groups of continuous targets, for `sharding: label`
 
 
@@ -25,6 +27,16 @@ def are_classes(y: Any) -> bool:
 def default_loss(outputs: jax.Array, y: jax.Array) -> jax.Array:
     """Return the cross-entropy for integer targets, else the mean squared error."""
     return _default_losses(outputs, y).mean()
+
+
+def padded_loss(outputs: jax.Array, y: jax.Array) -> jax.Array:
+    """Return the mean cross-entropy of the labels that are not padding."""
+    return _default_losses(outputs, jnp.maximum(y, 0)).sum(where=y >= 0) / labeled(y)
+
+
+def labeled(y: jax.Array) -> jax.Array:
+    """Count the labels that are not padding; a batch without any weighs almost 0."""
+    return jnp.maximum(jnp.sum(y >= 0), 1e-6)
 
 
 def _default_losses(outputs: jax.Array, y: jax.Array) -> Any:
@@ -40,7 +52,11 @@ def _default_losses(outputs: jax.Array, y: jax.Array) -> Any:
 
 
 def evaluation(
-    predict: Callable[..., Any], loss: Loss | None = None, target: str = "y"
+    predict: Callable[..., Any],
+    loss: Loss | None = None,
+    target: str = "y",
+    *,
+    is_padded: bool = False,
 ) -> _chunks.Chunked:
     """Make an ``evaluate``: the loss, after the accuracy if there are classes.
 
@@ -48,6 +64,7 @@ def evaluation(
         predict: ``(params, samples, *state) -> outputs``.
         loss: a user's loss. It need not be a mean, so it gets all outputs at once.
         target: the key of the targets in the samples.
+        is_padded: whether there are negative classes, which do not count.
     """
 
     def scores(outputs, y):
@@ -65,7 +82,9 @@ def evaluation(
 
     def summarize(results, test):
         found = scores(results, test[target]) if loss else results
-        return {name: jnp.mean(found[name]) for name in sorted(found)}
+        counted = test[target] >= 0 if is_padded else None
+        masks = {"accuracy": counted, "loss": None if loss else counted}
+        return {x: jnp.mean(found[x], where=masks[x]) for x in sorted(found)}
 
     return _chunks.Chunked(per_sample, summarize)
 

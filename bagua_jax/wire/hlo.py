@@ -17,7 +17,7 @@ from bagua_jax.wire.base import (
     num_bytes,
 )
 from bagua_jax.wire.groups import device_groups, integers, listed
-from bagua_jax.wire.weights import Shares, Weights, counted_trips
+from bagua_jax.wire.weights import Shares, Weights, counted_trips, of_steps
 
 __all__ = ["count"]
 
@@ -69,7 +69,7 @@ def count(
     weights = Weights("wire.count", branch_shares, trip_counts)
     found = _weighted_collectives(_parse_module(text or ""), weights)
     weights.require_known_names()
-    return WireCount(found)
+    return of_steps(found)
 
 
 class Origin(NamedTuple):

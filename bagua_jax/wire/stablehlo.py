@@ -21,7 +21,7 @@ from bagua_jax.wire.base import (
     collective,
 )
 from bagua_jax.wire.groups import device_groups
-from bagua_jax.wire.weights import Shares, Weights, counted_trips
+from bagua_jax.wire.weights import Shares, Weights, counted_trips, of_steps
 
 __all__ = ["intended"]
 
@@ -122,7 +122,7 @@ class _Visitor:
     def count(self) -> WireCount:
         found = self.visit_func("main", "", self.partitions)
         self.weights.require_known_names()
-        return WireCount(tuple(found))
+        return of_steps(found)
 
     def visit_func(self, name: str, prefix: str, free: int) -> list[Collective]:
         if name in self.without_collectives:

@@ -24,6 +24,8 @@ __all__ = [
 
 Shares = Sequence[float] | np.ndarray
 
+_FIRST_UPDATE = "only_first_update"  # a scope of `algorithms._first_update`
+
 
 class Weights:
     """Weight collectives by how often they run: loop trip counts and branch shares.
@@ -175,8 +177,14 @@ def in_warmup(text: str) -> str:
             shares = [float(i == warmup) for i in range(len(shares))]
         return f"branch_shares({','.join(map(repr, shares))})"
 
-    once = r"(?P<once>only_first_update\)*/(\w+\()*)?"
+    once = rf"(?P<once>{_FIRST_UPDATE}\)*/(\w+\()*)?"
     return re.sub(once + r"branch_shares\((?P<shares>[^()]*)\)", select_warmup, text)
+
+
+def of_steps(collectives: Sequence[Collective]) -> WireCount:
+    """Leave out the checksums of a first update, which are a late part of ``init``."""
+    kept = (c for c in collectives if c.weight or _FIRST_UPDATE not in c.path)
+    return WireCount(tuple(kept))
 
 
 def counted_trips(start: Any, step: Any, limit: Any, direction: str) -> int | None:

@@ -537,7 +537,7 @@ class TestFragments:
         parts = payload(codes, 101) + payload(codes, 15)
         counted = wire.count(compiled)
         assert counted.bytes_per_worker == pytest.approx(2 * 7 * parts / 4)
-        assert {c.dtype for c in counted.collectives if c.weight} == {"u8"}
+        assert {c.dtype for c in counted.collectives} == {"u8"}
 
     def test_residuals_keep_the_unsent_part_of_compressed_fragments(self):
         tx = alg.streaming_diloco(

@@ -35,10 +35,7 @@ def compiled(row, workers):
 )
 def test_quantized_values_are_sent_as_uint8(row):
     counted = wire.count(compiled(row, Workers.devices(N)))
-    assert {c.dtype for c in counted.collectives if c.weight} == {"u8"}
-    # Only the first update compares a checksum of each leaf.
-    once = sum(c.operand_bytes for c in counted.collectives if not c.weight)
-    assert once <= 8 * len(jax.tree.leaves(START))
+    assert {c.dtype for c in counted.collectives} == {"u8"}
 
 
 def test_each_bucket_is_at_most_one_message():

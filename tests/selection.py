@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import pytest
+from releases import LAST_RELEASE
 
 ROOT = Path(__file__).parents[1]
 DURATIONS = ROOT / "tests" / "durations.json"  # seconds per case, by file and function
@@ -29,7 +30,6 @@ SAMPLE_S = 0.3  # for each function in the sample
 SLOW_S = 10.0  # the sample has no slower case
 QUICK_S = 0.5  # one case of every function up to this is required
 
-LAST_RELEASE = "bf07944a"
 # A case is required if its name contains one of these.
 REQUIRED = (
     LAST_RELEASE,

@@ -6,7 +6,8 @@ of its modules, ``tuples.txt`` the lengths of its tuples,
 ``objects.pickle`` objects that programs may have stored,
 ``states.msgpack.xz`` and ``bfloat16.msgpack.xz`` the states of its algorithms,
 ``structures.json.xz`` their structures and bytes in three dtypes, ``doors.msgpack.xz``
-the states of ``exchange_state`` and ``local_training``,
+the states of ``exchange_state`` and ``local_training``, ``folders.json`` the names of
+its configs' folders,
 ``runs.tar.xz`` its run folders, ``defaults.tar.xz`` runs whose defaults have changed
 since, ``sampled.tar.xz`` runs that sample clients, ``own.tar.xz`` users' own tasks and
 algorithms with their runs, ``places.tar.xz`` runs on devices and in several processes,
@@ -304,7 +305,9 @@ if __name__ == "__main__":
         (folder / "objects.pickle").write_bytes(pickle.dumps(objects()))
         importlib.import_module("states").record(folder / "states.msgpack.xz")
         importlib.import_module("states").record_narrow(folder / "bfloat16.msgpack.xz")
-        for module in map(importlib.import_module, ("structures", "doors")):
+        for module in map(
+            importlib.import_module, ("structures", "doors", "folder_names")
+        ):
             module.record(folder / module.FILE)
         importlib.import_module("stored_runs").record(folder)
         importlib.import_module("stored_runs").record_defaults(folder)

@@ -3,7 +3,11 @@
 ``tests/algorithms/test_contracts.py`` holds the same for every algorithm.
 """
 
+import functools
 import importlib
+import pickle
+import subprocess
+import sys
 
 import cloudpickle
 import jax
@@ -15,11 +19,13 @@ import optax
 import pytest
 from compatibility import record
 from exchanging import DENSE, draw, mesh_of, mse
+from releases import LAST_RELEASE
 
 import bagua_jax
 from bagua_jax import algorithms, compressors, primitives
 from bagua_jax._internal import renamed
-from bagua_jax.experiments import studies
+from bagua_jax.experiments import config, studies
+from bagua_jax.experiments.config import catalog
 
 
 def copied(thing):
@@ -96,3 +102,52 @@ def test_a_function_that_builds_the_first_door_is_sent():
 
     x = draw(0, 8, 64)
     assert local_steps.distance(copied(gradient)(x), gradient(x)) == 0
+
+
+def test_the_transform_of_a_config_is_sent():
+    def updates(tx):
+        step = jax.vmap(lambda x: tx.update(x, tx.init(x), x)[0], axis_name="w")
+        return jax.jit(step)(draw(0, 8, 4))
+
+    for run in catalog.resolve(config.load("quadratic")):
+        tx = catalog.transform(run, "w")
+        np.testing.assert_array_equal(updates(copied(tx)), updates(tx))
+
+
+STORE = """
+import pickle, sys
+import cloudpickle, table, bagua_jax
+transforms = {row.algorithm: row.make("w") for row in table.ONE_EACH}
+accumulated = bagua_jax.accumulate(transforms["bytegrad"], 2)
+transforms["wrappers"] = bagua_jax.skip_not_finite(accumulated, "w")
+stored = {name: cloudpickle.dumps(tx) for name, tx in transforms.items()}
+pickle.dump(stored, sys.stdout.buffer)
+"""
+
+
+@pytest.mark.parametrize(
+    "release", [pytest.param("bf07944a", marks=pytest.mark.release), LAST_RELEASE]
+)
+def test_transforms_that_a_release_has_stored_load_and_trace(release):
+    """They hold its closures, which name private functions; a TrainState holds them.
+
+    The release comes from git, because such a pickle fits only one version of Python.
+    """
+    if subprocess.run(["git", "cat-file", "-e", release], cwd=record.HERE).returncode:
+        pytest.skip("needs the history of the repository")
+    with record.checked_out(release) as checkout:
+        env = record.importing(checkout, checkout / "tests")
+        command = [sys.executable, "-c", STORE]
+        stored = pickle.loads(subprocess.check_output(command, cwd=checkout, env=env))
+
+    def step(tx, x):
+        return tx.update(x, tx.init(x), x, gradient_fn=abs, full_gradient_fn=abs)
+
+    failures = {}
+    for name, data in stored.items():
+        try:
+            on_worker = functools.partial(step, pickle.loads(data))
+            jax.eval_shape(jax.vmap(on_worker, axis_name="w"), np.ones((8, 5)))
+        except Exception as error:
+            failures[repr(error)] = name
+    assert len(stored) > 50 and not failures

@@ -61,7 +61,7 @@ def interrupt(name: str, stop: int) -> None:
         shutil.rmtree(summary.parent / "checkpoints" / str(later))
 
 
-@pytest.mark.parametrize("run", ["b9aecef4", "bf07944a"], indirect=True)
+@pytest.mark.parametrize("run", ["b9aecef4", "bf07944a", "e14fe731"], indirect=True)
 @pytest.mark.parametrize("name", RUNS | RUNS_SINCE_0_7)
 def test_an_interrupted_run_of_0_7_continues(run, name):
     train_then, test_then = curves(name)

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import jax
 import pytest
+import releases
 import yaml
 from compatibility import stored_runs
 
@@ -30,6 +31,7 @@ HERE = Path(__file__).parent
 VERSIONS = sorted(path.parent.name for path in HERE.glob(f"*/{stored_runs.ARCHIVE}"))
 
 pytestmark = [
+    pytest.mark.usefixtures("without_figures"),
     pytest.mark.filterwarnings("ignore:.*an earlier version wrote these runs"),
     pytest.mark.filterwarnings("ignore:.*the old name still works"),
 ]
@@ -61,7 +63,10 @@ class Runs:
         return {path.parent.name for path in self.folder.rglob("environment.json")}
 
 
-@pytest.fixture(params=VERSIONS)
+every_release = pytest.mark.parametrize("runs", VERSIONS, indirect=True)
+
+
+@pytest.fixture(params=releases.ONE_PER_FORMAT)
 def runs(request, tmp_path, capsys, devices, monkeypatch) -> Runs:
     del devices  # JAX has already started, so commands cannot change the device count
     monkeypatch.setenv("PYTHONPATH", str(HERE.parents[1]))
@@ -73,13 +78,13 @@ def texts(folder: Path) -> dict[Path, bytes]:
 
 
 def test_there_are_runs_of_every_released_version():
-    released = "2ad59cb b324867 88d66c4 8655450 b940e6ae 9839bba4 59addf52 3b3712de"
-    released += " b9aecef4 bf07944a"
-    assert {*released.split()} <= {*VERSIONS}
+    assert VERSIONS == sorted(releases.FORMATS)
     assert VERSIONS == sorted(path.parent.name for path in HERE.glob("*/names.json"))
 
 
-def test_finished_runs_are_read_and_not_changed(runs):
+@every_release
+def test_finished_runs_are_read_and_not_changed(runs, without_figures):
+    without_figures.unless = lambda: runs.version in releases.ONE_PER_FORMAT
     before = texts(runs.folder)
     found = {run.label: run for run in experiments.load(runs.folder)}
     assert {*found} == {"slowmo", "async-mean"}
@@ -103,8 +108,10 @@ def test_finished_runs_are_not_repeated(runs):
     assert runs.names() == before
 
 
+@every_release
 def test_a_killed_run_resumes_to_the_expected_result(runs):
     (folder,) = runs.folder.glob("stored/bytegrad-*")
+    assert folders.read_run(folder).number == releases.FORMATS[runs.version]
     before = [x["train/loss"] for x in integrity.peek(folder / "metrics.jsonl")[1:41]]
     said = runs.run("--algorithms", "bytegrad", "--checkpoint-every", "1000")
     assert "continues after step" in said
@@ -323,11 +330,9 @@ def test_overwrite_moves_the_folder_aside(runs):
 @pytest.mark.parametrize(
     "name", ["config.yaml", "summary.json", "metrics.jsonl", "seal.json"]
 )
-@pytest.mark.sampled(4)
+@pytest.mark.parametrize("runs", [releases.LAST_RELEASE], indirect=True)
 def test_a_newer_format_is_refused(runs, name):
     """The error names the version that wrote the file, and the files stay unchanged."""
-    if runs.version != VERSIONS[-1]:
-        pytest.skip("the folder is of this version by then")
     # Only today's name of its folder tells whose an unreadable config is.
     shutil.rmtree(*runs.folder.glob("stored/bytegrad-*"))
     runs.run("--algorithms", "bytegrad", "--checkpoint-every", "100")

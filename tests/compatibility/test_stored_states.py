@@ -11,7 +11,7 @@ import orbax.checkpoint as ocp
 import pytest
 from compatibility import doors, states
 from flax import serialization
-from selection import LAST_RELEASE as LAST
+from releases import LAST_RELEASE as LAST
 
 from bagua_jax import saving
 from bagua_jax._internal.old_versions import added_fields

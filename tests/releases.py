@@ -1,0 +1,21 @@
+"""The released commits, which ``tests/compatibility`` has recorded."""
+
+FORMATS = {
+    "2ad59cb": 1,
+    "b324867": 2,
+    "88d66c4": 3,
+    "8655450": 4,
+    "b940e6ae": 4,
+    "9839bba4": 4,
+    "59addf52": 4,
+    "3b3712de": 4,
+    "b9aecef4": 4,
+    "bf07944a": 5,
+    "e14fe731": 5,
+}
+"""The file format of each release, the oldest first."""
+
+LAST_RELEASE = list(FORMATS)[-1]
+
+ONE_PER_FORMAT = list({number: commit for commit, number in FORMATS.items()}.values())
+"""The last release that wrote each format."""

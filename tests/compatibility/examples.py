@@ -1,11 +1,13 @@
-"""Run the examples of the last release against this code.
+"""Run the examples and the changed tests of the last release against this code.
 
 ``python tests/compatibility/examples.py [OPTIONS OF PYTEST]`` takes that release from
 git, and replaces its package with this one. Its own tests then run its README, manual
 and recipes. The examples of its public docstrings run as doctests. An example may warn,
 and a doctest may print further lines, but each line that it printed must stay.
+Its tests that have since been edited or deleted run as they were released.
 """
 
+import argparse
 import doctest
 import importlib
 import inspect
@@ -18,6 +20,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import changed_tests
+import pytest
 import record
 
 ROOT = record.HERE.parents[1]
@@ -36,6 +40,7 @@ TESTS = (
     "tests/experiments/test_own_methods.py::test_the_page_shows_the_table_of_its_method",
 )
 """The tests of a release that run the examples of its pages."""
+CHOSEN = "chosen_tests.txt"
 
 
 def public_objects() -> Iterator[tuple[str, Any]]:
@@ -97,27 +102,47 @@ def pytest_configure() -> None:
     doctest.OutputChecker.check_output = check_output
 
 
-def main(options: list[str]) -> int:
-    """Run the examples, and return pytest's status."""
-    release = runpy.run_path(str(ROOT / "tests/selection.py"))["LAST_RELEASE"]
-    with record.checked_out(release) as checkout:
-        docstrings = checkout / "tests/docstrings"
-        command = [sys.executable, __file__, "--docstrings", docstrings]
-        subprocess.run(command, env=record.importing(checkout), check=True)
-        shutil.rmtree(checkout / record.PACKAGE)
-        shutil.copytree(ROOT / record.PACKAGE, checkout / record.PACKAGE)
-        command = [sys.executable, "-m", "pytest", "-q", "--all", "-W", "default"]
-        command += [
-            "-p",
-            "examples",
-            "--doctest-glob=*.txt",
-            *options,
-            docstrings,
-            *TESTS,
-        ]
-        for name in "examples.py", "record.py":
-            shutil.copy(record.HERE / name, checkout)
-        return subprocess.run(command, cwd=checkout).returncode
+def pytest_collection_modifyitems(
+    config: pytest.Config, items: list[pytest.Item]
+) -> None:
+    """Keep the chosen tests. As arguments, one broken import would stop them all."""
+    chosen = (config.rootpath / CHOSEN).read_text("utf-8").split()
+    starts = tuple(f"{name}{end}" for name in chosen for end in ("[", "::", "/"))
+    items[:] = [item for item in items if f"{item.nodeid}::".startswith(starts)]
+
+
+def main(words: list[str]) -> int:
+    """Run the examples and the changed tests, and return pytest's status."""
+    last = runpy.run_path(str(ROOT / "tests/releases.py"))["LAST_RELEASE"]
+    parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
+    parser.add_argument("--release", default=last, help="a commit; by default the last")
+    parser.add_argument("--only", choices=["examples", "changed"])
+    flags, options = parser.parse_known_args(words)
+    with record.checked_out(flags.release) as checkout:
+        chosen = []
+        if flags.only != "examples":
+            chosen += changed_tests.between(checkout, ROOT)
+            print(f"{len(chosen)} tests of {flags.release} have changed.", flush=True)
+        if flags.only != "changed":
+            docstrings = "tests/docstrings"
+            command = [sys.executable, __file__, "--docstrings", checkout / docstrings]
+            subprocess.run(command, env=record.importing(checkout), check=True)
+            chosen += [docstrings, *TESTS]
+        return run_with_this_package(checkout, chosen, options) if chosen else 0
+
+
+def run_with_this_package(checkout: Path, chosen: list[str], options: list[str]) -> int:
+    """Run folders, files and functions of a release's tests."""
+    shutil.rmtree(checkout / record.PACKAGE)
+    shutil.copytree(ROOT / record.PACKAGE, checkout / record.PACKAGE)
+    for name in "changed_tests.py", "examples.py", "record.py":
+        shutil.copy(record.HERE / name, checkout)
+    (checkout / CHOSEN).write_text("\n".join(chosen), "utf-8")
+    command = [sys.executable, "-m", "pytest", "-q", "--all", "-W", "default"]
+    command += ["-p", "examples", "--doctest-glob=*.txt"]
+    command += ["--continue-on-collection-errors", *options]
+    command += sorted({name.partition("::")[0] for name in chosen})
+    return subprocess.run(command, cwd=checkout).returncode
 
 
 if __name__ == "__main__":

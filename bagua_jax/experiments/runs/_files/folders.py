@@ -4,7 +4,7 @@
 
     runs/<experiment>/<label>-<hash>-s<seed>/
         config.yaml       the complete config of the run; `bagua-jax run` accepts it
-        environment.json  versions, machine, git commit, command line
+        environment.json  versions, machine, git commit, command line, data, warnings
         metrics.jsonl     one line per step, bit-identical after an interruption
         timing.jsonl      measured seconds of each group of steps
         copies/           second copies of the config and the records, for repairs
@@ -25,6 +25,7 @@ import contextlib
 import functools
 import json
 import math
+import os
 import re
 import sys
 import tempfile
@@ -83,7 +84,9 @@ REPLACED = "replaced"
 """Subfolder of an experiment for runs that `--overwrite` started again."""
 
 _LOCK_FILE = ".lock"
-_STAMP_REGEX = re.compile(r"# bagua-jax (\S+), format (\d+), run (\w+)$", re.MULTILINE)
+_STAMP_REGEX = re.compile(
+    r"# bagua-jax (\S+), format (\d+), run (\w+)\r?$", re.MULTILINE
+)
 
 
 # --- identifying the run in a folder ---
@@ -273,10 +276,23 @@ def _newest_saved_step(folder: Path) -> float:
 def holding(top: Path, *names: str) -> list[Path]:
     """List the folders at or below ``top`` that contain any of the named files.
 
-    Runs in ``replaced`` are left out, unless ``top`` itself is in that folder.
+    Runs in ``replaced`` are left out, unless ``top`` itself is in that folder. Links
+    are followed, and a folder with several paths is listed once.
     """
-    found = {path.parent for name in names for path in top.rglob(name)}
-    return sorted(x for x in found if REPLACED not in x.relative_to(top).parts)
+    found = []
+    seen = set()
+    roots = [top]
+    for root in roots:  # links join this list, so that plain paths come first
+        for place, inner, files in os.walk(root):
+            if (real := os.path.realpath(place)) in seen:
+                inner.clear()
+                continue
+            seen.add(real)
+            inner[:] = sorted(name for name in inner if name != REPLACED)
+            roots += filter(Path.is_symlink, (Path(place, name) for name in inner))
+            if not {*names}.isdisjoint(files):
+                found.append(Path(place))
+    return sorted(found)
 
 
 # --- opening a folder to write to it ---

@@ -255,9 +255,14 @@ def _encode_record(
     return f'{text[:-1]}{stated}, "check": "{check}"}}\n', check
 
 
+def _as_written(path: Path) -> bytes:
+    """Read a text file whose line ends git or an editor may have turned into CRLF."""
+    return path.read_bytes().replace(b"\r\n", b"\n")
+
+
 def _bytes_of(path: Path) -> bytes:
     try:
-        return path.read_bytes()
+        return _as_written(path)
     except FileNotFoundError:
         return b""
 
@@ -464,7 +469,7 @@ def read_stamp(path: Path) -> dict[str, Any] | None:
 
 def _read_sealed(path: Path) -> tuple[dict[str, Any], dict[str, Any]] | None:
     try:
-        text = path.read_bytes().decode()
+        text = _as_written(path).decode()
         value = json.loads(text)
     except FileNotFoundError:
         return None
@@ -544,7 +549,7 @@ def read_text(path: Path) -> str | None:
         RunError: if it was altered or has no checksum.
     """
     try:
-        whole = path.read_bytes()
+        whole = _as_written(path)
     except FileNotFoundError:
         return None
     text, comment, check = whole.rpartition(COMMENT.encode())

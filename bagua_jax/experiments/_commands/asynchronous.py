@@ -154,7 +154,7 @@ def main(command: AsyncCommand) -> int:
         require_writable(folder)
         try:
             with locked(folder):
-                run, state = _open_run(command, run, task, folder, console)
+                run, state = _open_run(command, run, task, data, folder, console)
                 if state == "reported":
                     console.print(
                         f"finished before, in {folder} (--overwrite repeats it)"
@@ -174,26 +174,29 @@ _State = Literal["new", "interrupted", "finished", "reported"]
 
 
 def _open_run(
-    command: AsyncCommand, run: Run, task, folder: Path, console
+    command: AsyncCommand, run: Run, task, data, folder: Path, console
 ) -> tuple[Run, _State]:
     """Create or open the folder of a run; return the run and its state."""
-    from bagua_jax.experiments.runs._training import sources
+    from bagua_jax.experiments.runs._training import sameness
 
     def say(message: str) -> None:
         console.print(f"{folder.name}: {message}", soft_wrap=True)
 
     overwrite = command.overwrite and not slurm.has_overwritten(folder)
-    again = overwrite or sources.is_outdated(find(run, folder), task, say)
+    again = overwrite or sameness.must_start_again(
+        find(run, folder), lambda name: task, say, takes_twin=False
+    )
     run = opened(run, overwrite=again, folder=folder, say=say)
     if overwrite:
         slurm.note_overwrite(folder)
     fault = _report_fault(run, folder)
     if fault is None:
+        sameness.check_finished(run, task, data)
         return run, "reported"
     if fault:
         say(f"{fault}; it is created again.")
     state = _recover_state(run, folder, console)
-    sources.record(run, task)
+    sameness.record(run, task, data)
     return run, state
 
 

@@ -104,7 +104,7 @@ def read_runs(folders: Sequence[Path]) -> "list[Finished]":
     """
     from bagua_jax.experiments._reports import curves_from_files
     from bagua_jax.experiments.runs import finished
-    from bagua_jax.experiments.runs._training import sources
+    from bagua_jax.experiments.runs._training import sameness
 
     names = (SUMMARY, "environment.json")  # unfinished runs have no summary
     places, found, others = {}, [], []
@@ -122,7 +122,7 @@ def read_runs(folders: Sequence[Path]) -> "list[Finished]":
             found.append(finished.read(place))
         except (ConfigError, RunError) as error:
             complain(f"left out: {error}", FAILED)
-    for line in sources.other_versions(found):
+    for line in sameness.cautions(found):
         complain(line, 0)
     return [*found, *others] or finished.load(folders[0])
 

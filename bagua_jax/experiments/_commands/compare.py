@@ -329,7 +329,9 @@ def _tabulate_costs(
             shown, metric, command.until, against=axes.drawn, by=by
         )
         records = aligned.records(shown, metric, command.until, costs, by)
-        export.write(file, whole, " ".join([caption, *notes]), records)
+        export.write(
+            file, whole, " ".join([caption, *notes, *_cautions(shown)]), records
+        )
         console.print(f"written: {file}", soft_wrap=True)
     return best
 
@@ -346,8 +348,16 @@ def _tabulate_final_values(
     console.print(table)
     console.print(f"{caption} --better or --until makes it a goal.", style="dim")
     for file in files:
-        export.write(file, table, caption, aligned.final_records(shown, metric))
+        note = " ".join([caption, *_cautions(shown)])
+        export.write(file, table, note, aligned.final_records(shown, metric))
         console.print(f"written: {file}", soft_wrap=True)
+
+
+def _cautions(shown: "Sequence[Aligned]") -> list[str]:
+    from bagua_jax.experiments.runs._training import sameness
+
+    runs = [run for setting in shown for run in setting.runs]
+    return [f"Warning: {line}" for line in sameness.cautions(runs)]
 
 
 def _size(command: CompareCommand) -> int:

@@ -6,7 +6,7 @@ import warnings
 from collections.abc import Callable, Iterator
 
 from bagua_jax._internal import renamed
-from bagua_jax.experiments.config import _caches
+from bagua_jax.experiments.config import _caches, _code
 from bagua_jax.experiments.config.messages import ConfigError
 
 _CACHE_FOLDER = "jax_compilation_cache_dir"
@@ -31,7 +31,8 @@ def borrowed(show: Callable[..., None]) -> Iterator[None]:
     _caches.clear()
     with warnings.catch_warnings(action="default", category=renamed.OldName):
         warnings.showwarning = show_once
-        yield
+        with _code.command():
+            yield
 
 
 @contextlib.contextmanager

@@ -1,5 +1,6 @@
 """``bagua-jax run``: train the algorithms of a config and compare them."""
 
+import functools
 import shlex
 from dataclasses import dataclass
 from pathlib import Path
@@ -59,7 +60,7 @@ def execute(command: RunCommand) -> base.Outcome:
         is_file = Path(command.network or command.clock.rpartition(":")[0]).is_file()
         timed = clock.from_flags(*flags, config.workers if is_file else config.taking)
     if command.check:
-        return base.Outcome(_check_and_list_runs(config))
+        return base.Outcome(_check_and_list_runs(command))
 
     from bagua_jax import processes
     from bagua_jax.experiments.config import catalog
@@ -155,17 +156,21 @@ def execute(command: RunCommand) -> base.Outcome:
     return base.Outcome(status, runs, failures, cause)
 
 
-def _check_and_list_runs(config: ExperimentConfig) -> int:
+def _check_and_list_runs(command: RunCommand) -> int:
     """Check config and flags, and list the run folders."""
+    from bagua_jax.experiments import tasks
     from bagua_jax.experiments.config import catalog
     from bagua_jax.experiments.runs._files import folders
-    from bagua_jax.experiments.runs._training import checks
+    from bagua_jax.experiments.runs._training import checks, sameness
 
-    runs = catalog.resolve(config)
+    runs = catalog.resolve(command.experiment)
+    load = functools.cache(tasks.load)
     console = base.console()
     checks.without_training(runs, console.print)
     for run in map(folders.find, runs):
-        state = "finished" if (run.folder / "summary.json").exists() else "to run"
+        state = sameness.state(
+            run, load, overwrite=command.overwrite, reuse=command.reuse
+        )
         console.print(f"{run.folder}: {state}", soft_wrap=True)
     return 0
 

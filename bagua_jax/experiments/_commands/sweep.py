@@ -115,7 +115,7 @@ def execute(command: SweepCommand) -> base.Outcome:
     from bagua_jax.experiments import tasks
     from bagua_jax.experiments._reports import sweep as tables
     from bagua_jax.experiments.config import catalog
-    from bagua_jax.experiments.runs._training import checks
+    from bagua_jax.experiments.runs._training import checks, sameness
 
     found: dict[Path, Run] = {}
     singles: dict[Path, ExperimentConfig] = {}
@@ -150,16 +150,18 @@ def execute(command: SweepCommand) -> base.Outcome:
         key=lambda run: (labels.index(run.label), run.folder.name),
     )
     folder = Path(config.output) / config.experiment
+    load = functools.cache(tasks.load)  # reuse task objects to compile only once
     if command.check:
         checks.without_training(runs, console.print)
         for place, name in sweep_runs.display_names(runs).items():
-            state = "finished" if (place / SUMMARY).exists() else "to run"
+            state = sameness.state(
+                found[place], load, overwrite=command.overwrite, reuse=command.reuse
+            )
             console.print(f"{name}: {state}", soft_wrap=True)
         return base.Outcome(0)
     if command.report_only:
         return base.Outcome(_report(command, config, runs, console))
     require_writable(folder)
-    load = functools.cache(tasks.load)  # reuse task objects to compile only once
     if command.part:
         own = runs[part::parts]
         if not command.reuse:
@@ -375,7 +377,7 @@ def _replace_old_runs(
 ) -> list[Run]:
     """Move runs to ``replaced``: all with --overwrite, else those that are outdated."""
     from bagua_jax.experiments.runs._files import meanings
-    from bagua_jax.experiments.runs._training import sources
+    from bagua_jax.experiments.runs._training import sameness
 
     said, kept = collections.Counter(), []
     for run in runs:
@@ -383,18 +385,16 @@ def _replace_old_runs(
         overwrite = command.overwrite and not slurm.has_overwritten(run.folder)
         if overwrite and run.folder.exists():
             notes.append("--overwrite starts the run again")
-        # Load the task only if necessary: this may be the login node of a cluster.
         if notes or (
-            sources.stored(run)
-            and sources.is_outdated(
-                run, load(run.task), notes.append, reuse=command.reuse
-            )
+            not overwrite
+            and sameness.must_start_again(run, load, notes.append, reuse=command.reuse)
         ):
             with folders.locked(run.folder):
                 folders.put_aside(run.folder)
             notes[0] += f"; the old one is in {run.folder.parent / folders.REPLACED}"
             run = folders.find(meanings.as_new(run))
         if overwrite:
+            run.folder.mkdir(exist_ok=True)  # so it takes no run of another label
             slurm.note_overwrite(run.folder)
         said.update((run.label, note) for note in notes)
         kept.append(run)

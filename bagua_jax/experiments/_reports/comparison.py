@@ -21,7 +21,7 @@ from bagua_jax.experiments.config import (
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.runs import finished
 from bagua_jax.experiments.runs._files import folders
-from bagua_jax.experiments.runs._training import sources
+from bagua_jax.experiments.runs._training import sameness
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.experiments.tasks import Task
 
@@ -120,9 +120,9 @@ def gather(
             left_out.append(LeftOut(folder.name, f"it cannot be compared: {error}"))
             continue
         because = _describe_differences(found.run, expected)
-        if not because and task and (then := sources.stored(found.run)):
-            files = sources.differences(then, sources.current(found.run, task))
-            because = files and f"{files} changed after it began"
+        if not because and task:
+            change = sameness.changes(found.run, lambda name: task)
+            because = change and f"{change} after it began"
         same = [r for r in results if r.run.label == algorithm.label]
         if not because and same:
             because = "another run has the same label, and the config names neither"

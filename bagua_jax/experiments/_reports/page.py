@@ -43,6 +43,8 @@ from bagua_jax.experiments._reports.seeds import (
     written,
 )
 from bagua_jax.experiments.config import _server
+from bagua_jax.experiments.runs._files import origin
+from bagua_jax.experiments.runs._training import sameness
 from bagua_jax.experiments.runs._training.links import in_words
 from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
 
@@ -89,6 +91,8 @@ def write(
         finals = {name: ranking.by_seed(own, lead) for name, own in groups.items()}
         heading = f"<h3>Task {html.escape(task)}</h3>"
         parts["summary"] += heading
+        for line in sameness.cautions(members):
+            parts["summary"] += f"<p><strong>Warning:</strong> {html.escape(line)}</p>"
         for condition, names in ranking.contests(groups).items():
             means = [_seed_mean(replicas[k]) | {"finals": finals[k]} for k in names]
             opening = [f"With {condition}:"] * bool(condition)
@@ -561,6 +565,7 @@ def _environment_section(name: str, runs: Sequence[Finished]) -> str:
     for run in runs:
         found = _read_json(run.folder / "environment.json")
         command = shlex.join(["bagua-jax", *found.pop("command", [])[1:]])
+        found.pop(origin.KEY, None)
         versions = found.pop("versions", {})
         for key, value in ({"command": command} | found | versions).items():
             values = rows.setdefault(key.replace("_", " "), [])

@@ -39,6 +39,7 @@ from bagua_jax.experiments.config import (
     claims,
 )
 from bagua_jax.experiments.runs._files import folders, integrity
+from bagua_jax.experiments.runs._training import sameness
 from bagua_jax.experiments.runs.finished import Finished
 
 
@@ -97,6 +98,8 @@ def _write_all(
         console.print("* from an earlier command with the same settings.")
     for line in _describe_left_out(compared):
         console.print(line)
+    for line in sameness.cautions([result.found for result in results]):
+        console.print(f"warning: {line}", soft_wrap=True)
     for failure in failures:
         console.print(f"failed: {failure}", soft_wrap=True)
     if compared.verdicts:

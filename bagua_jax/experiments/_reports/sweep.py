@@ -43,7 +43,8 @@ from bagua_jax.experiments._reports.terminal import Table
 from bagua_jax.experiments.config import ExperimentConfig, Run
 from bagua_jax.experiments.runs._files import integrity
 from bagua_jax.experiments.runs._files.folders import SUMMARY, write_json
-from bagua_jax.experiments.runs.finished import Finished, load
+from bagua_jax.experiments.runs._training import sameness
+from bagua_jax.experiments.runs.finished import Finished, read
 
 _RATE = "optimizer.learning_rate"
 
@@ -197,7 +198,8 @@ def write(
     """
     folder = Path(config.output) / config.experiment
     done = (run.folder for run in runs if (run.folder / SUMMARY).exists())
-    found = settings([own for place in done for own in load(place)], grid)
+    results = [*map(read, done)]
+    found = settings(results, grid)
     metric = direction.stated(found[0].metric, better)
     found = [own._replace(metric=metric) for own in found]
     chosen, groups = best(found), {own.name: own.runs for own in found}
@@ -217,6 +219,8 @@ def write(
     console.print(direction.advice(metric), soft_wrap=True)
     for line in ranking.edges(groups, metric):
         console.print(line, soft_wrap=True)
+    for line in sameness.cautions(results):
+        console.print(f"warning: {line}", soft_wrap=True)
     color = colors.of_labels([own.runs[0] for own in found], keep=True)
     rows = [
         {

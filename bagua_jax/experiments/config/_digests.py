@@ -1,14 +1,12 @@
-"""Digests of the user's own code, and of the files that it reads."""
+"""Digests of the files that the user's code reads."""
 
-import ast
 import contextlib
+import dataclasses
 import functools
 import hashlib
-import importlib.machinery
-import importlib.util
 import os
 import sys
-import weakref
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -17,86 +15,37 @@ from bagua_jax._internal.system.own_code import is_own_file
 Digests = dict[str, str]
 """Digests by the path of a file."""
 
-_LIBRARIES = ("bagua_jax", "jax", "optax")  # configs name them, but they are not yours
 _MAX_HASHED_BYTES = 2**30
 _BLOCK_BYTES = 2**20
-
-_code_of_module: "weakref.WeakKeyDictionary[Any, Digests]" = weakref.WeakKeyDictionary()
-_watches: list[set[str]] = []
+_CLOCK_TICK_S = 0.02  # the times of files come from a coarser clock
 
 
-# --- code ---
+@dataclasses.dataclass
+class Files:
+    """The user's files that some code has opened.
 
-
-def of_code(name: str) -> Digests:
-    """Digest a module and the user's own modules that it imports, directly or not.
-
-    Comments and layout do not count. The result is kept for as long as the module is
-    loaded, because later edits of its file do not change what runs.
+    Attributes:
+        read: digests of those that it read, by absolute path.
+        written: the paths of those that it wrote.
+        since: when it began, in seconds since 1970.
     """
-    module = sys.modules.get(name)
-    if module is not None and module in _code_of_module:
-        return _code_of_module[module]
-    found: Digests = {}
-    left, seen = [name], set()
-    while left:
-        current = left.pop()
-        if current in seen or current.partition(".")[0] in _LIBRARIES:
-            continue
-        seen.add(current)
-        spec = _find_spec(current)
-        path = spec.origin if spec and spec.has_location else None
-        if spec and path and (current == name or is_own_file(path)):
-            found[path], imported = _read_module(path, spec.parent or "")
-            left += [*imported, current.rpartition(".")[0]]
-    if module is not None:
-        _code_of_module[module] = found
-    return found
+
+    read: Digests
+    written: set[str]
+    since: float
+
+    def __or__(self, other: "Files") -> "Files":
+        since = min(self.since, other.since)
+        return Files(self.read | other.read, self.written | other.written, since)
 
 
-def _find_spec(name: str) -> importlib.machinery.ModuleSpec | None:
-    """Find a module without importing it or its parents."""
-    parent = name.rpartition(".")[0]
-    if spec := getattr(sys.modules.get(name), "__spec__", None):
-        return spec
-    with contextlib.suppress(ImportError, ValueError, KeyError):
-        if not parent:
-            return importlib.util.find_spec(name)
-        if (spec := _find_spec(parent)) and spec.submodule_search_locations:
-            folders = [*spec.submodule_search_locations]
-            return importlib.machinery.PathFinder.find_spec(name, folders)
-    return None
+_watches: list[Files] = []
 
 
-def _read_module(path: str, package: str) -> tuple[str, list[str]]:
-    """Return the digest of a module's file, and the names that it may import."""
-    try:
-        with open(path, "rb") as file:
-            tree = ast.parse(file.read())
-    except (SyntaxError, ValueError, OSError):  # a compiled extension, for example
-        return of_file(path), []
-    names = []
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Import):
-            names += [alias.name for alias in node.names]
-        elif isinstance(node, ast.ImportFrom):
-            with contextlib.suppress(ImportError):
-                relative = "." * node.level + (node.module or "")
-                base = importlib.util.resolve_name(relative, package)
-                names += [base, *(f"{base}.{alias.name}" for alias in node.names)]
-    text = ast.unparse(tree).encode(errors="backslashreplace")
-    return hashlib.sha256(text).hexdigest()[:16], names
-
-
-# --- data ---
-
-
-def of_path(path: str) -> set[str]:
-    """Return the digests of a file as data and as a module; none if it is missing."""
-    if not os.path.isfile(path):
-        return set()
-    as_module = {_read_module(path, "")[0]} if path.endswith(".py") else set()
-    return as_module | {of_file(os.path.abspath(path))}
+def is_clutter(path: str) -> bool:
+    """Return whether a file is one of those that file managers leave in folders."""
+    name = os.path.basename(path)
+    return name in (".DS_Store", "Thumbs.db", "desktop.ini") or name.startswith("._")
 
 
 def of_file(path: str) -> str:
@@ -121,21 +70,21 @@ def _hash_file(path: str, size: int, *times: int) -> str:
 
 
 @contextlib.contextmanager
-def of_files_read() -> Iterator[Digests]:
-    """Yield a dict that is filled, at the end, with the user's files that were read.
+def watching() -> Iterator[Files]:
+    """Yield a record that has, at the end, the user's files that were opened.
 
     Python reports the files that it opens. Libraries that open files in C, such as
     h5py, are not seen.
     """
     _install_hook()
-    paths: set[str] = set()
-    found: Digests = {}
-    _watches.append(paths)
+    files = Files({}, set(), time.time() - _CLOCK_TICK_S)
+    _watches.append(files)
     try:
-        yield found
+        yield files
     finally:
         _watches.pop()
-    found.update((path, of_file(path)) for path in sorted(paths) if is_own_file(path))
+    files.read = {x: of_file(x) for x in sorted(files.read) if is_own_file(x)}
+    files.written = {*filter(is_own_file, files.written)}
 
 
 @functools.cache
@@ -144,13 +93,17 @@ def _install_hook() -> None:
 
 
 def _note_open(event: str, args: tuple[Any, ...]) -> None:
-    if event != "open" or not _watches or isinstance(args[0], int):
+    if not _watches or event not in ("open", "os.rename") or isinstance(args[0], int):
         return
-    path, flags = os.path.abspath(os.fsdecode(args[0])), args[2]
+    is_renamed = event == "os.rename"
+    path = os.path.abspath(os.fsdecode(args[1] if is_renamed else args[0]))
     is_system = path.startswith(("/proc/", "/sys/", "/etc/"))
-    is_written = flags & (os.O_WRONLY | os.O_CREAT)
-    if not (is_system or is_written or path.endswith(".py") or _is_library_at_work()):
-        _watches[-1].add(path)
+    if is_system or is_clutter(path) or path.endswith(".py") or _is_library_at_work():
+        return
+    if is_renamed or args[2] & (os.O_WRONLY | os.O_CREAT):
+        _watches[-1].written.add(path)
+    else:
+        _watches[-1].read[path] = ""
 
 
 def _is_library_at_work() -> bool:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from bagua_jax._internal.system.own_code import last_own_frame
-from bagua_jax.experiments.config import _digests, _paths, check_value
+from bagua_jax.experiments.config import _code, _paths, check_value
 from bagua_jax.experiments.config.messages import (
     ConfigError,
     describe_exception,
@@ -77,7 +77,7 @@ def find(name: str, registry: Mapping[str, Any], what: str, where: str) -> Any:
             f"{where}: {quote(name)} cannot be imported: {describe_exception(error)}. "
             "The working directory and PYTHONPATH are searched."
         ) from error
-    _digests.of_code(module_name)  # now, while its files are those that were imported
+    _code.sources_of(module_name)  # now, while its files are those that were imported
     if not hasattr(module, attribute):
         public = [n for n in dir(module) if not n.startswith("_")]
         raise unknown(where, attribute, public, f"name in {module_name}")

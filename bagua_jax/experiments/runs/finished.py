@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from bagua_jax._internal.system import extras
+from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config import Run
 from bagua_jax.experiments.config.messages import RunError
 from bagua_jax.experiments.runs._files import corrections, format_1, integrity
@@ -71,11 +72,16 @@ def load(folder: str | Path) -> list[Finished]:
         RunError: if there is no finished run, or a file of a finished run is damaged.
             The message names the file.
 
+    Warns:
+        UserWarning: if runs are of code or data that have changed, or that differ.
+
     Example::
 
         for run in bagua_jax.experiments.load("runs/demo"):
             print(run.label, run.summary["eval/accuracy"], len(run.metrics))
     """
+    from bagua_jax.experiments.runs._training import sameness
+
     top = Path(folder)
     found = [read(place) for place in holding(top, SUMMARY)]
     if not found:
@@ -83,6 +89,8 @@ def load(folder: str | Path) -> list[Finished]:
             f"{top} holds no finished run. Name the folder of a run, or one above it; "
             "`bagua-jax run CONFIG` makes runs under runs/."
         )
+    for line in sameness.cautions(found):
+        warn(line)
     return found
 
 

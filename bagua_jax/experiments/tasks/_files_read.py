@@ -1,47 +1,55 @@
-"""Remember the user's files that each task of this process has read."""
+"""Remember the user's files that each task of this process has opened."""
 
 import contextlib
 import os
+import time
 import weakref
 from collections.abc import Iterator
 from typing import Any
 
-from bagua_jax.experiments.config import _digests
-from bagua_jax.experiments.config._digests import Digests
+from bagua_jax.experiments.config import _code, _digests
+from bagua_jax.experiments.config._digests import Files
 from bagua_jax.experiments.tasks.base import Task
 
-_by_name: dict[tuple[str, str], Digests] = {}
-_by_function: "weakref.WeakKeyDictionary[Any, dict[Any, Digests]]"
+_by_name: dict[tuple[str, str], Files] = {}
+_by_function: "weakref.WeakKeyDictionary[Any, dict[tuple[int, int], Files]]"
 _by_function = weakref.WeakKeyDictionary()
 
 
 @contextlib.contextmanager
 def loading(name: str) -> Iterator[None]:
     """Watch the import of a task's module, or the call of its function."""
-    with _digests.of_files_read() as found:
+    key = os.getcwd(), name
+    with _digests.watching() as files:
         yield
-    if found:  # if nothing is read again, what was read earlier is still in use
-        _by_name[os.getcwd(), name] = found
+    if _code.was_loaded_earlier(name.removeprefix("import ")):
+        files.since = 0  # nobody has watched this import
+    # If nothing is read again, what was read earlier is still in use.
+    if files.read or key not in _by_name:
+        _by_name[key] = files
 
 
 @contextlib.contextmanager
 def making_data(task: Task, seed: int, workers: int) -> Iterator[None]:
     """Watch a call of ``task.data``."""
-    with _digests.of_files_read() as found:
+    with _digests.watching() as files:
         yield
     with contextlib.suppress(TypeError):  # a function without weak references
         calls = _by_function.setdefault(task.data, {})
-        calls[seed, workers] = found or next(reversed(calls.values()), {})
+        earlier = calls.get((seed, workers)) or next(reversed(calls.values()), files)
+        # A call that reads the cache of an earlier one depends on that one's files.
+        is_cached = not files.read or earlier.written & files.read.keys()
+        calls[seed, workers] = earlier | files if is_cached else files
 
 
-def of(name: str, task: Task, seed: int, workers: int) -> Digests | None:
-    """Return the files that a task read; ``None`` if it has not made these data."""
-    found = {}
+def of(name: str, task: Task, seed: int, workers: int) -> Files | None:
+    """Return the files that a task opened; ``None`` if it has not made these data."""
+    files = Files({}, set(), time.time())
     for key in (f"import {name.partition('(')[0].partition(':')[0]}", name):
-        found |= _by_name.get((os.getcwd(), key), {})
+        files |= _by_name.get((os.getcwd(), key), files)
     try:
-        return found | _by_function[task.data][seed, workers]
+        return files | _by_function[task.data][seed, workers]
     except KeyError:
         return None
     except TypeError:
-        return found
+        return files

@@ -11,6 +11,7 @@ its own steps, from 0.
 """
 
 import dataclasses
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -22,7 +23,7 @@ import optax
 from jax.sharding import PartitionSpec as P
 from jax.tree_util import keystr
 
-from bagua_jax import Workers, resize
+from bagua_jax import Workers, processes, resize
 from bagua_jax._internal import warning
 from bagua_jax._internal.old_versions import layouts
 from bagua_jax.experiments.config import (
@@ -40,7 +41,7 @@ from bagua_jax.experiments.runs._federated import (
     require_same_rounds,
 )
 from bagua_jax.experiments.runs._files import checkpoint, folders, integrity, migrations
-from bagua_jax.experiments.runs._training import float64
+from bagua_jax.experiments.runs._training import devices, float64, inherited
 from bagua_jax.experiments.runs._training.program import (
     TrainState,
     functions,
@@ -92,20 +93,33 @@ class Before(NamedTuple):
 def begin(run: Run) -> tuple[Ancestor | None, Before]:
     """Find where a run starts, and record its ancestors in its folder.
 
+    Every process must call it.
+
     Returns:
         The ancestor, or ``None`` if the run has none or has a checkpoint of its own.
         And the steps before the run.
 
     Raises:
         RunError: if there is no such run, or it has no complete checkpoint.
-        ConfigError: if ``resume_from`` names a run of another task or algorithm, or
-            this run has several processes.
+        ConfigError: if ``resume_from`` names a run of another task or algorithm.
     """
     if not (run.resume_from or run.start_from):
         return None, Before()
-    if checkpoint.complete_steps(run.folder / "checkpoints"):
-        return None, _before(run)
-    ancestor = find(run)
+    ancestor = None
+    saved = run.folder / "checkpoints"
+    if not processes.from_first(lambda: checkpoint.complete_steps(saved)):
+        ancestor = find(run)
+        step = processes.from_first(lambda: _write_record(run, ancestor), RunError)
+        if devices.largest(step != ancestor.step):
+            raise RunError(
+                f"{_field_name(run)}: the processes have read different checkpoints of "
+                f"{ancestor.folder}. Wait until that run has stopped."
+            )
+    return ancestor, Before(*processes.from_first(lambda: _before(run), RunError))
+
+
+def _write_record(run: Run, ancestor: Ancestor) -> int:
+    """Record the ancestors of a run, and return the step from which it starts."""
     source = ancestor.run
     own = {
         "run": str(ancestor.folder),
@@ -115,14 +129,47 @@ def begin(run: Run) -> tuple[Ancestor | None, Before]:
     }
     ancestors = [*read(ancestor.folder, source.key), own]
     counter = _counter(source) + ancestor.step if run.resume_from else 0
+    mark = _mark(ancestor.folder, ancestor.step)
     integrity.write_document(
         run.folder / _ANCESTRY_FILE,
-        {"ancestors": ancestors, "counter": counter},
+        {"ancestors": ancestors, "counter": counter, "mark": mark},
         run.key,
     )
     if run.resume_from:
         _warn_of_the_rate(run, source, counter)
-    return ancestor, _before(run)
+    return ancestor.step
+
+
+def _mark(folder: Path, step: int) -> list[Any] | None:
+    """Return the count and the checksum of the metrics that led to a checkpoint."""
+    try:
+        seal = integrity.read_stamp(folder / "checkpoints" / str(step) / "seal.json")
+    except RunError:
+        return None
+    return seal["marks"].get(folders.METRICS) if seal else None
+
+
+def changes(run: Run) -> str:
+    """Say if the ancestor of a stored run was trained again, with other results.
+
+    One that has only gone on, or is gone, is no change.
+    """
+    folder = folder_of(run)
+    if folder is None:
+        return ""
+    record = integrity.glance(run.folder / _ANCESTRY_FILE)
+    if not (mark := record.get("mark")):
+        return ""
+    if _mark(folder, record["ancestors"][-1]["step"]) == mark:
+        return ""
+    count, check = mark
+    lines = integrity.peek(folder / folders.METRICS)
+    if len(lines) >= count:
+        is_other = lines[count - 1].get("check") != check
+    else:  # it is being trained again, or has now ended sooner
+        summary = integrity.glance(folder / folders.SUMMARY)
+        is_other = bool(summary.get("diverged"))
+    return f"its ancestor {folder} changed" if is_other else ""
 
 
 def _before(run: Run) -> Before:
@@ -190,6 +237,27 @@ def _warn_of_the_rate(run: Run, source: Run, counter: int) -> None:
         )
 
 
+def tell_of_repeats(run: Run, source: Run, before: Before, samples: int) -> None:
+    """Say if the order of the data cannot go on in the middle of an epoch."""
+    orders = {(x.workers, x.samples, x.sharding) for x in (run, source)}
+    if len(orders) == 1 or run.task != source.task or not processes.is_first():
+        return
+    if source.samples == "full" or run.samples == "full" or source.local_epochs:
+        return
+    per_epoch = max(1, samples // source.workers // source.samples)
+    if taken := before.batches % per_epoch:
+        sentence = (
+            f"{_field_name(run)}: the earlier run ended after {taken:,} of an epoch's "
+            f"{per_epoch:,} steps. Other workers or batches read the data in another "
+            "order, so some samples of that epoch repeat and others are skipped. To "
+            f"keep the order, keep {source.workers} workers, the sharding, and "
+            f"batch_size x accumulate = {source.samples}."
+        )
+        folders.log(run.folder, sentence)
+        # No UserWarning: resizing is a right use, also where warnings are errors.
+        print(f"bagua-jax: warning: {sentence}", file=sys.stderr)
+
+
 def steps_before(run: Run) -> int:
     """Count the steps of a run's ancestors, whose batches it skips."""
     return _before(run).batches
@@ -229,6 +297,7 @@ def convert(
     try:
         if run.resume_from:
             ancestor = _in_units_of(run, ancestor, task)
+            ancestor = _with_hyperparameters_of(before.whole(run), ancestor, task)
         if clients and run.resume_from and _has_same_clients(ancestor.run, run):
             return clients.from_checkpoint(ancestor.arrays, 0, like, ancestor._writer)
         if clients and run.resume_from:  # all take part, so they are plain workers
@@ -242,9 +311,7 @@ def convert(
             state = started(ancestor, run, task)
         else:
             state = _resumed(ancestor, run, task, like, before.steps)
-        placed = jax.tree.map(
-            lambda x, y: jax.device_put(x, y.sharding), tuple(state), tuple(like)
-        )
+        placed = jax.tree.map(_placed, tuple(state), tuple(like))
     except (ValueError, TypeError) as error:
         cure = " To take only the parameters, use --start-from." * bool(run.resume_from)
         raise RunError(
@@ -252,6 +319,17 @@ def convert(
             f"{str(error).rstrip('.')}.{cure}"
         ) from None
     return like._make(placed)
+
+
+def _placed(x: jax.Array, like: jax.Array) -> jax.Array:
+    """Give the sharding of ``like`` to an array that every process has whole."""
+    if like.is_fully_addressable or not getattr(x, "is_fully_addressable", True):
+        return jax.device_put(x, like.sharding)
+    if jnp.issubdtype(like.dtype, jax.dtypes.prng_key):
+        bits = _placed(jax.random.key_data(x), jax.random.key_data(like))
+        return jax.random.wrap_key_data(bits, impl=jax.random.key_impl(like))
+    rows = np.asarray(x)
+    return jax.make_array_from_callback(rows.shape, like.sharding, rows.__getitem__)
 
 
 def _has_same_clients(source: Run, run: Run) -> bool:
@@ -282,6 +360,22 @@ def _in_units_of(run: Run, ancestor: Ancestor, task: Task) -> Ancestor:
                     "rate. Make the state a NamedTuple or a dict."
                 )
     return ancestor._replace(arrays=arrays)
+
+
+def _with_hyperparameters_of(run: Run, ancestor: Ancestor, task: Task) -> Ancestor:
+    """Let a new config win over the settings that an optimizer's state has stored."""
+    arrays = dict(ancestor.arrays)
+    top = catalog.optimizer_state_path(run)
+    if top and run.optimizer != ancestor.run.optimizer:
+        for path, x in inherited.hyperparameters(run, task, _shapes(run, task)).items():
+            if top + path in arrays:
+                arrays[top + path] = np.full_like(arrays[top + path], x)
+    return ancestor._replace(arrays=arrays)
+
+
+def _shapes(run: Run, task: Task) -> optax.Params:
+    key = jax.random.key(0)
+    return jax.eval_shape(lambda key: float64.cast(run, task.init(key)), key)
 
 
 def _resumed(
@@ -348,8 +442,8 @@ def _with_schedule_of(
 def started(ancestor: Ancestor, run: Run, task: Task) -> TrainState:
     """Initialize a run from another run's parameters; their algorithms may differ.
 
-    If both runs use an optimizer of the same name, its state is kept, except for the
-    step of its schedule. The model state, such as batch statistics, is kept, too. Every
+    If both runs use an optimizer of the same name, its moments are kept, but never its
+    rate or its schedule. The model state, such as batch statistics, is kept, too. Every
     worker gets the mean over the ancestor's workers. The state of the algorithm,
     such as residuals or an outer momentum, is reset.
 
@@ -372,9 +466,7 @@ def started(ancestor: Ancestor, run: Run, task: Task) -> TrainState:
             found = found.mean(0, dtype=np.float64)
         return found.astype(like.dtype)
 
-    shapes = jax.eval_shape(
-        lambda key: float64.cast(run, task.init(key)), jax.random.key(0)
-    )
+    shapes = _shapes(run, task)
     params = jax.tree.map_with_path(lambda p, x: mean(f".params{keystr(p)}", x), shapes)
     moments = {}
     old_path, new_path = (
@@ -382,12 +474,9 @@ def started(ancestor: Ancestor, run: Run, task: Task) -> TrainState:
         catalog.optimizer_state_path(run),
     )
     if old_path and new_path and source.optimizer.name == run.optimizer.name:
-        own = jax.eval_shape(catalog.optimizer(run, task.stacks()).init, shapes)
-        is_schedule = lambda x: isinstance(x, optax.ScaleByScheduleState)  # noqa: E731
-        for path, x in jax.tree.leaves_with_path(own, is_leaf=is_schedule):
-            is_number = not is_schedule(x) and jnp.issubdtype(x.dtype, jnp.number)
-            if is_number and old_path + keystr(path) in ancestor.arrays:
-                moments[new_path + keystr(path)] = mean(old_path + keystr(path), x)
+        for path, x in inherited.moments(source, run, task, shapes).items():
+            if old_path + path in ancestor.arrays:
+                moments[new_path + path] = mean(old_path + path, x)
 
     if task.init_state is not None:
         own = jax.eval_shape(task.init_state, jax.random.key(0))
@@ -408,15 +497,17 @@ def _field_name(run: Run) -> str:
     return "start_from" if run.start_from else "resume_from"
 
 
+def folder_of(run: Run) -> Path | None:
+    """Return the folder of a run's ancestor, if it has one."""
+    written = run.start_from or run.resume_from
+    return Path(_paths.expand(written)) if written else None
+
+
 def find(run: Run) -> Ancestor:
     """Read the ancestor of a run; errors are the same as in :func:`begin`."""
     field = _field_name(run)
-    folder = Path(_paths.expand(getattr(run, field)))
-    if run.where == "processes":
-        raise ConfigError(
-            f"{field}: works in one process only, got where: processes. Use where: "
-            "devices."
-        )
+    folder = folder_of(run)
+    assert folder is not None
     stored = folders.read_run(folder)
     if stored is None:
         raise RunError(

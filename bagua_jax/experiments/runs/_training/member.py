@@ -109,6 +109,8 @@ class Member:
                 f"starts from step {ancestor.step} of {ancestor.folder}, which was "
                 f"trained on {ancestor.run.workers} workers"
             )
+            samples = len(self.data.labels)
+            ancestry.tell_of_repeats(self.run, ancestor.run, self.before, samples)
         self._ancestor = None  # frees its arrays
         return start, state
 

@@ -1,53 +1,87 @@
-"""Notice that the user's own code or data have changed since a run began.
+"""The digests of the user's code and files, which :mod:`.sameness` compares.
 
 A run is identified by its config. Its ``sources.json`` has the digests of the modules
 that the config names, and of the files that the task reads. Only the digests are
 compared, so a project may be moved. Runs without this file count as unchanged.
 """
 
+import contextlib
 import hashlib
 import os
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
 from typing import Any
 
+from bagua_jax._internal.warning import warn
 from bagua_jax.experiments import tasks
-from bagua_jax.experiments.config import Run, _digests, _paths
-from bagua_jax.experiments.config._digests import Digests
+from bagua_jax.experiments.config import Run, _code, _digests, _paths
+from bagua_jax.experiments.config._digests import Digests, Files
 from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.config.strict_yaml import read_call_text
 from bagua_jax.experiments.runs._files import integrity
-from bagua_jax.experiments.runs._files.folders import SUMMARY
+from bagua_jax.experiments.runs._files.origin import Origin
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.experiments.tasks import Task, _files_read
+
+UNCERTAIN = "cannot be compared and may have changed"
+"""Ends the sentence about code without a file, or that is not what its file says."""
 
 _FILE = "sources.json"
 _MAX_LISTED = 50  # more data files share one digest
 
 
+# --- today's digests ---
+
+
 def current(run: Run, task: Task) -> Digests:
     """Digest the code and the files of a run, by path from the working directory."""
+    return _with_named(run, files_of(run, task).read)
+
+
+def _with_named(run: Run, read: Digests) -> Digests:
     code, data = named(run.identity)
-    own = run.task, task, run.seed, run.workers
-    if _files_read.of(*own) is None:
-        tasks.data_of(task, run.seed, run.workers)
-    data |= _files_read.of(*own) or {}
+    data |= read
     if len(data) > _MAX_LISTED:
         top = os.path.commonpath(list(data))
         listed = sorted((os.path.relpath(path, top), x) for path, x in data.items())
         data = {top: hashlib.sha256(repr(listed).encode()).hexdigest()[:16]}
-    return {os.path.relpath(path): digest for path, digest in (code | data).items()}
+    return _relative(code | data)
+
+
+def _relative(digests: Digests) -> Digests:
+    return {os.path.relpath(path): digest for path, digest in digests.items()}
+
+
+def files_of(run: Run, task: Task) -> Files:
+    """Return the files that a task opens to make the data of a run."""
+    while (files := _files_read.of(run.task, task, run.seed, run.workers)) is None:
+        tasks.data_of(task, run.seed, run.workers)
+    return files
+
+
+def caches(files: Files) -> Digests:
+    """Digest the first few files that a task has written."""
+    paths = sorted(files.written)[:_MAX_LISTED]
+    return _relative({path: _digests.of_file(path) for path in paths})
 
 
 def named(settings: Any) -> tuple[Digests, Digests]:
-    """Digest the modules and the files that settings name, without running them."""
-    code, data = {}, {}
-    for text in dict.fromkeys(_texts(settings)):
-        if found := re.fullmatch(r"([\w.]+):\w+", text):
-            code |= _digests.of_code(found[1])
-        elif os.path.isfile(path := os.path.abspath(str(_paths.expand(text)))):
-            data[path] = _digests.of_file(path)
-    return code, data
+    """Digest the code and the files that settings name, without running them."""
+    texts = dict.fromkeys(_texts(settings))
+    paths = (os.path.abspath(str(_paths.expand(text))) for text in texts)
+    data = {path: _digests.of_file(path) for path in paths if os.path.isfile(path)}
+    return _code.digests(_own_names(settings)), data
+
+
+def modules(settings: Any) -> dict[str, str]:
+    """Return the paths of all the user's modules that settings may import, by name."""
+    return {k: x.path for k, x in _code.modules(_own_names(settings)).items()}
+
+
+def _own_names(settings: Any) -> list[str]:
+    texts = dict.fromkeys(_texts(settings))
+    return [text for text in texts if re.fullmatch(r"[\w.]+:\w+", text)]
 
 
 def _texts(value: Any) -> Iterator[str]:
@@ -63,6 +97,9 @@ def _texts(value: Any) -> Iterator[str]:
         yield from _texts(call) if call else [value]
 
 
+# --- stored digests ---
+
+
 def stored(run: Run) -> Digests | None:
     """Read the digests in a run's folder; ``None`` if it has none, or damaged ones."""
     try:
@@ -72,32 +109,131 @@ def stored(run: Run) -> Digests | None:
     return found.value["digests"] if found else None
 
 
+def write(run: Run, digests: Digests) -> None:
+    """Store the digests of a run, if it has any."""
+    if digests and digests != stored(run):
+        integrity.write_document(run.folder / _FILE, {"digests": digests}, run.key)
+
+
+def upgraded(then: Digests, run: Run) -> Digests:
+    """Replace the digests of file format 5 by today's, for the unchanged modules."""
+    names = _own_names(run.identity)
+    loaded = _code.modules(names).values()
+    code = _relative(_code.digests(names))
+    return code | {
+        name: digest
+        for name, digest in then.items()
+        if not _digests.is_clutter(name)
+        and (
+            ":" in digest
+            or _is_unknown(code.get(name, ""))
+            or not any(source.has_digest(digest) for source in loaded)
+        )
+    }
+
+
+def upgrade(run: Run) -> None:
+    """Store today's digests for a finished run of file format 5 or earlier."""
+    code = _code.digests(_own_names(run.identity))
+    if unknown := [name for name, digest in code.items() if _is_unknown(digest)]:
+        warn(
+            f"{run.label}: {_listed(unknown)} {UNCERTAIN} since an earlier version "
+            "trained this run. --overwrite repeats it."
+        )
+    elif then := stored(run):
+        write(run, upgraded(then, run))
+
+
+# --- comparing them ---
+
+
 def differences(then: Digests, now: Digests) -> str:
-    """Name the files whose digest is in only one of two records."""
-    different = {*then.values()} ^ {*now.values()}
-    names = sorted({k for k, v in (*then.items(), *now.items()) if v in different})
+    """Name the files that differ between two records; a file may have been moved."""
+    return _listed(_different(then, now))
+
+
+def describe(then: Digests, now: Digests) -> str:
+    """Say how two records differ, as in ``a.py changed``; empty if they do not."""
+    names = _different(then, now)
+    unknown = {k for k, x in (*then.items(), *now.items()) if _is_unknown(x)}
+    if names - unknown:
+        return f"{_listed(names - unknown)} changed"
+    return f"{_listed(names)} {UNCERTAIN}" if names else ""
+
+
+def _different(then: Digests, now: Digests) -> set[str]:
+    single = {*then.values()} ^ {*now.values()}
+    names = {k for k, x in (*then.items(), *now.items()) if x in single}
+    return names | {k for k in then.keys() & now.keys() if then[k] != now[k]}
+
+
+def _listed(names: Iterable[str]) -> str:
+    names = sorted(names)
     more = f" and {len(names) - 3} more" if len(names) > 3 else ""
     return ", ".join(names[:3]) + more
 
 
-def is_outdated(
-    run: Run, task: Task, say: Callable[[str], None], *, reuse: bool = False
-) -> bool:
-    """Return whether a run must start again, and say which files have changed.
+def _is_unknown(digest: str) -> bool:
+    return digest.startswith(_code.UNKNOWN)
 
-    Args:
-        run: the run, with its folder and key on disk.
-        task: its task.
-        say: prints a message.
-        reuse: whether to keep the run in any case.
+
+def is_code(name: str) -> bool:
+    """Return whether a name in a record is of a module, or of code without a file."""
+    return name.endswith(".py") or bool(_own_names(name))
+
+
+def without_caches(
+    then: Digests, begun: Origin, run: Run, task: Task
+) -> tuple[Digests, Digests]:
+    """Return a stored record and today's, without the effects of a task's own cache.
+
+    A task that keeps its parsed data reads other files in its second process.
     """
-    then = stored(run)
-    files = "" if then is None else differences(then, current(run, task))
-    if files and reuse:
-        say(f"{files} changed after the run began; the run is kept")
-    elif files:
-        say(f"{files} changed, so the run starts again")
-    return bool(files) and not reuse
+    files = files_of(run, task)
+
+    def is_cache(path: str) -> bool:
+        is_made_again = path in files.written and os.path.relpath(path) in begun.caches
+        is_known = is_made_again or files.read[path] in begun.caches.values()
+        with contextlib.suppress(OSError):  # a library may have written it in C
+            is_known |= begun.loading[0] <= os.path.getctime(path) <= begun.loading[1]
+        return is_known
+
+    read = {path: x for path, x in files.read.items() if not is_cache(path)}
+    reads_cache = len(read) < len(files.read)
+    if (caches(files).items() - begun.caches.items()) & then.items():
+        # The run began with a cache, which the task has now made again from its input.
+        read = {path: x for path, x in read.items() if os.path.relpath(path) in then}
+    now = _with_named(run, read)
+
+    def counts(name: str, digest: str) -> bool:
+        if is_code(name) or name in now or digest in now.values():
+            return True
+        if not os.path.isfile(name):
+            return not reads_cache
+        return name not in begun.caches and not _has_digest(name, digest)
+
+    return {name: x for name, x in then.items() if counts(name, x)}, now
+
+
+def _has_digest(path: str, digest: str) -> bool:
+    if ":" in digest or path.endswith(".py"):
+        with contextlib.suppress(OSError):
+            if _code.parse(path, Path(path).read_bytes()).has_digest(digest):
+                return True
+    return digest == _digests.of_file(os.path.abspath(path))
+
+
+def edited(digests: Digests) -> list[str]:
+    """List the files of a record that are found from this folder, and have changed."""
+    known = {k: x for k, x in digests.items() if not _is_unknown(x)}
+    return [k for k, x in known.items() if os.path.isfile(k) and not _has_digest(k, x)]
+
+
+def not_reloaded(run: Run) -> list[str]:
+    """List a run's files that were edited after an earlier command imported them."""
+    code = _code.digests(_own_names(run.identity))
+    paths = (x for k, x in modules(run.identity).items() if _code.was_loaded_earlier(k))
+    return edited(_relative({path: code[path] for path in paths if path in code}))
 
 
 def other_versions(runs: Sequence[Finished]) -> list[str]:
@@ -111,22 +247,18 @@ def other_versions(runs: Sequence[Finished]) -> list[str]:
             labels.setdefault(name, {}).setdefault(digest, set()).add(run.label)
     lines = []
     for name, versions in labels.items():
-        now = _digests.of_path(name)
-        old = [own for digest, own in versions.items() if digest not in now]
-        listed = ", ".join(sorted(set().union(*old)))
-        if now and old:
+        old = [who for digest, who in versions.items() if edited({name: digest})]
+        listed = ", ".join(sorted(set().union(*(old or versions.values()))))
+        # Runs that use other definitions of one file have other digests.
+        uses = {digest.partition(":")[1:] for digest in versions}
+        if old:
             lines.append(
                 f"{name} changed after runs of {listed} began, so their results may be "
                 "outdated. The command that trained them repeats them."
             )
-        elif len(old) > 1:
-            lines.append(f"the runs of {listed} used {len(old)} versions of {name}.")
+        elif len(versions) > 1 and any(map(_is_unknown, versions)):
+            lines.append(f"{name} {UNCERTAIN} between the runs of {listed}.")
+        elif len(versions) > len(uses) and not os.path.isfile(name):
+            count = len(versions) - len(uses) + 1
+            lines.append(f"the runs of {listed} used {count} versions of {name}.")
     return lines
-
-
-def record(run: Run, task: Task) -> None:
-    """Write the digests of an unfinished run that has none."""
-    if (run.folder / SUMMARY).exists() or stored(run) is not None:
-        return
-    if digests := current(run, task):
-        integrity.write_document(run.folder / _FILE, {"digests": digests}, run.key)

@@ -25,8 +25,9 @@ from bagua_jax.experiments.runs._processes import slurm, supervise
 from bagua_jax.experiments.runs._training import (
     ancestry,
     float64,
+    progress,
     recovery,
-    sources,
+    sameness,
 )
 from bagua_jax.experiments.runs._training.evaluation import (
     compile_judge as compile_judge,
@@ -81,6 +82,7 @@ def execute(
     folder = RunFolder(run, console, afresh=overwrite)
     several = processes.count() > 1
     copies = recovery.current()
+    goes_on = bool(copies and copies.has_opened(folder))
     try:
         with float64.if_asked(run), contextlib.ExitStack() as stack:
             finished = _open(folder, task, stack, overwrite=overwrite, reuse=reuse)
@@ -90,10 +92,12 @@ def execute(
                     "repeats it)",
                     soft_wrap=True,
                 )
+                sameness.check_finished(folder.run, task, data)
                 ancestry.began_with_two_counters(folder.run)
                 trackers._catch_up(folder.run)
                 return finished
             member = Member(folder.run, data, folder)
+            sameness.record(folder.run, task, data, goes_on=goes_on)
             train([member], task, console)
             if isinstance(member.end, RunError):
                 raise member.end
@@ -136,7 +140,9 @@ def _open(
     def is_outdated() -> bool:
         # After a failure, a launch continues what it has begun.
         keep = reuse or bool(copies and copies.has_opened(folder))
-        return sources.is_outdated(find(folder.run), task, folder.say, reuse=keep)
+        return sameness.must_start_again(
+            find(folder.run), lambda name: task, folder.say, reuse=keep
+        )
 
     is_asked = overwrite and processes.from_first(
         lambda: not slurm.has_overwritten(folder.path)
@@ -150,10 +156,8 @@ def _open(
         summary = processes.from_first(
             lambda: folder.enter(stack, overwrite=overwrite), RunError
         )
-    if processes.is_first():
-        if is_asked:
-            slurm.note_overwrite(folder.path)
-        sources.record(folder.run, task)
+    if is_asked and processes.is_first():
+        slurm.note_overwrite(folder.path)
     return summary
 
 
@@ -181,10 +185,11 @@ def execute_together(
     with float64.if_asked(runs[0]), contextlib.ExitStack() as stack:
         members, load = [], functools.cache(functools.partial(data_of, task))
         for run in runs:
-            folder = RunFolder(run, Console(quiet=True))
+            folder = RunFolder(run, progress.silent())
             data = load(run.seed, run.workers)
             _open(folder, task, stack, overwrite=False, reuse=True)
             members.append(Member(folder.run, data, folder))
+            sameness.record(folder.run, task, data)
         train(members, task, console)
         found: list[dict[str, Any] | RunError] = []
         for member in members:

@@ -1,0 +1,182 @@
+"""Find the source of a module that was imported before a command began.
+
+In a notebook its file may have been edited since, with or without a reload, and a cell
+may have assigned to its names.
+"""
+
+import ast
+import collections
+import contextlib
+import dataclasses
+import dis
+import importlib.machinery
+import inspect
+import os
+import struct
+import sys
+import weakref
+from collections.abc import Iterator
+from types import CodeType, FunctionType, ModuleType
+
+from bagua_jax.experiments.config._code.source import DEFINITIONS, Source, name_of
+
+
+@dataclasses.dataclass(frozen=True)
+class _Seen:
+    """A module at the end of a command; a reload gives it another ``spec``."""
+
+    source: Source
+    spec: object
+    values: dict[str, object]
+
+
+_seen: "weakref.WeakKeyDictionary[ModuleType, _Seen]" = weakref.WeakKeyDictionary()
+_edited: "weakref.WeakSet[ModuleType]" = weakref.WeakSet()
+
+
+def remember(module: ModuleType, source: Source) -> None:
+    """Note that a module, as it is now, comes from a source."""
+    _seen[module] = _Seen(source, module.__spec__, _values(module, source))
+
+
+def source_of(module: ModuleType, file: Source) -> Source | None:
+    """Return the version of its file that a module has; ``None`` if that is unknown."""
+    seen = _seen.get(module)
+    if seen is None or seen.spec is not module.__spec__:
+        if _was_compiled_from_another_file(module, file.path):
+            return None
+    elif seen.values == _values(module, seen.source):
+        return seen.source
+    elif seen.source.content == file.content:
+        return None
+    if seen and seen.source.content != file.content:
+        _edited.add(module)
+    return file if _agrees(module, file) else None
+
+
+def was_reloaded_after(imported: str, importer: str) -> bool:
+    """Return whether a module may hold values of an earlier version of another."""
+    if sys.modules.get(imported) not in _edited or importer not in sys.modules:
+        return False
+    order = [*sys.modules]  # a module moves to the end when its code has run
+    return order.index(imported) > order.index(importer)
+
+
+def _was_compiled_from_another_file(module: ModuleType, path: str) -> bool:
+    """Compare a file with the time and size in the header of its ``.pyc``."""
+    cached = module.__spec__ and module.__spec__.cached
+    if cached and _is_plain(module) and not sys.dont_write_bytecode:
+        with contextlib.suppress(OSError, struct.error), open(cached, "rb") as file:
+            _, is_hashed, *stamp = struct.unpack("<4I", file.read(16))
+            facts = os.stat(path)
+            return not is_hashed and stamp != [int(facts.st_mtime), facts.st_size]
+    return False
+
+
+def _is_plain(module: ModuleType) -> bool:
+    """Return whether no import hook, such as pytest's, has rewritten a module."""
+    return type(module.__loader__) is importlib.machinery.SourceFileLoader
+
+
+def _definitions(
+    owner: object, scope: ast.Module | ast.ClassDef, prefix: str = ""
+) -> Iterator[tuple[str, ast.stmt, object]]:
+    """Yield name, statement and value of what a module or its classes bind once."""
+    bindings = collections.Counter(x for node in scope.body for x in _bound_in(node))
+    for node in scope.body:
+        name = name_of(node)
+        if bindings[name] != 1:
+            continue
+        value = vars(owner).get(name)
+        if isinstance(node, ast.ClassDef) and isinstance(value, type):
+            yield from _definitions(value, node, f"{prefix}{name}.")
+        elif isinstance(node, DEFINITIONS) and callable(value):
+            yield prefix + name, node, inspect.unwrap(value)
+        else:
+            yield prefix + name, node, value
+
+
+def _bound_in(statement: ast.stmt) -> Iterator[str]:
+    is_definition = isinstance(statement, DEFINITIONS)
+    for node in ast.walk(statement):
+        if isinstance(node, ast.Global):
+            yield from node.names
+        elif is_definition and node is not statement:
+            continue
+        elif isinstance(node, DEFINITIONS):
+            yield node.name
+        elif isinstance(node, ast.Name) and not isinstance(node.ctx, ast.Load):
+            yield node.id
+
+
+def _values(module: ModuleType, source: Source) -> dict[str, object]:
+    """Describe the values of a module, so that an assignment shows."""
+    values: dict[str, object] = {}
+    for name, node, value in _definitions(module, source.tree) if source.tree else ():
+        if isinstance(value, FunctionType):
+            values[name] = value.__code__, _plain_text(_defaults(value))
+        elif _literal(getattr(node, "value", None)) not in ("{}", "[]"):  # no cache
+            values[name] = _plain_text(value)
+    return values
+
+
+def _defaults(function: FunctionType) -> list[object]:
+    return [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
+
+
+def _plain_text(value: object) -> str:
+    """Write a value with its address, if it may have more than its text shows."""
+    text = repr(value)
+    is_plain = isinstance(value, int | float | str | tuple | list | dict)
+    return text if is_plain else f"{text} at {id(value)}"
+
+
+def _literal(node: ast.expr | None) -> str | None:
+    with contextlib.suppress(ValueError, TypeError):
+        return node and repr(ast.literal_eval(node))
+
+
+def _agrees(module: ModuleType, file: Source) -> bool:
+    """Return whether a module has the functions and the constants of a file."""
+    if file.tree is None or not _is_plain(module):
+        return True
+    try:
+        compiled = compile(file.tree, file.path, "exec", dont_inherit=True)
+    except SyntaxError:
+        return False
+    codes = {code.co_qualname: code for code in _nested(compiled)}
+    for name, node, value in _definitions(module, file.tree):
+        constants = [(getattr(node, "value", None), value)]
+        if isinstance(node, ast.FunctionDef):
+            if isinstance(value, FunctionType) and value.__code__.co_name == node.name:
+                if _operations(value.__code__) != _operations(codes[name]):
+                    return False
+                written = [*node.args.defaults, *filter(None, node.args.kw_defaults)]
+                constants = [*zip(written, _defaults(value), strict=False)]
+            elif not node.decorator_list and "." not in name:  # nothing has wrapped it
+                return False
+        for expression, constant in constants:
+            is_immutable = type(constant) in (bool, int, float, str, tuple)
+            if is_immutable and _literal(expression) not in (None, repr(constant)):
+                return False
+    return True
+
+
+def _nested(code: CodeType) -> Iterator[CodeType]:
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield constant
+            yield from _nested(constant)
+
+
+def _operations(code: CodeType) -> list[object]:
+    """List what a function does, also if IPython has compiled it outside its module."""
+    operations: list[object] = []
+    for step in dis.get_instructions(code):
+        if isinstance(step.argval, CodeType):
+            operations.append(_operations(step.argval))
+        elif step.opname not in ("NOP", "PUSH_NULL", "EXTENDED_ARG"):
+            name = step.opname.replace("LOAD_METHOD", "LOAD_ATTR")
+            argument = None if step.opcode in dis.hasjrel else step.argval
+            operations.append((name, argument))
+    return operations

@@ -1,0 +1,80 @@
+"""Other folders with the settings of a run: of another label, or in ``replaced``."""
+
+import contextlib
+import os
+import shutil
+from pathlib import Path
+
+from bagua_jax.experiments.config import Run
+from bagua_jax.experiments.config.messages import ConfigError, RunError
+from bagua_jax.experiments.runs._files import checkpoint, folders, integrity, meanings
+from bagua_jax.experiments.runs._files.integrity import COPIES, METRICS, SUMMARY, TIMING
+
+_FIRST_FORMAT = 5  # earlier runs may have no digests, and so pass as unchanged
+
+
+def of(run: Run) -> list[Run]:
+    """List the replaced versions of a run, the newest first.
+
+    For a run that has never had a folder, list those with another label instead.
+    """
+    top = run.folder.parent
+    places = [*(top / folders.REPLACED).glob(f"{run.folder.name}-[0-9]*")]
+    if not run.folder.exists():
+        ending = run.folder.name.removeprefix(run.label)
+        places = [] if places else [*top.glob(f"*{ending}")]
+    places.sort(key=lambda place: (len(place.name), place.name), reverse=True)
+    twins = []
+    for place in places:
+        with contextlib.suppress(ConfigError, RunError, OSError):
+            stored = folders.read_run(place)
+            begun_in = integrity.glance(place / "environment.json").get("format", 0)
+            if stored and begun_in >= _FIRST_FORMAT and _are_alike(stored.run, run):
+                twins.append(stored.run)
+    return twins
+
+
+def _are_alike(a: Run, b: Run) -> bool:
+    return a.identity == b.identity and meanings.of(a) == meanings.of(b)
+
+
+def has_progress(folder: Path) -> bool:
+    """Return whether a run has finished, or has saved a step."""
+    is_saved = checkpoint.complete_steps(folder / "checkpoints")
+    return bool(is_saved or (folder / SUMMARY).exists() or any(folder.glob("saved-*")))
+
+
+def copy(twin: Run, run: Run) -> None:
+    """Give a run the progress of a twin, and move its own to ``replaced``.
+
+    The order of the files leaves a sound run if the process is killed.
+
+    Raises:
+        RunError: if one of the folders is in use, or the twin's summary is damaged.
+    """
+    source, target = twin.folder, run.folder
+    with folders.locked(source), folders.locked(target):
+        summary = integrity.read_document(source / SUMMARY, twin.key)
+        folders.opened(run.stored_in(target, twin.key), overwrite=True)
+        names = [path.name for path in source.glob("[a-z]*.json")]
+        names += ["log.txt", METRICS, TIMING]
+        names += [f"{COPIES}/{METRICS}", f"{COPIES}/{TIMING}"]
+        for name in names:
+            if name != SUMMARY and (source / name).exists():
+                with integrity.replacing(target / name) as file:
+                    file.write((source / name).read_bytes())
+        if (source / "checkpoints").exists():
+            partial = target / "checkpoints.part"
+            shutil.copytree(source / "checkpoints", partial, copy_function=_link)
+            partial.rename(target / "checkpoints")
+        if summary:
+            value = summary.value | {"label": run.label}
+            integrity.write_document(target / SUMMARY, value, twin.key, summary.marks)
+
+
+def _link(source: str, target: str) -> None:
+    """Share a file of a checkpoint, which never changes; or else copy it."""
+    try:
+        os.link(source, target)
+    except OSError:
+        shutil.copyfile(source, target)

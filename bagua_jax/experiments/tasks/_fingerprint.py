@@ -1,0 +1,74 @@
+"""A few numbers that tell whether a task has made the same data as before.
+
+Floats are compared up to rounding, because another machine may compute them slightly
+differently. Of a large array only evenly spaced blocks of rows are read.
+"""
+
+import hashlib
+import math
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from bagua_jax.experiments.tasks._owners import owners_of
+from bagua_jax.experiments.tasks.data import Data
+
+Fingerprint = tuple[str, float, float]
+"""A hash of shapes and whole numbers; a weighted sum of the floats, and their norm."""
+
+_MAX_ELEMENTS = 2**22  # of all arrays together
+_BLOCKS = 256
+_ROUNDING = 1e-6  # relative to the norm
+
+
+def of(data: Data) -> Fingerprint:
+    """Sum up the data, so that other values and another order both show."""
+    leaves = jax.tree.leaves((*data, owners_of(data)))
+    exact = hashlib.sha256()
+    floats = [np.zeros(0)]
+    for leaf in leaves:
+        exact.update(repr(getattr(leaf, "shape", ())).encode())
+        values = _sample(leaf, max(1, _MAX_ELEMENTS // len(leaves)))
+        if jnp.issubdtype(values.dtype, jnp.floating):
+            floats.append(values.astype(np.float64))
+        elif values.dtype.kind in "biu":
+            exact.update(values.astype("<i8").tobytes())
+        elif not values.dtype.hasobject:
+            exact.update(values.tobytes())
+    # Without arcsinh, a column of large numbers would hide the others.
+    values = np.arcsinh(np.nan_to_num(np.concatenate(floats), nan=math.pi))
+    weights = np.random.RandomState(0).uniform(-1, 1, len(values))  # a frozen stream
+    total = float(np.sum(values * weights))
+    return exact.hexdigest()[:16], total, math.sqrt(np.sum(values**2))
+
+
+def are_equal(a: Fingerprint, b: Fingerprint) -> bool:
+    """Return whether two fingerprints are of the same data, up to rounding."""
+    return a[0] == b[0] and math.dist(a[1:], b[1:]) <= _ROUNDING * a[2]
+
+
+def _sample(leaf: Any, most: int) -> np.ndarray:
+    """Return about ``most`` elements of a leaf, which may load its rows on demand."""
+    shape = getattr(leaf, "shape", None)
+    if isinstance(leaf, jax.Array) and jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
+        leaf = jax.random.key_data(leaf)
+    if shape is None and not np.isscalar(leaf):
+        return np.zeros(0)
+    if not shape or not math.prod(shape):
+        return np.ravel(np.asarray(leaf))
+    is_lazy = not isinstance(leaf, np.ndarray | jax.Array)
+    count = max(1, most // math.prod(shape[1:]))
+    count = min(count, _BLOCKS) if is_lazy else count
+    if count >= shape[0] and not is_lazy:
+        return np.ravel(np.asarray(leaf))
+    blocks = min(count, _BLOCKS, shape[0])
+    length = min(count, shape[0]) // blocks
+    starts = np.arange(blocks) * (shape[0] - length) // max(1, blocks - 1)
+    rows = np.ravel(starts[:, None] + np.arange(length))
+    try:
+        values = np.ravel(np.asarray(leaf[rows]))
+    except (TypeError, LookupError):  # test data need not have rows
+        return np.zeros(0)
+    return values[:: max(1, len(values) // most)]

@@ -7,6 +7,8 @@ import sys
 
 import pytest
 
+from bagua_jax.experiments import config
+from bagua_jax.experiments.config import catalog
 from bagua_jax.experiments.runs import _delivery, trackers
 
 TRACKER = """
@@ -134,3 +136,92 @@ def test_a_tracker_learns_that_its_run_has_failed(tracked):
     server, run = tracked
     assert run(optimizer={"learning_rate": 1e30})[0] == 1
     assert [type(ending).__name__ for ending in server.endings] == ["Diverged"]
+
+
+# --- errors of a custom tracker ---
+
+GUARD = """
+import contextlib, json, pathlib, sqlite3, types
+
+class Hopeless(Exception):
+    pass
+
+def wrapped(request):
+    try:
+        request()
+    except Exception as error:
+        raise Hopeless("not sent") from error
+
+def checked(status):
+    response = types.SimpleNamespace(status_code=status)
+    raise RuntimeError(response.status_code)
+
+@contextlib.contextmanager
+def guard(run):
+    def log(records):
+        if any(record["step"] == 5 for record in records):
+            {}
+
+    try:
+        yield log
+    except Hopeless:
+        pathlib.Path("closed").touch()
+        raise
+"""
+
+
+@pytest.fixture
+def guarded(lab, monkeypatch):
+    """Return a function that writes a tracker with one line, and gives its config."""
+    monkeypatch.chdir(lab.root)
+    monkeypatch.syspath_prepend(lab.root)
+
+    def write(line: str) -> dict:
+        (lab.root / "my_guard.py").write_text(GUARD.format(line))
+        return {"where": "simulate", "track": "my_guard:guard", "checkpoint_every": 99}
+
+    yield write
+    sys.modules.pop("my_guard", None)
+
+
+def test_a_users_error_ends_the_run_after_saving(lab, guarded):
+    fields = guarded("raise Hopeless('too slow')")
+    for _ in range(2):  # the second time, the earlier records cause it
+        status, _, err = lab.run(**fields)
+        assert status == 1 and "Hopeless: too slow" in err
+        assert lab.lines()[-1]["step"] == 5
+        (lab.root / "closed").unlink()
+    fields["track"] = ""
+    assert "continues after step 5" in lab.run(**fields)[1]
+    assert lab.run(output="whole", **fields)[0] == 0
+    assert lab.metrics() == lab.metrics(output="whole")
+
+
+def test_a_users_error_stops_all_processes_after_saving(lab, guarded):
+    path = lab.config(**guarded("raise Hopeless") | {"workers": 2})
+    words = "launch", "-n", "2", "--stuck-after", "600", "--", "run", path
+    assert lab.main(*words)[0] == 1
+    assert [x.name for x in lab.folder().glob("checkpoints/*")] == ["5"]
+
+
+@pytest.mark.parametrize(
+    ("line", "stops"),
+    [
+        ("raise ValueError", True),
+        ("assert not records", True),
+        ("checked(200)", True),
+        ("checked(503)", False),
+        ("raise TimeoutError", False),
+        ("json.loads('<html>')", False),
+        ("json.loads('[]')[0]", False),
+        ("sqlite3.connect('no/such/file')", False),
+        ("wrapped(lambda: open('no/such/file'))", False),
+        ("wrapped(lambda: json.loads(''))", False),
+    ],
+)
+def test_only_a_deliberate_error_passes(lab, guarded, line, stops):
+    (run,) = catalog.resolve(config.load(lab.config(**guarded(line))))
+    errors = ValueError, AssertionError, RuntimeError
+    with pytest.raises(errors) if stops else pytest.warns(UserWarning, match="track"):
+        with trackers.track(run, []) as log:
+            log([{"step": 5}])

@@ -11,6 +11,7 @@ from typing import Any
 from bagua_jax._internal.system import stopping
 from bagua_jax._internal.system.children import backoff_s
 from bagua_jax.experiments.config.messages import ConfigError, describe_exception
+from bagua_jax.experiments.runs import _tracker_errors
 
 Records = Sequence[Mapping[str, Any]]
 
@@ -26,6 +27,8 @@ class Delivery:
     Args:
         opener: returns the tracker's context manager.
         warn: gets a sentence when requests begin to fail.
+        package: that of a custom tracker. Its deliberate errors are raised, and close
+            it. ``None`` means that no error is deliberate.
 
     Attributes:
         is_complete: whether the tracker has all records, and is closed.
@@ -35,10 +38,13 @@ class Delivery:
         self,
         opener: Callable[[], AbstractContextManager[Callable[[Records], None]]],
         warn: Callable[[str], None],
+        package: str | None = None,
     ):
         self.is_complete = False
         self._opener = opener
         self._warn = warn
+        self._package = package
+        self._has_stopped = False
         self._session = contextlib.ExitStack()
         self._log: Callable[[Records], None] | None = None
         self._waiting: list[Mapping[str, Any]] = []
@@ -66,6 +72,8 @@ class Delivery:
         self.is_complete = not self._failures
 
     def _attempt(self) -> None:
+        if self._has_stopped:
+            return
         begun = time.monotonic()
         try:
             if self._log is None:
@@ -83,6 +91,11 @@ class Delivery:
             self._failures = 0
 
     def _fail(self, error: Exception) -> None:
+        if self._package and _tracker_errors.is_deliberate(error, self._package):
+            self._has_stopped = True
+            with contextlib.suppress(Exception):  # the first error is the cause
+                self._session.__exit__(type(error), error, error.__traceback__)
+            raise error
         self._failures += 1
         if self._failures == 1:
             self._warn(f"{describe_exception(error):.300}. Its records follow later.")

@@ -9,18 +9,26 @@ records, and name it in the config: ``track: my_package.my_module:my_tracker``::
             for record in records:
                 print(run.label, record["step"], record.get("train/loss"))
 
-        yield log
+        try:
+            yield log
+        finally:
+            print(run.label, "has ended")
 
 The tracker receives all records of the run in order, from step 0. A resumed run sends
-its earlier records again. If ``log`` raises an error, the run continues, and the same
-records come again with later ones. If the run fails, ``yield`` raises its error; after
-a signal it raises ``SystemExit`` or ``KeyboardInterrupt``.
+its earlier records again. If the run fails, ``yield`` raises its error; after a signal
+it raises ``SystemExit`` or ``KeyboardInterrupt``.
+
+To stop a run, raise an error in ``log``: the step is saved, and the run fails. After a
+failed request the run continues, and the same records come again with later ones. Such
+a request is any error that your own ``raise`` or ``assert`` did not cause, an
+``OSError``, or your answer to one of these or to an HTTP response with an error status.
 """
 
 import contextlib
 import functools
 import importlib
 import os
+import re
 import secrets
 import shutil
 import time
@@ -30,7 +38,7 @@ from typing import Any
 from bagua_jax import processes
 from bagua_jax._internal import warning
 from bagua_jax.experiments.config import Run, names
-from bagua_jax.experiments.config.messages import ConfigError
+from bagua_jax.experiments.config.messages import ConfigError, describe_exception
 from bagua_jax.experiments.runs import _delivery
 from bagua_jax.experiments.runs._files import folders, integrity
 
@@ -192,6 +200,7 @@ def mlflow(run: Run) -> Iterator[Log]:
 
 TRACKERS = {"tensorboard": tensorboard, "wandb": wandb, "mlflow": mlflow}
 """Trackers by name."""
+_BUILT_IN = frozenset(TRACKERS)
 
 
 @contextlib.contextmanager
@@ -204,7 +213,8 @@ def track(run: Run, earlier: Sequence[Mapping[str, Any]]) -> Iterator[Log]:
 
     Yields:
         A function that sends further records to all trackers. A failed request causes
-        a warning, and is repeated later.
+        a warning, and is repeated later. An error that a custom tracker raises to stop
+        the run passes through.
 
     Raises:
         ConfigError: if there is no such tracker, or its package is not installed.
@@ -233,8 +243,10 @@ def track(run: Run, earlier: Sequence[Mapping[str, Any]]) -> Iterator[Log]:
 def _begin(
     name: str, run: Run, earlier: Sequence[Mapping[str, Any]]
 ) -> _delivery.Delivery | _delivery.InThread:
-    opener = functools.partial(names.find(name, TRACKERS, "tracker", "track"), run)
-    delivery = _delivery.Delivery(opener, functools.partial(_warn, run, name))
+    tracker = names.find(name, TRACKERS, "tracker", "track")
+    package = None if name in _BUILT_IN else re.split("[.:]", name)[0]
+    warn = functools.partial(_warn, run, name)
+    delivery = _delivery.Delivery(functools.partial(tracker, run), warn, package)
     try:
         if name in _WITH_SERVERS:
             importlib.import_module(name)
@@ -249,6 +261,11 @@ def _begin(
     return delivery
 
 
+def _may_stop(run: Run) -> bool:
+    """Return whether a run has a custom tracker."""
+    return not _BUILT_IN.issuperset(run.track.replace(",", " ").split())
+
+
 def _warn(run: Run, name: str, problem: str) -> None:
     with contextlib.suppress(OSError):
         folders.log(run.folder, f"track: {name}: {problem}")
@@ -257,6 +274,13 @@ def _warn(run: Run, name: str, problem: str) -> None:
 
 def _catch_up(run: Run) -> None:
     """Send the records of a finished run, if a tracker was away when it ended."""
-    if processes.is_first() and (run.folder / _UNSENT_FILE).exists():
-        with track(run, integrity.read(run.folder / folders.METRICS, run.key).records):
+    if not (processes.is_first() and (run.folder / _UNSENT_FILE).exists()):
+        return
+    records = integrity.read(run.folder / folders.METRICS, run.key).records
+    try:
+        with track(run, records):
             pass
+    except ConfigError:
+        raise
+    except Exception as error:  # it is too late to stop the run
+        _warn(run, run.track, describe_exception(error))

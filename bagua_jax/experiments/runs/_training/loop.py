@@ -248,6 +248,10 @@ class _Loop:
             )
             if member.end:
                 continue
+            member.end_if_a_tracker_asks()
+            if member.end:
+                member.save(step, self.program.part(state, i))
+                continue
             newest = record
             if saved:
                 member.save(step, own)

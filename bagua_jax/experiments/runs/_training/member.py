@@ -13,8 +13,10 @@ from jax.sharding import Mesh
 from bagua_jax import Workers, processes
 from bagua_jax.experiments.config import Run, catalog, optimizers
 from bagua_jax.experiments.config.messages import (
+    ConfigError,
     Diverged,
     RunError,
+    describe_exception,
 )
 from bagua_jax.experiments.runs._federated import Population
 from bagua_jax.experiments.runs._files import checkpoint, migrations
@@ -36,7 +38,7 @@ from bagua_jax.experiments.runs._training import (
 from bagua_jax.experiments.runs._training.program import Program
 from bagua_jax.experiments.runs._training.step import model_state
 from bagua_jax.experiments.runs._training.summary import SKIP_METRIC, summarize
-from bagua_jax.experiments.runs.trackers import Log, track
+from bagua_jax.experiments.runs.trackers import Log, _may_stop, track
 from bagua_jax.experiments.tasks import Data, Task
 
 _DIVERGED_RATIO = 1e6
@@ -70,6 +72,7 @@ class Member:
         self._ancestor, self.before = ancestry.begin(run)
         self.end: tuple[dict[str, Any], dict[str, Mark]] | RunError | None = None
         self._marks: dict[str, Mark] = {}
+        self._tracker_error: Exception | None = None
         self._source: stepping.Source | None = None
 
     @property
@@ -155,9 +158,26 @@ class Member:
         """Write the metrics of a group of steps, and how long the steps took."""
         if processes.is_first():
             self._journals[METRICS].append(records)
-            self._log_to_trackers(records)
             if stretch:
                 self._journals[TIMING].append([stretch])
+            try:
+                self._log_to_trackers(records)
+            except (ConfigError, ModuleNotFoundError):
+                raise
+            except Exception as error:  # the loop saves first
+                self._tracker_error = error
+
+    def end_if_a_tracker_asks(self) -> None:
+        """End the run in all processes, if a tracker has raised an error to stop it."""
+        if not _may_stop(self.run):
+            return
+        error = self._tracker_error
+        if cause := processes.from_first(lambda: error and describe_exception(error)):
+            self.end = RunError(
+                f"{cause}. The tracker has stopped the run, and its last step is "
+                "saved. For a failed request, raise an OSError instead."
+            )
+            self.end.__cause__ = error
 
     def model(self, program: Program, state: Any) -> tuple[Any, Any]:
         """Return the parameters and the workers' model states to evaluate."""

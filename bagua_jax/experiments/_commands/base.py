@@ -14,6 +14,7 @@ import tyro
 from bagua_jax.experiments._commands.terminal import interruptible
 from bagua_jax.experiments.config import AlgorithmConfig, ExperimentConfig, Run
 from bagua_jax.experiments.config.messages import ConfigError, RunError, shorten
+from bagua_jax.experiments.runs._files import old_names
 from bagua_jax.experiments.runs._files.folders import SUMMARY, holding
 
 if TYPE_CHECKING:
@@ -108,7 +109,7 @@ def read_runs(folders: Sequence[Path]) -> "list[Finished]":
 
     names = (SUMMARY, "environment.json")  # unfinished runs have no summary
     places, found, others = {}, [], []
-    for top in folders:
+    for top in map(old_names.resolve, folders):
         own = {place.resolve(): place for place in holding(top, *names)}
         if not own and curves_from_files.is_curve(top):
             try:

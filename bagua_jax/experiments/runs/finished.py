@@ -8,7 +8,12 @@ from bagua_jax._internal.system import extras
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config import Run
 from bagua_jax.experiments.config.messages import RunError
-from bagua_jax.experiments.runs._files import corrections, format_1, integrity
+from bagua_jax.experiments.runs._files import (
+    corrections,
+    format_1,
+    integrity,
+    old_names,
+)
 from bagua_jax.experiments.runs._files.folders import (
     METRICS,
     SUMMARY,
@@ -82,7 +87,7 @@ def load(folder: str | Path) -> list[Finished]:
     """
     from bagua_jax.experiments.runs._training import sameness
 
-    top = Path(folder)
+    top = old_names.resolve(Path(folder))
     found = [read(place) for place in holding(top, SUMMARY)]
     if not found:
         raise RunError(

@@ -40,7 +40,13 @@ from bagua_jax.experiments.runs._federated import (
     paths_of,
     require_same_rounds,
 )
-from bagua_jax.experiments.runs._files import checkpoint, folders, integrity, migrations
+from bagua_jax.experiments.runs._files import (
+    checkpoint,
+    folders,
+    integrity,
+    migrations,
+    old_names,
+)
 from bagua_jax.experiments.runs._training import devices, float64, inherited
 from bagua_jax.experiments.runs._training.program import (
     TrainState,
@@ -500,7 +506,7 @@ def _field_name(run: Run) -> str:
 def folder_of(run: Run) -> Path | None:
     """Return the folder of a run's ancestor, if it has one."""
     written = run.start_from or run.resume_from
-    return Path(_paths.expand(written)) if written else None
+    return old_names.resolve(Path(_paths.expand(written))) if written else None
 
 
 def find(run: Run) -> Ancestor:

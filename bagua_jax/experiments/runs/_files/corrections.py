@@ -1,18 +1,27 @@
 """Name stored runs whose numbers a later version has corrected.
 
 They are still read and continued, so a mean over seeds could mix wrong and right ones.
-Each line of the changelog that says to run a config again has a function here.
+Each line of the changelog that says to run a config again has a function here, if
+the files of a run can tell that it may be touched.
 """
 
 import dataclasses
 import functools
+import inspect
 import re
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from bagua_jax._internal import warning
-from bagua_jax.experiments.config import OptimizerConfig, Run, check_value
+from bagua_jax.experiments.config import (
+    ConfigError,
+    OptimizerConfig,
+    Run,
+    _arguments,
+    check_value,
+)
 from bagua_jax.experiments.runs._files import integrity
 
 _Test = Callable[[Run], object]
@@ -74,12 +83,70 @@ def _order(version: str) -> list[int]:
 
 @_corrected(
     "0.9",
-    "{name} on a server's clients. Its uplink and downlink left out "
-    "Sampling(means=...) and earlier models, and inside a chain or a wrapper it could "
-    "be weighted twice",
+    "{name}, whose uplink and downlink left out Sampling(means=...) and earlier "
+    "models, and counted means that are only recorded",
+    since="0.6",
 )
 def _own_links(run: Run) -> bool:
-    return _is_custom(run) and _has_server(run)
+    if not _is_custom(run):
+        return False
+    summary = integrity.glance(run.folder / integrity.SUMMARY)
+    return _has_server(run) or "uplink_bytes_per_worker" in summary
+
+
+@_corrected(
+    "0.9",
+    "{name}. If it takes `client` inside a chain or a wrapper, it could be weighted "
+    "twice, or lose sizes, seed and records",
+    since="0.8",
+)
+def _wrapped_client(run: Run) -> bool:
+    return _is_custom(run) and (_has_server(run) or _may_use("client", run))
+
+
+@_corrected("0.9", "{name} and a lost worker, after which the model was pushed away")
+def _lost_worker(run: Run) -> bool:
+    has_memory = run.algorithm.name in ("powersgd", "dion", "orth_dion", "ecd_psgd")
+    return has_memory and any(world.get("went") for world in _worlds(run))
+
+
+@_corrected("0.9", "demo in a hierarchy, whose momentum shrank if workers came or went")
+def _resized_demo(run: Run) -> bool:
+    if run.algorithm.name != "demo" or not run.algorithm.arguments.get("compressor"):
+        return False
+    return run.per_node > 1 and bool(run.resume_from or _worlds(run)[1:])
+
+
+@_corrected("0.9", "{name} on jax 0.10, which could miscompile gossip with identity()")
+def _miscompiled_gossip(run: Run) -> bool:
+    if not _is_custom(run) or run.where != "simulate" or _has_server(run):
+        return False
+    is_old_jax = _order(_version_of("jax", run)) < [0, 11]
+    return is_old_jax and _is_on_cpus(run) and _may_use("identity", run)
+
+
+@_corrected(
+    "0.9",
+    "{name} and resume_from. At another rate, its fields in scaled_by_rate were not "
+    "scaled if they are in a dict or a chain",
+    since="0.8",
+)
+def _unscaled_fields(run: Run) -> bool:
+    return bool(run.resume_from) and _may_use("scaled_by_rate", run)
+
+
+@_corrected("0.9", "defaults of {name} that sweep --overwrite had kept", since="0.4")
+def _kept_defaults(run: Run) -> bool:
+    # All other defaults have changed before 0.4.
+    return bool({*_arguments.of(run.algorithm.arguments).earlier} - {"revise_variance"})
+
+
+@_corrected("0.9", "islands, which took too many steps after an interruption")
+def _interrupted_islands(run: Run) -> bool:
+    journals = run.folder.glob("steps-*.jsonl") if _has_islands(run) else ()
+    return any(
+        sum("starts" in x for x in integrity.peek(path)) > 1 for path in journals
+    )
 
 
 # --- 0.8 ---
@@ -112,12 +179,69 @@ def _own_method(run: Run) -> bool:
     return _is_custom(run) and _has_server(run)
 
 
+@_corrected(
+    "0.8",
+    "a custom task. If it normalizes by its batch in evaluation, the metrics of a "
+    "large test set are wrong",
+    since="0.7",
+)
+def _chunked_evaluation(run: Run) -> bool:
+    return ":" in _task_name(run)
+
+
+@_corrected(
+    "0.8",
+    "{name}, which got objects instead of text for arguments without a type",
+    since="0.7",
+)
+def _untyped_arguments(run: Run) -> bool:
+    values = run.algorithm.arguments.values()
+    return _is_custom(run) and any(isinstance(value, str) for value in values)
+
+
+@_corrected("0.8", "participation: 1.0, and no server to average a model state")
+def _missing_server(run: Run) -> bool:
+    may_have_state = _task_name(run) == "images" or ":" in _task_name(run)
+    return may_have_state and run.participation is not None and not run._needs_server
+
+
+@_corrected("0.8", "rounds of {name}, which were too short")
+def _short_rounds(run: Run) -> bool:
+    name = run.algorithm.name
+    has_coin = name == "scaffnew" and run.algorithm.arguments.get("probability", 1) != 1
+    return bool(run.rounds) and (has_coin or name == "hierarchical_averaging")
+
+
+@_corrected("0.8", "local_epochs, whose measured seconds include compiling")
+def _seconds_of_epochs(run: Run) -> bool:
+    return bool(run.local_epochs)
+
+
+@_corrected("0.8", "qg_cifar10, which lacked the paper's Nesterov momentum")
+def _qg_cifar10(run: Run) -> bool:
+    return run.experiment == "qg_cifar10"
+
+
+@_corrected("0.8", "an npz file. With 2, or 4 or more, channels first it was misread")
+def _channels_first(run: Run) -> bool:
+    return _task_name(run) == "images" and ".npz" in run.task
+
+
+@_corrected("0.8", "{name} and a lost worker, after which the model drifted")
+def _lost_correction(run: Run) -> bool:
+    has_corrections = run.algorithm.name in ("exact_diffusion", "d2")
+    return has_corrections and any(world.get("went") for world in _worlds(run))
+
+
 # --- 0.7 ---
 
 
 @_corrected("0.7", "an outer schedule, which did not reach its end")
 def _outer_schedule(run: Run) -> bool:
-    return _is_schedule(_rate_of(run.algorithm.arguments.get("outer_optimizer")))
+    try:
+        return _is_schedule(_rate_of(run.algorithm.arguments.get("outer_optimizer")))
+    except ConfigError:  # a custom algorithm may give the name another meaning
+        return False
 
 
 @_corrected("0.7", "a schedule in acco, which did not reach its end")
@@ -144,7 +268,81 @@ def _sampling(run: Run) -> bool:
     return run.is_sampled
 
 
+@_corrected(
+    "0.7",
+    "local steps. If the task has a weight, it scaled a worker's rate",
+    since="0.3",
+)
+def _weighted_local_steps(run: Run) -> bool:
+    may_have_weight = _task_name(run) == "verses" or ":" in _task_name(run)
+    return may_have_weight and run.algorithm.arguments.get("local_steps", 1) != 1
+
+
+@_corrected("0.7", "epochs of marina, which left out its second gradients")
+def _second_gradients(run: Run) -> bool:
+    return bool(run.epochs) and run.algorithm.name == "marina"
+
+
+@_corrected("0.7", "async and a schedule-free optimizer, evaluated at the wrong point")
+def _schedule_free(run: Run) -> bool:
+    return "schedule_free" in run.optimizer.name and run.folder.name.startswith(
+        "async-"
+    )
+
+
+# --- earlier versions; `ancestry` and `folders` name resumed runs and old defaults ---
+
+
+@_corrected(
+    "0.6", "local steps on CPU devices, whose cached programs mixed up messages"
+)
+def _cached_branches(run: Run) -> bool:
+    has_branches = run.algorithm.arguments.get("local_steps", 1) != 1
+    is_old_jax = _order(_version_of("jax", run)) < [0, 12, 1]
+    return has_branches and run.where == "devices" and is_old_jax and _is_on_cpus(run)
+
+
+@_corrected("0.4", "a schedule in {name}, which was wrong if the rate jumped or was 0")
+def _divided_by_rate(run: Run) -> bool:
+    names = "slowmo", "quasi_global_momentum", "zero_one_adam"
+    rate = run.algorithm.arguments.get("learning_rate")
+    return run.algorithm.name in names and _is_schedule(rate)
+
+
+@_corrected("0.4", "islands, which could lose their last moves or merge a diverged one")
+def _early_islands(run: Run) -> bool:
+    return _has_islands(run)
+
+
 # --- facts of a run ---
+
+
+def _task_name(run: Run) -> str:
+    return run.task.partition("(")[0]
+
+
+def _has_islands(run: Run) -> bool:
+    return run.folder.name.startswith("async-islands-")
+
+
+def _is_on_cpus(run: Run) -> bool:
+    return "cpu" in integrity.glance(run.folder / "environment.json").get("devices", ())
+
+
+def _worlds(run: Run) -> list[dict[str, Any]]:
+    """Return the sets of processes that have trained an elastic run."""
+    return integrity.glance(run.folder / "worlds.json").get("worlds", [])
+
+
+def _may_use(word: str, run: Run) -> bool:
+    """Return whether a custom algorithm's arguments or module may have a word."""
+    if not _is_custom(run):
+        return False
+    try:
+        source = inspect.getsource(sys.modules[run.algorithm.name.partition(":")[0]])
+    except (KeyError, OSError, TypeError):
+        return True
+    return word in f"{source}{run.algorithm.arguments}"
 
 
 def _is_custom(run: Run) -> bool:

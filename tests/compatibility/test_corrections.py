@@ -1,0 +1,84 @@
+"""A stored run with a result that the changelog corrects causes a warning."""
+
+import json
+import warnings
+from pathlib import Path
+
+import pytest
+from compatibility import own_runs, stored_runs
+
+from bagua_jax import experiments
+from bagua_jax.experiments.config import AlgorithmConfig, OptimizerConfig, Run
+from bagua_jax.experiments.config._arguments import Arguments
+from bagua_jax.experiments.runs._files import corrections
+
+OWN = "absent:method"
+FILES = {
+    "worlds.json": {"worlds": [{"went": []}, {"went": [{"worker": 1}]}]},
+    "steps-0.jsonl": {"starts": 0},
+}
+
+
+def warnings_of(top: Path, version: str, name: str, arguments: dict, **fields) -> str:
+    """Return the warnings for an interrupted run that has lost a worker."""
+    folder = top / version / fields.pop("folder", "run")
+    folder.mkdir(parents=True)
+    facts = {"versions": {"bagua-jax": version, "jax": "0.10.2"}, "devices": ["cpu"]}
+    for file, value in (FILES | {"environment.json": facts}).items():
+        lines = 2 if file.endswith(".jsonl") else 1
+        (folder / file).write_text(f"{json.dumps(value)}\n" * lines)
+    algorithm = AlgorithmConfig(name, label="a", arguments=arguments)
+    run = Run(**{"experiment": "a", "task": "digits"} | fields, algorithm=algorithm)
+    with warnings.catch_warnings(record=True, action="always") as said:
+        corrections.warn_if_outdated(run, folder)
+    return " ".join(str(warning.message) for warning in said)
+
+
+ISLANDS = {"folder": "async-islands-a-s0"}
+FREE = {"folder": "async-a-s0", "optimizer": OptimizerConfig("schedule_free_sgd")}
+FAULTS = {
+    "uplink": (9, OWN, {}, {"participation": 2}),
+    "weighted twice": (9, OWN, {}, {"participation": 2}),
+    "pushed away": (9, "powersgd", {}, {}),
+    "momentum shrank": (9, "demo", {"compressor": "sign"}, {"per_node": 2}),
+    "miscompile": (9, OWN, {}, {}),
+    "scaled_by_rate": (9, OWN, {}, {"resume_from": "first"}),
+    "had kept": (9, "signum", Arguments({"ties": "positive"}, earlier=["ties"]), {}),
+    "too many steps": (9, "diloco", {}, ISLANDS),
+    "large test set": (8, "bytegrad", {}, {"task": "mine:task"}),
+    "instead of text": (8, OWN, {"graph": "ring"}, {}),
+    "no server": (8, "local_sgd", {}, {"task": "images", "participation": 1.0}),
+    "too short": (8, "scaffnew", {"probability": 0.1}, {"rounds": 5}),
+    "include compiling": (8, "local_sgd", {}, {"rounds": 5, "local_epochs": 1}),
+    "Nesterov": (8, "bytegrad", {}, {"experiment": "qg_cifar10"}),
+    "channels first": (8, "bytegrad", {}, {"task": "images(path=a.npz)"}),
+    "lost worker": (8, "d2", {}, {}),
+    "worker's rate": (7, "local_sgd", {"local_steps": 2}, {"task": "verses"}),
+    "second gradients": (7, "marina", {}, {"epochs": 2}),
+    "wrong point": (7, "async_model_average", {}, FREE),
+    "mixed up": (6, "local_sgd", {"local_steps": 2}, {"where": "devices"}),
+    "rate jumped": (4, "slowmo", {"learning_rate": "cosine(0.1)"}, {}),
+    "last moves": (4, "diloco", {}, ISLANDS),
+}
+"""Words of a warning: the minor version that corrects it, and such a run."""
+
+
+@pytest.mark.parametrize("words", FAULTS)
+def test_only_runs_from_before_a_correction_are_named(tmp_path, words):
+    corrected, name, arguments, fields = FAULTS[words]
+    for minor in corrected - 1, corrected, 10:
+        said = warnings_of(tmp_path, f"0.{minor}.0", name, arguments, **fields)
+        assert (words in said) == (minor < corrected)
+
+
+def test_an_ordinary_run_of_any_version_is_not_named(tmp_path):
+    for minor in range(1, 11):
+        assert not warnings_of(tmp_path, f"0.{minor}.0", "diloco", {"local_steps": 2})
+
+
+def test_reading_a_custom_method_of_0_8_warns_of_its_uplink(tmp_path):
+    release = Path(__file__).parent / "bf07944a"
+    runs = stored_runs.unpack(release, tmp_path, own_runs.ARCHIVE)
+    with pytest.warns(UserWarning) as said:
+        experiments.load(runs / "sampled")
+    assert any("0.8.0" in str(x.message) and "uplink" in str(x.message) for x in said)

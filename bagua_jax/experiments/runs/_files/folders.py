@@ -15,7 +15,7 @@
         ...               folders of runs that `--overwrite` started again
 
 The config identifies the run in a folder. The hash in the folder's name only makes
-names unique: in a later version the same config can have another hash.
+names unique; :mod:`.old_names` resolves those of other versions.
 
 All files but environment.json and log.txt have checksums:
 :mod:`bagua_jax.experiments.runs._files.integrity`.
@@ -37,7 +37,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import bagua_jax  # loads `processes` on first use, so --help needs no jax
 from bagua_jax._internal import warning
 from bagua_jax._internal.old_versions import formats
-from bagua_jax._internal.system import durable, locks, nfs, redaction
+from bagua_jax._internal.system import durable, locks, nfs, redaction, stopping
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments.config import Run, _arguments
 from bagua_jax.experiments.config.messages import AGAIN, ConfigError, RunError
@@ -422,6 +422,8 @@ def _move_aside(folder: Path) -> Path | None:
 
 def put_aside(path: Path) -> Path:
     """Move a file or folder of an experiment to ``replaced``; return its new path."""
+    if path.is_dir():  # a run, which would be trained again
+        stopping.require_no_request()
     top = path.parent / REPLACED
     durable.make_folders(top)
     number = 1
@@ -495,6 +497,8 @@ class RunFolder:
 
         path, (version, earlier) = bagua_jax.processes.from_first(look)
         self.path, self._console = Path(path), console
+        if afresh or not (self.path / SUMMARY).exists():
+            stopping.require_no_request()
         self.run = meanings.as_in(version, earlier, run).stored_in(self.path, run.key)
 
     def enter(

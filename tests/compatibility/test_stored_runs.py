@@ -34,6 +34,7 @@ pytestmark = [
     pytest.mark.usefixtures("without_figures"),
     pytest.mark.filterwarnings("ignore:.*an earlier version wrote these runs"),
     pytest.mark.filterwarnings("ignore:.*the old name still works"),
+    pytest.mark.filterwarnings("ignore:.*began runs with local steps"),
 ]
 
 

@@ -11,6 +11,7 @@ import pytest
 from two_processes import run_two
 
 from bagua_jax._internal.system import stopping
+from bagua_jax.experiments import cli
 from bagua_jax.experiments.runs._federated import epochs
 from bagua_jax.experiments.runs._files import checkpoint, integrity
 from bagua_jax.experiments.runs._training import loop, stepping
@@ -101,6 +102,49 @@ def test_a_requeued_job_overwrites_once(lab, strike, monkeypatch, words):
     monkeypatch.setenv("SLURM_JOB_ID", "8")
     assert lab.main(*argv)[0] == 0
     assert len([*lab.root.glob("*/replaced/*-s0-*")]) == 2
+
+
+def test_a_signal_ends_a_script_at_its_next_training(lab, strike, monkeypatch):
+    monkeypatch.setattr(stopping, "in_force", None)  # also after this test
+    config = lab.config(output=str(lab.root / "runs"), **RARE)
+    assert cli.main(["run", config]) == 0
+    strike(3)
+    assert cli.main(["run", config, "--seed", "1"]) == 143
+    folders = sorted(lab.root.glob("runs/**/config.yaml"))
+    for words in (
+        ["run", config, "--seed", "2"],
+        ["run", config, "--overwrite"],
+        ["sweep", config, "--grid", "seed=0,1", "--experiment", "small", "--overwrite"],
+        ["sweep", config, "--grid", "seed=3,4", "--experiment", "small"],
+        ["launch", "-n", "2", "--", "run", config],
+    ):
+        with pytest.raises(SystemExit, match="143"):
+            cli.main(words)
+    assert sorted(lab.root.glob("runs/**/config.yaml")) == folders
+    assert cli.main(["run", config]) == 0  # it has finished
+    assert cli.main(["compare", str(lab.root / "runs")]) == 0
+
+
+FORKS = """
+import multiprocessing, signal, time
+from bagua_jax._internal.system import stopping
+
+multiprocessing.set_start_method("fork")
+with stopping.delayed():
+    for pause in 0, 0, 0, 0.2:  # also before the child has run at all
+        child = multiprocessing.Process(target=time.sleep, args=[20])
+        child.start()
+        time.sleep(pause)
+        child.terminate()
+        child.join()
+        print(child.exitcode)
+    signal.raise_signal(signal.SIGTERM)
+"""
+
+
+def test_a_forked_child_ends_on_sigterm_and_its_parent_still_notes_it():
+    done = subprocess.run([sys.executable, "-c", FORKS], capture_output=True, text=True)
+    assert (done.stdout.split(), done.returncode) == (["-15"] * 4, 143), done.stderr
 
 
 def test_a_signal_of_faulthandler_is_left_alone(tmp_path):

@@ -21,7 +21,7 @@ from typing import Annotated, Any
 import tyro
 
 from bagua_jax._internal import renamed
-from bagua_jax._internal.system import extras, stopping
+from bagua_jax._internal.system import extras, redaction, stopping
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments._commands import (
     asynchronous,
@@ -41,6 +41,7 @@ from bagua_jax.experiments._commands import (
     reproduce,
     run,
     sbatch,
+    submission,
     sweep,
     task_flags,
     tune,
@@ -126,7 +127,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             return status
     except Exception:
         with contextlib.suppress(OSError):  # stderr may be a log on a full disk
-            traceback.print_exc()
+            sys.stderr.write(redaction.hide(traceback.format_exc()))
         _exit_if_failed(supervise.CRASHED)
         return supervise.CRASHED if supervise.is_launched() else FAILED
     _exit_if_failed(status)
@@ -141,15 +142,8 @@ def _exit_if_failed(status: int) -> None:
 
 def _run_command(argv: list[str]) -> int:
     try:
-        command = parse(argv)
-        if not supervise.is_launched():  # otherwise the supervisor has said it
-            for sentence in idle_flags.describe(argv, command):
-                complain(f"warning: {sentence}", 0)
-        do = dict(COMMANDS.values())[type(command)]
-        if isinstance(command, OnConfig) and argv[0] not in ("run", "sweep"):
-            _participation.require_everyone(command.experiment, argv[0])
-        with _in_its_precision(argv[0], command):
-            return do(command)
+        with submission.with_its_code(argv):
+            return _parse_and_run(argv)
     except stopping.Stop:
         raise
     except SystemExit as stop:  # tyro has shown help, or an error in the flags
@@ -169,6 +163,18 @@ def _run_command(argv: list[str]) -> int:
         return complain(message, USAGE)
     except KeyboardInterrupt:
         return complain("interrupted; the same command continues.", FAILED)
+
+
+def _parse_and_run(argv: list[str]) -> int:
+    command = parse(argv)
+    if not supervise.is_launched():  # otherwise the supervisor has said it
+        for sentence in idle_flags.describe(argv, command):
+            complain(f"warning: {sentence}", 0)
+    do = dict(COMMANDS.values())[type(command)]
+    if isinstance(command, OnConfig) and argv[0] not in ("run", "sweep"):
+        _participation.require_everyone(command.experiment, argv[0])
+    with _in_its_precision(argv[0], command):
+        return do(command)
 
 
 def _in_its_precision(name: str, command: Any) -> contextlib.AbstractContextManager:

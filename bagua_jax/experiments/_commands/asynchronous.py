@@ -182,13 +182,13 @@ def _open_run(
     def say(message: str) -> None:
         console.print(f"{folder.name}: {message}", soft_wrap=True)
 
-    overwrite = command.overwrite and not slurm.has_overwritten(folder)
+    is_requeued = slurm.has_opened(folder)
+    overwrite = command.overwrite and not is_requeued
     again = overwrite or sameness.must_start_again(
-        find(run, folder), lambda name: task, say, takes_twin=False
+        find(run, folder), lambda name: task, say, reuse=is_requeued, takes_twin=False
     )
     run = opened(run, overwrite=again, folder=folder, say=say)
-    if overwrite:
-        slurm.note_overwrite(folder)
+    slurm.note_opened(folder)
     fault = _report_fault(run, folder)
     if fault is None:
         sameness.check_finished(run, task, data)

@@ -67,6 +67,11 @@ def complain(message: str, status: int) -> int:
     return status
 
 
+def warn(message: str) -> None:
+    """Print a warning to stderr, whatever Python's filters of warnings say."""
+    complain(f"warning: {message}", 0)
+
+
 def console(*, quiet: bool = False) -> "Console":
     """Make the console that a command prints to.
 

@@ -10,8 +10,13 @@ from bagua_jax.experiments.config import _caches, _code
 from bagua_jax.experiments.config.messages import ConfigError
 
 _CACHE_FOLDER = "jax_compilation_cache_dir"
-_OPTIONS = "jax_enable_x64", _CACHE_FOLDER, "jax_persistent_cache_min_compile_time_secs"
-_VARIABLES = "NPROC", "MLFLOW_HTTP_REQUEST_MAX_RETRIES"
+_OPTIONS = (
+    "jax_enable_x64",
+    _CACHE_FOLDER,
+    "jax_persistent_cache_min_compile_time_secs",
+    "jax_persistent_cache_enable_xla_caches",
+)
+_VARIABLES = "NPROC", "MLFLOW_HTTP_REQUEST_MAX_RETRIES", "MLFLOW_ALLOW_FILE_STORE"
 
 
 @contextlib.contextmanager

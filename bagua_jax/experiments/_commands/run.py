@@ -64,7 +64,7 @@ def execute(command: RunCommand) -> base.Outcome:
 
     from bagua_jax import processes
     from bagua_jax.experiments.config import catalog
-    from bagua_jax.experiments.runs._processes import supervise
+    from bagua_jax.experiments.runs._processes import attempts, supervise
     from bagua_jax.experiments.runs._training import (
         checks,
         devices,
@@ -105,7 +105,7 @@ def execute(command: RunCommand) -> base.Outcome:
     )
     for index, run in enumerate(runs):
         try:
-            with series.at(index):
+            with series.at(index), attempts.training([run]):
                 train.execute(
                     run,
                     task,

@@ -9,7 +9,10 @@ import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
+from bagua_jax._internal.system import redaction
+from bagua_jax.experiments._commands.base import warn
 from bagua_jax.experiments.config.messages import ConfigError, RunError, quote
+from bagua_jax.experiments.runs._processes import machine
 
 USUAL = "account cpus-per-task gpus gres mem nodes partition qos time".split()
 """Options of sbatch that users may try as flags of a sweep."""
@@ -19,27 +22,59 @@ DEFAULTS = ("requeue", "open-mode=append", "signal=B:USR1@120")
 # docs/slurm.md has the same text, with its own command in the function `train`.
 ATTEMPTS = """\
 job=${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}
-export ${SLURM_CPUS_PER_TASK:+SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK} \\
-    BAGUA_JAX_PROGRESS="$folder/.progress-$job"  # every checkpoint creates this file
-trap 'kill -USR1 $! 2> /dev/null' USR1 TERM      # the run saves its step, and ends
+export BAGUA_JAX_PROGRESS="$folder/.progress-$job"  # every checkpoint creates this file
+export BAGUA_JAX_JOURNAL="$folder/.attempts-$job"   # tells which run was killed
+[ "$SLURM_CPUS_PER_TASK" ] && export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK
+[ "$SLURM_RESTART_COUNT" ] || rm -f "$BAGUA_JAX_JOURNAL"
+assumed=RUNNING answer=
+
+tell() { echo "job $job $2"; echo "$1 job $job $2" >> "$BAGUA_JAX_JOURNAL"; }
+look() {                                            # a busy controller is asked again
+    for _ in {1..20}; do state=$(squeue -h -j $job -o '%T %r') && break; sleep 3; done
+    state=${state:-$assumed}
+    : < "$folder"                                   # refreshes the cache of NFS
+    [ -e "$BAGUA_JAX_PROGRESS" ] && progress=yes || progress=no
+}
+requeue() {
+    trap '' TERM
+    for _ in {1..100}; do
+        [[ $answer = ok || $answer = *disabled* ]] && break
+        answer=$(scontrol requeue $job 2>&1) && answer=ok || sleep 3
+    done
+    [ "$answer" = ok ] || tell stopped "cannot requeue itself ($answer)"
+}
+on_term() {                                         # this shell dies with a hung run
+    assumed=ENDING; look
+    case "$progress $state" in
+        yes*TimeLimit) requeue ;;
+        no*TimeLimit) tell failed "has no new checkpoint at its time limit" ;;
+    esac
+}
+trap 'kill -USR1 $! 2> /dev/null' USR1              # the run saves its step, and ends
+trap 'kill -USR1 $! 2> /dev/null; on_term' TERM
+
 for attempt in 1 2 3; do
     rm -f "$BAGUA_JAX_PROGRESS"
     train
-    while wait $!; status=$?; kill -0 $! 2> /dev/null; do :; done
-    rm "$BAGUA_JAX_PROGRESS" 2> /dev/null && progress=yes || progress=no
-    [ $status -le 2 ] && break                   # finished, or a lasting error
-    state=$(squeue -h -j $job -o '%T %r')
+    while kill -0 $! 2> /dev/null; do wait $!; done
+    wait $!; status=$?
+    [ $status = 0 ] && rm -f "$BAGUA_JAX_JOURNAL" && break
+    [ $status -le 2 ] && tell failed "has status $status" && break
+    look
+    echo "ended $status $state" >> "$BAGUA_JAX_JOURNAL"
     echo "job $job ($state): attempt $attempt has status $status; new steps: $progress"
     case "$progress $state" in
-        yes*RUNNING* | yes*TimeLimit) scontrol requeue $job; break ;;
-        no*RUNNING*) ;;
-        *) break ;;                              # cancelled, preempted, or out of time
+        yes*RUNNING* | yes*TimeLimit) requeue; break ;;
+        no*RUNNING*) [ $attempt = 3 ] && tell failed "gives up with status $status" ;;
+        *) break ;;                                 # cancelled, preempted, out of time
     esac
 done
+rm -f "$BAGUA_JAX_PROGRESS"
 exit $status
 """
 
 _SRUN = "srun --export=ALL --kill-on-bad-exit=0 --wait=60 "
+_USUAL_ARRAY_SIZE = 1001  # the default of MaxArraySize
 
 
 def require_options(options: Sequence[str]) -> None:
@@ -71,6 +106,36 @@ def of_several_tasks(options: Sequence[str]) -> list[str]:
     return [x for x in options if re.match(r"(nodes|ntasks[a-z-]*)=(?!1$)", x)]
 
 
+def without_secrets(options: Sequence[str]) -> tuple[list[str], dict[str, str]]:
+    """Take credentials out of ``export``; sbatch reads them from its environment.
+
+    >>> without_secrets(["time=5", "export=ALL,MODE=a,HF_TOKEN=b"])
+    (['time=5', 'export=ALL,MODE=a,HF_TOKEN'], {'HF_TOKEN': 'b'})
+    """
+    secrets = {}
+
+    def take_out(entry: re.Match[str]) -> str:
+        if redaction.hide(entry[0]) == entry[0]:
+            return entry[0]
+        secrets[entry[1]] = entry[2]
+        return entry[1]
+
+    entries = re.compile(r"(?<=[=,])(\w+)=([^,]*)")
+    kept = [entries.sub(take_out, x) if x.startswith("export=") else x for x in options]
+    return kept, secrets
+
+
+def array_size(wanted: int) -> int:
+    """Return how many of the wanted jobs fit into one array on this cluster."""
+    if wanted <= _USUAL_ARRAY_SIZE or shutil.which("scontrol") is None:
+        return wanted
+    done = subprocess.run(
+        ["scontrol", "show", "config"], capture_output=True, text=True
+    )
+    limit = re.search(r"MaxArraySize\s*=\s*([1-9]\d*)", done.stdout)
+    return min(wanted, int(limit[1]) if limit else _USUAL_ARRAY_SIZE)
+
+
 def array(numbers: Sequence[int]) -> str:
     """Write ascending numbers as ranges.
 
@@ -85,7 +150,7 @@ def array(numbers: Sequence[int]) -> str:
 
 
 def script(
-    command: str, options: Sequence[str], folder: Path, *, is_joined: bool
+    command: str, options: Sequence[str], folder: Path, runs: Path, *, is_joined: bool
 ) -> str:
     """Return the text of a job.
 
@@ -93,6 +158,7 @@ def script(
         command: a line of the shell, with its words quoted.
         options: options of sbatch, without dashes.
         folder: of the experiment; it gets the logs.
+        runs: a file with the journal's first line for each job of the array.
         is_joined: whether all tasks of the job run the command, or only one.
 
     Raises:
@@ -105,12 +171,15 @@ def script(
             f"break; got {quote(place)}. Choose another folder with --output."
         )
     log = f"output={place.replace('%', '%%')}/job-%A-%a.log"
+    options, _ = without_secrets(options)
+    first_line = f'sed -n "$((SLURM_ARRAY_TASK_ID + 1))p" {shlex.quote(str(runs))}'
     lines = [
         "#!/bin/bash",
         *map(_directive, (f"job-name={folder.name}", log, *DEFAULTS, *options)),
         f"cd {shlex.quote(os.getcwd())} || exit",
         f"folder={shlex.quote(place)}",
         "train() {",
+        f'    {first_line} >> "$BAGUA_JAX_JOURNAL"',
         f"    {_SRUN * is_joined}{command} &",
         "}",
         ATTEMPTS,
@@ -132,12 +201,19 @@ def submit(job: Path, options: Sequence[str]) -> str:
     Raises:
         RunError: if SLURM refuses the job.
     """
+    options, secrets = without_secrets(options)
+    if secrets:
+        warn(
+            f"--sbatch: the value of {', '.join(secrets)} is not stored. Export it in "
+            "your shell before you submit this sweep's script, or the rest of its runs."
+        )
     if shutil.which("sbatch") is None:
         line = shlex.join(["sbatch", str(job)])
         return f"written: {job}. This host has no sbatch: run `{line}` on the cluster."
     # Variables such as SBATCH_PARTITION take precedence over a script, not over flags.
     words = ["sbatch", *(f"--{option}" for option in options), str(job)]
-    done = subprocess.run(words, capture_output=True, text=True)
+    variables = machine.variables_for_other_hosts() | secrets
+    done = subprocess.run(words, capture_output=True, text=True, env=variables)
     if done.returncode:
         raise RunError(f"sbatch rejected {job}: {done.stderr.strip()}")
     return f"{(done.stderr + done.stdout).strip()}."

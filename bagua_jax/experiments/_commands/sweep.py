@@ -13,7 +13,15 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import tyro
 
 from bagua_jax.experiments import config as configs
-from bagua_jax.experiments._commands import base, sbatch, submission, sweep_runs
+from bagua_jax.experiments._commands import (
+    base,
+    code_copy,
+    job_checks,
+    sbatch,
+    submission,
+    sweep_runs,
+)
+from bagua_jax.experiments._commands.run import headline
 from bagua_jax.experiments.config import ExperimentConfig, Run, require_ranges, sweep
 from bagua_jax.experiments.config.messages import (
     ConfigError,
@@ -109,6 +117,7 @@ def execute(command: SweepCommand) -> base.Outcome:
         is_quiet = not processes.is_first()
     elif (command.launcher == "here" or command.part) and not command.report_only:
         devices.prepare_host_devices(widest)
+        devices.warn_of_unused_gpus()
     else:
         devices.stay_on_cpus()
 
@@ -155,24 +164,30 @@ def execute(command: SweepCommand) -> base.Outcome:
         checks.without_training(runs, console.print)
         for place, name in sweep_runs.display_names(runs).items():
             state = sameness.state(
-                found[place], load, overwrite=command.overwrite, reuse=command.reuse
+                found[place],
+                load,
+                overwrite=command.overwrite,
+                reuse=_keeps(command, found[place]),
             )
             console.print(f"{name}: {state}", soft_wrap=True)
         return base.Outcome(0)
     if command.report_only:
         return base.Outcome(_report(command, config, runs, console))
     require_writable(folder)
+    if slurm.job() and (command.part or command.launcher == "here"):
+        console.print(headline(widest, f"job {slurm.job()}"), soft_wrap=True)
     if command.part:
         own = runs[part::parts]
-        if not command.reuse:
-            with sweep_runs.failing(own):
-                submission.require_unchanged(command.config, runs)
+        if not is_quiet:
+            submission.check_files(command.config, own, reuse=command.reuse)
         if not is_joined:  # otherwise the submission has done it, for all processes
             own = _replace_old_runs(command, own, load, console)
         return _outcome(own, sweep_runs.train_runs(own, load, console))
 
     settings = f"{len(runs)} runs, {', '.join(f'{k}={v}' for k, v in grid.items())}"
     console.print(f"{config.experiment}: {settings}", soft_wrap=True)
+    if command.launcher == "slurm":
+        job_checks.require_possible(runs, command.sbatch)
     own_configs = [singles[run.folder] for run in runs if is_joined]
     places = [run.folder for run in runs]
     runs = _replace_old_runs(command, runs, load, console)
@@ -247,10 +262,12 @@ def _flags_of_parts(command: SweepCommand) -> list[str]:
 
 def _submitting(command: SweepCommand, stored: str) -> str:
     """Return the command line that submits the unfinished runs of a stored sweep."""
-    words = ["bagua-jax", "sweep", stored, *_flags_of_parts(command)]
+    flags = _flags_of_parts(dataclasses.replace(command, reuse=False))
+    options, _ = sbatch.without_secrets(command.sbatch)
+    words = ["bagua-jax", "sweep", stored, *flags]
     words += ["--better", command.better] * (command.better != "auto")
     words += ["--launcher", "slurm", "-n", str(command.processes)]
-    return shlex.join(words + ["--sbatch", *command.sbatch] * bool(command.sbatch))
+    return shlex.join(words + ["--sbatch", *options] * bool(options))
 
 
 def _submit(
@@ -266,12 +283,6 @@ def _submit(
     stored = submission.store(config, runs, Path(config.output) / config.experiment)
     flags = _flags_of_parts(command)
     jobs = submission.Jobs(stored, runs, flags, command.sbatch, command.processes)
-    if not own_configs and (idle := sbatch.of_several_tasks(command.sbatch)):
-        base.complain(
-            f"warning: each job uses one process, despite {' '.join(idle)}. To use "
-            "all, add --where processes.",
-            0,
-        )
     said = jobs.submit_each(own_configs) if own_configs else jobs.submit_parts()
     console.print(
         f"{said} At any time, `{_submitting(command, str(stored))} --report-only` "
@@ -300,6 +311,12 @@ def _report(
         f"If squeue shows no job of this sweep, {rest} submits the rest.",
         soft_wrap=True,
     )
+    if edited := code_copy.edited(submission.code_of(command.config)):
+        console.print(
+            f"It keeps the finished runs, and uses {', '.join(edited)} as submitted. "
+            "To train the rest with your edits, add --reuse.",
+            soft_wrap=True,
+        )
     return base.FAILED
 
 
@@ -372,6 +389,12 @@ def _parse_part(text: str) -> tuple[int, int]:
     return int(part), int(parts)
 
 
+def _keeps(command: SweepCommand, run: Run) -> bool:
+    """Return whether a run stays despite changes; a job judges its runs only once."""
+    is_judged = submission.is_stored(command.config) or slurm.has_opened(run.folder)
+    return command.reuse or is_judged
+
+
 def _replace_old_runs(
     command: SweepCommand, runs: Sequence[Run], load: "Load", console
 ) -> list[Run]:
@@ -382,12 +405,14 @@ def _replace_old_runs(
     said, kept = collections.Counter(), []
     for run in runs:
         notes: list[str] = []
-        overwrite = command.overwrite and not slurm.has_overwritten(run.folder)
+        overwrite = command.overwrite and not slurm.has_opened(run.folder)
         if overwrite and run.folder.exists():
             notes.append("--overwrite starts the run again")
         if notes or (
             not overwrite
-            and sameness.must_start_again(run, load, notes.append, reuse=command.reuse)
+            and sameness.must_start_again(
+                run, load, notes.append, reuse=_keeps(command, run)
+            )
         ):
             with folders.locked(run.folder):
                 folders.put_aside(run.folder)
@@ -395,7 +420,7 @@ def _replace_old_runs(
             run = folders.find(meanings.as_new(run))
         if overwrite:
             run.folder.mkdir(exist_ok=True)  # so it takes no run of another label
-            slurm.note_overwrite(run.folder)
+            slurm.note_opened(run.folder)
         said.update((run.label, note) for note in notes)
         kept.append(run)
     for (label, note), count in said.items():

@@ -16,7 +16,7 @@ from bagua_jax.experiments.config.messages import (
 )
 from bagua_jax.experiments.runs._files import folders
 from bagua_jax.experiments.runs._files.folders import SUMMARY, require_writable
-from bagua_jax.experiments.runs._processes import slurm, supervise
+from bagua_jax.experiments.runs._processes import attempts, slurm, supervise
 
 if TYPE_CHECKING:
     from bagua_jax.experiments.tasks import Task
@@ -45,17 +45,17 @@ def print_states(runs: Sequence[Run], console) -> int:
     """List the finished, unfinished and failed runs; return how many have finished."""
     counts = {"finished": 0, "unfinished": 0, "failed": 0}
     names = display_names(runs)
+    journals = attempts.of_experiment(runs[0].folder.parent)
+    newest = {name: journal for journal in journals for name in journal.runs}
     for run in runs:
-        state, details = _state_of(run)
+        state, details = _state_of(run, newest.get(run.folder.name, attempts.Journal()))
         counts[state] += 1
         console.print(f"{names[run.folder]}: {state}{details}", soft_wrap=True)
     console.print(", ".join(f"{count} {state}" for state, count in counts.items()))
     return counts["finished"]
 
 
-def _state_of(run: Run) -> tuple[str, str]:
-    from bagua_jax.experiments.runs._files import checkpoint
-
+def _state_of(run: Run, journal: attempts.Journal) -> tuple[str, str]:
     if (run.folder / SUMMARY).exists():
         return "finished", ""
     log = run.folder / "log.txt"
@@ -66,8 +66,13 @@ def _state_of(run: Run) -> tuple[str, str]:
         if entry.startswith("failed: ") and _IN_USE not in entry:
             reason = entry.strip().splitlines()[-1].removeprefix("failed: ")
             return "failed", f": {reason:.300} (see {log})"
-    step = max(checkpoint.complete_steps(run.folder / "checkpoints"), default=0)
-    return "unfinished", f", {step} of {run.steps} {run._unit}s are saved"
+    saved = f"{attempts.saved_step(run.folder)} of {run.steps} {run._unit}s are saved"
+    has_gone_on = text and log.stat().st_mtime > journal.time
+    if has_gone_on or not journal.ending:
+        return "unfinished", f", {saved}"
+    if journal.blames(run):
+        return "failed", f": {journal.ending} (see its log); {saved}"
+    return "unfinished", f", {saved}; {journal.ending}"
 
 
 def train_runs(runs: Sequence[Run], load: "Load", console) -> list[str]:
@@ -88,7 +93,7 @@ def train_runs(runs: Sequence[Run], load: "Load", console) -> list[str]:
         with failing([run for own in kinds.values() for run in own]):
             checks.try_out_settings(firsts, load(firsts[0].task), console.print)
     begun, done, names = time.monotonic(), 0, display_names(runs)
-    for own in kinds.values():
+    for own in _failed_last([*kinds.values()]):
         for ended in _train_batched(own, load(own[0].task), console):
             for run, end in ended:
                 done += 1
@@ -109,6 +114,16 @@ def train_runs(runs: Sequence[Run], load: "Load", console) -> list[str]:
                 seconds = (time.monotonic() - begun) / done * left
                 console.print(f"{duration(seconds)} left for all", soft_wrap=True)
     return failures
+
+
+def _failed_last(groups: list[list[Run]]) -> list[list[Run]]:
+    """Put off the runs in which a job has failed, because they may end this one too."""
+    journals = attempts.of_experiment(groups[0][0].folder.parent) if groups else []
+
+    def failures(run: Run) -> int:
+        return sum(journal.blames(run) for journal in journals)
+
+    return sorted(groups, key=lambda runs: max(map(failures, runs)))
 
 
 def _train_batched(
@@ -132,12 +147,14 @@ def _train_batched(
     has_lines = slurm.job() or progress.is_in_notebook()
     log = console if has_lines else progress.silent()
     if reason or len(runs) == 1:
-        yield from ([(run, _train_single(run, task, log))] for run in runs)
+        for (run,) in _failed_last([[run] for run in runs]):
+            yield [(run, _train_single(run, task, log))]
         return
     bar = console if console.is_terminal else log
     for batch in batched.batches(runs):
         try:
-            ends = train.execute_together(batch, task, bar)
+            with attempts.training(batch):
+                ends = train.execute_together(batch, task, bar)
         except Exception as error:  # a faulty run fails again when trained separately
             parts = batched.splits(batch)
             is_ours = isinstance(error, ConfigError | RunError)
@@ -157,9 +174,12 @@ def _train_single(run: Run, task: "Task", console=None) -> dict[str, Any] | str:
     from bagua_jax.experiments.runs._training import float64, progress, train
 
     try:
-        with failing([run]), float64.if_asked(run):
-            data = tasks.data_of(task, run.seed, run.workers)
-        return train.execute(run, task, data, console or progress.silent(), reuse=True)
+        with attempts.training([run]):
+            with failing([run]), float64.if_asked(run):
+                data = tasks.data_of(task, run.seed, run.workers)
+            return train.execute(
+                run, task, data, console or progress.silent(), reuse=True
+            )
     except train.Stopped:  # only this process has failed, and the others wait for it
         raise
     except (ConfigError, RunError) as error:

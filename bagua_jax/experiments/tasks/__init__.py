@@ -132,23 +132,7 @@ def load(name: str) -> Task:
     Raises:
         ConfigError: if the task does not exist or does not take the arguments.
     """
-    bare, given = _read_name(name)
-    try:
-        with _files_read.loading(f"import {bare.partition(':')[0]}"):
-            found = names.find(bare, TASKS, "task", "task")
-    except ConfigError as error:
-        if advice := _libsvm_file.advice(_paths.expand(name)):
-            raise ConfigError(f"task: {advice}") from None
-        more = "For your own data and model, see docs/own_task.md."
-        raise ConfigError(f"{error} {more}") from error.__cause__
-    if given and not callable(found):
-        raise ConfigError(
-            f"task: {quote(bare)} is not a function, so it takes no arguments."
-        )
-    if given:
-        parameters = names.signature(found)
-        given = names.bind(bare, parameters, given, "task")
-        _checks.warn_of_none(parameters, given)
+    bare, found, given = _find(name)
     try:
         with _files_read.loading(name):
             task = found(**given) if callable(found) else found
@@ -168,6 +152,28 @@ def load(name: str) -> Task:
         task = _untraced(task)
         _checks.warn_of_statistics(task)
     return task
+
+
+def _find(name: str) -> tuple[str, object, dict[str, object]]:
+    """Return a task's bare name, its object, and its checked arguments."""
+    bare, given = _read_name(name)
+    try:
+        with _files_read.loading(f"import {bare.partition(':')[0]}"):
+            found = names.find(bare, TASKS, "task", "task")
+    except ConfigError as error:
+        if advice := _libsvm_file.advice(_paths.expand(name)):
+            raise ConfigError(f"task: {advice}") from None
+        more = "For your own data and model, see docs/own_task.md."
+        raise ConfigError(f"{error} {more}") from error.__cause__
+    if given and not callable(found):
+        raise ConfigError(
+            f"task: {quote(bare)} is not a function, so it takes no arguments."
+        )
+    if given:
+        parameters = names.signature(found)
+        given = names.bind(bare, parameters, given, "task")
+        _checks.warn_of_none(parameters, given)
+    return bare, found, given
 
 
 def _read_name(name: str) -> tuple[str, dict[Any, Any]]:

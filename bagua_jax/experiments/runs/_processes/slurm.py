@@ -9,8 +9,10 @@ from bagua_jax._internal.system import durable
 
 PROGRESS = "BAGUA_JAX_PROGRESS"
 """Variable that names a file, which every checkpoint and finished run creates."""
+JOURNAL = "BAGUA_JAX_JOURNAL"
+"""Variable that names the file of :mod:`.attempts`."""
 
-_JOB_FILE = ".job"  # the job and the attempt in which --overwrite began this run
+_JOB_FILE = ".job"  # the job and the attempt that first opened this run
 
 
 def job() -> str:
@@ -33,17 +35,31 @@ def note_progress() -> None:
             warning.warn(f"{PROGRESS}: {error}. The job will not requeue itself.")
 
 
-def note_overwrite(folder: Path) -> None:
-    """Record that this job has applied ``--overwrite`` to the folder of a run."""
-    if job():
+def has_gpus() -> bool:
+    """Return whether SLURM has given GPUs to this process's job."""
+    lists = os.environ.get("SLURM_JOB_GPUS") or os.environ.get("SLURM_STEP_GPUS")
+    return bool(lists) or os.environ.get("SLURM_GPUS_ON_NODE", "0") != "0"
+
+
+def note_opened(folder: Path) -> None:
+    """Record that this job has judged a run, and applied any ``--overwrite``."""
+    if job() and not has_opened(folder):
         durable.make_folders(folder)
         with durable.replacing(folder / _JOB_FILE) as file:
-            file.write(f"{job()} {requeues()}".encode())
+            file.write(f"{job()} {_attempt()}".encode())
 
 
-def has_overwritten(folder: Path) -> bool:
-    """Return whether this job applied ``--overwrite`` before it was requeued."""
+def has_opened(folder: Path) -> bool:
+    """Return whether an earlier attempt of this job has opened the folder of a run."""
     with contextlib.suppress(OSError, ValueError):
         number, attempt = (folder / _JOB_FILE).read_text().split()
-        return number == job() and int(attempt) < requeues()
+        return number == job() and int(attempt) < _attempt()
     return False
+
+
+def _attempt() -> int:
+    """Return a number that grows whenever SLURM or the script repeats a command."""
+    with contextlib.suppress(OSError, KeyError):
+        lines = Path(os.environ[JOURNAL]).read_bytes().splitlines()
+        return requeues() + sum(line.startswith(b"ended ") for line in lines)
+    return requeues()

@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import os
+import socket
 import sys
 from collections.abc import Mapping
 from pathlib import Path
@@ -17,7 +18,7 @@ from bagua_jax._internal.system import accelerators
 from bagua_jax.elastic import _compile_cache
 from bagua_jax.experiments.config import Conditions, ExperimentConfig
 from bagua_jax.experiments.config.messages import ConfigError, RunError
-from bagua_jax.experiments.runs._processes import supervise
+from bagua_jax.experiments.runs._processes import machine, slurm, supervise
 from bagua_jax.experiments.runs._training import recovery
 from bagua_jax.processes.devices import are_cpus, evenly
 from bagua_jax.processes.joining import HEARTBEAT_SECONDS, SLOW_LINK_SECONDS
@@ -56,6 +57,7 @@ def prepare(config: ExperimentConfig) -> None:
     else:
         _warn_of_separate_tasks()
         prepare_host_devices(config)
+    warn_of_unused_gpus()
     if config._needs_server and config.where != "simulate":
         used = len(for_cohorts(config))
         if used < jax.device_count() and not are_cpus() and processes.is_first():
@@ -74,6 +76,20 @@ def prepare(config: ExperimentConfig) -> None:
             _say(_about_idle_devices(config))
     elif each > 1 and processes.is_first():
         _say(f"{n} workers share {n // each} x {found[0].device_kind}, {each} on each.")
+
+
+def warn_of_unused_gpus() -> None:
+    """Warn if a job has GPUs that this process does not use; this may start jax."""
+    if not slurm.has_gpus() or jax.default_backend() != "cpu":
+        return
+    if platforms := machine.variables_for_other_hosts().get("JAX_PLATFORMS"):
+        cure = f"Unset JAX_PLATFORMS, which is {platforms}."
+    elif accelerators.has_gpu_plugin():
+        cure = "Check the node's driver, and run `bagua-jax doctor` there."
+    else:
+        cure = 'Install JAX for GPUs, as with pip install ".[cuda]".'
+    host = socket.gethostname()
+    _say(f"WARNING: this job has GPUs, but JAX computes on CPUs on {host}. {cure}")
 
 
 def _warn_of_separate_tasks() -> None:
@@ -297,6 +313,9 @@ def prepare_host_devices(config: ExperimentConfig) -> None:
         home = Path(home or platformdirs.user_cache_dir("bagua-jax"))
         jax.config.update("jax_compilation_cache_dir", str(home / "programs"))
         jax.config.update("jax_persistent_cache_min_compile_time_secs", 0.01)
+        # In a full home, JAX's cache warns, but XLA's fails a compilation for GPUs.
+        if "JAX_PERSISTENT_CACHE_ENABLE_XLA_CACHES" not in os.environ:
+            jax.config.update("jax_persistent_cache_enable_xla_caches", "none")
 
 
 def request_host_devices(count: int) -> None:

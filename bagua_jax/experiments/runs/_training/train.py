@@ -138,14 +138,15 @@ def _open(
     copies = recovery.current()
 
     def is_outdated() -> bool:
-        # After a failure, a launch continues what it has begun.
+        # After a failure, a launch or a job continues what it has begun.
         keep = reuse or bool(copies and copies.has_opened(folder))
+        keep = keep or slurm.has_opened(folder.path)
         return sameness.must_start_again(
             find(folder.run), lambda name: task, folder.say, reuse=keep
         )
 
     is_asked = overwrite and processes.from_first(
-        lambda: not slurm.has_overwritten(folder.path)
+        lambda: not slurm.has_opened(folder.path)
     )
     overwrite = is_asked or processes.from_first(is_outdated, RunError)
     if overwrite:
@@ -156,8 +157,8 @@ def _open(
         summary = processes.from_first(
             lambda: folder.enter(stack, overwrite=overwrite), RunError
         )
-    if is_asked and processes.is_first():
-        slurm.note_overwrite(folder.path)
+    if processes.is_first():
+        slurm.note_opened(folder.path)
     return summary
 
 

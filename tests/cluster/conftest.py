@@ -20,16 +20,25 @@ TIMEOUT = 600
 TASK = """
 import os, time
 import jax
+import scale
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments._reports import report
 
 report._draw_figures = lambda *args: []
 
+def pause(batch_size):
+    time.sleep(1.0 * os.path.exists("slow"))
+    if os.path.exists(f"kill-{batch_size}"):  # as if memory ran out
+        os.kill(os.getpid(), 9)
+    if os.path.exists("hang"):
+        os.rename("hang", "hangs")
+        time.sleep(3600)
+
 def task():
     plain = tasks.load("quadratic")
     def loss(params, batch):
-        jax.debug.callback(lambda: time.sleep(1.0 * os.path.exists("slow")))
-        return plain.loss(params, batch)
+        jax.debug.callback(pause, len(jax.tree.leaves(batch)[0]))
+        return scale.FACTOR * plain.loss(params, batch)
     return plain._replace(loss=loss)
 """
 CONFIG = """
@@ -55,6 +64,7 @@ class Login:
         programs.mkdir(parents=True)
         (programs / "activate").write_text(f"PATH={shlex.quote(str(programs))}:$PATH")
         (home / "paced.py").write_text(TASK)
+        (home / "scale.py").write_text("FACTOR = 1")
         (home / "my_experiment.yaml").write_text(CONFIG)
         (home / "job.sh").write_text(self.block("#SBATCH"))
         self.install(PROGRAM)

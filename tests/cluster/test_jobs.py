@@ -13,18 +13,26 @@ MPIRUN = "mpirun --allow-run-as-root --bind-to none"
 RUN = "bagua-jax run my_experiment.yaml --where processes --workers 4"
 
 
-def result(login, output: str) -> tuple:
-    """Return the bytes of the metrics and of the last state of the only run."""
-    (summary,) = login.home.glob(f"{output}/*/*/summary.json")
-    _, arrays = checkpoint.newest(summary.with_name("checkpoints"))
-    metrics = summary.with_name("metrics.jsonl").read_bytes()
-    return metrics, {name: x.tobytes() for name, x in arrays.items()}
+def result(login, output: str) -> dict:
+    """Return the bytes of the metrics and of the last state of each finished run."""
+    runs = {}
+    for summary in login.home.glob(f"{output}/*/*/summary.json"):
+        _, arrays = checkpoint.newest(summary.with_name("checkpoints"))
+        metrics = summary.with_name("metrics.jsonl").read_bytes()
+        runs[summary.parent.name] = metrics, {k: x.tobytes() for k, x in arrays.items()}
+    assert runs
+    return runs
+
+
+def printed(said: str) -> str:
+    return re.findall(r"`(bagua-jax [^`]+)`", said)[-1]
 
 
 def steps(login, words: str) -> list[str]:
     return re.findall(rf"{words} after step (\d+)", login.log())
 
 
+@pytest.mark.release
 def test_the_manuals_job_outlives_a_warning_a_preemption_and_a_node(login):
     """It ends like an undisturbed run, which Open MPI starts on the same nodes."""
     login.sh("touch slow")
@@ -44,10 +52,8 @@ def test_the_manuals_job_outlives_a_warning_a_preemption_and_a_node(login):
     assert result(login, "runs") == result(login, "calm")
 
 
+@pytest.mark.release
 def test_a_sweep_on_two_nodes_is_cancelled_for_good_and_submitted_again(login):
-    def printed(said: str) -> str:
-        return re.findall(r"`(bagua-jax [^`]+)`", said)[-1]
-
     login.sh("touch slow")
     said = login.sh(f"{SWEEP} --grid seed=3 --where processes --sbatch nodes=2")
     job = re.search(r"batch job (\d+)", said)[1]
@@ -62,6 +68,42 @@ def test_a_sweep_on_two_nodes_is_cancelled_for_good_and_submitted_again(login):
     assert "1 finished, 0 unfinished, 0 failed" in login.sh(printed(said))
 
 
+@pytest.mark.release
+def test_a_sweep_outlives_an_edit_a_hung_step_and_a_killed_run(login):
+    sweep = "bagua-jax sweep my_experiment.yaml --steps 40 --checkpoint-every 2 --grid"
+    login.sh(f"{sweep} batch_size=4,16 --output calm --part 0/1; touch slow kill-8")
+    said = login.sh(f"{sweep} batch_size=4,8,16 --launcher slurm -n 1 --sbatch hold")
+    job = re.search(r"batch job (\d+)", said)[1]
+    login.sh(f"echo FACTOR = 2 > scale.py; scontrol release {job}")
+    login.until(lambda: login.steps() > 2)
+    login.sh("touch hang")
+    login.until((login.home / "hangs").exists)
+    login.sh(
+        f"rm slow; echo '(' >> paced.py; scontrol update JobId={job} EndTime=now+3"
+    )
+    assert re.fullmatch("FAILED [12] 1", login.ending(job))
+    assert "DUE TO TIME LIMIT" in login.log() and steps(login, "continues")
+    assert result(login, "runs") == result(login, "calm")
+    print(report := login.sh(printed(said), status=1))
+    assert "8, seed 0: failed: the process was killed twice" in report
+    assert "2 finished, 0 unfinished, 1 failed" in report
+
+
+def test_a_job_on_two_nodes_saves_at_a_warning_and_finishes_what_was_submitted(login):
+    login.sh("touch slow")
+    said = login.sh(f"{SWEEP} --grid seed=0 --where processes --sbatch nodes=2 gpus=2")
+    job = re.search(r"batch job (\d+)", said)[1]
+    login.wait_for_steps(0)
+    login.sh(f"rm scale.py; scancel --batch --signal=USR1 {job}")
+    login.until(lambda: steps(login, "stopped"))
+    login.sh("rm slow")
+    assert login.ending(job) == "COMPLETED 1 0"
+    assert steps(login, "continues") == steps(login, "stopped")
+    assert "in 2 processes" in login.log() and "computes on CPUs" in login.log()
+    assert "changed" not in login.log()
+
+
+@pytest.mark.release
 def test_a_users_text_reaches_slurm_as_text(login):
     text = "a 'b\" #c $(touch hit) `touch hit` %j"
     flags = ["--output", text, "--sbatch", f"comment={text}\\", "cpus-per-task=3"]
@@ -75,6 +117,7 @@ def test_a_users_text_reaches_slurm_as_text(login):
     assert [*(login.home / text).glob("*/*/summary.json")]
 
 
+@pytest.mark.release
 def test_the_manuals_own_loop_saves_and_continues(login):
     program = login.block("signal.signal").replace("range(first, 100)", "paced(first)")
     paced = "def paced(first):\n    print('begins at', first, flush=True)\n"
@@ -94,6 +137,7 @@ def test_the_manuals_own_loop_saves_and_continues(login):
 @pytest.mark.parametrize(
     ("status", "attempts"), [(0, 1), (2, 1), (3, 3)], ids=["done", "flag", "crash"]
 )
+@pytest.mark.release
 def test_a_job_without_progress_ends_with_its_programs_status(login, status, attempts):
     login.install(
         f"echo task $SLURM_PROCID says why; sleep 0.$SLURM_PROCID; exit {status}"
@@ -108,11 +152,13 @@ UNTIL_A_SIGNAL = """
 [ -n "$SLURM_RESTART_COUNT" ] && exit
 [ $SLURM_JOB_NAME = stuck ] || touch "$BAGUA_JAX_PROGRESS"
 [ $SLURM_JOB_NAME = late ] && trap '' USR1
+[ $SLURM_JOB_NAME = hung ] && trap '' USR1 TERM
 echo has begun
 exec sleep 600
 """
 
 
+@pytest.mark.release
 def test_a_time_limit_requeues_only_the_jobs_with_progress(login):
     login.install(UNTIL_A_SIGNAL)
     small = "--nodes=1 --ntasks-per-node=1 --gpus-per-node=1 --job-name"
@@ -126,3 +172,17 @@ def test_a_time_limit_requeues_only_the_jobs_with_progress(login):
     assert login.ending(stuck).startswith("TIMEOUT 0")
     login.sh(f"scancel {array}_0")
     assert login.ending(f"{array}_0").startswith("CANCELLED 0")
+
+
+@pytest.mark.release
+def test_a_hung_job_is_requeued_and_one_that_may_not_be_says_so(login):
+    login.install(UNTIL_A_SIGNAL)
+    small = "--nodes=1 --ntasks-per-node=1 --gpus-per-node=1"
+    hung = login.submit(f"{small} --job-name hung")
+    barred = login.submit(f"{small} --no-requeue")
+    login.until(lambda: login.log().count("has begun") == 2)
+    login.sh(f"scontrol update JobId={hung} EndTime=now+3")
+    login.sh(f"scancel --batch --signal=USR1 {barred}")
+    assert login.ending(barred) == "FAILED 0 138"
+    assert f"job {barred} cannot requeue itself" in login.log()
+    assert login.ending(hung) == "COMPLETED 1 0"

@@ -22,9 +22,12 @@ def is_own_file(path: str) -> bool:
     >>> is_own_file(os.__file__), is_own_file(__file__), is_own_file("<string>")
     (False, False, False)
     """
-    if not os.path.isfile(path):
-        return False
-    return not os.path.realpath(path).startswith(_installed_folders())
+    return os.path.isfile(path) and not is_installed(path)
+
+
+def is_installed(path: str) -> bool:
+    """Return whether a path is in an installed package or in bagua_jax."""
+    return os.path.realpath(path).startswith(_installed_folders())
 
 
 def last_own_frame(error: BaseException) -> traceback.FrameSummary | None:

@@ -22,7 +22,7 @@ predict  what-if    Which algorithm suits your model and cluster
          reproduce  Predictions next to BAGUA's published measurements
 network  calibrate  Measure latency and bandwidth
          doctor     Find out why two machines cannot connect
-         hub        Serve the shared model of islands
+         hub        Serve the model of a run, or of islands,
          watch      Show the progress of islands
          export     Write the shared model of islands to a file"""
 

@@ -1,13 +1,14 @@
 """Read finished runs from their folders, to compare, plot and study them."""
 
+import math
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from bagua_jax._internal.system import extras
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config import Run
-from bagua_jax.experiments.config.messages import RunError
+from bagua_jax.experiments.config.messages import RunError, unknown
 from bagua_jax.experiments.runs._files import (
     corrections,
     format_1,
@@ -24,6 +25,8 @@ from bagua_jax.experiments.runs._files.folders import (
 
 if TYPE_CHECKING:
     import pandas
+
+    from bagua_jax.experiments.runs._trained import Trained
 
 __all__ = ["FROM_FILE", "Finished", "flat", "frame", "load", "read", "read_as"]
 
@@ -61,6 +64,62 @@ class Finished(NamedTuple):
     def label(self) -> str:
         """Name of the run in tables and figures."""
         return self.summary["label"]
+
+    def model(
+        self,
+        part: Literal["params", "state", "table"] = "params",
+        *,
+        into: object = None,
+    ) -> Any:
+        """Read the model that the run's final metrics are of.
+
+        That is the mean of the workers' models, or the server's model. With a
+        schedule-free optimizer it is the average that the evaluation has used. The task
+        is loaded for the types of its tree; a tree of dicts also comes without it.
+
+        Args:
+            part: ``"params"`` are the parameters, a tree like that of ``Task.init``.
+                ``"state"`` is like ``Task.init_state``, such as batch statistics.
+                ``"table"`` is a dict of arrays for the task ``table``: the names of the
+                ``features`` (``column`` or ``column=category``), their ``mean`` and
+                ``scale``, the ``label``, and its ``classes``; for a regression
+                ``label_mean`` and ``label_scale`` instead.
+            into: an NNX or Equinox module like the one that ``from_model`` got.
+
+        Returns:
+            The part, or ``None`` if the task lacks it. With ``into``, a copy of the
+            module with parameters and state, in evaluation mode; for Equinox with a
+            state, ``(module, state)``.
+
+        Raises:
+            RunError: if the run has diverged, or its last checkpoint is damaged.
+
+        Example::
+
+            net.apply({"params": run.model(), **run.model("state")}, x, train=False)
+        """
+        from bagua_jax.experiments.runs._trained import as_dicts
+        from bagua_jax.experiments.tasks._modules import with_arrays
+
+        parts = ("params", "state", "table") if into is None else ("params",)
+        if part not in parts:
+            raise unknown("model", part, parts, "part")
+        if into is not None:
+            return with_arrays(into, *map(as_dicts, self._trained.arrays()))
+        if part == "table":
+            return self._trained.table()
+        return self._trained.tree(parts.index(part))
+
+    @property
+    def _trained(self) -> "Trained":
+        from bagua_jax.experiments.runs._trained import Trained
+
+        run = self.run.stored_in(self.folder, self.run.key)
+        return Trained(run, self.summary, "consensus/distance_sq" in self.metrics[-1])
+
+    def _repr_pretty_(self, printer: Any, cycle: bool) -> None:
+        """Keep a notebook from showing every record."""
+        printer.text(f"<Finished {self.folder}>")
 
 
 def load(folder: str | Path) -> list[Finished]:
@@ -176,11 +235,13 @@ def frame(runs: Sequence[Finished]) -> "pandas.DataFrame":
     """Return the metrics of runs as a table with one row per run and step.
 
     Args:
-        runs: the result of :func:`load`.
+        runs: the result of :func:`load` or ``experiments.run``.
 
     Returns:
         Columns ``run`` (name of the folder) and ``label``, then the settings, then the
-        metrics. Metrics that a step does not have are missing values.
+        metrics. Metrics that a step does not have are missing values. The last are
+        ``bytes``, ``uplink_bytes`` and ``downlink_bytes``: a worker's traffic up to
+        that step, at the mean rate of a round. With a server only the two links apply.
 
     Raises:
         ModuleNotFoundError: if pandas is not installed.
@@ -191,8 +252,23 @@ def frame(runs: Sequence[Finished]) -> "pandas.DataFrame":
         reason = extras.missing(error, "experiments.frame")
         raise ModuleNotFoundError(reason, name=error.name) from None
 
-    return pandas.DataFrame(
+    table = pandas.DataFrame(
         {"run": run.folder.name, "label": run.label, **run.settings, **record}
         for run in runs
         for record in run.metrics
     )
+    for name in "bytes", "uplink_bytes", "downlink_bytes":
+        table[name] = [total for run in runs for total in _traffic(run, name)]
+    return table
+
+
+def _traffic(run: Finished, name: str) -> list[float]:
+    """Return a worker's bytes up to each record; NaN if they were not counted."""
+    facts = run.summary | (run.summary.get("wire") or {})
+    steady = facts.get(f"{name}_per_worker")
+    early = facts.get(f"warmup_{name}_per_worker")
+    if steady is None or early is None:
+        return [math.nan] * len(run.metrics)
+    warmup = facts.get("warmup_steps", run.settings.get("algorithm.warmup_steps")) or 0
+    steps = (record["step"] for record in run.metrics)
+    return [min(k, warmup) * early + max(0, k - warmup) * steady for k in steps]

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -69,6 +70,17 @@ def averaged(
                 judge, params, data.test, state, stacked=True, each_worker=False
             ),
         }
+
+
+def last_models(run: Run, task: Task, folder: Path) -> tuple[Any, Any]:
+    """Return the parameters and model states that :func:`averaged` evaluates last."""
+    initial = seeded.call(task.params_and_state, jax.random.key(run.seed))
+    vector, unravel = ravel_pytree(initial)
+    models = [
+        unravel(jnp.asarray([vector, *worker.models][-1], vector.dtype))
+        for worker in read_all_worker_files(run, folder, vector.size)
+    ]
+    return jax.tree.map(lambda *x: np.stack(x), *models)
 
 
 def staleness(run: Run, folder: Path) -> list[dict[int, int]]:

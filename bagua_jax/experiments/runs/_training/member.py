@@ -19,7 +19,7 @@ from bagua_jax.experiments.config.messages import (
     describe_exception,
 )
 from bagua_jax.experiments.runs._federated import Population
-from bagua_jax.experiments.runs._files import checkpoint, migrations
+from bagua_jax.experiments.runs._files import checkpoint, encodings, migrations
 from bagua_jax.experiments.runs._files.folders import (
     METRICS,
     TIMING,
@@ -74,6 +74,8 @@ class Member:
         self._marks: dict[str, Mark] = {}
         self._tracker_error: Exception | None = None
         self._source: stepping.Source | None = None
+        if processes.is_first():
+            encodings.record(run, data)
 
     @property
     def _checkpoint_folder(self) -> Path:

@@ -1,0 +1,196 @@
+"""Read the model that a finished run has evaluated last.
+
+A checkpoint names its arrays, so they are read without the code of the algorithm or the
+task, which may have been in a notebook's cell. Only the types of a tree need the task.
+"""
+
+import ast
+import contextlib
+import dataclasses
+import glob
+import re
+import warnings
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.tree_util import keystr
+
+from bagua_jax.experiments import tasks
+from bagua_jax.experiments.config import Run
+from bagua_jax.experiments.config.messages import RunError
+from bagua_jax.experiments.runs._asynchronous import results
+from bagua_jax.experiments.runs._files import checkpoint, encodings, folders, integrity
+from bagua_jax.experiments.runs._files.migrations import Arrays
+from bagua_jax.experiments.tasks._table_features import Encoding, encoding_of
+
+_DICT_KEY = r"""\[('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")\]"""
+
+
+@dataclasses.dataclass(frozen=True)
+class Trained:
+    """The files of a finished run.
+
+    Attributes:
+        run: the run, with its folder and key on disk.
+        summary: its final numbers.
+        is_stacked: whether each worker had its own parameters.
+    """
+
+    run: Run
+    summary: Mapping[str, Any]
+    is_stacked: bool
+
+    def arrays(self) -> tuple[Arrays, Arrays]:
+        """Return the parameters and the model state, by their paths in each tree."""
+        folder = self._folder()
+        if self.summary.get("diverged"):
+            raise RunError(f"{folder} has diverged, so it has no trained model.")
+        if self.summary.get("async"):  # its files have flat vectors
+            params, state = results.last_models(self.run, self._task(), folder)
+            return _mean(_by_path(params)), _mean(_by_path(state))
+        step, arrays = checkpoint.newest(folder / "checkpoints")
+        if step != self.summary["steps"]:
+            raise RunError(
+                f"{folder}: the checkpoint of the last step, {self.summary['steps']}, "
+                "is missing. Restore it, or train again with --overwrite."
+            )
+        return self._evaluated(arrays)
+
+    def tree(self, index: int) -> Any:
+        """Return one result of :meth:`arrays` with the types of the task's tree."""
+        arrays = self.arrays()[index]
+        try:
+            task = self._task()
+            like = jax.eval_shape(task.params_and_state, jax.random.key(0))[index]
+            return _filled(like, arrays)
+        except Exception as error:  # the user's code may be gone, or half edited
+            if all(re.fullmatch(f"({_DICT_KEY})*", path) for path in arrays):
+                return as_dicts(arrays)
+            raise RunError(
+                f"model: needs the task {self.run.task} as it was trained, for the "
+                f"types of its tree: {str(error).rstrip('.')}. `bagua-jax export "
+                f"{self._folder()} model.npz` writes the arrays without it."
+            ) from error
+
+    def table(self) -> Arrays | None:
+        """Return how the task's table became numbers; ``None`` if it has no table."""
+        encoding = encodings.read(self.run.stored_in(self._folder(), self.run.key))
+        if encoding is None and tasks._read_name(self.run.task)[0] == "table":
+            encoding = self._encoding_from_file()
+        if encoding is None:
+            return None
+        return {name: np.asarray(value) for name, value in encoding.items()}
+
+    def _encoding_from_file(self) -> Encoding | None:
+        """Read the table again, for a run that has not stored its encoding."""
+        task = self._task()
+        data = task.data(self.run.seed, self.run.workers)
+        with contextlib.suppress(TypeError, ValueError):  # it has other columns
+            loss = task.evaluate(as_dicts(self.arrays()[0]), data.test)["loss"]
+            if np.isclose(loss, self.summary["eval/loss"], rtol=1e-3):
+                return encoding_of(data)
+        raise RunError(
+            f"{self.run.folder} has not stored the scaling of its table, and the table "
+            "has changed. Restore it, or train again."
+        )
+
+    def _task(self) -> tasks.Task:
+        with warnings.catch_warnings(action="ignore"):  # the run has shown them
+            return tasks.load(self.run.task)
+
+    def _folder(self) -> Path:
+        """Find the files of this very result; a later run may have replaced them."""
+        folder = self.run.folder
+        name = f"{glob.escape(folder.stem)}-*"
+        for place in folder, *(folder.parent / folders.REPLACED).glob(name):
+            # The measured time tells two trainings of one config apart.
+            stored = integrity.glance(place / folders.SUMMARY)
+            times = stored.keys() & {"time/steps_per_s", "seconds"}
+            if times and all(stored[x] == self.summary.get(x) for x in times):
+                return place
+        raise RunError(
+            f"{folder} no longer holds this result. If it was moved, read it again "
+            "with experiments.load."
+        )
+
+    def _evaluated(self, arrays: Arrays) -> tuple[Arrays, Arrays]:
+        """Select from a checkpoint what ``Member.model`` selects from a state."""
+        run = self.run
+        params = _below(".params", arrays)
+        state = _below(".task.model", arrays)
+        if run._is_by_rounds:  # the state is the server's, without an axis of workers
+            return params, state
+        state = _mean(state)
+        if (run._needs_server or run.participation) and not run._tests_workers:
+            if server := _below(".server[0]", arrays):  # it ended inside a round
+                return server, _below(".server[1]", arrays)
+            if self.is_stacked and all(len(x) == 1 for x in params.values()):
+                return _mean(params), state
+        params = _schedule_free_average(params, arrays)
+        return _mean(params) if self.is_stacked else params, state
+
+
+def _below(prefix: str, arrays: Arrays) -> Arrays:
+    return {
+        path.removeprefix(prefix): x
+        for path, x in arrays.items()
+        if path == prefix or path.startswith((f"{prefix}.", f"{prefix}["))
+    }
+
+
+def _mean(stacked: Arrays) -> Arrays:
+    return {k: x.mean(0, dtype=np.float64).astype(x.dtype) for k, x in stacked.items()}
+
+
+def _schedule_free_average(params: Arrays, arrays: Arrays) -> Arrays:
+    """Apply optax's ``schedule_free_eval_params``, if its state is among the arrays."""
+    for state in (k.removesuffix(".b1") for k in arrays if k.endswith(".b1")):
+        if f"{state}.weight_sum" in arrays and (z := _below(f"{state}.z", arrays)):
+            b1 = arrays[f"{state}.b1"].flat[0]
+            return {k: (y - (1 - b1) * z[k]) / b1 for k, y in params.items()}
+    return params
+
+
+# --- trees ---
+
+
+def _by_path(tree: object) -> Arrays:
+    return {keystr(path): x for path, x in jax.tree.leaves_with_path(tree) if x.size}
+
+
+def _leaf(x: np.ndarray) -> jax.Array | np.ndarray:
+    """Make a JAX array, unless JAX would round it to 32 bits."""
+    return jnp.asarray(x) if jax.dtypes.canonicalize_dtype(x.dtype) == x.dtype else x
+
+
+def _filled(like: object, arrays: Arrays) -> Any:
+    stored, wanted = (
+        {(path, x.shape) for path, x in each.items()}
+        for each in (arrays, _by_path(like))
+    )
+    for path, _ in sorted(stored ^ wanted):
+        raise ValueError(f"it differs in {path}")
+    return jax.tree.map_with_path(
+        lambda path, x: _leaf(arrays[keystr(path)]) if x.size else jnp.zeros_like(x),
+        like,
+    )
+
+
+def as_dicts(arrays: Arrays) -> Any:
+    """Make nested dicts of arrays whose paths have only keys of text.
+
+    >>> as_dicts({"['dense']['bias']": np.zeros(1, np.float32)})
+    {'dense': {'bias': Array([0.], dtype=float32)}}
+    """
+    top: dict[str, Any] = {}
+    for path, x in arrays.items():
+        *above, last = "tree", *map(ast.literal_eval, re.findall(_DICT_KEY, path))
+        node = top
+        for key in above:
+            node = node.setdefault(key, {})
+        node[last] = _leaf(x)
+    return top.get("tree")

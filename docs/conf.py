@@ -51,7 +51,7 @@ mathjax_path = "mathjax.js"
 
 SIDEBAR = {
     "Start": "install tutorials/first_transform tutorials/first_comparison "
-    "tutorials/first_study tutorials/paper",
+    "tutorials/notebook tutorials/first_study tutorials/paper",
     "Train": "choose per_worker adopt local_training fine_tuning checkpoints trainers "
     "own_task sweeps federated errors own_algorithm theory",
     "Scale": "processes slurm elastic asynchrony islands stores activations overlap "

@@ -1,0 +1,87 @@
+"""The tutorial for notebooks, with an edit and an interrupt, in a real kernel."""
+
+import ast
+import os
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+nbclient = pytest.importorskip("nbclient")
+nbformat = pytest.importorskip("nbformat")
+
+PAGE = (Path(__file__).parents[2] / "docs/tutorials/notebook.md").read_text("utf-8")
+SETTINGS = """
+import logging, os, signal, warnings
+print([
+    jax.config.values, jax.device_count(), os.environ, warnings.showwarning,
+    logging.root.handlers, logging.root.level,
+    [signal.getsignal(x) for x in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1)],
+])
+"""
+LOSSES = "print([run.summary['eval/loss'] for run in runs])"
+BYTES = "print(table['bytes'].max())"
+INTERRUPT = """
+import contextlib
+
+@contextlib.contextmanager
+def press(run):
+    yield lambda rows: any(x["step"] == 8 for x in rows) and os.kill(os.getpid(), 2)
+
+fields = {"steps": 400, "algorithms": ["gradient_allreduce"], "figures": False}
+try:
+    experiments.run("quadratic", track=press, **fields)
+except KeyboardInterrupt:
+    experiments.run("quadratic", **fields)
+"""
+COMMAND = (
+    f'!"{sys.executable}" -m bagua_jax.experiments run quadratic --steps 20 '
+    "--no-figures --algorithms gradient_allreduce"
+)
+
+
+def execute(cells: dict[str, str], folder: Path) -> dict[str, list]:
+    book = nbformat.v4.new_notebook()
+    book.cells = [*map(nbformat.v4.new_code_cell, cells.values())]
+    unset = "MPLBACKEND", "JAX_NUM_CPU_DEVICES", "JAX_COMPILATION_CACHE_DIR"
+    env = {k: x for k, x in os.environ.items() if k not in unset}
+    env |= {"BAGUA_JAX_CACHE": str(folder), "IPYTHONDIR": str(folder)}
+    client = nbclient.NotebookClient(book, kernel_name="python3", startup_timeout=300)
+    client.execute(cwd=str(folder), env=env)
+    return {name: cell.outputs for name, cell in zip(cells, book.cells, strict=True)}
+
+
+def test_the_tutorial_with_its_edit(tmp_path):
+    blocks = re.findall(r"```python\n(.*?)```", PAGE, re.S)
+    model, method, sweep, plot, predict = blocks
+    cells = {
+        "model": model,
+        "method": method,
+        "settings": SETTINGS,
+        "sweep": sweep,
+        "losses": LOSSES,
+        "edit": method.replace("0.001", "0.1"),
+        "second sweep": sweep,
+        "later losses": LOSSES,
+        "interrupt": INTERRUPT,
+        "later settings": SETTINGS,
+        "plot": plot,
+        "bytes": BYTES,
+        "predict": predict,
+        "command": COMMAND,
+    }
+    outputs = execute(cells, tmp_path)
+    text = {k: "".join(x.get("text", "") for x in outputs[k]) for k in outputs}
+
+    before, after = (ast.literal_eval(text[x]) for x in ("losses", "later losses"))
+    assert after[:2] == before[:2] and max(after[2:]) < min(before[2:])
+    assert f"```text\n{text['predict']}```" in PAGE
+    assert float(text["bytes"]) == 100 * (2 * 3 / 4) * 4 * (3 * 32 + 33 * 2)
+    assert any("image/png" in x.get("data", {}) for x in outputs["plot"])
+    assert text["later settings"].split(", ") == text["settings"].split(", ")
+    assert "continues after step" in text["interrupt"]
+    for name in "sweep", "second sweep", "command":
+        assert {x.output_type for x in outputs[name]} == {"stream"}
+        assert "report.html" in text[name] and "\x1b" not in text[name]
+        assert "UserWarning" not in text[name]

@@ -23,6 +23,7 @@ from bagua_jax.experiments._commands import base
 from bagua_jax.experiments._commands.terminal import interruptible
 from bagua_jax.experiments.config import Run, require_ranges
 from bagua_jax.experiments.config.messages import ConfigError, Diverged, RunError
+from bagua_jax.experiments.runs import _undefined
 from bagua_jax.experiments.runs._files.folders import (
     METRICS,
     TIMING,
@@ -551,7 +552,7 @@ def _save_report(command: AsyncCommand, run, task, data, folder: Path, console) 
     title = f"{folder.name}: exchanges and their staleness"
     console.print(Table(headers, rows, title=title))
     final = {k: v for k, v in metrics[-1].items() if k.startswith(("eval/", "cons"))}
-    words = [f"{name} {value:.4g}" for name, value in final.items()]
+    words = [f"{name} {_undefined.text(value)}" for name, value in final.items()]
     console.print(f"averaged model: {', '.join(words)}")
     if command.replay and why_not:
         console.print(f"not replayed: {why_not}", soft_wrap=True)

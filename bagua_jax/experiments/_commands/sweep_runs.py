@@ -14,6 +14,7 @@ from bagua_jax.experiments.config.messages import (
     RunError,
     describe_exception,
 )
+from bagua_jax.experiments.runs import _undefined
 from bagua_jax.experiments.runs._files import folders
 from bagua_jax.experiments.runs._files.folders import SUMMARY, require_writable
 from bagua_jax.experiments.runs._processes import attempts, slurm, supervise
@@ -104,7 +105,8 @@ def train_runs(runs: Sequence[Run], load: "Load", console) -> list[str]:
                     continue
                 else:
                     metric = next(k for k in end if k.startswith("eval/"))
-                    result = f"{metric.removeprefix('eval/')} {end[metric]:.4g}"
+                    value = _undefined.text(end[metric])
+                    result = f"{metric.removeprefix('eval/')} {value}"
                     result = "diverged" if end["diverged"] else result
                 line = (
                     f"{finished + done} of {len(runs)}  {names[run.folder]}: {result}"

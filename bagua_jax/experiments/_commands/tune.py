@@ -21,6 +21,7 @@ from bagua_jax.experiments.config import (
 )
 from bagua_jax.experiments.config._files import dump_to_run
 from bagua_jax.experiments.config.messages import ConfigError, RunError, quote
+from bagua_jax.experiments.runs import _undefined
 from bagua_jax.experiments.runs._files.folders import require_writable, write_json
 
 if TYPE_CHECKING:
@@ -190,7 +191,7 @@ def main(command: TuneCommand) -> int:
         metric = next(key for key in done if key.startswith("eval/"))
         console.print(
             f"  {len(known) + 1}. {run.folder.name}: {done['steps']} steps, "
-            f"{metric.removeprefix('eval/')} {done[metric]:.4g}",
+            f"{metric.removeprefix('eval/')} {_undefined.text(done[metric])}",
         )
         found, lead = (
             finished.read(run.folder),

@@ -128,7 +128,10 @@ def table(rows: Sequence[Row], target: float | None) -> Table:
         cells += [f"{1e3 * own.priced.step:.4g}", human_bytes(own.priced.slow_bytes)]
         if scored:
             last = [trial.summary[metric_of(trial)] for trial in scored.trials]
-            cells += [str(scored.trials[0].summary["steps"]), f"{np.mean(last):.4g}"]
+            cells += [
+                str(scored.trials[0].summary["steps"]),
+                f"{np.array(last, float).mean():.4g}",
+            ]
             cells += _target_cells(scored)
         if scale:
             span = f" ({scale.low} to {scale.high})" * (scale.low < scale.high)
@@ -218,9 +221,9 @@ def draw(
             for scored in finalists:
                 trial, label = scored.trials[0], scored.candidate.run.label
                 curve = [(r["step"], r[metric]) for r in trial.metrics if metric in r]
-                steps, values = map(np.array, zip(*curve, strict=True))
+                steps, values = np.reshape(curve, (-1, 2)).T
                 right.plot(
-                    [scored.candidate.seconds(step) for step in steps],
+                    [scored.candidate.seconds(int(step)) for step in steps],
                     values,
                     color=color[label],
                     alpha=1 if scored.steps.size > 1 else 0.4,

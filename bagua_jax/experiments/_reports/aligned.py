@@ -40,6 +40,7 @@ from bagua_jax.experiments._reports.seeds import (
     written,
 )
 from bagua_jax.experiments._reports.terminal import Table
+from bagua_jax.experiments.runs import _undefined
 from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.network import ShiftedExponential
 
@@ -163,7 +164,7 @@ def reached(
         ends = [
             np.max(sign * v)
             for (_, v), r in zip(curves, runs, strict=True)
-            if not r.summary["diverged"]
+            if len(v) and not r.summary["diverged"]
         ]
         target = sign * float(min(ends)) if ends else math.nan
     found = []
@@ -178,7 +179,7 @@ class _Row(NamedTuple):
 
     Attributes:
         name: its name.
-        ends: the final metric of each seed.
+        ends: the final metric of each seed; NaN if it is undefined.
         diverged: whether one of its runs diverged.
         difference: from the best setting; ``None`` for that one, or if it is unranked.
         costs: by axis, the cost of each seed to reach the target; empty if one did not.
@@ -210,7 +211,7 @@ def _rows(
             else []
             for axis in axes
         }
-        ends = [run.summary[metric] for run in own.runs]
+        ends = np.array([run.summary[metric] for run in own.runs], float).tolist()
         diverged = any(run.summary["diverged"] for run in own.runs)
         rows.append(_Row(own.name, ends, diverged, differences.get(own.name), costs))
     if by:
@@ -404,6 +405,8 @@ def _is_reached_at_once(runs: Sequence[Finished], metric: str, target: float) ->
 
 
 def _format_metric(factor: int | None, values: Sequence[float]) -> str:
+    if np.isnan(values).any():
+        return _undefined.WORD
     if factor:
         return written(*over_seeds([factor * value for value in values])) + "%"
     return written(*over_seeds(values))

@@ -259,7 +259,7 @@ def _seed_mean(replicas: Sequence[dict[str, Any]]) -> dict[str, Any]:
     if any(summary.get("diverged") for summary in every):
         return first | {"summary": {"diverged": True}}
     lead = first["lead"]
-    if not all(lead in summary for summary in every):
+    if not all(summary.get(lead) is not None for summary in every):
         return first | {"summary": {}}
     curves = [_held_out_curve(run) for run in replicas]
     steps = sorted(set.intersection(*map(set, curves)))
@@ -293,7 +293,11 @@ def summary(shown: Sequence[Mapping[str, Any]]) -> list[str]:
     lead = valid[0]["lead"]
     factor = _factor_of(valid[0])
     format_value = functools.partial(_format_value, valid[0])
-    means = {r["name"]: r["summary"][lead] for r in valid if lead in r["summary"]}
+    means = {
+        r["name"]: r["summary"][lead]
+        for r in valid
+        if r["summary"].get(lead) is not None
+    }
     if not means:
         return [f"No run ended with a {words(lead)}."]
     seeds = {r["name"]: r.get("finals") for r in valid}

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 
+from bagua_jax.experiments.runs import _undefined
 from bagua_jax.experiments.runs.finished import Finished
 
 _ROUNDING = 1.01  # of a share that was summed in a narrow type
@@ -21,10 +22,12 @@ def factor(metric: str, runs: Iterable[Finished] = ()) -> int | None:
     return next((x for x in (100, 1) if x * largest <= 100 * _ROUNDING), None)
 
 
-def text(value: float, factor: int | None, sign: str = "%") -> str:
+def text(value: float | None, factor: int | None, sign: str = "%") -> str:
     """Format one value of a metric.
 
     >>> text(0.939, 100), text(93.9, 1), text(0.939, None)
     ('93.9%', '93.9%', '0.939')
     """
+    if value is None:
+        return _undefined.WORD
     return f"{factor * value:.1f}{sign}" if factor else f"{value:.3g}"

@@ -74,8 +74,8 @@ class Difference(NamedTuple):
 
 
 def by_seed(runs: Sequence[Finished], metric: str) -> dict[int, float]:
-    """Return the final metric of a setting by seed; empty if a run diverged."""
-    if any(run.summary.get("diverged") or metric not in run.summary for run in runs):
+    """Return the final metric of a setting by seed; empty if a run has none."""
+    if any(x.summary.get("diverged") or x.summary.get(metric) is None for x in runs):
         return {}
     return {run.settings["seed"]: run.summary[metric] for run in runs}
 

@@ -41,6 +41,7 @@ from bagua_jax.experiments._reports.seeds import (
 )
 from bagua_jax.experiments._reports.terminal import Table
 from bagua_jax.experiments.config import ExperimentConfig, Run
+from bagua_jax.experiments.runs import _undefined
 from bagua_jax.experiments.runs._files import integrity
 from bagua_jax.experiments.runs._files.folders import SUMMARY, write_json
 from bagua_jax.experiments.runs._training import sameness
@@ -75,12 +76,17 @@ class Setting(NamedTuple):
         """Number of runs that diverged."""
         return sum(bool(run.summary["diverged"]) for run in self.runs)
 
+    @property
+    def is_ranked(self) -> bool:
+        """Whether every run has ended with a value of the metric."""
+        return bool(ranking.by_seed(self.runs, self.metric))
+
     def over_seeds(self, key: str) -> tuple[float, float]:
         """Return mean and standard error of a number in the summaries.
 
-        Both are NaN if a run diverged; the error is NaN for one run.
+        Both are NaN if a run diverged or has no value; the error is NaN for one run.
         """
-        if self.diverged:
+        if self.diverged or any(run.summary[key] is None for run in self.runs):
             return math.nan, math.nan
         return over_seeds([run.summary[key] for run in self.runs])
 
@@ -168,7 +174,7 @@ def best(found: Sequence[Setting]) -> dict[str, Setting]:
     return {
         who: max(valid, key=score)
         for who, rivals in _by_contender(found).items()
-        if (valid := [own for own in rivals if not own.diverged])
+        if (valid := [own for own in rivals if own.is_ranked])
     }
 
 
@@ -292,7 +298,7 @@ def _diverged_note(setting: Setting) -> str:
 
 def _is_tie(setting: Setting, top: Setting | None) -> bool:
     """Return whether a setting may be as good as the best one of its algorithm."""
-    if setting.diverged or top is None or top is setting:
+    if not setting.is_ranked or top is None or top is setting:
         return False
     finals = (ranking.by_seed(each.runs, setting.metric) for each in (setting, top))
     return ranking.is_tie(*finals)
@@ -331,7 +337,7 @@ def _settings_table(
                 *cells,
                 str(len(own.runs)),
                 _format_metric(factor, *own.over_seeds(own.metric))
-                or _diverged_note(own),
+                or (_diverged_note(own) if own.diverged else _undefined.WORD),
                 *[gap] * bool(differences),
                 _format_metric(None, *own.over_seeds("train/loss_last_10")),
                 *(_cost_cell(first, cost) for cost in costs),
@@ -366,7 +372,7 @@ def _draw_figure(
 ) -> None:
     """Plot the best settings, and the final metric against the field that varies."""
     metric = found[0].metric
-    varies = _varying_numeric_field([own for own in found if not own.diverged])
+    varies = _varying_numeric_field([own for own in found if own.is_ranked])
     runs = [own.runs[0] for own in chosen.values()]
     in_rounds = rounds.are_counted(runs, bool(config.rounds))
     with styled():
@@ -456,7 +462,7 @@ def _plot_metric_vs_field(
             (value, *own.over_seeds(metric))
             for own in lines[who]
             for path, value in _numbers(own).items()
-            if _key_of(path, own.label) == field and not own.diverged
+            if _key_of(path, own.label) == field and own.is_ranked
         )
         if rows:
             at, means, errors = np.array(rows).T

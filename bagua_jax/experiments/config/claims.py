@@ -270,6 +270,12 @@ def judge(
         summary = summaries[label]
         if step is not None:
             lines = metrics[label]
+            if (
+                step < len(lines)
+                and not summary.get("diverged")
+                and metric not in lines[step]
+            ):
+                raise _MissingMetric(f"{label} has no {metric} at step {step}")
             if step >= len(lines) or metric not in lines[step]:
                 raise _MissingMetric(f"{label} diverged before step {step}")
             return lines[step][metric]
@@ -279,7 +285,7 @@ def judge(
             summary, metric = summary["wire"], metric.removeprefix("wire/")
         if summary.get("diverged") and metric not in _DIVERGED_RUN_METRICS:
             raise _MissingMetric(f"{label} diverged")
-        if metric not in summary:  # the metric was added to the task after the run
+        if summary.get(metric) is None:  # it is undefined, or newer than the run
             raise _MissingMetric(f"{label} has no {metric}")
         return summary[metric]
 

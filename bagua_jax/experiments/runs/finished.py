@@ -9,6 +9,7 @@ from bagua_jax._internal.system import extras
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config import Run
 from bagua_jax.experiments.config.messages import RunError, unknown
+from bagua_jax.experiments.runs import _undefined
 from bagua_jax.experiments.runs._files import (
     corrections,
     format_1,
@@ -45,7 +46,8 @@ class Finished(NamedTuple):
             "algorithm.name": "bytegrad", ...}``. Runs of ``bagua-jax async`` have
             ``where`` set to "async", and also have the flags of that command, such as
             ``async.exchange``.
-        summary: the final numbers, from ``summary.json``.
+        summary: the final numbers, from ``summary.json``. A metric that ends undefined,
+            such as a precision of 0/0, is ``None``; records leave such values out.
         metrics: one record per step, from ``metrics.jsonl``: ``step``, ``train/loss``
             and, on evaluated steps, ``eval/...`` and ``consensus/...``. With
             asynchronous workers ``step`` is the mean over workers.
@@ -196,7 +198,7 @@ def read_as(run: Run, folder: Path) -> Finished | None:
         folder,
         flat(settings),
         summary,
-        journals[METRICS],
+        _undefined.left_out(journals[METRICS]),
         journals[TIMING],
         run,
     )

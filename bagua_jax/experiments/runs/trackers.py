@@ -39,7 +39,7 @@ from bagua_jax import processes
 from bagua_jax._internal import warning
 from bagua_jax.experiments.config import Run, names
 from bagua_jax.experiments.config.messages import ConfigError, describe_exception
-from bagua_jax.experiments.runs import _delivery
+from bagua_jax.experiments.runs import _delivery, _undefined
 from bagua_jax.experiments.runs._files import folders, integrity
 
 __all__ = ["TRACKERS", "Log", "mlflow", "tensorboard", "track", "wandb"]
@@ -224,7 +224,7 @@ def track(run: Run, earlier: Sequence[Mapping[str, Any]]) -> Iterator[Log]:
 
     def log(records: Sequence[Mapping[str, Any]]) -> None:
         for delivery in deliveries:
-            delivery.send(records)
+            delivery.send(_undefined.left_out(records))
 
     with contextlib.ExitStack() as stack:
         for name in wanted:
@@ -252,7 +252,7 @@ def _begin(
             importlib.import_module(name)
             _id_of(run)  # before two threads can make one each
             delivery = _delivery.InThread(delivery)
-        delivery.send(earlier)
+        delivery.send(_undefined.left_out(earlier))
     except ModuleNotFoundError as error:
         raise ConfigError(
             f"track: {name} needs a package that is not installed: "

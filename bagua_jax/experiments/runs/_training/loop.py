@@ -18,7 +18,7 @@ from bagua_jax.experiments.config._fields import Default
 from bagua_jax.experiments.config.messages import (
     RunError,
 )
-from bagua_jax.experiments.runs import _federated
+from bagua_jax.experiments.runs import _federated, _undefined
 from bagua_jax.experiments.runs._files.folders import (
     as_begun,
     log,
@@ -353,4 +353,4 @@ def _require_equal_replicas(step: int, program: Program, state: TrainState) -> N
 
 def _format_first_metric(record: dict[str, Any]) -> str:
     name = next(k for k in record if k.startswith("eval/"))
-    return f"{name.removeprefix('eval/').replace('_', ' ')} {record[name]:.4g}"
+    return f"{name.removeprefix('eval/').replace('_', ' ')} {_undefined.text(record[name])}"

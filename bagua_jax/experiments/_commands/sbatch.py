@@ -41,7 +41,8 @@ requeue() {
         [[ $answer = ok || $answer = *disabled* ]] && break
         answer=$(scontrol requeue $job 2>&1) && answer=ok || sleep 3
     done
-    [ "$answer" = ok ] || tell stopped "cannot requeue itself ($answer)"
+    if [ "$answer" = ok ]; then tell stopped "went back into the queue"
+    else tell stopped "cannot requeue itself ($answer)"; fi
 }
 on_term() {                                         # this shell dies with a hung run
     assumed=ENDING; look
@@ -59,7 +60,7 @@ for attempt in 1 2 3; do
     while kill -0 $! 2> /dev/null; do wait $!; done
     wait $!; status=$?
     [ $status = 0 ] && rm -f "$BAGUA_JAX_JOURNAL" && break
-    [ $status -le 2 ] && tell failed "has status $status" && break
+    [[ $status -le 2 && $assumed = RUNNING ]] && tell failed "has status $status" && break
     look
     echo "ended $status $state" >> "$BAGUA_JAX_JOURNAL"
     echo "job $job ($state): attempt $attempt has status $status; new steps: $progress"

@@ -335,6 +335,11 @@ def _run_worker(command: AsyncCommand) -> int:
     run = find(run, folder)
     format_1.seal_worker(run, folder, worker)
     task, data = tasks.with_data(run.task, run.seed, n)
+    if slurm.job():
+        import jax
+
+        base.complain(f"worker {worker} uses {jax.local_devices()[0].device_kind}.", 0)
+        devices.warn_of_unused_gpus()
     is_requeued = slurm.requeues() > 0 and not supervise.is_launched()
     have_saved = len([*folder.glob("saved-*.npz")]) == n
     interruptible()

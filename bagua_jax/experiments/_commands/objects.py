@@ -61,7 +61,7 @@ class Writer:
                 return self.write(optimizer_to_dict(value))
             case Memory():
                 return self.write(dataclasses.asdict(value))
-            case np.dtype() | type(dtype=_):
+            case np.dtype() | type(__module__="numpy" | "jax.numpy"):
                 return np.dtype(value).name
             case optax.GradientTransformation():
                 raise ConfigError(
@@ -125,9 +125,11 @@ def _variables_with(thing: object) -> Iterator[tuple[str, str, object]]:
         are_functions = inspect.isfunction(held) and inspect.isfunction(thing)
         if held is thing or (are_functions and vars(held) is vars(thing)):
             yield module, name, held
-    for module in sorted(sys.modules.keys() - {"__main__", "__mp_main__"}) + [
-        "__main__"
-    ]:
+    modules = sorted(sys.modules.keys() - {"__main__", "__mp_main__"})
+    # These say more about themselves than the name of a loop's variable does.
+    if not isinstance(thing, compressors.Compressor | topologies.Topology):
+        modules.append("__main__")
+    for module in modules:
         variables = getattr(sys.modules.get(module), "__dict__", {})
         names = [k for k, x in variables.items() if x is thing and k[0] != "_"]
         file = variables.get("__file__") or ""

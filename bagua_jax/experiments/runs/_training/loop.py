@@ -353,4 +353,5 @@ def _require_equal_replicas(step: int, program: Program, state: TrainState) -> N
 
 def _format_first_metric(record: dict[str, Any]) -> str:
     name = next(k for k in record if k.startswith("eval/"))
-    return f"{name.removeprefix('eval/').replace('_', ' ')} {_undefined.text(record[name])}"
+    words = name.removeprefix("eval/").replace("_", " ")
+    return f"{words} {_undefined.text(record[name])}"

@@ -130,7 +130,7 @@ def test_a_reloaded_module_has_the_digest_of_its_new_file(edit):
     assert before != digests() == in_a_new_process()
 
 
-@pytest.mark.parametrize("old", ["1.0", "0.5", "12"])
+@pytest.mark.parametrize("old", ["1.0", "0.5", "12", "width"])
 def test_an_edit_between_the_import_and_the_first_run_is_noticed(edit, old):
     importlib.import_module("edit_main")
     edit(old, "99")

@@ -16,9 +16,12 @@ import struct
 import sys
 import weakref
 from collections.abc import Iterator
-from types import CodeType, FunctionType, ModuleType
+from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 
 from bagua_jax.experiments.config._code.source import DEFINITIONS, Source, name_of
+
+_CACHES = ("{}", "[]", "set()")  # what begins empty is there to be filled
+_MAX_ITEMS = 64
 
 
 @dataclasses.dataclass(frozen=True)
@@ -99,14 +102,15 @@ def _definitions(
 def _bound_in(statement: ast.stmt) -> Iterator[str]:
     is_definition = isinstance(statement, DEFINITIONS)
     for node in ast.walk(statement):
-        if isinstance(node, ast.Global):
-            yield from node.names
-        elif is_definition and node is not statement:
-            continue
-        elif isinstance(node, DEFINITIONS):
-            yield node.name
-        elif isinstance(node, ast.Name) and not isinstance(node.ctx, ast.Load):
-            yield node.id
+        match node:
+            case ast.Global(names):
+                yield from names
+            case _ if is_definition and node is not statement:
+                pass
+            case ast.Name(name, ast.Store() | ast.Del()):
+                yield name
+            case ast.FunctionDef(name) | ast.ClassDef(name):
+                yield name
 
 
 def _values(module: ModuleType, source: Source) -> dict[str, object]:
@@ -114,9 +118,9 @@ def _values(module: ModuleType, source: Source) -> dict[str, object]:
     values: dict[str, object] = {}
     for name, node, value in _definitions(module, source.tree) if source.tree else ():
         if isinstance(value, FunctionType):
-            values[name] = value.__code__, _plain_text(_defaults(value))
-        elif _literal(getattr(node, "value", None)) not in ("{}", "[]"):  # no cache
-            values[name] = _plain_text(value)
+            values[name] = value.__code__, _snapshot(_defaults(value))
+        elif _literal(getattr(node, "value", None)) not in _CACHES:
+            values[name] = _snapshot(value)
     return values
 
 
@@ -124,11 +128,16 @@ def _defaults(function: FunctionType) -> list[object]:
     return [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
 
 
-def _plain_text(value: object) -> str:
-    """Write a value with its address, if it may have more than its text shows."""
-    text = repr(value)
-    is_plain = isinstance(value, int | float | str | tuple | list | dict)
-    return text if is_plain else f"{text} at {id(value)}"
+def _snapshot(value: object, depth: int = 3) -> object:
+    """Describe small settings by their content, and all else by its address."""
+    if isinstance(value, int | float | str):
+        return value
+    if dataclasses.is_dataclass(type(value)) or isinstance(value, SimpleNamespace):
+        value = getattr(value, "__dict__", value)
+    if isinstance(value, tuple | list | dict) and depth and len(value) <= _MAX_ITEMS:
+        items = value.items() if isinstance(value, dict) else enumerate(value)
+        return [(key, _snapshot(item, depth - 1)) for key, item in items]
+    return id(value)
 
 
 def _literal(node: ast.expr | None) -> str | None:
@@ -144,21 +153,28 @@ def _agrees(module: ModuleType, file: Source) -> bool:
         compiled = compile(file.tree, file.path, "exec", dont_inherit=True)
     except SyntaxError:
         return False
-    codes = {code.co_qualname: code for code in _nested(compiled)}
+    codes = {(code.co_name, code.co_firstlineno): code for code in _nested(compiled)}
+    at_import = (name for x in file.statements if not x.defines for name in x.reads)
+    may_be_filled = {name.partition(".")[0] for name in at_import}
     for name, node, value in _definitions(module, file.tree):
         constants = [(getattr(node, "value", None), value)]
         if isinstance(node, ast.FunctionDef):
             if isinstance(value, FunctionType) and value.__code__.co_name == node.name:
-                if _operations(value.__code__) != _operations(codes[name]):
+                line = min(x.lineno for x in (node, *node.decorator_list))
+                if _operations(value.__code__) != _operations(codes[node.name, line]):
                     return False
                 written = [*node.args.defaults, *filter(None, node.args.kw_defaults)]
                 constants = [*zip(written, _defaults(value), strict=False)]
             elif not node.decorator_list and "." not in name:  # nothing has wrapped it
                 return False
         for expression, constant in constants:
-            is_immutable = type(constant) in (bool, int, float, str, tuple)
-            if is_immutable and _literal(expression) not in (None, repr(constant)):
-                return False
+            # A class may wrap its constants, and the import may extend a container.
+            is_fixed = type(constant) in (bool, int, float, str, tuple)
+            is_fixed |= "." not in name and name not in may_be_filled
+            literal = _literal(expression)
+            if is_fixed and literal not in (None, *_CACHES):
+                if literal != repr(constant) and not isinstance(constant, set):
+                    return False
     return True
 
 

@@ -3,6 +3,7 @@
 In doubt a definition is used: that may repeat a run, but never keeps an outdated one.
 """
 
+import functools
 from collections.abc import Iterable, Iterator, Mapping
 
 from bagua_jax.experiments.config._code.source import Source, Statement
@@ -19,6 +20,14 @@ def used_names(
         sources: the user's modules, by name.
         roots: the full names that a config has, such as ``package.module.task``.
     """
+    return _used_names(tuple(sources.items()), tuple(roots))
+
+
+@functools.lru_cache(128)  # a sweep asks for each of its runs
+def _used_names(
+    modules: tuple[tuple[str, Source], ...], roots: tuple[str, ...]
+) -> dict[str, set[str]]:
+    sources = dict(modules)
     used: dict[str, set[str]] = {}
     pending = [*roots]
     seen = set()

@@ -25,7 +25,7 @@ from bagua_jax.experiments.runs._files import folders, origin, twins
 from bagua_jax.experiments.runs._files.folders import SUMMARY
 from bagua_jax.experiments.runs._files.origin import Origin
 from bagua_jax.experiments.runs._training import ancestry, devices, float64, sources
-from bagua_jax.experiments.runs.finished import FROM_FILE, Finished
+from bagua_jax.experiments.runs._training.sources import Result
 from bagua_jax.experiments.tasks import Data, Task, _fingerprint
 
 Load = Callable[[str], Task]
@@ -142,11 +142,14 @@ def must_start_again(
             twins.copy(twin, run)
             if run.track:
                 (run.folder / trackers._UNSENT_FILE).touch()
-            place = f"{change}; the version" if change else f"the run of {twin.label}"
-            say(f"{place} in {twin.folder.parent} is the same as this one, and is used")
+            if change:
+                say(f"{change}; this version's run returns from {twin.folder.parent}")
+            else:
+                say(f"it is the same run as {twin.label}, whose progress it takes")
             return False
     if change:
-        say(f"{change}, so the run starts again")
+        cure = " (--reuse keeps it)" if change.endswith(sources.UNCERTAIN) else ""
+        say(f"{change}, so the run starts again{cure}")
     return bool(change)
 
 
@@ -270,10 +273,10 @@ def _warn_of_unloaded_edits(run: Run) -> None:
 # --- when results are read ---
 
 
-def cautions(runs: Sequence[Finished]) -> list[str]:
+def cautions(runs: Sequence[Result]) -> list[str]:
     """Return what a reader of these results must know; no task is loaded."""
-    runs = [run for run in runs if run.run and run.settings.get("where") != FROM_FILE]
-    origins = [(run, x) for run in runs if (x := origin.read(run.folder))]
+    runs = [run for run in runs if run.run]  # curves of other programs have none
+    origins = [(run, x) for run in runs if (x := origin.read(run.run.folder))]
     labels: dict[str, set[str]] = {}
     for run, begun in origins:
         change = ancestry.changes(run.run)
@@ -284,7 +287,7 @@ def cautions(runs: Sequence[Finished]) -> list[str]:
     return lines + sources.other_versions(runs) + [*dict.fromkeys(_unlike(origins))]
 
 
-def _unlike(origins: Sequence[tuple[Finished, Origin]]) -> Iterator[str]:
+def _unlike(origins: Sequence[tuple[Result, Origin]]) -> Iterator[str]:
     """Name runs whose configs promise the same precision or data, but had others."""
     firsts: dict[tuple[object, ...], tuple[str, Origin]] = {}
     for finished, begun in origins:

@@ -11,7 +11,7 @@ import os
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 from bagua_jax._internal.warning import warn
 from bagua_jax.experiments import tasks
@@ -21,7 +21,6 @@ from bagua_jax.experiments.config.messages import ConfigError, RunError
 from bagua_jax.experiments.config.strict_yaml import read_call_text
 from bagua_jax.experiments.runs._files import integrity
 from bagua_jax.experiments.runs._files.origin import Origin
-from bagua_jax.experiments.runs.finished import Finished
 from bagua_jax.experiments.tasks import Task, _files_read
 
 UNCERTAIN = "cannot be compared and may have changed"
@@ -29,6 +28,20 @@ UNCERTAIN = "cannot be compared and may have changed"
 
 _FILE = "sources.json"
 _MAX_LISTED = 50  # more data files share one digest
+
+
+class Result(Protocol):
+    """What is judged of a ``Finished`` run, whose module imports this one."""
+
+    @property
+    def run(self) -> Run:
+        """Its config, with its folder and key on disk."""
+        ...
+
+    @property
+    def label(self) -> str:
+        """Its name in tables."""
+        ...
 
 
 # --- today's digests ---
@@ -236,7 +249,7 @@ def not_reloaded(run: Run) -> list[str]:
     return edited(_relative({path: code[path] for path in paths if path in code}))
 
 
-def other_versions(runs: Sequence[Finished]) -> list[str]:
+def other_versions(runs: Sequence[Result]) -> list[str]:
     """Name each file that differs between finished runs, or has changed since.
 
     No module is imported, so a file is found only at its path from this folder.

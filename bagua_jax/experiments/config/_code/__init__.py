@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from types import ModuleType
 
-from bagua_jax._internal.system.own_code import is_own_file
+from bagua_jax._internal.system.own_code import is_installed
 from bagua_jax.experiments.config._code import loaded, usage
 from bagua_jax.experiments.config._code.source import Source, parse
 
@@ -124,7 +124,7 @@ def _read(name: str, *, is_named: bool) -> Source | None:
     spec = _find_spec(name)
     if not (spec and spec.has_location and spec.origin):
         return None
-    if not is_named and not is_own_file(spec.origin):
+    if not is_named and is_installed(spec.origin):
         return None
     try:
         read = getattr(spec.loader, "get_data", lambda path: Path(path).read_bytes())

@@ -351,6 +351,7 @@ INTERNALS = {
         "_internal.jaxprs.forms",
         "_internal.workarounds.late_devices",
         "_internal.workarounds.loaded_programs",
+        "_internal.workarounds.numpy_constants",
         "experiments.runs._training.untyped",
         "processes.coordinator",
         "elastic._compile_cache",

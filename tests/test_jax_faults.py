@@ -268,3 +268,18 @@ for _ in range(50):
 faulthandler.cancel_dump_traceback_later()
 """
     assert_ends_well(program, "Timeout", prelude="")
+
+
+TWO_PRECISIONS = """
+import jax, numpy as np
+weights = np.full(3, 0.1)
+kept = jax.make_jaxpr(lambda x: x * weights)(1.0)
+with jax.enable_x64():
+    print(jax.make_jaxpr(lambda: weights)().out_avals[0].dtype)
+"""
+
+
+@fault("_internal.workarounds.numpy_constants")
+def test_a_numpy_array_gets_the_present_precision_while_a_trace_holds_it():
+    command = [sys.executable, "-c", TWO_PRECISIONS]  # a process without the workaround
+    assert subprocess.check_output(command, text=True).strip() == "float64"

@@ -9,6 +9,7 @@ import numpy as np
 import optax
 
 from bagua_jax._internal.extra_args import extra_args
+from bagua_jax._internal.workarounds.numpy_constants import enable_x64
 
 AXIS = "workers"
 LONG_RUN_STEPS = 30_000
@@ -75,7 +76,7 @@ def long_run_errors(
         slope = jnp.asarray(slopes, dtype)[worker, t % _NOISE_PERIOD]
         return {"w": curvature.astype(dtype) * (x["w"] - optimum.astype(dtype)) + slope}
 
-    with jax.enable_x64(dtype == np.float64):
+    with enable_x64(dtype == np.float64):
         tx = make()
         train = jax.jit(
             lambda x: _train(tx, x, gradient, n, LONG_RUN_STEPS),

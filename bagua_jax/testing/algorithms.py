@@ -19,6 +19,7 @@ from bagua_jax._internal import warning
 from bagua_jax._internal.extra_args import extra_args
 from bagua_jax._internal.replication import AxisName, worker_local
 from bagua_jax._internal.system.own_code import is_own_file
+from bagua_jax._internal.workarounds.numpy_constants import enable_x64
 from bagua_jax.entries import Placement
 from bagua_jax.testing import _outcomes
 from bagua_jax.testing.base import chex, run_all
@@ -296,7 +297,7 @@ def dtype_is_kept(case: Case, n: int) -> None:
 
     Tested with bfloat16, float32 and float64 in one tree.
     """
-    with jax.enable_x64(True):
+    with enable_x64(True):
         start = {
             "h": jnp.ones(7, jnp.bfloat16),
             "f": jnp.ones((4, 3), jnp.float32),

@@ -10,6 +10,7 @@ from typing import Any
 import jax
 
 from bagua_jax._internal.warning import warn
+from bagua_jax._internal.workarounds.numpy_constants import set_x64
 from bagua_jax.experiments import config as configs
 from bagua_jax.experiments._commands import base, idle_flags, objects, process
 from bagua_jax.experiments._commands import run as run_command
@@ -198,7 +199,7 @@ def _prepare_jax(command: RunCommand | SweepCommand) -> None:
             "For 64 bits, pass compute='float64'.",
             0,
         )
-    jax.config.update("jax_enable_x64", False)
+    set_x64(False)
     if config.where == "simulate":
         jax.devices()  # start JAX, or the process would keep a device for each worker
         return

@@ -5,6 +5,7 @@ from typing import Any
 
 import jax
 
+from bagua_jax._internal.workarounds.numpy_constants import enable_x64
 from bagua_jax.experiments import tasks
 from bagua_jax.experiments._data import partitions
 from bagua_jax.experiments.config import Conditions, ConfigError, _caches, _paths, quote
@@ -29,7 +30,7 @@ def of(config: Conditions, name: str, where: str) -> float:
     """
     key = source_of(config), name, config.seed, config.workers, config.sharding
     if key not in _known:
-        with jax.enable_x64(True):
+        with enable_x64(True):
             _known[key] = _compute(_load(config), config, name, where)
     return _known[key]
 

@@ -11,6 +11,7 @@ import numpy as np
 from optax.contrib import ScheduleFreeState, schedule_free_eval_params
 
 from bagua_jax import processes
+from bagua_jax._internal.workarounds.numpy_constants import enable_x64
 from bagua_jax.experiments.config import Run
 from bagua_jax.experiments.config.messages import Diverged, RunError
 from bagua_jax.experiments.runs._training.devices import to_host
@@ -149,7 +150,7 @@ def _stays_on_devices() -> bool:
 def _reduced(tree: Any) -> tuple[Any, float, bool]:
     """Return the workers' mean, their mean squared distance, and if they are equal."""
     leaves, structure = jax.tree.flatten(tree)
-    with jax.enable_x64(True), np.errstate(invalid="ignore", over="ignore"):
+    with enable_x64(True), np.errstate(invalid="ignore", over="ignore"):
         found = [
             (jax.jit(_of_leaf) if isinstance(x, jax.Array) else _of_leaf)(x)
             for x in leaves

@@ -11,6 +11,7 @@ import numpy as np
 from bagua_jax import Workers
 from bagua_jax._internal.extra_args import accepting, extra_args
 from bagua_jax._internal.jaxprs import casts
+from bagua_jax._internal.workarounds.numpy_constants import set_x64
 from bagua_jax.experiments.config import Conditions, Run, catalog
 from bagua_jax.experiments.tasks import Task
 
@@ -25,7 +26,7 @@ def if_asked(config: Conditions) -> Iterator[None]:
     try:
         yield
     finally:
-        jax.config.update("jax_enable_x64", before)
+        set_x64(before)
 
 
 def cast(run: Conditions, tree: Any) -> Any:

@@ -3,7 +3,8 @@
 There are four kinds:
 
 - exact values on quadratics: ``predict`` for an algorithm by name or from its code,
-  ``modes`` for deterministic linear recursions, ``moments`` for random linear ones;
+  ``modes`` for deterministic linear recursions, ``moments`` for random linear ones.
+  ``from_loss`` makes a problem of your own loss and data, with minibatches;
 - ``worst_case``, a rate for all smooth, strongly convex losses, proved from the code;
 - constants of compressors (``compression``) and of topologies (``mixing``);
 - bounds from the literature: ``rates``.
@@ -19,6 +20,7 @@ from bagua_jax.theory import (
     rates,
     scaling,
 )
+from bagua_jax.theory._losses.problem import from_loss
 from bagua_jax.theory._worst_case import WorstCase, worst_case
 from bagua_jax.theory.datasets import adult, breast_cancer, stored_optimum
 from bagua_jax.theory.predict import (
@@ -40,6 +42,7 @@ __all__ = [
     "asynchrony",
     "breast_cancer",
     "compression",
+    "from_loss",
     "mixing",
     "modes",
     "moments",

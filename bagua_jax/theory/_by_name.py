@@ -1,18 +1,67 @@
 """Make the whole update of a registered algorithm: the algorithm with SGD."""
 
 import inspect
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import optax
 
 from bagua_jax import algorithms
 from bagua_jax._internal.extra_args import starts_from_init, with_known_keywords
+from bagua_jax.entries import Entry
 
 AXIS = "workers"
 """The axis on which studies and predictions run a transform."""
 
 REGISTRY = algorithms.REGISTRY
+
+
+class _Name(str):
+    """The name of a user's function, which may since have been given to another one."""
+
+    entry: Entry
+
+
+def is_known(name: object) -> bool:
+    """Return whether this is the name of an algorithm."""
+    return isinstance(name, _Name) or name in REGISTRY
+
+
+def entry_of(name: str) -> Entry:
+    """Return the entry of a known name."""
+    return name.entry if isinstance(name, _Name) else REGISTRY[name]
+
+
+def name_of(function: Callable[..., Any]) -> str | None:
+    """Return the name of an ``@algorithm`` function; ``None`` for other functions."""
+    for name, entry in REGISTRY.items():
+        if entry.factory is function:
+            return name
+    entry = getattr(function, "_entry", None)
+    if not isinstance(entry, Entry) or entry.factory is not function:
+        return None
+    name = _Name(f"{function.__module__}:{function.__name__}")
+    name.entry = entry
+    return name
+
+
+def resolve(
+    algorithm: str | Callable[..., Any], options: Mapping[str, Any]
+) -> str | Callable[..., Any]:
+    """Replace an ``@algorithm`` function by its name, unless it is a whole ``make``."""
+    if isinstance(algorithm, str) or (name := name_of(algorithm)) is None:
+        return algorithm
+    is_make = entry_of(name).is_optimizer and accepts(algorithm, 0.0, **options)
+    return algorithm if is_make else name
+
+
+def accepts(function: Callable[..., Any], /, *args: Any, **keywords: Any) -> bool:
+    """Return whether a function can be called with these arguments."""
+    try:
+        inspect.signature(function).bind(*args, **keywords)
+    except TypeError:
+        return False
+    return True
 
 
 def with_sgd(
@@ -22,7 +71,7 @@ def with_sgd(
 
     An algorithm that needs to know the rate of SGD gets it, unless the options have it.
     """
-    entry = REGISTRY[name]
+    entry = entry_of(name)
     options = {"axis_name": AXIS, **options}
     if entry.is_optimizer:
         if "learning_rate" in options:

@@ -55,7 +55,7 @@ def read(
     """
     if name in NOT_LINEAR:
         raise NoPredictionError(NOT_LINEAR[name])
-    if name not in _by_name.REGISTRY:
+    if not _by_name.is_known(name):
         near = difflib.get_close_matches(str(name), _by_name.REGISTRY, 1, 0.7)
         cure = f" (did you mean {near[0]!r}?)" if near else ""
         raise ValueError(
@@ -67,7 +67,7 @@ def read(
     axes = options.pop("axis_name", None)
     if isinstance(axes, tuple | list) and len(axes) > 1:
         raise _wrong(name, f"axis_name={axes!r} is a hierarchy. Pass one name, or none")
-    entry = _by_name.REGISTRY[name]
+    entry = _by_name.entry_of(name)
     parameters = inspect.signature(entry.factory).parameters
     if "seed" not in parameters:
         options.pop("seed", None)
@@ -96,7 +96,7 @@ def read(
 def make(name: str, options: Mapping[str, Any], momentum: float) -> Make:
     """Return the function of a learning rate that makes the whole update."""
     options = dict(options)
-    if _by_name.REGISTRY[name].is_optimizer:
+    if _by_name.entry_of(name).is_optimizer:
         options.pop("learning_rate", None)
 
     def with_sgd(rate):

@@ -19,7 +19,7 @@ from bagua_jax._internal import arguments
 from bagua_jax._internal.system import extras
 from bagua_jax._internal.text.slow_loops import counted
 from bagua_jax._internal.warning import warn
-from bagua_jax.theory import _derived
+from bagua_jax.theory import _by_name, _derived
 from bagua_jax.theory._by_name import AXIS
 from bagua_jax.theory._proofs import certificate, period, reading, rounding
 from bagua_jax.theory._proofs.lyapunov import Lyapunov
@@ -147,17 +147,15 @@ def worst_case(
             importlib.import_module(module)
     except ImportError as error:
         raise ImportError(extras.missing(error, _CALLER) or str(error)) from None
-    from threadpoolctl import threadpool_limits
-
     options = {**(options or {}), **more_options}
+    algorithm = _by_name.resolve(algorithm, options)
     if params is not None and _is_for_make(params, algorithm, options):
         options["params"] = params
         params = None
     model = None if params is None else _model_of(params)
     classes = _classes(algorithm, options, delta, omega)
     options |= {each.argument: each.stand_in() for each in classes}
-    # The matrices are small, and on a busy machine BLAS threads wait for each other.
-    with _refusing(algorithm), _derived.reading(_CALLER), threadpool_limits(1, "blas"):
+    with _refusing(algorithm), _derived.reading(_CALLER):
         shape, pairs = _broadcast_pairs(learning_rate, momentum)
         options = _read_options(algorithm, options, pairs)
         results = [

@@ -10,11 +10,19 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from bagua_jax._internal import arguments
-from bagua_jax.theory import _closed_forms, _derived, _names, moments
+from bagua_jax.theory import _by_name, _closed_forms, _derived, _names, moments
 from bagua_jax.theory._closed_forms import COVERED, NoClosedFormError
+from bagua_jax.theory._losses.problem import LossProblem
 from bagua_jax.theory.problems import Quadratic
 
 __all__ = ["COVERED", "Prediction", "Trajectory", "predict", "trajectory"]
+
+
+class _DefaultStart(float):
+    """0 for a quadratic, and its ``params`` for a problem from a loss."""
+
+
+_START = _DefaultStart()
 
 
 class Prediction(NamedTuple):
@@ -100,13 +108,13 @@ class Trajectory(list[tuple[int, moments.Energies]]):
 
 
 def predict(
-    algorithm: str | Callable[[Any], Any],
-    problem: Quadratic,
+    algorithm: str | Callable[..., Any],
+    problem: Quadratic | LossProblem,
     options: Mapping[str, Any] | None = None,
     *,
     learning_rate: ArrayLike,
     momentum: ArrayLike = 0.0,
-    start: Any = 0.0,
+    start: Any = _START,
     target: float | None = None,
     **more_options: Any,
 ) -> Prediction:
@@ -118,17 +126,19 @@ def predict(
     the result has a ``standard_error``. See docs/theory.md for details and limits.
 
     Args:
-        algorithm: a name in the registry, which is chained with SGD; or a function
-            ``make(learning_rate)`` that returns the whole update, as an optax transform
-            on the axis ``"workers"``.
-        problem: a quadratic with any curvatures, targets and noise.
+        algorithm: a name in the registry or an ``@algorithm`` function, which is
+            chained with SGD; or a function ``make(learning_rate)`` that returns the
+            whole update, as an optax transform on the axis ``"workers"``.
+        problem: a quadratic with any curvatures, targets and noise; or the result of
+            :func:`from_loss` for a loss with a linear gradient, at any batch size.
         options: arguments of the algorithm's factory, or keywords for ``make``. For a
             name, ``axis_name`` is ignored, and a compressor may be text, such as
             ``"randk(0.5)"``.
         learning_rate: gamma >= 0; a number or an array.
         momentum: heavy-ball momentum beta of the SGD that a name is chained with; a
             number, or an array that broadcasts against the learning rates.
-        start: x_0, equal on all workers; a number or [d].
+        start: x_0, equal on all workers; a number or [d]. For a problem from a loss it
+            is a number or like its ``params``, which are the default.
         target: a value of :math:`\tfrac1n \sum_i E\|x_i - x^\star\|^2` to reach.
         **more_options: options as keywords, such as ``topology="ring"``.
 
@@ -137,7 +147,8 @@ def predict(
 
     Raises:
         ValueError: if the algorithm rejects the options, is not linear, has steps that
-            never repeat, or is too large. The message says what was seen.
+            never repeat, or is too large; or if a loss has no linear gradient or no
+            unique optimum. The message says what was seen.
 
     Example:
         >>> from bagua_jax.theory import problems
@@ -161,15 +172,17 @@ def predict(
         (0.25, 1.0)
     """
     shape, pairs = _broadcast_pairs(learning_rate, momentum)
-    _require_start(start, problem)
+    start = _read_start(start, problem)
+    options = {**(options or {}), **more_options}
+    algorithm = _by_name.resolve(algorithm, options)
     with _refusing(algorithm):
-        options = _read_options(algorithm, {**(options or {}), **more_options}, pairs)
+        options = _read_options(algorithm, options, pairs)
         found = {}
         for beta, rates in _by_momentum(pairs).items():
             cases = _cases(algorithm, problem, options, rates, beta, start)
             if cases is None:
-                make = _make(algorithm, options, beta)
-                each = _derived.predictions(make, problem, rates, start, target)
+                code = _code(_make(algorithm, options, beta), problem, start)
+                each = _derived.predictions(code, rates, target)
             else:
                 largest = cases[0].largest_learning_rate()
                 each = [(_values(case, largest, target), None) for case in cases]
@@ -202,14 +215,14 @@ def _prediction(values: Any, bytes_per_step: float, target: float | None) -> Pre
 
 
 def trajectory(
-    algorithm: str | Callable[[Any], Any],
-    problem: Quadratic,
+    algorithm: str | Callable[..., Any],
+    problem: Quadratic | LossProblem,
     options: Mapping[str, Any] | None = None,
     *,
     learning_rate: ArrayLike,
     steps: int,
     momentum: ArrayLike = 0.0,
-    start: Any = 0.0,
+    start: Any = _START,
     **more_options: Any,
 ) -> Trajectory:
     """Predict the expected squared errors up to a step: values, not bounds.
@@ -230,15 +243,17 @@ def trajectory(
         ([0, 2, 4], [1.0, 0.0625, 0.00390625])
     """
     shape, pairs = _broadcast_pairs(learning_rate, momentum)
-    _require_start(start, problem)
+    start = _read_start(start, problem)
+    options = {**(options or {}), **more_options}
+    algorithm = _by_name.resolve(algorithm, options)
     with _refusing(algorithm):
-        options = _read_options(algorithm, {**(options or {}), **more_options}, pairs)
+        options = _read_options(algorithm, options, pairs)
         found = {}
         for beta, rates in _by_momentum(pairs).items():
             cases = _cases(algorithm, problem, options, rates, beta, start)
             if cases is None:
-                make = _make(algorithm, options, beta)
-                each = _derived.paths(make, problem, rates, start, steps)
+                code = _code(_make(algorithm, options, beta), problem, start)
+                each = _derived.paths(code, rates, steps)
             else:
                 paths = (
                     itertools.takewhile(lambda at: at[0] <= steps, case.path())
@@ -304,7 +319,18 @@ def _read_options(
     return options
 
 
-def _require_start(start: Any, problem: Quadratic) -> None:
+def _code(
+    make: _derived.Make, problem: Quadratic | LossProblem, start: ArrayLike
+) -> _derived.Code:
+    if isinstance(problem, LossProblem):
+        return _derived.Code(make, problem._rows, start, problem._layout.on_vectors)
+    return _derived.Code(make, problem, start)
+
+
+def _read_start(start: Any, problem: Quadratic | LossProblem) -> ArrayLike:
+    if isinstance(problem, LossProblem):
+        start = problem.params if start is _START else start
+        return problem._layout.vectors(start, (problem.n,), "predict")
     sizes = zip(np.shape(start)[::-1], (problem.d, problem.n), strict=False)
     arguments.require(
         np.ndim(start) <= 2 and all(size in (1, due) for size, due in sizes),
@@ -312,6 +338,7 @@ def _require_start(start: Any, problem: Quadratic) -> None:
         np.shape(start),
         "Pass one value for each dimension.",
     )
+    return start
 
 
 def _by_momentum(pairs: list[tuple[float, float]]) -> dict[float, list[float]]:
@@ -324,14 +351,14 @@ def _by_momentum(pairs: list[tuple[float, float]]) -> dict[float, list[float]]:
 
 def _cases(
     algorithm: Any,
-    problem: Quadratic,
+    problem: Quadratic | LossProblem,
     options: Any,
     rates: Any,
     beta: float,
     start: Any,
 ) -> list[_closed_forms.Case] | None:
     """Return the closed form for each rate; ``None`` if there is none."""
-    if callable(algorithm):
+    if callable(algorithm) or isinstance(problem, LossProblem):
         return None
     try:
         return [

@@ -6,6 +6,8 @@ states of all workers. Its results on unit vectors are its matrix.
 - ``step`` makes a flat function of a transform;
 - ``probes`` tests that it is linear, and ``timing`` finds its period or random rounds;
 - ``matrices`` reads the matrices, and ``rounds`` computes their second moments;
+- ``rows`` holds the gradients of a loss, and ``minibatches`` their exact noise;
+- ``directions`` reduces a round, and ``stability`` finds its factor and its limit;
 - ``model`` joins these for a learning rate;
 - ``edge``, ``target`` and ``traffic`` find the largest rate, the steps and the bytes.
 """
@@ -13,34 +15,30 @@ states of all workers. Its results on unit vectors are its matrix.
 import contextlib
 import math
 from collections.abc import Iterator, Sequence
-from typing import Any
 
 import jax
 import numpy as np
 
 from bagua_jax._internal.warning import warn
+from bagua_jax._internal.workarounds.numpy_constants import enable_x64
 from bagua_jax.theory._derived import edge, rounds, traffic
 from bagua_jax.theory._derived import target as targets
 from bagua_jax.theory._derived.model import Code, Model
+from bagua_jax.theory._derived.stability import STABLE
 from bagua_jax.theory._derived.step import ROUNDED_CONSTANTS, Make, NoPredictionError
-from bagua_jax.theory.problems import Quadratic
 from bagua_jax.topologies import _drawn
 
-__all__ = ["Make", "NoPredictionError", "paths", "predictions", "reading"]
+__all__ = ["Code", "Make", "NoPredictionError", "paths", "predictions", "reading"]
 
 Found = tuple[np.ndarray, np.ndarray | None]
 """Values, and their standard errors if they are estimates."""
 
 
 def predictions(
-    make: Make,
-    problem: Quadratic,
-    rates: Sequence[float],
-    start: Any,
-    target: float | None,
+    code: Code, rates: Sequence[float], target: float | None
 ) -> list[Found]:
     """Return the first six fields of a ``Prediction`` for each learning rate."""
-    code, found = Code(make, problem, start), {}
+    found = {}
     with reading("predict") as notes:
         for rate in sorted(set(rates), reverse=True):
             found[rate] = code.at(rate, lambda model: _limit(model, target, notes))
@@ -52,9 +50,9 @@ def predictions(
             largest = math.nan, math.nan
     results = {}
     for rate, (values, errors, times) in found.items():
-        with jax.enable_x64(False), jax.numpy_rank_promotion("allow"):
+        with enable_x64(False), jax.numpy_rank_promotion("allow"):
             sent = traffic.bytes_per_step(
-                lambda rate=rate: make(rate), problem.n, problem.d, times
+                lambda rate=rate: code.make(rate), code.problem.n, code.problem.d, times
             )
         if errors is not None:
             errors = np.insert(errors, 3, [largest[1], 0.0])
@@ -62,22 +60,19 @@ def predictions(
     return [results[rate] for rate in rates]
 
 
-def paths(
-    make: Make, problem: Quadratic, rates: Sequence[float], start: Any, steps: int
-) -> list[dict[int, Found]]:
+def paths(code: Code, rates: Sequence[float], steps: int) -> list[dict[int, Found]]:
     """Return, for each learning rate and by time, the errors of mean and consensus.
 
     A standard error is that of their sum.
     """
 
     def use(model: Model) -> dict[int, Found]:
-        _note_fixed_draw(model, notes)
+        _note_draws(model, notes)
         return {
             t: (rounds.unbiased(e), _error(model, e.sum(1)))
             for t, e in model.path(steps)
         }
 
-    code = Code(make, problem, start)
     with reading("predict") as notes:
         return [code.at(rate, use, steps=steps) for rate in rates]
 
@@ -87,11 +82,12 @@ def reading(caller: str) -> Iterator[set[str]]:
     """Compute in float64, allow overflows, and warn once of each note at the end."""
     notes: set[str] = set()
     with (
-        jax.enable_x64(),
+        enable_x64(),
         jax.numpy_rank_promotion("allow"),
         jax.numpy_dtype_promotion("standard"),
         jax.debug_nans(False),
         np.errstate(all="ignore"),
+        _one_thread(),
         _drawn.watching() as graphs,
     ):
         yield notes
@@ -105,7 +101,24 @@ def reading(caller: str) -> Iterator[set[str]]:
         warn(f"{caller}: {note}")
 
 
-def _note_fixed_draw(model: Model, notes: set[str]) -> None:
+def _one_thread() -> contextlib.AbstractContextManager[object]:
+    """Limit BLAS if possible: on a busy machine, its threads wait for each other."""
+    try:
+        from threadpoolctl import threadpool_limits
+    except ImportError:
+        return contextlib.nullcontext()
+    return threadpool_limits(1, "blas")
+
+
+def _note_draws(model: Model, notes: set[str]) -> None:
+    rows = model.reader.rows
+    if rows and (length := model.timing.random_round):
+        if rows.has_rare_rows(length * model.sample_count(model.samples) // 2):
+            notes.add(
+                "a few rows cause much of the noise, and the samples may miss them, so "
+                "the standard errors can be too small. Use a smaller table, or remove "
+                "its outliers."
+            )
     if model.timing.has_fixed_draw:
         notes.add(
             "the algorithm draws random numbers once, or with the same key in every "
@@ -117,7 +130,7 @@ def _note_fixed_draw(model: Model, notes: set[str]) -> None:
 def _judge_rounding(model: Model, notes: set[str]) -> None:
     """Refuse a limit that a run misses, and name one that it leaves much later."""
     factor = model.factors[0].max()
-    if not factor < rounds.STABLE:
+    if not factor < STABLE:
         return
     settled = max(math.ceil(40 / (1 - factor)), 2 * model.reader.entries.shape[1])
     if not model.drift(settled) < 1e-2:
@@ -140,13 +153,13 @@ def _limit(
     model: Model, target: float | None, notes: set[str]
 ) -> tuple[np.ndarray, np.ndarray | None, range]:
     """Return rate, floor, consensus and steps; their errors; and some whole rounds."""
-    _note_fixed_draw(model, notes)
+    _note_draws(model, notes)
     _judge_rounding(model, notes)
     period = model.timing.period or 1
     rate, floors = model.factors.max(1) ** (1 / period), model.floors()
     steps = np.full(len(rate), math.nan)
     if target is not None:
-        steps = _steps_to(model, target, period)
+        steps = _steps_to(model, target, period, floors.sum(1))
         if math.isnan(steps[0]):
             notes.add(
                 f"the target {target:g} is not reached in {targets.WALKED:,} rounds, "
@@ -161,7 +174,9 @@ def _limit(
     return values, _error(model, variants), times
 
 
-def _steps_to(model: Model, target: float, period: int) -> np.ndarray:
+def _steps_to(
+    model: Model, target: float, period: int, floors: np.ndarray
+) -> np.ndarray:
     """Return the steps to a target for each variant."""
     steps = np.full(len(model.factors), math.inf)
     for t, energies in model.path(model.warmup):
@@ -169,7 +184,9 @@ def _steps_to(model: Model, target: float, period: int) -> np.ndarray:
     readers = np.concatenate([model.reader.to_mean, model.reader.to_consensus], 1)
     for k in np.flatnonzero(np.isinf(steps)):
         limits = [each[k] for each in model.limits]
-        later = targets.first_round(limits, readers, target, model.factors[k].tolist())
+        later = targets.first_round(
+            limits, readers, target, model.factors[k].tolist(), floors[k]
+        )
         steps[k] = model.warmup + period * later
         if not np.isfinite(steps[0]):
             return np.full_like(steps, steps[0])

@@ -2,7 +2,7 @@
 
 With a 1 appended to the data z, a step on a quadratic is z' = A z + B xi. If the
 algorithm treats each element of the parameters alone, every element has a small *block*
-of its own; otherwise all data is one block.
+of its own; otherwise, and with the full Hessians of a loss, all data is one block.
 """
 
 import itertools
@@ -14,15 +14,36 @@ import numpy as np
 
 from bagua_jax.theory._derived import probes
 from bagua_jax.theory._derived.probes import Prober
+from bagua_jax.theory._derived.rows import Rows
 from bagua_jax.theory._derived.step import NoPredictionError, quick_jit
 from bagua_jax.theory._derived.timing import Timing
 from bagua_jax.theory.problems import Quadratic
 
+BATCHES = 16
+"""An estimate is repeated without each batch of its samples, for its error."""
+
 _NUMBERS_PER_CALL = 2**19
+_MAX_OF_LOSS = 2048
 
 
 class CoupledError(Exception):
     """The algorithm mixes elements, so they cannot have blocks of their own."""
+
+
+class Closed(NamedTuple):
+    """One step with the problem's gradients.
+
+    Attributes:
+        matrix: A [..., m + 1, m + 1].
+        push: B [..., m + 1, parameters], the effect of noise in the gradients.
+    """
+
+    matrix: np.ndarray
+    push: np.ndarray
+
+    def at(self, index: int) -> "Closed":
+        """Index the first axis."""
+        return Closed(self.matrix[index], self.push[index])
 
 
 class Steps(NamedTuple):
@@ -57,9 +78,15 @@ class Steps(NamedTuple):
         return Steps(*(a[index] for a in self))
 
 
-def require_small(blocks: int, m: int) -> None:
+def require_small(blocks: int, m: int, is_loss: bool = False) -> None:
     """Refuse blocks of m numbers that would take minutes."""
-    if blocks * m**3 > 2**30 or blocks * m > 2**15:
+    if is_loss and m > _MAX_OF_LOSS:
+        raise NoPredictionError(
+            "it is too large. The parameters and states of all workers have at least "
+            f"{m:,} numbers, and the limit is {_MAX_OF_LOSS:,}. Use fewer workers or "
+            "features"
+        )
+    if not is_loss and (blocks * m**3 > 2**30 or blocks * m > 2**15):
         raise NoPredictionError(
             f"it is too large. It has {blocks:,} independent part(s) of m = {m:,} "
             "numbers in the parameters and states of all workers. The limits are 2^30 "
@@ -77,7 +104,10 @@ class Reader:
             products with z add up to the two parts of the error.
     """
 
-    def __init__(self, prober: Prober, problem: Quadratic, by_element: bool):
+    def __init__(
+        self, prober: Prober, problem: Quadratic, by_element: bool, rows: Rows | None
+    ):
+        self.rows = rows
         self._step, self._is_clock = step, _ = prober.step, ~prober.is_data
         data, n, d = np.flatnonzero(prober.is_data), problem.n, problem.d
         element = step.element[data]
@@ -88,7 +118,7 @@ class Reader:
         else:
             self.entries = data[None]
         blocks, m = self.entries.shape
-        require_small(blocks, m)
+        require_small(blocks, m, is_loss=bool(rows))
         own = self.entries[:, : n * d // blocks]  # the parameters of each block
         arrays = problem.curvature, problem.target, problem.sigma
         self._problem = [np.broadcast_to(a, (n, d)).ravel()[own] for a in arrays]
@@ -101,7 +131,7 @@ class Reader:
         self._batch = int(np.clip(_NUMBERS_PER_CALL // points.size, 1, 256))
         if not step.has_draws:
             self._batch = min(self._batch, 8)
-        self._read = quick_jit(jax.vmap(self._results, (None, None, 0, 0)))
+        self._read = quick_jit(jax.vmap(self._results, (None, None, 0, 0, 0)))
         optimum = np.tile(problem.optimum, n)[own]
         error = np.tile(np.eye(own.shape[1], m + 1), (blocks, 1, 1))
         error[..., -1] = -optimum
@@ -110,10 +140,11 @@ class Reader:
         spread = (error - self.to_mean[:, None]) / np.sqrt(n)
         self.to_consensus = spread.reshape(blocks, -1, m + 1)
 
-    def _results(self, rate, points, clock, keys):
+    def _results(self, rate, points, clock, keys, hessians):
         size, clocks = self._step.size, np.flatnonzero(self._is_clock)
         points = points.at[:, clocks].set(clock)
-        out = jax.vmap(lambda p: self._step(rate, p[:size], p[size:], keys))(points)
+        shared = keys, points[-1], hessians
+        out = jax.vmap(lambda p: self._step(rate, p[:size], p[size:], *shared))(points)
         return out.T[self.entries], out[-1, clocks]
 
     def blocks_of(self, vector: np.ndarray) -> np.ndarray:
@@ -121,20 +152,48 @@ class Reader:
         return np.pad(vector[self.entries], ((0, 0), (0, 1)), constant_values=1)
 
     def read(
-        self, rate: float, clocks: np.ndarray, keys: np.ndarray, blocks: Any
-    ) -> tuple[Steps, np.ndarray]:
-        """Return some blocks' steps at N clocks and keys, and the next clocks."""
+        self,
+        rate: float,
+        clocks: np.ndarray,
+        keys: np.ndarray,
+        blocks: Any,
+        batches: np.ndarray | None = None,
+    ) -> tuple[Closed, np.ndarray]:
+        """Return some blocks' steps at N clocks and keys, and the next clocks.
+
+        ``batches`` [N, n, d, d + 1] are matrices of the rows; by default their mean.
+        """
         count, parts = len(clocks), []
+        if self.rows and batches is None:
+            batches = np.broadcast_to(self.rows.mean, (count, *self.rows.mean.shape))
         for begin in range(0, count, self._batch):
             at = np.minimum(np.arange(begin, begin + self._batch), count - 1)
-            out, later = self._read(rate, self._points, clocks[at], keys[at])
+            hessians = None if batches is None else batches[at, ..., :-1]
+            out, later = self._read(rate, self._points, clocks[at], keys[at], hessians)
             out, later = (np.asarray(a)[: count - begin] for a in (out, later))
-            parts.append((*self._close_loop(out, blocks), later))
-        *arrays, later = map(np.concatenate, zip(*parts, strict=True))
-        return Steps(*arrays), later
+            parts.append((*self._without_gradients(out, blocks), later))
+        a, b, later = map(np.concatenate, zip(*parts, strict=True))
+        params = b.shape[-1]
+        if self.rows and batches is not None:
+            by_worker = b.reshape(count, -1, *batches.shape[1:3]).swapaxes(1, 2)
+            pushed = (by_worker @ batches).swapaxes(1, 2)
+            a[..., :params] += pushed[..., :-1].reshape(b.shape)
+            a[:, 0, :, -1] += pushed.sum(2) @ np.r_[-self.rows.optimum, 1]
+        else:
+            h, target, _ = (x[blocks, None] for x in self._problem)
+            a[..., :params] += b * h
+            a[..., -1] -= (b * h * target).sum(-1)
+        return Closed(a, b), later
 
-    def _close_loop(self, out: np.ndarray, blocks: Any) -> Steps:
-        """Make steps from results [N, blocks, m, points] and the gradients."""
+    def with_noise(self, step: Closed, blocks: Any) -> Steps:
+        """Add the covariances of the quadratic's noise, and of noise of size 1."""
+        noise = step.push * self._problem[2][blocks, None]
+        return Steps(step.matrix, noise @ noise.mT, step.push @ step.push.mT)
+
+    def _without_gradients(
+        self, out: np.ndarray, blocks: Any
+    ) -> tuple[np.ndarray, np.ndarray]:
+        """Return A for gradients of 0, and B, from results [N, blocks, m, points]."""
         constant, m = out[..., -1], out.shape[2]
         slopes = out[..., :-2] - constant[..., None]
         miss = (slopes @ self._mixed[..., None])[..., 0] + constant - out[..., -2]
@@ -150,22 +209,19 @@ class Reader:
                 "result for their sum"
             )
         constant, slopes = constant[:, blocks], slopes[:, blocks]
-        h, target, sigma = (a[blocks, None] for a in self._problem)
-        own = h.shape[-1]
         b = np.pad(slopes[..., m:], ((0, 0), (0, 0), (0, 1), (0, 0)))
         a = np.zeros((*b.shape[:-1], m + 1))
         a[..., :m, :m], a[..., :m, m], a[..., m, m] = slopes[..., :m], constant, 1
-        a[..., :own] += b * h + np.eye(m + 1, own)
-        a[..., m] -= (b * h * target).sum(-1)
-        return Steps(a, *(x @ x.swapaxes(-1, -2) for x in (b * sigma, b)))
+        a[..., : b.shape[-1]] += np.eye(*b.shape[-2:])
+        return a, b
 
     def runs(
         self, rate: float, timing: Timing, times: range, blocks: Any
-    ) -> Iterator[tuple[Steps, int]]:
+    ) -> Iterator[tuple[Closed, int]]:
         """Yield the steps at these times, each with the number of its repetitions."""
         prints, clocks = timing.record
-        known: dict[bytes, Steps] = {}
-        room = max(self._batch, 2**22 // (self.entries.size * self.entries.shape[1]))
+        known: dict[bytes, Closed] = {}
+        room = max(self._batch, 4, 2**22 // (self.entries.size * self.entries.shape[1]))
         groups = [
             (name, list(same))
             for name, same in itertools.groupby(times, lambda t: prints[t].tobytes())
@@ -184,11 +240,23 @@ class Reader:
     def samples(
         self, rate: float, timing: Timing, begin: int, count: int, blocks: Any
     ) -> Steps:
-        """Return independent samples [count, ...] of the round that begins here."""
-        keys = probes.salted(np.random.default_rng(begin).integers(1, 2**32, count))
+        """Return samples [count, ...] of the round that begins here.
+
+        Their ``BATCHES`` equal parts are independent.
+        """
+        rng = np.random.default_rng(begin)
+        keys = probes.salted(rng.integers(1, 2**32, count))
+        group = count // BATCHES
+        if self.rows and self.rows.is_noisy and not self._step.rereads_batch:
+            # A step is linear in the rows' noise, so pairs can have opposite noise.
+            group = 2
+            keys[1::2] = keys[::2]
         clocks = np.tile(timing.record.clocks[begin], (count, 1))
-        whole, clocks = self.read(rate, clocks, keys, blocks)
-        for _ in range(timing.random_round - 1):
-            step, clocks = self.read(rate, clocks, keys, blocks)
-            whole = whole.then(step)
+        whole = None
+        for _ in range(timing.random_round):
+            batches = self.rows.draw(rng, count, group) if self.rows else None
+            closed, clocks = self.read(rate, clocks, keys, blocks, batches)
+            step = self.with_noise(closed, blocks)
+            whole = whole.then(step) if whole else step
+        assert whole
         return whole

@@ -8,16 +8,28 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from bagua_jax._internal.text.slow_loops import counted
 from bagua_jax.theory._by_name import AXIS
-from bagua_jax.theory._derived import matrices, rounds, timing
-from bagua_jax.theory._derived.matrices import CoupledError, Reader, Steps
+from bagua_jax.theory._derived import matrices, minibatches, rounds, timing
+from bagua_jax.theory._derived.matrices import (
+    BATCHES,
+    Closed,
+    CoupledError,
+    Reader,
+    Steps,
+)
 from bagua_jax.theory._derived.probes import MoreDataError, Prober
 from bagua_jax.theory._derived.rounds import Limit, Round, State
+from bagua_jax.theory._derived.rows import Rows
+from bagua_jax.theory._derived.stability import STABLE
 from bagua_jax.theory._derived.step import Make, NoPredictionError, Step
 from bagua_jax.theory._derived.timing import Timing
 from bagua_jax.theory.problems import Quadratic
 
 T = TypeVar("T")
+
+# The time after a round, the states, and the round's mean matrix for each block.
+_Stage = tuple[int, list[list[State]], list[np.ndarray]]
 
 SAMPLES = 4096
 """Samples of a random round, if it is small enough."""
@@ -26,6 +38,8 @@ FEWEST_SAMPLES = 256
 _SAMPLED_NUMBERS = 2**24  # in all sampled matrices
 _SLOW_SAMPLED = 2**12  # parts x m^2 x steps of a random round
 _SLOW_EXACT = 2**28  # parts x m^3
+_SLOW_ROUND = 2**23  # m^2 x steps of a period, on a loss
+_MAX_ROUND = 2**28
 _LARGE = 36_000  # parameters of all workers in the second test of linearity
 
 
@@ -33,24 +47,46 @@ class Code:
     """An algorithm's code on a problem. It compiles once for all learning rates.
 
     If ``make`` needs its rate as a Python number, each rate is compiled.
+
+    Args:
+        make: the algorithm.
+        problem: a quadratic, or the rows of a loss.
+        start: the first parameters, which broadcast to [n, d].
+        on_vectors: adapts ``make`` to vectors [d], if the model is a tree.
     """
 
-    def __init__(self, make: Make, problem: Quadratic, start: Any):
-        self.make, self.problem = make, problem
+    def __init__(
+        self,
+        make: Make,
+        problem: Quadratic | Rows,
+        start: Any,
+        on_vectors: Callable[[Make], Make] = lambda make: make,
+    ):
+        self.rows = None
+        if isinstance(problem, Rows):
+            self.rows = problem
+            problem = problem.of_like_scale()
+        self.problem = problem
+        self.make = on_vectors(make)
+        self._make_for_any_shape = make
         self.x = np.broadcast_to(np.asarray(start, float), problem.target.shape)
-        self._is_traced, self._by_element = True, True
+        self._is_traced = True
+        self._by_element = self.rows is None
         self._probers: dict[float | None, Prober] = {}
         self._readers: dict[Prober, Reader] = {}
         self._timing: Timing | None = None
         self._is_announced = False
-        matrices.require_small(problem.d, problem.n)
+        self._require_small(problem.n * problem.d)
+
+    def _require_small(self, numbers: int) -> None:
+        parts = 1 if self.rows else self.problem.d
+        matrices.require_small(parts, numbers // parts, is_loss=bool(self.rows))
 
     def _prober(self, rate: float) -> Prober:
         fixed = None if self._is_traced else rate
         if fixed not in self._probers:
-            d = self.problem.d
             try:
-                step = Step(self.make, self.problem, fixed)
+                step = Step(self.make, self.problem, fixed, rows=self.rows)
             except NameError as error:
                 if "axis" not in str(error) or error.name:  # a misspelled variable
                     raise
@@ -63,7 +99,10 @@ class Code:
                     raise
                 self._is_traced = False
                 return self._prober(rate)
-            matrices.require_small(d, int(step.is_float.sum()) // d)
+            numbers = int(step.is_float.sum())
+            self._require_small(numbers)
+            if self.rows:  # the size is known before the tests of linearity
+                self._announce_if_slow(1, numbers, int(step.rereads_batch))
             self._probers[fixed] = Prober(step, self.problem, self.x, chunk=32)
         return self._probers[fixed]
 
@@ -91,34 +130,39 @@ class Code:
                 if self._timing is None:
                     times = _telling_times(prober.step, found, steps)
                     self._require_linear_in_float32(
-                        prober.step, self.problem, rate, times
+                        self.make, prober.step, self.problem, rate, times, self.rows
                     )
                     self._require_linear_when_large(rate, times)
                 self._timing = self._timing or found
                 if prober not in self._readers:
                     self._readers[prober] = Reader(
-                        prober, self.problem, self._by_element
+                        prober, self.problem, self._by_element, self.rows
                     )
-                self._announce_if_slow(self._readers[prober], found)
-                return use(Model(prober, self._readers[prober], found, rate))
+                reader = self._readers[prober]
+                kind = ModelOfRows if self.rows and not found.random_round else Model
+                model = kind(prober, reader, found, rate)
+                parts, m = reader.entries.shape
+                self._announce_if_slow(parts, m, found.random_round, found.period or 1)
+                return use(model)
             except MoreDataError:
                 self._readers.pop(prober, None)
             except CoupledError:
                 self._readers, self._by_element = {}, False
 
-    def _announce_if_slow(self, reader: Reader, found: Timing) -> None:
+    def _announce_if_slow(
+        self, parts: int, m: int, random_round: int, period: int = 1
+    ) -> None:
         """Say once, before the long work, what to shrink."""
-        parts, m = reader.entries.shape
-        sampled = parts * m * m * found.random_round
-        if self._is_announced or (
-            sampled < _SLOW_SAMPLED and parts * m**3 < _SLOW_EXACT
-        ):
+        sampled = parts * m * m * random_round
+        is_long = bool(self.rows) and period > 16 and m * m * period >= _SLOW_ROUND
+        is_slow = is_long or sampled >= _SLOW_SAMPLED or parts * m**3 >= _SLOW_EXACT
+        if self._is_announced or not is_slow:
             return
         self._is_announced = True
         n, d = self.x.shape
         smaller = [f"workers (now {n})", *[f"dimensions (now {d})"] * (d > 1)]
-        if found.random_round > 1:
-            smaller.append(f"steps in a round (now {found.random_round})")
+        if random_round > 1 or is_long:
+            smaller.append(f"steps in a round (now {random_round or period})")
         print(
             f"theory: this prediction may take minutes. It "
             f"{'samples' if sampled else 'uses'} matrices of {m} x {m} numbers. To be "
@@ -128,11 +172,17 @@ class Code:
         )
 
     def _require_linear_in_float32(
-        self, wide: Step, problem: Quadratic, rate: float, times: list[int]
+        self,
+        make: Make,
+        wide: Step,
+        problem: Quadratic,
+        rate: float,
+        times: list[int],
+        rows: Rows | None = None,
     ) -> None:
         """Test the code for float32, if it has operations that float64 has not."""
         try:
-            step = Step(self.make, problem, rate, in_float32=True)
+            step = Step(make, problem, rate, in_float32=True, rows=rows)
         except TypeError:  # the code is written for float64
             return
         if step.operations - wide.operations:
@@ -144,18 +194,19 @@ class Code:
     def _require_linear_when_large(self, rate: float, times: list[int]) -> None:
         """Test a larger matrix of parameters: a codec may be exact for few elements."""
         n, d = self.x.shape
+        make = self._make_for_any_shape
         side = math.isqrt(max(min(_LARGE // n, 4096), 4 * n)) + 1
         for shape in [(side, side + 1), (side * (side + 1),)] if side**2 > d else []:
             target = np.random.default_rng(0).standard_normal((n, *shape))
             large = Quadratic(self.problem.curvature.min() + 0 * target, target)
             try:
-                step = Step(self.make, large, rate)
+                step = Step(make, large, rate)
             except Exception:  # the code is written for the shape of its problem
                 continue
             prober = Prober(step, large, 0 * target, chunk=4)
             try:
                 timing.visit(prober, rate, times)
-                self._require_linear_in_float32(step, large, rate, times)
+                self._require_linear_in_float32(make, step, large, rate, times)
             except NoPredictionError as error:
                 raise NoPredictionError(
                     f"it is linear with d={d} parameters, but with a model of the "
@@ -203,11 +254,11 @@ class Model:
             ends += [t] if abs(spread).max() < 1e-6 else []
         return aligned if not ends or ends[-1] == t else ends[-1]
 
-    def _runs(self, begin: int, end: int, blocks: Any) -> Iterator[tuple[Steps, int]]:
+    def _runs(self, begin: int, end: int, blocks: Any) -> Iterator[tuple[Closed, int]]:
         return self.reader.runs(self.rate, self.timing, range(begin, end), blocks)
 
-    def _sampled(self, begin: int, samples: int) -> list[list[Round]]:
-        """Return the variants of a random round, for each block."""
+    def sample_count(self, wanted: int) -> int:
+        """Return how many samples of a random round fit into memory and time."""
         blocks, m = self.reader.entries.shape
         room = _SAMPLED_NUMBERS // (blocks * m * m)
         work = 4 * _SAMPLED_NUMBERS // (blocks * m * m * self.timing.random_round)
@@ -218,7 +269,12 @@ class Model:
                 "step(s). The limits are 2^16 for parts x m^2, and 2^18 for that times "
                 "the steps. Use fewer workers or dimensions"
             )
-        count = min(samples, room, work) // rounds.BATCHES * rounds.BATCHES
+        unit = BATCHES * (2 if self.reader.rows else 1)  # rows are drawn in pairs
+        return min(wanted, room, work) // unit * unit
+
+    def _sampled(self, begin: int, samples: int) -> list[list[Round]]:
+        """Return the variants of a random round, for each block."""
+        count = self.sample_count(samples)
         found = self.reader.samples(self.rate, self.timing, begin, count, self.blocks)
         return [
             rounds.estimated(found.at(np.s_[:, j]), self.with_errors)
@@ -235,8 +291,8 @@ class Model:
         if self.timing.random_round:
             return self._sampled(self.warmup, self.samples)
         runs = self._runs(self.warmup, self.warmup + self.timing.period, self.blocks)
-        whole = functools.reduce(Steps.then, (steps.times(k) for steps, k in runs))
-        return self._by_block(whole)
+        steps = (self.reader.with_noise(x, self.blocks).times(k) for x, k in runs)
+        return self._by_block(functools.reduce(Steps.then, steps))
 
     def _rounds(self, end: int) -> Iterator[tuple[int, list[list[Round]]]]:
         """Yield each step, or each random round, with the time after it."""
@@ -246,8 +302,9 @@ class Model:
                 yield t + length, self._repeated if repeats else self._sampled(t, 512)
             return
         t = 0
-        for steps, count in self._runs(0, end, self.blocks):
-            yield from ((t + k + 1, self._by_block(steps)) for k in range(count))
+        for closed, count in self._runs(0, end, self.blocks):
+            each = self._by_block(self.reader.with_noise(closed, self.blocks))
+            yield from ((t + k + 1, each) for k in range(count))
             t += count
 
     def _start(self, *x: np.ndarray) -> np.ndarray:
@@ -255,7 +312,7 @@ class Model:
 
     def _first_states(self) -> list[list[State]]:
         has_variants = self.timing.random_round and self.with_errors
-        count = 1 + rounds.BATCHES if has_variants else 1
+        count = 1 + BATCHES if has_variants else 1
         return [[State(z, np.zeros((len(z),) * 2))] * count for z in self._start()]
 
     def _energies(self, states: list[list[State]]) -> np.ndarray:
@@ -272,19 +329,27 @@ class Model:
         """Yield times, and the errors of the mean and of consensus [variants, 2]."""
         states = self._first_states()
         yield 0, self._energies(states)
-        for t, each in self._rounds(steps):
+        times = range(steps // (self.timing.random_round or 1))
+        progress = counted(times, "theory: round {} of {}")
+        for _, (t, later, _) in zip(progress, self._walk(states, steps), strict=True):
+            yield t, self._energies(later)
+
+    def _walk(self, states: list[list[State]], end: int) -> Iterator[_Stage]:
+        for t, each in self._rounds(end):
             states = _advance(states, each)
-            yield t, self._energies(states)
+            yield t, states, [variants[0].matrices[0] for variants in each]
 
     @functools.cached_property
     def limits(self) -> list[list[Limit]]:
         """The variants of the recursion after the warm-up, for each block."""
         step = self._prober.step
-        x = np.random.default_rng(0).standard_normal(step.shape)
-        states, others = self._first_states(), self._start(np.tile(x, (step.n, 1)))
-        for _, each in self._rounds(self.warmup):
-            states = _advance(states, each)
-            others = [r[0].matrices[0] @ z for r, z in zip(each, others, strict=True)]
+        count = step.shape[0] // len(self.reader.entries)  # dimensions of a block
+        models = np.random.default_rng(0).standard_normal((count, *step.shape))
+        others = np.stack([self._start(np.tile(x, (step.n, 1))) for x in models], -1)
+        states = self._first_states()
+        for stage in self._walk(states, self.warmup):
+            _, states, means = stage
+            others = [a @ z for a, z in zip(means, others, strict=True)]
         params = step.params // len(self.reader.entries)
         return [
             rounds.limits(*block, params)
@@ -294,7 +359,12 @@ class Model:
     @functools.cached_property
     def factors(self) -> np.ndarray:
         """[variants, blocks], the long-run factor of a round."""
-        return np.array([[limit.factor() for limit in each] for each in self.limits]).T
+        factors = []
+        for first, *others in self.limits:
+            near = first.factor()
+            variants = counted(others, "theory: standard error, part {} of {}")
+            factors.append([near, *(limit.factor(near) for limit in variants)])
+        return np.transpose(factors)
 
     def drift(self, count: int) -> float:
         """Return how far from its limit the mean is after many stable rounds.
@@ -326,9 +396,48 @@ class Model:
         for j, each in enumerate(self.limits):
             readers = self.reader.to_mean[j], self.reader.to_consensus[j]
             for k, limit in enumerate(each):
-                settles = self.factors[k, j] < rounds.STABLE or not len(limit.noise)
+                settles = self.factors[k, j] < STABLE or not len(limit.noise)
                 found[k] += limit.energies(*readers) if settles else math.inf
         return found
+
+
+class ModelOfRows(Model):
+    """Fixed steps on a loss, with the exact noise of its batches. It has one block."""
+
+    @functools.cached_property
+    def _repeated(self) -> list[list[Round]]:
+        rows = self.reader.rows
+        period = self.timing.period
+        assert rows and period
+        (entries,) = self.reader.entries
+        if period * len(entries) ** 2 > _MAX_ROUND:
+            raise NoPredictionError(
+                f"its period of {period:,} steps is too long. With {len(entries):,} "
+                "numbers in the parameters and states of all workers, the limit is "
+                f"{_MAX_ROUND // len(entries) ** 2:,}. Use fewer workers or features"
+            )
+        runs = self._runs(self.warmup, self.warmup + period, self.blocks)
+        runs = [(step.at(0), count) for step, count in runs]
+        noise = minibatches.RoundNoise(rows, runs, self._prober.step.owner[entries])
+        matrix = minibatches.product(runs)
+        batches = noise if rows.is_noisy else None
+        return [[Round(matrix[None], np.zeros(matrix.shape), noise.reach(), batches)]]
+
+    def _walk(self, states: list[list[State]], end: int) -> Iterator[_Stage]:
+        rows = self.reader.rows
+        assert rows
+        ((state,),) = states
+        t = 0
+        for step, count in self._runs(0, end, self.blocks):
+            a, push = map(minibatches.sparse_if_faster, step.at(0))
+            for _ in range(count):
+                covariance = state.covariance
+                if rows.is_noisy:
+                    covariance = a @ (a @ covariance).T
+                    covariance += minibatches.step_noise(rows, push, *state)
+                state = State(a @ state.mean, covariance)
+                t += 1
+                yield t, [[state]], [a]
 
 
 def _advance(states: list[list[State]], each: list[list[Round]]) -> list[list[State]]:

@@ -157,7 +157,7 @@ def _scan(step: Step, rate, given, first, carry, inputs):
         points = [0 * real, *fixed, other, other + wild * pool[0]]
         points = jnp.stack([*points, real, real + near * pool[0]])
         points = jnp.where(is_input, points, real)
-        out = jax.vmap(lambda p: step(rate, p[:size], p[size:], keys))(points)
+        out = jax.vmap(lambda p: step(rate, p[:size], p[size:], keys, z))(points)
         differs = ~(abs(out - out[0]) <= 1e-6 * step.is_float * abs(out[0]))
         grown = is_data | (differs.any(0) & jnp.isfinite(out[0]))
         kept = jnp.where(grown, out, 0)

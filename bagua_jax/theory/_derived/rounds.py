@@ -6,21 +6,17 @@ matrices D_k, each of variance 1. So the second moments S follow
 .. math:: S' = \bar A S \bar A^\top + \sum_k D_k S D_k^\top + Q
 """
 
+import functools
 import math
+from collections.abc import Callable
 from typing import NamedTuple
 
 import numpy as np
 
-from bagua_jax.theory import moments
-from bagua_jax.theory._derived.matrices import Steps
-
-BATCHES = 16
-"""An estimate is repeated without each batch of its samples, for its error."""
-
-STABLE = 1 - 1e-12
-"""A round is stable if its factor is smaller."""
-
-_FAINT = 2e-6  # a direction with a smaller share of a vector is a rounding error
+from bagua_jax.theory._derived import directions, stability
+from bagua_jax.theory._derived.matrices import BATCHES, Steps
+from bagua_jax.theory._derived.minibatches import RoundNoise
+from bagua_jax.theory._derived.stability import Spread, sandwich
 
 
 class Round(NamedTuple):
@@ -30,11 +26,13 @@ class Round(NamedTuple):
         matrices: [1 + K, m + 1, m + 1], the mean of A and then the D_k.
         noise: Q [m + 1, m + 1].
         reach: Q for noise of size 1.
+        batches: the exact noise of sampled rows, if A is fixed.
     """
 
     matrices: np.ndarray
     noise: np.ndarray
     reach: np.ndarray
+    batches: RoundNoise | None = None
 
 
 class State(NamedTuple):
@@ -55,11 +53,6 @@ class State(NamedTuple):
         return float(np.sum((rows @ self.mean) ** 2)) + spread
 
 
-def sandwich(matrices: np.ndarray, second: np.ndarray) -> np.ndarray:
-    """Return the sum of D S D' over matrices D [..., K, m, m], for S [..., m, m]."""
-    return (matrices @ second[..., None, :, :] @ matrices.swapaxes(-1, -2)).sum(-3)
-
-
 def exact(steps: Steps) -> list[Round]:
     """Return the round of fixed steps, as a list of one."""
     return [Round(steps.matrix[None], steps.noise, steps.reach)]
@@ -69,7 +62,7 @@ def estimated(samples: Steps, with_errors: bool) -> list[Round]:
     """Return the round of N samples; then, for errors, those without each batch."""
     count, mean = len(samples.matrix), samples.matrix.mean(0)
     reach = samples.reach.mean(0)
-    weights, directions = _factors(samples.matrix - mean, abs(mean).max(1))
+    weights, patterns = _factors(samples.matrix - mean, abs(mean).max(1))
     batch = np.arange(count) * BATCHES // count
     rounds = []
     for left_out in range(-1, BATCHES if with_errors else 0):
@@ -78,7 +71,7 @@ def estimated(samples: Steps, with_errors: bool) -> list[Round]:
         centred = weights[kept] - shift
         variances, axes = np.linalg.eigh(centred.T @ centred / kept.sum())
         mixture = np.vstack([shift, (axes * np.sqrt(variances.clip(0))).T])
-        matrices = np.tensordot(mixture, directions, 1)
+        matrices = np.tensordot(mixture, patterns, 1)
         matrices[0] += mean
         noise = np.tensordot(kept / kept.sum(), samples.noise, 1)
         rounds.append(Round(matrices, noise, reach))
@@ -117,9 +110,9 @@ def _factors(away: np.ndarray, rows: np.ndarray) -> tuple[np.ndarray, np.ndarray
             break
         rank *= 2
     basis = np.linalg.qr(sums.T @ axes[:, kept])[0].T
-    directions = np.zeros((len(basis), *size.shape))
-    directions[:, varies] = basis * size[varies]
-    return table @ basis.T, directions
+    patterns = np.zeros((len(basis), *size.shape))
+    patterns[:, varies] = basis * size[varies]
+    return table @ basis.T, patterns
 
 
 class Limit(NamedTuple):
@@ -135,6 +128,8 @@ class Limit(NamedTuple):
         noise: [r, r].
         basis: [m + 1, r].
         anchors: [m + 1, k].
+        batches: takes columns of z, and returns the map from the second moments of
+            their weights to the noise [r, r] of sampled rows.
     """
 
     matrices: np.ndarray
@@ -142,19 +137,22 @@ class Limit(NamedTuple):
     noise: np.ndarray
     basis: np.ndarray
     anchors: np.ndarray
+    batches: Callable[[np.ndarray], Spread] | None = None
 
-    def factor(self) -> float:
+    def factor(self, near: float | None = None) -> float:
         """Return the long-run factor by which a round multiplies the squared error."""
-        if not np.isfinite(self.matrices).all():
-            return math.inf
-        if not len(self.noise):
-            return 1.0
-        if len(self.matrices) == 1:
-            return float(abs(np.linalg.eigvals(self.matrices[0])).max() ** 2)
-        return moments.spectral_radius(self._apply, np.eye(len(self.noise)))
+        return stability.factor(self.matrices[0], self._spread(), near)
 
-    def _apply(self, second: np.ndarray) -> np.ndarray:
-        return sandwich(self.matrices, second)
+    def excess(self) -> float:
+        """Return a number that is negative if it is stable; faster than the factor."""
+        return stability.excess(self.matrices[0], self._spread())
+
+    def _spread(self) -> Spread | None:
+        if not len(self.noise):
+            return None
+        if len(self.matrices) > 1:
+            return functools.partial(sandwich, self.matrices[1:])
+        return self.batches(self.basis) if self.batches else None
 
     def centred(self) -> tuple["Limit", np.ndarray]:
         """Measure u from the limit of its mean; return also its start [r, k]."""
@@ -170,12 +168,9 @@ class Limit(NamedTuple):
         """Return the limits of the squared norms of ``rows @ z``, if it is stable."""
         centred, _ = self.centred()
         total = self.noise + (centred.drives @ centred.drives.swapaxes(1, 2)).sum(0)
-        if len(self.matrices) > 1:
-            total = moments.solve_fixed_point(self._apply, total)
-        else:
-            a = self.matrices[0]
-            while abs(a).max(initial=0) > 1e-10:  # each pass doubles the rounds
-                total, a = total + a @ total @ a.T, a @ a
+        if self.batches:
+            total += self.batches(centred.anchors)(np.eye(self.anchors.shape[1]))
+        total = stability.limit(self.matrices[0], self._spread(), total)
         return [
             float(np.sum((rows @ centred.anchors) ** 2))
             + max(float(np.vdot(rows @ self.basis @ total, rows @ self.basis)), 0.0)
@@ -184,40 +179,34 @@ class Limit(NamedTuple):
 
 
 def limits(
-    rounds: list[Round], states: list[State], other_start: np.ndarray, params: int
+    rounds: list[Round], states: list[State], other_starts: np.ndarray, params: int
 ) -> list[Limit]:
     """Reduce the variants of a round to the directions that matter.
 
     Args:
         rounds: the round, and those for its errors.
         states: for each of them, the state after the warm-up.
-        other_start: z after the warm-up from a random start, so that the rate does not
-            depend on a lucky one.
+        other_starts: columns of z after the warm-up from random starts, so that the
+            rate does not depend on a lucky one.
         params: number of parameters, which are the first entries.
     """
-    matrices, _, reach = rounds[0]
-    if not all(np.isfinite(a).all() for a in (*rounds[0], *states[0])):
+    matrices, noise, reach, batches = rounds[0]
+    if not all(np.isfinite(a).all() for a in (matrices, noise, reach, *states[0])):
         broken = np.full((1, 1, 1), math.inf)
         return [Limit(broken, broken, broken[0], broken[0], broken[0])] * len(rounds)
     anchors = [_columns(state) for state in states]
-    starts = np.column_stack([anchors[0], other_start])
-    scale, basis = _span(matrices, reach)
-    # Most starts move only in directions that gradients reach too.
-    moves = np.hstack([*_moves(matrices, starts)])
-    sizes = np.hstack([*abs(matrices) @ abs(starts) + abs(starts)])
-    fitted = scale[:, None] * (basis @ (basis.T @ (moves / scale[:, None])))
-    if (abs(moves - fitted) > _FAINT * sizes.max(0)).any():
-        weight = np.trace(reach) or 1.0
-        scale, basis = _span(
-            matrices, reach / weight + moves @ moves.T / np.sum(moves**2)
-        )
-    inner = basis.T / scale @ matrices @ (scale[:, None] * basis)
-    shown = basis[:params] * (scale[:params, None] / scale[:params].max())
-    basis = basis @ _span(inner.swapaxes(1, 2), shown.T @ shown, rescale=False)[1]
-    left, right = basis.T / scale, scale[:, None] * basis
+    starts = np.column_stack([anchors[0], other_starts])
+    left, right = directions.that_matter(matrices, reach, starts, params, batches)
     return [
-        Limit(left @ a @ right, left @ _moves(a, z), left @ q @ left.T, right, z)
-        for (a, q, _), z in zip(rounds, anchors, strict=True)
+        Limit(
+            left @ a @ right,
+            left @ directions.moves(a, z),
+            left @ q @ left.T,
+            right,
+            z,
+            functools.partial(batches.between, left) if batches else None,
+        )
+        for (a, q, _, _), z in zip(rounds, anchors, strict=True)
     ]
 
 
@@ -228,50 +217,3 @@ def _columns(state: State) -> np.ndarray:
     values, axes = np.linalg.eigh(state.covariance)
     kept = values > 1e-14 * values[-1]
     return np.column_stack([state.mean, axes[:, kept] * np.sqrt(values[kept])])
-
-
-def _moves(matrices: np.ndarray, columns: np.ndarray) -> np.ndarray:
-    moves = matrices @ columns
-    moves[0] -= columns
-    return moves
-
-
-def _span(
-    matrices: np.ndarray, source: np.ndarray, rescale: bool = True
-) -> tuple[np.ndarray, np.ndarray]:
-    """Return the directions that products of the matrices reach from a covariance.
-
-    Returns:
-        The typical size [m] of each entry, and an orthonormal basis [m, r] for entries
-        that are divided by it. A small learning rate thus hides no direction.
-    """
-    total, rank, quiet = source, -1, 0
-    scale, basis = np.ones(len(source)), np.zeros((len(source), 0))
-    patience = 2 if len(matrices) == 1 else 8
-    while total.any() and quiet < patience and rank < len(source):
-        for _ in range(2):
-            later = sandwich(matrices, total)
-            # In an unstable round, growth must not drown the first directions.
-            growth = _growth(later, total)
-            total = total + later / max(growth, 1.0)
-        sizes = np.sqrt(total.diagonal().clip(0))
-        is_reached = sizes > 1e-13 * sizes.max()
-        if rescale:
-            scale = np.where(is_reached, sizes, sizes.max())
-        values, axes = np.linalg.eigh(total / np.outer(scale, scale))
-        # Drop rounding errors: in a conserved direction they outgrow all that decays.
-        kept = values > 1e-13 * values[-1]
-        root = (scale * is_reached)[:, None] * axes[:, kept] * np.sqrt(values[kept])
-        total = root @ root.T
-        basis = axes[:, values > _FAINT**2 * values[-1]]
-        quiet = quiet + 1 if basis.shape[1] <= rank else 0
-        rank = max(rank, basis.shape[1])
-    return scale, basis
-
-
-def _growth(later: np.ndarray, earlier: np.ndarray) -> float:
-    """Return by how much the entries that were reached have grown, in the median."""
-    is_reached = earlier.diagonal() > 1e-26 * earlier.max()
-    return float(
-        np.median(later.diagonal()[is_reached] / earlier.diagonal()[is_reached])
-    )

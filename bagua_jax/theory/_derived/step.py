@@ -5,9 +5,7 @@ them. The second holds the gradients. The result is laid out like the first, wit
 updates in the place of the parameters. Everything here runs under ``jax_enable_x64``.
 """
 
-import contextlib
 import math
-import warnings
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -18,7 +16,9 @@ from jax.core import eval_jaxpr
 
 from bagua_jax._internal.extra_args import extra_args
 from bagua_jax._internal.jaxprs import draws, forms, rewriting
+from bagua_jax._internal.workarounds.numpy_constants import without_float64
 from bagua_jax.theory._by_name import AXIS, update
+from bagua_jax.theory._derived.rows import Rows
 from bagua_jax.theory.problems import Quadratic
 
 Make = Callable[[Any], Any]
@@ -45,25 +45,20 @@ def quick_jit(function: Callable[..., Any]) -> Callable[..., Any]:
     return jax.jit(function, compiler_options=options)
 
 
-@contextlib.contextmanager
-def without_float64() -> Iterator[None]:
-    """Trace as JAX does by default, also code that asks for 64 bits."""
-    with jax.enable_x64(False), warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "Explicitly requested dtype")
-        yield
-
-
 class Step:
     """The traced step of n workers whose parameters are shaped like their targets.
 
     The learning rate is an input of the trace, unless ``fixed_rate`` is given. The
-    parameters are float64 if the code accepts that, unless ``in_float32`` is set.
+    parameters are float64 if the code accepts that, unless ``in_float32`` is set. With
+    ``rows``, second gradients are theirs instead of the quadratic's.
 
     Attributes:
         size: length of the first vector.
         params: length of its parameters, and of the gradients.
         is_float: [size], whether an entry belongs to a leaf of floats.
         element: [size], the element of the parameters that an entry probably serves.
+        owner: [size], the worker of an entry.
+        rereads_batch: whether it takes a second gradient on a random batch of rows.
         has_draws: whether the step draws random numbers.
         starts_with_draws: whether ``init`` does.
         is_single: whether it computes anything in less than float64.
@@ -79,10 +74,18 @@ class Step:
         problem: Quadratic,
         fixed_rate: float | None,
         in_float32: bool = False,
+        rows: Rows | None = None,
     ):
         n, shape = len(problem.target), problem.target.shape[1:]
         self.offset = 0.0
+        self._rows = rows
         self._losses = np.broadcast_arrays(problem.curvature, problem.target)
+        self._hessians = self._losses[0]
+        self._at_zero = abs(np.prod(self._losses, 0))
+        if rows:
+            self._losses = rows.full, problem.target
+            self._hessians = rows.mean[..., :-1]
+            self._at_zero = abs(rows.full) @ np.r_[abs(rows.optimum), 1]
         self.n, self.shape, self.params = n, shape, n * math.prod(shape)
         self._make = make if fixed_rate is None else lambda _: make(fixed_rate)
         if not in_float32:
@@ -100,28 +103,34 @@ class Step:
         def init(rate, x):
             return x, jax.vmap(self._make(rate).init, axis_name=AXIS)(x)
 
-        def step(rate, both, gradients):
-            def worker(both, g, h, target):
+        def step(rate, hessians, both, gradients):
+            def worker(both, g, hessian, h, target):
                 x, state = both
 
+                def gradient(y):  # the noise is in g, so a second gradient has the same
+                    return g + (hessian @ (y - x) if self._rows else h * (y - x))
+
                 def full_gradient(y):
-                    self.offset = float(abs(np.prod(self._losses, 0)).max())
+                    self.offset = float(self._at_zero.max())
+                    if self._rows:
+                        return h @ jnp.append(y - target, 1)
                     return h * (y - target)
 
-                # The noise is in g, so a second gradient has the same.
-                extra = extra_args(lambda y: g + h * (y - x), full_gradient)
-                return update(tx, g, state, x, extra)
+                return update(tx, g, state, x, extra_args(gradient, full_gradient))
 
             tx, losses = self._make(rate), (np.asarray(a, dtype) for a in self._losses)
-            return jax.vmap(worker, axis_name=AXIS)(both, gradients, *losses)
+            return jax.vmap(worker, axis_name=AXIS)(both, gradients, hessians, *losses)
 
+        hessians = jax.ShapeDtypeStruct(self._hessians.shape, dtype)
         rate = jax.ShapeDtypeStruct((), dtype, weak_type=True)
         x = jax.ShapeDtypeStruct((self.n, *self.shape), dtype)
         self._init, first = jax.make_jaxpr(init, return_shape=True)(rate, x)
-        closed, second = jax.make_jaxpr(step, return_shape=True)(rate, first, x)
+        closed, second = jax.make_jaxpr(step, return_shape=True)(
+            rate, hessians, first, x
+        )
         if _types(first[1]) != _types(second[1]):  # a float32 state may become wider
             first = x, second[1]
-            closed = jax.make_jaxpr(step)(rate, first, x)
+            closed = jax.make_jaxpr(step)(rate, hessians, first, x)
         paths, leaves = zip(*jax.tree.leaves_with_path(first), strict=True)
         if len(closed.out_avals) != len(self._init.out_avals) or [
             a.shape for a in closed.out_avals
@@ -131,7 +140,9 @@ class Step:
                 "and the state of init"
             )
         self._dtype, self._leaves = dtype, leaves
-        self._live, self._body = prune(closed, skipped=1)
+        self._live, self._body = prune(closed, skipped=2)
+        _, reads = rewriting.only_outputs(self._body, [True] * len(self._live))
+        self.rereads_batch = bool(self._rows and self._rows.is_noisy and reads[1])
         self._names = [jax.tree_util.keystr(path[1:]) for path in paths]
         raw = [jax.eval_shape(_to_numbers, leaves[i]) for i in self._live]
         if any(jnp.issubdtype(a.dtype, jnp.complexfloating) for a in raw):
@@ -141,13 +152,12 @@ class Step:
         floats = [jnp.issubdtype(a.dtype, jnp.floating) for a in raw]
         self.is_float = np.repeat(floats, [a.size for a in raw])
         self.element = np.concatenate([_elements(a.shape, x.shape[1]) for a in raw])
+        workers = np.arange(self.n)
+        self.owner = np.concatenate([workers.repeat(a.size // self.n) for a in raw])
         eqns = list(equations(self._body.jaxpr))
         self.has_draws = any(map(forms.is_generator, eqns))
         self.starts_with_draws = any(map(forms.is_draw, equations(self._init.jaxpr)))
-        dtypes = {getattr(v.aval, "dtype", bool) for e in eqns for v in e.outvars}
-        self.is_single = any(
-            jnp.issubdtype(t, jnp.floating) and t != jnp.float64 for t in dtypes
-        )
+        self.is_single = has_narrow_floats(self._body)
         self.is_rounded = self.is_single or has_rounded_constants(self._body)
         self.operations = set(map(_kind, eqns)) - {None}
         if names := draws.out_of_reach(self._body.jaxpr):
@@ -162,15 +172,27 @@ class Step:
         return _ravel([leaves[i] for i in self._live])
 
     def __call__(
-        self, rate: Any, vector: jax.Array, gradients: jax.Array, keys: jax.Array
+        self,
+        rate: Any,
+        vector: jax.Array,
+        gradients: jax.Array,
+        keys: jax.Array,
+        clock: jax.Array,
+        hessians: jax.Array | None = None,
     ) -> jax.Array:
-        """Run the step; a draw's key becomes ``bits & keys[0] ^ keys[1]``."""
+        """Run the step; a draw's key becomes ``bits & keys[0] ^ keys[1]``.
+
+        Integers and keys come from the vector ``clock``, so that a ``vmap`` over
+        ``vector`` draws once. ``hessians`` [n, d, d] are those of the step's batches.
+        """
         leaves = [jnp.zeros(a.shape, a.dtype) for a in self._leaves]
-        parts = jnp.split(vector, self._ends[:-1])
-        for i, part, raw in zip(self._live, parts, self._raw, strict=True):
+        for i, end, raw in zip(self._live, self._ends, self._raw, strict=True):
+            source = vector if jnp.issubdtype(raw.dtype, jnp.floating) else clock
+            part = source[end - raw.size : end]
             leaves[i] = _like(part.reshape(raw.shape).astype(raw.dtype), leaves[i])
         gradients = gradients.reshape(self.n, *self.shape).astype(self._dtype)
-        args = jnp.asarray(rate, self._dtype), *leaves, gradients
+        given = rate, self._hessians if hessians is None else hessians
+        args = *(jnp.asarray(a, self._dtype) for a in given), *leaves, gradients
 
         def change(key):
             return _like(jax.random.key_data(key) & keys[0] ^ keys[1], key)
@@ -225,6 +247,13 @@ def equations(jaxpr: Any) -> Iterator[Any]:
     for eqn in jaxpr.eqns:
         yield eqn
         yield from forms.equations_in(eqn)
+
+
+def has_narrow_floats(body: forms.Body) -> bool:
+    """Return whether a program computes anything in less than float64."""
+    results = (v for eqn in equations(body.jaxpr) for v in eqn.outvars)
+    dtypes = {getattr(v.aval, "dtype", bool) for v in results}
+    return any(jnp.issubdtype(t, jnp.floating) and t != jnp.float64 for t in dtypes)
 
 
 def has_rounded_constants(body: forms.Body, learning_rate: float = 0.0) -> bool:

@@ -46,7 +46,7 @@ def find(prober: Prober, rate: float, steps: int | None = None) -> Timing:
     prober.run(rate, np.arange(32))  # finds most of the data quickly
     is_random, has_fixed_draw = _is_random(prober, rate)
     keys = probes.frozen(_SALTS[0]) if is_random else probes.REAL
-    if steps is not None and not is_random:
+    if steps is not None and not (is_random or prober.step.rereads_batch):
         return Timing(
             prober.run(rate, np.arange(steps + 1)), 0, None, 0, has_fixed_draw
         )
@@ -72,6 +72,8 @@ def find(prober: Prober, rate: float, steps: int | None = None) -> Timing:
     if is_random:
         length = _independent_steps(prober, rate, period or 1)
         period = period and length
+    elif prober.step.rereads_batch:
+        length = period or 1
     return Timing(record, warmup, period, length, has_fixed_draw)
 
 
@@ -79,7 +81,8 @@ def again(prober: Prober, rate: float, known: Timing) -> Timing:
     """Find the timing at another rate; quickly, if it begins like a known one."""
     assert known.period
     count = min(max(32, 2 * known.warmup + 4 * known.period), len(known.record.prints))
-    keys = probes.frozen(_SALTS[0]) if known.random_round else probes.REAL
+    is_random = known.random_round and not known.has_fixed_draw
+    keys = probes.frozen(_SALTS[0]) if is_random else probes.REAL
     record = prober.run(rate, np.arange(count), keys)
     if _repeats(prober, record.prints) == _repeats(prober, known.record.prints[:count]):
         return known._replace(record=record)

@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
+from bagua_jax._internal.workarounds.numpy_constants import enable_x64, without_float64
 from bagua_jax.theory._derived.step import (
     NoPredictionError,
     has_rounded_constants,
-    without_float64,
 )
 from bagua_jax.theory._proofs import blocks, clock, steps, symmetry
 from bagua_jax.theory._proofs.program import Program
@@ -249,7 +249,7 @@ def _shapes(model: Any) -> tuple[tuple[int, ...], ...]:
 @contextlib.contextmanager
 def _tracing(model: Any) -> Iterator[None]:
     is_wide = any(x.dtype == np.float64 for x in jax.tree.leaves(model))
-    with jax.enable_x64() if is_wide else without_float64(), warnings.catch_warnings():
+    with enable_x64() if is_wide else without_float64(), warnings.catch_warnings():
         # The bytes of a stand-in say nothing about those of a real compressor.
         warnings.filterwarnings("ignore", ".* sends more than the exact mean")
         yield

@@ -1,0 +1,7 @@
+"""A user's loss on the workers' data, as a problem for predictions and simulations.
+
+- ``problem`` has :func:`from_loss` and its result;
+- ``vectors`` turns trees of parameters into flat vectors;
+- ``traced`` keeps the loss as a program, and ``optimum`` minimizes it;
+- ``linear`` reads the matrices of a linear gradient, row by row.
+"""

@@ -1,0 +1,153 @@
+"""A problem from any loss and the workers' data."""
+
+import functools
+import math
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax.core import eval_context
+
+from bagua_jax._internal import arguments
+from bagua_jax.theory import _derived
+from bagua_jax.theory._derived.rows import Rows
+from bagua_jax.theory._losses import linear, optimum
+from bagua_jax.theory._losses.traced import TracedLoss, is_float
+from bagua_jax.theory._losses.vectors import Layout
+
+
+class LossProblem:
+    """A loss on the data of n workers; :func:`from_loss` describes its attributes."""
+
+    def __init__(
+        self,
+        loss: Callable[[Any, Any], Any],
+        params: Any,
+        data: Any,
+        batch_size: int | None,
+    ):
+        leaves, structure = jax.tree.flatten(params)
+        self._layout = Layout(structure, tuple(x.shape for x in leaves))
+        self._columns, batch_structure = jax.tree.flatten(data)
+        self.params = params
+        self.n, self._samples = self._columns[0].shape[:2]
+        self.d = sum(x.size for x in leaves)
+        self._batch_size = batch_size
+
+        def flat_loss(x, batch):
+            value = loss(self._layout.tree(x), batch_structure.unflatten(batch))
+            arguments.require(
+                getattr(value, "shape", None) == (),
+                "from_loss: the loss must return one number, of the shape ()",
+                jax.tree.map(jnp.shape, value),
+                "Return only the mean over the rows of the batch.",
+            )
+            return value
+
+        on_rows = functools.partial(TracedLoss, flat_loss, self.d, self._columns)
+        self._full = on_rows(self._samples)
+        self._batch = on_rows(batch_size) if batch_size else self._full
+
+    def __repr__(self) -> str:
+        return (
+            f"<Problem from a loss: {self.n} workers with {self._samples:,} rows each, "
+            f"d={self.d}, batch_size={self._batch_size}>"
+        )
+
+    @functools.cached_property
+    def optimum(self) -> Any:
+        """The minimum of the mean loss, like ``params`` in NumPy's float64."""
+        start = self._layout.vectors(self.params, (), "from_loss")
+        try:
+            # The first use may be inside of a traced function, such as ``observe``.
+            with eval_context(), _derived.reading("from_loss"):
+                best = optimum.minimize(self._full, self._columns, start)
+        except _derived.NoPredictionError as error:
+            raise ValueError(f"from_loss: {error}.") from None
+        return self._layout.tree(best)
+
+    @functools.cached_property
+    def _rows(self) -> Rows:
+        """The matrices of the gradient; a ``NoPredictionError`` if it has none."""
+        with _derived.reading("predict"):
+            return linear.read(
+                self._full, self._batch, self._columns, self.d, self._batch_size
+            )
+
+    def _gradient(
+        self, x: jax.Array, rows: list[jax.Array], key: jax.Array | None
+    ) -> jax.Array:
+        """Return the gradient on a worker's rows; with a key, on a batch of them."""
+        if key is None or self._batch_size is None:
+            return self._full.gradient(x, rows)
+        shape = (self._batch_size,)
+        drawn = jax.random.randint(key, shape, 0, self._samples, jnp.int32)
+        return self._batch.gradient(x, [a[drawn] for a in rows])
+
+
+def from_loss(
+    loss: Callable[[Any, Any], Any],
+    params: Any,
+    data: Any,
+    batch_size: int | None = None,
+) -> LossProblem:
+    """Make a problem for ``predict``, ``trajectory`` and ``simulate`` from a loss.
+
+    Any loss can be simulated. Predictions need a gradient that is linear in the
+    parameters, as for least squares and ridge regression, and a unique optimum. The
+    problem keeps the loss and the data as they are at this call.
+
+    Args:
+        loss: ``loss(params, batch)``, a JAX function that returns one number, usually a
+            mean over the rows. A batch is like ``data``, with arrays [rows, ...].
+        params: the initial model of every worker, an array or a tree of floats.
+        data: an array [workers, samples, ...], or a tree of such arrays.
+        batch_size: the number of its own rows that each worker draws in a step, with
+            replacement; ``None`` for the full gradient. An algorithm's ``gradient_fn``
+            uses the step's batch, and its ``full_gradient_fn`` all of a worker's rows.
+
+    Returns:
+        The problem, with ``params``, the number ``n`` of workers, the number ``d`` of
+        parameters, and ``optimum``. This is the minimum of the workers' mean loss on
+        all rows, like ``params`` in float64; a local one if the loss is not convex. It
+        is computed on first use, for at most 2,048 parameters. That raises a
+        ``ValueError`` if the minimum is not unique, or the loss is not smooth there.
+
+    Raises:
+        ValueError: if shapes or types do not fit, or the loss is not one number.
+
+    Example:
+        >>> from bagua_jax import theory
+        >>> def loss(x, batch):
+        ...     return jnp.mean((x - batch) ** 2) / 2
+        >>> data = np.array([[0.0, 2.0], [4.0, 6.0]])
+        >>> problem = theory.from_loss(loss, 0.0, data, batch_size=1)
+        >>> found = theory.predict("gradient_allreduce", problem, learning_rate=0.4)
+        >>> problem.optimum.round(9).item(), round(found.floor, 9)
+        (3.0, 0.125)
+    """
+    if batch_size is not None:
+        cure = "Leave it out for the full gradient."
+        arguments.require_integer(
+            "from_loss", "batch_size", batch_size, 1, math.inf, cure
+        )
+    params, data = jax.tree.map(np.array, (params, data))
+    leaves = jax.tree.leaves(params)
+    arguments.require(
+        any(x.size for x in leaves) and all(map(is_float, leaves)),
+        "from_loss: params must be an array or a tree of floats",
+        [f"{x.dtype}{list(x.shape)}" for x in leaves[:8]],
+        "Pass one worker's initial model, such as jnp.zeros(features).",
+    )
+    columns = jax.tree.leaves(data)
+    arguments.require(
+        len({a.shape[:2] for a in columns}) == 1
+        and all(a.ndim >= 2 and a.size and a.dtype.kind not in "OSU" for a in columns),
+        "from_loss: the arrays of data must hold numbers, and begin with the same two "
+        "axes [workers, samples]",
+        [f"{a.dtype}{list(a.shape)}" for a in columns[:8]],
+        "Split a table with a[: len(a) // n * n].reshape(n, -1, *a.shape[1:]).",
+    )
+    return LossProblem(loss, params, data, batch_size)

@@ -13,7 +13,7 @@ from table import ROWS, ids
 from bagua_jax import algorithms, compressors, primitives, topologies
 from bagua_jax._internal.jaxprs import forms, rewriting
 from bagua_jax._internal.text import slow_loops
-from bagua_jax.experiments.studies import _replicas
+from bagua_jax.experiments.studies import _replicas, _simulation
 from bagua_jax.experiments.studies.measure import (
     AXIS,
     average,
@@ -330,3 +330,25 @@ def test_numbers_from_the_host_are_named():
 
     with pytest.warns(UserWarning, match="io_callback, which cannot be reseeded"):
         simulate(lambda: optax.stateless(noise), steps=1, start=START, replicas=2)
+
+
+@pytest.mark.parametrize(("room", "parts"), [(1000, 1), (100, 3), (16, 15)])
+def test_parts_and_blocks_have_the_noise_of_one_draw(room, parts, monkeypatch, capsys):
+    monkeypatch.setattr(_simulation, "_NUMBERS_PER_PART", room)
+    monkeypatch.setattr(slow_loops, "QUIET_SECONDS", 0)
+    sigma = np.array([1.0, 0.0, 2.0, 1.0, 4.0])
+    given = {"start": START, "curvature": 0.0, "sigma": sigma, "seed": 7}
+    x = simulate(optax.sgd, steps=10, replicas=5, knobs=(1.0,), **given)
+    noise = np.zeros((5, 11, 4, 1))
+    rng = np.random.default_rng([7, 5, 10])
+    noise[sigma > 0, 1:] = rng.standard_normal((4, 10, 4, 1), np.float32)
+    np.testing.assert_allclose(x, 3 - (sigma * noise.cumsum(1).T).T, atol=1e-5)
+    assert capsys.readouterr().err.endswith(f"{parts} of {parts}\n")
+
+
+def test_parts_keep_the_graph_of_each_replica(monkeypatch):
+    make = with_sgd("decentralized", 0.5, topology="random_matching")
+    given = {"steps": 2, "start": START, "sigma": 1.0, "replicas": 3}
+    whole = simulate(make, **given)
+    monkeypatch.setattr(_simulation, "_NUMBERS_PER_PART", 16)
+    np.testing.assert_allclose(simulate(make, **given), whole, atol=1e-6)

@@ -2,7 +2,7 @@
 
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Sequence
 from typing import TypeVar
 
 T = TypeVar("T")
@@ -10,7 +10,7 @@ T = TypeVar("T")
 QUIET_SECONDS = 5.0
 
 
-def counted(items: Sequence[T], text: str) -> Iterator[T]:
+def counted(items: Sequence[T], text: str) -> Generator[T, None, None]:
     """Yield the items. Once that has taken some seconds, count them on stderr.
 
     The text has two fields, for the number of the item and for their count.

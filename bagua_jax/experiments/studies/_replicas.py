@@ -18,13 +18,18 @@ _PROGRAMS: dict[bytes, Any] = {}  # by the hash of their text; the last used is 
 
 
 def run_now(function: Callable[..., Any], *args: Any) -> Any:
-    """Trace a function and run it; reuse a compilation only for the same program.
+    """Trace a function and run it."""
+    return compile_now(function, *args)(*args)
+
+
+def compile_now(function: Callable[..., Any], *args: Any) -> Callable[..., Any]:
+    """Trace for arguments like these; reuse a compilation only for the same program.
 
     ``jax.jit`` keeps the trace of a function object, also after a global or a
     closed-over value has changed.
     """
     if jax.config.values["jax_disable_jit"]:
-        return function(*args)
+        return function
     closed, shapes = jax.make_jaxpr(lambda *xs: function(*xs), return_shape=True)(*args)
     body = forms.Body.of(closed)
     inputs = list(body.consts), jax.tree.leaves(args)
@@ -42,7 +47,8 @@ def run_now(function: Callable[..., Any], *args: Any) -> Any:
         compiled = _PROGRAMS[name] = _PROGRAMS.pop(name, None) or lowered.compile()
         if len(_PROGRAMS) > _MAX_PROGRAMS:
             del _PROGRAMS[next(iter(_PROGRAMS))]
-    return jax.tree.structure(shapes).unflatten(compiled(*inputs))
+    results = jax.tree.structure(shapes)
+    return lambda *xs: results.unflatten(compiled(inputs[0], jax.tree.leaves(xs)))
 
 
 def with_outer_constants(function: Callable[..., Any]) -> Callable[..., Any]:

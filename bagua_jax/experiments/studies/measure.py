@@ -9,7 +9,6 @@ parameters of every worker at every step. NumPy computes the statistics in float
 
 import difflib
 import functools
-import operator
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -18,19 +17,19 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 
+from bagua_jax._internal import arguments
 from bagua_jax._internal.extra_args import extra_args
-from bagua_jax._internal.jaxprs import draws
-from bagua_jax._internal.text.slow_loops import counted
 from bagua_jax._internal.warning import warn
+from bagua_jax.experiments.studies import _simulation
 from bagua_jax.experiments.studies._replicas import (
     draws_depend_on_key,
     independent,
     run_now,
     with_key,
-    with_outer_constants,
 )
 from bagua_jax.theory import _by_name
-from bagua_jax.theory.problems import quadratic_gradient
+from bagua_jax.theory._losses.problem import LossProblem
+from bagua_jax.theory.problems import Quadratic, quadratic_gradient
 from bagua_jax.topologies import _drawn
 
 __all__ = ["AXIS", "Estimate", "average", "mean_square_rate", "simulate", "with_sgd"]
@@ -38,9 +37,6 @@ __all__ = ["AXIS", "Estimate", "average", "mean_square_rate", "simulate", "with_
 AXIS = _by_name.AXIS
 """Axis name of the simulated workers."""
 _MIN_BURN = 8
-
-# New for each draw of graphs, so that a jitted helper does not keep an earlier graph.
-_DRAW = jax.make_user_context(None)
 
 
 class _UnknownNameError(ValueError, KeyError):
@@ -77,7 +73,7 @@ def average(samples: np.ndarray) -> Estimate:
 
 
 def with_sgd(
-    name: str, rate: Any = None, /, **options: Any
+    name: str | Callable[..., Any], rate: Any = None, /, **options: Any
 ) -> Callable[..., optax.GradientTransformationExtraArgs]:
     """Return a function for :func:`simulate` that chains an algorithm with SGD.
 
@@ -85,7 +81,7 @@ def with_sgd(
     that is an optimizer, such as ``gradient_tracking``, gets the rate instead.
 
     Args:
-        name: name of the algorithm in the registry, which gives its chain position.
+        name: name of the algorithm in the registry, or an ``@algorithm`` function.
         rate: learning rate of SGD; if ``None``, it is the first of the ``knobs``, the
             hyperparameters of :func:`simulate`.
         **options: arguments of the algorithm.
@@ -93,7 +89,16 @@ def with_sgd(
     Raises:
         ValueError: if the name is unknown, or an optimizer gets two different rates.
     """
-    if name not in _by_name.REGISTRY:
+    if callable(name):
+        declared = _by_name.name_of(name)
+        if declared is None:
+            raise _UnknownNameError(
+                "with_sgd: a function must have the decorator @algorithm, which states "
+                f"its place in a chain; got {name!r}. If it returns the whole update, "
+                "pass it to simulate as it is."
+            )
+        name = declared
+    if not _by_name.is_known(name):
         near = difflib.get_close_matches(
             str(name).partition("(")[0], _by_name.REGISTRY, 1
         )
@@ -103,7 +108,7 @@ def with_sgd(
             'options as keywords, as in with_sgd("local_sgd", local_steps=5).'
         )
     own_rate = None
-    if _by_name.REGISTRY[name].is_optimizer:
+    if _by_name.entry_of(name).is_optimizer:
         own_rate = options.pop("learning_rate", None)
 
     def make(learning_rate=own_rate if rate is None else rate):
@@ -121,10 +126,10 @@ def with_sgd(
 
 
 def simulate(
-    make: Callable[..., optax.GradientTransformationExtraArgs],
+    make: str | Callable[..., optax.GradientTransformation],
     *,
     steps: int,
-    start: Any,
+    start: Any = None,
     curvature: Any = 1.0,
     target: Any = 0.0,
     sigma: Any = 0.0,
@@ -133,8 +138,9 @@ def simulate(
     observe: Callable[[Any, Any], Any] | None = None,
     gradient: Callable[[Any, Any, Any, Any], Any] = quadratic_gradient,
     seed: int = 0,
+    problem: Quadratic | LossProblem | None = None,
 ) -> Any:
-    r"""Train on quadratics, and record the parameters.
+    r"""Train on quadratics or on a ``problem``, and record the parameters.
 
     Worker i of a replica gets the gradients :math:`h_i (x_i - b_i) + \sigma \xi` with
     independent :math:`\xi \sim N(0, I)`. Numbers are float32, or float64 under
@@ -150,9 +156,11 @@ def simulate(
 
     Args:
         make: knobs -> transform for the axis ``AXIS``, with the optimizer. It is traced
-            in every call; a program that was compiled before is not compiled again.
+            in every call; a program that was compiled before is not compiled again. A
+            name or an ``@algorithm`` function is passed to :func:`with_sgd`.
         steps: T, the number of steps.
         start: initial parameters of n workers with d elements, [n, d] or [R, n, d].
+            With a ``problem`` it is optional, and is read as by ``theory.predict``.
         curvature: h; broadcast to the shape of ``start``.
         target: b, each worker's optimum; broadcast to the shape of ``start``.
         sigma: standard deviation of the gradient noise, a number, an array [R] with
@@ -161,89 +169,81 @@ def simulate(
         replicas: R, the number of independent repetitions of the run.
         observe: (params, state) -> tree of arrays to record; by default the params.
         gradient: (x, curvature, target, noise) -> gradient of one worker.
-        seed: seed of noise, keys and graphs.
+        seed: seed of noise, batches, keys and graphs.
+        problem: the result of ``theory.from_loss`` or ``theory.quadratic``, instead of
+            ``curvature``, ``target``, ``sigma`` and ``gradient``.
 
     Returns:
         The recorded arrays before each step and after the last, [R, T + 1, n, ...].
+        Only they are kept in memory. A long call shows its progress.
+
+    Raises:
+        ValueError: if ``problem`` comes with an argument that it replaces.
 
     Warns:
         UserWarning: if replicas share random numbers that cannot be reseeded.
     """
-    is_single = getattr(start, "dtype", None) == np.float32
-    dtype = np.float32 if is_single else jnp.result_type(float)
-    start = np.asarray(start, dtype)
-    shape = (replicas, *start.shape[-2:])
-    whole = [
-        np.broadcast_to(np.asarray(a, dtype), shape) for a in (curvature, target, start)
-    ]
-    each = [np.broadcast_to(np.asarray(k, dtype), (replicas,)) for k in knobs]
-    rng = np.random.default_rng([seed, replicas, steps])
-    scale = np.asarray(sigma, dtype)
-    if scale.ndim == 1:
-        scale = scale[:, None, None] if len(scale) == replicas else scale[:, None]
-    scale = np.broadcast_to(scale, shape)
-    noise = np.zeros((replicas, steps, *shape[1:]), dtype)
-    noisy = (scale > 0).any((1, 2))
-    noise[noisy] = rng.standard_normal((noisy.sum(), *noise.shape[1:]), np.float32)
-    noise *= scale[:, None]
-    keys = jax.random.split(jax.random.key(seed), replicas)
-    train = functools.partial(_train, make, observe or _get_params, gradient)
-    inputs = keys, tuple(each), *whole, noise
-
-    with _drawn.watching(seed, 0) as graphs, _DRAW(object()):
-        seen = [run_now(jax.vmap(independent("simulate", train)), *inputs)]
-    if graphs.drawn and replicas > 1:
-        seen = [jax.tree.map(lambda a: a[:1], seen[0])]
-        for replica in counted(range(1, replicas), "simulate: further graph {} of {}"):
-            own = jax.tree.map(operator.itemgetter(replica), inputs)
-            with _drawn.watching(seed, replica), _DRAW(object()):
-                one = run_now(
-                    with_outer_constants(independent("simulate", train)), *own
-                )
-            seen.append(jax.tree.map(lambda a: np.asarray(a)[None], one))
-    for name in graphs.used - graphs.drawn - graphs.seeded if replicas > 1 else ():
-        warn(
-            f"simulate: all replicas share the graph {name}, which was drawn before "
-            "the call, so the result holds for this draw only. To draw one for each "
-            "replica, pass its name or make it inside of `make` without a seed."
+    make = _whole_update(make, knobs, has_problem=problem is not None)
+    observe = observe or (lambda params, state: params)
+    if problem is not None:
+        _require_only_problem(problem, curvature, target, sigma, gradient)
+    elif start is None:
+        raise TypeError("simulate: pass start= with the shape [n, d], or problem=.")
+    if isinstance(problem, LossProblem):
+        start = problem.params if start is None else start
+        losses = _simulation.OnLoss(problem, start, replicas)
+        make = problem._layout.on_vectors(make)
+    else:
+        if problem is not None:
+            curvature, target, sigma = problem
+            start = np.asarray(0.0 if start is None else start)
+            start = np.broadcast_to(start, (replicas, problem.n, problem.d))
+            sigma = np.broadcast_to(sigma, start.shape)
+        losses = _simulation.OnQuadratics(
+            gradient, curvature, target, sigma, start, replicas
         )
-    return jax.tree.map(lambda *a: np.moveaxis(np.concatenate(a), 1, 2), *seen)
+    return _simulation.Simulation(make, observe, losses, steps, knobs, seed).run()
 
 
-def _get_params(params, state):
-    del state
-    return params
-
-
-def _train(make, observe, gradient, key, knobs, curvature, target, start, noise):
-    """Train the workers of one replica."""
-    # A gradient function may draw its problem, which is the same in all replicas.
-    observe, gradient = (
-        jax.named_call(f, name=draws.KEPT) for f in (observe, gradient)
+def _whole_update(
+    make: str | Callable[..., Any], knobs: tuple[Any, ...], has_problem: bool
+) -> Callable[..., optax.GradientTransformation]:
+    """Chain a name or an ``@algorithm`` function with SGD."""
+    if callable(make):
+        if _by_name.name_of(make) is None:
+            return make
+        is_alone = not has_problem or callable(_by_name.resolve(make, {}))
+        if is_alone and _by_name.accepts(make, *knobs):
+            return make
+    arguments.require(
+        len(knobs) == 1,
+        "simulate: a name or an @algorithm function needs knobs=(learning_rate,)",
+        knobs,
+        'For its options, pass with_sgd("local_sgd", local_steps=4).',
     )
+    return with_sgd(make)
 
-    def worker(h, b, x, noise):
-        tx = make(*knobs)
-        state = with_key(tx.init(x), key)
 
-        def step(carry, xi):
-            x, state = carry
-            extra = extra_args(
-                lambda y: gradient(y, h, b, xi),
-                lambda y: gradient(y, h, b, jnp.zeros_like(xi)),
-            )
-            updates, new_state = _by_name.update(
-                tx, gradient(x, h, b, xi), state, x, extra
-            )
-            return (optax.apply_updates(x, updates), new_state), observe(x, state)
-
-        last, path = jax.lax.scan(step, (x, state), noise)
-        return jax.tree.map(
-            lambda p, end: jnp.concatenate([p, end[None]]), path, observe(*last)
-        )
-
-    all_workers = jax.vmap(worker, in_axes=(0, 0, 0, 1), axis_name=AXIS)
-    return all_workers(curvature, target, start, noise)
+def _require_only_problem(
+    problem: object, curvature: Any, target: Any, sigma: Any, gradient: object
+) -> None:
+    arguments.require(
+        isinstance(problem, Quadratic | LossProblem),
+        "simulate: problem must come from theory.from_loss or theory.quadratic",
+        type(problem).__name__,
+    )
+    is_default = {
+        "curvature": np.array_equal(curvature, 1),
+        "target": np.array_equal(target, 0),
+        "sigma": np.array_equal(sigma, 0),
+        "gradient": gradient is quadratic_gradient,
+    }
+    arguments.require(
+        all(is_default.values()),
+        "simulate: a problem states the gradients, so no other argument may",
+        [name for name in is_default if not is_default[name]],
+        "Leave these out.",
+    )
 
 
 def mean_square_rate(

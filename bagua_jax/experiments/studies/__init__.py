@@ -17,6 +17,7 @@ import re
 import signal
 import sys
 import time
+import weakref
 from collections.abc import Callable, Sequence
 from importlib import resources
 from multiprocessing.connection import Connection
@@ -247,17 +248,32 @@ def _spread_labels(
 
 
 def use_style() -> None:
-    """Use the package's plot style; in Jupyter, only :func:`show` displays figures.
+    """Use the package's plot style.
 
-    Otherwise Jupyter would display an unfinished figure at the end of the first cell
-    that uses it.
+    Jupyter displays a figure below the cell that makes it. If a later cell finishes it
+    and calls :func:`show`, the unfinished picture is removed.
     """
     import matplotlib.pyplot as plt
 
     plt.style.use(STYLE)
     if _in_jupyter():
         plt.switch_backend(plt.get_backend())  # turns interactive mode on
-        plt.ioff()
+        shell = importlib.import_module("IPython").get_ipython()
+        if shell and "inline" in plt.get_backend():
+            plt.ioff()
+            shell.events.register("post_execute", _display_open_figures)
+
+
+# For each figure that the end of a cell has displayed, the handle of that output.
+_DRAFTS: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
+
+
+def _display_open_figures() -> None:
+    import matplotlib.pyplot as plt
+
+    if not plt.isinteractive():  # otherwise the backend displays them
+        for figure in map(plt.figure, plt.get_fignums()):
+            _DRAFTS[figure] = _display(figure)
 
 
 def show(figure: Any, name: str) -> None:
@@ -269,6 +285,8 @@ def show(figure: Any, name: str) -> None:
     """
     if folder := os.environ.get("BAGUA_FIGURES"):
         write(figure, Path(folder) / f"{name}.png")
+    if draft := _DRAFTS.pop(figure, None):
+        draft.update({"text/plain": ""}, raw=True)
     if _in_jupyter() or _ipynb.is_executing():
         _display(figure)
 

@@ -9,6 +9,8 @@ import contextlib
 import dataclasses
 import glob
 import re
+import shutil
+import tempfile
 import warnings
 from collections.abc import Mapping
 from pathlib import Path
@@ -23,7 +25,13 @@ from bagua_jax.experiments import tasks
 from bagua_jax.experiments.config import Run
 from bagua_jax.experiments.config.messages import RunError
 from bagua_jax.experiments.runs._asynchronous import results
-from bagua_jax.experiments.runs._files import checkpoint, encodings, folders, integrity
+from bagua_jax.experiments.runs._files import (
+    checkpoint,
+    encodings,
+    folders,
+    format_1,
+    integrity,
+)
 from bagua_jax.experiments.runs._files.migrations import Arrays
 from bagua_jax.experiments.tasks._table_features import Encoding, encoding_of
 
@@ -49,9 +57,8 @@ class Trained:
         folder = self._folder()
         if self.summary.get("diverged"):
             raise RunError(f"{folder} has diverged, so it has no trained model.")
-        if self.summary.get("async"):  # its files have flat vectors
-            params, state = results.last_models(self.run, self._task(), folder)
-            return _mean(_by_path(params)), _mean(_by_path(state))
+        if self.summary.get("async"):
+            return self._of_asynchronous_workers(folder)
         step, arrays = checkpoint.newest(folder / "checkpoints")
         if step != self.summary["steps"]:
             raise RunError(
@@ -116,6 +123,15 @@ class Trained:
             f"{folder} no longer holds this result. If it was moved, read it again "
             "with experiments.load."
         )
+
+    def _of_asynchronous_workers(self, folder: Path) -> tuple[Arrays, Arrays]:
+        """Average the last records; they are flat vectors, so this needs the task."""
+        with tempfile.TemporaryDirectory() as scratch:
+            if format_1.is_older(folder):  # reading must not change the run
+                folder = shutil.copytree(folder, Path(scratch, folder.name))
+                format_1.seal(self.run, folder)
+            params, state = results.last_models(self.run, self._task(), folder)
+        return _mean(_by_path(params)), _mean(_by_path(state))
 
     def _evaluated(self, arrays: Arrays) -> tuple[Arrays, Arrays]:
         """Select from a checkpoint what ``Member.model`` selects from a state."""

@@ -276,7 +276,7 @@ def test_a_non_finite_evaluation_ends_a_run_as_diverged(lab, monkeypatch):
 
         def evaluate(params, test):
             distance = task.evaluate(params, test)["distance_to_optimum"]
-            return {"first": distance, "ends": jnp.log(distance - 1)}
+            return {"first": distance, "loss": jnp.log(distance - 1)}
 
         return task._replace(evaluate=evaluate)
 
@@ -285,7 +285,7 @@ def test_a_non_finite_evaluation_ends_a_run_as_diverged(lab, monkeypatch):
     status, out, _ = lab.run(algorithms=[slow], claims=["slow.diverged"], steps=60)
     assert status == 0 and "diverged: the evaluation gives" in out
     judged = [key for key in lab.summary("slow") if key.startswith("eval/")]
-    assert judged == ["eval/first", "eval/ends"]
+    assert judged == ["eval/first", "eval/loss"]
     status, _, err = lab.run(algorithms=[slow | {"may_diverge": False}], steps=60)
     assert status == 1 and "the evaluation gives" in err
 

@@ -75,7 +75,8 @@ def measure(
     *,
     stacked: bool,
     each_worker: bool = True,
-) -> dict[str, float]:
+    is_rising: bool = False,
+) -> dict[str, Any]:
     """Evaluate a model on the test data.
 
     Args:
@@ -86,13 +87,16 @@ def measure(
             average model is evaluated with their mean.
         stacked: whether each worker has its own parameters.
         each_worker: whether to evaluate the workers' own models, too.
+        is_rising: whether the training loss is far above its first. An infinite
+            metric then is an overflow, and otherwise undefined.
 
     Returns:
         ``eval/<name>`` for each metric of the task. If workers have their own
         parameters or model states, these are metrics of the average model, and
         ``eval/<name>_worker_min``, ``_max`` and ``_mean`` are those of the workers' own
         models, where they are finite. ``consensus/distance_sq`` is the mean squared
-        distance of their own parameters from the average.
+        distance of their own parameters from the average. A metric of a finite model
+        that is undefined, such as a precision of 0/0, is ``None``.
 
     Raises:
         RunError: if the task returns no metric.
@@ -115,7 +119,16 @@ def measure(
         _reduced(params) if stacked else (params, 0, True)
     )
     each = [judged(mean, state_mean)]
-    metrics = dict(each[0])
+    metrics: dict[str, float | None] = dict(each[0])
+    undefined = [
+        name
+        for name, value in each[0].items()
+        if name != "eval/loss"
+        and (math.isnan(value) or (math.isinf(value) and not is_rising))
+    ]
+    leaves = jax.tree.leaves((mean, state_mean))
+    if undefined and all(np.isfinite(x).all() for x in leaves):
+        metrics |= dict.fromkeys(undefined)
     own = params if stacked else None, state
     rows = max(map(len, jax.tree.leaves(own)), default=1)
     if each_worker and (stacked or rows > 1):
@@ -133,9 +146,9 @@ def measure(
     return metrics | {"consensus/distance_sq": distance} if stacked else metrics
 
 
-def require_finite(metrics: dict[str, float]) -> dict[str, float]:
+def require_finite(metrics: dict[str, Any]) -> dict[str, Any]:
     """Return the metrics; raise ``Diverged`` if one is not finite."""
-    if not all(map(math.isfinite, metrics.values())):
+    if not all(x is None or math.isfinite(x) for x in metrics.values()):
         raise Diverged(
             f"the evaluation gives {metrics}, but all values must be finite."
         )

@@ -11,6 +11,7 @@ import numpy as np
 from jax.sharding import Mesh
 
 from bagua_jax import Workers, processes
+from bagua_jax._internal.warning import warn
 from bagua_jax.experiments.config import Run, catalog, optimizers
 from bagua_jax.experiments.config.messages import (
     ConfigError,
@@ -43,6 +44,8 @@ from bagua_jax.experiments.tasks import Data, Task
 
 _DIVERGED_RATIO = 1e6
 """A run with ``may_diverge`` ends if its loss exceeds this times max(1, first loss)."""
+_RISING_RATIO = 2
+"""A loss above this times the first one has risen by more than its batches' noise."""
 _MAX_SKIPS = 10
 """Consecutive skipped steps after which the run fails."""
 
@@ -72,6 +75,7 @@ class Member:
         self._ancestor, self.before = ancestry.begin(run)
         self.end: tuple[dict[str, Any], dict[str, Mark]] | RunError | None = None
         self._marks: dict[str, Mark] = {}
+        self._undefined: set[str] = set()
         self._tracker_error: Exception | None = None
         self._source: stepping.Source | None = None
         if processes.is_first():
@@ -193,13 +197,28 @@ class Member:
         return params, model
 
     def evaluate(
-        self, program: Program, judge: Callable[..., dict], params: Any, state: Any
-    ) -> dict[str, float]:
+        self,
+        program: Program,
+        judge: Callable[..., dict],
+        params: Any,
+        state: Any,
+        is_rising: bool = False,
+    ) -> dict[str, float | None]:
         """Test what :meth:`model` returns; raise ``Diverged`` if that is not finite."""
         options = {"stacked": program.stacked, "each_worker": self.run.eval_workers}
         with self._timed("evaluation"):
-            found = evaluation.measure(judge, params, self.data.test, state, **options)
-        return evaluation.require_finite(found)
+            found = evaluation.measure(
+                judge, params, self.data.test, state, is_rising=is_rising, **options
+            )
+        evaluation.require_finite(found)
+        for name, value in found.items():
+            if value is None and name not in self._undefined:
+                self._undefined.add(name)
+                warn(
+                    f"{self.run.label}: {name} is undefined in an evaluation, as 0/0 "
+                    "is. The model is finite, so the run goes on without that value."
+                )
+        return found
 
     @contextlib.contextmanager
     def _timed(self, phase: str) -> Iterator[None]:
@@ -252,7 +271,8 @@ class Member:
                     self._first_loss = records[-1].get("train/loss")
             if model is not None:
                 beat("evaluating", self.run.label, step)
-                records[-1] |= self.evaluate(program, judge, model, state)
+                is_rising = means[-1] > _RISING_RATIO * abs(self._first_loss or 0)
+                records[-1] |= self.evaluate(program, judge, model, state, is_rising)
         except Diverged as error:
             end = error
         self.write(records, {"step": step, **stretch})

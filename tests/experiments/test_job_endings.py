@@ -306,6 +306,14 @@ def test_a_job_chooses_and_names_its_own_devices(command, monkeypatch):
     assert machine.processor() in said and "computes on CPUs" in said
 
 
+def test_an_island_in_a_job_names_its_device(command, lab, monkeypatch):
+    lab.config(workers=1, algorithms=[{"name": "diloco", "local_steps": 4}])
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setenv("SLURM_GPUS_ON_NODE", "1")
+    status, said = command("async config.yaml --exchange islands --store s --worker 0")
+    assert status == 0 and "worker 0 uses cpu" in said and "computes on CPUs" in said
+
+
 def test_no_secret_is_printed_or_stored(command, monkeypatch):
     for name in "BAGUA_JAX_SECRET", "SLURM_JWT", "WANDB_API_KEY", "NCCL_UNKNOWN":
         monkeypatch.setenv(name, f"planted-{name}")
@@ -322,4 +330,4 @@ def test_no_secret_is_printed_or_stored(command, monkeypatch):
     assert {"report.html", "log.txt", "job.log"} <= {x.name for x in files}
     said += "".join(x.read_text("latin-1") for x in files)
     assert "SLURM_JWT is set" in said and "https://ada:***@host.invalid" in said
-    assert not re.findall(".*planted.*", said)
+    assert not [line for line in said.splitlines() if "planted" in line]

@@ -17,6 +17,7 @@ from types import CodeType
 from typing import TypedDict
 
 from bagua_jax._internal.system.own_code import is_own_file
+from bagua_jax.experiments.config import _code
 
 
 class Module(TypedDict):
@@ -33,12 +34,14 @@ _CODEC = "utf-8", "surrogateescape"  # keeps any bytes
 
 
 def take(paths: Mapping[str, str]) -> Copy:
-    """Copy the modules at some paths, by name, and the user's others that are loaded.
+    """Copy modules by name and path, and the user's that this command has loaded.
 
     Inside of :func:`imported`, the modules of that copy keep their source.
     """
     loaded = {}
     for name, module in [*sys.modules.items()]:
+        if _code.was_loaded_earlier(name):
+            continue
         spec = getattr(module, "__dict__", {}).get("__spec__")
         if spec and spec.name == name and spec.origin and is_own_file(spec.origin):
             loaded[name] = spec.origin

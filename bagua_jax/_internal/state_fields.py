@@ -12,6 +12,10 @@ import optax
 from jax.tree_util import DictKey, GetAttrKey
 
 
+class OwnCopy(str):
+    """The name of a ``model_copy`` that may differ between workers."""
+
+
 @dataclasses.dataclass(frozen=True)
 class Roles:
     """The names of the fields that the library uses; a state may lack them.
@@ -105,7 +109,7 @@ def changed(state: Any, name: str, change: Callable[[Any], Any]) -> Any:
     fields = read(state)
     if name not in fields:
         return state
-    new = {name: change(fields[name])}
+    new = {str(name): change(fields[name])}
     if isinstance(state, dict):
         return state | new
     if hasattr(state, "_replace"):

@@ -1,7 +1,8 @@
 """Let a copy of the model begin from the weights of the first update.
 
 People call ``init`` with random weights, and load pretrained ones afterwards. A stale
-copy would make the difference look like progress.
+copy would make the difference look like progress. They also call ``init`` inside a
+round, where each worker copies other weights. Such copies would never meet.
 """
 
 import itertools
@@ -31,7 +32,8 @@ def renewed(
 ) -> State:
     """In the first update, set a copy of the model to the parameters.
 
-    Where workers differ in a leaf, the copy from ``init`` stays, so that they meet.
+    Where workers differ in a leaf, the copy from ``init`` stays, so that they meet. If
+    these copies differ too, all get their mean, unless ``field`` is an ``OwnCopy``.
 
     Args:
         state: a named tuple, a dict or a dataclass.
@@ -46,8 +48,9 @@ def renewed(
         ValueError: if the state lacks one of these fields.
 
     Communication:
-        In the first update, an all-reduce of eight bytes for each leaf. A copy that is
-        typed as replicated also needs one of the model. Later updates read no weight.
+        In the first update, all-reduces of eight bytes for each leaf and each copy.
+        Copies that differ, or are typed as replicated, also need one of the model.
+        Later updates read no weight.
     """
     old = state_fields.required(state, field, "model_copy", caller)
     if count is None:
@@ -68,7 +71,11 @@ def renewed(
 
     def renew(copies):
         are_common = _agreement.are_equal(weights, axis_name)
-        if first and isinstance(first[0], _owned.Owned):
+        is_sharded = bool(first) and isinstance(first[0], _owned.Owned)
+        if not isinstance(field, state_fields.OwnCopy):
+            axes = replication.axis_names(axis_name)
+            copies = _agreement.made_equal(copies, axes[:1] if is_sharded else axes)
+        if is_sharded:
             shards = _owned.in_form_of(first[0], params)
             return _renewed_shards(copies, shards, params, are_common)
         return list(map(renew_leaf, copies, weights * models, are_common * models))

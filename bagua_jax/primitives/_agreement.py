@@ -1,18 +1,23 @@
 """Find out whether workers hold the same arrays, without sending the arrays."""
 
+import functools
 from collections.abc import Sequence
 
 import jax
 import jax.numpy as jnp
 from jax import lax
 
+from bagua_jax import branches
 from bagua_jax._internal.replication import (
     AxisName,
     axis_names,
+    is_invariant,
+    vary_like,
     varying_axes,
     worker_local,
 )
 from bagua_jax.compressors import numerics
+from bagua_jax.primitives import collectives
 
 
 @jax.jit
@@ -41,6 +46,30 @@ def are_equal(arrays: Sequence[jax.Array], axis_name: AxisName) -> list[jax.Arra
             bounds = lax.pmax(bounds, axis)
         answers.update(zip(group, bounds[0] == ~bounds[1], strict=True))
     return [answers[k] for k in range(len(arrays))]
+
+
+def made_equal(arrays: Sequence[jax.Array], axes: tuple[str, ...]) -> list[jax.Array]:
+    """Average arrays if they differ between workers; they keep their types.
+
+    Communication:
+        That of :func:`are_equal`, and an all-reduce of the arrays only if some differ.
+    """
+
+    def mean(x):
+        return vary_like(functools.reduce(collectives.mean, axes, x), x)
+
+    def averaged(group):
+        return jax.tree.map(mean, group)
+
+    groups: dict[frozenset[str], dict[int, jax.Array]] = {}
+    for k, x in enumerate(arrays):
+        if not is_invariant(x, axes):
+            groups.setdefault(varying_axes(x), {})[k] = jnp.asarray(x)
+    results = dict(enumerate(arrays))
+    for group in groups.values():  # a predicate varies over the other axes of its group
+        is_apart = ~jnp.stack(are_equal([*group.values()], axes)).all()
+        results |= branches.update_if(is_apart, averaged, group, shares=(1, 0))
+    return [*results.values()]
 
 
 def of_first_worker(x: jax.Array, axis: str) -> jax.Array:

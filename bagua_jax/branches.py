@@ -17,6 +17,7 @@ from jax.typing import ArrayLike
 from bagua_jax._internal import replication
 from bagua_jax._internal.jaxprs.once import differentiable
 from bagua_jax._internal.local_steps import UnequalSteps
+from bagua_jax._internal.workarounds import mapped_branches
 
 __all__ = ["increment", "switch", "update_every", "update_if", "update_one_of"]
 __dir__ = __all__.copy  # tab completion shows public names only
@@ -56,6 +57,8 @@ def switch(
     _require_shares("switch", shares, len(branches))
     if len(branches) == 1:
         return branches[0](*operands)
+    if mapped_branches.may_be_mapped(index):
+        return _switch_by_updates(index, branches, operands, shares)
     index, scope = _annotated(index, shares)
     with scope:
         try:
@@ -68,6 +71,20 @@ def switch(
         # return varying values. Cast the results of all branches to varying.
         typed = [functools.partial(_run_typed, branch, types) for branch in branches]
         return lax.switch(index, typed, *operands)
+
+
+def _switch_by_updates(
+    index: ArrayLike,
+    branches: Sequence[Callable[..., Any]],
+    operands: Sequence[Any],
+    shares: Sequence[float],
+) -> Any:
+    """Run only those branches that some member of a ``vmap`` takes."""
+    like = jax.eval_shape(branches[0], *operands)
+    zeros = jax.tree.map(lambda t: jnp.zeros(t.shape, t.dtype), like)
+    acts = [lambda _, branch=branch: branch(*operands) for branch in branches]
+    index = jnp.clip(index, 0, len(branches) - 1)  # as in lax.switch
+    return update_one_of(index, acts, replication.vary_like(zeros, like), shares=shares)
 
 
 def _only_vary_differently(*types: Any) -> bool:
@@ -111,6 +128,9 @@ def update_if(
         3.0
     """
     _require_shares("update_if", shares, 3 if len(shares) == 3 else 2)
+    if mapped_branches.may_be_mapped(due):
+        act = functools.partial(_where_due, due, act)
+        due = mapped_branches.for_any_member(due)
     due, scope = _annotated(due, shares)
 
     def loop(act, carry):
@@ -136,6 +156,10 @@ def update_if(
             return loop(act_typed, typed)
 
     return differentiable(run)
+
+
+def _where_due(due: jax.Array, act: Callable[[Any], Any], carry: Any) -> Any:
+    return jax.tree.map(functools.partial(jnp.where, due), act(carry), carry)
 
 
 def update_every(

@@ -49,6 +49,7 @@ from bagua_jax.compressors.compatibility import Plan, is_stateful
 from bagua_jax.compressors.compatibility import choose_plan as choose_plan
 from bagua_jax.error_feedback import ErrorFeedback, Memory, OwnParts
 from bagua_jax.primitives import AxisName, Errors, _owned
+from bagua_jax.primitives._encoding import encoded
 from bagua_jax.primitives._excess import warn_of_excess
 
 __all__ = [
@@ -278,7 +279,7 @@ class _Exchange:
         corrected = x.astype(precision.wide_dtype(x))
         if error is not None:
             corrected = corrected + error
-        payload, codec = self.compressor.compress(key, corrected, codec)
+        payload, codec = encoded(self.compressor, key, corrected, codec)
         if error is not None:
             error = residual(self.compressor, corrected, payload)
         return payload, error, codec

@@ -22,6 +22,7 @@ from bagua_jax.compressors.packing import index_dtype
 from bagua_jax.compressors.selection import group_maxima, group_width
 from bagua_jax.compressors.topk import largest_of_rows
 from bagua_jax.primitives import AxisName, Errors
+from bagua_jax.primitives._encoding import encoded
 from bagua_jax.primitives._excess import dtypes_of, warn_of_gather
 from bagua_jax.primitives._gathered import may_gather_in_pieces
 from bagua_jax.primitives._sparse_sums import (
@@ -167,7 +168,7 @@ def cosine_averaging(
 
     def gathered_mean(tiling, own, size):
         """Average the coefficients of whole blocks, and transform the means back."""
-        coded, _ = code.compress(None, own.values, ())
+        coded, _ = encoded(code, None, own.values)
         messages, unpack = primitives.gather_messages(
             own._replace(values=coded), axis_name=axis_name
         )

@@ -5,6 +5,7 @@ import jax
 from bagua_jax._internal import link_notes
 from bagua_jax._internal.replication import AxisName, axis_size, num_peers
 from bagua_jax.compressors import Compressor
+from bagua_jax.primitives._encoding import encoded
 from bagua_jax.primitives.payloads import narrow, wide_dtype
 
 
@@ -68,7 +69,7 @@ def from_server(
             f"from_server: {compressor.facts.name} keeps state between steps. Use a "
             "compressor without one, such as topk or randk."
         )
-    payload, _ = compressor.compress(key, vector, ())
+    payload, _ = encoded(compressor, key, vector)
     size = sum(x.size * x.dtype.itemsize for x in jax.tree.leaves(payload))
     received = narrow(compressor.decompress(payload, vector), v.dtype).reshape(v.shape)
     return link_notes.on_value(received, server=size, elements=v.size, devices=per_node)

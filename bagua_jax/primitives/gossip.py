@@ -21,6 +21,7 @@ from bagua_jax._internal.replication import (
 from bagua_jax._internal.workarounds.fusion import compile_separately, no_fuse
 from bagua_jax.compressors import Compressor
 from bagua_jax.primitives import _mixing, collectives
+from bagua_jax.primitives._encoding import encoded
 from bagua_jax.primitives.payloads import (
     as_row,
     narrow,
@@ -234,7 +235,7 @@ def exchange_compressed(
     if x.size == 0:
         return (worker_local(x, axis_name),) * (1 + len(mixing.sends))
     own = None if key is None else worker_key(key, axis_name)
-    payload, _ = compressor.compress(own, x, ())
+    payload, _ = encoded(compressor, own, x)
     if is_simulated(axis_name):
         # In simulation each vector is decoded once, instead of by each neighbour.
         decoded = no_fuse(compressor.decompress(payload, x))

@@ -25,6 +25,7 @@ from bagua_jax.buckets import Layout
 from bagua_jax.compressors import Compressor
 from bagua_jax.compressors._sparse import residual
 from bagua_jax.primitives import collectives
+from bagua_jax.primitives._encoding import encoded
 from bagua_jax.primitives._gathered import gathered_mean
 from bagua_jax.primitives.payloads import (
     narrow,
@@ -278,7 +279,7 @@ def _compressed_mean(x, compressor, error, axis_name, key, state, caller, averag
     corrected = shard.value.astype(wide_dtype(x))
     if error is not None:
         corrected = corrected + shard.take(error)
-    payload, state = compressor.compress(key, corrected, state)
+    payload, state = encoded(compressor, key, corrected, state)
     if error is not None:
         error = shard.put(residual(compressor, corrected, payload), error)
     mean = average(payload, corrected)
@@ -328,12 +329,12 @@ def mean_and_own(
     if x.size == 0:
         return empty_like(x), worker_local(empty_like(x), axis_name)
     if compressor.facts.linear:
-        payload, _ = compressor.compress(key, x, ())
+        payload, _ = encoded(compressor, key, x)
         mean = compressor.decompress(
             lax.pmean(_weighted_terms(payload, weight), axis_name), x
         )
     else:
         own = None if key is None else worker_key(key, axis_name)
-        payload, _ = compressor.compress(own, x, ())
+        payload, _ = encoded(compressor, own, x)
         mean = gathered_mean(payload, compressor, x, axis_name, weight)
     return mean, compressor.decompress(payload, x)

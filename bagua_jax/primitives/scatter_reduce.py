@@ -24,6 +24,7 @@ from bagua_jax._internal.workarounds.fusion import keep_apart, materialize, zero
 from bagua_jax._internal.worker_weights import is_one, of_worker, times_weight
 from bagua_jax.compressors import Compressor, Payload
 from bagua_jax.primitives import _owned, _parts
+from bagua_jax.primitives._encoding import encoded
 from bagua_jax.primitives.collectives import (
     all_gather,
     all_to_all,
@@ -173,7 +174,7 @@ def _scatter_reduce(x, compressor, errors, axis_name, key, weight: ArrayLike = 1
 
     def encode(parts, key):
         keys = None if key is None else jax.random.split(key, parts.shape[0])
-        compress = lambda k, v: compressor.compress(k, v, ())[0]  # noqa: E731
+        compress = lambda k, v: encoded(compressor, k, v)[0]  # noqa: E731
         return jax.vmap(compress, in_axes=(None if keys is None else 0, 0))(keys, parts)
 
     corrected = x.astype(part.dtype)
@@ -312,7 +313,7 @@ def ring_mean(
         v = take_part(value, number, length, n, padding) / n
         v = v if received is None else decode(received) + v
         v = zero_padding(v, number, n, total, padding)
-        payload, _ = compressor.compress(None if keys is None else keys[hop], v, ())
+        payload, _ = encoded(compressor, None if keys is None else keys[hop], v)
         if unsent is not None:
             unsent = unsent.at[number].set(n * (v - decode(payload)))
         return payload, unsent

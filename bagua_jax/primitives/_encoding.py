@@ -1,0 +1,65 @@
+"""Compress a message, and warn if a derivative is taken through it."""
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax.custom_derivatives import SymbolicZero
+
+from bagua_jax._internal import warning
+from bagua_jax.compressors import Compressor, Payload
+
+
+def encoded(
+    compressor: Compressor, key: jax.Array | None, x: jax.Array, state: Any = ()
+) -> tuple[Payload, Any]:
+    """Return ``compressor.compress(key, x, state)`` for a vector that is sent.
+
+    Warns:
+        UserWarning: once for a compressor, if JAX differentiates by ``x`` and the
+            payload travels as bytes.
+    """
+    payload, state = compressor.compress(key, x, state)
+    leaves = jax.tree.leaves(payload)
+    is_packed = len(leaves) > 1 and not compressor.facts.linear
+    if is_packed or not any(jnp.issubdtype(a.dtype, jnp.inexact) for a in leaves):
+        warn_if_differentiated(compressor, x)
+    return payload, state
+
+
+def warn_if_differentiated(compressor: Compressor, x: jax.Array) -> None:
+    """Watch an array that travels as bytes. The compiled program does not change."""
+    _watcher(compressor.facts.name, compressor.compress)(x)
+
+
+@functools.lru_cache
+def _watcher(
+    name: str, compress: Callable[..., Any]
+) -> Callable[[jax.Array], jax.Array]:
+    """Return an identity that warns when it is first differentiated.
+
+    ``compress`` tells compressors of one name apart in the cache.
+    """
+
+    @functools.cache
+    def warn_once():
+        warning.warn(
+            f"{name}: a compressed message travels as bytes, whose derivative is zero. "
+            "A derivative through this update, such as a meta-gradient, misses that "
+            "part. In that update use gradient_allreduce, or no compressor. If this is "
+            "intended, apply jax.lax.stop_gradient to the update's arguments."
+        )
+
+    @jax.custom_jvp
+    def watched(x):
+        return x
+
+    @functools.partial(watched.defjvp, symbolic_zeros=True)
+    def _(primals, tangents):
+        if not isinstance(tangents[0], SymbolicZero):
+            warn_once()
+        return primals[0], tangents[0]
+
+    return watched

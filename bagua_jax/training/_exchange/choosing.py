@@ -149,7 +149,7 @@ def choose(
         for i, replaced in chosen.items():
             name = f"the gradient of {names[i] or 'the array'}".__str__
             traffic += [traffic_of(name, terms[i], replaced, price, grid, layouts[i])]
-        if is_compressing and grid.n > 1:
+        if is_compressing and grid.n > 1 and not _warn_of_sorting(crossings, caller):
             _warn_of_bytes(traffic, 1 - 1 / grid.n, caller)
     return list(chosen)
 
@@ -188,6 +188,20 @@ def _warn_of_rows(grid: Grid, crossings: Crossings, caller: str) -> bool:
     return bool(merged or cut)
 
 
+def _warn_of_sorting(crossings: Crossings, caller: str) -> bool:
+    """Warn if rows are sorted, which no estimate of bytes follows; return whether."""
+    if reordered := crossings.reordered:
+        warning.warn(
+            f"{caller}: the exchange saves less than it could, and may add bytes. "
+            f"{reordered.name()} sorts the rows of the whole batch "
+            f"({reordered.sent:,.0f} bytes). XLA then gathers them, and the plain step "
+            "may repeat the work on every worker instead of summing gradients. The "
+            "numbers are right. Sort each worker's rows in a shard_map, and count the "
+            "bytes with bagua_jax.audit."
+        )
+    return bool(reordered)
+
+
 def _warn_of_sums(
     grid: Grid,
     crossings: Crossings,
@@ -202,6 +216,16 @@ def _warn_of_sums(
     left = sorted(causes, key=lambda i: -sizes[i])
     listed = [f"{names[i] or 'the array'} ({sizes[i]:,} bytes)" for i in left[:5]]
     listed += [f"{len(left) - 5} more"] * (len(left) > 5)
+    if crossings.has_undivided_noise and not (causes[left[0]] or crossings.unknown):
+        warning.warn(
+            f"{caller}: these gradients are not exchanged, because no rows of the "
+            f"batch reach them: {', '.join(listed)}. The numbers are right. If their "
+            "batch is noise that the loss draws, each worker computes all of it. To "
+            "divide it, write noise = jax.lax.with_sharding_constraint(noise, "
+            f"NamedSharding(mesh, P({grid.workers.axis_name!r}))). Otherwise name "
+            f"their rows in batch=; their number must be a multiple of {grid.n}."
+        )
+        return
     last = [f" The first comes from {x}." for x in crossings.describe(causes[left[0]])]
     why = (
         "Either the function uses the sum in a way that is not linear (clipping, a "

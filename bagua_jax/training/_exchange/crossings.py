@@ -60,6 +60,9 @@ class Crossings:
         merges: reshapes that put the rows behind another axis, by their ``blocks``.
         merged: the first of them whose rows are summed.
         cut: the first scan or dynamic slice along the rows.
+        sorts: the crossings that sort along the rows.
+        reordered: the first gather of activations in the order of such a sort.
+        has_undivided_noise: whether random numbers without known rows are drawn.
         unknown: the first primitive in which the rows cannot be followed.
     """
 
@@ -73,6 +76,9 @@ class Crossings:
         self.merges: dict[int, Traffic] = {}
         self.merged: Traffic | None = None
         self.cut: Traffic | None = None
+        self.sorts = 0
+        self.reordered: Traffic | None = None
+        self.has_undivided_noise = False
         self.unknown = ""
 
     def bit(self, key: Hashable, eqn: Any, sent: float, size: float = 0) -> int:

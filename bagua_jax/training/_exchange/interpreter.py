@@ -242,9 +242,17 @@ class Interpreter:
             for i, (v, var) in enumerate(zip(ins, eqn.invars, strict=True))
             if v.rows and dimensions.mixes_rows(eqn, i, v.rows)
         ]
-        if mixed and eqn.primitive.name == "dynamic_slice":
+        if not mixed:
+            return 0
+        name = eqn.primitive.name
+        bit = self.bit(eqn, moves.of_mixing(eqn, mixed))
+        if name == "dynamic_slice":
             crossings.cut = crossings.cut or exact(eqn, bytes_of(*mixed))
-        return self.bit(eqn, moves.of_mixing(eqn, mixed)) if mixed else 0
+        elif name == "sort":
+            crossings.sorts |= bit
+        elif name == "gather" and ins[1].needs & crossings.sorts and ins[0].x.ndim > 1:
+            crossings.reordered = crossings.reordered or exact(eqn, bytes_of(*mixed))
+        return bit
 
     def rows_of(
         self, eqn: Any, ins: list[Value], var: Any, is_data: bool
@@ -260,6 +268,7 @@ class Interpreter:
         ]
         if forms.is_generator(eqn):
             found.append(self.draws(eqn))
+            self.crossings.has_undivided_noise |= not any(found)
         before = ins[0].rows if name == "reshape" else None
         if before and found[0] and found[0].blocks > before.blocks:
             self.crossings.merges.setdefault(found[0].blocks, exact(eqn, bytes_of(var)))

@@ -6,7 +6,8 @@ import numpy as np
 from jax.sharding import PartitionSpec as P
 
 from bagua_jax import resizing
-from bagua_jax.training._local import exchange, placing
+from bagua_jax._internal import warning
+from bagua_jax.training._local import exchange, placing, trees
 from bagua_jax.training._local.layout import Arrays, Layout, LocalState, mean
 
 
@@ -42,7 +43,9 @@ def _types(layout: Layout, n: int) -> Arrays:
     return Arrays._make([place(t, m) for t in part] for part, m in parts)
 
 
-def resize(layout: Layout, saved: LocalState, like: LocalState) -> LocalState:
+def resize(
+    layout: Layout, saved: LocalState, like: LocalState, buffers: set[str]
+) -> LocalState:
     """Convert a state of another number of workers; see ``LocalStep.resize``."""
     old, fresh = layout.arrays(saved), layout.unwrap(like)
     nodes, n = len(layout.pick(old.each)[0]), layout.workers.shape[0]
@@ -61,6 +64,7 @@ def resize(layout: Layout, saved: LocalState, like: LocalState) -> LocalState:
         )
 
     old = jax.tree.map(placing.fetch, old)
+    _warn_if_data_is_averaged(layout, old.each, buffers)
     with placing.context(None):
         pairs = zip(old.each, layout.stacked, strict=True)
         means = [mean(x) if yes else x for x, yes in pairs]
@@ -82,3 +86,21 @@ def resize(layout: Layout, saved: LocalState, like: LocalState) -> LocalState:
         each, remainder = layout.with_exact(each, exact, zeros)
         new = Arrays(each, exchange.stored(state), remainder)
     return layout.wrap(layout.put(new))
+
+
+def _warn_if_data_is_averaged(layout: Layout, each: list, buffers: set[str]) -> None:
+    """Name the buffers and the arrays of integers that differ between workers."""
+    names = []
+    rows = zip(layout.ordinary.form.names(), each, layout.stacked, strict=True)
+    for name, x, is_stacked in rows:
+        if not is_stacked or x.ndim < 2 or trees.is_key(x) or x.dtype == jnp.uint32:
+            continue  # a scalar is a counter, and keys are not averaged
+        is_data = name in buffers or not trees.is_float(x)
+        if is_data and np.any(np.asarray(x) != np.asarray(x)[:1]):
+            names.append(name)
+    if names:
+        warning.warn(
+            f"resize: the workers' values of {trees.listed(names)} become their mean, "
+            "which no worker has seen. If these are environments or a replay buffer, "
+            "start them again: step.replace(state, lambda s: s.replace(buffer=empty))."
+        )

@@ -1,5 +1,6 @@
 """Choose the variant of the step that a state needs, as ``jax.jit`` chooses a trace."""
 
+import itertools
 import weakref
 from collections.abc import Collection
 from typing import Any, NamedTuple, cast
@@ -53,6 +54,11 @@ class Variants:
             )
         return self._variants[0]
 
+    @property
+    def buffers(self) -> set[str]:
+        """The names of the arrays in which the step stores data; see :mod:`.uses`."""
+        return self._settings.buffers
+
     def clear(self) -> None:
         """Forget all traces."""
         self._variants.clear()
@@ -61,7 +67,7 @@ class Variants:
         """Return the variant for workers that start from one ordinary state."""
         for variant in self._variants:
             if not variant.differing and variant.given == ordinary:
-                return self.use(variant)
+                return self.use(variant.for_inputs(signature))
         check_placement(ordinary, self._settings.workers)
         return self.use(Variant(self._settings, ordinary, (), signature))
 
@@ -82,7 +88,8 @@ class Variants:
             if is_like and all(new.layout.stacked[k] for k in differing):
                 break
         else:
-            new = Variant(self._settings, ordinary, differing, signature)
+            ties = old.layout.ties if old.layout.ordinary == ordinary else None
+            new = Variant(self._settings, ordinary, differing, signature, ties)
             _warn_if_unfrozen(old.layout, new.layout, differing)
         if new is not old and _exchanged(new.layout) != _exchanged(old.layout):
             raise ValueError(
@@ -122,18 +129,37 @@ class Variants:
         arrays, form = trees.flatten(state["each"])
         same = [x for x in variants if x.layout.ordinary.form == form]
         if same:
-            variant = _best_fit(same, arrays)
+            variant = self._with_rows_of(_best_fit(same, arrays), arrays)
             return Found(_arranged(state, variant), variant, variant.layout.ordinary)
         for variant in variants:
             ordinary = variant.layout.ordinary
             each = _in_form(state["each"], ordinary)
-            form = trees.flatten(each)[1]
+            arrays, form = trees.flatten(each)
+            if form.names() != ordinary.form.names():
+                continue
+            variant = self._with_rows_of(variant, arrays)
+            ordinary = variant.layout.ordinary
             if form != ordinary.form:
-                if form.names() != ordinary.form.names():
-                    continue
                 ordinary = _with_fields(variant, form, signature or variant.signature)
             return Found(_arranged({**state, "each": each}, variant), variant, ordinary)
         raise _other_arrays(state["each"], variants[0].layout.ordinary)
+
+    def _with_rows_of(self, variant: Variant, arrays: list) -> Variant:
+        """Follow a restored state in which further arrays have a row for each worker.
+
+        An earlier program has made them differ, such as statistics that are now frozen.
+        """
+        layout = variant.layout
+        rows = np.shape(arrays[layout.params.indices[0]])[:1]
+        further = {
+            k
+            for k, t in enumerate(layout.ordinary.types)
+            if not layout.stacked[k] and np.shape(arrays[k]) == rows + t.shape
+        }
+        if not further or not rows:
+            return variant
+        differing = {*further, *variant.differing}
+        return self.after(variant, layout.ordinary, differing, variant.signature)
 
     def _candidates(self, each: Any) -> list[Variant]:
         last = self.last
@@ -179,7 +205,7 @@ def _exchanged(layout: Layout) -> list[tuple]:
 def _warn_if_unfrozen(old: Layout, new: Layout, edited: Collection[int]) -> None:
     """Warn if the step begins to train arrays that are not exchanged."""
     was_stacked = dict(zip(old.ordinary.form.names(), old.stacked, strict=True))
-    explained = {*edited, *new.params.indices}
+    explained = {*edited, *new.params.indices, *itertools.chain(*new.ties.moments)}
     names = [
         name
         for k, name in enumerate(new.ordinary.form.names())

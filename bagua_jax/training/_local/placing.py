@@ -155,9 +155,15 @@ def reshard(x: jax.Array, mesh: Mesh, spec: P) -> jax.Array:
     return x.block_until_ready() if is_on_cpus(mesh) else x
 
 
+def filled(x: Any, shape: tuple[int, ...], dtype: Any, sharding: Any) -> Any:
+    """Copy an array or its type, or broadcast it to all workers."""
+    if isinstance(x, jax.ShapeDtypeStruct):
+        return jax.ShapeDtypeStruct(shape, dtype, sharding=sharding)
+    return _filled(x, shape, dtype, sharding)
+
+
 @jax.jit(static_argnums=(1, 2, 3))
-def filled(x: Any, shape: tuple[int, ...], dtype: Any, sharding: Any) -> jax.Array:
-    """Copy an array, or broadcast it to all workers."""
+def _filled(x: Any, shape: tuple[int, ...], dtype: Any, sharding: Any) -> jax.Array:
     x = jnp.broadcast_to(jnp.array(x, dtype), shape)
     return x if sharding is None else jax.lax.with_sharding_constraint(x, sharding)
 

@@ -349,6 +349,9 @@ class LocalStep:
             saved: the state of the old workers.
             like: a state of the present workers from :meth:`init` or :meth:`abstract`.
 
+        Warns:
+            UserWarning: if it averages a buffer or an array of integers.
+
         Communication:
             Each process reads the whole state, and every process must call it.
         """
@@ -364,7 +367,7 @@ class LocalStep:
             new = found.layout.wrap(found.layout.unwrap(saved))
         else:
             require_unused("resize", like)
-            new = changing.resize(layout, saved, like)
+            new = changing.resize(layout, saved, like, self._variants.buffers)
         new["each"] = found.ordinary.form.unflatten(trees.flatten(new["each"])[0])
         return self._variants.hand_out(new, found.variant)
 
@@ -381,7 +384,6 @@ class LocalStep:
         arrays, ordinary = tracing.describe(state)
         _, signature = split_inputs(inputs, named)
         variant = self._variants.for_start(ordinary, signature)
-        variant.program(signature)
         if any(isinstance(x, jax.ShapeDtypeStruct) for x in arrays):
             return self.abstract()
         self._exchanges.finish()  # see `background.gate`
@@ -400,9 +402,16 @@ class LocalStep:
         if found.ordinary is layout.ordinary:
             self._variants.use(found.variant)
         else:  # its static fields are new
-            edit = editing.Edit(found.ordinary, {k: k for k in range(len(arrays.each))})
+            edit = _keeping_all(found.ordinary)
             layout, arrays = self._apply(edit, found, arrays, signature)
-        program = self._variants.last.program(signature)
+        last = self._variants.last
+        variant = self._variants.use(last.for_inputs(signature))
+        if variant is not last:
+            self._exchanges.finish()  # see `background.gate`
+            old = layout
+            layout = variant.layout_of(found.state)
+            arrays = editing.apply(_keeping_all(layout.ordinary), arrays, old, layout)
+        program = variant.programs[signature]
         shardings = [x.sharding for x in program.inputs]
         return program, layout, (arrays, list(map(placing.put, given, shardings)))
 
@@ -474,6 +483,10 @@ class LocalStep:
                 "results of the last call. They come in the order of your own step, "
                 "such as: loss, state = step(state, batch)."
             )
+
+
+def _keeping_all(ordinary: tracing.Ordinary) -> editing.Edit:
+    return editing.Edit(ordinary, {k: k for k in range(len(ordinary.types))})
 
 
 def _require_local_state(caller: str, state: Any) -> None:

@@ -41,12 +41,36 @@ class Ties(NamedTuple):
         masters: the most exact among it and the copies that it is computed from.
         moments: the arrays that it is computed from, element by element.
         followers: the arrays that are computed from it in that way, such as an average.
+        changed: all arrays of the state that the step may change.
     """
 
     copies: list[list[int]]
     masters: list[int]
     moments: list[list[int]]
     followers: list[list[int]]
+    changed: frozenset[int] = frozenset()
+
+
+def of_both(a: Ties, b: Ties, params: Sequence[int]) -> Ties:
+    """Return the ties of two steps that take turns, such as for two values of a flag.
+
+    A copy in one step stays a copy if the other step changes neither array. So a master
+    weight does, and a target network that only one step renews does not.
+    """
+    ties = Ties([], [], [], [], a.changed | b.changed)
+    for i, p in enumerate(params):
+        copies = [
+            k
+            for k in sorted({*a.copies[i], *b.copies[i]})
+            if all(k in x.copies[i] or not x.changed & {p, k} for x in (a, b))
+        ]
+        masters = [x.masters[i] for x in (a, b) if x.masters[i] in copies]
+        moments = {*a.moments[i], *b.moments[i]}
+        ties.copies.append(copies)
+        ties.masters.append(masters[0] if masters else p)
+        ties.moments.append(sorted(moments))
+        ties.followers.append(sorted({*a.followers[i], *b.followers[i]} - moments))
+    return ties
 
 
 def find(
@@ -73,7 +97,10 @@ def find(
     constants = [k for k in params if new[k] == old[k]]
     # The new values, unless the step is skipped.
     updated = [[x for x in _outcomes(new[k]) if x != was] for k, was in enumerate(old)]
-    ties, lost, trained = Ties([], [], [], []), {}, sum(1 << k for k in params)
+    changed = frozenset(k for k, was in enumerate(old) if new[k] != was)
+    ties = Ties([], [], [], [], changed)
+    lost = {}
+    trained = sum(1 << k for k in params)
     for p in params:
         alike = [k for k in others if types[k].shape == types[p].shape]
         moments = [k for k in alike if reads[p] >> k & 1]

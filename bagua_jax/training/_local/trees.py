@@ -141,3 +141,11 @@ def is_key(x: Any) -> bool:
 def is_float(x: Any) -> bool:
     """Return whether an array holds real or complex floating-point numbers."""
     return jnp.issubdtype(x.dtype, jnp.inexact)
+
+
+def listed(names: list[str]) -> str:
+    """Name some arrays of a state in a message: the first two, and the last two."""
+    named = [f"state{name}" for name in names]
+    if len(named) > 5:
+        named[2:-2] = [f"{len(named) - 4} more"]
+    return ", ".join(named)

@@ -21,6 +21,7 @@ from bagua_jax.training._local import (
     ties,
     tracing,
     trees,
+    uses,
 )
 from bagua_jax.training._local.background.runner import Runner
 from bagua_jax.training._local.background.waiting import Exchanges
@@ -57,6 +58,9 @@ class Settings:
     exchanges: Exchanges
     draws: dict[str, set[str]]
     doubts: list[str] = dataclasses.field(default_factory=list)  # about batch_axes
+    # Names of arrays, from all traces so far; see `uses`.
+    unexchanged: set[str] = dataclasses.field(default_factory=set)
+    buffers: set[str] = dataclasses.field(default_factory=set)
 
 
 class Signature(NamedTuple):
@@ -81,6 +85,7 @@ class Variant:
         signature: the inputs that have fixed the layout.
         layout: of the workers' state.
         runners: for a layout whose exchanges are programs of their own, its runner.
+        programs: by their inputs; see :meth:`for_inputs`.
     """
 
     layout: Layout
@@ -91,27 +96,35 @@ class Variant:
         given: tracing.Ordinary,
         differing: Collection[int],
         signature: Signature,
+        earlier_ties: ties.Ties | None = None,
     ):
+        """Trace the step; ``earlier_ties`` are those that other inputs have shown."""
         self.given = given
         self.differing = differing
         self.signature = signature
         self.runners: dict[Layout, Runner] = {}
         self._settings = settings
         self._other_layout: Layout | None = None  # see `layout_of`
-        self._programs = {signature: self._compile(signature, None)}
+        self.programs: dict[Signature, Program] = {}
+        self._successors: dict[Signature, Variant] = {}
+        self._compile(signature, None, earlier_ties)
 
-    def program(self, signature: Signature) -> Program:
-        """Return the program for inputs of these types."""
-        if signature not in self._programs:
-            self._programs[signature] = self._compile(signature, self.layout)
-            alike = [x for x in self._programs if x.types == signature.types]
+    def for_inputs(self, signature: Signature) -> "Variant":
+        """Return the variant that has a program for inputs of these types.
+
+        It is another one if they need another layout. For example, a flag may start a
+        second optimizer, whose moments then differ between workers.
+        """
+        if signature not in self.programs and signature not in self._successors:
+            self._compile(signature, self.layout, self.layout.ties)
+            alike = [x for x in self.programs if x.types == signature.types]
             if len(alike) == _MANY_PROGRAMS:
                 warning.warn(
                     f"local_training: the step was compiled {len(alike)} times for "
                     "inputs that differ only in leaves that are no arrays, such as the "
                     "names of samples. Take these out of the batch."
                 )
-        return self._programs[signature]
+        return self._successors.get(signature, self)
 
     def failure(self, ordinary: tracing.Ordinary, signature: Signature) -> str:
         """Return why the step cannot be traced with another state, or ``""``."""
@@ -142,7 +155,12 @@ class Variant:
             _warn_if_host_repeats(other, _CURE_OF_STATE)
         return other
 
-    def _compile(self, signature: Signature, layout: Layout | None) -> Program:
+    def _compile(
+        self,
+        signature: Signature,
+        layout: Layout | None,
+        earlier_ties: ties.Ties | None,
+    ) -> None:
         """Trace the step for inputs of these types; the first fixes the layout."""
         settings = self._settings
         step = settings.train_step
@@ -152,28 +170,34 @@ class Variant:
         inputs = batches.divide(types, form, settings.batch_axes, settings.workers)
         params = layout.params if layout else self._select(given)
         traced, ordinary = tracing.trace_own_rows(step, given, form, inputs)
-        if layout:
-            tied = layout.ties
-            differs = layout.stacked
-        else:
-            names = ordinary.form.names()
-            tied = ties.find(traced.jaxpr, ordinary.types, params.indices, names)
-            known = {*itertools.chain(params.indices, self.differing, *tied.copies)}
-            differs = [k in known for k in range(len(names))]
+        names = ordinary.form.names()
+        tied = ties.find(traced.jaxpr, ordinary.types, params.indices, names)
+        if earlier_ties:
+            tied = ties.of_both(earlier_ties, tied, params.indices)
+        differing = _indices(layout.stacked) if layout else self.differing
+        known = {*itertools.chain(params.indices, differing, *tied.copies)}
+        differs = [k in known for k in range(len(names))]
         flow = marks.Flow(settings.noise)
         found = tracing.follow(flow, traced.jaxpr, differs, inputs)
         stacked = [bool(mark & marks.DIFFERS) for mark in found.inputs[: len(differs)]]
+        # `dispatch` warns of an array that an edit of the state has unfrozen.
+        is_edited = bool(self.differing) and layout is None
+        weights = {*itertools.chain(params.indices, *tied.copies)}
+        self._note_uses(traced.jaxpr, ordinary, weights, stacked, is_edited)
         if layout is None:
             shared = settings.algorithm, settings.workers, settings.host
             # In the background the algorithm's state is not on the devices.
             with accepting_zeros() if settings.host else contextlib.nullcontext():
                 self._adopt(Layout(ordinary, stacked, params, tied, *shared))
-        elif (stacked, ordinary.types) != (layout.stacked, given.types):
-            raise ValueError(
-                "local_training: with these inputs more leaves of the state differ "
-                "between workers, or have other dtypes, than with the first inputs. "
-                "Start a new local_training with step.init(state, *these_inputs)."
-            )
+        elif (stacked, tied, ordinary.types) != (
+            layout.stacked,
+            layout.ties,
+            given.types,
+        ):
+            _require_same_params(layout, ordinary)
+            successor = Variant(settings, ordinary, known, signature, tied)
+            self._successors[signature] = successor
+            return
         doubt = batches.doubt(settings.batch_axes, inputs, form)
         if doubt and settings.workers.shape[0] > 1 and not settings.doubts:
             settings.doubts.append(doubt)
@@ -184,7 +208,7 @@ class Variant:
         shard_rows.warn_if_divided_twice(
             traced.jaxpr, ordinary.types, settings.workers, whole
         )
-        return Program(
+        self.programs[signature] = Program(
             self.layout,
             traced,
             inputs,
@@ -194,6 +218,34 @@ class Variant:
             donate=settings.donate,
             undoes=settings.undoes,
         )
+
+    def _note_uses(
+        self,
+        jaxpr: Any,
+        ordinary: tracing.Ordinary,
+        weights: set[int],
+        stacked: list[bool],
+        is_quiet: bool,
+    ) -> None:
+        """Note the buffers, and warn once of trained arrays that are not exchanged."""
+        settings = self._settings
+        names = ordinary.form.names()
+        used = uses.find(jaxpr, len(names), weights)
+        settings.buffers.update(names[k] for k in used.buffers - weights)
+        trained = [
+            names[k]
+            for k in sorted(used.trained - weights)
+            if stacked[k] and not is_complex(ordinary.types[k])
+        ]
+        new = [name for name in trained if name not in settings.unexchanged]
+        settings.unexchanged.update(new)
+        if new and settings.workers.shape[0] > 1 and not is_quiet:
+            warning.warn(
+                f"local_training: the step trains {trees.listed(new)}, which params= "
+                "does not select. Such an array is never exchanged, so each worker "
+                "trains its own. Unless that is intended, select all trained networks, "
+                "as in params=lambda s: (s.actor, s.critic)."
+            )
 
     def _adopt(self, layout: Layout) -> None:
         """Take a layout, or its smaller form on the host, and warn of its faults."""
@@ -238,6 +290,22 @@ class Variant:
         known["equal"] |= {draw.line for draw in equal}
         if self._settings.noise != "equal":
             marks.warn_of_equal(equal)
+
+
+def _indices(flags: list[bool]) -> set[int]:
+    return {k for k, yes in enumerate(flags) if yes}
+
+
+def _require_same_params(layout: Layout, ordinary: tracing.Ordinary) -> None:
+    for k in layout.params.indices:
+        old = layout.ordinary.types[k]
+        new = ordinary.types[k]
+        if old.dtype != new.dtype:
+            raise ValueError(
+                f"local_training: state{ordinary.form.names()[k]} must keep its dtype "
+                f"{old.dtype}, and with these inputs the step returns {new.dtype}. "
+                "Cast it at the end of the step."
+            )
 
 
 def _warn_if_host_repeats(layout: Layout, cure: str) -> None:

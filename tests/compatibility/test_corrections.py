@@ -4,6 +4,7 @@ import json
 import warnings
 from pathlib import Path
 
+import numpy as np
 import pytest
 from compatibility import own_runs, stored_runs
 
@@ -11,6 +12,7 @@ from bagua_jax import experiments
 from bagua_jax.experiments.config import AlgorithmConfig, OptimizerConfig, Run
 from bagua_jax.experiments.config._arguments import Arguments
 from bagua_jax.experiments.runs._files import corrections
+from bagua_jax.processes import shard_files
 
 OWN = "absent:method"
 FILES = {
@@ -37,6 +39,7 @@ def warnings_of(top: Path, version: str, name: str, arguments: dict, **fields) -
 ISLANDS = {"folder": "async-islands-a-s0"}
 FREE = {"folder": "async-a-s0", "optimizer": OptimizerConfig("schedule_free_sgd")}
 FAULTS = {
+    "model_copy stale": (10, OWN, {"warmup_steps": 4}, {}),
     "uplink": (9, OWN, {}, {"participation": 2}),
     "weighted twice": (9, OWN, {}, {"participation": 2}),
     "pushed away": (9, "powersgd", {}, {}),
@@ -66,7 +69,7 @@ FAULTS = {
 @pytest.mark.parametrize("words", FAULTS)
 def test_only_runs_from_before_a_correction_are_named(tmp_path, words):
     corrected, name, arguments, fields = FAULTS[words]
-    for minor in corrected - 1, corrected, 10:
+    for minor in {corrected - 1, corrected, 10}:
         said = warnings_of(tmp_path, f"0.{minor}.0", name, arguments, **fields)
         assert (words in said) == (minor < corrected)
 
@@ -82,3 +85,17 @@ def test_reading_a_custom_method_of_0_8_warns_of_its_uplink(tmp_path):
     with pytest.warns(UserWarning) as said:
         experiments.load(runs / "sampled")
     assert any("0.8.0" in str(x.message) and "uplink" in str(x.message) for x in said)
+
+
+@pytest.mark.parametrize(
+    ("dtype", "field", "is_named"),
+    [("float16", "x", True), ("float16", "remainder", False), ("float32", "x", False)],
+)
+def test_a_checkpoint_tells_whether_updates_were_lost(tmp_path, dtype, field, is_named):
+    (tmp_path / "environment.json").write_text('{"versions": {"bagua-jax": "0.9.0"}}')
+    arrays = {".params": np.ones(2, dtype), f".opt_state.{field}": np.ones(2)}
+    shard_files.write(tmp_path / "checkpoints" / "5" / "default", arrays)
+    run = Run(experiment="a", task="digits", algorithm=AlgorithmConfig(OWN, label="a"))
+    with warnings.catch_warnings(record=True, action="always") as said:
+        corrections.warn_if_outdated(run, tmp_path)
+    assert any("16-bit" in str(x.message) for x in said) == is_named

@@ -23,6 +23,7 @@ from bagua_jax.experiments.config import (
     check_value,
 )
 from bagua_jax.experiments.runs._files import integrity
+from bagua_jax.processes import shard_files
 
 _Test = Callable[[Run], object]
 """Whether a fault may have touched a run; it can read the files in ``run.folder``."""
@@ -76,6 +77,34 @@ def _order(version: str) -> list[int]:
 
 
 # --- 0.10 ---
+
+
+@_corrected(
+    "0.10",
+    "{name} and a warm-up, which left its model_copy stale unless that is named anchor",
+    since="0.9",
+)
+def _own_warmup(run: Run) -> bool:
+    given = run.algorithm.arguments
+    return _is_custom(run) and any(given[name] for name in given if "warm" in name)
+
+
+@_corrected(
+    "0.10", "{name} on 16-bit parameters. If it exchanges models, it lost small updates"
+)
+def _own_rounding(run: Run) -> bool:
+    if not _is_custom(run):
+        return False
+    saved = max(run.folder.glob("checkpoints/*/*/0-of-*.npz"), default=None)
+    try:
+        arrays = shard_files.find(saved.parent) if saved else {}
+    except (OSError, ValueError):  # whoever reads the checkpoint reports that
+        return False
+    has_narrow_models = any(
+        name.startswith(".params") and x.dtype.itemsize < 4
+        for name, x in arrays.items()
+    )
+    return has_narrow_models and not any(".remainder" in name for name in arrays)
 
 
 # --- 0.9 ---

@@ -17,7 +17,7 @@ PAGES = {
         "mixed_precision explicit_mesh fsdp lora experts two_processes checkpoints "
         "evaluation"
     ).split(),
-    "per_worker.md": ["accumulation", "shard_map", "pmap"],
+    "per_worker.md": ["accumulation", "shard_map", "pmap", "pmap_reinforcement"],
 }
 ORDER = [name for names in PAGES.values() for name in names]
 

@@ -128,6 +128,11 @@ def test_lower_layers_do_not_import_higher_layers():
     assert [fault for m in below for fault in _upward(m, _uses_of(m))] == []
 
 
+def test_algorithms_do_not_import_training():
+    used = {name for m in MODULES if _layer(m) == 1 for _, name in _uses_of(m)}
+    assert [name for name in used if name.startswith("bagua_jax.training")] == []
+
+
 def test_runtime_modules_import_each_other_without_a_cycle():
     runtime = [m for m in MODULES if _layer(m) == 0 and m != "bagua_jax"]
     graph = {
@@ -321,6 +326,7 @@ INTERNALS = {
         "training._local.marks",
         "training._local.shard_rows",
         "training._local.ties",
+        "training._local.uses",
         "training._local.worker",
         "training._per_worker.mistakes",
         "training._per_worker.sample_weights",

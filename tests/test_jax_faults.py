@@ -283,3 +283,12 @@ with jax.enable_x64():
 def test_a_numpy_array_gets_the_present_precision_while_a_trace_holds_it():
     command = [sys.executable, "-c", TWO_PRECISIONS]  # a process without the workaround
     assert subprocess.check_output(command, text=True).strip() == "float64"
+
+
+@fault("_internal.workarounds.mapped_branches")
+def test_a_mapped_conditional_can_skip_a_branch_that_nobody_takes():
+    def member(x):
+        return lax.cond(x > 0, lambda: lax.psum(x, "i"), lambda: x)
+
+    lowered = on_two_devices(jax.vmap(member), P("i")).lower(jnp.zeros(4))
+    assert re.search(r"stablehlo\.(case|if|while)", lowered.as_text())

@@ -57,6 +57,7 @@ def test_the_derivative_of_local_sgd_by_its_rate(place, derivative, devices):
 
 @pytest.mark.parametrize("row", table.ONE_EACH, ids=lambda row: row.algorithm)
 @pytest.mark.sampled(10)
+@pytest.mark.filterwarnings("ignore:.* whose derivative is zero")
 def test_every_algorithm_has_a_reverse_mode(row):
     assert jax.eval_shape(jax.grad(mean_loss(row.chain("workers"))), 1.0).shape == ()
 

@@ -1,13 +1,15 @@
 """Blockwise quantization to 2 to 8 bits, between the extrema of each block."""
 
+import dataclasses
 import math
 from collections.abc import Callable
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
+from jax.typing import DTypeLike
 
 from bagua_jax._internal.arguments import require, require_choice, require_integer
 from bagua_jax._internal.workarounds.fusion import materialize
@@ -119,6 +121,59 @@ def _anchored_values(
     return anchor + (codes - code) * jnp.where(codes < code, down, up)
 
 
+@dataclasses.dataclass(frozen=True)
+class _Quantizer:
+    """The functions of :func:`blockwise`, of a vector and of its blocks."""
+
+    name: str
+    max_code: int
+    block: int
+    stochastic: bool
+    keep_zero: bool
+
+    def encode(
+        self, key: jax.Array | None, rows: jax.Array
+    ) -> tuple[jax.Array, jax.Array]:
+        """Return uint8 codes like the blocks [k, width], and their ranges [k, 2]."""
+
+        def rounded(level):
+            if self.stochastic:
+                below = jnp.floor(level)
+                level = below + randomly_up(require_key(self.name, key), level - below)
+            return jnp.rint(level)
+
+        to_codes = _anchored_codes if self.keep_zero else _even_codes
+        low, high = extrema(rows)
+        ranges = jnp.concatenate([low, high], axis=-1)
+        return whole_bytes(to_codes(rows, low, high, self.max_code, rounded)), ranges
+
+    def decode(
+        self, codes: jax.Array, ranges: jax.Array, dtype: DTypeLike
+    ) -> jax.Array:
+        """Invert :meth:`encode`."""
+        to_values = _anchored_values if self.keep_zero else _even_values
+        low, high = ranges[:, :1], ranges[:, 1:]
+        finite = is_finite(low) & is_finite(high)
+        low, high = (jnp.where(finite, end, jnp.nan) for end in (low, high))
+        # XLA:CPU vectorizes the grid that keeps zero only in a kernel of its own.
+        apart = materialize if self.keep_zero and len(codes) > 1 else lambda x: x
+        rows = to_values(apart(codes).astype(jnp.float32), low, high, self.max_code)
+        return apart(saturate(rows, dtype))
+
+    def compress(
+        self, key: jax.Array | None, x: jax.Array, state: tuple[()]
+    ) -> tuple[BlockwisePayload, tuple[()]]:
+        rows = as_rows(x.astype(jnp.float32), self.block, "edge")
+        codes, ranges = self.encode(key, rows)
+        codes = joined(codes, x.shape[0])
+        return BlockwisePayload(pack(codes, self.max_code + 1), ranges), state
+
+    def decompress(self, payload: BlockwisePayload, like: Any) -> jax.Array:
+        count = math.prod(like.shape)
+        codes = as_rows(unpack(payload.codes, self.max_code + 1, count), self.block)
+        return joined(self.decode(codes, payload.ranges, like.dtype), count)
+
+
 def blockwise(
     bits: int = 8,
     block: int = 512,
@@ -219,34 +274,8 @@ def blockwise(
     name = f"blockwise(bits={bits}, block={block}, rounding={rounding}{option})"
     max_code = 2**bits - 1
     stochastic = rounding == "stochastic"
-    to_codes = _anchored_codes if keep_zero else _even_codes
-    to_values = _anchored_values if keep_zero else _even_values
     steps = max_code - bool(keep_zero)  # no step exceeds the range divided by this
-
-    def compress(key, x, state):
-        def rounded(level):
-            if stochastic:
-                below = jnp.floor(level)
-                level = below + randomly_up(require_key(name, key), level - below)
-            return jnp.rint(level)
-
-        rows = as_rows(x.astype(jnp.float32), block, "edge")
-        low, high = extrema(rows)
-        ranges = jnp.concatenate([low, high], axis=-1)
-        codes = whole_bytes(to_codes(rows, low, high, max_code, rounded))
-        codes = joined(codes, x.shape[0])
-        return BlockwisePayload(pack(codes, max_code + 1), ranges), state
-
-    def decompress(payload, like):
-        count = math.prod(like.shape)
-        codes = as_rows(unpack(payload.codes, max_code + 1, count), block)
-        low, high = payload.ranges[:, :1], payload.ranges[:, 1:]
-        finite = is_finite(low) & is_finite(high)
-        low, high = (jnp.where(finite, end, jnp.nan) for end in (low, high))
-        # XLA:CPU vectorizes the grid that keeps zero only in a kernel of its own.
-        apart = materialize if keep_zero and len(codes) > 1 else lambda x: x
-        rows = to_values(apart(codes).astype(jnp.float32), low, high, max_code)
-        return joined(apart(saturate(rows, like.dtype)), count)
+    quantizer = _Quantizer(name, max_code, block, stochastic, bool(keep_zero))
 
     def payload_bytes(like):
         count = math.prod(like.shape)
@@ -276,4 +305,4 @@ def blockwise(
         attained=attained,
         max_error=(2 if stochastic else 1) / steps,
     )
-    return Compressor(stateless, compress, decompress, facts)
+    return Compressor(stateless, quantizer.compress, quantizer.decompress, facts)

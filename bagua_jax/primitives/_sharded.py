@@ -3,11 +3,10 @@
 A *block* is an array [a_1, ..., a_k, R]: one dimension for each axis of the workers
 that shards it (its *owners*), and a vector. Messages over the axes ``far`` are
 compressed. Those over ``near``, inside a node, are exact. A list of blocks shares one
-message per hop.
+message per hop, and on accelerators few encoders (:mod:`._bundles`).
 """
 
 import functools
-import math
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any
 
@@ -19,13 +18,15 @@ from jax import lax
 from bagua_jax._internal import complex_pairs
 from bagua_jax._internal.replication import axis_size
 from bagua_jax._internal.workarounds import ties
-from bagua_jax.compressors import Compressor, identity
-from bagua_jax.primitives import _two_workers, collectives
+from bagua_jax.compressors import Compressor
+from bagua_jax.primitives import _bundles, _two_workers, collectives
+from bagua_jax.primitives._bundles import Bundle
 from bagua_jax.primitives.payloads import narrow, pack, row_of, unpack, wide_dtype
 from bagua_jax.primitives.shards import pad
 
 _Axes = tuple[str, ...]
-_EXACT = identity()
+# Joining tables may copy them, so those with more elements keep their own encoders.
+_MAX_JOINED = 2**24
 
 
 def scatter_sum(
@@ -73,22 +74,11 @@ def scatter_sum(
         scatter = functools.partial(lax.psum_scatter, scatter_dimension=1, tiled=True)
         tables = _exact_hop(lambda x: scatter(x, near), tables)
     tables = [table[:, 0] for table in tables]
-    dtypes, salt = [b.dtype for b in blocks], lax.axis_index(far) if far else 0
-    if axis_size(far) == 2 and not any(a in far for own in owners for a in own):
-        both = _compressed_hop(_collect(far), tables, compressor, gates[0], salt)
-        sums = [x.astype(wide_dtype(x)).reshape(2, 2, -1).sum(0) for x in both]
-        rows = list(map(narrow, sums, dtypes))
-        rows = _compressed_hop(lambda codes: codes, rows, compressor, jnp.zeros([]))
-        whole = _gather_near(list(map(narrow, rows, dtypes)), others, far)
-    else:
-        if far:
-            swap = functools.partial(_all_to_all, axis=far[0] if len(far) == 1 else far)
-            tables = _compressed_hop(swap, tables, compressor, gates[0], salt)
-        sums = [rows.astype(wide_dtype(rows)).sum(0) for rows in tables]
-        whole = gather(sums, others, compressor, far, dtypes, gates[1])
+    add_up = functools.partial(_sum_far, far=far, gates=gates)
+    sums = _in_bundles(add_up, tables, others, compressor)
     return [
-        x.reshape(-1)[: block.shape[-1]].astype(wide_dtype(x)) if other else total
-        for x, block, other, total in zip(whole, blocks, others, sums, strict=True)
+        x.reshape(-1)[: block.shape[-1]].astype(wide_dtype(x))
+        for x, block in zip(_gather_near(sums, others, far), blocks, strict=True)
     ]
 
 
@@ -122,15 +112,80 @@ def gather(
             gather(_real(vectors), owners, compressor, far, real, gate), vectors
         )
     rows = [narrow(x, dtype)[None] for x, dtype in zip(vectors, dtypes, strict=True)]
+    collect = functools.partial(_gather_far, far=far, gate=gate)
+    return _gather_near(_in_bundles(collect, rows, owners, compressor), owners, far)
+
+
+def _in_bundles(
+    send: Callable[[list[jax.Array], list[Bundle], list[_Axes]], list[jax.Array]],
+    tables: list[jax.Array],
+    axes: Sequence[_Axes],
+    compressor: Compressor,
+) -> list[jax.Array]:
+    """Join tables that have the same axes, send them, and split what arrives.
+
+    CPUs join none. They would copy large tables, and add up small ones in another
+    order, which changes the last bits.
+    """
+
+    def run(bundles):
+        their_axes = [axes[bundle.members[0]] for bundle in bundles]
+        arrived = send(_bundles.join(bundles, tables), bundles, their_axes)
+        return _bundles.split(bundles, arrived)
+
+    kinds = [i if x.size > _MAX_JOINED else axes[i] for i, x in enumerate(tables)]
+    joined = _bundles.plan(compressor, tables, kinds)
+    apart = _bundles.plan(compressor, tables, range(len(tables)))
+    if len(joined) == len(tables):
+        return run(apart)
+    return lax.platform_dependent(cpu=lambda: run(apart), default=lambda: run(joined))
+
+
+def _sum_far(
+    tables: list[jax.Array],
+    bundles: Sequence[Bundle],
+    others: Sequence[_Axes],
+    far: _Axes,
+    gates: Sequence[jax.Array],
+) -> list[jax.Array]:
+    """Sum row k on worker k of ``far``; gather the sums over the far ``others``."""
+    dtypes = [
+        x.dtype if other else wide_dtype(x)
+        for x, other in zip(tables, others, strict=True)
+    ]
+    salt = lax.axis_index(far) if far else 0
+    if axis_size(far) == 2 and all(far[0] in other for other in others):
+        both = _compressed_hop(_collect(far), tables, bundles, gates[0], salt)
+        sums = [x.astype(wide_dtype(x)).reshape(2, 2, -1).sum(0) for x in both]
+        rows = list(map(narrow, sums, dtypes))
+        rows = _compressed_hop(lambda codes: codes, rows, bundles, jnp.zeros([]))
+        return list(map(narrow, rows, dtypes))
+    if far:
+        swap = functools.partial(_all_to_all, axis=far[0] if len(far) == 1 else far)
+        tables = _compressed_hop(swap, tables, bundles, gates[0], salt)
+    sums = [x.astype(wide_dtype(x)).sum(0) for x in tables]
+    rows = [narrow(x, dtype)[None] for x, dtype in zip(sums, dtypes, strict=True)]
+    return _gather_far(rows, bundles, others, far, gates[1])
+
+
+def _gather_far(
+    rows: list[jax.Array],
+    bundles: Sequence[Bundle],
+    owners: Sequence[_Axes],
+    far: _Axes,
+    gate: jax.Array,
+) -> list[jax.Array]:
+    """Gather the row [1, width] of each bundle from its owners along ``far``."""
+    rows = list(rows)
     keys = [tuple(a for a in own if a in far) for own in owners]
     for axes, at in _groups(keys).items():
         if axes:
-            found = _compressed_hop(
-                _collect(axes), [rows[i] for i in at], compressor, gate
+            arrived = _compressed_hop(
+                _collect(axes), [rows[i] for i in at], [bundles[i] for i in at], gate
             )
-            for i, x in zip(at, found, strict=True):
-                rows[i] = narrow(x, dtypes[i])
-    return _gather_near(rows, owners, far)
+            for i, x in zip(at, arrived, strict=True):
+                rows[i] = narrow(x, rows[i].dtype)
+    return rows
 
 
 def _real(arrays: Sequence[jax.Array]) -> list[jax.Array]:
@@ -198,19 +253,12 @@ def _exact_hop(
 def _compressed_hop(
     collective: Callable[[jax.Array], jax.Array],
     tables: list[jax.Array],
-    compressor: Compressor,
+    bundles: Sequence[Bundle],
     gate: jax.Array,
     salt: Any = 0,
 ) -> list[jax.Array]:
     """Encode each row of some matrices, send all as one message, and decode them."""
-
-    def choose(table):
-        """Send short rows as they are, if their codes would be as long."""
-        like = jax.ShapeDtypeStruct(table.shape[1:], wide_dtype(table))
-        plain = math.prod(like.shape) * table.dtype.itemsize
-        return compressor if compressor.facts.payload_bytes(like) < plain else _EXACT
-
-    chosen = list(zip(map(choose, tables), tables, strict=True))
+    chosen = [(b.compressor, x) for b, x in zip(bundles, tables, strict=True)]
     payloads = [_encode(codec, table, salt) for codec, table in chosen]
     message = ties.held(gate, collective(pack(payloads)))
     arrived = unpack(message, jax.eval_shape(row_of, payloads))
@@ -229,7 +277,7 @@ def _encode(compressor: Compressor, table: jax.Array, salt: Any) -> Any:
     """
 
     def encode(row):
-        if compressor is not _EXACT:
+        if compressor is not _bundles.EXACT:
             row = row.astype(wide_dtype(row))
         bits = lax.bitcast_convert_type(row.astype(jnp.float32), jnp.uint32)
         seed = jnp.stack([bits.sum(dtype=jnp.uint32), jnp.uint32(salt)])

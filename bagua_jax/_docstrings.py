@@ -43,6 +43,10 @@ _ARGUMENTS = {
     "weight_decay": "lambda, decoupled from the gradient; needs ``params`` unless 0.",
 }
 
+_SHARED_RANGE = (
+    "Leaves of a bucket can share a quantizer's range, which is too coarse for those "
+    "with small values. ``bucket_bytes=1`` gives each leaf its own ranges and messages."
+)
 _RETURNS = (
     "An optax transform. Updates keep their shapes and floating-point dtypes; state is "
     "float32 or wider."
@@ -98,6 +102,10 @@ def complete(factory: Callable[..., Any], placement: str) -> None:
     for entry in own["Args"]:
         names = re.match(r"\w+(, \w+)*", entry)
         described |= dict.fromkeys(names[0].split(", ") if names else [], entry)
+    if {"compressor", "bucket_bytes"} <= set(parameters):
+        usual = f"bucket_bytes: {_ARGUMENTS['bucket_bytes']}"
+        words = described.get("bucket_bytes", usual).split()
+        described["bucket_bytes"] = " ".join([*words, _SHARED_RANGE])
     arguments = [
         described.get(name) or f"{name}: {_ARGUMENTS[name]}"
         for name in parameters

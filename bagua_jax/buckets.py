@@ -30,6 +30,8 @@ DEFAULT_BUCKET_BYTES = 10 * 2**20
 # elements on average. A default bucket holds at most ten such parts in float32.
 _LARGE_PART_SIZE = 2**18
 
+_Join = Callable[[Sequence[jax.Array]], Any]
+
 
 class _Leaf(NamedTuple):
     index: int  # position in the flattened tree
@@ -88,7 +90,13 @@ class Layout(NamedTuple):
             )
         return values
 
-    def _concat(self, leaves: list[Any] | None, bucket: int, after: Any = ()) -> Any:
+    def _concat(
+        self,
+        leaves: list[Any] | None,
+        bucket: int,
+        after: Any = (),
+        join: _Join | None = None,
+    ) -> Any:
         if leaves is None:
             return None
         # `mark` does not change values. It shows `experimental.programs.split` where
@@ -97,6 +105,8 @@ class Layout(NamedTuple):
         parts = [mark(jnp.ravel(leaves[k]), group) for k in self.buckets[bucket]]
         if jax.tree.leaves(after):
             parts = delay_until(parts, after)
+        if join:
+            return join(parts)
         if len(parts) == 1:
             return mark(parts[0])
         if not are_buckets_ordered():  # the step is split into programs at the mark
@@ -193,6 +203,7 @@ class Layout(NamedTuple):
         extras: Sequence[tuple[Any, ...]] | None = None,
         rotation: _batches.Rotation | None = None,
         is_bulky: bool = False,
+        _join: _Join | None = None,  # flat leaves -> what fn gets instead of a vector
     ) -> list[Any]:
         """Apply a function to each bucket, and list its results of any shapes.
 
@@ -233,14 +244,18 @@ class Layout(NamedTuple):
             results: list[Any] = []
             for k in range(len(self.buckets)):
                 done = results[k - 2] if k > 1 and are_buckets_ordered() else ()
-                vectors = [self._concat(of_tree, k, done) for of_tree in leaves]
+                vectors = [self._concat(xs, k, done, _join) for xs in leaves]
                 results.append(fn(*vectors, *extras[k], **_batches.key_of(keys, k)))
             return results
 
         once = traced_once(fn)
 
         def in_batches():
-            rows = zip(*map(self.pack, trees), extras, strict=True)
+            places = range(len(self.buckets))
+            packed = [
+                [self._concat(xs, k, join=_join) for k in places] for xs in leaves
+            ]
+            rows = zip(*packed, extras, strict=True)
             return _batches.run(
                 fn if rotates else once,
                 batches,
@@ -251,7 +266,7 @@ class Layout(NamedTuple):
             )
 
         in_turn = functools.partial(
-            self.collect, once, *trees, keys=keys, extras=extras
+            self.collect, once, *trees, keys=keys, extras=extras, _join=_join
         )
         return lax.platform_dependent(cpu=in_turn, default=in_batches)
 

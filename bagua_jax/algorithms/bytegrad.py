@@ -12,7 +12,7 @@ from bagua_jax.algorithms import gradients
 from bagua_jax.compressors import blockwise, minmax_uint8
 from bagua_jax.entries import Sampling, algorithm
 from bagua_jax.error_feedback import ErrorFeedback, Memory, scatter_reduce
-from bagua_jax.primitives import AxisName, Errors
+from bagua_jax.primitives import AxisName, Errors, _by_array
 
 __all__ = ["ByteGradState", "bytegrad"]
 
@@ -48,9 +48,13 @@ def bytegrad(
     update. The owner of a part is the worker that averages it. d and e are the
     compression errors of the senders and of the owner.
 
-    For transformers pass ``block=128``. By default the arrays in a part share one
+    For most models pass ``block=128``. By default the arrays in a part share one
     range, so gradients far below its largest ones become zeros, such as those of the
     query and key of a new transformer.
+
+    With ``block`` and without error feedback, each array is split into its own n parts
+    and blocks, so that no other array can round it to zero. With error feedback, blocks
+    are cut from the bucket, and ``"both"`` later sends what a neighbour rounded away.
 
     Args:
         error_feedback: which errors are kept and added to the next message: those of
@@ -65,7 +69,8 @@ def bytegrad(
         For each bucket of N elements, one all-to-all and one all-gather, each of N/n
         8-bit values and their range. That is about 2(n-1)/n bytes per element and
         worker, a quarter of float32 all-reduce. A block's range has 8 bytes, so
-        ``block=128`` sends 6 % more.
+        ``block=128`` sends 6 % more. Arrays with their own blocks send at least one
+        range per part, or their exact values if these have no more bytes.
 
     State:
         With error feedback one or two trees like params. Checkpoint them, or their
@@ -109,6 +114,9 @@ def bytegrad(
         return ByteGradState(storage.errors(params, error_feedback))
 
     def step(grads, state, params, plan):
+        has_neighbours = len(plan.buckets) < len(plan.leaves)
+        if block is not None and error_feedback == "none" and has_neighbours:
+            return _by_array.mean(grads, plan, compressor, axis_name), state
         warn_of_zeros(caller, axis_name, state.error)
         mean, error = scatter_reduce(
             grads, state.error, plan, compressor, axis_name=axis_name

@@ -4,9 +4,10 @@ import jax
 import numpy as np
 import optax
 import pytest
+from exchanging import compile_for, put
 from oracles import scatter_reduce, variances
 
-from bagua_jax import Workers
+from bagua_jax import Workers, wire
 from bagua_jax.algorithms import bytegrad
 
 
@@ -39,6 +40,78 @@ def test_small_elements_and_zeros_arrive_as_in_numpy(n):
         assert is_equal.mean() > 0.995  # float32 decides near-ties otherwise
         assert not found[::7].any()
         np.testing.assert_allclose(found[:1800], x.mean(0)[:1800], atol=4e-8)
+
+
+def mean_of(workers, **options):
+    tx = bytegrad(axis_name=workers.axis_name, **{"block": 128} | options)
+    return workers.spmd(lambda g: tx.update(g, tx.init(g))[0], in_specs=workers.spec)
+
+
+def unequal(n, sizes):
+    """Draw arrays whose neighbours have other scales. Some are far from zero."""
+    draw = np.random.default_rng(n).normal
+    return [
+        np.float32(draw(100 * (k % 2), size=(n, size)) * 1e4 ** -(k % 3))
+        for k, size in enumerate(sizes)
+    ]
+
+
+def later(*values):
+    return pytest.param(*values, marks=pytest.mark.release)
+
+
+@pytest.mark.parametrize(
+    ("shape", "platform"),
+    [
+        ((3,), "simulated"),
+        ((8,), "cpu"),
+        ((2, 2), "cuda"),
+        later((1,), "cpu"),
+        later((2,), "cuda"),
+        later((2, 3), "cpu"),
+    ],
+)
+def test_no_block_holds_two_arrays(shape, platform):
+    n = int(np.prod(shape))
+    sizes = [4999, 1, 96, 0, 96, 2, 1024, 47]
+    # Accelerators exchange the small buckets, which are alike, as a batch.
+    sizes += [300, 48, 1] * 4 if platform == "cuda" else []
+    grads = unequal(n, sizes)
+    if platform == "simulated":
+        means = mean_of(Workers.simulate(n))(grads)
+    else:
+        workers = Workers.devices(shape if shape[1:] else n)
+        step = mean_of(workers, bucket_bytes=1400 if platform == "cuda" else 2**20)
+        placed = put(workers.mesh, grads, workers.spec)
+        means = compile_for(platform, step, placed)(placed)
+    for x, found in zip(grads, jax.device_get(means), strict=True):
+        if x.shape[1] <= 2:
+            np.testing.assert_allclose(found, x.mean(0), rtol=1e-5)
+            continue
+        nodes = np.float64(x).reshape(shape[0], -1, x.shape[1]).mean(1)
+        expected = averaged(np.repeat(nodes, n // shape[0], 0))
+        assert np.isclose(found, expected, rtol=1e-5, atol=0).mean() > 0.95
+        np.testing.assert_allclose(found, x.mean(0), atol=np.ptp(x) / 250)
+
+
+@pytest.mark.parametrize("dtype", ["bfloat16", later("float16")])
+def test_a_nan_stays_in_its_array(dtype):
+    grads = [np.full((2, size), 6e4, dtype) for size in (50, 1, 50, 1)]
+    grads[0][1, -1] = grads[1][0, 0] = np.nan
+    means = mean_of(Workers.devices(2))(grads)
+    assert [bool(np.isfinite(x).all()) for x in means] == [False, False, True, True]
+    assert all(x.dtype == dtype for x in means)
+
+
+@pytest.mark.parametrize("block", [128, 2**31 - 1])
+def test_short_arrays_send_no_padding(block):
+    sizes = [8 * 2**14, *[8 * 10] * 20, *[1] * 24]
+    grads = [jax.ShapeDtypeStruct((8, size), "f4") for size in sizes]
+    compiled = mean_of(Workers.devices(8), block=block).lower(grads).compile()
+    message = 2**14 + 8 * -(-(2**14) // block) + 20 * (10 + 8) + 4 * 24 / 8
+    sent = wire.count(compiled)
+    assert (sent.bytes_per_worker, sent.messages_per_worker) == (2 * 7 * message, 2)
+    assert compiled.memory_analysis().temp_size_in_bytes < 8 * 4 * sum(sizes)
 
 
 def test_error_feedback_loses_nothing():

@@ -285,7 +285,12 @@ def how(
 
 _LEARNING_GRID: Mapping[str, Sequence[Any]] = {
     "local_steps": (4, 16),
-    "compressor": ("minmax_uint8", "blockwise(4)", "sign(l1)", "topk(0.01)"),
+    "compressor": (
+        "minmax_uint8",
+        "blockwise(4, keep_zero=True)",
+        "sign(l1)",
+        "topk(0.01)",
+    ),
     "ratio": (0.001, 0.01, 0.1),
     "rank": (1, 4),
     "staleness": (0, 1),

@@ -65,8 +65,11 @@ def host_text(run: Run, task: Task, initial: Any, batch: Any = None) -> str | No
             return lowered.as_text(debug_info=True)
         workers = Workers.devices(_server.of_cohort(run).shape, devices=host)
         lowered = _lower(run, task, initial, workers)
-        # It never runs, and the level of optimization does not affect its collectives.
-        return compile_once(lowered, host, xla_backend_optimization_level=0).as_text()
+        # It never runs, and its machine code does not affect its collectives.
+        options = {"xla_backend_optimization_level": 0}
+        if jax.__version_info__ < (0, 11):  # later versions lack the quicker emitters
+            options["xla_cpu_use_fusion_emitters"] = False
+        return compile_once(lowered, host, **options).as_text()
     except Warning:
         raise
     except Exception as error:

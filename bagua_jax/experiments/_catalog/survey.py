@@ -184,15 +184,14 @@ def compiled(
 
 
 def run_of(algorithm: str, options: Mapping[str, Any], workers: int) -> Run:
-    """Return a run of an algorithm, with arguments as in a config."""
+    """Return a run of an algorithm, with arguments as in a config; trace nothing."""
     from bagua_jax.experiments.config import AlgorithmConfig, ExperimentConfig, catalog
 
     chosen = AlgorithmConfig(algorithm, arguments=dict(options), may_diverge=True)
     config = ExperimentConfig(
         "survey", "quadratic", algorithms=(chosen,), workers=workers
     )
-    (run,) = catalog.resolve(config)
-    return run
+    return catalog.written_out(chosen, config)
 
 
 def program(

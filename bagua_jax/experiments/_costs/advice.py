@@ -102,6 +102,7 @@ OPTIONS = (
     Option("8-bit gradients", loss=_EIGHT_BITS, traffic=10, bits=8),
     Option("4-bit gradients", traffic=10, evidence=losses.FOUR_BITS, bits=4),
     Option("bytegrad", "bytegrad", {}, losses.of_our_study(0.5, 0.5), 10),
+    Option("bytegrad, block 128", "bytegrad", {"block": 128}, _EIGHT_BITS, 10),
     Option("powersgd, rank 4", "powersgd", {"rank": 4}, None, 30),
     Option("diloco", "diloco", {"local_steps": 30}, None, 4, "diloco"),
     _streaming("streaming_diloco, 4 bits", 30),
@@ -505,8 +506,13 @@ def _count(option: Option, question: Question) -> wire.WireCount:
     if (key := repr((*given, question.shape))) not in _counted:
         with warnings.catch_warnings(), accepting_zeros():  # the tables show both
             warnings.filterwarnings("ignore", ".* sends more than the exact mean")
-            step, args, specs = survey.program(*given, place)
-            traced = place.spmd(step, in_specs=specs).trace(*args)
+            try:
+                step, args, specs = survey.program(*given, place)
+                traced = place.spmd(step, in_specs=specs).trace(*args)
+            except Exception:  # the runner's check says what is wrong with a config
+                run = survey.run_of(option.algorithm, option.arguments, question.peers)
+                catalog.try_out(run)
+                raise
         _counted[key] = wire.intended(traced.lower(lowering_platforms=("cpu",)))
     return _combined(_counted[key], model)
 

@@ -39,6 +39,7 @@ def warnings_of(top: Path, version: str, name: str, arguments: dict, **fields) -
 ISLANDS = {"folder": "async-islands-a-s0"}
 FREE = {"folder": "async-a-s0", "optimizer": OptimizerConfig("schedule_free_sgd")}
 FAULTS = {
+    "small array": (10, "bytegrad", {"block": 128}, {}),
     "model_copy stale": (10, OWN, {"warmup_steps": 4}, {}),
     "uplink": (9, OWN, {}, {"participation": 2}),
     "weighted twice": (9, OWN, {}, {"participation": 2}),

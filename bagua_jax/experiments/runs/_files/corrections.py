@@ -107,6 +107,16 @@ def _own_rounding(run: Run) -> bool:
     return has_narrow_models and not any(".remainder" in name for name in arrays)
 
 
+@_corrected(
+    "0.10",
+    "bytegrad with block, which could round a small array to zero next to a larger one",
+)
+def _shared_blocks(run: Run) -> bool:
+    given = run.algorithm.arguments
+    has_blocks = run.algorithm.name == "bytegrad" and given.get("block") is not None
+    return has_blocks and given.get("error_feedback", "none") == "none"
+
+
 # --- 0.9 ---
 
 

@@ -15,7 +15,7 @@ from bagua_jax._internal.workarounds.cut_marks import mark
 from bagua_jax._internal.workarounds.fusion import materialize
 from bagua_jax.buckets import Layout
 from bagua_jax.compressors import Compressor
-from bagua_jax.primitives import _bundles, _parts
+from bagua_jax.primitives import _bundles, _encoding, _parts
 from bagua_jax.primitives._bundles import Bundle
 from bagua_jax.primitives.collectives import all_to_all, all_weights
 from bagua_jax.primitives.payloads import narrow, pack, row_of, unpack, wide_dtype
@@ -146,6 +146,9 @@ def _exchange(tables: list[jax.Array], form: _Form) -> list[jax.Array]:
         rows = rows.astype(form.dtype if codec is _bundles.EXACT else wide_dtype(rows))
         return jax.vmap(lambda row: codec.compress(None, row, ())[0])(rows)
 
+    if codecs != [_bundles.EXACT]:
+        for table in tables:
+            _encoding.warn_if_differentiated(form.compressor, table)
     payloads = list(map(encode, codecs, tables))
     like = jax.eval_shape(row_of, payloads)
     message = pack(payloads)

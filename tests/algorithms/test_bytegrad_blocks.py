@@ -114,6 +114,15 @@ def test_short_arrays_send_no_padding(block):
     assert compiled.memory_analysis().temp_size_in_bytes < 8 * 4 * sum(sizes)
 
 
+def test_a_derivative_warns_once():
+    tx = bytegrad(axis_name="workers", block=128)
+    total = lambda g: optax.tree.sum(tx.update(g, tx.init(g))[0])  # noqa: E731
+    step = jax.vmap(jax.grad(total), axis_name="workers")
+    with pytest.warns(UserWarning, match="derivative is zero") as said:
+        jax.eval_shape(step, unequal(2, [50, 30, 1]))
+    assert len(said) == 1
+
+
 def test_error_feedback_loses_nothing():
     tx = bytegrad(axis_name="workers", block=128, error_feedback="both")
     grads = np.float32(np.random.default_rng(0).normal(size=(3, 5, 4999)))

@@ -16,10 +16,10 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from bagua_jax._internal.precision import wide_dtype
 from bagua_jax.compressors import Compressor, identity, packing
 from bagua_jax.compressors.blockwise import BlockwisePayload, _Quantizer
 from bagua_jax.compressors.numerics import joined
-from bagua_jax.primitives.payloads import wide_dtype
 
 EXACT = identity()
 """The compressor of rows whose codes would be no shorter than they are."""
@@ -107,7 +107,7 @@ def split(bundles: Sequence[Bundle], tables: Sequence[jax.Array]) -> list[jax.Ar
 
 def is_exact(compressor: Compressor, table: _Table) -> bool:
     """Return whether rows are sent as they are, because their codes are as long."""
-    row = jax.ShapeDtypeStruct(table.shape[-1:], wide_dtype(table))
+    row = jax.ShapeDtypeStruct(table.shape[-1:], wide_dtype(table.dtype))
     return compressor.facts.payload_bytes(row) >= row.size * table.dtype.itemsize
 
 

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from bagua_jax.experiments.config import _code, names
+from bagua_jax.experiments.config import _code, _digests, names
 
 MAIN = '''
 import edit_helper
@@ -156,3 +156,13 @@ def test_a_module_must_be_reloaded_after_those_that_it_imports(edit):
     assert is_unknown()
     importlib.reload(sys.modules["edit_main"])
     assert digests() == in_a_new_process()
+
+
+def test_the_compiled_file_shows_an_edit_but_is_no_data(edit, monkeypatch):
+    monkeypatch.setattr(sys, "dont_write_bytecode", False)
+    edit("1.0", "float(1)")
+    importlib.import_module("edit_main")
+    edit("float(1)", "float(22)")
+    with _digests.watching() as files:
+        assert is_unknown()
+    assert not files.read

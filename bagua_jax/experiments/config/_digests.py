@@ -98,7 +98,8 @@ def _note_open(event: str, args: tuple[Any, ...]) -> None:
     is_renamed = event == "os.rename"
     path = os.path.abspath(os.fsdecode(args[1] if is_renamed else args[0]))
     is_system = path.startswith(("/proc/", "/sys/", "/etc/"))
-    if is_system or is_clutter(path) or path.endswith(".py") or _is_library_at_work():
+    is_code = path.endswith((".py", ".pyc"))
+    if is_system or is_clutter(path) or is_code or _is_library_at_work():
         return
     if is_renamed or args[2] & (os.O_WRONLY | os.O_CREAT):
         _watches[-1].written.add(path)

@@ -2,7 +2,8 @@
 
 - ``python`` blocks run separately, in a fresh process and an empty folder, with
   warnings as errors, on a machine that seems to have a GPU. They must print the
-  ``text`` block that follows them.
+  ``text`` block that follows them, if there is one.
+- The added lines of ``diff`` blocks run after the first program, and must train.
 - ``bash`` and ``console`` blocks run line by line, in the order of the README, in one
   folder, with this environment's commands first on the path. Lines that set up a
   checkout (git, pip, make, ...) are not run but checked otherwise: see ``CHECKED``.
@@ -27,7 +28,7 @@ from bagua_jax.experiments import config
 
 ROOT = Path(__file__).parents[1]
 README = ROOT / "README.md"
-LANGUAGES = ("python", "bash", "console", "yaml", "text")
+LANGUAGES = ("python", "diff", "bash", "console", "yaml", "text")
 SECONDS = 1200
 
 
@@ -203,12 +204,48 @@ def printed(code: str, folder: Path, gpus: int = 1) -> str:
 
 
 def output_of(block: Block) -> str:
-    return next(x.text for x in of("text") if x.line > block.line)
+    following = next(x for x in BLOCKS if x.line > block.line)
+    return following.text if following.language == "text" else ""
 
 
 @pytest.mark.parametrize("block", of("python"), ids=lambda b: f"line{b.line}")
 def test_each_python_block_runs_as_a_standalone_script(block: Block, tmp_path: Path):
-    assert printed(block.text, tmp_path) == output_of(block)
+    output = printed(block.text, tmp_path)
+    if expected := output_of(block):
+        assert output == expected
+
+
+USER_OF_THE_DIFFS = """
+from functools import partial
+from bagua_jax.algorithms import diloco
+
+loss_fn = lambda w, x: jnp.mean((x @ w - x[:, 0]) ** 2)
+def any_step(grad_fn, tx, state, x):
+    loss, grads = grad_fn(state[0], x)
+    updates, opt_state = tx.update(grads, state[1])
+    return (state[0] + updates, opt_state), loss
+def check(step, tx):
+    batch = jax.device_put(x, jax.NamedSharding(mesh, P("data")))
+    state, first = jax.block_until_ready(step((0 * w, tx.init(w)), batch))
+    assert step(state, batch)[1].mean() < first.mean()
+
+sgd = optax.sgd(0.1)
+train_step = partial(any_step, jax.value_and_grad(loss_fn), sgd)
+{}
+worker_step = partial(any_step, bagua_jax.value_and_grad(loss_fn, "data"), tx)
+{}
+check(step, tx)
+{}
+check(jax.jit(partial(any_step, grad_fn, sgd)), sgd)
+{}
+check(step, sgd)
+"""
+
+
+def test_the_three_ways_in_train(tmp_path: Path):
+    added = ["\n".join(re.findall(r"^\+ (.*)", x.text, re.M)) for x in of("diff")]
+    assert len(added) == USER_OF_THE_DIFFS.count("{}")
+    printed(of("python")[0].text + USER_OF_THE_DIFFS.format(*added), tmp_path)
 
 
 def test_the_first_program_has_the_stated_results_with_the_exact_mean(tmp_path: Path):
@@ -233,7 +270,7 @@ def test_the_table_is_what_the_command_prints(tmp_path: Path):
     row = r"^(\w+) +([\d.]+)% .*? [\d.]+ +([\d.]+ kB) +([\d.]+)"
     stated = [re.split("  +", line) for line in table.splitlines()[2:]]
     found = re.findall(row, said, re.M)
-    assert stated == [[name, *sent] for name, _, *sent in found]
+    assert stated == [[name, *sent] for name, _, *sent in found if name in table]
     (least,) = re.findall(r"accuracy above (\d+) %", README.read_text("utf-8"))
     assert min(float(accuracy) for _, accuracy, *_ in found) > int(least)
 

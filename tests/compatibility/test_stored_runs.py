@@ -178,6 +178,14 @@ def test_a_new_argument_does_not_change_which_run_a_folder_holds(runs, monkeypat
     assert runs.names() == before
 
 
+@pytest.mark.parametrize("runs", ["bf07944a"], indirect=True)
+def test_a_run_with_damaged_configs_is_found_by_its_earlier_name(runs):
+    for config in runs.folder.glob("stored/bytegrad-*/**/config.yaml"):
+        config.write_text("damaged")
+    said = runs.run("--algorithms", "bytegrad", "--checkpoint-every", "1000")
+    assert "continues after step" in said
+
+
 def test_a_changed_default_does_not_train_a_run_again(tmp_path):
     """The stored run is found by its config, and continues with the old default."""
     text = """\
@@ -331,11 +339,13 @@ def test_overwrite_moves_the_folder_aside(runs):
 @pytest.mark.parametrize(
     "name", ["config.yaml", "summary.json", "metrics.jsonl", "seal.json"]
 )
-@pytest.mark.parametrize("runs", [releases.LAST_RELEASE], indirect=True)
+@pytest.mark.parametrize(
+    "runs",
+    [pytest.param("b9aecef4", marks=pytest.mark.release), releases.LAST_RELEASE],
+    indirect=True,
+)
 def test_a_newer_format_is_refused(runs, name):
     """The error names the version that wrote the file, and the files stay unchanged."""
-    # Only today's name of its folder tells whose an unreadable config is.
-    shutil.rmtree(*runs.folder.glob("stored/bytegrad-*"))
     runs.run("--algorithms", "bytegrad", "--checkpoint-every", "100")
     (folder,) = runs.folder.glob("stored/bytegrad-*")
     if name == "seal.json":

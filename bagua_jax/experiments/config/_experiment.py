@@ -17,7 +17,7 @@ from bagua_jax.experiments.config._conditions import Conditions
 from bagua_jax.experiments.config._fields import (
     Default,
 )
-from bagua_jax.experiments.config._hashing import folder_name, key_of
+from bagua_jax.experiments.config._hashing import folder_name, hashed, key_of
 from bagua_jax.experiments.config._methods import (
     AlgorithmConfig,
     OptimizerConfig,
@@ -195,7 +195,7 @@ class Run(Conditions):
         A stored run keeps its key, even if a later version computes another hash: see
         :func:`bagua_jax.experiments.runs._files.folders.find`.
         """
-        return key_of(self.identity)
+        return key_of(hashed(self.identity))
 
     @functools.cached_property
     def folder(self) -> Path:

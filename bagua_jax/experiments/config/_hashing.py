@@ -34,22 +34,28 @@ def key_of(facts: Mapping[str, Any]) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:8]
 
 
-def folder_name(
-    label: str, identity: Mapping[str, Any], *, of_0_8: bool = False
-) -> str:
-    """Return ``<label>-<hash>-s<seed>``; an argument that is None enters no hash.
+def hashed(identity: Mapping[str, Any], *, of_0_8: bool = False) -> dict[str, Any]:
+    """Leave out the algorithm's arguments that are None.
 
     The exceptions keep released names: the tables above, and custom algorithms.
     """
-    facts = dict(identity)
+    name = identity["algorithm"]["name"]
+    tables = [_SINCE_0_8] if of_0_8 else [_SINCE_0_8, _SINCE_0_9]
+    kept = {
+        k for table in tables for k, names in table.items() if name in names.split()
+    }
+    arguments = {
+        argument: value
+        for argument, value in identity["algorithm"].items()
+        if value is not None or argument in kept or ":" in name
+    }
+    return {**identity, "algorithm": arguments}
+
+
+def folder_name(
+    label: str, identity: Mapping[str, Any], *, of_0_8: bool = False
+) -> str:
+    """Return ``<label>-<hash>-s<seed>``, as today or as in version 0.8."""
+    facts = hashed(identity, of_0_8=of_0_8)
     seed = facts.pop("seed")
-    name = facts["algorithm"]["name"]
-    if ":" not in name:
-        tables = [_SINCE_0_8] if of_0_8 else [_SINCE_0_8, _SINCE_0_9]
-        facts["algorithm"] = {
-            argument: value
-            for argument, value in facts["algorithm"].items()
-            if value is not None
-            or any(name in table.get(argument, "").split() for table in tables)
-        }
     return f"{label}-{key_of(facts)}-s{seed}"

@@ -65,7 +65,7 @@ def _are_equal(a: object, b: object, allows_none: bool = False) -> bool:
     return all(_are_equal(x, y, allows_none) for x, y in pairs)
 
 
-def _parts(static: object) -> Sequence[object]:
+def _parts(static: Any) -> Sequence[object]:
     if isinstance(static, jax.tree_util.PyTreeDef):
         return static.node_data() or (), static.children()
     if dataclasses.is_dataclass(static) and not isinstance(static, type):

@@ -39,7 +39,7 @@ from bagua_jax._internal import warning
 from bagua_jax._internal.old_versions import formats
 from bagua_jax._internal.system import durable, locks, nfs, redaction, stopping
 from bagua_jax.experiments import config as configs
-from bagua_jax.experiments.config import Run, _arguments
+from bagua_jax.experiments.config import Run, _arguments, _hashing
 from bagua_jax.experiments.config.messages import AGAIN, ConfigError, RunError
 from bagua_jax.experiments.runs._files import corrections, integrity
 from bagua_jax.experiments.runs._files.integrity import (
@@ -215,6 +215,8 @@ def find(run: Run, folder: Path | None = None) -> Run:
         run, places = run.stored_in(folder, run.key), [folder]
     accepted = str([*catalog.parameters(run.algorithm.name).values()])
     best, progress = run, -1.0
+    if folder is None and not run.folder.exists():
+        best = _unreadable_of_0_8(run, accepted) or run
     for place in places:
         found = _try_read_run(place, accepted)
         if found is None or _newest_saved_step(place) <= progress:
@@ -225,6 +227,16 @@ def find(run: Run, folder: Path | None = None) -> Run:
             break
     run = meanings.as_in(*meanings.of(best), run)
     return run.stored_in(best.folder, best.key)
+
+
+def _unreadable_of_0_8(run: Run, accepted: str) -> Run | None:
+    """Find a folder by the name that 0.8 gave it, if its config is damaged or newer."""
+    name = _hashing.folder_name(run.label, run.identity, of_0_8=True)
+    folder = run.folder.with_name(name)
+    if not (folder / METRICS).exists() or _try_read_run(folder, accepted):
+        return None
+    key = configs.key_of(_hashing.hashed(run.identity, of_0_8=True))
+    return run.stored_in(folder, key)
 
 
 def _is_stored_as(run: Run, found: Stored) -> bool:
@@ -381,7 +393,7 @@ def opened(
         format_1.seal(run, folder)
     if found.fault:
         log(folder, f"{found.fault}; written again")
-    if found.fault or version or found.number < formats.FORMAT:
+    if found.fault or found.number < formats.FORMAT:
         write_config(folder, run)
     return run
 
@@ -491,15 +503,16 @@ class RunFolder:
     def __init__(self, run: Run, console: "Console", *, afresh: bool = False):
         from bagua_jax.experiments.runs._files import meanings
 
-        def look() -> tuple[str, tuple[str, dict[str, Any]]]:
+        def look() -> tuple[str, str, tuple[str, dict[str, Any]]]:
             found = find(run)
-            return str(found.folder), meanings.of(run if afresh else found)
+            begun = run if afresh else found
+            return str(found.folder), begun.key, meanings.of(begun)
 
-        path, (version, earlier) = bagua_jax.processes.from_first(look)
+        path, key, (version, earlier) = bagua_jax.processes.from_first(look)
         self.path, self._console = Path(path), console
         if afresh or not (self.path / SUMMARY).exists():
             stopping.require_no_request()
-        self.run = meanings.as_in(version, earlier, run).stored_in(self.path, run.key)
+        self.run = meanings.as_in(version, earlier, run).stored_in(self.path, key)
 
     def enter(
         self, stack: contextlib.ExitStack, *, overwrite: bool

@@ -29,15 +29,13 @@ def encoded(
     return payload, state
 
 
-def warn_if_differentiated(compressor: Compressor, x: jax.Array) -> None:
-    """Watch an array that travels as bytes. The compiled program does not change."""
-    _watcher(compressor.facts.name, compressor.compress)(x)
+def warn_if_differentiated(compressor: Compressor, *arrays: jax.Array) -> None:
+    """Watch arrays that travel as bytes. The compiled program does not change."""
+    _watcher(compressor.facts.name, compressor.compress)(*arrays)
 
 
 @functools.lru_cache
-def _watcher(
-    name: str, compress: Callable[..., Any]
-) -> Callable[[jax.Array], jax.Array]:
+def _watcher(name: str, compress: Callable[..., Any]) -> Callable[..., Any]:
     """Return an identity that warns when it is first differentiated.
 
     ``compress`` tells compressors of one name apart in the cache.
@@ -53,13 +51,13 @@ def _watcher(
         )
 
     @jax.custom_jvp
-    def watched(x):
-        return x
+    def watched(*arrays):
+        return arrays
 
     @functools.partial(watched.defjvp, symbolic_zeros=True)
     def _(primals, tangents):
-        if not isinstance(tangents[0], SymbolicZero):
+        if not all(isinstance(x, SymbolicZero) for x in tangents):
             warn_once()
-        return primals[0], tangents[0]
+        return primals, tangents
 
     return watched

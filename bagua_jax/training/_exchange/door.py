@@ -17,6 +17,7 @@ from jax.core import Tracer
 from bagua_jax import buckets
 from bagua_jax._internal import plain_means, warning
 from bagua_jax.compressors import Compressor, compatibility
+from bagua_jax.primitives import _encoding
 from bagua_jax.training._exchange import (
     arguments,
     choosing,
@@ -186,6 +187,8 @@ def _make(
         if loss_scale is None and not price.codec and transforms.has_memory(state):
             _check_scale(traced, caller)
         _check_ranges(exchange, arrays, caller)
+        if price.codec and not is_exact:
+            _watch_inputs(price.codec, traced, arrays)
         able = (
             exchange if price.codec else transforms.for_complex(exchange, state, arrays)
         )
@@ -248,6 +251,14 @@ def _check_devices(
     for i, x in zip(batch, xs, strict=True):
         consts[i] = dataclasses.replace(consts[i], x=x)
     return traced._replace(consts=consts), is_exact and has_warned
+
+
+def _watch_inputs(compressor: Compressor, traced: gradient.Traced, params: Any) -> None:
+    """Warn if the call is differentiated; inside of it, unused code is removed."""
+    inputs = *jax.tree.leaves(params), *traced.closed.consts
+    arrays = [x for x in inputs if isinstance(x, Tracer) and isinstance(x, jax.Array)]
+    if floats := [x for x in arrays if jnp.issubdtype(x.dtype, jnp.inexact)]:
+        _encoding.warn_if_differentiated(compressor, *floats)
 
 
 def _check_ranges(exchange: Any, params: Any, caller: str) -> None:

@@ -161,7 +161,7 @@ class Variant:
         layout: Layout | None,
         earlier_ties: ties.Ties | None,
     ) -> None:
-        """Trace the step for inputs of these types; the first fixes the layout."""
+        """Trace the step for inputs of these types; add a program or a successor."""
         settings = self._settings
         step = settings.train_step
         form = signature.form
@@ -184,16 +184,13 @@ class Variant:
         is_edited = bool(self.differing) and layout is None
         weights = {*itertools.chain(params.indices, *tied.copies)}
         self._note_uses(traced.jaxpr, ordinary, weights, stacked, is_edited)
+        has_new_types = ordinary.types != given.types
         if layout is None:
             shared = settings.algorithm, settings.workers, settings.host
             # In the background the algorithm's state is not on the devices.
             with accepting_zeros() if settings.host else contextlib.nullcontext():
                 self._adopt(Layout(ordinary, stacked, params, tied, *shared))
-        elif (stacked, tied, ordinary.types) != (
-            layout.stacked,
-            layout.ties,
-            given.types,
-        ):
+        elif (stacked, tied) != (layout.stacked, layout.ties) or has_new_types:
             _require_same_params(layout, ordinary)
             successor = Variant(settings, ordinary, known, signature, tied)
             self._successors[signature] = successor

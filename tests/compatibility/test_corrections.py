@@ -38,7 +38,9 @@ def warnings_of(top: Path, version: str, name: str, arguments: dict, **fields) -
 
 ISLANDS = {"folder": "async-islands-a-s0"}
 FREE = {"folder": "async-a-s0", "optimizer": OptimizerConfig("schedule_free_sgd")}
+PRODIGY = {"start_from": "a", "optimizer": OptimizerConfig("prodigy", "cosine(1)")}
 FAULTS = {
+    "could keep": (10, "bytegrad", {}, PRODIGY),
     "small array": (10, "bytegrad", {"block": 128}, {}),
     "model_copy stale": (10, OWN, {"warmup_steps": 4}, {}),
     "uplink": (9, OWN, {}, {"participation": 2}),

@@ -95,11 +95,7 @@ def _own_warmup(run: Run) -> bool:
 def _own_rounding(run: Run) -> bool:
     if not _is_custom(run):
         return False
-    saved = max(run.folder.glob("checkpoints/*/*/0-of-*.npz"), default=None)
-    try:
-        arrays = shard_files.find(saved.parent) if saved else {}
-    except (OSError, ValueError):  # whoever reads the checkpoint reports that
-        return False
+    arrays = _saved_arrays(run)
     has_narrow_models = any(
         name.startswith(".params") and x.dtype.itemsize < 4
         for name, x in arrays.items()
@@ -115,6 +111,14 @@ def _shared_blocks(run: Run) -> bool:
     given = run.algorithm.arguments
     has_blocks = run.algorithm.name == "bytegrad" and given.get("block") is not None
     return has_blocks and given.get("error_feedback", "none") == "none"
+
+
+@_corrected("0.10", "an ancestor, whose learning rate their optimizer could keep")
+def _inherited_rate(run: Run) -> bool:
+    if run.optimizer.name in ("prodigy", "dadapt_adamw", "fromage"):
+        return bool(run.start_from) and _is_schedule(run.optimizer.learning_rate)
+    has_ancestor = bool(run.start_from or run.resume_from)
+    return has_ancestor and any(".hyperparams" in name for name in _saved_arrays(run))
 
 
 # --- 0.9 ---
@@ -382,6 +386,14 @@ def _may_use(word: str, run: Run) -> bool:
     except (KeyError, OSError, TypeError):
         return True
     return word in f"{source}{run.algorithm.arguments}"
+
+
+def _saved_arrays(run: Run) -> dict[str, shard_files.Stored]:
+    saved = max(run.folder.glob("checkpoints/*/*/0-of-*.npz"), default=None)
+    try:
+        return shard_files.find(saved.parent) if saved else {}
+    except (OSError, ValueError):  # whoever reads the checkpoint reports that
+        return {}
 
 
 def _is_custom(run: Run) -> bool:

@@ -77,6 +77,37 @@ def test_only_runs_from_before_a_correction_are_named(tmp_path, words):
         assert (words in said) == (minor < corrected)
 
 
+@pytest.mark.parametrize(
+    ("file", "touched", "untouched"),
+    [
+        ("task.py", b"from_model(m, x, y, loss=masked)", b"from_model(m, x, y)"),
+        ("a.txt", "ένα δύο".encode()[:-1], "ένα δύο".encode()),
+        ("a.txt", "ένα".encode() + b"\xe9", b"caf\xe9"),
+        (
+            "log.txt",
+            b"diverged: the evaluation gives {'f1': nan}",
+            b"diverged: the loss",
+        ),
+    ],
+    ids=["labels", "cut letter", "stray byte", "metric"],
+)
+def test_faults_that_show_in_the_files_of_a_run(tmp_path, file, touched, untouched):
+    run = Run(experiment="a", task="language", algorithm=AlgorithmConfig("bytegrad"))
+    for count, content in enumerate([untouched, touched]):
+        folder = tmp_path / str(count)
+        folder.mkdir()
+        (folder / file).write_bytes(content)
+        for name, value in (
+            ("environment", {"versions": {"bagua-jax": "0.9.0"}}),
+            ("sources", {"digests": {str(folder / file): ""}}),
+            ("summary", {"diverged": True}),
+        ):
+            (folder / f"{name}.json").write_text(json.dumps(value))
+        with warnings.catch_warnings(record=True, action="always") as said:
+            corrections.warn_if_outdated(run, folder)
+        assert len(said) == count
+
+
 def test_an_ordinary_run_of_any_version_is_not_named(tmp_path):
     for minor in range(1, 11):
         assert not warnings_of(tmp_path, f"0.{minor}.0", "diloco", {"local_steps": 2})

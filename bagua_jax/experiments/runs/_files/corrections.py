@@ -38,6 +38,7 @@ class _Fault:
 
 
 _FAULTS: list[_Fault] = []
+_MAX_BYTES = 2**28  # of a file that is read only to decide on a warning
 
 
 def warn_if_outdated(run: Run, folder: Path) -> None:
@@ -77,6 +78,31 @@ def _order(version: str) -> list[int]:
 
 
 # --- 0.10 ---
+
+
+@_corrected(
+    "0.10", "from_model and a custom loss. Any negative labels counted as mistakes"
+)
+def _negative_labels(run: Run) -> bool:
+    modules = (path for path in _source_files(run) if path.suffix == ".py")
+    return any(re.search(rb"(?s)from_model\(.*loss=", _bytes_of(x)) for x in modules)
+
+
+@_corrected(
+    "0.10", "a file of UTF-8 with invalid bytes, which was read as Windows-1252"
+)
+def _misread_text(run: Run) -> bool:
+    reads_text = _task_name(run) in ("kjv", "kjv_gpt", "language", "table")
+    return reads_text and any(map(_is_damaged_utf8, _source_files(run)))
+
+
+@_corrected(
+    "0.10", "a metric that was NaN, which ended them even if the model was finite"
+)
+def _undefined_metric(run: Run) -> bool:
+    has_diverged = integrity.glance(run.folder / integrity.SUMMARY).get("diverged")
+    log = _bytes_of(run.folder / "log.txt") if has_diverged else b""
+    return bool(re.search(rb"diverged: the evaluation gives .*: nan", log))
 
 
 @_corrected(
@@ -358,6 +384,27 @@ def _early_islands(run: Run) -> bool:
 
 
 # --- facts of a run ---
+
+
+def _source_files(run: Run) -> list[Path]:
+    """Return the user's modules and data files, as seen from the working directory."""
+    names = integrity.glance(run.folder / "sources.json").get("digests", ())
+    return [Path(name).absolute() for name in names]
+
+
+def _bytes_of(path: Path) -> bytes:
+    try:
+        return path.read_bytes() if path.stat().st_size <= _MAX_BYTES else b""
+    except OSError:
+        return b""
+
+
+@functools.cache
+def _is_damaged_utf8(path: Path) -> bool:
+    raw = _bytes_of(path)
+    text = raw.decode(errors="ignore")
+    letters = len(text) - len(text.encode("ascii", "ignore"))
+    return 0 < len(raw) - len(text.encode()) < letters
 
 
 def _task_name(run: Run) -> str:

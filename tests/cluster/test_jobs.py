@@ -89,6 +89,14 @@ def test_a_sweep_outlives_an_edit_a_hung_step_and_a_killed_run(login):
     assert "2 finished, 0 unfinished, 1 failed" in report
 
 
+@pytest.mark.release
+def test_a_run_on_two_nodes_that_is_killed_twice_is_reported(login):
+    login.sh("touch kill-8")
+    said = login.sh(f"{SWEEP} --grid seed=0 --where processes --sbatch nodes=2")
+    assert login.ending(re.search(r"batch job (\d+)", said)[1]) == "FAILED 0 1"
+    assert "failed: the process was killed twice" in login.sh(printed(said), status=1)
+
+
 def test_a_job_on_two_nodes_saves_at_a_warning_and_finishes_what_was_submitted(login):
     login.sh("touch slow")
     said = login.sh(f"{SWEEP} --grid seed=0 --where processes --sbatch nodes=2 gpus=2")

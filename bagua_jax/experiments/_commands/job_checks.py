@@ -17,7 +17,8 @@ def require_possible(runs: Sequence[Run], options: Sequence[str]) -> None:
         ConfigError: if a name is wrong, or the tasks cannot divide a run's workers.
     """
     _require_names(runs[0])
-    asked = dict(option.partition("=")[::2] for option in options)
+    parts = (option.partition("=") for option in options)
+    asked = {name: value for name, _, value in parts}
     if runs[0].where == "processes":
         _require_equal_shares(runs, task_count(asked))
         if "gpus-per-task" in asked and asked.get("ntasks-per-node") != "1":

@@ -420,8 +420,7 @@ class ModelOfRows(Model):
         runs = [(step.at(0), count) for step, count in runs]
         noise = minibatches.RoundNoise(rows, runs, self._prober.step.owner[entries])
         matrix = minibatches.product(runs)
-        batches = noise if rows.is_noisy else None
-        return [[Round(matrix[None], np.zeros(matrix.shape), noise.reach(), batches)]]
+        return [[Round(matrix[None], np.zeros(matrix.shape), noise.reach(), noise)]]
 
     def _walk(self, states: list[list[State]], end: int) -> Iterator[_Stage]:
         rows = self.reader.rows

@@ -197,6 +197,9 @@ def limits(
     anchors = [_columns(state) for state in states]
     starts = np.column_stack([anchors[0], other_starts])
     left, right = directions.that_matter(matrices, reach, starts, params, batches)
+    of_batches = None
+    if batches and batches.rows.is_noisy:
+        of_batches = functools.partial(batches.between, left)
     return [
         Limit(
             left @ a @ right,
@@ -204,7 +207,7 @@ def limits(
             left @ q @ left.T,
             right,
             z,
-            functools.partial(batches.between, left) if batches else None,
+            of_batches,
         )
         for (a, q, _, _), z in zip(rounds, anchors, strict=True)
     ]

@@ -129,7 +129,7 @@ class Simulation:
         self._knobs = [np.broadcast_to(np.asarray(k, dtype), (count,)) for k in knobs]
         self._keys = jax.random.split(jax.random.key(seed), count)
         self._rng = np.random.default_rng([seed, count, steps])
-        self._is_noisy = (losses.sigma > 0).any((1, 2))
+        self._is_noisy = np.asarray((losses.sigma > 0).any((1, 2)))
         room = max(1, _NUMBERS_PER_PART // max(1, losses.start[0].size * losses.work))
         self._part = _even_share(count, max(1, room // max(1, steps)))
         self._block = _even_share(steps + 1, room)
@@ -179,6 +179,9 @@ class Simulation:
     def _count_part(self) -> None:
         if not self._blocks:  # the program counts its blocks
             next(self._progress)
+
+    def _count_block(self, _: np.ndarray) -> None:
+        next(self._progress, None)
 
     def _with_further_graphs(
         self, inputs: tuple[Any, ...]
@@ -245,7 +248,7 @@ class Simulation:
                 )
 
             def block(carry, index):
-                jax.debug.callback(lambda _: next(self._progress, None), index)
+                jax.debug.callback(self._count_block, index)
                 noise = None
                 if self._is_noisy.any():
                     like = jax.ShapeDtypeStruct((self._block, *start.shape), np.float32)

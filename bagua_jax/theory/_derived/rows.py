@@ -43,7 +43,7 @@ class Rows:
         n, samples, d, _ = self._deviations.shape
         table = self._deviations.reshape(n, samples, -1)
         if samples > table.shape[-1]:
-            table = np.linalg.qr(table, mode="r")
+            table = np.asarray(np.linalg.qr(table, mode="r"))
         factors = table.reshape(n, -1, d, d + 1) / np.sqrt(samples * self._batch_size)
         return np.ascontiguousarray(factors.swapaxes(1, 2))
 

@@ -8,7 +8,6 @@ Its spectral radius is the *gain*. The moments are stable if A is, and the gain 
 below 1.
 """
 
-import functools
 import math
 from collections.abc import Callable, Iterator
 
@@ -161,9 +160,13 @@ def _all_rounds(matrix: np.ndarray) -> Spread:
         powers.append(matrix)
         matrix = matrix @ matrix
         matrix[abs(matrix) < 1e-60 * size] = 0  # subnormal numbers are slow
-    return functools.partial(
-        functools.reduce, lambda total, power: total + power @ total @ power.T, powers
-    )
+
+    def summed(total: np.ndarray) -> np.ndarray:
+        for power in powers:
+            total = total + power @ total @ power.T
+        return total
+
+    return summed
 
 
 def _gain(matrix: np.ndarray, spread: Spread, discount: float) -> float:

@@ -17,7 +17,7 @@ from bagua_jax._internal import arguments, extra_args
 class Layout:
     """The structure of a model, and the shapes of its leaves."""
 
-    structure: jax.tree_util.PyTreeDef
+    structure: jax.tree_util.PyTreeDef  # type: ignore
     shapes: tuple[tuple[int, ...], ...]
 
     def tree(self, vector: np.ndarray | jax.Array) -> Any:

@@ -15,7 +15,7 @@ import numpy as np
 import optax
 
 from bagua_jax import theory
-from bagua_jax.experiments.studies.measure import AXIS, average, simulate, with_sgd
+from bagua_jax.experiments.studies.measure import AXIS, average, simulate
 from bagua_jax.theory import problems
 
 n, steps, rate, sigma = 16, 60, 0.2, 1.0
@@ -38,18 +38,40 @@ def halfway(learning_rate):
 algorithms = ["gradient_allreduce", "decentralized", halfway]
 
 # %% [markdown]
-# **Measurement.** One program simulates 200 independent runs (replicas) of all workers.
-# From them we estimate the mean squared distance to the optimum, and its standard
-# error. `simulate` returns the models as [replica, step, worker, dimension].
+# **Your own loss and data** can replace the quadratic. Here each worker has 35 rows of
+# a real table, and draws two of them in each step. There is one feature for each
+# curvature. Any loss can be simulated. If its gradient is linear, the prediction is
+# exact, too.
+
 
 # %%
-start = np.full(problem.target.shape, given["start"])
-data = problem._asdict()  # curvature, target and sigma
+def squares(x, batch):
+    """Return the loss of least squares on a batch of rows."""
+    features, labels = batch
+    return ((features @ x - labels) ** 2).mean() / 2
+
+
+table = theory.breast_cancer()
+order = np.arange(len(table.labels) // n * n).reshape(n, -1)  # [worker, sample]
+shards = table.features[order, : len(curvatures)], table.labels[order]
+on_table = theory.from_loss(squares, np.zeros(len(curvatures)), shards, batch_size=2)
+path = theory.trajectory(algorithms[-1], on_table, steps=steps, learning_rate=rate)
+x = simulate(algorithms[-1], problem=on_table, steps=steps, knobs=(rate,), replicas=200)
+value, error = average(((x[:, path.steps[-1]] - on_table.optimum) ** 2).sum(2).mean(1))
+print(f"table: predicted {path.total[-1]:.3g}, measured {value:.3g} ± {error:.1g}")
+
+# %% [markdown]
+# **Measurement on the quadratic.** One program simulates 200 independent runs
+# (replicas) of all workers. From them we estimate the mean squared distance to the
+# optimum, and its standard error. `simulate` returns the models as
+# [replica, step, worker, dimension].
+
+# %%
+runs = {"steps": steps, "start": given["start"], "knobs": (rate,), "replicas": 200}
 for algorithm in algorithms:
     name = getattr(algorithm, "__name__", algorithm)
-    make = with_sgd(algorithm) if isinstance(algorithm, str) else algorithm
     path = theory.trajectory(algorithm, problem, steps=steps, **given)
-    x = simulate(make, steps=steps, start=start, knobs=(rate,), replicas=200, **data)
+    x = simulate(algorithm, problem=problem, **runs)
     distance = average(((x - problem.optimum) ** 2).sum(3).mean(2))
     (line,) = plt.semilogy(path.steps, path.total)
     look = {"fmt": ".", "color": line.get_color(), "label": name}

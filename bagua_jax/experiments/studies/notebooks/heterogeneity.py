@@ -16,13 +16,16 @@
 # much noise remains: see the right panel at $\zeta = 0$.
 
 # %%
+import jax
+import jax.numpy as jnp
 import matplotlib.pyplot as plt
 import numpy as np
 import optax
+from sklearn.datasets import load_diabetes
 
 from bagua_jax import algorithms, theory, topologies
 from bagua_jax.experiments import studies
-from bagua_jax.experiments.studies.measure import AXIS, average, simulate
+from bagua_jax.experiments.studies.measure import AXIS, average, simulate, with_sgd
 from bagua_jax.theory.moments import lift_mixture
 
 studies.use_style()
@@ -177,9 +180,115 @@ for axes in (left, right):
 studies.show(figure, "heterogeneity")
 
 # %% [markdown]
+# **Real data and minibatches.** Local steps have a bias too, and SCAFFOLD (Karimireddy
+# et al., 2020) removes it. Does that help if batches are small? We sort the patients of
+# the diabetes table (Efron et al., 2004) by their label, and split them among the
+# workers. The model is ridge regression, and a round has four local steps.
+
+# %%
+workers, width = studies.choose((8, 10), (2, 3))
+batch_sizes = studies.choose((1, 2, 8, 32), (2,))
+features, labels = ((a - a.mean(0)) / a.std(0) for a in load_diabetes(return_X_y=True))
+order = np.argsort(labels, kind="stable")[:440].reshape(workers, -1)
+data = features[order, :width], labels[order]
+names = studies.choose({"FedAvg": "local_sgd"}, {}) | {"SCAFFOLD": "scaffold"}
+methods = {label: with_sgd(name, local_steps=4) for label, name in names.items()}
+
+
+def ridge(x, batch):
+    """Return the loss on a batch of rows."""
+    return jnp.mean((batch[0] @ x - batch[1]) ** 2) / 2 + 0.1 * x @ x
+
+
+# %%
+def measure_floor(make, problem):
+    """Estimate the squared distance after a round, once the start is forgotten."""
+    x = simulate(make, problem=problem, steps=2000, replicas=32, knobs=(0.03,))
+    return average(((x[:, 800::4] - problem.optimum) ** 2).sum(3).mean((1, 2)))
+
+
+# %% [markdown]
+# **Measuring the stability limit.** Just above the limit, the mean square grows through
+# rare sequences of rows, which a plain simulation misses. So we train a population of
+# runs, and after each step copy the runs in proportion to their squared size. With
+# labels of 0 the step is linear, so each copy can be scaled to size 1. The learning
+# rate falls while the population grows, and rises while it shrinks.
+
+
+# %%
+def resample(runs, key):
+    """Return copies of the runs with size 1, and the mean squared size before."""
+    floats = [a for a in jax.tree.leaves(runs) if a.ndim == 3]
+    sizes = sum((a**2).sum((1, 2)) for a in floats)
+    kept = jax.random.choice(key, len(sizes), sizes.shape, p=sizes / sizes.sum())
+    scale = sizes[kept, None, None] ** -0.5
+    copies = jax.tree.map(lambda a: scale * a[kept] if a.ndim == 3 else a, runs)
+    return copies, sizes.mean()
+
+
+# %%
+def advance(tx, runs, key, batch_size):
+    """Take one step in all runs [run, worker, ...]."""
+
+    def worker(x, state, drawn):
+        batch = jnp.asarray(data[0])[jax.lax.axis_index(AXIS), drawn], 0.0
+        updates, state = tx.update(jax.grad(ridge)(x, batch), state, x)
+        return x + updates, state
+
+    shape = (len(runs[0]), workers, batch_size)
+    drawn = jax.random.randint(key, shape, 0, order.shape[1])
+    return jax.vmap(jax.vmap(worker, axis_name=AXIS))(*runs, drawn)
+
+
+# %%
+def measure_limit(make, batch_size):
+    """Return the learning rate at which the mean square neither grows nor shrinks."""
+
+    def step(carry, keys):
+        runs, learning_rate = carry
+        runs = advance(make(learning_rate), runs, keys[0], batch_size)
+        runs, growth = resample(runs, keys[1])
+        return (runs, learning_rate * growth**-0.01), learning_rate
+
+    x = jnp.ones((4096 // batch_size, workers, width))
+    runs = x, jax.vmap(jax.vmap(make(1.0).init))(x)
+    keys = jax.random.split(jax.random.key(0), (600, 2))
+    return float(jax.lax.scan(step, (runs, 1.0), keys)[1][300:].mean())
+
+
+# %%
+on_data = {label: ([], []) for label in methods}  # rows of floors, and of limits
+for batch_size in batch_sizes:
+    problem = theory.from_loss(ridge, np.zeros(width), data, batch_size)
+    for label, make in methods.items():
+        prediction = theory.predict(make, problem, learning_rate=0.03)
+        floor = prediction.floor, *measure_floor(make, problem)
+        limit = prediction.largest_learning_rate, measure_limit(make, batch_size)
+        case = f"{label}, batch size {batch_size}"
+        floors, limits = on_data[label]
+        floors.append(studies.Row(f"{case}: floor", *floor))
+        limits.append(studies.Row(f"{case}: limit", *limit, rounding=0.05 * limit[0]))
+
+# %%
+figure, (left, right) = plt.subplots(1, 2)
+left.set(yscale="log", ylabel="mean squared distance to the optimum")
+left.set_title("floor at learning rate 0.03: lines predicted, dots measured")
+right.set(ylabel="largest learning rate", title="stability limit in mean square")
+for k, axes in enumerate((left, right)):
+    for label, results in on_data.items():
+        _, exact_values, values, errors, _ = zip(*results[k], strict=True)
+        (line,) = axes.semilogx(batch_sizes, exact_values, label=label)
+        axes.errorbar(batch_sizes, values, errors, fmt="o", color=line.get_color())
+    axes.set(xlabel="batch size", xticks=batch_sizes, xticklabels=batch_sizes)
+    axes.set_xticks([], minor=True)
+    axes.legend()
+studies.show(figure, "minibatches")
+
+# %% [markdown]
 # **The claim.** The steady-state errors are as predicted. The error of D-PSGD grows
 # linearly in $\zeta^2$; those of the other algorithms do not depend on it, and without
-# noise they reach the optimum.
+# noise they reach the optimum. On the table, larger batches lower SCAFFOLD's floor,
+# while FedAvg's nears its bias. Small batches lower the stability limit of both.
 
 # %%
 rows = [
@@ -192,6 +301,7 @@ rows = [
     for name in cases
     for k in (0, len(zetas) - 1)
 ]
+rows += [row for floors, limits in on_data.values() for row in floors + limits]
 studies.tell(rows)
 
 # %%

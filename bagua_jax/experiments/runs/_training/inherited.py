@@ -40,7 +40,8 @@ def moments(
     state = jax.eval_shape(catalog.optimizer(run, task.stacks()).init, params)
     leaves = _numbers(_without_settings(state))
     read_at = functools.partial(_steps_read, run, task, params)
-    if callable(_rate(run)) and read_at({*leaves}) != read_at(set()):
+    counters = leaves.keys() - _counters_of_averages(state)
+    if callable(_rate(run)) and read_at(counters) != read_at(set()):
         warn(
             f"start_from: {run.optimizer.name} has one counter for its moments and its "
             "schedule, so both start anew. --resume-from continues both."
@@ -78,6 +79,13 @@ def _without_settings(state: optax.OptState) -> optax.OptState:
 
     kinds = _INJECTED + _OF_THE_RATE
     return jax.tree.map(strip, state, is_leaf=lambda x: isinstance(x, kinds))
+
+
+def _counters_of_averages(state: optax.OptState) -> set[str]:
+    """Find the counters at which the schedule only weighs a schedule-free average."""
+    kind = optax.contrib.ScheduleFreeState
+    parts = jax.tree.leaves_with_path(state, lambda x: isinstance(x, kind))
+    return {f"{keystr(path)}.step_count" for path, x in parts if isinstance(x, kind)}
 
 
 def _numbers(tree: Any) -> dict[str, Any]:

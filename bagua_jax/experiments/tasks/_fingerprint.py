@@ -54,8 +54,8 @@ def _sample(leaf: Any, most: int) -> np.ndarray:
     shape = getattr(leaf, "shape", None)
     if isinstance(leaf, jax.Array) and jnp.issubdtype(leaf.dtype, jax.dtypes.prng_key):
         leaf = jax.random.key_data(leaf)
-    if shape is None and not np.isscalar(leaf):
-        return np.zeros(0)
+    if shape is None:
+        return np.ravel(np.asarray(leaf)) if np.isscalar(leaf) else np.zeros(0)
     if not shape or not math.prod(shape):
         return np.ravel(np.asarray(leaf))
     is_lazy = not isinstance(leaf, np.ndarray | jax.Array)

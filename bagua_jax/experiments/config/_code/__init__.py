@@ -93,7 +93,7 @@ def sources_of(root: str) -> dict[str, Source]:
     """
     known = _commands[-1].sources
     module = sys.modules.get(root)
-    if module in known:
+    if module is not None and module in known:
         return known[module]
     sources = {}
     pending = [root]

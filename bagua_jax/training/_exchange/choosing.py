@@ -222,8 +222,9 @@ def _warn_of_sums(
             f"batch reach them: {', '.join(listed)}. The numbers are right. If their "
             "batch is noise that the loss draws, each worker computes all of it. To "
             "divide it, write noise = jax.lax.with_sharding_constraint(noise, "
-            f"NamedSharding(mesh, P({grid.workers.axis_name!r}))). Otherwise name "
-            f"their rows in batch=; their number must be a multiple of {grid.n}."
+            f"NamedSharding(mesh, P({grid.workers.axis_name!r}))). Otherwise XLA "
+            "sums them without compression; name their rows in batch=, whose number "
+            f"must be a multiple of {grid.n}."
         )
         return
     last = [f" The first comes from {x}." for x in crossings.describe(causes[left[0]])]

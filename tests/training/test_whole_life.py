@@ -106,6 +106,9 @@ class PlainLoop:
     def edit(self, factors):
         self.x = self.x * factors
 
+    def init_again(self):
+        pass
+
     def resize(self, n, gone):
         pass
 
@@ -152,6 +155,9 @@ class ErrorFeedback(InNumPy):
     def edit(self, factors):
         self.load(self.x * factors)
 
+    def init_again(self):
+        self.__init__(self.x[0], len(self.x))
+
 
 class DiLoCo(InNumPy):
     """As under ``local_training``: only a worker with a bad batch stands still."""
@@ -179,6 +185,9 @@ class DiLoCo(InNumPy):
         self.state["theta"] = np.where(is_edited, x.mean(0), self.state["theta"])
         self.state["v"] = np.where(is_edited, 0, self.state["v"])
 
+    def init_again(self):
+        self.__init__(self.x.mean(0), len(self.x))
+
 
 class ChainedDiLoCo(DiLoCo):
     """All workers skip a bad batch, and new weights get a new state."""
@@ -192,6 +201,11 @@ class ChainedDiLoCo(DiLoCo):
 
     def edit(self, factors):
         self.load(self.x.mean(0) * factors)
+
+    def init_again(self):
+        apart = self.x
+        super().init_again()
+        self.state["x"] = apart
 
 
 # --- the ways in ---
@@ -209,6 +223,9 @@ class Way:
 
     def edit(self, factors):
         self.load(self.evaluate() * factors)
+
+    def init_again(self):
+        self.state = self.start(self.evaluate())
 
     def evaluate(self):
         return self.models().reshape(-1, SIZE).mean(0)
@@ -263,6 +280,12 @@ class Chain(Way):
         opt = self.state[1]
         has_momentum = not self.is_plain and optax.tree.get(opt, "count") > 0
         self.state = params, fresh if has_momentum else opt
+
+    def init_again(self):
+        """Each worker calls ``tx.init`` with its own weights."""
+        params = self.state[0]
+        _, fresh = self.start(draw(0))
+        self.state = params, optax.tree.set(fresh, anchor=params)
 
     def restore(self):
         arrays = through_a_file(saving.to_arrays(self.state))
@@ -338,14 +361,16 @@ class Trainer:
     params: dict
     opt: tuple
     tx: optax.GradientTransformation = dataclasses.field(metadata={"static": True})
+    total: jax.Array = np.float32(0)
 
 
 @functools.cache
 def local_step(n, is_plain, background):
-    def train_step(state, batch):
+    def train_step(state, batch, tracks=False):
         grads = jax.grad(loss_fn)(state.params, batch)
         updates, opt = state.tx.update(grads, state.opt)
-        return Trainer(optax.apply_updates(state.params, updates), opt, state.tx)
+        total = state.total + batch[:, 0].sum() if tracks else state.total
+        return Trainer(optax.apply_updates(state.params, updates), opt, state.tx, total)
 
     return bagua_jax.local_training(
         train_step,
@@ -416,7 +441,8 @@ class Local(Way):
 
     def restore(self):
         each = self.state["each"]
-        saved = self.state | {"each": {"params": each.params, "opt": each.opt}}
+        arrays = {"params": each.params, "opt": each.opt, "total": each.total}
+        saved = self.state | {"each": arrays}
         self.start(draw(0))
         self.state = self.local.replace(through_a_file(saved), lambda s: s)
 
@@ -428,6 +454,24 @@ class Local(Way):
 
 class Background(Local):
     background = True
+
+
+class Flagged(Local):
+    """A flag turns a statistic on and off, and a restore is that of a new program."""
+
+    tracks = False
+
+    def step(self, batch):
+        before = np.array(self.state["each"].total)
+        self.state = self.local(self.state, batch, tracks=self.tracks)
+        if np.isfinite(batch).all():
+            added = self.tracks * batch[:, 0].reshape(self.n, -1).sum(1)
+            total = np.broadcast_to(self.state["each"].total, self.n)
+            np.testing.assert_allclose(total, before + added, atol=1e-4)
+
+    def restore(self):
+        local_step.cache_clear()
+        super().restore()
 
 
 # --- the events ---
@@ -476,6 +520,17 @@ class Life(stateful.RuleBasedStateMachine):
         self.run.edit(factors)
         self.model.edit(factors)
 
+    @stateful.rule(seed=SEEDS)
+    def reset_the_optimizer(self, seed):
+        self.run.init_again()
+        self.model.init_again()
+        self.step([seed])
+
+    @stateful.precondition(lambda self: isinstance(self.run, Flagged))
+    @stateful.rule()
+    def turn_the_flag(self):
+        self.run.tracks = not self.run.tracks
+
     @stateful.rule()
     def freeze_or_thaw(self):
         self.run.freeze(not self.run.is_frozen)
@@ -522,6 +577,7 @@ class Life(stateful.RuleBasedStateMachine):
     [
         *((way, "plain loop") for way in (Chain, Exchange, Local)),
         *((way, "oracle") for way in (Chain, Exchange, Local, Background)),
+        pytest.param(Flagged, "oracle", marks=pytest.mark.release),
     ],
 )
 def test_a_run_equals_its_model_after_any_events(way, model):
